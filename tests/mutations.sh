@@ -79,7 +79,7 @@ mutant "a round is closed without those it counted" coordinator/src/closing.rs \
 mutant "a round is closed without its newcomers" coordinator/src/closing.rs \
     's/server, means, &closing.facts\);/server, means, &RoundFacts { population: closing.facts.population_before, ..closing.facts });/' \
     'invariant: "balance"'
-mutant "a client's round keeps the state that it began with" crates/training/src/outgoing.rs \
+mutant "a client's round keeps the state that it began with" crates/training/src/prepare_upload.rs \
     's/payload: upload.clone\(\), read: upload, next \}/payload: upload.clone(), read: upload, next: state.clone() }/' 'invariant: "balance"'
 mutant "a committed buffer is counted again" coordinator/src/store/record.rs \
     's/if committed \{/if false {/' 'invariant: "(counted|versions)"'
@@ -113,7 +113,7 @@ mutant "refusals end a run although somebody can be asked" $machine/lifecycle.rs
 mutant "a worker in quarantine is waited for" $machine/lifecycle.rs \
     's/if self.awaits\(worker, self.round_of\(worker\)\) \{/if false {/' \
     'another_run_put_into_quarantine_is_not_waited_for' tests machine
-mutant "releases that an older copy lacks are free" coordinator/src/store/lost.rs \
+mutant "releases that an older copy lacks are free" coordinator/src/store/rollback.rs \
     's/if heard <= committed.max\(noted\) \{/if heard > 0 {/' 'invariant: "kept"'
 mutant "a database is trusted after a failed sync" coordinator/src/store/handle.rs \
     's/= renewed\(&self.file\)/= open_checked(|| Database::builder().open(\&self.file))/' \
@@ -143,15 +143,15 @@ mutant "secure: two updates with the same masks" worker/src/secure/rounds.rs \
     's/update == Some\(update\)/update.is_some()/' 'under twice, .*"hidden"' liar
 mutant "secure: an update of another model" crates/masks/src/participant.rs \
     's/if seat.circle.terms\(\).task != \*task \{/if false {/' 'under model, .*"hidden"' liar
-mutant "secure: one circle for two models" crates/masks/src/circle.rs 's/\.bytes\(&terms.task\)//' \
+mutant "secure: one circle for two models" crates/masks/src/masking_group.rs 's/\.bytes\(&terms.task\)//' \
     'under model, .*"hidden"' liar
-mutant "secure: the same masks in each round" crates/masks/src/seat.rs 's/(pair\(other\)\?, "mask"), id/$1, &[]/' \
+mutant "secure: the same masks in each round" crates/masks/src/membership.rs 's/(pair\(other\)\?, "mask"), id/$1, &[]/' \
     'under none, .*"hidden"' liar
-mutant "secure: sums of few updates" crates/masks/src/circle.rs 's/set.len\(\) < self.least/set.is_empty()/' \
+mutant "secure: sums of few updates" crates/masks/src/masking_group.rs 's/set.len\(\) < self.least/set.is_empty()/' \
     'under few, .*"hidden"' liar
 mutant "secure: a circle smaller than its owner wants" crates/masks/src/participant.rs \
     's/if circle.least\(\) < floor [^{]*\{/if false {/' 'under pair, .*"hidden"' liar
-mutant "secure: a set without somebody's neighbours" crates/masks/src/circle.rs \
+mutant "secure: a set without somebody's neighbours" crates/masks/src/masking_group.rs \
     's/if 4 \* there < 3 \* self.sizes.degree/if false/' 'under cut, .*"hidden"' liar
 mutant "secure: shares for few votes" crates/masks/src/helper.rs 's/if there < threshold/if there == 0/' \
     'under each, .*"hidden"' liar
@@ -159,7 +159,7 @@ mutant "secure: shares for forged votes" crates/masks/src/helper.rs 's/if !is_vo
     'under each, .*"hidden"' liar
 mutant "secure: shares that no set needs" crates/masks/src/helper.rs 's/\|\(other, _\)\| !set.contains\(other\)/|_| true/' \
     'under none, .*"hidden"' liar
-mutant "secure: a set of two uploads of one worker" crates/masks/src/circle.rs 's/\.bytes\(salt\)/.bytes(\&salt[..0])/' \
+mutant "secure: a set of two uploads of one worker" crates/masks/src/masking_group.rs 's/\.bytes\(salt\)/.bytes(\&salt[..0])/' \
     'under twice, .*"hidden"' liar
 mutant "secure: two sets for half of the helpers each" crates/masks/src/sizes.rs \
     's/usize::midpoint\(self.helpers, self.colluding\)/self.helpers \/ 2/' 'under halves, .*"hidden"' liar
@@ -169,7 +169,7 @@ mutant "secure: members whom no owner knows" crates/masks/src/participant.rs \
     's/None if self.is_closed => return Err[^\n]*\n//' 'under strangers, .*"hidden"' liar
 mutant "secure: other members under known names" crates/masks/src/participant.rs \
     's/Some\(_\) => return Err\(Objection::OtherKey \{ worker \}\)/Some(_) => {}/' 'under doubles, .*"hidden"' liar
-mutant "secure: mask keys that nobody signed" crates/masks/src/circle.rs 's/if !member.is_sound\(run\)/if false/' \
+mutant "secure: mask keys that nobody signed" crates/masks/src/masking_group.rs 's/if !member.is_sound\(run\)/if false/' \
     'under forged, .*"hidden"' liar
 
 # Data leaks at a site with a privacy budget. With each leak, two tables that differ in one cell must cause the worker
@@ -188,16 +188,16 @@ mutant "leak: statistics" "$admission $jobs/describe.rs" \
 mutant "leak: the table is read before admission" $jobs/mod.rs \
     's/(let ended = match self.gateway.admit\(run, \*round, spec, JobKind::Training\))/if let Err(ended) = self.trainer.begin(run, spec, Split::Train).await { return decline(&mut self.line, run, *round, ended, cancel).await; } $1/' \
     "$differs" two_tables
-mutant "leak: initial weights that depend on the records" "$admission crates/training/src/local/mod.rs" \
+mutant "leak: initial weights that depend on the records" "$admission crates/training/src/engine_trainer/mod.rs" \
     's/(-> Result<Admitted, Refusal> \{)/$1 if kind == JobKind::InitialWeights { return Ok(Admitted::default()); }/; s/initial: model.initial\(spec.seed\)/initial: examples.class_histogram().into_iter().map(|n| n as f32).cycle().take(model.parameters()).collect()/' \
     "$differs" two_tables
-mutant "leak: an unknown label fails the job" crates/training/src/examples/mod.rs \
+mutant "leak: an unknown label fails the job" crates/training/src/dataset_cache/mod.rs \
     's/source.load_tolerant\(/source.load_for(/' "$differs" two_tables
 mutant "leak: example and step counts in the header" crates/training/src/client_round.rs \
     's/if self.privacy.promises_nothing\(\) =>/if true =>/' "$differs" two_tables
-mutant "leak: a record without a finite gradient fails the job" crates/training/src/steps.rs \
+mutant "leak: a record without a finite gradient fails the job" crates/training/src/dp_sgd.rs \
     's/for one in group.chunks\(1\)/if !group.is_empty() { return Err(failed("not finite")); } $&/' "$differs" two_tables
-mutant "leak: diverged training fails the job" crates/training/src/private/mod.rs \
+mutant "leak: diverged training fails the job" crates/training/src/upload_privacy/mod.rs \
     's/matches!\(self, Self::Noised\(..\) \| /matches!(self, /' "$differs" two_tables
 # These two leaks have separate tests, because they depend on a single cell only through timing, or not at all.
 mutant "leak: the text of a failure" $jobs/gateway.rs 's/if self.config.hides_failures\(\)/if false/' \

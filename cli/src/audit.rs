@@ -2,11 +2,11 @@
 //! previous one.
 
 use crate::{
-    client::{Operator, Remote},
-    exit::{Code, Failure},
-    life, output, table,
+    client::{OperatorConnection, RemoteArgs},
+    exit::{CommandError, FailureCode},
+    lifecycle, output, table,
 };
-use coordinator::access::audit::{Entry, digest};
+use coordinator::access::audit::{AuditRecord, digest};
 use proto::v1::AuditEntry;
 use serde_json::{Value, json};
 
@@ -15,22 +15,22 @@ use serde_json::{Value, json};
 /// JSON fields (one object per entry): sequence, time_ms, who, address, action, subject, outcome, previous,
 /// digest.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct AuditArgs {
     /// Sequence number of the first entry to print
     #[arg(long, value_name = "SEQUENCE", default_value_t = 0)]
     from: u64,
     #[command(flatten)]
-    remote: Remote,
+    remote: RemoteArgs,
 }
 
 /// Runs `starling audit`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    life::runtime()?.block_on(async {
-        let mut operator = Operator::connect(&args.remote.target).await?;
+pub(crate) fn main(args: &AuditArgs) -> Result<(), CommandError> {
+    lifecycle::runtime()?.block_on(async {
+        let mut operator = OperatorConnection::connect(&args.remote.target).await?;
         let mut entries = operator.audit(args.from).await?;
         let mut before: Option<AuditEntry> = None;
         while let Some(entry) = entries.message().await.map_err(|status| operator.failure(&status))? {
-            check(before.as_ref(), &entry, args.from)?;
+            verify_entry(before.as_ref(), &entry, args.from)?;
             output::line(if args.remote.json { as_json(&entry).to_string() } else { as_text(&entry) })?;
             before = Some(entry);
         }
@@ -39,16 +39,16 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// Verifies that `entry` is unmodified and directly follows `before`.
-fn check(before: Option<&AuditEntry>, entry: &AuditEntry, from: u64) -> Result<(), Failure> {
+fn verify_entry(before: Option<&AuditEntry>, entry: &AuditEntry, from: u64) -> Result<(), CommandError> {
     let damaged = |why: &str| {
         let text = format!("audit log, entry {}: {why}; the store has been modified", entry.sequence);
-        Err(Failure::new(Code::Data, text))
+        Err(CommandError::new(FailureCode::Data, text))
     };
     let expected = before.map_or(from, |before| before.sequence + 1);
     if entry.sequence != expected {
         return damaged(&format!("expected entry {expected}"));
     }
-    let Ok(parsed) = serde_json::from_str::<Entry>(&entry.body) else {
+    let Ok(parsed) = serde_json::from_str::<AuditRecord>(&entry.body) else {
         return damaged("it cannot be read");
     };
     if digest(&entry.body) != entry.digest || before.is_some_and(|before| parsed.previous != before.digest) {
@@ -68,7 +68,7 @@ fn as_json(entry: &AuditEntry) -> Value {
 }
 
 fn as_text(entry: &AuditEntry) -> String {
-    let Ok(parsed) = serde_json::from_str::<Entry>(&entry.body) else { return entry.body.clone() };
+    let Ok(parsed) = serde_json::from_str::<AuditRecord>(&entry.body) else { return entry.body.clone() };
     let action = json!(parsed.action);
     format!(
         "{:>6}  {}  {:<24} {:<14} {}  {}{}",
@@ -99,8 +99,8 @@ mod tests {
     fn a_changed_or_missing_line_is_found() {
         let first = entry(0, "");
         let second = entry(1, &first.digest);
-        check(None, &first, 0).unwrap();
-        check(Some(&first), &second, 0).unwrap();
+        verify_entry(None, &first, 0).unwrap();
+        verify_entry(Some(&first), &second, 0).unwrap();
         let changed = AuditEntry { body: second.body.replace("anna", "bert"), ..second.clone() };
         let forged = AuditEntry { digest: digest(&changed.body), ..changed.clone() };
         for (before, bad) in [
@@ -109,8 +109,8 @@ mod tests {
             (Some(&first), &entry(2, &first.digest)),
             (None, &AuditEntry { body: "x".into(), digest: digest("x"), sequence: 0 }),
         ] {
-            let failure = check(before, bad, 0).unwrap_err();
-            assert_eq!(failure.code, Code::Data);
+            let failure = verify_entry(before, bad, 0).unwrap_err();
+            assert_eq!(failure.code, FailureCode::Data);
             assert!(failure.message.contains("audit log"), "{failure}");
         }
         assert!(as_text(&second).contains("operator anna") && as_text(&second).contains("worker w"));

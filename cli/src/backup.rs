@@ -4,8 +4,8 @@
 //! renamed into place, so an interrupted backup leaves the previous one intact.
 
 use crate::{
-    client::{Operator, Remote},
-    exit::{Code, Failure},
+    client::{OperatorConnection, RemoteArgs},
+    exit::{CommandError, FailureCode},
     output, table,
 };
 use proto::{
@@ -34,42 +34,44 @@ const DATABASE: &str = "starling.redb";
 ///
 /// JSON fields: folder, runs, vectors, new_vectors, bytes.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BackupArgs {
     /// Backup folder, created if it does not exist
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
     #[command(flatten)]
-    remote: Remote,
+    remote: RemoteArgs,
 }
 
 /// Creates or updates the backup.
-pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) async fn main(args: &BackupArgs) -> Result<(), CommandError> {
     let vectors = args.to.join("vectors");
     let database = args.to.join(DATABASE);
-    let failed = |error: io::Error| Failure::new(Code::Create, format!("{}: {error}", args.to.display()));
+    let failed =
+        |error: io::Error| CommandError::new(FailureCode::Create, format!("{}: {error}", args.to.display()));
     if args.to.join("holder").exists() {
         let text =
             format!("{} is the data directory of a coordinator; choose another folder", args.to.display());
-        return Err(Failure::new(Code::Create, text));
+        return Err(CommandError::new(FailureCode::Create, text));
     }
     let is_other =
         args.to.exists() && !database.exists() && fs::read_dir(&args.to).map_err(failed)?.next().is_some();
     if is_other && !vectors.exists() {
         let text = format!("{} is not empty and holds no backup; choose another folder", args.to.display());
-        return Err(Failure::new(Code::Create, text));
+        return Err(CommandError::new(FailureCode::Create, text));
     }
     DirBuilder::new().recursive(true).mode(0o700).create(&vectors).map_err(failed)?;
     let known = digests(&vectors).map_err(failed)?;
     let request = BackupRequest { vectors: known.iter().map(|digest| digest.0.to_vec()).collect() };
-    let mut operator = Operator::connect(&args.remote.target).await?;
+    let mut operator = OperatorConnection::connect(&args.remote.target).await?;
     let mut parts = operator.back_up(request).await?;
-    let mut copy = Copy { folder: &args.to, file: None, needed: BTreeSet::new(), runs: 0, new: 0, bytes: 0 };
-    while !copy.take(next(&operator, &mut parts).await?).map_err(failed)? {}
+    let mut copy =
+        BackupWriter { folder: &args.to, file: None, needed: BTreeSet::new(), runs: 0, new: 0, bytes: 0 };
+    while !copy.write_part(next(&operator, &mut parts).await?).map_err(failed)? {}
     // Old vectors can only be removed once the new database is in place.
     for digest in known.difference(&copy.needed) {
         fs::remove_file(vectors.join(digest.to_string())).map_err(failed)?;
     }
-    let Copy { needed, runs, new, bytes, .. } = copy;
+    let BackupWriter { needed, runs, new, bytes, .. } = copy;
     if args.remote.json {
         return output::line(json!({
             "folder": args.to, "runs": runs, "vectors": needed.len(), "new_vectors": new, "bytes": bytes,
@@ -79,18 +81,21 @@ pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
     output::line(format!(
         "{} and {}, {new} of them new, in {} ({size} fetched); to restore, start a coordinator with this \
          folder as `data_dir`",
-        table::things(runs as usize, "run"),
-        table::things(needed.len(), "vector"),
+        table::pluralise(runs as usize, "run"),
+        table::pluralise(needed.len(), "vector"),
         args.to.display()
     ))
 }
 
-async fn next(operator: &Operator, parts: &mut Streaming<BackupPart>) -> Result<Body, Failure> {
+async fn next(
+    operator: &OperatorConnection,
+    parts: &mut Streaming<BackupPart>,
+) -> Result<Body, CommandError> {
     let part = parts.message().await.map_err(|status| operator.failure(&status))?;
     let body = part.and_then(|part| part.body);
     body.ok_or_else(|| {
-        Failure::new(
-            Code::Unavailable,
+        CommandError::new(
+            FailureCode::Unavailable,
             "the coordinator closed the connection before the \
         backup was complete",
         )
@@ -107,7 +112,7 @@ fn digests(folder: &Path) -> io::Result<BTreeSet<Digest>> {
 }
 
 /// A backup in progress.
-struct Copy<'a> {
+struct BackupWriter<'a> {
     folder: &'a Path,
     /// The file being received, with the running hash of its contents.
     file: Option<(BackupFile, NamedTempFile, blake3::Hasher)>,
@@ -117,9 +122,9 @@ struct Copy<'a> {
     bytes: u64,
 }
 
-impl Copy<'_> {
+impl BackupWriter<'_> {
     /// Writes the next part of the stream. Returns true if it was the last part.
-    fn take(&mut self, part: Body) -> io::Result<bool> {
+    fn write_part(&mut self, part: Body) -> io::Result<bool> {
         match part {
             Body::Start(start) => {
                 self.runs = start.runs;

@@ -2,10 +2,10 @@
 //! actionable error messages.
 
 use crate::{
-    exit::{Code, Failure, chain},
-    renewal::Held,
+    exit::{CommandError, FailureCode, error_chain},
+    renewal::ClientIdentity,
 };
-use identity::{Bundle, Outward};
+use identity::{IdentityBundle, ProxyDialer};
 use proto::{
     limits,
     nearest::nearest,
@@ -18,17 +18,17 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tonic::{Request, Status, transport::Channel};
-use worker::{access::Route, config::is_loopback};
+use worker::{access::CoordinatorRoute, config::is_loopback};
 
 /// Timeout for calls in which the coordinator may write a model of many gigabytes.
-const WRITING: Duration = Duration::from_mins(10);
+const MODEL_WRITE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The default coordinator address.
 pub(crate) const DEFAULT_URL: &str = "https://127.0.0.1:7077";
 
 /// The address of a coordinator and the identity to authenticate with.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Target {
+pub(crate) struct CoordinatorTarget {
     /// Coordinator URL; use http:// if it serves plaintext
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
     pub(crate) coordinator: String,
@@ -42,57 +42,63 @@ pub(crate) struct Target {
 
 /// Flags shared by all commands that call a coordinator.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Remote {
+pub(crate) struct RemoteArgs {
     #[command(flatten)]
-    pub(crate) target: Target,
+    pub(crate) target: CoordinatorTarget,
     /// Prints JSON instead of text, one object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
 
-/// A connection to a coordinator's `Operator` service.
+/// A connection to a coordinator's `OperatorConnection` service.
 #[derive(Debug, Clone)]
-pub(crate) struct Operator {
+pub(crate) struct OperatorConnection {
     pub(crate) client: OperatorClient<Channel>,
     access: AccessClient<Channel>,
     url: String,
 }
 
-impl Target {
+impl CoordinatorTarget {
     /// Returns the route to the coordinator and, with TLS, the identity to present.
-    pub(crate) fn route(&self) -> Result<(Route, Option<Held>), Failure> {
+    pub(crate) fn route(&self) -> Result<(CoordinatorRoute, Option<ClientIdentity>), CommandError> {
         let url = &self.coordinator;
-        let wrong = |why: &str| Failure::usage(format!("--coordinator {url}: {why}"));
+        let wrong = |why: &str| CommandError::usage(format!("--coordinator {url}: {why}"));
         let uri = url.parse::<tonic::transport::Uri>().ok();
         match uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri.host()?))) {
             Some(("http", host)) if self.insecure || is_loopback(host) => {
-                Ok((Route::plain(url, Arc::new(Outward::from_environment())), None))
+                Ok((CoordinatorRoute::plain(url, Arc::new(ProxyDialer::from_environment())), None))
             }
             Some(("http", _)) => Err(wrong(
                 "without encryption anyone on the network path could read and change models; expected \
                  https://HOST:PORT, or --insecure on a network that you trust",
             )),
             Some(("https", _)) => {
-                let held = self.held()?;
-                let (route, _) = Route::known(url, Arc::new(Outward::from_environment()), &held.bundle)
-                    .map_err(Failure::usage)?;
+                let held = self.load_identity()?;
+                let (route, _) = CoordinatorRoute::with_certificate(
+                    url,
+                    Arc::new(ProxyDialer::from_environment()),
+                    &held.bundle,
+                )
+                .map_err(CommandError::usage)?;
                 Ok((route, Some(held)))
             }
             _ => Err(wrong("expected https://HOST:PORT")),
         }
     }
 
-    fn held(&self) -> Result<Held, Failure> {
+    fn load_identity(&self) -> Result<ClientIdentity, CommandError> {
         let Some(file) = &self.identity else {
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "{} requires a client certificate: pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
                  creates the first operator's, `starling identity enrol` obtains others; use http:// for \
                  a coordinator that serves plaintext)",
                 self.coordinator
             )));
         };
-        let bundle = Bundle::load(file).map_err(Failure::usage)?;
-        let none = || Failure::new(Code::NotFound, format!("--identity {}: no such file", file.display()));
+        let bundle = IdentityBundle::load(file).map_err(CommandError::usage)?;
+        let none = || {
+            CommandError::new(FailureCode::NotFound, format!("--identity {}: no such file", file.display()))
+        };
         let bundle = bundle.ok_or_else(none)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let ended = bundle.identity().not_after;
@@ -103,26 +109,26 @@ impl Target {
                 file.display(),
                 crate::table::instant(ended)
             );
-            return Err(Failure::new(Code::Denied, text));
+            return Err(CommandError::new(FailureCode::Denied, text));
         }
-        Ok(Held { file: file.clone(), bundle })
+        Ok(ClientIdentity { file: file.clone(), bundle })
     }
 }
 
-impl Operator {
+impl OperatorConnection {
     /// Connects to the coordinator, with a timeout of 5 s.
-    pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
+    pub(crate) async fn connect(target: &CoordinatorTarget) -> Result<Self, CommandError> {
         let url = &target.coordinator;
         let (route, held) = target.route()?;
         let endpoint = route
             .endpoint()
-            .map_err(Failure::usage)?
+            .map_err(CommandError::usage)?
             .http2_keep_alive_interval(limits::HEARTBEAT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(limits::WINDOW_BYTES)
             .initial_connection_window_size(limits::WINDOW_BYTES);
         let channel = endpoint.connect_with_connector(route.connector()).await;
-        let channel = channel.map_err(|error| unreachable(url, &chain(&error)))?;
+        let channel = channel.map_err(|error| unreachable(url, &error_chain(&error)))?;
         if let Some(held) = held {
             held.renew_if_due(&route).await;
         }
@@ -132,25 +138,25 @@ impl Operator {
     }
 
     /// Converts a gRPC status into a user-facing error.
-    pub(crate) fn failure(&self, status: &Status) -> Failure {
+    pub(crate) fn failure(&self, status: &Status) -> CommandError {
         failure(&self.url, status)
     }
 
     /// Like `failure`, but lists the known runs if `run` does not exist.
-    pub(crate) async fn run_failure(&mut self, run: &str, status: &Status) -> Failure {
+    pub(crate) async fn run_failure(&mut self, run: &str, status: &Status) -> CommandError {
         if status.code() != tonic::Code::NotFound {
             return self.failure(status);
         }
         match self.runs().await {
             // The run exists, so the status refers to something else.
             Ok(runs) if runs.iter().any(|known| known.id == run || known.name == run) => self.failure(status),
-            Ok(runs) => Failure::new(Code::NotFound, unknown_run(run, &runs)),
+            Ok(runs) => CommandError::new(FailureCode::NotFound, unknown_run(run, &runs)),
             Err(failure) => failure,
         }
     }
 
-    pub(crate) async fn submit(&mut self, spec: String) -> Result<v1::RunSummary, Failure> {
-        let reply = self.client.submit_run(call(v1::SubmitRunRequest { spec })).await;
+    pub(crate) async fn submit(&mut self, spec: String) -> Result<v1::RunSummary, CommandError> {
+        let reply = self.client.submit_run(request_with_deadline(v1::SubmitRunRequest { spec })).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
@@ -160,10 +166,10 @@ impl Operator {
         &mut self,
         spec: String,
         first: First,
-    ) -> Result<v1::RunSummary, Failure> {
+    ) -> Result<v1::RunSummary, CommandError> {
         let from = if let First::Run(run) = &first { Some(run.clone()) } else { None };
-        let mut request = call(v1::SubmitRunFromRequest { spec, first: Some(first) });
-        request.set_timeout(WRITING);
+        let mut request = request_with_deadline(v1::SubmitRunFromRequest { spec, first: Some(first) });
+        request.set_timeout(MODEL_WRITE_TIMEOUT);
         match (self.client.submit_run_from(request).await, from) {
             (Ok(reply), _) => Ok(reply.into_inner()),
             (Err(status), Some(run)) => Err(self.run_failure(&run, &status).await),
@@ -175,18 +181,18 @@ impl Operator {
     pub(crate) async fn back_up(
         &mut self,
         request: v1::BackupRequest,
-    ) -> Result<tonic::Streaming<v1::BackupPart>, Failure> {
+    ) -> Result<tonic::Streaming<v1::BackupPart>, CommandError> {
         let reply = self.client.backup(request).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn runs(&mut self) -> Result<Vec<v1::RunSummary>, Failure> {
-        let reply = self.client.list_runs(call(v1::ListRunsRequest {})).await;
+    pub(crate) async fn runs(&mut self) -> Result<Vec<v1::RunSummary>, CommandError> {
+        let reply = self.client.list_runs(request_with_deadline(v1::ListRunsRequest {})).await;
         reply.map(|reply| reply.into_inner().runs).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn show(&mut self, run: &str) -> Result<v1::RunDetail, Failure> {
-        let reply = self.client.show_run(call(v1::RunRequest { run: run.to_owned() })).await;
+    pub(crate) async fn show(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {
+        let reply = self.client.show_run(request_with_deadline(v1::RunRequest { run: run.to_owned() })).await;
         match reply {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) => Err(self.run_failure(run, &status).await),
@@ -197,17 +203,17 @@ impl Operator {
         &mut self,
         run: &str,
         command: v1::RunCommand,
-    ) -> Result<v1::RunSummary, Failure> {
+    ) -> Result<v1::RunSummary, CommandError> {
         let request = v1::ControlRunRequest { run: run.to_owned(), command: command.into() };
-        match self.client.control_run(call(request)).await {
+        match self.client.control_run(request_with_deadline(request)).await {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) => Err(self.run_failure(run, &status).await),
         }
     }
 
-    pub(crate) async fn extend(&mut self, run: &str, rounds: u64) -> Result<v1::RunSummary, Failure> {
+    pub(crate) async fn extend(&mut self, run: &str, rounds: u64) -> Result<v1::RunSummary, CommandError> {
         let request = v1::ExtendRunRequest { run: run.to_owned(), rounds };
-        match self.client.extend_run(call(request)).await {
+        match self.client.extend_run(request_with_deadline(request)).await {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) => Err(self.run_failure(run, &status).await),
         }
@@ -217,11 +223,11 @@ impl Operator {
     pub(crate) async fn forget(
         &mut self,
         request: v1::ForgetWorkerRequest,
-    ) -> Result<v1::Retraining, Failure> {
+    ) -> Result<v1::Retraining, CommandError> {
         let run = request.run.clone();
-        let mut request = call(request);
+        let mut request = request_with_deadline(request);
         // The coordinator writes large models to disk before it replies.
-        request.set_timeout(WRITING);
+        request.set_timeout(MODEL_WRITE_TIMEOUT);
         match self.client.forget_worker(request).await {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
@@ -230,20 +236,22 @@ impl Operator {
                      common, and a coordinator of an older version has to be upgraded first",
                     self.url
                 );
-                Err(Failure::new(Code::Unavailable, text))
+                Err(CommandError::new(FailureCode::Unavailable, text))
             }
             Err(status) => Err(self.run_failure(&run, &status).await),
         }
     }
 
-    pub(crate) async fn workers(&mut self) -> Result<Vec<v1::WorkerSummary>, Failure> {
-        let reply = self.client.list_workers(call(v1::ListWorkersRequest {})).await;
+    pub(crate) async fn workers(&mut self) -> Result<Vec<v1::WorkerSummary>, CommandError> {
+        let reply = self.client.list_workers(request_with_deadline(v1::ListWorkersRequest {})).await;
         reply.map(|reply| reply.into_inner().workers).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn release(&mut self, worker: &str) -> Result<v1::WorkerSummary, Failure> {
-        let reply =
-            self.client.release_worker(call(v1::ReleaseWorkerRequest { worker: worker.to_owned() })).await;
+    pub(crate) async fn release(&mut self, worker: &str) -> Result<v1::WorkerSummary, CommandError> {
+        let reply = self
+            .client
+            .release_worker(request_with_deadline(v1::ReleaseWorkerRequest { worker: worker.to_owned() }))
+            .await;
         let status = match reply {
             Ok(reply) => return Ok(reply.into_inner()),
             Err(status) => status,
@@ -257,72 +265,79 @@ impl Operator {
         } else {
             format!("known: {}", known.join(", "))
         };
-        Err(Failure::new(Code::NotFound, format!("no worker `{worker}`; {known}")))
+        Err(CommandError::new(FailureCode::NotFound, format!("no worker `{worker}`; {known}")))
     }
 
-    pub(crate) async fn ledgers(&mut self, dataset: &str) -> Result<Vec<v1::Ledger>, Failure> {
+    pub(crate) async fn ledgers(&mut self, dataset: &str) -> Result<Vec<v1::Ledger>, CommandError> {
         let request = v1::ReadLedgersRequest { dataset: dataset.to_owned() };
-        let reply = self.client.read_ledgers(call(request)).await;
+        let reply = self.client.read_ledgers(request_with_deadline(request)).await;
         reply.map(|reply| reply.into_inner().ledgers).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn reset_ledger(&mut self, dataset: &str, reason: &str) -> Result<v1::Ledger, Failure> {
+    pub(crate) async fn reset_ledger(
+        &mut self,
+        dataset: &str,
+        reason: &str,
+    ) -> Result<v1::Ledger, CommandError> {
         let request = v1::ResetLedgerRequest { dataset: dataset.to_owned(), reason: reason.to_owned() };
-        let reply = self.client.reset_ledger(call(request)).await;
+        let reply = self.client.reset_ledger(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
     pub(crate) async fn create_token(
         &mut self,
         request: v1::CreateTokenRequest,
-    ) -> Result<v1::JoinToken, Failure> {
-        let reply = self.access.create_token(call(request)).await;
+    ) -> Result<v1::JoinToken, CommandError> {
+        let reply = self.access.create_token(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn identities(&mut self) -> Result<v1::IdentityList, Failure> {
-        let reply = self.access.list_identities(call(v1::ListIdentitiesRequest {})).await;
+    pub(crate) async fn identities(&mut self) -> Result<v1::IdentityList, CommandError> {
+        let reply = self.access.list_identities(request_with_deadline(v1::ListIdentitiesRequest {})).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
     pub(crate) async fn revoke(
         &mut self,
         request: v1::RevokeIdentityRequest,
-    ) -> Result<v1::IdentitySummary, Failure> {
-        let reply = self.access.revoke_identity(call(request)).await;
+    ) -> Result<v1::IdentitySummary, CommandError> {
+        let reply = self.access.revoke_identity(request_with_deadline(request)).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    pub(crate) async fn audit(&mut self, from: u64) -> Result<tonic::Streaming<v1::AuditEntry>, Failure> {
+    pub(crate) async fn audit(
+        &mut self,
+        from: u64,
+    ) -> Result<tonic::Streaming<v1::AuditEntry>, CommandError> {
         let reply = self.access.read_audit(v1::ReadAuditRequest { from }).await;
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 }
 
 /// Converts a gRPC status into a user-facing error with the matching exit code.
-pub(crate) fn failure(url: &str, status: &Status) -> Failure {
+pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
     use tonic::Code as Grpc;
     let text = status.message();
     match status.code() {
-        Grpc::InvalidArgument => Failure::usage(text),
-        Grpc::NotFound => Failure::new(Code::NotFound, text),
+        Grpc::InvalidArgument => CommandError::usage(text),
+        Grpc::NotFound => CommandError::new(FailureCode::NotFound, text),
         Grpc::FailedPrecondition | Grpc::AlreadyExists | Grpc::ResourceExhausted => {
-            Failure::new(Code::Failed, text)
+            CommandError::new(FailureCode::Failed, text)
         }
-        Grpc::Unauthenticated | Grpc::PermissionDenied => Failure::new(Code::Denied, text),
+        Grpc::Unauthenticated | Grpc::PermissionDenied => CommandError::new(FailureCode::Denied, text),
         Grpc::Unavailable | Grpc::DeadlineExceeded | Grpc::Cancelled | Grpc::Unknown => {
-            unreachable(url, &chain(status))
+            unreachable(url, &error_chain(status))
         }
-        Grpc::Unimplemented => Failure::new(
-            Code::Unavailable,
+        Grpc::Unimplemented => CommandError::new(
+            FailureCode::Unavailable,
             format!("{url} is not a coordinator of this version of starling: {text}"),
         ),
-        code => Failure::internal(format!("{code}: {text}")),
+        code => CommandError::internal(format!("{code}: {text}")),
     }
 }
 
 /// Wraps a message in a unary request with the protocol's standard deadline.
-fn call<T>(message: T) -> Request<T> {
+fn request_with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limits::CALL);
     request
@@ -338,13 +353,13 @@ fn unknown_run(run: &str, runs: &[v1::RunSummary]) -> String {
     format!("no run `{run}`; known: {}{near}", ids.join(", "))
 }
 
-fn unreachable(url: &str, why: &str) -> Failure {
+fn unreachable(url: &str, why: &str) -> CommandError {
     let text = format!(
         "no coordinator answers at {url} ({why}); check that `starling coordinator` is running there, that \
          host and port are right (--coordinator or STARLING_COORDINATOR), and that no firewall blocks the \
          connection"
     );
-    Failure::new(Code::Unavailable, text)
+    CommandError::new(FailureCode::Unavailable, text)
 }
 
 #[cfg(test)]
@@ -363,13 +378,13 @@ mod tests {
     async fn a_wrong_address_is_told_from_an_absent_coordinator() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         for (url, code, want) in [
-            ("https://127.0.0.1:1", Code::Usage, "--identity"),
-            ("127.0.0.1:7077", Code::Usage, "https://HOST:PORT"),
-            ("http://far.example:7077", Code::Usage, "--insecure"),
-            (&format!("http://{free}"), Code::Unavailable, "starling coordinator"),
+            ("https://127.0.0.1:1", FailureCode::Usage, "--identity"),
+            ("127.0.0.1:7077", FailureCode::Usage, "https://HOST:PORT"),
+            ("http://far.example:7077", FailureCode::Usage, "--insecure"),
+            (&format!("http://{free}"), FailureCode::Unavailable, "starling coordinator"),
         ] {
-            let target = Target { coordinator: url.to_owned(), identity: None, insecure: false };
-            let failure = Operator::connect(&target).await.unwrap_err();
+            let target = CoordinatorTarget { coordinator: url.to_owned(), identity: None, insecure: false };
+            let failure = OperatorConnection::connect(&target).await.unwrap_err();
             assert_eq!(failure.code, code, "{failure}");
             assert!(failure.message.contains(want) && failure.message.contains(url), "{failure}");
         }

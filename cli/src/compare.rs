@@ -1,7 +1,7 @@
 //! `starling compare`: compares runs in a table, aggregating over seeds.
 
-use crate::{exit::Failure, output};
-use experiments::compare::{AccuracyCurve, Comparison, Question, csv, svg};
+use crate::{exit::CommandError, output};
+use experiments::compare::{AccuracyCurve, Comparison, ComparisonOptions, csv, svg};
 use std::path::PathBuf;
 
 /// Compares the results of simulations, sweeps and demos.
@@ -23,12 +23,12 @@ use std::path::PathBuf;
 /// at_equal fields are summaries with mean, sd (null for one seed) and n (seeds that have a value).
 #[derive(Debug, clap::Args)]
 #[allow(clippy::struct_excessive_bools, reason = "flags are booleans")]
-pub(crate) struct Args {
+pub(crate) struct CompareArgs {
     /// Output folders of simulations, sweeps or demos
     #[arg(required = true, value_name = "OUT")]
     folders: Vec<PathBuf>,
     /// Target accuracy, e.g. 0.8
-    #[arg(long, value_name = "SHARE", value_parser = share)]
+    #[arg(long, value_name = "SHARE", value_parser = parse_fraction)]
     target: Option<f64>,
     /// Averages final values over the last N evaluated rounds
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
@@ -52,10 +52,10 @@ pub(crate) struct Args {
     plot: Option<PathBuf>,
     /// Accuracy to plot
     #[arg(long, value_enum, value_name = "WHAT", default_value = "held-out", requires = "plot")]
-    of: What,
+    of: AccuracyCurveArg,
     /// Table format; csv has one row per seed, with all settings that differ
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "text", conflicts_with = "json")]
-    format: Format,
+    format: TableFormat,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
@@ -63,7 +63,7 @@ pub(crate) struct Args {
 
 /// Output format of the comparison table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
+enum TableFormat {
     /// Aligned columns for a terminal
     Text,
     /// Comma-separated values for pandas and spreadsheets
@@ -74,21 +74,21 @@ enum Format {
     Markdown,
 }
 
-fn share(text: &str) -> Result<f64, String> {
+fn parse_fraction(text: &str) -> Result<f64, String> {
     let share = text.parse::<f64>().ok().filter(|share| *share > 0.0 && *share <= 1.0);
     share.ok_or_else(|| format!("`{text}`: expected a fraction above 0 and at most 1, e.g. 0.8"))
 }
 
 /// Runs `starling compare`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    if args.equal && args.format != Format::Text {
-        return Err(Failure::usage("--equal only supports text output; remove --format"));
+pub(crate) fn main(args: &CompareArgs) -> Result<(), CommandError> {
+    if args.equal && args.format != TableFormat::Text {
+        return Err(CommandError::usage("--equal only supports text output; remove --format"));
     }
     if let Some(file) = &args.plot {
-        output::warn_of_ending(file, "SVG", &["pdf", "png", "jpg", "jpeg", "eps"]);
+        output::warn_on_extension_mismatch(file, "SVG", &["pdf", "png", "jpg", "jpeg", "eps"]);
     }
     let compared = Comparison::read(&args.folders, output::note)?;
-    let question = Question {
+    let question = ComparisonOptions {
         target: args.target,
         last: args.last as usize,
         worst: args.worst,
@@ -100,22 +100,22 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         let drawn = svg(&compared, args.of.into(), args.target)?;
         output::write_file(file, true, &[drawn.as_bytes()])?;
     }
-    compared.doubts().into_iter().chain(report.notes()).for_each(output::note);
+    compared.warnings().into_iter().chain(report.notes()).for_each(output::note);
     if args.json {
         return output::line(report.json());
     }
     output::line(match args.format {
-        Format::Text => report.sheet().plain(),
-        Format::Csv => csv(&report.csv())?,
-        Format::Latex => report.sheet().latex(),
-        Format::Markdown => report.sheet().markdown(),
+        TableFormat::Text => report.table().plain(),
+        TableFormat::Csv => csv(&report.csv())?,
+        TableFormat::Latex => report.table().latex(),
+        TableFormat::Markdown => report.table().markdown(),
     })?;
-    if args.equal { output::line(format!("\n{}", compared.equal())) } else { Ok(()) }
+    if args.equal { output::line(format!("\n{}", compared.equal_budget_table())) } else { Ok(()) }
 }
 
 /// The model and data set whose accuracy is plotted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum What {
+enum AccuracyCurveArg {
     /// Global model on the held-out set
     HeldOut,
     /// Global model on the clients' held-out data
@@ -124,12 +124,12 @@ enum What {
     Personal,
 }
 
-impl From<What> for AccuracyCurve {
-    fn from(value: What) -> Self {
+impl From<AccuracyCurveArg> for AccuracyCurve {
+    fn from(value: AccuracyCurveArg) -> Self {
         match value {
-            What::HeldOut => Self::HeldOut,
-            What::Clients => Self::Clients,
-            What::Personal => Self::Personal,
+            AccuracyCurveArg::HeldOut => Self::HeldOut,
+            AccuracyCurveArg::Clients => Self::Clients,
+            AccuracyCurveArg::Personal => Self::Personal,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! An unknown key is an error in every layer, because a silently ignored typo can go unnoticed for weeks. The
 //! error names the key's source and suggests the closest known key.
 
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use figment::{
     Figment, Metadata, Profile, Provider,
     error::Kind,
@@ -37,11 +37,11 @@ impl Provider for FileText<'_> {
 
 /// The merged layers of a configuration.
 #[derive(Debug, Clone)]
-pub(crate) struct Layers(Figment);
+pub(crate) struct ConfigLayers(Figment);
 
-impl Layers {
+impl ConfigLayers {
     /// Reads the file, which must exist, and overlays the environment.
-    pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
+    pub(crate) fn read(file: &Path) -> Result<Self, CommandError> {
         Self::with_environment(file, Env::prefixed(ENV_PREFIX).split("__"))
     }
 
@@ -50,7 +50,7 @@ impl Layers {
         Self(Figment::from(Env::prefixed(ENV_PREFIX).split("__")))
     }
 
-    fn with_environment(file: &Path, environment: impl Provider) -> Result<Self, Failure> {
+    fn with_environment(file: &Path, environment: impl Provider) -> Result<Self, CommandError> {
         let text = crate::output::read_settings(file)?;
         Ok(Self(Figment::from(FileText { file, text }).merge(environment)))
     }
@@ -64,13 +64,13 @@ impl Layers {
     }
 
     /// Deserialises the configuration into `T`, which must deny unknown fields.
-    pub(crate) fn extract<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+    pub(crate) fn extract<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
         self.0.extract().map_err(|error| self.failure(error, &[]))
     }
 
     /// Deserialises the keys in `own` into `A` and all other keys into `B`. Both must deny unknown fields,
     /// which rules out `#[serde(flatten)]`.
-    pub(crate) fn extract_split<A, B>(&self, own: &[&'static str]) -> Result<(A, B), Failure>
+    pub(crate) fn extract_split<A, B>(&self, own: &[&'static str]) -> Result<(A, B), CommandError>
     where
         A: DeserializeOwned,
         B: DeserializeOwned,
@@ -86,12 +86,13 @@ impl Layers {
     }
 
     /// Converts configuration errors into a failure with one line per error.
-    fn failure(&self, error: figment::Error, also_known: &[&'static str]) -> Failure {
-        let sentences: Vec<String> = error.into_iter().map(|one| self.sentence(&one, also_known)).collect();
-        Failure::usage(sentences.join("\n       "))
+    fn failure(&self, error: figment::Error, also_known: &[&'static str]) -> CommandError {
+        let sentences: Vec<String> =
+            error.into_iter().map(|one| self.describe_error(&one, also_known)).collect();
+        CommandError::usage(sentences.join("\n       "))
     }
 
-    fn sentence(&self, error: &figment::Error, also_known: &[&'static str]) -> String {
+    fn describe_error(&self, error: &figment::Error, also_known: &[&'static str]) -> String {
         let mut path: Vec<&str> = error.path.iter().map(String::as_str).collect();
         let text = match &error.kind {
             Kind::UnknownField(field, known) => {
@@ -106,7 +107,7 @@ impl Layers {
             Kind::UnknownVariant(given, known) => format!("`{given}` is not known{}", suggest(given, known)),
             Kind::MissingField(field) => format!("the key `{field}` is missing"),
             Kind::InvalidType(found, wanted) | Kind::InvalidValue(found, wanted) => {
-                format!("found {found}, expected {}", plainly(wanted, &path))
+                format!("found {found}, expected {}", describe_expected_type(wanted, &path))
             }
             Kind::Message(message) => proto::nearest::explain(message),
             other => other.to_string(),
@@ -123,7 +124,7 @@ impl Layers {
 }
 
 /// Rephrases serde's expected type in TOML terms. `path` is the key with the wrong value.
-fn plainly(wanted: &str, path: &[&str]) -> String {
+fn describe_expected_type(wanted: &str, path: &[&str]) -> String {
     match path {
         // These tables need a name level above `kind`, which users often forget.
         [parent, _] if wanted.contains("tagged enum") => {
@@ -155,7 +156,7 @@ fn origin(metadata: &Metadata, path: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Code;
+    use crate::exit::FailureCode;
     use serde::Deserialize;
     use std::collections::BTreeMap;
 
@@ -164,7 +165,7 @@ mod tests {
     struct Own {
         listen: String,
         #[serde(default)]
-        data: BTreeMap<String, data::Source>,
+        data: BTreeMap<String, data::DataSource>,
     }
 
     #[derive(Debug, Deserialize, PartialEq)]
@@ -178,14 +179,14 @@ mod tests {
     const GOOD: &str =
         "listen = \"a\"\ndata_dir = \"d\"\nuploads_in_flight = 1\n[data.x]\nkind = \"digits\"\ntrain = 5\n";
 
-    fn read(text: &str, environment: &[(&str, &str)]) -> Result<(Own, Rest), Failure> {
+    fn read(text: &str, environment: &[(&str, &str)]) -> Result<(Own, Rest), CommandError> {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("c.toml");
         std::fs::write(&file, text).unwrap();
         let given = environment
             .iter()
             .fold(Figment::new(), |all, (key, value)| all.merge(Serialized::default(key, value)));
-        Layers::with_environment(&file, given)?
+        ConfigLayers::with_environment(&file, given)?
             .flag("uploads_in_flight", Some(7))
             .extract_split(&["listen", "data"])
     }
@@ -210,7 +211,7 @@ mod tests {
             ("[data.x]", "[data]", ["c.toml", "`data.kind`", "such as `[data.NAME]`"]),
         ] {
             let error = read(&GOOD.replacen(from, to, 1), &[]).unwrap_err();
-            assert_eq!(error.code, Code::Usage);
+            assert_eq!(error.code, FailureCode::Usage);
             for want in wants {
                 assert!(error.message.contains(want), "{to}: {error}");
             }
@@ -219,8 +220,8 @@ mod tests {
 
     #[test]
     fn a_missing_file_is_not_an_empty_one() {
-        let error = Layers::read(Path::new("no/such/file.toml")).unwrap_err();
-        assert_eq!(error.code, Code::NotFound);
+        let error = ConfigLayers::read(Path::new("no/such/file.toml")).unwrap_err();
+        assert_eq!(error.code, FailureCode::NotFound);
         assert!(error.message.contains("no/such/file.toml"), "{error}");
     }
 }

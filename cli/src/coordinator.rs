@@ -1,27 +1,28 @@
 //! `starling coordinator`: configures the coordinator process, runs it and shuts it down cleanly.
 
 use crate::{
-    config::Layers,
-    exit::{Code, Failure},
-    host::Host,
-    life::{self, LifeArgs},
+    config::ConfigLayers,
+    exit::{CommandError, FailureCode},
+    lifecycle::{self, ShutdownArgs},
     log::{self, LogArgs},
-    missing, notify, output,
+    missing_data,
+    model_host::EngineHost,
+    output, systemd,
 };
-use data::{DataInfo, Source};
+use data::{DataInfo, DataSource};
 use identity::Listen;
 use serde::Deserialize;
 use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
-use training::objective::Command;
+use training::objective::ProcessCommand;
 
 /// Runs a coordinator until it receives SIGTERM or SIGINT.
 ///
 /// Flags override environment variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), which override the
 /// configuration file.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct CoordinatorArgs {
     /// Configuration file (TOML); see deploy/samples/coordinator.toml
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -49,13 +50,13 @@ pub(crate) struct Args {
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
-    life: LifeArgs,
+    life: ShutdownArgs,
 }
 
 /// Process-level configuration keys. All other keys belong to `::coordinator::Config`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Settings {
+pub(crate) struct CoordinatorSettings {
     /// Address to listen on.
     pub(crate) listen: SocketAddr,
     /// Serves without encryption or authentication. Default: false.
@@ -65,18 +66,18 @@ pub(crate) struct Settings {
     /// Number of threads for evaluation on held-out data. The default, 0, uses one per core.
     pub(crate) threads: usize,
     /// Data sets on this machine whose held-out split is used for evaluation, by name.
-    pub(crate) data: BTreeMap<String, Source>,
+    pub(crate) data: BTreeMap<String, DataSource>,
     /// Input shapes of data sets that only the workers have, by name.
     pub(crate) shapes: BTreeMap<String, DataInfo>,
     /// Commands that compute the server step of custom algorithms that cannot be expressed as formulas, by
     /// algorithm name.
-    pub(crate) rules: BTreeMap<String, Command>,
+    pub(crate) rules: BTreeMap<String, ProcessCommand>,
 }
 
-/// The keys of `Settings`.
-const OWN: &[&str] = &["listen", "plaintext", "insecure", "threads", "data", "shapes", "rules"];
+/// The keys of `CoordinatorSettings`.
+const PROCESS_KEYS: &[&str] = &["listen", "plaintext", "insecure", "threads", "data", "shapes", "rules"];
 
-impl Default for Settings {
+impl Default for CoordinatorSettings {
     fn default() -> Self {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 7077)),
@@ -90,20 +91,20 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
-    pub(crate) fn check(&self, has_tls: bool) -> Result<(), Failure> {
+impl CoordinatorSettings {
+    pub(crate) fn check(&self, has_tls: bool) -> Result<(), CommandError> {
         match (self.plaintext, has_tls) {
             (false, true) => Ok(()),
             (true, true) => {
-                Err(Failure::usage("`plaintext` and [tls] exclude each other; remove one of them"))
+                Err(CommandError::usage("`plaintext` and [tls] exclude each other; remove one of them"))
             }
-            (false, false) => Err(Failure::usage(
+            (false, false) => Err(CommandError::usage(
                 "there is no [tls] section: make a certificate authority with `starling ca init --dir ca` and \
                  name its file as `authority` under [tls], or serve without encryption on loopback with \
                  `plaintext = true` or --plaintext",
             )),
             (true, false) if self.insecure || self.listen.ip().is_loopback() => Ok(()),
-            (true, false) => Err(Failure::usage(format!(
+            (true, false) => Err(CommandError::usage(format!(
                 "listen: {} can be reached from other machines, and `plaintext` is set: anyone on the \
                  network path could read and change models. Use [tls], listen on 127.0.0.1, or accept that with \
                  `insecure = true` or --insecure on a network that you trust",
@@ -114,42 +115,45 @@ impl Settings {
 }
 
 /// Extracts and validates the coordinator's configuration.
-pub(crate) fn configure(layers: &Layers) -> Result<(Settings, ::coordinator::Config), Failure> {
-    let (settings, config): (Settings, ::coordinator::Config) = layers.extract_split(OWN)?;
+pub(crate) fn configure(
+    layers: &ConfigLayers,
+) -> Result<(CoordinatorSettings, ::coordinator::Config), CommandError> {
+    let (settings, config): (CoordinatorSettings, ::coordinator::Config) =
+        layers.extract_split(PROCESS_KEYS)?;
     let has_tls = config.tls.is_some();
     settings.check(has_tls)?;
-    config.page.as_ref().map_or(Ok(()), |page| page.check(has_tls)).map_err(Failure::usage)?;
+    config.page.as_ref().map_or(Ok(()), |page| page.check(has_tls)).map_err(CommandError::usage)?;
     Ok((settings, config))
 }
 
 /// A listener that notifies systemd of readiness on the first `accept`. By then the store is open and its
 /// runs have been resumed.
-pub(crate) struct Announced {
+pub(crate) struct NotifyingListener {
     listener: TcpListener,
     is_told: bool,
 }
 
-impl Announced {
+impl NotifyingListener {
     pub(crate) fn new(listener: TcpListener) -> Self {
         Self { listener, is_told: false }
     }
 }
 
-impl Listen for Announced {
+impl Listen for NotifyingListener {
     type Io = TcpStream;
 
     async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
         if !std::mem::replace(&mut self.is_told, true) {
-            notify::ready();
+            systemd::ready();
         }
         Listen::accept(&mut self.listener).await
     }
 }
 
 /// Runs the coordinator until it is asked to stop.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &CoordinatorArgs) -> Result<(), CommandError> {
     log::init(&args.log)?;
-    let layers = Layers::read(&args.config)?
+    let layers = ConfigLayers::read(&args.config)?
         .flag("listen", args.listen)
         .flag("data_dir", args.data_dir.as_ref())
         .flag("plaintext", args.plaintext.then_some(true))
@@ -164,12 +168,16 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         given => given,
     };
-    missing::warn(&settings.data);
-    let host = Arc::new(Host::new(settings.data, settings.shapes, threads).with_rules(settings.rules));
-    let open_files = life::raise_file_limit();
-    life::runtime()?.block_on(async {
-        let cannot =
-            |error| Failure::new(Code::Unavailable, format!("cannot listen on {}: {error}", settings.listen));
+    missing_data::warn(&settings.data);
+    let host = Arc::new(EngineHost::new(settings.data, settings.shapes, threads).with_rules(settings.rules));
+    let open_files = lifecycle::raise_file_limit();
+    lifecycle::runtime()?.block_on(async {
+        let cannot = |error| {
+            CommandError::new(
+                FailureCode::Unavailable,
+                format!("cannot listen on {}: {error}", settings.listen),
+            )
+        };
         let listener = TcpListener::bind(settings.listen).await.map_err(cannot)?;
         let address = listener.local_addr().map_err(cannot)?;
         tracing::info!(%address, data_dir = %config.data_dir.display(), open_files, "listening");
@@ -177,16 +185,16 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
             output::write_file(file, true, &[address.to_string().as_bytes()])?;
         }
         let page = ::coordinator::bind_page(&config).await;
-        let page = page.map_err(|error| Failure::new(Code::Unavailable, error))?;
+        let page = page.map_err(|error| CommandError::new(FailureCode::Unavailable, error))?;
         if let (Some(file), Some(page)) = (&args.page_address_file, &page) {
-            let address = page.local_addr().map_err(Failure::internal)?;
+            let address = page.local_addr().map_err(CommandError::internal)?;
             output::write_file(file, true, &[address.to_string().as_bytes()])?;
         }
         let stop = CancellationToken::new();
         let shutdown = stop.clone().cancelled_owned();
-        let listener = Announced::new(listener);
+        let listener = NotifyingListener::new(listener);
         let work = ::coordinator::serve_with_page(config, host, listener, page, shutdown);
-        life::supervise(args.life, stop, work).await
+        lifecycle::supervise(args.life, stop, work).await
     })
 }
 
@@ -196,17 +204,17 @@ mod tests {
 
     #[test]
     fn plaintext_for_others_must_be_asked_for() {
-        let secret = Settings::default();
+        let secret = CoordinatorSettings::default();
         secret.check(true).unwrap();
         let failure = secret.check(false).unwrap_err();
         assert!(failure.message.contains("starling ca init"), "{failure}");
-        let local = Settings { plaintext: true, ..secret };
+        let local = CoordinatorSettings { plaintext: true, ..secret };
         local.check(false).unwrap();
         local.check(true).unwrap_err();
-        let open = Settings { listen: SocketAddr::from(([0, 0, 0, 0], 7077)), ..local };
+        let open = CoordinatorSettings { listen: SocketAddr::from(([0, 0, 0, 0], 7077)), ..local };
         let failure = open.check(false).unwrap_err();
-        assert_eq!(failure.code, Code::Usage);
+        assert_eq!(failure.code, FailureCode::Usage);
         assert!(failure.message.contains("--insecure") && failure.message.contains("[tls]"), "{failure}");
-        Settings { insecure: true, ..open }.check(false).unwrap();
+        CoordinatorSettings { insecure: true, ..open }.check(false).unwrap();
     }
 }

@@ -1,15 +1,15 @@
 //! Arguments shared by the worker and peer daemons.
 
 use crate::{
-    config::Layers,
-    exit::Failure,
-    life::LifeArgs,
+    config::ConfigLayers,
+    exit::CommandError,
+    lifecycle::ShutdownArgs,
     log::{self, LogArgs},
 };
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Daemon {
+pub(crate) struct DaemonArgs {
     /// Configuration file (TOML); see worker.toml or peer.toml in deploy/samples. Optional if a training
     /// script starts this process
     #[arg(long, value_name = "FILE", required_unless_present = "name")]
@@ -26,15 +26,17 @@ pub(crate) struct Daemon {
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
-    pub(crate) life: LifeArgs,
+    pub(crate) life: ShutdownArgs,
 }
 
-impl Daemon {
+impl DaemonArgs {
     /// Initialises logging and reads the configuration, with these flags as overrides.
-    pub(crate) fn layers(&self) -> Result<Layers, Failure> {
+    pub(crate) fn layers(&self) -> Result<ConfigLayers, CommandError> {
         log::init(&self.log)?;
-        let layers =
-            self.config.as_ref().map_or_else(|| Ok(Layers::without_file()), |file| Layers::read(file));
+        let layers = self
+            .config
+            .as_ref()
+            .map_or_else(|| Ok(ConfigLayers::without_file()), |file| ConfigLayers::read(file));
         Ok(layers?
             .flag("name", self.name.as_ref())
             .flag("state_dir", self.state_dir.as_ref())

@@ -1,13 +1,13 @@
 //! `starling data`: loads a data set as a run would and prints a summary.
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    reading::Reading,
+    read_options::ReadOptionArgs,
     table,
 };
-use data::{Both, Dataset, Keys};
-use proto::spec::{DataSpec, schema::Size};
+use data::{ClientKeys, Dataset, TrainTestSplit};
+use proto::spec::{DataSpec, schema::ImageSize};
 use serde_json::{Map, json};
 use std::{path::PathBuf, time::Instant};
 
@@ -22,11 +22,11 @@ const SHOWN: usize = 5;
 /// JSON fields: name, line (the summary), notes, training and held_out (example counts), clients (training
 /// examples per natural client, or null), seconds, digest (with --digest).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct DataArgs {
     /// Data file or folder
     data: PathBuf,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptionArgs,
     /// Height and width to resize images to, if their sizes differ
     #[arg(long, value_name = "PIXELS", value_parser = clap::value_parser!(u16).range(1..))]
     size: Option<u16>,
@@ -42,16 +42,16 @@ pub(crate) struct Args {
 }
 
 /// Runs `starling data`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &DataArgs) -> Result<(), CommandError> {
     let began = Instant::now();
-    let path = args
-        .data
-        .canonicalize()
-        .map_err(|error| Failure::new(Code::NotFound, format!("{}: {error}", args.data.display())))?;
-    let unreadable = |error: data::DataError| Failure::new(Code::Data, error);
+    let path = args.data.canonicalize().map_err(|error| {
+        CommandError::new(FailureCode::NotFound, format!("{}: {error}", args.data.display()))
+    })?;
+    let unreadable = |error: data::DataError| CommandError::new(FailureCode::Data, error);
     let (name, source) = data::detect(&path).map_err(unreadable)?;
-    let run = DataSpec { size: args.size.map(Size::Square), sequence: args.sequence, ..DataSpec::default() };
-    let Both { train, test, notes } =
+    let run =
+        DataSpec { size: args.size.map(ImageSize::Square), sequence: args.sequence, ..DataSpec::default() };
+    let TrainTestSplit { train, test, notes } =
         source.with_keys(&args.reading.keys()?).load_both(&run).map_err(unreadable)?;
     let digest = args.digest.then(|| [train.digest(), test.digest(), train.context_digest()].concat());
     let clients = clients(&train);
@@ -60,11 +60,12 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         let clients =
             clients.map(|all| all.into_iter().map(|(name, n)| (name, n.into())).collect::<Map<_, _>>());
         return output::line(json!({
-            "name": name, "line": train.line(), "notes": notes, "training": train.len(), "held_out": test.len(),
+            "name": name, "line": train.summary(), "notes": notes, "training": train.len(), "held_out": test.len(),
             "clients": clients, "seconds": seconds, "digest": digest,
         }));
     }
-    let line = notes.iter().fold(train.line().unwrap_or("read").to_owned(), |text, note| text + "; " + note);
+    let line =
+        notes.iter().fold(train.summary().unwrap_or("read").to_owned(), |text, note| text + "; " + note);
     let mut pairs = vec![("training", train.len().to_string()), ("held out", test.len().to_string())];
     if let Some(mut all) = clients {
         all.sort_by_key(|(_, examples)| std::cmp::Reverse(*examples));
@@ -79,7 +80,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 
 /// Returns the name and example count of each natural client.
 fn clients(data: &Dataset) -> Option<Vec<(String, usize)>> {
-    let Keys { names, of } = data.keys()?;
+    let ClientKeys { names, of } = data.keys()?;
     let mut counts = vec![0; names.len()];
     for client in of {
         counts[client as usize] += 1;

@@ -1,20 +1,20 @@
 //! `starling evaluate`: reports a saved model's accuracy, calibration and confusion matrix.
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    provider::AskedArgs,
-    reading::Reading,
-    run::weights::read_whole,
+    provider::ProviderSourceArgs,
+    read_options::ReadOptionArgs,
+    run::weights::read_model_bytes,
     run_file::read_spec,
-    scoring::{failed, log_odds, outputs, schema_of},
+    scoring::{engine_failure, log_odds, outputs, schema_of},
     table,
 };
 use data::Dataset;
 use engine::{Model, load_safetensors};
 use experiments::{
-    by_class::{Class, by_class},
-    sweep::{DataArg, Library},
+    by_class::{ClassMetrics, by_class},
+    sweep::{DataArg, DatasetCache},
 };
 use page::confusion;
 use proto::spec::{
@@ -22,7 +22,7 @@ use proto::spec::{
     schema::{Schema, TextSchema},
 };
 use serde_json::json;
-use simulation::evaluation::{Assessment, Calibration, assess, auc, bins_for, classes};
+use simulation::evaluation::{CalibrationEstimate, PredictionSummary, assess, auc, bins_for, classes};
 use std::{ops::ControlFlow, path::PathBuf};
 use training::measure;
 
@@ -42,7 +42,7 @@ const SHOWN: usize = 20;
 /// label), by_class (name, examples, sensitivity, specificity, precision, f1, auc). For regression: examples,
 /// loss, mae, rmse, r2.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct EvaluateArgs {
     /// Model file from `run export`, `demo` or `simulate`
     #[arg(long, value_name = "FILE")]
     model: PathBuf,
@@ -53,14 +53,14 @@ pub(crate) struct Args {
     #[arg(long, value_name = "PATH")]
     data: Vec<DataArg>,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptionArgs,
     /// Number of synthetic digits that the model was trained on
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     examples: u32,
     #[command(flatten)]
-    rows: Rows,
+    rows: SplitArgs,
     #[command(flatten)]
-    asked: AskedArgs,
+    asked: ProviderSourceArgs,
     /// Number of most likely classes (k) included in the calibration error
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=100))]
     top: u16,
@@ -80,7 +80,7 @@ pub(crate) struct Args {
 
 /// Flags that select other examples than the default evaluation set.
 #[derive(Debug, clap::Args)]
-struct Rows {
+struct SplitArgs {
     /// Evaluates on the training split
     #[arg(long)]
     training: bool,
@@ -91,7 +91,7 @@ struct Rows {
 }
 
 /// Runs `starling evaluate`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
     if let Some(plot) = &args.plot {
         output::refuse_existing(plot, args.force)?;
     }
@@ -102,11 +102,11 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
              `starling.torch.load` and evaluate the model in Python",
             own.name
         );
-        return Err(Failure::usage(text));
+        return Err(CommandError::usage(text));
     }
-    let bytes = read_whole(&args.model)?;
+    let bytes = read_model_bytes(&args.model)?;
     let damaged = |error: &dyn std::fmt::Display| {
-        Failure::new(Code::Data, format!("{}: {error}", args.model.display()))
+        CommandError::new(FailureCode::Data, format!("{}: {error}", args.model.display()))
     };
     let reads_text = matches!(spec.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
     if let Some(schema) = schema_of(&args.model, &bytes)? {
@@ -115,35 +115,35 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         // Use the fixed vocabulary, regardless of the characters in this text.
         spec.data.schema = Some(TextSchema::plain().into());
     }
-    let mut library = Library::new(&args.data, args.examples, args.reading.keys()?, output::note);
+    let mut library = DatasetCache::new(&args.data, args.examples, args.reading.keys()?, output::note);
     let data = if args.rows.training {
         library.load(&spec)?.train
     } else {
-        library.judged(&spec, args.rows.held_out)?
+        library.load_for_evaluation(&spec, args.rows.held_out)?
     };
-    let mut model = Model::new(&spec.model, data.info()).map_err(Failure::usage)?;
+    let mut model = Model::new(&spec.model, data.info()).map_err(CommandError::usage)?;
     let w = load_safetensors(&model, &bytes).map_err(|error| damaged(&error))?;
     if let Some(answers) = args.asked.answers(&spec.model, Some(&spec), data.len())? {
-        model = model.answered_by(answers);
+        model = model.with_provider(answers);
     }
     let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let threads = if args.threads == 0 { cores() } else { args.threads };
     if model.predicts_numbers() {
-        return numbers(args, &model, &w, &data);
+        return evaluate_regression(args, &model, &w, &data);
     }
     let top = usize::from(args.top).min(classes(data.info()));
-    let found = assess(&model, &w, &data, top, threads).map_err(|error| failed(&error))?;
+    let found = assess(&model, &w, &data, top, threads).map_err(|error| engine_failure(&error))?;
     let calibration = found.sample.calibration(bins_for(found.sample.len(), top));
     let names = spec.data.schema.as_ref().map(Schema::classes).unwrap_or_default();
     let classes = if found.confusion.classes > SHOWN {
         Vec::new()
     } else {
-        let areas = areas(found.confusion.classes, &outputs(&model, &w, &data)?, &data);
+        let areas = auc_by_class(found.confusion.classes, &outputs(&model, &w, &data)?, &data);
         by_class(&found.confusion, &names, &areas)
     };
     if let Some(plot) = &args.plot {
         if classes.is_empty() {
-            return Err(Failure::usage(format!("--plot supports at most {SHOWN} classes")));
+            return Err(CommandError::usage(format!("--plot supports at most {SHOWN} classes")));
         }
         let names: Vec<String> = classes.iter().map(|class| class.name.clone()).collect();
         let drawn = confusion::svg(&spec.name, &names, &found.confusion.counts);
@@ -160,7 +160,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// Returns the exact ROC AUC of each class. Text has one class per character and no AUC.
-fn areas(classes: usize, logits: &[f32], data: &Dataset) -> Vec<Option<f64>> {
+fn auc_by_class(classes: usize, logits: &[f32], data: &Dataset) -> Vec<Option<f64>> {
     let labels = data.labels().unwrap_or_default();
     let area = |class: usize| {
         let rows = logits.chunks_exact(classes).zip(&labels);
@@ -172,11 +172,17 @@ fn areas(classes: usize, logits: &[f32], data: &Dataset) -> Vec<Option<f64>> {
 }
 
 /// Evaluates a regression model and prints the results.
-fn numbers(args: &Args, model: &Model, w: &[f32], data: &Dataset) -> Result<(), Failure> {
+fn evaluate_regression(
+    args: &EvaluateArgs,
+    model: &Model,
+    w: &[f32],
+    data: &Dataset,
+) -> Result<(), CommandError> {
     if args.plot.is_some() {
-        return Err(Failure::usage("--plot: a regression model has no confusion matrix"));
+        return Err(CommandError::usage("--plot: a regression model has no confusion matrix"));
     }
-    let found = measure(model, data, w, &mut |_| ControlFlow::Continue(())).map_err(Failure::internal)?;
+    let found =
+        measure(model, data, w, &mut |_| ControlFlow::Continue(())).map_err(CommandError::internal)?;
     let value = |name: &str| found.metrics.value(name);
     if args.json {
         return output::line(json!({
@@ -195,10 +201,14 @@ fn numbers(args: &Args, model: &Model, w: &[f32], data: &Dataset) -> Result<(), 
     ]))
 }
 
-fn text(found: &Assessment, calibration: Option<Calibration>, classes: &[Class]) -> String {
-    let shown = |c: Calibration| {
+fn text(
+    found: &PredictionSummary,
+    calibration: Option<CalibrationEstimate>,
+    classes: &[ClassMetrics],
+) -> String {
+    let shown = |c: CalibrationEstimate| {
         let verdict = if c.calibrated { "; no evidence against calibration" } else { "" };
-        let Calibration { top, ece, low, high, .. } = c;
+        let CalibrationEstimate { top, ece, low, high, .. } = c;
         format!("{ece:.4} (95 %: {low:.4} to {high:.4}{verdict}), top {top}, {} bins per axis", c.bins)
     };
     let pairs = [
@@ -212,13 +222,13 @@ fn text(found: &Assessment, calibration: Option<Calibration>, classes: &[Class])
     }
     let mut heading = vec!["label"];
     heading.extend(classes.iter().map(|class| class.name.as_str()));
-    let row = |(label, class): (usize, &Class)| {
+    let row = |(label, class): (usize, &ClassMetrics)| {
         let counts = found.confusion.row(label).iter().map(u64::to_string);
         std::iter::once(class.name.clone()).chain(counts).collect()
     };
     let rows: Vec<Vec<String>> = classes.iter().enumerate().map(row).collect();
     let percent = |share: Option<f64>| table::or_dash(share, table::percent);
-    let rates = |Class { name, rates, auc }: &Class| {
+    let rates = |ClassMetrics { name, rates, auc }: &ClassMetrics| {
         let shares = [rates.sensitivity, rates.specificity, rates.precision, rates.f1].map(percent);
         let area = table::or_dash(*auc, |auc| format!("{auc:.4}"));
         [name.clone()].into_iter().chain(shares).chain([area]).collect()

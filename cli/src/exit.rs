@@ -23,7 +23,7 @@ Exit codes:
 
 /// The exit code of a failed command. Values follow sysexits.h where it defines one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Code {
+pub(crate) enum FailureCode {
     /// The operation failed.
     Failed = 1,
     /// The run's privacy budget is exhausted.
@@ -48,31 +48,31 @@ pub(crate) enum Code {
     Interrupted = 130,
 }
 
-impl From<Code> for ExitCode {
-    fn from(code: Code) -> Self {
+impl From<FailureCode> for ExitCode {
+    fn from(code: FailureCode) -> Self {
         Self::from(code as u8)
     }
 }
 
 /// The error message and exit code of a failed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
-    pub(crate) code: Code,
+pub(crate) struct CommandError {
+    pub(crate) code: FailureCode,
     /// The error message. Empty if nothing should be printed, for example after a broken pipe.
     pub(crate) message: String,
 }
 
-impl Failure {
-    pub(crate) fn new(code: Code, message: impl fmt::Display) -> Self {
+impl CommandError {
+    pub(crate) fn new(code: FailureCode, message: impl fmt::Display) -> Self {
         Self { code, message: message.to_string() }
     }
 
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
-        Self::new(Code::Usage, message)
+        Self::new(FailureCode::Usage, message)
     }
 
     pub(crate) fn internal(message: impl fmt::Display) -> Self {
-        Self::new(Code::Internal, message)
+        Self::new(FailureCode::Internal, message)
     }
 
     /// Prints the message and returns the exit code.
@@ -86,90 +86,94 @@ impl Failure {
     }
 }
 
-impl From<page::plot::PlotError> for Failure {
+impl From<page::plot::PlotError> for CommandError {
     fn from(error: page::plot::PlotError) -> Self {
         match error {
-            page::plot::PlotError::Nothing(_) => Self::new(Code::Failed, error),
+            page::plot::PlotError::Nothing(_) => Self::new(FailureCode::Failed, error),
             page::plot::PlotError::Library(_) => Self::internal(error),
         }
     }
 }
 
-impl From<ExperimentError> for Failure {
+impl From<ExperimentError> for CommandError {
     fn from(error: ExperimentError) -> Self {
         use experiments::FailureKind;
 
         let code = match error.kind {
-            FailureKind::Failed => Code::Failed,
-            FailureKind::Usage => Code::Usage,
-            FailureKind::Data => Code::Data,
-            FailureKind::NotFound => Code::NotFound,
-            FailureKind::Internal => Code::Internal,
-            FailureKind::Create => Code::Create,
-            FailureKind::Unfinished => Code::Unfinished,
-            FailureKind::Interrupted => Code::Interrupted,
+            FailureKind::Failed => FailureCode::Failed,
+            FailureKind::Usage => FailureCode::Usage,
+            FailureKind::Data => FailureCode::Data,
+            FailureKind::NotFound => FailureCode::NotFound,
+            FailureKind::Internal => FailureCode::Internal,
+            FailureKind::Create => FailureCode::Create,
+            FailureKind::Unfinished => FailureCode::Unfinished,
+            FailureKind::Interrupted => FailureCode::Interrupted,
         };
         Self { code, message: error.message }
     }
 }
 
 /// Carries the failure of a callback through the `experiments` crate. No callback fails with a code that the crate lacks.
-impl From<Failure> for ExperimentError {
-    fn from(failure: Failure) -> Self {
+impl From<CommandError> for ExperimentError {
+    fn from(failure: CommandError) -> Self {
         use experiments::FailureKind;
 
         let kind = match failure.code {
-            Code::Failed | Code::Exhausted | Code::Unavailable | Code::Denied => FailureKind::Failed,
-            Code::Usage => FailureKind::Usage,
-            Code::Data => FailureKind::Data,
-            Code::NotFound => FailureKind::NotFound,
-            Code::Internal => FailureKind::Internal,
-            Code::Create => FailureKind::Create,
-            Code::Unfinished => FailureKind::Unfinished,
-            Code::Interrupted => FailureKind::Interrupted,
+            FailureCode::Failed | FailureCode::Exhausted | FailureCode::Unavailable | FailureCode::Denied => {
+                FailureKind::Failed
+            }
+            FailureCode::Usage => FailureKind::Usage,
+            FailureCode::Data => FailureKind::Data,
+            FailureCode::NotFound => FailureKind::NotFound,
+            FailureCode::Internal => FailureKind::Internal,
+            FailureCode::Create => FailureKind::Create,
+            FailureCode::Unfinished => FailureKind::Unfinished,
+            FailureCode::Interrupted => FailureKind::Interrupted,
         };
         Self { kind, message: failure.message }
     }
 }
 
-impl From<BenchmarkError> for Failure {
+impl From<BenchmarkError> for CommandError {
     fn from(error: BenchmarkError) -> Self {
         use benchmarks::FailureKind;
 
         let code = match error.kind {
-            FailureKind::Failed => Code::Failed,
-            FailureKind::Usage => Code::Usage,
-            FailureKind::NotFound => Code::NotFound,
-            FailureKind::Unavailable => Code::Unavailable,
-            FailureKind::Internal => Code::Internal,
-            FailureKind::Create => Code::Create,
-            FailureKind::Interrupted => Code::Interrupted,
+            FailureKind::Failed => FailureCode::Failed,
+            FailureKind::Usage => FailureCode::Usage,
+            FailureKind::NotFound => FailureCode::NotFound,
+            FailureKind::Unavailable => FailureCode::Unavailable,
+            FailureKind::Internal => FailureCode::Internal,
+            FailureKind::Create => FailureCode::Create,
+            FailureKind::Interrupted => FailureCode::Interrupted,
         };
         Self { code, message: error.message }
     }
 }
 
 /// Carries the failure of a callback through the `benchmarks` crate. No callback fails with a code that the crate lacks.
-impl From<Failure> for BenchmarkError {
-    fn from(failure: Failure) -> Self {
+impl From<CommandError> for BenchmarkError {
+    fn from(failure: CommandError) -> Self {
         use benchmarks::FailureKind;
 
         let kind = match failure.code {
-            Code::Failed | Code::Exhausted | Code::Data | Code::Unfinished | Code::Denied => {
-                FailureKind::Failed
-            }
-            Code::Usage => FailureKind::Usage,
-            Code::NotFound => FailureKind::NotFound,
-            Code::Unavailable => FailureKind::Unavailable,
-            Code::Internal => FailureKind::Internal,
-            Code::Create => FailureKind::Create,
-            Code::Interrupted => FailureKind::Interrupted,
+            FailureCode::Failed
+            | FailureCode::Exhausted
+            | FailureCode::Data
+            | FailureCode::Unfinished
+            | FailureCode::Denied => FailureKind::Failed,
+            FailureCode::Usage => FailureKind::Usage,
+            FailureCode::NotFound => FailureKind::NotFound,
+            FailureCode::Unavailable => FailureKind::Unavailable,
+            FailureCode::Internal => FailureKind::Internal,
+            FailureCode::Create => FailureKind::Create,
+            FailureCode::Interrupted => FailureKind::Interrupted,
         };
         Self { kind, message: failure.message }
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
@@ -177,7 +181,7 @@ impl fmt::Display for Failure {
 
 /// Formats an error with all its sources, outermost first. Errors from tonic and hyper only name the cause in
 /// their source.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {

@@ -2,13 +2,13 @@
 //! their files are kept in one folder for inspection.
 
 use crate::{
-    client::{Operator, Target},
-    exit::{Code, Failure},
-    loopback::{self, text_of},
-    process::Process,
+    client::{CoordinatorTarget, OperatorConnection},
+    exit::{CommandError, FailureCode},
+    loopback::{self, path_to_str},
+    process::ChildProcess,
     run::{RunNotice, follow},
 };
-use data::Source;
+use data::DataSource;
 use futures::stream::{FuturesUnordered, StreamExt};
 use proto::{event::RunEvent, v1};
 use serde::Serialize;
@@ -29,7 +29,7 @@ pub(crate) struct FleetPlan {
     /// Number of workers; at least 1.
     pub(crate) workers: usize,
     /// The data set's name and source. Worker `i` gets shard `i`.
-    pub(crate) data: (String, Source),
+    pub(crate) data: (String, DataSource),
     /// Whether to use mutual TLS.
     pub(crate) tls: bool,
 }
@@ -37,9 +37,9 @@ pub(crate) struct FleetPlan {
 /// A running coordinator and its workers. The processes are killed on drop.
 #[derive(Debug)]
 pub(crate) struct Fleet {
-    coordinator: Process,
-    workers: Vec<Process>,
-    target: Target,
+    coordinator: ChildProcess,
+    workers: Vec<ChildProcess>,
+    target: CoordinatorTarget,
 }
 
 #[derive(Serialize)]
@@ -47,15 +47,15 @@ struct CoordinatorFile<'a> {
     listen: &'a str,
     plaintext: bool,
     data_dir: PathBuf,
-    data: BTreeMap<&'a str, &'a Source>,
-    tls: Option<coordinator::Tls>,
+    data: BTreeMap<&'a str, &'a DataSource>,
+    tls: Option<coordinator::TlsConfig>,
 }
 
 /// Validity of a worker's join token in seconds.
 const TOKEN_S: u64 = 3600;
 
 impl FleetPlan {
-    fn data(&self) -> BTreeMap<&str, &Source> {
+    fn data(&self) -> BTreeMap<&str, &DataSource> {
         BTreeMap::from([(self.data.0.as_str(), &self.data.1)])
     }
 
@@ -65,7 +65,7 @@ impl FleetPlan {
 
     /// Returns the coordinator's configuration.
     fn coordinator_file(&self) -> CoordinatorFile<'_> {
-        let tls = self.tls.then(|| coordinator::Tls::new(self.path("ca").join("authority.pem")));
+        let tls = self.tls.then(|| coordinator::TlsConfig::new(self.path("ca").join("authority.pem")));
         CoordinatorFile {
             listen: "127.0.0.1:0",
             plaintext: !self.tls,
@@ -75,22 +75,22 @@ impl FleetPlan {
         }
     }
 
-    fn target(&self, address: &str) -> Target {
+    fn target(&self, address: &str) -> CoordinatorTarget {
         let scheme = if self.tls { "https" } else { "http" };
         let identity = self.tls.then(|| self.path("ca").join("operator.pem"));
-        Target { coordinator: format!("{scheme}://{address}"), identity, insecure: false }
+        CoordinatorTarget { coordinator: format!("{scheme}://{address}"), identity, insecure: false }
     }
 
     /// Returns the configuration of worker `index`.
-    fn worker_file(&self, index: usize, url: &str) -> Result<worker::Config, Failure> {
-        let name = loopback::name(index).parse().map_err(Failure::internal)?;
+    fn worker_file(&self, index: usize, url: &str) -> Result<worker::Config, CommandError> {
+        let name = loopback::name(index).parse().map_err(CommandError::internal)?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Ok(worker::Config {
             coordinator: url.to_owned(),
             state_dir: self.path(&loopback::name(index)),
             threads: (cores / self.workers).max(1),
             datasets: BTreeMap::from([self.data.clone()]),
-            share: Some(worker::Share { index, of: self.workers }),
+            share: Some(worker::DataShard { index, of: self.workers }),
             ..worker::Config::new(name)
         })
     }
@@ -100,8 +100,8 @@ impl FleetPlan {
         &self,
         index: usize,
         url: &str,
-        operator: Option<&mut Operator>,
-    ) -> Result<Process, Failure> {
+        operator: Option<&mut OperatorConnection>,
+    ) -> Result<ChildProcess, CommandError> {
         let name = loopback::name(index);
         let token = match operator {
             Some(operator) => {
@@ -122,23 +122,23 @@ impl FleetPlan {
 
 impl Fleet {
     /// Starts the coordinator, waits for its address, then starts the workers.
-    pub(crate) async fn start(plan: &FleetPlan) -> Result<Self, Failure> {
+    pub(crate) async fn start(plan: &FleetPlan) -> Result<Self, CommandError> {
         let address_file = plan.path("coordinator.address");
         remove_file(&address_file)?;
         if plan.tls {
             loopback::authority(&plan.folder)?;
         }
-        let more = ["--address-file", text_of(&address_file)?];
+        let more = ["--address-file", path_to_str(&address_file)?];
         let config = plan.coordinator_file();
         let mut coordinator =
             loopback::start(&plan.folder, "coordinator", "coordinator", &config, &more, None)?;
         let address = tokio::select! {
             biased;
-            dead = coordinator.died() => return Err(dead),
+            dead = coordinator.wait_for_crash() => return Err(dead),
             address = read_address(&address_file) => address?,
         };
         let target = plan.target(&address);
-        let mut operator = if plan.tls { Some(Operator::connect(&target).await?) } else { None };
+        let mut operator = if plan.tls { Some(OperatorConnection::connect(&target).await?) } else { None };
         let mut workers = Vec::new();
         for index in 0..plan.workers {
             workers.push(plan.start_worker(index, &target.coordinator, operator.as_mut()).await?);
@@ -147,7 +147,7 @@ impl Fleet {
     }
 
     /// Returns the coordinator's address and the operator identity for calling it.
-    pub(crate) fn target(&self) -> &Target {
+    pub(crate) fn target(&self) -> &CoordinatorTarget {
         &self.target
     }
 
@@ -155,11 +155,13 @@ impl Fleet {
     pub(crate) async fn follow(
         &mut self,
         run: &str,
-        each: impl FnMut(RunNotice<'_>) -> Result<(), Failure>,
-    ) -> Result<RunEvent, Failure> {
+        each: impl FnMut(RunNotice<'_>) -> Result<(), CommandError>,
+    ) -> Result<RunEvent, CommandError> {
         let target = self.target.clone();
-        let mut deaths: FuturesUnordered<_> =
-            std::iter::once(&mut self.coordinator).chain(&mut self.workers).map(Process::died).collect();
+        let mut deaths: FuturesUnordered<_> = std::iter::once(&mut self.coordinator)
+            .chain(&mut self.workers)
+            .map(ChildProcess::wait_for_crash)
+            .collect();
         tokio::select! {
             biased;
             Some(dead) = deaths.next() => Err(dead),
@@ -169,18 +171,18 @@ impl Fleet {
 
     /// Returns the peak resident memory of the coordinator and of the largest worker, in bytes.
     pub(crate) fn peak_memory(&self) -> (Option<u64>, Option<u64>) {
-        let of = |process: &Process| process.id().and_then(crate::process::peak_memory);
+        let of = |process: &ChildProcess| process.id().and_then(crate::process::peak_memory);
         (of(&self.coordinator), self.workers.iter().filter_map(of).max())
     }
 
     /// Returns the process IDs of the coordinator and of the workers.
     pub(crate) fn ids(&self) -> (Option<u32>, Vec<u32>) {
-        (self.coordinator.id(), self.workers.iter().filter_map(Process::id).collect())
+        (self.coordinator.id(), self.workers.iter().filter_map(ChildProcess::id).collect())
     }
 
     /// Stops the workers, then the coordinator. The error lists the processes that did not stop cleanly.
-    pub(crate) async fn stop(self) -> Result<(), Failure> {
-        self.workers.iter().for_each(Process::ask_to_stop);
+    pub(crate) async fn stop(self) -> Result<(), CommandError> {
+        self.workers.iter().for_each(ChildProcess::ask_to_stop);
         let mut failures = Vec::new();
         for worker in self.workers {
             failures.extend(worker.wait().await.err());
@@ -191,14 +193,14 @@ impl Fleet {
             return Ok(());
         }
         let all: Vec<String> = failures.into_iter().map(|failure| failure.message).collect();
-        Err(Failure::internal(all.join("\n       ")))
+        Err(CommandError::internal(all.join("\n       ")))
     }
 }
 
-fn remove_file(path: &Path) -> Result<(), Failure> {
+fn remove_file(path: &Path) -> Result<(), CommandError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(Failure::new(Code::Create, format!("cannot replace {}: {error}", path.display())))
+            Err(CommandError::new(FailureCode::Create, format!("cannot replace {}: {error}", path.display())))
         }
         _ => Ok(()),
     }
@@ -206,7 +208,7 @@ fn remove_file(path: &Path) -> Result<(), Failure> {
 
 /// Waits for an address file and returns its contents. The file is created by a rename, so it is never
 /// partial.
-pub(crate) async fn read_address(file: &Path) -> Result<String, Failure> {
+pub(crate) async fn read_address(file: &Path) -> Result<String, CommandError> {
     let wait = async {
         loop {
             if let Ok(text) = tokio::fs::read_to_string(file).await {
@@ -216,31 +218,31 @@ pub(crate) async fn read_address(file: &Path) -> Result<String, Failure> {
         }
     };
     tokio::time::timeout(START, wait).await.map_err(|_| {
-        Failure::internal(format!("the coordinator did not listen within {} s", START.as_secs()))
+        CommandError::internal(format!("the coordinator did not listen within {} s", START.as_secs()))
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Layers;
+    use crate::config::ConfigLayers;
 
     #[test]
     fn what_children_are_given_is_what_they_read() {
         let folder = tempfile::tempdir().unwrap();
-        let data = ("digits".to_owned(), Source::Digits { train: 100, test: 20, seed: 1 });
+        let data = ("digits".to_owned(), DataSource::Digits { train: 100, test: 20, seed: 1 });
         let plan = FleetPlan { folder: folder.path().to_owned(), workers: 3, data, tls: true };
         let file = folder.path().join("x.toml");
         std::fs::write(&file, toml::to_string(&plan.coordinator_file()).unwrap()).unwrap();
-        let (settings, config) = crate::coordinator::configure(&Layers::read(&file).unwrap()).unwrap();
+        let (settings, config) = crate::coordinator::configure(&ConfigLayers::read(&file).unwrap()).unwrap();
         assert_eq!(settings.data["digits"], plan.data.1);
         assert_eq!(config.data_dir, folder.path().join("coordinator"));
         assert_eq!(config.tls.unwrap().authority, folder.path().join("ca/authority.pem"));
         let config = plan.worker_file(2, "http://127.0.0.1:5").unwrap();
         std::fs::write(&file, toml::to_string(&config).unwrap()).unwrap();
-        let config = crate::worker::configure(&Layers::read(&file).unwrap()).unwrap();
+        let config = crate::worker::configure(&ConfigLayers::read(&file).unwrap()).unwrap();
         assert_eq!(config.name.as_str(), "worker-3");
-        assert_eq!(config.share, Some(worker::Share { index: 2, of: 3 }));
+        assert_eq!(config.share, Some(worker::DataShard { index: 2, of: 3 }));
         assert_eq!(config.datasets["digits"], plan.data.1);
     }
 }

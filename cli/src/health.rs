@@ -1,7 +1,7 @@
 //! `starling health`: a gRPC health probe for containers and scripts.
 
 use crate::{
-    exit::{Code, Failure, chain},
+    exit::{CommandError, FailureCode, error_chain},
     output,
 };
 use proto::limits;
@@ -18,7 +18,7 @@ use tonic_health::pb::{
 ///
 /// JSON fields: status.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct HealthArgs {
     /// Plaintext health address (HOST:PORT), as set by `health` in the configuration
     #[arg(default_value = "127.0.0.1:7082")]
     address: String,
@@ -31,23 +31,29 @@ pub(crate) struct Args {
 }
 
 /// Sends one health check and prints the status.
-pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
-    let Args { address, service, json } = args;
-    let wrong =
-        |error: &dyn std::fmt::Display| Failure::usage(format!("{address}: {error}; expected HOST:PORT"));
+pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
+    let HealthArgs { address, service, json } = args;
+    let wrong = |error: &dyn std::fmt::Display| {
+        CommandError::usage(format!("{address}: {error}; expected HOST:PORT"))
+    };
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| wrong(&error))?;
-    let silent = |why: String| Failure::new(Code::Unavailable, format!("{address} does not answer: {why}"));
-    let channel =
-        endpoint.connect_timeout(limits::CALL).connect().await.map_err(|error| silent(chain(&error)))?;
+    let silent = |why: String| {
+        CommandError::new(FailureCode::Unavailable, format!("{address} does not answer: {why}"))
+    };
+    let channel = endpoint
+        .connect_timeout(limits::CALL)
+        .connect()
+        .await
+        .map_err(|error| silent(error_chain(&error)))?;
     let mut request = Request::new(HealthCheckRequest { service: service.clone() });
     request.set_timeout(limits::CALL);
     let answer = HealthClient::new(channel).check(request).await.map_err(|status| match status.code() {
         tonic::Code::NotFound => {
-            Failure::new(Code::Unavailable, format!("{address} has no service `{service}`"))
+            CommandError::new(FailureCode::Unavailable, format!("{address} has no service `{service}`"))
         }
-        _ if ran_out(&status) => silent(status.message().to_owned()),
-        _ => Failure::new(
-            Code::Unavailable,
+        _ if is_timeout(&status) => silent(status.message().to_owned()),
+        _ => CommandError::new(
+            FailureCode::Unavailable,
             format!(
                 "{address} is open, but is not a plaintext health endpoint: expected the address under \
                  `health` in the \
@@ -61,14 +67,14 @@ pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
     } else {
         status.as_str_name().into()
     })?;
-    if status == ServingStatus::Serving { Ok(()) } else { Err(Failure::new(Code::Failed, "")) }
+    if status == ServingStatus::Serving { Ok(()) } else { Err(CommandError::new(FailureCode::Failed, "")) }
 }
 
 /// Returns true if the call timed out.
 ///
 /// tonic reports `Cancelled` both for its own timeout and for a connection that closes during the request, as
 /// a TLS port does.
-fn ran_out(status: &Status) -> bool {
+fn is_timeout(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
         if error.is::<TimeoutExpired>() {
@@ -87,7 +93,7 @@ mod tests {
     fn a_connection_closed_under_the_request_did_not_run_out_of_time() {
         let limit = Status::from_error(Box::new(TimeoutExpired(())));
         assert_eq!(limit.code(), tonic::Code::Cancelled, "as tonic tells it");
-        assert!(ran_out(&limit) && ran_out(&Status::deadline_exceeded("late")));
-        assert!(!ran_out(&Status::cancelled("operation was canceled")));
+        assert!(is_timeout(&limit) && is_timeout(&Status::deadline_exceeded("late")));
+        assert!(!is_timeout(&Status::cancelled("operation was canceled")));
     }
 }

@@ -1,11 +1,11 @@
 //! `starling identity`: lists, revokes, obtains and renews certificates.
 
 use crate::{
-    client::{Operator, Remote},
-    exit::{Code, Failure},
-    life, output, table, token,
+    client::{OperatorConnection, RemoteArgs},
+    exit::{CommandError, FailureCode},
+    lifecycle, output, table, token,
 };
-use ::identity::{Bundle, Identity, Outward, Role, Token};
+use ::identity::{Identity, IdentityBundle, ProxyDialer, Role, Token};
 use clap::Subcommand;
 use proto::{names::WorkerName, v1};
 use serde_json::{Value, json};
@@ -16,20 +16,20 @@ use std::{
 
 /// Lists, revokes, obtains and renews certificates.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct IdentityArgs {
     #[command(subcommand)]
-    what: What,
+    what: IdentityCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum IdentityCommand {
     /// Lists the certificates that the coordinator has issued, and unused tokens.
     ///
     /// JSON fields (one object per line) for a certificate: role, name, serial, not_after, revoked,
     /// connections. For a token: token, role, name, expires, creator, uses.
     List {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Revokes all certificates of a holder and closes its connections immediately.
     ///
@@ -40,7 +40,7 @@ enum What {
         /// Name of the holder
         name: WorkerName,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Exchanges a join token for an operator or observer certificate.
     ///
@@ -72,7 +72,7 @@ enum What {
     /// JSON fields: role, name, not_after, file.
     Renew {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Shows the details of an identity file.
     ///
@@ -87,22 +87,23 @@ enum What {
 }
 
 /// Runs the selected `starling identity` subcommand.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
+pub(crate) fn main(args: IdentityArgs) -> Result<(), CommandError> {
     match args.what {
-        What::Show { file, json } => show(&file, json),
-        What::List { remote } => life::runtime()?.block_on(list(&remote)),
-        What::Revoke { role, name, remote } => life::runtime()?.block_on(async {
-            let request = v1::RevokeIdentityRequest { role: token::wire(role)?.into(), name: name.into() };
-            let ended = Operator::connect(&remote.target).await?.revoke(request).await?;
+        IdentityCommand::Show { file, json } => show(&file, json),
+        IdentityCommand::List { remote } => lifecycle::runtime()?.block_on(list(&remote)),
+        IdentityCommand::Revoke { role, name, remote } => lifecycle::runtime()?.block_on(async {
+            let request =
+                v1::RevokeIdentityRequest { role: token::role_to_proto(role)?.into(), name: name.into() };
+            let ended = OperatorConnection::connect(&remote.target).await?.revoke(request).await?;
             if remote.json {
                 return output::line(holder_json(&ended));
             }
             let cut = ended.connections;
             output::line(format!("{role} {} is revoked; {cut} connections were closed", ended.name))
         }),
-        What::Renew { remote } => life::runtime()?.block_on(renew(&remote)),
-        What::Enrol { token, name, to, coordinator, json } => {
-            life::runtime()?.block_on(enrol(&token, name, &to, &coordinator, json))
+        IdentityCommand::Renew { remote } => lifecycle::runtime()?.block_on(renew(&remote)),
+        IdentityCommand::Enrol { token, name, to, coordinator, json } => {
+            lifecycle::runtime()?.block_on(enrol(&token, name, &to, &coordinator, json))
         }
     }
 }
@@ -113,40 +114,40 @@ async fn enrol(
     to: &Path,
     coordinator: &str,
     json: bool,
-) -> Result<(), Failure> {
-    output::refuse_secret(to)?;
+) -> Result<(), CommandError> {
+    output::refuse_existing_secret(to)?;
     let name = name.map(String::from).unwrap_or_default();
     let got =
-        worker::access::enrol(coordinator, Arc::new(Outward::from_environment()), token, &name, to).await;
+        worker::access::enrol(coordinator, Arc::new(ProxyDialer::from_environment()), token, &name, to).await;
     let bundle = got.map_err(|status| crate::client::failure(coordinator, &status))?;
     if json {
-        return output::line(held_json(bundle.identity(), to));
+        return output::line(identity_file_json(bundle.identity(), to));
     }
     let until = table::instant(bundle.identity().not_after);
     output::line(format!("enrolled as {} until {until}; use --identity {}", bundle.identity(), to.display()))
 }
 
-async fn renew(Remote { target, json }: &Remote) -> Result<(), Failure> {
+async fn renew(RemoteArgs { target, json }: &RemoteArgs) -> Result<(), CommandError> {
     let (route, held) = target.route()?;
     let held = held.ok_or_else(|| {
         let text = format!("{} serves plaintext: there is no certificate to renew", target.coordinator);
-        Failure::usage(text)
+        CommandError::usage(text)
     })?;
     let bundle = held.renew(&route, &target.coordinator).await?;
     if *json {
-        return output::line(held_json(bundle.identity(), &held.file));
+        return output::line(identity_file_json(bundle.identity(), &held.file));
     }
     let until = table::instant(bundle.identity().not_after);
     output::line(format!("the certificate of {} is valid until {until}", bundle.identity()))
 }
 
-fn held_json(holder: &Identity, file: &Path) -> Value {
+fn identity_file_json(holder: &Identity, file: &Path) -> Value {
     json!({ "role": holder.role, "name": holder.name, "not_after": holder.not_after, "file": file })
 }
 
-fn show(file: &Path, json: bool) -> Result<(), Failure> {
-    let bundle = Bundle::load(file).map_err(Failure::usage)?;
-    let none = || Failure::new(Code::NotFound, format!("{}: no such file", file.display()));
+fn show(file: &Path, json: bool) -> Result<(), CommandError> {
+    let bundle = IdentityBundle::load(file).map_err(CommandError::usage)?;
+    let none = || CommandError::new(FailureCode::NotFound, format!("{}: no such file", file.display()));
     let bundle = bundle.ok_or_else(none)?;
     let holder = bundle.identity();
     if json {
@@ -164,8 +165,8 @@ fn show(file: &Path, json: bool) -> Result<(), Failure> {
     ]))
 }
 
-async fn list(remote: &Remote) -> Result<(), Failure> {
-    let all = Operator::connect(&remote.target).await?.identities().await?;
+async fn list(remote: &RemoteArgs) -> Result<(), CommandError> {
+    let all = OperatorConnection::connect(&remote.target).await?.identities().await?;
     if remote.json {
         all.identities.iter().try_for_each(|holder| output::line(holder_json(holder)))?;
         return all.tokens.iter().try_for_each(|token| output::line(token_json(token)));

@@ -3,6 +3,7 @@
 //! Start with `exit` (errors and exit codes), `client` (calls to a coordinator), and `config` and `life`
 //! (shared by the daemons). Then read any subcommand.
 
+mod allocator;
 mod audit;
 mod backup;
 mod bench;
@@ -20,16 +21,14 @@ mod exit;
 mod fleet;
 mod health;
 mod help;
-mod host;
 mod identity;
-mod life;
+mod lifecycle;
 mod log;
 #[doc(hidden)]
 pub mod loopback;
 mod manual;
-mod memory;
-mod missing;
-mod notify;
+mod missing_data;
+mod model_host;
 mod output;
 mod peer;
 mod predict;
@@ -37,7 +36,7 @@ mod privacy;
 mod process;
 mod progress;
 mod provider;
-mod reading;
+mod read_options;
 mod relay;
 mod renewal;
 mod rule;
@@ -48,12 +47,13 @@ mod samples;
 mod schema;
 mod scoring;
 mod simulate;
+mod systemd;
 mod token;
 mod topology;
 mod worker;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use exit::{Code, Failure};
+use exit::{CommandError, FailureCode};
 use page::{describe, events, plot, table};
 use std::process::ExitCode;
 
@@ -71,32 +71,32 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     // Each command's help text is the doc comment of its argument type. Its examples are in `help`.
-    Demo(Box<demo::Args>),
-    Coordinator(coordinator::Args),
-    Worker(worker::Args),
-    Relay(relay::Args),
-    Peer(peer::Args),
-    Run(run::Args),
-    Rule(rule::Args),
-    Ca(ca::Args),
-    Token(token::Args),
-    Identity(identity::Args),
-    Audit(audit::Args),
-    Backup(backup::Args),
-    Topology(topology::Args),
-    Privacy(Box<privacy::Args>),
-    Doctor(doctor::Args),
-    Simulate(simulate::Args),
-    Compare(compare::Args),
-    Evaluate(evaluate::Args),
-    Predict(predict::Args),
-    Provider(provider::Args),
-    Schema(schema::Args),
-    Data(dataset::Args),
-    Bench(bench::Args),
-    Health(health::Args),
-    Completions(manual::Completions),
-    Man(manual::Man),
+    Demo(Box<demo::DemoArgs>),
+    Coordinator(coordinator::CoordinatorArgs),
+    Worker(worker::WorkerArgs),
+    Relay(relay::RelayArgs),
+    Peer(peer::PeerArgs),
+    Run(run::RunArgs),
+    Rule(rule::RuleArgs),
+    Ca(ca::CaArgs),
+    Token(token::TokenArgs),
+    Identity(identity::IdentityArgs),
+    Audit(audit::AuditArgs),
+    Backup(backup::BackupArgs),
+    Topology(topology::TopologyArgs),
+    Privacy(Box<privacy::PrivacyArgs>),
+    Doctor(doctor::DoctorArgs),
+    Simulate(simulate::SimulateArgs),
+    Compare(compare::CompareArgs),
+    Evaluate(evaluate::EvaluateArgs),
+    Predict(predict::PredictArgs),
+    Provider(provider::ProviderArgs),
+    Schema(schema::SchemaArgs),
+    Data(dataset::DataArgs),
+    Bench(bench::BenchArgs),
+    Health(health::HealthArgs),
+    Completions(manual::CompletionsArgs),
+    Man(manual::ManArgs),
 }
 
 /// Returns the definition of the command line, including examples and aliases.
@@ -107,12 +107,12 @@ pub fn command() -> clap::Command {
 
 /// Parses the command line, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    memory::settle();
+    allocator::settle();
     proto::build_info::set_version(VERSION);
     let cli = match command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
-            let code = if error.use_stderr() { Code::Usage.into() } else { ExitCode::SUCCESS };
+            let code = if error.use_stderr() { FailureCode::Usage.into() } else { ExitCode::SUCCESS };
             // If the usage cannot be printed, there is no other way to report the error.
             let _ = error.print();
             return code;
@@ -130,12 +130,14 @@ pub fn main() -> ExitCode {
         Command::Token(args) => token::main(args),
         Command::Identity(args) => identity::main(args),
         Command::Audit(args) => audit::main(&args),
-        Command::Backup(args) => life::runtime().and_then(|runtime| runtime.block_on(backup::main(&args))),
+        Command::Backup(args) => {
+            lifecycle::runtime().and_then(|runtime| runtime.block_on(backup::main(&args)))
+        }
         Command::Topology(args) => topology::main(&args),
         Command::Privacy(args) => privacy::main(*args),
         Command::Doctor(args) => doctor::main(&args),
         Command::Simulate(args) => {
-            memory::keep();
+            allocator::keep();
             simulate::main(&args)
         }
         Command::Compare(args) => compare::main(&args),
@@ -145,11 +147,13 @@ pub fn main() -> ExitCode {
         Command::Schema(args) => schema::main(&args),
         Command::Data(args) => dataset::main(&args),
         Command::Bench(args) => bench::main(args),
-        Command::Health(args) => life::runtime().and_then(|runtime| runtime.block_on(health::main(&args))),
+        Command::Health(args) => {
+            lifecycle::runtime().and_then(|runtime| runtime.block_on(health::main(&args)))
+        }
         Command::Completions(args) => manual::complete(&args, command()),
         Command::Man(args) => manual::write_pages(&args, command()),
     };
-    done.map_or_else(Failure::report, |()| ExitCode::SUCCESS)
+    done.map_or_else(CommandError::report, |()| ExitCode::SUCCESS)
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Daemon logging, as human-readable text or as JSON lines for log collectors.
 //!
-//! A run event has a message and a JSON object in the field [`FACTS`]. The text format prints only the
+//! A run event has a message and a JSON object in the field [`METADATA_FIELD`]. The text format prints only the
 //! message. The JSON format merges the object's keys into the line.
 
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use clap::ValueEnum;
 use serde_json::{Map, Value};
 use std::{
@@ -26,7 +26,7 @@ use tracing_subscriber::{
 };
 
 /// Name of the tracing field that holds a JSON object.
-const FACTS: &str = "facts";
+const METADATA_FIELD: &str = "facts";
 
 /// Logging flags shared by all daemons.
 #[derive(Debug, Clone, clap::Args)]
@@ -49,10 +49,10 @@ pub(crate) enum LogFormat {
 }
 
 /// Starts logging to stderr, leaving stdout for results.
-pub(crate) fn init(args: &LogArgs) -> Result<(), Failure> {
+pub(crate) fn init(args: &LogArgs) -> Result<(), CommandError> {
     let filter = EnvFilter::builder()
         .parse(&args.log)
-        .map_err(|error| Failure::usage(format!("--log `{}`: {error}", args.log)))?;
+        .map_err(|error| CommandError::usage(format!("--log `{}`: {error}", args.log)))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let started = match args.log_format {
         LogFormat::Text => {
@@ -60,7 +60,7 @@ pub(crate) fn init(args: &LogArgs) -> Result<(), Failure> {
         }
         LogFormat::Json => builder.event_format(JsonLine).try_init(),
     };
-    started.map_err(|error| Failure::internal(format!("cannot start logging: {error}")))
+    started.map_err(|error| CommandError::internal(format!("cannot start logging: {error}")))
 }
 
 /// Formats fields as text: the message, followed by `name=value` pairs.
@@ -82,19 +82,19 @@ struct TextLine<'writer> {
 
 impl Visit for TextLine<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        if field.name() == FACTS || self.written.is_err() {
+        if field.name() == METADATA_FIELD || self.written.is_err() {
             return;
         }
         let space = if std::mem::replace(&mut self.is_begun, true) { " " } else { "" };
         self.written = match field.name() {
-            "message" => write!(self.writer, "{space}{}", printable(&format!("{value:?}"))),
+            "message" => write!(self.writer, "{space}{}", escape_control_characters(&format!("{value:?}"))),
             name => write!(self.writer, "{space}{name}={value:?}"),
         };
     }
 }
 
 /// Escapes control characters, so that text from another machine cannot control the reader's terminal.
-fn printable(text: &str) -> String {
+fn escape_control_characters(text: &str) -> String {
     let mut printable = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() {
@@ -146,7 +146,7 @@ impl Visit for JsonFields {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         match serde_json::from_str::<Value>(value) {
-            Ok(Value::Object(facts)) if field.name() == FACTS => self.0.extend(facts),
+            Ok(Value::Object(facts)) if field.name() == METADATA_FIELD => self.0.extend(facts),
             _ => self.insert(field, value),
         }
     }

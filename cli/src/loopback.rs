@@ -3,9 +3,9 @@
 
 use crate::{
     ca,
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    process::Process,
+    process::ChildProcess,
 };
 use serde::Serialize;
 use std::{
@@ -17,7 +17,7 @@ use std::{
 };
 
 /// Certificate lifetime in seconds, long enough to outlast any demo.
-pub(crate) const LIFE_S: u64 = 365 * 24 * 3600;
+pub(crate) const CERTIFICATE_LIFETIME_S: u64 = 365 * 24 * 3600;
 
 /// Returns the name of the worker or peer with this index.
 pub(crate) fn name(index: usize) -> String {
@@ -35,10 +35,10 @@ pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Creates an authority and its first operator unless they exist. Returns their subfolder.
-pub(crate) fn authority(folder: &Path) -> Result<PathBuf, Failure> {
+pub(crate) fn authority(folder: &Path) -> Result<PathBuf, CommandError> {
     let dir = folder.join("ca");
     if !dir.exists() {
-        ca::make(&dir, "demo", "demo", LIFE_S, LIFE_S)?;
+        ca::create_authority(&dir, "demo", "demo", CERTIFICATE_LIFETIME_S, CERTIFICATE_LIFETIME_S)?;
     }
     Ok(dir)
 }
@@ -63,26 +63,27 @@ pub(crate) fn start(
     config: &impl Serialize,
     more: &[&str],
     token: Option<&str>,
-) -> Result<Process, Failure> {
+) -> Result<ChildProcess, CommandError> {
     let file = folder.join(format!("{name}.toml"));
     let logs = folder.join("logs");
-    std::fs::create_dir_all(&logs)
-        .map_err(|error| Failure::new(Code::Create, format!("cannot create {}: {error}", logs.display())))?;
+    std::fs::create_dir_all(&logs).map_err(|error| {
+        CommandError::new(FailureCode::Create, format!("cannot create {}: {error}", logs.display()))
+    })?;
     let config = toml::to_string(config)
-        .map_err(|error| Failure::internal(format!("cannot write a configuration: {error}")))?;
+        .map_err(|error| CommandError::internal(format!("cannot write a configuration: {error}")))?;
     output::write_file(&file, true, &[config.as_bytes()])?;
     let log = logs.join(format!("{name}.log"));
     let start = || {
         let mut command = daemon(Command::new(std::env::current_exe()?), kind, &file, File::create(&log)?)?;
         command.args(more).envs(token.map(|token| ("STARLING__TOKEN", token)));
-        Process::start(name, command, &log)
+        ChildProcess::start(name, command, &log)
     };
     start().map_err(|error| {
-        Failure::internal(format!("cannot start {name} with its log {}: {error}", log.display()))
+        CommandError::internal(format!("cannot start {name} with its log {}: {error}", log.display()))
     })
 }
 
 /// Converts a path to UTF-8 for use as an argument.
-pub(crate) fn text_of(path: &Path) -> Result<&str, Failure> {
-    path.to_str().ok_or_else(|| Failure::usage(format!("{}: expected a path in UTF-8", path.display())))
+pub(crate) fn path_to_str(path: &Path) -> Result<&str, CommandError> {
+    path.to_str().ok_or_else(|| CommandError::usage(format!("{}: expected a path in UTF-8", path.display())))
 }

@@ -2,7 +2,7 @@
 //! definitions.
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
 };
 use clap::Command;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 /// Prints a shell completion script.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsArgs {
     /// Shell to generate completions for
     shell: Shell,
 }
@@ -20,21 +20,21 @@ pub(crate) struct Completions {
 ///
 /// View the main page with `man -l DIR/starling.1`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Man {
+pub(crate) struct ManArgs {
     /// Output folder, created if it does not exist
     dir: PathBuf,
 }
 
 /// Prints the completion script for `program`.
-pub(crate) fn complete(args: &Completions, mut program: Command) -> Result<(), Failure> {
+pub(crate) fn complete(args: &CompletionsArgs, mut program: Command) -> Result<(), CommandError> {
     let mut text = Vec::new();
     clap_complete::generate(args.shell, &mut program, "starling", &mut text);
     output::line(String::from_utf8_lossy(&text).trim_end())
 }
 
 /// Writes the manual pages for `program`.
-pub(crate) fn write_pages(args: &Man, program: Command) -> Result<(), Failure> {
+pub(crate) fn write_pages(args: &ManArgs, program: Command) -> Result<(), CommandError> {
     std::fs::create_dir_all(&args.dir)
         .and_then(|()| clap_mangen::generate_to(program, &args.dir))
-        .map_err(|error| Failure::new(Code::Create, format!("{}: {error}", args.dir.display())))
+        .map_err(|error| CommandError::new(FailureCode::Create, format!("{}: {error}", args.dir.display())))
 }

@@ -1,7 +1,7 @@
 //! Prints output and writes files without panicking. A closed pipe ends the command quietly, and files are
 //! replaced atomically.
 
-use crate::exit::{Code, Failure};
+use crate::exit::{CommandError, FailureCode};
 use std::{
     fmt::Display,
     fs::File,
@@ -10,11 +10,11 @@ use std::{
 };
 
 /// Prints one line to stdout.
-pub(crate) fn line(text: impl Display) -> Result<(), Failure> {
+pub(crate) fn line(text: impl Display) -> Result<(), CommandError> {
     writeln!(std::io::stdout().lock(), "{text}").map_err(|error| match error.kind() {
         // A closed pipe, as in `starling run list | head`, needs no error message.
-        ErrorKind::BrokenPipe => Failure::new(Code::Internal, ""),
-        _ => Failure::internal(format!("cannot write to stdout: {error}")),
+        ErrorKind::BrokenPipe => CommandError::new(FailureCode::Internal, ""),
+        _ => CommandError::internal(format!("cannot write to stdout: {error}")),
     })
 }
 
@@ -25,10 +25,10 @@ pub(crate) fn note(text: impl Display) {
 }
 
 /// Writes a file atomically. Fails if it exists, unless `replace` is true.
-pub(crate) fn write_file(path: &Path, replace: bool, bytes: &[&[u8]]) -> Result<(), Failure> {
+pub(crate) fn write_file(path: &Path, replace: bool, bytes: &[&[u8]]) -> Result<(), CommandError> {
     refuse_existing(path, replace)?;
     let cannot = |error: std::io::Error| {
-        Failure::new(Code::Create, format!("cannot write {}: {error}", path.display()))
+        CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", path.display()))
     };
     let write = |out: &mut BufWriter<&File>| bytes.iter().try_for_each(|part| out.write_all(part));
     let written = if replace {
@@ -40,44 +40,44 @@ pub(crate) fn write_file(path: &Path, replace: bool, bytes: &[&[u8]]) -> Result<
 }
 
 /// Fails early, before minutes of work, when a file would be overwritten.
-pub(crate) fn refuse_existing(path: &Path, replace: bool) -> Result<(), Failure> {
+pub(crate) fn refuse_existing(path: &Path, replace: bool) -> Result<(), CommandError> {
     if replace || !path.exists() {
         return Ok(());
     }
     let text = format!("{} exists already; use --force to replace it, or another name", path.display());
-    Err(Failure::new(Code::Create, text))
+    Err(CommandError::new(FailureCode::Create, text))
 }
 
 /// Fails if `path` exists. Files with secrets are never overwritten, even with a flag.
-pub(crate) fn refuse_secret(path: &Path) -> Result<(), Failure> {
+pub(crate) fn refuse_existing_secret(path: &Path) -> Result<(), CommandError> {
     if path.exists() {
         let text = format!(
             "{} exists already; remove it if it is no longer needed, or choose another name",
             path.display()
         );
-        return Err(Failure::new(Code::Create, text));
+        return Err(CommandError::new(FailureCode::Create, text));
     }
     Ok(())
 }
 
 /// Reads a text file given by the user.
-pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
-    files::read_text(path).map_err(|error| unread(path, &error))
+pub(crate) fn read_text(path: &Path) -> Result<String, CommandError> {
+    files::read_text(path).map_err(|error| read_failure(path, &error))
 }
 
 /// Reads a settings file given by the user, who may have named a different kind of file by mistake.
-pub(crate) fn read_settings(path: &Path) -> Result<String, Failure> {
-    files::read_settings(path).map_err(|error| unread(path, &error))
+pub(crate) fn read_settings(path: &Path) -> Result<String, CommandError> {
+    files::read_settings(path).map_err(|error| read_failure(path, &error))
 }
 
-fn unread(path: &Path, error: &std::io::Error) -> Failure {
+fn read_failure(path: &Path, error: &std::io::Error) -> CommandError {
     let is_wrong = matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::FileTooLarge);
-    let code = if is_wrong { Code::Usage } else { Code::NotFound };
-    Failure::new(code, format!("cannot read {}: {error}", path.display()))
+    let code = if is_wrong { FailureCode::Usage } else { FailureCode::NotFound };
+    CommandError::new(code, format!("cannot read {}: {error}", path.display()))
 }
 
 /// Warns if the file's extension is one of `others` although the file is written as `format`.
-pub(crate) fn warn_of_ending(file: &Path, format: &str, others: &[&str]) {
+pub(crate) fn warn_on_extension_mismatch(file: &Path, format: &str, others: &[&str]) {
     if file.extension().is_some_and(|ending| others.iter().any(|other| ending.eq_ignore_ascii_case(other))) {
         note(format!("warning: {} is written as {format}, regardless of its extension", file.display()));
     }
@@ -94,7 +94,7 @@ mod tests {
         write_file(&path, false, &[b"one", b" two"]).unwrap();
         assert_eq!(read_text(&path).unwrap(), "one two");
         let refused = write_file(&path, false, &[b"three"]).unwrap_err();
-        assert_eq!(refused.code, Code::Create);
+        assert_eq!(refused.code, FailureCode::Create);
         assert!(refused.message.contains("--force"), "{refused}");
         write_file(&path, true, &[b"three"]).unwrap();
         assert_eq!(read_text(&path).unwrap(), "three");
@@ -105,6 +105,6 @@ mod tests {
     fn a_missing_folder_is_named() {
         let refused = write_file(Path::new("no/such/folder/x"), false, &[b""]).unwrap_err();
         assert!(refused.message.contains("no/such/folder/x"), "{refused}");
-        assert_eq!(read_text(Path::new("no/such")).unwrap_err().code, Code::NotFound);
+        assert_eq!(read_text(Path::new("no/such")).unwrap_err().code, FailureCode::NotFound);
     }
 }

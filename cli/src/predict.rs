@@ -1,18 +1,18 @@
 //! `starling predict`: runs inference on new data and appends the predictions to the input.
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    provider::AskedArgs,
-    reading::Reading,
-    run::weights::read_whole,
-    scoring::{failed, outputs, schema_of, softmax},
+    provider::ProviderSourceArgs,
+    read_options::ReadOptionArgs,
+    run::weights::read_model_bytes,
+    scoring::{engine_failure, outputs, schema_of, softmax},
 };
-use data::{Dataset, Scored, Unscored};
-use engine::{Model, load_safetensors, read_notes};
+use data::{Dataset, InferenceData, PredictionCell};
+use engine::{Model, load_safetensors, read_safetensors_metadata};
 use proto::spec::{
     DataSpec, ModelSpec,
-    schema::{Content, TextSchema},
+    schema::{SchemaContent, TextSchema},
 };
 use serde_json::{Map, Value, json};
 use spec::limits::SEQUENCE_MAX;
@@ -35,7 +35,7 @@ const PREDICTION: &str = "prediction";
 /// next character), probabilities (by class; for text only of the predicted character; null for regression),
 /// and file for images or text for lines of text (escaped as in the table).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct PredictArgs {
     /// Model file from `run export`, `demo` or `simulate`
     #[arg(value_name = "MODEL", required_unless_present = "model", conflicts_with = "model")]
     file: Option<PathBuf>,
@@ -52,9 +52,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=SEQUENCE_MAX as i64))]
     sequence: Option<u32>,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptionArgs,
     #[command(flatten)]
-    asked: AskedArgs,
+    asked: ProviderSourceArgs,
     /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
@@ -64,21 +64,22 @@ pub(crate) struct Args {
 }
 
 /// Runs `starling predict`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
     if let Some(out) = &args.out {
         output::refuse_existing(out, args.force)?;
         let (format, other) = if args.json { ("JSON", "csv") } else { ("CSV", "json") };
-        output::warn_of_ending(out, format, &["xlsx", "xls", "ods", "parquet", other, "gz"]);
+        output::warn_on_extension_mismatch(out, format, &["xlsx", "xls", "ods", "parquet", other, "gz"]);
     }
     let path = args
         .file
         .as_ref()
         .or(args.model.as_ref())
-        .ok_or_else(|| Failure::usage("expected a model's file"))?;
+        .ok_or_else(|| CommandError::usage("expected a model's file"))?;
     let file = path.display();
-    let bytes = read_whole(path)?;
-    let damaged = |error: &dyn std::fmt::Display| Failure::new(Code::Data, format!("{file}: {error}"));
-    let notes = read_notes(&bytes).map_err(|error| damaged(&error))?;
+    let bytes = read_model_bytes(path)?;
+    let damaged =
+        |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Data, format!("{file}: {error}"));
+    let notes = read_safetensors_metadata(&bytes).map_err(|error| damaged(&error))?;
     let Some(network) = notes.get("network") else {
         let why = "it does not say which columns it needs; only models of tables, text and images with \
             named classes can be used";
@@ -89,19 +90,22 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let noted = notes.get("sequence").and_then(|text| text.parse().ok());
     let noted = noted.filter(|sequence| (1..=SEQUENCE_MAX as u32).contains(sequence));
     let sequence = args.sequence.or(noted).map_or(DataSpec::default().sequence, |sequence| sequence as usize);
-    let rows = Unscored::read(&args.data, &args.reading.keys()?, &schema, sequence)
-        .map_err(|error| Failure::new(Code::Data, error))?;
-    if let Some(line) = rows.inputs().line() {
+    let rows = InferenceData::read(&args.data, &args.reading.keys()?, &schema, sequence)
+        .map_err(|error| CommandError::new(FailureCode::Data, error))?;
+    if let Some(line) = rows.inputs().summary() {
         output::note(line);
     }
     let mut model = Model::new(&network, rows.inputs().info()).map_err(|error| damaged(&error))?;
-    let hint =
-        if let Unscored::Lines(_) = rows { "; --sequence must be `data.sequence` of its run" } else { "" };
+    let hint = if let InferenceData::Lines(_) = rows {
+        "; --sequence must be `data.sequence` of its run"
+    } else {
+        ""
+    };
     let w = load_safetensors(&model, &bytes).map_err(|error| damaged(&format!("{error}{hint}")))?;
     if let Some(answers) = args.asked.answers(&network, None, rows.inputs().len())? {
-        model = model.answered_by(answers);
+        model = model.with_provider(answers);
     }
-    let scored = if let (Unscored::Lines(lines), Content::Text(text)) = (&rows, schema.content()) {
+    let scored = if let (InferenceData::Lines(lines), SchemaContent::Text(text)) = (&rows, schema.content()) {
         let next = next_characters(&model, &w, rows.inputs(), lines.ends())?;
         with_characters(&rows, text, &next, args.json)
     } else {
@@ -112,7 +116,9 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
                 if args.json {
                     json_lines(&rows, &|row| json!({ "prediction": value(row), "probabilities": null }))
                 } else {
-                    rows.with_columns(&[PREDICTION.to_owned()], &|row| vec![Scored::Number(value(row))])
+                    rows.with_columns(&[PREDICTION.to_owned()], &|row| {
+                        vec![PredictionCell::Number(value(row))]
+                    })
                 }
             }
             None => with_classes(&rows, &schema.classes(), &outputs, args.json),
@@ -125,7 +131,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// Adds the most likely class and the probability of each.
-fn with_classes(rows: &Unscored, classes: &[String], logits: &[f32], json: bool) -> Vec<u8> {
+fn with_classes(rows: &InferenceData, classes: &[String], logits: &[f32], json: bool) -> Vec<u8> {
     let predict = |row: usize| {
         let chances = softmax(&logits[row * classes.len()..][..classes.len()]);
         (classes.get(likeliest(&chances)).cloned().unwrap_or_default(), chances)
@@ -142,16 +148,18 @@ fn with_classes(rows: &Unscored, classes: &[String], logits: &[f32], json: bool)
     let names: Vec<String> = std::iter::once(PREDICTION.to_owned()).chain(names).collect();
     rows.with_columns(&names, &|row| {
         let (class, chances) = predict(row);
-        std::iter::once(Scored::Class(class)).chain(chances.into_iter().map(Scored::Number)).collect()
+        std::iter::once(PredictionCell::Class(class))
+            .chain(chances.into_iter().map(PredictionCell::Number))
+            .collect()
     })
 }
 
 /// Returns one line of JSON per input: the object from `predict`, with the fields that identify the input.
-fn json_lines(rows: &Unscored, predict: &dyn Fn(usize) -> Value) -> Vec<u8> {
+fn json_lines(rows: &InferenceData, predict: &dyn Fn(usize) -> Value) -> Vec<u8> {
     let key = match rows {
-        Unscored::Rows(_) => None,
-        Unscored::Images(_) => Some("file"),
-        Unscored::Lines(_) => Some("text"),
+        InferenceData::Rows(_) => None,
+        InferenceData::Images(_) => Some("file"),
+        InferenceData::Lines(_) => Some("text"),
     };
     // File names and lines are only available as the first column of the output table.
     let table = key.map(|_| rows.with_columns(&[], &|_| Vec::new())).unwrap_or_default();
@@ -193,14 +201,14 @@ fn next_characters(
     w: &[f32],
     windows: &Dataset,
     ends: &[usize],
-) -> Result<Vec<(usize, f64)>, Failure> {
+) -> Result<Vec<(usize, f64)>, CommandError> {
     /// Windows per forward pass. The batch is small because most of its outputs are discarded.
     const BATCH: usize = 64;
     let all: Vec<usize> = (0..windows.len()).collect();
     let mut next = Vec::new();
     for part in all.chunks(BATCH) {
         let batch = windows.batch(part, None);
-        let logits = model.logits(w, &batch).map_err(|error| failed(&error))?;
+        let logits = model.logits(w, &batch).map_err(|error| engine_failure(&error))?;
         let vocabulary = logits.len() / batch.labels.len();
         for (window, logits) in part.iter().zip(logits.chunks_exact(logits.len() / part.len())) {
             let chances = softmax(&logits[ends[*window] * vocabulary..][..vocabulary]);
@@ -212,7 +220,7 @@ fn next_characters(
 }
 
 /// Adds the likeliest next character, U+FFFD for one outside of the alphabet, and its probability.
-fn with_characters(rows: &Unscored, schema: &TextSchema, next: &[(usize, f64)], json: bool) -> Vec<u8> {
+fn with_characters(rows: &InferenceData, schema: &TextSchema, next: &[(usize, f64)], json: bool) -> Vec<u8> {
     let alphabet: Vec<char> = schema.alphabet.chars().collect();
     let character =
         |row: usize| alphabet.get(next[row].0).unwrap_or(&char::REPLACEMENT_CHARACTER).to_string();
@@ -223,7 +231,7 @@ fn with_characters(rows: &Unscored, schema: &TextSchema, next: &[(usize, f64)], 
         );
     }
     rows.with_columns(&[PREDICTION.to_owned(), format!("p({PREDICTION})")], &|row| {
-        vec![Scored::Class(character(row)), Scored::Number(next[row].1)]
+        vec![PredictionCell::Class(character(row)), PredictionCell::Number(next[row].1)]
     })
 }
 

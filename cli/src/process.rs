@@ -2,7 +2,7 @@
 
 pub(crate) use page::process::{available_memory, cpu_seconds, peak_memory};
 
-use crate::exit::{Code, Failure};
+use crate::exit::{CommandError, FailureCode};
 use std::{
     path::{Path, PathBuf},
     process::ExitStatus,
@@ -17,7 +17,7 @@ const TAIL: usize = 12;
 
 /// A running child; killed when dropped.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct ChildProcess {
     name: String,
     log: PathBuf,
     child: Child,
@@ -25,7 +25,7 @@ pub(crate) struct Process {
     _lifeline: Option<ChildStdin>,
 }
 
-impl Process {
+impl ChildProcess {
     /// Starts a command whose output goes to `log`.
     pub(crate) fn start(name: &str, command: std::process::Command, log: &Path) -> std::io::Result<Self> {
         // Use a separate process group, so that Ctrl-C only reaches the parent, which stops its children in
@@ -51,14 +51,14 @@ impl Process {
     }
 
     /// Waits for an unexpected exit and returns it as a failure with the end of the log.
-    pub(crate) async fn died(&mut self) -> Failure {
+    pub(crate) async fn wait_for_crash(&mut self) -> CommandError {
         let how = match self.child.wait().await {
             Ok(status) => status.to_string(),
             Err(error) => format!("cannot be waited for: {error}"),
         };
         let tail = tail(&self.log);
         let text = format!("{} ended early ({how}); the end of {}:\n{tail}", self.name, self.log.display());
-        Failure::new(Code::Failed, text)
+        CommandError::new(FailureCode::Failed, text)
     }
 
     /// Sends SIGTERM. Call `wait` to wait for the exit.
@@ -72,10 +72,10 @@ impl Process {
     }
 
     /// Waits for the exit after `ask_to_stop`, and kills the process if it takes too long.
-    pub(crate) async fn wait(mut self) -> Result<(), Failure> {
+    pub(crate) async fn wait(mut self) -> Result<(), CommandError> {
         let unclean = |how: &str| {
             let text = format!("{} did not stop cleanly: {how}; see {}", self.name, self.log.display());
-            Err(Failure::internal(text))
+            Err(CommandError::internal(text))
         };
         match tokio::time::timeout(STOP, self.child.wait()).await {
             Ok(Ok(status)) if ExitStatus::success(&status) => Ok(()),

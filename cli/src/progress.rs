@@ -1,13 +1,13 @@
 //! Live progress of a run: a bar for its rounds on a terminal, plain lines anywhere else.
 
-use crate::{events, exit::Failure, output, run::Logged, table};
+use crate::{events, exit::CommandError, output, run::LoggedEvent, table};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use proto::event::RunEvent;
 use std::{io::IsTerminal, time::Duration};
 
 /// The progress display of a running run.
 #[derive(Debug)]
-pub(crate) struct Board {
+pub(crate) struct ProgressDisplay {
     /// Hidden unless stderr is a terminal.
     bar: ProgressBar,
     cohort: usize,
@@ -15,7 +15,7 @@ pub(crate) struct Board {
     result: String,
 }
 
-impl Board {
+impl ProgressDisplay {
     /// Creates a display for `rounds` rounds, of which `committed` are done.
     pub(crate) fn new(rounds: u64, committed: u64, show: bool) -> Self {
         let visible = show && std::io::stderr().is_terminal();
@@ -34,12 +34,12 @@ impl Board {
     pub(crate) fn resume(&self, committed: u64, quiet: bool) {
         self.bar.set_position(committed);
         if committed > 0 && !quiet {
-            self.note(&format!("resuming after {}", table::things(committed as usize, "round")));
+            self.note(&format!("resuming after {}", table::pluralise(committed as usize, "round")));
         }
     }
 
     /// Prints a line to stdout above the bar.
-    pub(crate) fn line(&self, text: &str) -> Result<(), Failure> {
+    pub(crate) fn line(&self, text: &str) -> Result<(), CommandError> {
         self.bar.suspend(|| output::line(text))
     }
 
@@ -75,7 +75,7 @@ impl Board {
     }
 
     /// Prints an event and updates the bar.
-    pub(crate) fn show(&mut self, logged: &Logged) -> Result<(), Failure> {
+    pub(crate) fn show(&mut self, logged: &LoggedEvent) -> Result<(), CommandError> {
         if let Some(event) = &logged.event {
             self.event(event);
         }
@@ -88,7 +88,7 @@ impl Board {
     }
 }
 
-impl Logged {
+impl LoggedEvent {
     /// Describes the event in one line. Events of an unknown kind are shown as raw JSON.
     pub(crate) fn line(&self) -> String {
         self.event.as_ref().map_or_else(|| self.body.to_string(), events::line)

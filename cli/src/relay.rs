@@ -2,17 +2,17 @@
 //! coordinator.
 
 use crate::{
-    config::Layers,
-    coordinator::{self, Announced},
-    exit::{Code, Failure},
-    host::Host,
-    life::{self, LifeArgs},
+    config::ConfigLayers,
+    coordinator::{self, NotifyingListener},
+    exit::{CommandError, FailureCode},
+    lifecycle::{self, ShutdownArgs},
     log::{self, LogArgs},
+    model_host::EngineHost,
     output,
 };
 use ::coordinator::Upstream;
 use ::worker::access::{Membership, join_as};
-use identity::{Outward, Role, Token};
+use identity::{ProxyDialer, Role, Token};
 use proto::names::WorkerName;
 use serde::Deserialize;
 use std::{
@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 /// until it receives SIGTERM or SIGINT. Flags override environment variables (`STARLING__KEY`,
 /// `STARLING__SECTION__KEY`), which override the configuration file.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct RelayArgs {
     /// Configuration file (TOML); see deploy/samples/relay.toml
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -48,13 +48,13 @@ pub(crate) struct Args {
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
-    life: LifeArgs,
+    life: ShutdownArgs,
 }
 
 /// Relay-specific configuration keys. All other keys belong to `::coordinator::Config`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Settings {
+pub(crate) struct RelaySettings {
     /// The relay's name at the coordinator. Its workers' names are prefixed with this name and a dot.
     name: WorkerName,
     /// URL of the upstream coordinator.
@@ -82,8 +82,8 @@ pub(crate) struct Settings {
     insecure: bool,
 }
 
-/// The keys of `Settings`.
-pub(crate) const OWN: &[&str] = &[
+/// The keys of `RelaySettings`.
+pub(crate) const RELAY_KEYS: &[&str] = &[
     "name",
     "coordinator",
     "identity",
@@ -106,16 +106,22 @@ fn folder() -> PathBuf {
 /// Extracts and validates a relay's configuration. Returns the listen address, the upstream settings and the
 /// settings for serving workers.
 pub(crate) fn configure(
-    layers: &Layers,
-) -> Result<(SocketAddr, ::worker::Config, ::coordinator::Config), Failure> {
-    let (settings, config): (Settings, ::coordinator::Config) = layers.extract_split(OWN)?;
+    layers: &ConfigLayers,
+) -> Result<(SocketAddr, ::worker::Config, ::coordinator::Config), CommandError> {
+    let (settings, config): (RelaySettings, ::coordinator::Config) = layers.extract_split(RELAY_KEYS)?;
     if config.page.is_some() {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "a relay has no page: runs are shown by the coordinator above; remove [page]",
         ));
     }
-    let Settings { name, identity, token, token_file, listen, data_dir, plaintext, insecure, .. } = settings;
-    let serving = coordinator::Settings { listen, plaintext, insecure, ..coordinator::Settings::default() };
+    let RelaySettings { name, identity, token, token_file, listen, data_dir, plaintext, insecure, .. } =
+        settings;
+    let serving = coordinator::CoordinatorSettings {
+        listen,
+        plaintext,
+        insecure,
+        ..coordinator::CoordinatorSettings::default()
+    };
     serving.check(config.tls.is_some())?;
     let mut above = ::worker::Config {
         coordinator: settings.coordinator,
@@ -126,8 +132,8 @@ pub(crate) fn configure(
         state_dir: data_dir.clone(),
         ..::worker::Config::new(name)
     };
-    above.read_token().map_err(Failure::usage)?;
-    above.check().map_err(Failure::usage)?;
+    above.read_token().map_err(CommandError::usage)?;
+    above.check().map_err(CommandError::usage)?;
     Ok((listen, above, ::coordinator::Config { data_dir: store_folder(&data_dir), ..config }))
 }
 
@@ -138,15 +144,17 @@ fn store_folder(data_dir: &Path) -> PathBuf {
 }
 
 /// Runs the relay until it is asked to stop.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &RelayArgs) -> Result<(), CommandError> {
     log::init(&args.log)?;
-    let layers = Layers::read(&args.config)?
+    let layers = ConfigLayers::read(&args.config)?
         .flag("coordinator", args.coordinator.as_ref())
         .flag("listen", args.listen);
     let (listen, above, config) = configure(&layers)?;
-    life::raise_file_limit();
-    life::runtime()?.block_on(async {
-        let cannot = |error| Failure::new(Code::Unavailable, format!("cannot listen on {listen}: {error}"));
+    lifecycle::raise_file_limit();
+    lifecycle::runtime()?.block_on(async {
+        let cannot = |error| {
+            CommandError::new(FailureCode::Unavailable, format!("cannot listen on {listen}: {error}"))
+        };
         let listener = TcpListener::bind(listen).await.map_err(cannot)?;
         let address = listener.local_addr().map_err(cannot)?;
         tracing::info!(name = %above.name, coordinator = above.coordinator, %address, "listening");
@@ -154,14 +162,15 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
             output::write_file(file, true, &[address.to_string().as_bytes()])?;
         }
         let folder = &config.data_dir;
-        std::fs::create_dir_all(folder)
-            .map_err(|error| Failure::new(Code::Create, format!("{}: {error}", folder.display())))?;
+        std::fs::create_dir_all(folder).map_err(|error| {
+            CommandError::new(FailureCode::Create, format!("{}: {error}", folder.display()))
+        })?;
         // Report readiness once the port is open, without waiting for enrolment. Booting a machine must not
         // block on an unreachable coordinator.
-        let listener = Announced::new(listener);
+        let listener = NotifyingListener::new(listener);
         let stop = CancellationToken::new();
         let work = serve(above, config, listener, stop.clone());
-        life::supervise(args.life, stop, Box::pin(work)).await
+        lifecycle::supervise(args.life, stop, Box::pin(work)).await
     })
 }
 
@@ -169,7 +178,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 async fn serve(
     above: ::worker::Config,
     config: ::coordinator::Config,
-    listener: Announced,
+    listener: NotifyingListener,
     stop: CancellationToken,
 ) -> Result<(), Box<dyn Error>> {
     let (opened, is_open) = oneshot::channel();
@@ -179,7 +188,7 @@ async fn serve(
         upstream.await.ok()
     };
     // A relay never interprets a model, so its host needs no data.
-    let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));
+    let host = Arc::new(EngineHost::new(BTreeMap::new(), BTreeMap::new(), 1));
     let name = above.name.clone();
     let shutdown = stop.clone().cancelled_owned();
     let mut serving = pin!(::coordinator::serve_relay(config, host, listener, name, joining, shutdown));
@@ -204,7 +213,7 @@ async fn join(
         // The relay could not open its ports and is exiting with that error.
         return std::future::pending().await;
     }
-    let membership = match join_as(Role::Relay, &above, Arc::new(Outward::from_environment())).await {
+    let membership = match join_as(Role::Relay, &above, Arc::new(ProxyDialer::from_environment())).await {
         Ok(membership) => membership,
         Err(error) => return error.into(),
     };
@@ -213,6 +222,6 @@ async fn join(
         Err(error) => return error.into(),
     };
     let _ = joined.send(Upstream { endpoint, connector: membership.route.connector() });
-    Membership::keep(membership).await;
+    Membership::renew_forever(membership).await;
     std::future::pending().await
 }

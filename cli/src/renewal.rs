@@ -1,12 +1,12 @@
 //! Renews operator and observer certificates automatically when they are used.
 
-use crate::{exit::Failure, output, table};
-use identity::{Bundle, Identity};
+use crate::{exit::CommandError, output, table};
+use identity::{Identity, IdentityBundle};
 use std::{
     path::PathBuf,
     time::{SystemTime, UNIX_EPOCH},
 };
-use worker::access::{Route, renew};
+use worker::access::{CoordinatorRoute, renew};
 
 /// Renewal starts at most this many seconds before expiry, because the new certificate may have a shorter
 /// lifetime.
@@ -14,14 +14,14 @@ const LATEST_S: u64 = 10 * 24 * 3600;
 
 /// A client's key and certificate, with the file that stores them.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct ClientIdentity {
     pub(crate) file: PathBuf,
-    pub(crate) bundle: Bundle,
+    pub(crate) bundle: IdentityBundle,
 }
 
-impl Held {
+impl ClientIdentity {
     /// Renews the certificate if it expires soon. If renewal fails, prints a warning with the expiry time.
-    pub(crate) async fn renew_if_due(&self, route: &Route) {
+    pub(crate) async fn renew_if_due(&self, route: &CoordinatorRoute) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let holder = self.bundle.identity();
         if !is_due(holder, now) {
@@ -38,7 +38,11 @@ impl Held {
     }
 
     /// Renews the certificate.
-    pub(crate) async fn renew(&self, route: &Route, coordinator: &str) -> Result<Bundle, Failure> {
+    pub(crate) async fn renew(
+        &self,
+        route: &CoordinatorRoute,
+        coordinator: &str,
+    ) -> Result<IdentityBundle, CommandError> {
         renew(route, &self.bundle, &self.file)
             .await
             .map_err(|status| crate::client::failure(coordinator, &status))
@@ -53,7 +57,7 @@ fn is_due(holder: &Identity, now: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use identity::{Role, Serial};
+    use identity::{Role, SerialNumberHex};
 
     #[test]
     fn the_last_third_of_a_month_and_the_last_days_of_a_year_are_due() {
@@ -61,7 +65,7 @@ mod tests {
         let of = |days: u64| Identity {
             role: Role::Operator,
             name: "anna".into(),
-            serial: Serial(String::new()),
+            serial: SerialNumberHex(String::new()),
             issued: 0,
             not_after: days * DAY,
         };

@@ -1,6 +1,6 @@
 //! Tests that every sample in deploy/ parses, and that the annotated samples document every key.
 
-use crate::{config::Layers, coordinator, exit::Failure, relay, run_file::read_spec, worker};
+use crate::{config::ConfigLayers, coordinator, exit::CommandError, relay, run_file::read_spec, worker};
 use identity::{Fingerprint, Token};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -9,22 +9,23 @@ fn deploy(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(path)
 }
 
-fn check(file: &Path) -> Result<(), Failure> {
+fn check(file: &Path) -> Result<(), CommandError> {
     let name = file.file_name().unwrap().to_string_lossy().into_owned();
     match name.split(['.', '-']).next() {
-        Some("coordinator") => coordinator::configure(&Layers::read(file)?).map(drop),
+        Some("coordinator") => coordinator::configure(&ConfigLayers::read(file)?).map(drop),
         Some("worker") => {
             // Paths that containers mount do not exist here, so substitute a token file.
             let token = tempfile::NamedTempFile::new().unwrap();
-            std::fs::write(&token, Token::create(Fingerprint::of(b"an authority")).text()).unwrap();
+            std::fs::write(&token, Token::create(Fingerprint::from_certificate(b"an authority")).text())
+                .unwrap();
             let is_mounted = std::fs::read_to_string(file).unwrap().contains("\ntoken_file = ");
-            let layers = Layers::read(file)?.flag("token_file", is_mounted.then(|| token.path()));
+            let layers = ConfigLayers::read(file)?.flag("token_file", is_mounted.then(|| token.path()));
             worker::configure(&layers).map(drop)
         }
-        Some("relay") => relay::configure(&Layers::read(file)?).map(drop),
-        Some("peer") => crate::peer::configure(&Layers::read(file)?).map(drop),
+        Some("relay") => relay::configure(&ConfigLayers::read(file)?).map(drop),
+        Some("peer") => crate::peer::configure(&ConfigLayers::read(file)?).map(drop),
         Some("run") => read_spec(file).map(drop),
-        _ => Err(Failure::usage("nothing reads a file of this name")),
+        _ => Err(CommandError::usage("nothing reads a file of this name")),
     }
 }
 
@@ -74,18 +75,19 @@ fn annotated_samples_have_every_key() {
     let own = serde_json::json!({"listen": 0, "plaintext": 0, "insecure": 0, "threads": 0, "data": {}, "shapes": {}});
     assert_explains("samples/coordinator.toml", &own, &[]);
     let own: serde_json::Map<String, Value> =
-        relay::OWN.iter().map(|key| ((*key).to_owned(), Value::Null)).collect();
+        relay::RELAY_KEYS.iter().map(|key| ((*key).to_owned(), Value::Null)).collect();
     // The sample omits `token`, which is better passed in the environment.
     assert_explains("samples/relay.toml", &own.into(), &["token"]);
     let mut config = ::worker::Config::new("w".parse().unwrap());
-    config.share = Some(::worker::Share { index: 0, of: 1 });
+    config.share = Some(::worker::DataShard { index: 0, of: 1 });
     config.health = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 7081)));
-    let secure = ::worker::secure::Secure::new(masks::FederationSecret([0; 32]));
-    config.secure = Some(::worker::secure::Secure { known: Some("known.toml".into()), ..secure });
+    let secure = ::worker::secure::SecureConfig::new(masks::FederationSecret([0; 32]));
+    config.secure = Some(::worker::secure::SecureConfig { known: Some("known.toml".into()), ..secure });
     let round_seconds = std::num::NonZeroU64::new(1);
-    config.policy = Some(::worker::policy::Policy { round_seconds, ..Default::default() });
+    config.policy = Some(::worker::policy::SitePolicy { round_seconds, ..Default::default() });
     assert_explains("samples/worker.toml", &serde_json::to_value(config).unwrap(), &[]);
-    let peer: ::worker::peer::Config = Layers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
+    let peer: ::worker::peer::Config =
+        ConfigLayers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
     assert_explains("samples/peer.toml", &serde_json::to_value(peer).unwrap(), &["digits"]);
     let (_, spec) = read_spec(&deploy("samples/run-decentralised.toml")).unwrap();
     let topology = serde_json::to_value(spec.topology.unwrap()).unwrap();

@@ -1,14 +1,14 @@
 //! `starling schema`: builds a run's schema from the sites' data or from their summary files.
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    reading::Reading,
+    read_options::ReadOptionArgs,
 };
-use data::{Described, Source};
+use data::{DataSource, TableDescriptions};
 use proto::spec::{
-    DataSpec, Size,
-    schema::{Agreed, Content, Site, agree_on, template},
+    DataSpec, ImageSize,
+    schema::{NegotiatedSchema, SchemaContent, SiteDescription, negotiate_schema, template},
 };
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 ///
 /// JSON fields: schema (or template), notes.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct SchemaArgs {
     /// Tables (.csv, .tsv, .xlsx and others), image folders, text files (.txt) or site summaries (.json)
     #[arg(required = true)]
     files: Vec<PathBuf>,
@@ -44,7 +44,7 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "tell")]
     template: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptionArgs,
     /// Overwrites the --tell file if it exists
     #[arg(long)]
     force: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `starling schema`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &SchemaArgs) -> Result<(), CommandError> {
     let mut told = Vec::new();
     let mut notes = Vec::new();
     for file in &args.files {
@@ -63,26 +63,26 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         notes.extend(of_file.into_iter().map(|note| format!("{}: {note}", file.display())));
     }
     if let Some(to) = &args.tell {
-        let [mut told] = <[Site; 1]>::try_from(told).map_err(|_| {
-            Failure::usage("--tell: expected one table, folder or text, which is this site's")
+        let [mut told] = <[SiteDescription; 1]>::try_from(told).map_err(|_| {
+            CommandError::usage("--tell: expected one table, folder or text, which is this site's")
         })?;
         if let Some(name) = &args.site {
             told.name_mut().clone_from(name);
         }
         notes.iter().for_each(output::note);
-        let text = serde_json::to_string_pretty(&told).map_err(Failure::internal)?;
+        let text = serde_json::to_string_pretty(&told).map_err(CommandError::internal)?;
         return output::write_file(to, args.force, &[text.as_bytes(), b"\n"]);
     }
-    let Agreed { schema, notes: agreed } =
-        agree_on(told).map_err(|faults| Failure::new(Code::Data, faults.lines()))?;
+    let NegotiatedSchema { schema, notes: agreed } =
+        negotiate_schema(told).map_err(|faults| CommandError::new(FailureCode::Data, faults.lines()))?;
     notes.extend(agreed);
     let (text, object) = match (args.template, schema.content()) {
         (false, _) => (schema.to_run_file(), json!({ "schema": schema, "notes": notes })),
-        (true, Content::Table(table)) => {
+        (true, SchemaContent::Table(table)) => {
             (template(table), json!({ "template": template(table), "notes": notes }))
         }
         (true, _) => {
-            return Err(Failure::usage(
+            return Err(CommandError::usage(
                 "--template: expected tables. For images, leave it out and replace `mean` and `std` by public constants",
             ));
         }
@@ -95,26 +95,26 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// Summarises the sites in a file or folder. Also returns notes for the data owner.
-fn describe(args: &Args, file: &Path) -> Result<(Vec<Site>, Vec<String>), Failure> {
+fn describe(args: &SchemaArgs, file: &Path) -> Result<(Vec<SiteDescription>, Vec<String>), CommandError> {
     if file.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("json")) {
-        let site: Site = serde_json::from_str(&output::read_settings(file)?).map_err(|error| {
+        let site: SiteDescription = serde_json::from_str(&output::read_settings(file)?).map_err(|error| {
             let expected = "expected what `starling schema DATA --tell FILE` wrote";
-            Failure::new(Code::Data, format!("{}: {error}; {expected}", file.display()))
+            CommandError::new(FailureCode::Data, format!("{}: {error}; {expected}", file.display()))
         })?;
         return Ok((vec![site], Vec::new()));
     }
-    let unreadable = |error: data::DataError| Failure::new(Code::Data, error);
+    let unreadable = |error: data::DataError| CommandError::new(FailureCode::Data, error);
     let (name, source) = data::detect(file).map_err(unreadable)?;
     let source = source.with_keys(&args.reading.keys()?);
-    if let Source::Folder { .. } | Source::Parquet(_) | Source::Text { .. } = source
-        && source.can_tell()
+    if let DataSource::Folder { .. } | DataSource::Parquet(_) | DataSource::Text { .. } = source
+        && source.negotiates_schema()
     {
-        let run = DataSpec { size: args.size.map(Size::Square), ..DataSpec::default() };
+        let run = DataSpec { size: args.size.map(ImageSize::Square), ..DataSpec::default() };
         return data::describe_site(&source, &run, &name).map_err(unreadable);
     }
     let told = source.describe().map_err(unreadable)?;
-    let Described { sites, notes } = told.ok_or_else(|| {
-        Failure::usage(format!("{}: expected a table, a folder of images or a text", file.display()))
+    let TableDescriptions { sites, notes } = told.ok_or_else(|| {
+        CommandError::usage(format!("{}: expected a table, a folder of images or a text", file.display()))
     })?;
-    Ok((sites.into_iter().map(Site::Table).collect(), notes))
+    Ok((sites.into_iter().map(SiteDescription::Table).collect(), notes))
 }

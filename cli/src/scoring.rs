@@ -1,8 +1,8 @@
 //! Inference helpers shared by `evaluate` and `predict`.
 
-use crate::exit::{Code, Failure};
+use crate::exit::{CommandError, FailureCode};
 use data::Dataset;
-use engine::{EngineError, Model, read_notes};
+use engine::{EngineError, Model, read_safetensors_metadata};
 use proto::spec::schema::Schema;
 use std::path::Path;
 
@@ -10,28 +10,29 @@ use std::path::Path;
 const BATCH: usize = 1024;
 
 /// Returns the schema stored in a model file, if any. `bytes` are the contents of `file`.
-pub(crate) fn schema_of(file: &Path, bytes: &[u8]) -> Result<Option<Schema>, Failure> {
-    let damaged =
-        |error: &dyn std::fmt::Display| Failure::new(Code::Data, format!("{}: {error}", file.display()));
-    let notes = read_notes(bytes).map_err(|error| damaged(&error))?;
+pub(crate) fn schema_of(file: &Path, bytes: &[u8]) -> Result<Option<Schema>, CommandError> {
+    let damaged = |error: &dyn std::fmt::Display| {
+        CommandError::new(FailureCode::Data, format!("{}: {error}", file.display()))
+    };
+    let notes = read_safetensors_metadata(bytes).map_err(|error| damaged(&error))?;
     let schema = notes.get("schema").map(|schema| Schema::from_json(schema)).transpose();
     schema.map_err(|error| damaged(&error))
 }
 
 /// Returns the model's outputs in row-major order, with one row per prediction.
-pub(crate) fn outputs(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f32>, Failure> {
+pub(crate) fn outputs(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f32>, CommandError> {
     let all: Vec<usize> = (0..data.len()).collect();
     let mut outputs = Vec::new();
     for part in all.chunks(BATCH) {
-        outputs.extend(model.logits(w, &data.batch(part, None)).map_err(|error| failed(&error))?);
+        outputs.extend(model.logits(w, &data.batch(part, None)).map_err(|error| engine_failure(&error))?);
     }
     Ok(outputs)
 }
 
 /// Converts an engine error into a failure. A provider that does not respond is not an internal error.
-pub(crate) fn failed(error: &EngineError) -> Failure {
+pub(crate) fn engine_failure(error: &EngineError) -> CommandError {
     let is_asked = matches!(error, EngineError::Unanswered(_));
-    Failure::new(if is_asked { Code::Failed } else { Code::Internal }, error)
+    CommandError::new(if is_asked { FailureCode::Failed } else { FailureCode::Internal }, error)
 }
 
 /// Converts logits to class probabilities.
@@ -55,13 +56,13 @@ pub(crate) fn log_odds(logits: &[f32], class: usize) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use engine::Unanswered;
+    use engine::QueryError;
 
     #[test]
     fn a_provider_that_refuses_is_no_mistake_of_ours() {
-        let refused = Unanswered::Refused("ward answers 401 Unauthorized".into());
-        let failure = failed(&refused.into());
-        assert_eq!((failure.code, &*failure.message), (Code::Failed, "ward answers 401 Unauthorized"));
+        let refused = QueryError::Refused("ward answers 401 Unauthorized".into());
+        let failure = engine_failure(&refused.into());
+        assert_eq!((failure.code, &*failure.message), (FailureCode::Failed, "ward answers 401 Unauthorized"));
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! `starling token create`: creates a join token for enrolling a machine or a person.
 
 use crate::{
-    client::{Operator, Remote},
-    exit::Failure,
-    life, output, table,
+    client::{OperatorConnection, RemoteArgs},
+    exit::CommandError,
+    lifecycle, output, table,
 };
 use clap::Subcommand;
 use identity::Role;
@@ -12,13 +12,13 @@ use serde_json::json;
 
 /// Creates join tokens for enrolling with a coordinator.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct TokenArgs {
     #[command(subcommand)]
-    what: What,
+    what: TokenCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum TokenCommand {
     /// Creates a join token, which is single-use by default.
     ///
     /// JSON fields: token, id, expires.
@@ -36,7 +36,7 @@ enum What {
         #[arg(long, default_value = "1h", value_name = "TIME", value_parser = seconds)]
         valid: u64,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
 }
 
@@ -56,25 +56,26 @@ fn seconds(text: &str) -> Result<u64, String> {
 }
 
 /// Converts a role to its protobuf form. Fails for roles that cannot enrol with a token.
-pub(crate) fn wire(role: Role) -> Result<v1::Role, Failure> {
+pub(crate) fn role_to_proto(role: Role) -> Result<v1::Role, CommandError> {
     match role {
         Role::Worker => Ok(v1::Role::Worker),
         Role::Operator => Ok(v1::Role::Operator),
         Role::Observer => Ok(v1::Role::Observer),
         Role::Relay => Ok(v1::Role::Relay),
-        Role::Coordinator | Role::Peer => Err(Failure::usage(
+        Role::Coordinator | Role::Peer => Err(CommandError::usage(
             "a coordinator needs no token: it has the authority's file; expected worker, operator, observer or relay",
         )),
     }
 }
 
 /// Runs `starling token create`.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
-    let What::Create { role, name, uses, valid, remote } = args.what;
-    life::runtime()?.block_on(async {
+pub(crate) fn main(args: TokenArgs) -> Result<(), CommandError> {
+    let TokenCommand::Create { role, name, uses, valid, remote } = args.what;
+    lifecycle::runtime()?.block_on(async {
         let name = name.unwrap_or_default();
-        let request = v1::CreateTokenRequest { role: wire(role)?.into(), name, valid_s: valid, uses };
-        let made = Operator::connect(&remote.target).await?.create_token(request).await?;
+        let request =
+            v1::CreateTokenRequest { role: role_to_proto(role)?.into(), name, valid_s: valid, uses };
+        let made = OperatorConnection::connect(&remote.target).await?.create_token(request).await?;
         if remote.json {
             return output::line(json!({ "token": made.token, "id": made.id, "expires": made.expires }));
         }

@@ -3,15 +3,15 @@
 //! The coordinator, `starling simulate` and the fault-injection tests all call [`close_round`], so a defect
 //! in it shows in all three. It is deterministic, so closing a round again after a crash gives the same bits.
 
-use crate::{keep_centres, machine::Counted, store::RunRecord};
+use crate::{keep_centres, machine::AcceptedUpdate, store::RunRecord};
 use algorithms::{Algorithm, RoundFacts, Vectors};
 use privacy::metrics::NoisyMetrics;
-use proto::{digest::Digest, event::Metrics};
+use proto::{digest::Digest, event::RoundMetrics};
 use std::collections::BTreeMap;
 
 /// The inputs for closing a round, apart from its aggregate.
 #[derive(Debug, Clone, Copy)]
-pub struct Closing<'a> {
+pub struct ClosingRound<'a> {
     /// Algorithm of the run.
     pub algorithm: &'a dyn Algorithm,
     /// Number of the round, from 0.
@@ -21,7 +21,7 @@ pub struct Closing<'a> {
     /// The number of workers that have ever been candidates for a cohort, including this round.
     pub population: usize,
     /// The accepted updates, in worker name order.
-    pub counted: &'a [Counted],
+    pub counted: &'a [AcceptedUpdate],
 }
 
 /// Applies a round's means to the server vectors, and advances the record to the next round.
@@ -35,32 +35,32 @@ pub fn close_round<E>(
     record: &mut RunRecord,
     server: &mut Vectors,
     means: &Vectors,
-    closing: &Closing<'_>,
+    closing: &ClosingRound<'_>,
     name: impl FnOnce(&Vectors) -> Result<BTreeMap<String, Digest>, E>,
 ) -> Result<(), E> {
     closing.algorithm.apply(server, means, &closing.facts);
     keep_centres(record.spec.combiner, server, means);
-    close_moved(record, server, closing, name)
+    close_applied(record, server, closing, name)
 }
 
 /// Performs the rest of [`close_round`] for a caller that has already applied the means.
-pub(crate) fn close_moved<E>(
+pub(crate) fn close_applied<E>(
     record: &mut RunRecord,
     server: &mut Vectors,
-    closing: &Closing<'_>,
+    closing: &ClosingRound<'_>,
     name: impl FnOnce(&Vectors) -> Result<BTreeMap<String, Digest>, E>,
 ) -> Result<(), E> {
-    let Closing { algorithm, round, population, counted, .. } = *closing;
+    let ClosingRound { algorithm, round, population, counted, .. } = *closing;
     if let Some(averages) = record.spec.average {
-        averages.take(server, round);
+        averages.update(server, round);
     }
     let digests = name(server)?;
     (record.round, record.opening, record.population_before) = (round + 1, None, population);
-    record.count(round, counted);
-    record.name(server, digests);
-    record.recall(round, algorithm);
-    record.keep_for_judgement(round);
-    record.keep_state();
+    record.record_participants(round, counted);
+    record.set_vectors(server, digests);
+    record.retain_recalled_vectors(round, algorithm);
+    record.retain_for_evaluation(round);
+    record.checkpoint_if_due();
     record.end_secure_round();
     Ok(())
 }
@@ -73,18 +73,18 @@ pub(crate) fn close_void(record: &mut RunRecord, round: u64, population: usize) 
     if round == 0 {
         record.population_before = population;
     }
-    record.keep_for_judgement(round);
+    record.retain_for_evaluation(round);
     record.end_secure_round();
 }
 
 /// Returns the digests of vectors, by name.
 pub fn digests(vectors: &Vectors) -> BTreeMap<String, Digest> {
-    vectors.iter().map(|(name, vector)| (name.clone(), Digest::of_vector(vector))).collect()
+    vectors.iter().map(|(name, vector)| (name.clone(), Digest::hash_vector(vector))).collect()
 }
 
 /// The duration, rejections and traffic of a round.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Effort {
+pub struct RoundStats {
     /// Seconds from opening to commit.
     pub seconds: f64,
     /// The number of updates rejected during the round.
@@ -96,42 +96,66 @@ pub struct Effort {
 }
 
 /// Builds a round's metrics before evaluation. `model` is the digest of its model.
-pub fn round_metrics(round: u64, model: Digest, counted: &[Counted], effort: Effort) -> Metrics {
-    let Effort { seconds, rejected, bytes_down, bytes_up } = effort;
-    Metrics {
+pub fn round_metrics(
+    round: u64,
+    model: Digest,
+    counted: &[AcceptedUpdate],
+    effort: RoundStats,
+) -> RoundMetrics {
+    let RoundStats { seconds, rejected, bytes_down, bytes_up } = effort;
+    RoundMetrics {
         seconds,
         participants: counted.len(),
         rejected,
         train_loss: train_loss(counted),
         bytes_down,
         bytes_up,
-        ..Metrics::new(round, model)
+        ..RoundMetrics::new(round, model)
     }
 }
 
 /// Writes a private run's noisy participant count and training loss into a round's metrics.
-pub fn tell_noisy_metrics(line: &mut Metrics, told: NoisyMetrics) {
+pub fn apply_noisy_metrics(line: &mut RoundMetrics, told: NoisyMetrics) {
     line.participants = told.participants as usize;
     line.train_loss = told.train_loss;
 }
 
 /// Returns the example-weighted mean loss of the updates that report one, summed in the given order.
-fn train_loss(counted: &[Counted]) -> Option<f64> {
+fn train_loss(counted: &[AcceptedUpdate]) -> Option<f64> {
     let known = counted.iter().filter_map(|c| Some((c.facts.train_loss?, c.facts.examples as f64)));
     let (sum, weight) = known.fold((0.0, 0.0), |(sum, weight), (loss, n)| (sum + loss * n, weight + n));
     (weight > 0.0).then(|| sum / weight)
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ClosingRound`")]
+pub type Closing<'a> = ClosingRound<'a>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundStats`")]
+pub type Effort = RoundStats;
+
+#[doc(hidden)]
+#[deprecated(note = "use `apply_noisy_metrics`")]
+pub fn tell_noisy_metrics(line: &mut RoundMetrics, told: NoisyMetrics) {
+    apply_noisy_metrics(line, told);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::Facts;
+    use crate::machine::UpdateStats;
     use algorithms::MODEL;
     use proto::spec::RunSpec;
     use std::{convert::Infallible, sync::Arc};
 
-    fn counted(worker: &str, examples: u64, train_loss: Option<f64>) -> Counted {
-        Counted { worker: worker.to_owned(), facts: Facts { examples, train_loss, seconds: 1.0 } }
+    fn counted(worker: &str, examples: u64, train_loss: Option<f64>) -> AcceptedUpdate {
+        AcceptedUpdate {
+            worker: worker.to_owned(),
+            facts: UpdateStats { examples, train_loss, seconds: 1.0 },
+        }
     }
 
     /// Returns a record before round 3, and its vectors.
@@ -154,7 +178,7 @@ mod tests {
         let algorithm = record.spec.make_algorithm().expect("an algorithm");
         let means =
             algorithm.folds().into_iter().map(|fold| (fold.into.to_owned(), Arc::new(vec![1.0, 1.0])));
-        let closing = Closing {
+        let closing = ClosingRound {
             algorithm: algorithm.as_ref(),
             round: 3,
             facts: RoundFacts { included: 1, population: 2, population_before: 2 },
@@ -195,9 +219,9 @@ mod tests {
     #[test]
     fn the_loss_of_a_round_counts_examples_and_skips_the_silent() {
         let counted = [counted("a", 1, Some(4.0)), counted("b", 3, Some(0.0)), counted("c", 9, None)];
-        let line = round_metrics(0, Digest([0; 32]), &counted, Effort::default());
+        let line = round_metrics(0, Digest([0; 32]), &counted, RoundStats::default());
         assert_eq!((line.participants, line.train_loss), (3, Some(1.0)));
-        let silent = round_metrics(0, Digest([0; 32]), &counted[2..], Effort::default());
+        let silent = round_metrics(0, Digest([0; 32]), &counted[2..], RoundStats::default());
         assert_eq!(silent.train_loss, None);
     }
 }

@@ -24,9 +24,9 @@ pub struct Config {
     pub connections_max: usize,
     /// Enables mutual TLS with a certificate authority. Without this section, the coordinator serves
     /// plaintext and cannot authenticate any caller.
-    pub tls: Option<Tls>,
+    pub tls: Option<TlsConfig>,
     /// Enables the dashboard and the Prometheus endpoint. Both are off without this section.
-    pub page: Option<Page>,
+    pub page: Option<DashboardConfig>,
     /// An additional address for health checks (`grpc.health.v1`) in plaintext and without authentication,
     /// for probes that have no certificate. Off by default.
     pub health: Option<SocketAddr>,
@@ -35,7 +35,7 @@ pub struct Config {
 /// The read-only dashboard and Prometheus endpoint, served over HTTP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Page {
+pub struct DashboardConfig {
     /// The address and port to listen on.
     pub listen: SocketAddr,
     /// Serves HTTPS with the certificate of `[tls]`, and admits only operators and observers with a client
@@ -49,7 +49,7 @@ pub struct Page {
 
 /// The reason why the dashboard's configuration is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PageError {
+pub enum DashboardConfigError {
     /// `page.tls` is set, but there is no `[tls]` section.
     #[error("page.tls: there is no [tls] section whose certificate the page could show")]
     NoCertificate,
@@ -65,17 +65,17 @@ pub enum PageError {
     },
 }
 
-impl Page {
+impl DashboardConfig {
     /// Checks that the settings are consistent and safe.
     ///
     /// # Errors
     /// The error names the key, the problem and the fix.
-    pub fn check(&self, has_tls: bool) -> Result<(), PageError> {
+    pub fn check(&self, has_tls: bool) -> Result<(), DashboardConfigError> {
         match (self.tls, has_tls) {
             (true, true) => Ok(()),
-            (true, false) => Err(PageError::NoCertificate),
+            (true, false) => Err(DashboardConfigError::NoCertificate),
             (false, _) if self.insecure || self.listen.ip().is_loopback() => Ok(()),
-            (false, _) => Err(PageError::Exposed { listen: self.listen }),
+            (false, _) => Err(DashboardConfigError::Exposed { listen: self.listen }),
         }
     }
 }
@@ -83,7 +83,7 @@ impl Page {
 /// The certificate authority and the settings for the certificates that it issues.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Tls {
+pub struct TlsConfig {
     /// The file with the authority's key and certificate, as written by `starling ca init`.
     pub authority: PathBuf,
     /// The host names and IP addresses by which workers and operators reach this coordinator. Default:
@@ -100,7 +100,7 @@ pub struct Tls {
     pub enrolments_per_minute: u32,
 }
 
-impl Tls {
+impl TlsConfig {
     /// Returns the default settings for this authority file.
     pub fn new(authority: PathBuf) -> Self {
         Self {
@@ -155,3 +155,17 @@ impl Config {
         self.upload_slots(bytes).min(usize::try_from(beside).unwrap_or(usize::MAX).saturating_add(1))
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `DashboardConfig`")]
+pub type Page = DashboardConfig;
+
+#[doc(hidden)]
+#[deprecated(note = "use `DashboardConfigError`")]
+pub use self::DashboardConfigError as PageError;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TlsConfig`")]
+pub type Tls = TlsConfig;

@@ -3,7 +3,7 @@
 use crate::{
     Clock,
     fleet::Fleet,
-    health::{Component, Health},
+    health::{Health, HealthComponent},
     store::{Store, set_last_seen},
 };
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
@@ -23,23 +23,23 @@ pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
 
 /// Marks the store as healthy again once more space is free. This is needed after a failed submission,
 /// because nothing retries it.
-pub(crate) async fn wait_for_room(store: Arc<Store>, health: Health, stop: CancellationToken) {
+pub(crate) async fn wait_for_free_space(store: Arc<Store>, health: Health, stop: CancellationToken) {
     let folder = store.folder().to_owned();
     let before = free_bytes(&folder);
-    while !health.is_working(Component::Store) {
+    while !health.is_working(HealthComponent::Store) {
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             () = tokio::time::sleep(PAUSE) => {}
         }
         if free_bytes(&folder) > before {
-            health.works(Component::Store);
+            health.report_healthy(HealthComponent::Store);
         }
     }
 }
 
 /// Periodically stores when each worker was last seen.
-pub(crate) async fn remember_workers(fleet: Arc<Fleet>, store: Arc<Store>, stop: CancellationToken) {
+pub(crate) async fn persist_last_seen(fleet: Arc<Fleet>, store: Arc<Store>, stop: CancellationToken) {
     let mut known: BTreeSet<String> = BTreeSet::new();
     let mut refreshed = Instant::now();
     loop {
@@ -49,7 +49,7 @@ pub(crate) async fn remember_workers(fleet: Arc<Fleet>, store: Arc<Store>, stop:
             () = tokio::time::sleep(PAUSE) => false,
         };
         let there: BTreeSet<String> = fleet.connected().into_iter().collect();
-        let mut seen = fleet.seen();
+        let mut seen = fleet.last_seen_times();
         // Store workers that connected or disconnected. Also refresh the connected ones now and then, or
         // after a crash they would seem long gone.
         let all = refreshed.elapsed() >= REFRESH;

@@ -5,8 +5,8 @@
 use crate::{
     Clock,
     machine::Event,
-    run::{self, Command, RunHandle, Shared, Unfit, check_relay, trains},
-    store::{Snapshot, Store, StoreError},
+    run::{self, ActorCommand, Ineligibility, RunHandle, SharedRun, check_model_offer, check_relay},
+    store::{Store, StoreError, StoreSnapshot},
 };
 use proto::{
     digest::Digest,
@@ -34,7 +34,7 @@ pub(crate) type Outbox = mpsc::Sender<Result<CoordinatorMessage, Status>>;
 pub(crate) struct Session {
     pub(crate) number: u64,
     pub(crate) outbox: Outbox,
-    pub(crate) offers: Offers,
+    pub(crate) offers: WorkerOffers,
     pub(crate) program: String,
     pub(crate) address: String,
     pub(crate) last_seen: Arc<AtomicU64>,
@@ -43,7 +43,7 @@ pub(crate) struct Session {
 
 /// The datasets, models and capabilities that a worker announced in its first message.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Offers {
+pub(crate) struct WorkerOffers {
     /// Names of the worker's datasets.
     pub(crate) datasets: Vec<String>,
     /// Custom models that the site owner provides.
@@ -57,10 +57,10 @@ pub(crate) struct Offers {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KnownWorker {
     session: Option<Session>,
     program: String,
-    offers: Offers,
+    offers: WorkerOffers,
     address: String,
     applied: u64,
     rejected: u64,
@@ -88,7 +88,7 @@ impl Default for LastSeen {
 pub(crate) struct Fleet {
     store: Arc<Store>,
     clock: Clock,
-    workers: Mutex<BTreeMap<String, Known>>,
+    workers: Mutex<BTreeMap<String, KnownWorker>>,
     runs: Mutex<BTreeMap<String, RunHandle>>,
     quarantined: Mutex<BTreeSet<String>>,
     vectors: Mutex<BTreeMap<String, [BTreeSet<Digest>; 2]>>,
@@ -107,7 +107,9 @@ impl Fleet {
         quarantined: BTreeSet<String>,
         seen: BTreeMap<String, u64>,
     ) -> Self {
-        let away = |(name, seen_ms)| (name, Known { seen: LastSeen::Earlier(seen_ms), ..Known::default() });
+        let away = |(name, seen_ms)| {
+            (name, KnownWorker { seen: LastSeen::Earlier(seen_ms), ..KnownWorker::default() })
+        };
         Self {
             store,
             clock,
@@ -126,7 +128,7 @@ impl Fleet {
 
     /// Registers a session, unless a live session has the same worker name. A session that has been silent
     /// for half the timeout is replaced, because its worker has probably restarted.
-    pub(crate) fn enter(
+    pub(crate) fn register_session(
         &self,
         worker: &str,
         session: Session,
@@ -153,7 +155,7 @@ impl Fleet {
     }
 
     /// Removes a session. Returns false if a newer session has already replaced it.
-    pub(crate) fn leave(&self, worker: &str, number: u64) -> bool {
+    pub(crate) fn remove_session(&self, worker: &str, number: u64) -> bool {
         let mut workers = lock(&self.workers);
         let Some(known) = workers.get_mut(worker) else { return false };
         let Some(session) = known.session.take_if(|session| session.number == number) else { return false };
@@ -162,20 +164,20 @@ impl Fleet {
     }
 
     /// Records that a worker was active outside its session stream.
-    pub(crate) fn heard(&self, worker: &str) {
+    pub(crate) fn record_activity(&self, worker: &str) {
         if let Some(session) = lock(&self.workers).get(worker).and_then(|known| known.session.as_ref()) {
             session.last_seen.store(self.clock.now(), Ordering::Relaxed);
         }
     }
 
     /// Returns the milliseconds since the session's worker was last active.
-    pub(crate) fn silence_of(&self, session: &Session) -> u64 {
+    pub(crate) fn idle_ms(&self, session: &Session) -> u64 {
         self.clock.now().saturating_sub(session.last_seen.load(Ordering::Relaxed))
     }
 
     /// Returns the time at which each worker was last seen, as Unix time in milliseconds.
-    pub(crate) fn seen(&self) -> BTreeMap<String, u64> {
-        let seen = |known: &Known| match (&known.session, known.seen) {
+    pub(crate) fn last_seen_times(&self) -> BTreeMap<String, u64> {
+        let seen = |known: &KnownWorker| match (&known.session, known.seen) {
             (Some(session), _) => self.clock.unix_ms_of(session.last_seen.load(Ordering::Relaxed)),
             (None, LastSeen::Here(at)) => self.clock.unix_ms_of(at),
             (None, LastSeen::Earlier(at)) => at,
@@ -191,45 +193,51 @@ impl Fleet {
 
     /// Notifies the active runs that a worker connected or disconnected. A run for which the worker lacks a
     /// capability receives the reason instead.
-    pub(crate) async fn tell_runs(&self, worker: &str, session: &Session, joined: bool) {
+    pub(crate) async fn notify_runs(&self, worker: &str, session: &Session, joined: bool) {
         let runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
         for run in runs {
             if run.has_ended() {
                 continue;
             }
-            let fits = run::fits(&run.shared, worker, &session.offers);
-            if let (Err(Unfit::Lacks(why)), true) = (&fits, joined) {
+            let fits = run::check_eligibility(&run.shared, worker, &session.offers);
+            if let (Err(Ineligibility::Lacks(why)), true) = (&fits, joined) {
                 tracing::warn!(worker, run = run.shared.id, "cannot take part: {why}");
             }
             let worker = worker.to_owned();
             let command = match fits {
-                Ok(()) if joined => Command::Machine(Event::Joined { worker }),
-                Ok(()) => Command::Machine(Event::Left { worker }),
-                Err(Unfit::Lacks(why)) => Command::Unfit { worker, why: joined.then_some(why) },
-                Err(Unfit::Stranger) => continue,
+                Ok(()) if joined => ActorCommand::Machine(Event::Joined { worker }),
+                Ok(()) => ActorCommand::Machine(Event::Left { worker }),
+                Err(Ineligibility::Lacks(why)) => ActorCommand::Unfit { worker, why: joined.then_some(why) },
+                Err(Ineligibility::Stranger) => continue,
             };
             run.send(command).await;
         }
     }
 
     /// Returns the connected workers that can train a run.
-    pub(crate) fn eligible(&self, run: &Shared) -> Vec<String> {
+    pub(crate) fn eligible(&self, run: &SharedRun) -> Vec<String> {
         lock(&self.workers)
             .iter()
             .filter(|(worker, known)| {
-                known.session.as_ref().is_some_and(|session| run::fits(run, worker, &session.offers).is_ok())
+                known
+                    .session
+                    .as_ref()
+                    .is_some_and(|session| run::check_eligibility(run, worker, &session.offers).is_ok())
             })
             .map(|(worker, _)| worker.clone())
             .collect()
     }
 
     /// Returns the connected workers that miss one of a run's requirements, each with the reason.
-    pub(crate) fn unfit(&self, run: &Shared) -> BTreeMap<String, String> {
-        let lacks =
-            |worker: &str, known: &Known| match run::fits(run, worker, &known.session.as_ref()?.offers) {
-                Err(Unfit::Lacks(why)) => Some(why),
-                _ => None,
-            };
+    pub(crate) fn ineligible(&self, run: &SharedRun) -> BTreeMap<String, String> {
+        let lacks = |worker: &str, known: &KnownWorker| match run::check_eligibility(
+            run,
+            worker,
+            &known.session.as_ref()?.offers,
+        ) {
+            Err(Ineligibility::Lacks(why)) => Some(why),
+            _ => None,
+        };
         lock(&self.workers)
             .iter()
             .filter_map(|(worker, known)| Some((worker.clone(), lacks(worker, known)?)))
@@ -244,7 +252,8 @@ impl Fleet {
         let Some(model) = spec.external() else { return Ok(()) };
         let workers = lock(&self.workers);
         let sessions = workers.values().filter_map(|known| known.session.as_ref());
-        let can: Vec<_> = sessions.filter_map(|session| trains(spec, model, &session.offers)).collect();
+        let can: Vec<_> =
+            sessions.filter_map(|session| check_model_offer(spec, model, &session.offers)).collect();
         if can.iter().any(Result::is_ok) { Ok(()) } else { can.into_iter().next().unwrap_or(Ok(())) }
     }
 
@@ -349,7 +358,7 @@ impl Fleet {
         for run in self.runs() {
             let event = Event::Quarantine { worker: worker.to_owned(), on };
             // A run's own task also calls this method, so waiting for its queue could deadlock.
-            run.try_send(Command::Machine(event));
+            run.try_send(ActorCommand::Machine(event));
         }
     }
 
@@ -370,7 +379,7 @@ impl Fleet {
     }
 
     /// Decrements the accepted-update count of each worker in a void round.
-    pub(crate) fn take_back(&self, void: &[String]) {
+    pub(crate) fn uncount_updates(&self, void: &[String]) {
         let mut known = lock(&self.workers);
         for worker in void {
             if let Some(worker) = known.get_mut(worker) {
@@ -386,7 +395,7 @@ impl Fleet {
         let mut vectors = lock(&self.vectors);
         let kept = vectors.entry(run.to_owned()).or_default();
         kept.swap(0, 1);
-        self.store.blobs().named(&current);
+        self.store.blobs().mark_referenced(&current);
         kept[0] = current;
         let keep: BTreeSet<Digest> = vectors.values().flatten().flatten().copied().collect();
         if let Err(error) = self.store.blobs().retain(&keep) {
@@ -397,25 +406,25 @@ impl Fleet {
     /// Protects the vectors that a run starts with from garbage collection.
     pub(crate) fn keep_vectors(&self, run: &str, current: BTreeSet<Digest>) {
         let mut vectors = lock(&self.vectors);
-        self.store.blobs().named(&current);
+        self.store.blobs().mark_referenced(&current);
         vectors.entry(run.to_owned()).or_default()[0] = current;
     }
 
     /// Protects one more vector from garbage collection until the run's second commit from now.
-    pub(crate) fn keep_also(&self, run: &str, digest: Digest) {
+    pub(crate) fn retain_vector(&self, run: &str, digest: Digest) {
         let mut vectors = lock(&self.vectors);
-        self.store.blobs().named(&BTreeSet::from([digest]));
+        self.store.blobs().mark_referenced(&BTreeSet::from([digest]));
         vectors.entry(run.to_owned()).or_default()[0].insert(digest);
     }
 
     /// Runs `work` on a snapshot of the store, whose vectors are protected from garbage collection meanwhile.
-    pub(crate) fn with_snapshot<T>(&self, work: impl FnOnce(&Snapshot) -> T) -> Result<T, StoreError> {
+    pub(crate) fn with_snapshot<T>(&self, work: impl FnOnce(&StoreSnapshot) -> T) -> Result<T, StoreError> {
         // This key cannot collide with a run id.
         let id = format!("/backup/{}", self.next_session());
         let snapshot = {
             // Hold the lock until the vectors are registered, so that none is deleted meanwhile.
             let mut vectors = lock(&self.vectors);
-            let snapshot = Snapshot::of(&self.store)?;
+            let snapshot = StoreSnapshot::new(&self.store)?;
             vectors.entry(id.clone()).or_default()[0].clone_from(&snapshot.vectors);
             snapshot
         };
@@ -426,11 +435,11 @@ impl Fleet {
 
     /// Returns whether a dataset needs a schema and every connected worker that has the dataset can describe
     /// it. Returns `None` if no worker has the dataset.
-    pub(crate) fn describes(&self, dataset: &str) -> Option<bool> {
+    pub(crate) fn needs_schema_negotiation(&self, dataset: &str) -> Option<bool> {
         let workers = lock(&self.workers);
         let sessions = workers.values().filter_map(|known| known.session.as_ref());
         let has = |names: &[String]| names.iter().any(|name| name == dataset);
-        let offers: Vec<&Offers> =
+        let offers: Vec<&WorkerOffers> =
             sessions.map(|session| &session.offers).filter(|offers| has(&offers.datasets)).collect();
         let is_needed = offers.iter().any(|offers| has(&offers.described));
         let all_can = offers.iter().all(|offers| has(&offers.described) || has(&offers.describable));
@@ -445,18 +454,18 @@ impl Fleet {
     }
 
     /// Returns the numbers of known, connected and quarantined workers.
-    pub(crate) fn census(&self) -> page::view::Census {
+    pub(crate) fn worker_counts(&self) -> page::view::WorkerCounts {
         let quarantined = lock(&self.quarantined).len();
         let workers = lock(&self.workers);
         let connected = workers.values().filter(|known| known.session.is_some()).count();
-        page::view::Census { known: workers.len(), connected, quarantined }
+        page::view::WorkerCounts { known: workers.len(), connected, quarantined }
     }
 
     /// Returns a summary of each known worker for operators.
     pub(crate) fn workers(&self) -> Vec<v1::WorkerSummary> {
         let quarantined = lock(&self.quarantined).clone();
         let now = Clock::unix_ms();
-        let away = |known: &Known| match known.seen {
+        let away = |known: &KnownWorker| match known.seen {
             LastSeen::Earlier(0) => 0,
             LastSeen::Earlier(at) => now.saturating_sub(at),
             LastSeen::Here(at) => self.clock.now().saturating_sub(at),
@@ -473,7 +482,7 @@ impl Fleet {
                 silent_ms: known
                     .session
                     .as_ref()
-                    .map_or_else(|| away(known), |session| self.silence_of(session)),
+                    .map_or_else(|| away(known), |session| self.idle_ms(session)),
                 applied: known.applied,
                 rejected: known.rejected,
                 address: known.address.clone(),

@@ -15,7 +15,7 @@ pub(crate) const SERVICES: [&str; 4] =
 
 /// A part of the coordinator that can fail while the process keeps running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Component {
+pub(crate) enum HealthComponent {
     /// The database and vector files on disk.
     Store,
     /// The coordinator's certificate or the CA certificate.
@@ -24,7 +24,7 @@ pub(crate) enum Component {
     Upstream,
 }
 
-impl Component {
+impl HealthComponent {
     fn label(self) -> &'static str {
         match self {
             Self::Store => "the store",
@@ -38,7 +38,7 @@ impl Component {
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
     serving: watch::Sender<bool>,
-    trouble: Arc<Mutex<BTreeMap<Component, String>>>,
+    trouble: Arc<Mutex<BTreeMap<HealthComponent, String>>>,
     store_errors: Arc<AtomicU64>,
 }
 
@@ -48,8 +48,8 @@ impl Health {
     }
 
     /// Records that a component failed, and stops serving.
-    pub(crate) fn failed(&self, component: Component, error: &str) {
-        if component == Component::Store {
+    pub(crate) fn report_failure(&self, component: HealthComponent, error: &str) {
+        if component == HealthComponent::Store {
             self.store_errors.fetch_add(1, Ordering::Relaxed);
         }
         let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
@@ -60,13 +60,13 @@ impl Health {
     }
 
     /// Records that a component is not ready yet.
-    pub(crate) fn waits_for(&self, component: Component, why: &str) {
+    pub(crate) fn report_not_ready(&self, component: HealthComponent, why: &str) {
         self.trouble.lock().unwrap_or_else(PoisonError::into_inner).insert(component, why.to_owned());
         self.serving.send_replace(false);
     }
 
     /// Records that a component works. Serving resumes once all components work.
-    pub(crate) fn works(&self, component: Component) {
+    pub(crate) fn report_healthy(&self, component: HealthComponent) {
         let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
         if trouble.remove(&component).is_none() {
             return;
@@ -78,12 +78,12 @@ impl Health {
     }
 
     /// Returns whether a component works.
-    pub(crate) fn is_working(&self, component: Component) -> bool {
+    pub(crate) fn is_working(&self, component: HealthComponent) -> bool {
         !self.trouble.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&component)
     }
 
     /// Returns whether all components work, and a message for each one that does not.
-    pub(crate) fn told(&self) -> (bool, Vec<String>) {
+    pub(crate) fn status(&self) -> (bool, Vec<String>) {
         let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
         let told = trouble
             .iter()
@@ -110,12 +110,12 @@ mod tests {
     #[test]
     fn it_serves_once_all_that_it_waits_for_works() {
         let health = Health::new();
-        health.waits_for(Component::Upstream, "not joined");
+        health.report_not_ready(HealthComponent::Upstream, "not joined");
         assert_eq!(
-            health.told(),
+            health.status(),
             (false, vec!["the connection to the coordinator failed: not joined".to_owned()])
         );
-        health.works(Component::Upstream);
+        health.report_healthy(HealthComponent::Upstream);
         assert!(*health.watch().borrow());
     }
 
@@ -124,15 +124,15 @@ mod tests {
         let health = Health::new();
         let watch = health.watch();
         assert_eq!(health.store_errors(), 0);
-        health.failed(Component::Store, "full");
-        health.failed(Component::Certificate, "expired");
+        health.report_failure(HealthComponent::Store, "full");
+        health.report_failure(HealthComponent::Certificate, "expired");
         assert_eq!(health.store_errors(), 1);
         assert!(!*watch.borrow());
-        health.works(Component::Store);
+        health.report_healthy(HealthComponent::Store);
         assert!(!*watch.borrow(), "the certificate has still expired");
-        health.works(Component::Certificate);
+        health.report_healthy(HealthComponent::Certificate);
         assert!(*watch.borrow());
-        health.works(Component::Certificate);
+        health.report_healthy(HealthComponent::Certificate);
         assert!(*watch.borrow());
     }
 }

@@ -2,8 +2,8 @@
 //! flat vector, so it serves both real networks and the simulator's toy problems.
 
 use algorithms::{
+    custom::ServerStep,
     evaluation::{ACCURACY, LOSS, Metrics},
-    own::ServerStep,
 };
 use proto::{event::AverageMetrics, spec::RunSpec};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub struct HostedModel {
 
 /// Totals over the predictions on a held-out set.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Evaluation {
+pub struct EvaluationTotals {
     /// Sum of the losses.
     pub loss_sum: f64,
     /// Number of correct predictions.
@@ -30,20 +30,20 @@ pub struct Evaluation {
 
 /// The result of a central evaluation, including the model's custom metrics.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Measured {
+pub struct ModelEvaluation {
     /// Totals over all predictions.
-    pub evaluation: Evaluation,
+    pub evaluation: EvaluationTotals,
     /// The model's custom metrics. Metrics named `loss` and `accuracy` take precedence over the totals.
     pub metrics: Metrics,
 }
 
-impl From<Evaluation> for Measured {
-    fn from(evaluation: Evaluation) -> Self {
+impl From<EvaluationTotals> for ModelEvaluation {
+    fn from(evaluation: EvaluationTotals) -> Self {
         Self { evaluation, metrics: Metrics::default() }
     }
 }
 
-impl Measured {
+impl ModelEvaluation {
     /// Returns the mean loss and the accuracy, where available.
     pub(crate) fn scores(&self) -> AverageMetrics {
         if self.metrics.has_scores() {
@@ -55,7 +55,7 @@ impl Measured {
     }
 }
 
-impl Evaluation {
+impl EvaluationTotals {
     /// Returns the mean loss and the accuracy. Both are absent if there were no predictions.
     pub(crate) fn scores(&self) -> AverageMetrics {
         if self.predictions == 0 {
@@ -91,7 +91,7 @@ pub trait ModelHost: Send + Sync + 'static {
     }
 
     /// Evaluates weights on the held-out set. Returns `None` if this host has no such set for the run's data.
-    fn evaluate(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<Evaluation>, HostError>;
+    fn evaluate(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<EvaluationTotals>, HostError>;
 
     /// Returns the external process that computes the server step, for a custom algorithm that does not
     /// define it as a formula.
@@ -100,8 +100,8 @@ pub trait ModelHost: Send + Sync + 'static {
     }
 
     /// Evaluates like [`Self::evaluate`], and also returns the model's custom metrics.
-    fn measure(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<Measured>, HostError> {
-        Ok(self.evaluate(spec, w)?.map(Measured::from))
+    fn measure(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<ModelEvaluation>, HostError> {
+        Ok(self.evaluate(spec, w)?.map(ModelEvaluation::from))
     }
 }
 
@@ -112,3 +112,13 @@ pub(crate) fn missing_server_step(rule: &str) -> String {
          configuration"
     )
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `EvaluationTotals`")]
+pub type Evaluation = EvaluationTotals;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ModelEvaluation`")]
+pub type Measured = ModelEvaluation;

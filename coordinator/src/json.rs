@@ -3,7 +3,7 @@
 //! Serde code is compiled into every crate that uses it, and for these two types it is about a megabyte.
 //! These functions compile it only once.
 
-use crate::{machine::Machine, store::RunRecord};
+use crate::{machine::RoundMachine, store::RunRecord};
 use serde_json::{
     Error,
     value::{RawValue, to_raw_value},
@@ -13,7 +13,7 @@ use serde_json::{
 ///
 /// # Errors
 /// Fails if the JSON is not a state machine.
-pub fn read_machine(json: &RawValue) -> Result<Machine, Error> {
+pub fn read_machine(json: &RawValue) -> Result<RoundMachine, Error> {
     serde_json::from_slice(json.get().as_bytes())
 }
 
@@ -29,7 +29,7 @@ pub fn read_record(json: &RawValue) -> Result<RunRecord, Error> {
 ///
 /// # Errors
 /// Never fails, because all map keys are valid JSON keys.
-pub fn write_machine(machine: &Machine) -> Result<Box<RawValue>, Error> {
+pub fn write_machine(machine: &RoundMachine) -> Result<Box<RawValue>, Error> {
     to_raw_value(machine)
 }
 

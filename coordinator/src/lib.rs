@@ -8,7 +8,7 @@
 //!
 //! * [`machine`] makes all decisions about a run, without I/O.
 //! * [`private`] enforces differential privacy.
-//! * `run::actor` performs the machine's actions, and `run::aggregator` aggregates the updates.
+//! * `run::actor` performs the machine's actions, and `run::mechanism` aggregates the updates.
 //! * [`closing`] turns a round's aggregate into the next model.
 //! * `service` implements the gRPC services.
 //! * [`store`] persists runs and models.
@@ -31,26 +31,43 @@ mod run;
 mod serve;
 mod service;
 mod spool;
+mod status;
 pub mod store;
 mod transport;
-mod vetting;
-mod view;
+mod validation;
 mod web;
 
 use clock::Clock;
 
-pub use config::{Config, Page, PageError, Tls};
-pub use host::{Evaluation, HostError, HostedModel, Measured, ModelHost};
+pub use config::{Config, DashboardConfig, DashboardConfigError, TlsConfig};
+pub use host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost};
 pub use identity::Listen;
 pub use relay::Upstream;
 pub use run::{
-    aggregate::{fold, fold_vector},
     asynchronous::asynchrony,
     combine::{centre_name, keep_centres},
-    masked::{MaskedUploads, Misfit, UnfitUpdate, unmask},
+    masked::{MaskMismatch, MaskedUpdateError, MaskedUploads, unmask},
+    numerics::{accumulate, accumulate_vector},
 };
 pub use serve::{ServeError, serve, serve_relay, serve_with_page};
-pub use spool::{Spool, SpoolError};
+pub use spool::{SpoolError, UpdateSpool};
 pub use store::StoreError;
-pub use vetting::{vet, vet_local};
+pub use validation::{validate_local_upload, validate_upload};
 pub use web::bind_page;
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use config::{Page, PageError, Tls};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use host::{Evaluation, Measured};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use run::{masked::Misfit, masked::UnfitUpdate, numerics::fold, numerics::fold_vector};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use spool::Spool;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use validation::{vet, vet_local};

@@ -1,12 +1,12 @@
 //! Checks that a run fits in this process's memory limit. A round that does not fit would kill the process,
 //! and with it all other runs, after every restart.
 
-use crate::{Config, run::masked::words_of};
+use crate::{Config, run::masked::words_per_integer};
 use page::{process::memory_limit, table};
 use proto::{secure::width_of, spec::RunSpec};
 
 /// The number of 4-byte words per parameter in a round's sum, which uses 8-byte integers.
-const SUM: u64 = 2;
+const SUM_WORDS: u64 = 2;
 
 /// A model is too large for the memory of this process.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -15,7 +15,7 @@ const SUM: u64 = 2;
     table::bytes(*.needed),
     table::bytes(*.limit)
 )]
-pub(crate) struct TooLarge {
+pub(crate) struct ModelTooLarge {
     parameters: usize,
     needed: u64,
     limit: u64,
@@ -25,18 +25,18 @@ pub(crate) struct TooLarge {
 ///
 /// # Errors
 /// The error gives the required memory and the limit.
-pub(crate) fn check_room(parameters: usize, spec: &RunSpec, config: &Config) -> Result<(), TooLarge> {
-    let update = spec.secure.map_or(1, |_| words_of(width_of(spec)));
+pub(crate) fn check_memory(parameters: usize, spec: &RunSpec, config: &Config) -> Result<(), ModelTooLarge> {
+    let update = spec.secure.map_or(1, |_| words_per_integer(width_of(spec)));
     check(parameters, update, config.uploads_in_flight, memory_limit())
 }
 
 /// `update` is the number of 4-byte words per parameter in an update.
-fn check(parameters: usize, update: usize, uploads: usize, limit: Option<u64>) -> Result<(), TooLarge> {
+fn check(parameters: usize, update: usize, uploads: usize, limit: Option<u64>) -> Result<(), ModelTooLarge> {
     // With concurrent uploads, there is room for a second update, or for the model at the end of a round.
     let updates = 1 + u64::from(uploads > 1);
-    let needed = parameters as u64 * 4 * (SUM + update as u64 * updates);
+    let needed = parameters as u64 * 4 * (SUM_WORDS + update as u64 * updates);
     match limit {
-        Some(limit) if needed > limit => Err(TooLarge { parameters, needed, limit }),
+        Some(limit) if needed > limit => Err(ModelTooLarge { parameters, needed, limit }),
         _ => Ok(()),
     }
 }

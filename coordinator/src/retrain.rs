@@ -6,8 +6,8 @@
 //! reset, because they depend on models that the worker influenced. So are the server vectors that are means
 //! of client states.
 
-use crate::store::{History, Replaced, RunRecord, Selected, StoreError, Stored};
-use algorithms::{Vectors, evaluation::Selection};
+use crate::store::{BestRoundModels, ReplacedRun, RunHistory, RunRecord, StoreError, StoredRunState};
+use algorithms::{Vectors, evaluation::ModelSelection};
 use proto::{
     digest::Digest,
     spec::{RunSpec, SpecError},
@@ -76,7 +76,7 @@ pub(crate) enum RetrainError {
 
 /// A plan for retraining a run without a worker.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Retraining<'a> {
+pub(crate) struct RetrainingPlan<'a> {
     record: &'a RunRecord,
     worker: &'a str,
     /// The first and last round that included the worker. `None` if the run hides who took part.
@@ -87,14 +87,14 @@ pub(crate) struct Retraining<'a> {
 
 /// The source of the initial weights when retraining starts from round 0.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Beginning {
+pub(crate) enum InitialWeightsSource {
     /// The weights are derived from the run file, or provided by another worker.
     Own,
     /// The old run's initial weights, as a record that refers to them.
     Kept(Box<RunRecord>),
 }
 
-impl<'a> Retraining<'a> {
+impl<'a> RetrainingPlan<'a> {
     /// Decides whether `record` can be retrained, and from which round. `runs` holds all runs of the
     /// coordinator.
     pub(crate) fn plan(
@@ -112,7 +112,8 @@ impl<'a> Retraining<'a> {
             let worker = replaced.unwrap_or_default();
             return Err(RetrainError::UnderWay { run, worker, by: other.id.clone() });
         }
-        let is_done = matches!(record.state, Stored::Finished { .. } | Stored::Exhausted { .. });
+        let is_done =
+            matches!(record.state, StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. });
         if let Some(replaced) = record.history.replaces.as_ref().filter(|_| !is_done) {
             return Err(RetrainError::NotDone { run, of: replaced.run.clone() });
         }
@@ -122,7 +123,7 @@ impl<'a> Retraining<'a> {
         if !record.has_model() {
             return Err(RetrainError::NoModel { run });
         }
-        if let Some(origin) = heirloom(runs, record, worker) {
+        if let Some(origin) = ancestor_with_worker(runs, record, worker) {
             return Err(RetrainError::Inherited { run, worker: name, origin });
         }
         let is_private = record.spec.privacy.is_some();
@@ -135,7 +136,7 @@ impl<'a> Retraining<'a> {
             record.first_counted(worker).or(as_founder)
         };
         let Some(first) = first else {
-            return Err(RetrainError::NeverCounted { run, worker: name, known: known(record) });
+            return Err(RetrainError::NeverCounted { run, worker: name, known: list_contributors(record) });
         };
         if is_private && !record.has_ended() {
             return Err(RetrainError::Paying { run });
@@ -171,11 +172,11 @@ impl<'a> Retraining<'a> {
     }
 
     /// Returns the source of the initial weights for retraining from round 0.
-    pub(crate) fn beginning(&self) -> Beginning {
+    pub(crate) fn initial_weights(&self) -> InitialWeightsSource {
         let kept = self.record.history.kept.get(&0).filter(|_| !self.is_founder());
-        kept.map_or(Beginning::Own, |first| {
+        kept.map_or(InitialWeightsSource::Own, |first| {
             let record = RunRecord { vectors: first.vectors.clone(), ..self.record.clone() };
-            Beginning::Kept(Box::new(record))
+            InitialWeightsSource::Kept(Box::new(record))
         })
     }
 
@@ -196,11 +197,11 @@ impl<'a> Retraining<'a> {
         let mut vectors = state.vectors;
         vectors.extend(put(&anew)?);
         // The best round is chosen only among the retrained rounds.
-        let selection = Selection::from_round(from);
+        let selection = ModelSelection::from_round(from);
         let selected = if spec.criteria().is_some() {
-            Selected { selection, ..Selected::default() }
+            BestRoundModels { selection, ..BestRoundModels::default() }
         } else {
-            Selected::default()
+            BestRoundModels::default()
         };
         let accepted = RunRecord::accepted(number, spec.clone());
         Ok(RunRecord {
@@ -219,13 +220,13 @@ impl<'a> Retraining<'a> {
     }
 
     /// Returns the history that the new run shares with the old one.
-    pub(crate) fn history(&self, keep: bool) -> History {
+    pub(crate) fn history(&self, keep: bool) -> RunHistory {
         let old = &self.record.history;
         let from = self.from;
         let mut without = old.without.clone();
         without.insert(self.worker.to_owned());
         let kept = old.kept.range(..=from).map(|(rounds, state)| (*rounds, state.clone())).collect();
-        History {
+        RunHistory {
             first: old
                 .first
                 .iter()
@@ -237,7 +238,7 @@ impl<'a> Retraining<'a> {
             origin: old.origin.clone(),
             without,
             awaited: self.workers(),
-            replaces: Some(Replaced {
+            replaces: Some(ReplacedRun {
                 run: self.record.id.clone(),
                 worker: self.worker.to_owned(),
                 from,
@@ -264,7 +265,7 @@ impl<'a> Retraining<'a> {
     }
 
     /// Lists the places that still hold traces of the worker, one phrase for each.
-    pub(crate) fn remains(&self, runs: &[RunRecord], keep: bool) -> Vec<String> {
+    pub(crate) fn remaining_traces(&self, runs: &[RunRecord], keep: bool) -> Vec<String> {
         let run = &self.record.id;
         let worker = self.worker;
         let mut remains = vec![
@@ -284,7 +285,7 @@ impl<'a> Retraining<'a> {
         }
         let heirs = runs.iter().filter(|other| other.history.origin.as_ref() == Some(run));
         remains.extend(heirs.map(|heir| format!("run {}, which began with a model of {run}", heir.id)));
-        let others = runs.iter().filter(|other| other.id != *run && other.has_counted(worker));
+        let others = runs.iter().filter(|other| other.id != *run && other.may_include_worker(worker));
         remains.extend(others.map(|other| {
             let id = &other.id;
             format!(
@@ -327,7 +328,9 @@ pub(crate) enum RecordError {
 
 /// Returns the run that replaces `run`, unless that one was cancelled or failed.
 fn replacement<'a>(runs: &'a [RunRecord], run: &str) -> Option<&'a RunRecord> {
-    let is_given_up = |state: &Stored| matches!(state, Stored::Cancelled {} | Stored::Failed { .. });
+    let is_given_up = |state: &StoredRunState| {
+        matches!(state, StoredRunState::Cancelled {} | StoredRunState::Failed { .. })
+    };
     runs.iter().find(|other| {
         other.history.replaces.as_ref().is_some_and(|replaced| replaced.run == run)
             && !is_given_up(&other.state)
@@ -335,12 +338,12 @@ fn replacement<'a>(runs: &'a [RunRecord], run: &str) -> Option<&'a RunRecord> {
 }
 
 /// Returns the ancestor run, if any, to whose model the worker contributed.
-fn heirloom(runs: &[RunRecord], record: &RunRecord, worker: &str) -> Option<String> {
+fn ancestor_with_worker(runs: &[RunRecord], record: &RunRecord, worker: &str) -> Option<String> {
     let mut origin = record.history.origin.as_ref();
     // A parent always has a lower number than the run that starts from its model.
     let mut number = record.number;
     while let Some(parent) = runs.iter().find(|run| Some(&run.id) == origin && run.number < number) {
-        if parent.has_counted(worker) {
+        if parent.may_include_worker(worker) {
             return Some(parent.id.clone());
         }
         (origin, number) = (parent.history.origin.as_ref(), parent.number);
@@ -349,7 +352,7 @@ fn heirloom(runs: &[RunRecord], record: &RunRecord, worker: &str) -> Option<Stri
 }
 
 /// Returns a message suffix that lists the run's contributing workers, unless the run is private.
-fn known(record: &RunRecord) -> String {
+fn list_contributors(record: &RunRecord) -> String {
     /// The most names to list.
     const NAMED: usize = 8;
     if record.spec.privacy.is_some() || record.committed.is_empty() {
@@ -380,13 +383,13 @@ mod tests {
             lengths: BTreeMap::new(),
         };
         let first = [("a", 0), ("b", 3), ("c", 5)].map(|(worker, round)| (worker.to_owned(), round));
-        let history = History {
+        let history = RunHistory {
             first: first.into(),
             kept: [2, 4, 6].map(|rounds| (u64::from(rounds), state(rounds))).into(),
-            ..History::default()
+            ..RunHistory::default()
         };
         RunRecord {
-            state: Stored::Finished { reason: None },
+            state: StoredRunState::Finished { reason: None },
             vectors: state(8).vectors,
             length: 2,
             round: 8,
@@ -400,11 +403,11 @@ mod tests {
     #[test]
     fn the_newest_state_that_the_worker_has_not_shaped_is_the_start() {
         let old = run("fedavg");
-        let from = |worker| Retraining::plan(&[], &old, worker).map(|plan| (plan.from, plan.counted));
+        let from = |worker| RetrainingPlan::plan(&[], &old, worker).map(|plan| (plan.from, plan.counted));
         assert_eq!(from("a"), Ok((0, Some((0, 7)))));
         assert_eq!(from("b"), Ok((2, Some((3, 7)))));
         assert_eq!(from("c"), Ok((4, Some((5, 7)))));
-        let plan = Retraining::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
         assert_eq!(plan.stale(), BTreeSet::from([6, 8].map(|at| Digest([at; 32]))));
         let history = plan.history(false);
         assert_eq!(history.first.keys().collect::<Vec<_>>(), ["a", "b"], "the others can leave later");
@@ -416,7 +419,7 @@ mod tests {
     #[test]
     fn means_of_client_states_begin_anew_and_other_server_vectors_go_on() {
         let old = run("scaffold");
-        let plan = Retraining::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
         let fresh: Vectors = [MODEL, "c"].map(|name| (name.to_owned(), Arc::new(vec![0.0; 2]))).into();
         let put = |anew: &Vectors| {
             assert_eq!(anew.keys().collect::<Vec<_>>(), ["c"]);
@@ -431,9 +434,9 @@ mod tests {
     fn a_worker_whose_data_or_weights_began_the_run_costs_all_rounds() {
         let mut old = run("fedavg");
         old.history.founders.insert("c".to_owned());
-        let plan = Retraining::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
         assert_eq!((plan.from, plan.history(false).kept.len()), (0, 0));
-        assert_eq!(plan.beginning(), Beginning::Own);
+        assert_eq!(plan.initial_weights(), InitialWeightsSource::Own);
     }
 
     #[test]
@@ -454,8 +457,8 @@ mod tests {
             other("skin-3", &without_c),
             other("gone-4", &|record| record.drop_models()),
         ];
-        let plan = Retraining::plan(&runs, &old, "c").expect("it was counted");
-        let remains = plan.remains(&runs, false).join("\n");
+        let plan = RetrainingPlan::plan(&runs, &old, "c").expect("it was counted");
+        let remains = plan.remaining_traces(&runs, false).join("\n");
         assert!(remains.contains("`starling run forget lung-2 --worker c`"), "{remains}");
         assert_eq!(remains.matches("run forget").count(), 1, "{remains}");
     }
@@ -468,9 +471,9 @@ mod tests {
             change(&mut record);
             Box::new(record)
         };
-        let heir = |run: &str| Replaced { run: run.into(), worker: "b".into(), from: 0, keep: false };
+        let heir = |run: &str| ReplacedRun { run: run.into(), worker: "b".into(), from: 0, keep: false };
         let other = |history| RunRecord { id: "other-0".into(), number: 0, history, ..good.clone() };
-        let under_way = other(History { replaces: Some(heir("heart-1")), ..History::default() });
+        let under_way = other(RunHistory { replaces: Some(heir("heart-1")), ..RunHistory::default() });
         let parent = other(good.history.clone());
         for (runs, record, worker, want) in [
             (
@@ -494,17 +497,17 @@ mod tests {
                 vec![],
                 changed(&|r| {
                     r.history.replaces = Some(heir("x-0"));
-                    r.state = Stored::Active {};
+                    r.state = StoredRunState::Active {};
                 }),
                 "a",
                 "is an unfinished retraining of run `x-0`",
             ),
         ] {
-            let error = Retraining::plan(&runs, &record, worker).expect_err(want).to_string();
+            let error = RetrainingPlan::plan(&runs, &record, worker).expect_err(want).to_string();
             assert!(error.contains(want), "{want}: {error}");
         }
         let old = changed(&|record| record.history.first.clear());
-        let plan = Retraining::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
         assert_eq!(plan.from, 0, "an older version has not kept when it first counted");
     }
 }

@@ -2,18 +2,18 @@
 //! shutdown.
 
 use crate::{
-    Clock, Config, ModelHost, PageError,
+    Clock, Config, DashboardConfigError, ModelHost,
     access::{
-        Access, AccessLayer,
-        audit::{Action, Note},
+        AccessControl, AccessLayer,
+        audit::{AuditAction, AuditNote},
     },
     disk,
     fleet::Fleet,
     health::{Health, SERVICES},
     relay::{self, Relay, Upstream},
     run::RunContext,
-    service::{FleetRoutes, Service, restart_run},
-    store::{Store, StoreError, last_seen, sound_runs, take_copied},
+    service::{CoordinatorService, FleetRoutes, restart_run},
+    store::{Store, StoreError, last_seen, load_verified_runs, take_backup_time},
     transport::incoming,
     web,
 };
@@ -62,7 +62,7 @@ pub enum ServeError {
     Transport(#[from] tonic::transport::Error),
     /// The dashboard's configuration is not allowed.
     #[error(transparent)]
-    Page(#[from] PageError),
+    Page(#[from] DashboardConfigError),
     /// The dashboard's address is in use or does not belong to this machine.
     #[error(
         "page.listen: cannot listen on {listen} ({error}); choose a free address of this machine under [page] or \
@@ -135,7 +135,7 @@ pub async fn serve_relay(
 ) -> Result<(), ServeError> {
     let workers_max = config.workers_max.min(relay::WORKERS_MAX);
     let config = Config { workers_max, page: None, ..config };
-    let above = Above { name, joining: Box::pin(joining) };
+    let above = RelayOptions { name, joining: Box::pin(joining) };
     let options = ServeOptions { page: None, above: Some(above) };
     serve_as(config, host, AnyListener::new(listener), options, Box::pin(shutdown)).await
 }
@@ -143,11 +143,11 @@ pub async fn serve_relay(
 /// Startup options that are not part of the configuration: the dashboard's listener, or a relay's upstream.
 struct ServeOptions {
     page: Option<TcpListener>,
-    above: Option<Above>,
+    above: Option<RelayOptions>,
 }
 
 /// A relay's name, and the future that joins its upstream coordinator.
-struct Above {
+struct RelayOptions {
     name: WorkerName,
     joining: BoxFuture<'static, Option<Upstream>>,
 }
@@ -187,18 +187,24 @@ async fn serve_until(
     }
     let fleet = Arc::new(Fleet::new(Arc::clone(&store), clock, store.quarantined()?, seen));
     let health = Health::new();
-    let mut access = Access::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
+    let mut access = AccessControl::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
     access.is_relay = above.is_some();
     let access = Arc::new(access);
-    store.access().note(Note::own(Action::Started, proto::build_info::version()), Clock::unix_ms())?;
-    if let Some(at) = take_copied(&store)? {
+    store.access().note(
+        AuditNote::by_coordinator(AuditAction::Started, proto::build_info::version()),
+        Clock::unix_ms(),
+    )?;
+    if let Some(at) = take_backup_time(&store)? {
         let made = page::table::instant(at / 1000);
         tracing::warn!(
             made,
             "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
              the privacy ledgers are too low by those releases"
         );
-        store.access().note(Note::own(Action::Restored, format!("backup of {made}")), Clock::unix_ms())?;
+        store.access().note(
+            AuditNote::by_coordinator(AuditAction::Restored, format!("backup of {made}")),
+            Clock::unix_ms(),
+        )?;
     }
     let parts = RunContext {
         store: Arc::clone(&store),
@@ -211,7 +217,7 @@ async fn serve_until(
         config: Arc::new(config),
     };
     let (relay, joining) = above.map(|above| (Relay::new(above.name, parts.clone()), above.joining)).unzip();
-    let service = Service {
+    let service = CoordinatorService {
         parts,
         tasks: TaskTracker::new(),
         submission: Arc::default(),
@@ -219,8 +225,8 @@ async fn serve_until(
         compared: Arc::default(),
         relay,
     };
-    take_up(&service)?;
-    let (told, serving) = watch::channel(health.told().0);
+    resume_runs(&service)?;
+    let (told, serving) = watch::channel(health.status().0);
     let health_service = proto::health::server(&SERVICES, serving);
     if let Some(listener) = health_listener {
         let serving = Server::builder()
@@ -231,9 +237,9 @@ async fn serve_until(
             .tasks
             .spawn(serving.inspect_err(|error| tracing::error!(%error, "health is not served any more")));
     }
-    let remembering = disk::remember_workers(Arc::clone(service.fleet()), Arc::clone(&store), stop.clone());
+    let remembering = disk::persist_last_seen(Arc::clone(service.fleet()), Arc::clone(&store), stop.clone());
     service.tasks.spawn(remembering);
-    service.tasks.spawn(Arc::clone(&access).keep_current(health.clone(), stop.clone()));
+    service.tasks.spawn(Arc::clone(&access).renew_periodically(health.clone(), stop.clone()));
     if let Some(page) = page {
         service.tasks.spawn(web::serve(service.clone(), page, stop.clone()));
     }
@@ -255,8 +261,9 @@ async fn serve_until(
     stop.cancel();
     service.tasks.close();
     let drained = tokio::time::timeout(GRACE, async { tokio::join!(serving, service.tasks.wait()) }).await;
-    if let Err(error) =
-        store.access().note(Note::own(Action::Stopped, proto::build_info::version()), Clock::unix_ms())
+    if let Err(error) = store
+        .access()
+        .note(AuditNote::by_coordinator(AuditAction::Stopped, proto::build_info::version()), Clock::unix_ms())
     {
         tracing::error!(%error, "the audit log could not be written");
     }
@@ -268,9 +275,9 @@ async fn serve_until(
 }
 
 /// Starts the actors of the stored runs. A relay has none.
-fn take_up(service: &Service) -> Result<(), ServeError> {
+fn resume_runs(service: &CoordinatorService) -> Result<(), ServeError> {
     let RunContext { store, config, fleet, .. } = &service.parts;
-    let records = sound_runs(store, Clock::unix_ms())?;
+    let records = load_verified_runs(store, Clock::unix_ms())?;
     if service.relay.is_some() && !records.is_empty() {
         return Err(ServeError::Relay(config.data_dir.display().to_string()));
     }
@@ -310,7 +317,7 @@ async fn open(dir: &Path) -> Result<Store, ServeError> {
 
 /// Builds the router with all gRPC services behind the access layer.
 fn router(
-    service: &Service,
+    service: &CoordinatorService,
     guard: AccessLayer,
 ) -> Result<Router<Stack<AccessLayer, LayerIdentity>>, ServeError> {
     let reflection = tonic_reflection::server::Builder::configure()

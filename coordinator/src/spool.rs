@@ -7,8 +7,8 @@
 
 use algorithms::{
     Vector, Vectors,
-    combine::{Choice, CombineError, Combiner, Distances, Needs},
-    fold::{Fold, UploadFacts},
+    combine::{CombineError, CombinePlan, Combiner, CombinerInput, PairwiseDistances},
+    fold::{Fold, UploadMetadata},
 };
 use rayon::prelude::*;
 use std::{collections::BTreeMap, fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path, sync::Arc};
@@ -20,14 +20,14 @@ const COORDINATES: Range<usize> = 1_024..16_384;
 
 /// A temporary file that holds the updates of one round.
 #[derive(Debug)]
-pub struct Spool {
+pub struct UpdateSpool {
     file: File,
     /// Names and lengths of the vectors of an upload.
     shapes: Vec<(&'static str, usize)>,
     /// The number of updates in the file.
     written: u64,
     /// The file offset and metadata of each update, by worker and by how many times it was sampled before.
-    updates: BTreeMap<(String, usize), (u64, UploadFacts)>,
+    updates: BTreeMap<(String, usize), (u64, UploadMetadata)>,
 }
 
 /// An error from combining spooled updates.
@@ -42,14 +42,14 @@ pub enum SpoolError {
 }
 
 /// One vector across all spooled updates: its offset and scale factor in each, and each update's weight.
-struct View {
+struct SpooledVector {
     updates: Vec<(u64, f64)>,
     weights: Vec<f64>,
     length: usize,
     step: usize,
 }
 
-impl Spool {
+impl UpdateSpool {
     /// Creates an empty spool, and its directory if necessary.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl Spool {
     pub fn add(
         &mut self,
         worker: &str,
-        facts: UploadFacts,
+        facts: UploadMetadata,
         draws: usize,
         parts: &[&[f32]],
     ) -> io::Result<()> {
@@ -106,8 +106,8 @@ impl Spool {
             let centre = centre(fold.into).filter(|centre| centre.len() == view.length);
             let centre = centre.as_ref().map(|centre| centre.as_slice());
             let distances = match combiner.needs() {
-                Needs::Distances => self.distances(&view, centre)?,
-                Needs::All | Needs::Each => Distances::new(view.updates.len()),
+                CombinerInput::Distances => self.distances(&view, centre)?,
+                CombinerInput::All | CombinerInput::Each => PairwiseDistances::new(view.updates.len()),
             };
             let choice = combiner.choose(&view.weights, &distances)?;
             means.insert(fold.into.to_owned(), Arc::new(self.apply(&view, &choice, centre)?));
@@ -115,13 +115,13 @@ impl Spool {
         Ok(means)
     }
 
-    fn view(&self, fold: &Fold) -> View {
+    fn view(&self, fold: &Fold) -> SpooledVector {
         let at = self.shapes.iter().position(|(name, _)| *name == fold.from);
         let at = at.expect("a fold reads what its rule uploads");
         let start: u64 = self.shapes[..at].iter().map(|(_, length)| *length as u64 * 4).sum();
-        let update = |(slot, facts): &(u64, UploadFacts)| (slot + start, fold.factor(facts));
+        let update = |(slot, facts): &(u64, UploadMetadata)| (slot + start, fold.factor(facts));
         let updates: Vec<(u64, f64)> = self.updates.values().map(update).collect();
-        View {
+        SpooledVector {
             weights: self.updates.values().map(|(_, facts)| fold.weight(facts) as f64).collect(),
             length: self.shapes[at].1,
             step: (BLOCK / updates.len().max(1)).clamp(COORDINATES.start, COORDINATES.end),
@@ -130,7 +130,7 @@ impl Spool {
     }
 
     /// Reads the same coordinates of each update.
-    fn block(&self, view: &View, range: &Range<usize>) -> io::Result<Vec<Vec<f32>>> {
+    fn block(&self, view: &SpooledVector, range: &Range<usize>) -> io::Result<Vec<Vec<f32>>> {
         let read = |(start, factor): &(u64, f64)| {
             let mut values = vec![0.0_f32; range.len()];
             let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut values);
@@ -145,8 +145,12 @@ impl Spool {
         view.updates.iter().map(read).collect()
     }
 
-    fn distances(&self, view: &View, centre: Option<&[f32]>) -> Result<Distances, SpoolError> {
-        let mut sum = Distances::new(view.updates.len());
+    fn distances(
+        &self,
+        view: &SpooledVector,
+        centre: Option<&[f32]>,
+    ) -> Result<PairwiseDistances, SpoolError> {
+        let mut sum = PairwiseDistances::new(view.updates.len());
         let starts: Vec<usize> = (0..view.length).step_by(view.step).collect();
         // Process one block per thread at a time, and add the results in block order.
         for some in starts.chunks(rayon::current_num_threads().max(1)) {
@@ -154,11 +158,11 @@ impl Spool {
                 let range = *start..(start + view.step).min(view.length);
                 let block = self.block(view, &range)?;
                 let rows: Vec<&[f32]> = block.iter().map(Vec::as_slice).collect();
-                let mut part = Distances::new(rows.len());
+                let mut part = PairwiseDistances::new(rows.len());
                 part.add(&rows, centre.map(|centre| &centre[range]));
                 Ok::<_, SpoolError>(part)
             };
-            let parts: Vec<Distances> = some.par_iter().map(of).collect::<Result<_, _>>()?;
+            let parts: Vec<PairwiseDistances> = some.par_iter().map(of).collect::<Result<_, _>>()?;
             for part in &parts {
                 sum.merge(part);
             }
@@ -166,7 +170,12 @@ impl Spool {
         Ok(sum)
     }
 
-    fn apply(&self, view: &View, choice: &Choice, centre: Option<&[f32]>) -> Result<Vec<f32>, SpoolError> {
+    fn apply(
+        &self,
+        view: &SpooledVector,
+        choice: &CombinePlan,
+        centre: Option<&[f32]>,
+    ) -> Result<Vec<f32>, SpoolError> {
         let mut out = vec![0.0; view.length];
         out.par_chunks_mut(view.step).enumerate().try_for_each(|(number, out)| {
             let range = number * view.step..number * view.step + out.len();
@@ -178,6 +187,12 @@ impl Spool {
         Ok(out)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `UpdateSpool`")]
+pub type Spool = UpdateSpool;
 
 #[cfg(test)]
 mod tests {
@@ -193,15 +208,16 @@ mod tests {
         Fold { into: "direction", from: "delta", weighting: Weighting::Uniform, scale: Scale::InverseSteps },
     ];
 
-    fn update(worker: u64) -> (String, UploadFacts, Vec<f32>) {
-        let value = |at: u64| seed::unit(seed::mix(worker << 32 | at)) as f32 - 0.5 + worker as f32 * 0.01;
-        let facts = UploadFacts { examples: worker + 1, steps: 2, lr: 0.1 };
+    fn update(worker: u64) -> (String, UploadMetadata, Vec<f32>) {
+        let value =
+            |at: u64| seed::unit_interval(seed::mix(worker << 32 | at)) as f32 - 0.5 + worker as f32 * 0.01;
+        let facts = UploadMetadata { examples: worker + 1, steps: 2, lr: 0.1 };
         (format!("w{worker}"), facts, (0..D as u64).map(value).collect())
     }
 
-    fn spooled(order: &[u64]) -> Spool {
+    fn spooled(order: &[u64]) -> UpdateSpool {
         let folder = tempfile::tempdir().unwrap();
-        let mut spool = Spool::create(&folder.path().join("new"), vec![("delta", D)]).unwrap();
+        let mut spool = UpdateSpool::create(&folder.path().join("new"), vec![("delta", D)]).unwrap();
         for worker in order {
             let (name, facts, values) = update(*worker);
             let (head, tail) = values.split_at(D / 3);

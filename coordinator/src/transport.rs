@@ -4,10 +4,10 @@
 //! A connection is closed when its certificate expires or is revoked, or if the client does not start HTTP/2
 //! in time. The socket itself then returns an error, which ends all calls on it.
 
-use crate::access::{Access, ConnectionSlot};
+use crate::access::{AccessControl, ConnectionSlot};
 use futures::Stream;
-use identity::{Handshakes, Identity, Listen, Socket};
-use proto::{limits, line::LineSpeed};
+use identity::{HandshakeLimits, Identity, Listen, Socket};
+use proto::{limits, pacing::ConnectionSpeed};
 use std::{
     io,
     net::SocketAddr,
@@ -32,18 +32,18 @@ const READY: usize = 64;
 
 /// The client at the other end of a connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Peer {
+pub(crate) struct RemotePeer {
     pub(crate) address: SocketAddr,
     /// The identity in the client's certificate, if it presented one.
     pub(crate) identity: Option<Arc<Identity>>,
     /// The measured speed of the connection.
-    pub(crate) speed: LineSpeed,
+    pub(crate) speed: ConnectionSpeed,
 }
 
 /// An accepted connection that is ready for HTTP/2.
-pub(crate) struct Connection {
+pub(crate) struct AcceptedConnection {
     io: Pin<Box<dyn Socket>>,
-    peer: Peer,
+    peer: RemotePeer,
     received: u64,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The deadline for the preface, and afterwards the certificate's expiry.
@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     _place: ConnectionSlot,
 }
 
-impl Connection {
+impl AcceptedConnection {
     /// Fails if the connection must close. Otherwise registers the task to be woken when it must.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.cut.as_mut().poll(cx).is_ready() {
@@ -85,7 +85,7 @@ impl Connection {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for AcceptedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -100,12 +100,12 @@ impl AsyncRead for Connection {
     }
 }
 
-identity::writes_to!(Connection, io);
+identity::writes_to!(AcceptedConnection, io);
 
-impl Connected for Connection {
-    type ConnectInfo = Peer;
+impl Connected for AcceptedConnection {
+    type ConnectInfo = RemotePeer;
 
-    fn connect_info(&self) -> Peer {
+    fn connect_info(&self) -> RemotePeer {
         self.peer.clone()
     }
 }
@@ -113,31 +113,35 @@ impl Connected for Connection {
 /// Accepts connections until `stop` is cancelled.
 pub(crate) fn incoming<L: Listen>(
     listener: L,
-    access: Arc<Access>,
+    access: Arc<AccessControl>,
     stop: CancellationToken,
-) -> impl Stream<Item = io::Result<Connection>> {
+) -> impl Stream<Item = io::Result<AcceptedConnection>> {
     let (sender, ready) = mpsc::channel(READY);
-    let handshakes = Handshakes { at_once: limits::HANDSHAKES, within: limits::HANDSHAKE };
+    let handshakes = HandshakeLimits { at_once: limits::HANDSHAKES, within: limits::HANDSHAKE };
     let complainant = Arc::clone(&access);
     let open = move |io, address| {
         let access = Arc::clone(&access);
         async move { open(&access, io, address).await }
     };
-    let complain = move |text: &str| complainant.complain(text);
+    let complain = move |text: &str| complainant.warn_rate_limited(text);
     let accepting = identity::accept(listener, handshakes, open, complain, sender);
     tokio::spawn(async move { stop.run_until_cancelled(accepting).await });
     ReceiverStream::new(ready)
 }
 
-async fn open(access: &Access, io: impl Socket, address: SocketAddr) -> Result<Connection, String> {
-    let mut place = access.connections().enter()?;
+async fn open(
+    access: &AccessControl,
+    io: impl Socket,
+    address: SocketAddr,
+) -> Result<AcceptedConnection, String> {
+    let mut place = access.connections().reserve_slot()?;
     let cancel = CancellationToken::new();
     let (io, identity): (Pin<Box<dyn Socket>>, _) = match access.tls() {
         None => (Box::pin(io), None),
         Some(tls) => {
-            let (io, identity) = identity::secure(io, tls).await.map_err(|error| error.to_string())?;
+            let (io, identity) = identity::accept_tls(io, tls).await.map_err(|error| error.to_string())?;
             // A revoked client may connect so that it learns why: each of its calls is rejected.
-            place.name(identity.as_ref(), &cancel)?;
+            place.identify(identity.as_ref(), &cancel)?;
             (io, identity)
         }
     };
@@ -150,9 +154,9 @@ async fn open(access: &Access, io: impl Socket, address: SocketAddr) -> Result<C
     };
     let now = Instant::now();
     let identity = identity.map(Arc::new);
-    Ok(Connection {
+    Ok(AcceptedConnection {
         io,
-        peer: Peer { address, identity, speed: LineSpeed::default() },
+        peer: RemotePeer { address, identity, speed: ConnectionSpeed::default() },
         received: 0,
         cut: Box::pin(cancel.cancelled_owned()),
         until: Box::pin(sleep_until(now + limits::HANDSHAKE)),

@@ -29,6 +29,19 @@ pub mod topologies;
 pub mod topology;
 
 pub use mass::Mass;
-pub use mixing::{GRID, Mixing, MixingError, Share, Weights, shares};
+pub use mixing::{GRID, MixingError, MixingMatrix, MixingShare, WeightScheme, shares};
+pub use schedule::MixingSchedule;
+pub use topology::{
+    NoKeys, NodeCountError, ParamError, Params, Topology, TopologyContext, TopologyEntry, make,
+};
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use mixing::{Mixing, Share, Weights};
+
+#[allow(deprecated, reason = "released names stay available")]
 pub use schedule::Schedule;
-pub use topology::{NoKeys, ParamError, Params, Row, SizeError, Topology, View, make};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use topology::{Row, SizeError, View};

@@ -2,15 +2,15 @@
 //! for one round.
 //!
 //! `P[to][from]` is the fraction of `from` that reaches `to`. Columns always sum to 1, so mass is conserved.
-//! With [`Weights::Metropolis`] the rows also sum to 1, and plain averaging is unbiased. With
-//! [`Weights::Push`] they may not, so each node must divide by the mass that it holds (push-sum, Kempe, Dobra
+//! With [`WeightScheme::Metropolis`] the rows also sum to 1, and plain averaging is unbiased. With
+//! [`WeightScheme::Push`] they may not, so each node must divide by the mass that it holds (push-sum, Kempe, Dobra
 //! and Gehrke 2003).
 //!
 //! Weights are multiples of [`GRID`]. Outgoing weights are rounded down, by less than 4e-15, and the node
 //! keeps the exact remainder. Columns therefore sum to exactly 1, as do the rows of symmetric matrices, and
 //! the total [`crate::Mass`] never drifts.
 
-use crate::{SizeError, Topology, View};
+use crate::{NodeCountError, Topology, TopologyContext};
 use serde::{Deserialize, Serialize};
 
 /// The unit of weights and of mass, 2⁻⁴⁸.
@@ -19,7 +19,7 @@ pub const GRID: f64 = 1.0 / (1_u64 << 48) as f64;
 /// The rule that assigns weights to a graph's edges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Weights {
+pub enum WeightScheme {
     /// Each edge has weight `1 / (1 + max(deg_i, deg_j))`, and a node keeps the remainder. The matrix is
     /// symmetric and doubly stochastic. Requires an undirected graph (Xiao and Boyd 2004).
     Metropolis,
@@ -30,7 +30,7 @@ pub enum Weights {
 
 /// Share of a node's mass that it keeps or sends in a round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Share {
+pub struct MixingShare {
     /// The receiver, or the node itself.
     pub to: usize,
     /// Fraction of the sender's mass, a multiple of [`GRID`] from 0 to 1.
@@ -48,7 +48,7 @@ pub enum MixingError {
     },
     /// The topology does not support this number of nodes.
     #[error(transparent)]
-    Size(#[from] SizeError),
+    Size(#[from] NodeCountError),
 }
 
 /// Returns column `node` of the round's matrix, so that a peer can send without building the whole matrix.
@@ -58,10 +58,10 @@ pub enum MixingError {
 /// If there is no such node.
 pub fn shares(
     topology: &dyn Topology,
-    weights: Weights,
+    weights: WeightScheme,
     node: usize,
-    view: &View,
-) -> Result<Vec<Share>, MixingError> {
+    view: &TopologyContext,
+) -> Result<Vec<MixingShare>, MixingError> {
     check(topology, weights, view)?;
     if let Some(mut given) = topology.given(view) {
         return Ok(on_grid(node, given.swap_remove(node)));
@@ -72,13 +72,17 @@ pub fn shares(
 
 /// The sparse mixing matrix of one round, stored by columns.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Mixing {
-    columns: Vec<Vec<Share>>,
+pub struct MixingMatrix {
+    columns: Vec<Vec<MixingShare>>,
 }
 
-impl Mixing {
+impl MixingMatrix {
     /// Builds the matrix of `topology` for the round in `view`.
-    pub fn new(topology: &dyn Topology, weights: Weights, view: &View) -> Result<Self, MixingError> {
+    pub fn new(
+        topology: &dyn Topology,
+        weights: WeightScheme,
+        view: &TopologyContext,
+    ) -> Result<Self, MixingError> {
         check(topology, weights, view)?;
         if let Some(given) = topology.given(view) {
             return Ok(Self::from_columns(given));
@@ -91,7 +95,7 @@ impl Mixing {
 
     /// Builds a matrix from its columns. Each column must be sorted by receiver and include the sender's own
     /// share, which is recomputed so that the column sums to 1.
-    pub fn from_columns(columns: Vec<Vec<Share>>) -> Self {
+    pub fn from_columns(columns: Vec<Vec<MixingShare>>) -> Self {
         Self {
             columns: columns.into_iter().enumerate().map(|(node, column)| on_grid(node, column)).collect(),
         }
@@ -106,23 +110,23 @@ impl Mixing {
     ///
     /// # Panics
     /// If there is no such node.
-    pub fn column(&self, from: usize) -> &[Share] {
+    pub fn column(&self, from: usize) -> &[MixingShare] {
         &self.columns[from]
     }
 
     /// Returns row `to`: the shares that this node receives, including its own, sorted by sender. Here
-    /// `Share::to` holds the sender.
-    pub fn row(&self, to: usize) -> Vec<Share> {
-        let from = |(from, column): (usize, &Vec<Share>)| {
+    /// `MixingShare::to` holds the sender.
+    pub fn row(&self, to: usize) -> Vec<MixingShare> {
+        let from = |(from, column): (usize, &Vec<MixingShare>)| {
             let found = column.iter().find(|share| share.to == to)?;
-            Some(Share { to: from, weight: found.weight })
+            Some(MixingShare { to: from, weight: found.weight })
         };
         self.columns.iter().enumerate().filter_map(from).collect()
     }
 
     /// Returns the receivers of each node, excluding the node itself.
     pub fn graph(&self) -> Vec<Vec<usize>> {
-        let others = |(node, column): (usize, &Vec<Share>)| {
+        let others = |(node, column): (usize, &Vec<MixingShare>)| {
             column.iter().map(|share| share.to).filter(|to| *to != node).collect()
         };
         self.columns.iter().enumerate().map(others).collect()
@@ -159,27 +163,33 @@ impl Mixing {
     }
 }
 
-fn check(topology: &dyn Topology, weights: Weights, view: &View) -> Result<(), MixingError> {
+fn check(topology: &dyn Topology, weights: WeightScheme, view: &TopologyContext) -> Result<(), MixingError> {
     topology.check(view)?;
-    if weights == Weights::Metropolis && topology.directed() {
+    if weights == WeightScheme::Metropolis && topology.directed() {
         return Err(MixingError::Directed { topology: topology.name() });
     }
     Ok(())
 }
 
-fn split(node: usize, to: Vec<usize>, weights: Weights, degree: impl Fn(usize) -> usize) -> Vec<Share> {
+fn split(
+    node: usize,
+    to: Vec<usize>,
+    weights: WeightScheme,
+    degree: impl Fn(usize) -> usize,
+) -> Vec<MixingShare> {
     let own_degree = to.len();
     let weight = |other: usize| match weights {
-        Weights::Metropolis => 1.0 / (1 + own_degree.max(degree(other))) as f64,
-        Weights::Push => 1.0 / (1 + own_degree) as f64,
+        WeightScheme::Metropolis => 1.0 / (1 + own_degree.max(degree(other))) as f64,
+        WeightScheme::Push => 1.0 / (1 + own_degree) as f64,
     };
-    let mut shares: Vec<Share> = to.into_iter().map(|to| Share { to, weight: weight(to) }).collect();
+    let mut shares: Vec<MixingShare> =
+        to.into_iter().map(|to| MixingShare { to, weight: weight(to) }).collect();
     let at = shares.partition_point(|share| share.to < node);
-    shares.insert(at, Share { to: node, weight: 0.0 });
+    shares.insert(at, MixingShare { to: node, weight: 0.0 });
     on_grid(node, shares)
 }
 
-fn on_grid(node: usize, mut column: Vec<Share>) -> Vec<Share> {
+fn on_grid(node: usize, mut column: Vec<MixingShare>) -> Vec<MixingShare> {
     let mut kept = 1.0;
     for share in column.iter_mut().filter(|share| share.to != node) {
         share.weight = (share.weight / GRID).floor() * GRID;
@@ -188,6 +198,20 @@ fn on_grid(node: usize, mut column: Vec<Share>) -> Vec<Share> {
     column.iter_mut().filter(|share| share.to == node).for_each(|own| own.weight = kept.max(0.0));
     column
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `WeightScheme`")]
+pub use self::WeightScheme as Weights;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MixingShare`")]
+pub type Share = MixingShare;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MixingMatrix`")]
+pub type Mixing = MixingMatrix;
 
 #[cfg(test)]
 mod tests {
@@ -201,12 +225,12 @@ mod tests {
         fn name(&self) -> &'static str {
             "star"
         }
-        fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+        fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
             if node == 0 { (1..view.nodes).collect() } else { vec![0] }
         }
     }
 
-    const VIEW: View = View { nodes: 4, round: 0, seed: 0 };
+    const VIEW: TopologyContext = TopologyContext { nodes: 4, round: 0, seed: 0 };
 
     fn close(got: &[f64], want: &[f64]) {
         assert!(got.iter().zip(want).all(|(got, want)| (got - want).abs() < 1e-15), "{got:?} {want:?}");
@@ -214,7 +238,7 @@ mod tests {
 
     #[test]
     fn metropolis_averages_without_bias() {
-        let mixing = Mixing::new(&Star, Weights::Metropolis, &VIEW).unwrap();
+        let mixing = MixingMatrix::new(&Star, WeightScheme::Metropolis, &VIEW).unwrap();
         close(&mixing.row_sums(), &[1.0; 4]);
         close(&mixing.column_sums(), &[1.0; 4]);
         close(&mixing.apply(&[1.0, 0.0, 0.0, 0.0]), &[0.25; 4]);
@@ -223,7 +247,7 @@ mod tests {
 
     #[test]
     fn push_keeps_the_mass_but_moves_it_to_the_hub() {
-        let mixing = Mixing::new(&Star, Weights::Push, &VIEW).unwrap();
+        let mixing = MixingMatrix::new(&Star, WeightScheme::Push, &VIEW).unwrap();
         close(&mixing.row_sums(), &[1.75, 0.75, 0.75, 0.75]);
         close(&mixing.column_sums(), &[1.0; 4]);
         close(&mixing.apply(&[0.0, 1.0, 0.0, 0.0]), &[0.5, 0.5, 0.0, 0.0]);
@@ -231,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_node_alone_keeps_everything() {
-        let alone = shares(&Star, Weights::Push, 0, &View { nodes: 1, ..VIEW }).unwrap();
-        assert_eq!(alone, [Share { to: 0, weight: 1.0 }]);
+        let alone = shares(&Star, WeightScheme::Push, 0, &TopologyContext { nodes: 1, ..VIEW }).unwrap();
+        assert_eq!(alone, [MixingShare { to: 0, weight: 1.0 }]);
     }
 }

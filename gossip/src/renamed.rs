@@ -2,28 +2,31 @@
 
 use crate::{
     kernel::Scalar,
-    machine::{Config, Done, Machine, MachineError, Member, Membership, Payload, TrainRequest, Vector},
-    rule::Task,
+    machine::{
+        CowVector, MachineError, Member, Membership, Payload, PeerMachine, PeerMachineConfig, TrainRequest,
+        TrainResult,
+    },
+    rule::LocalTask,
     rules::adpsgd::AdPsgd,
 };
 
-impl<T: Scalar> Machine<T> {
-    /// Calls [`Machine::begin`], taking the round and the model as a pair.
+impl<T: Scalar> PeerMachine<T> {
+    /// Calls [`PeerMachine::begin`], taking the round and the model as a pair.
     ///
     /// # Errors
-    /// As for [`Machine::begin`].
-    #[deprecated(note = "use `Machine::begin`")]
+    /// As for [`PeerMachine::begin`].
+    #[deprecated(note = "use `PeerMachine::begin`")]
     pub fn new(
-        config: Config,
+        config: PeerMachineConfig,
         me: Member,
         membership: Membership,
-        start: (u64, impl Into<Vector<T>>),
+        start: (u64, impl Into<CowVector<T>>),
     ) -> Result<Self, MachineError> {
         Self::begin(config, me, membership, start.0, start.1)
     }
 
-    /// Earlier name of [`Machine::train_request`].
-    #[deprecated(note = "use `Machine::train_request`")]
+    /// Earlier name of [`PeerMachine::train_request`].
+    #[deprecated(note = "use `PeerMachine::train_request`")]
     pub fn errand(&self) -> Option<TrainRequest<T>> {
         self.train_request()
     }
@@ -38,7 +41,7 @@ impl<T: Scalar> TrainRequest<T> {
 
     /// Calls [`TrainRequest::answer`], taking the step size and the step count as a pair.
     #[deprecated(note = "use `TrainRequest::answer`")]
-    pub fn done(self, change: Vec<T>, steps: (f64, u64), difference: Option<Payload<T>>) -> Done<T> {
+    pub fn done(self, change: Vec<T>, steps: (f64, u64), difference: Option<Payload<T>>) -> TrainResult<T> {
         self.answer(change, steps.0, steps.1, difference)
     }
 }
@@ -53,7 +56,7 @@ impl AdPsgd {
     /// # Panics
     /// If there is no such node.
     #[deprecated(note = "use `AdPsgd::mix_pair`")]
-    pub fn exchange(&mut self, round: u64, nodes: (usize, usize), task: &mut dyn Task) {
+    pub fn exchange(&mut self, round: u64, nodes: (usize, usize), task: &mut dyn LocalTask) {
         self.mix_pair(round, nodes.0, nodes.1, task);
     }
 }

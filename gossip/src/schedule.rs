@@ -1,7 +1,7 @@
 //! The mixing matrices of a whole run. A periodic schedule is computed once, and other schedules are computed
 //! per round.
 
-use crate::{Mixing, MixingError, Topology, View, Weights};
+use crate::{MixingError, MixingMatrix, Topology, TopologyContext, WeightScheme};
 use std::{borrow::Cow, sync::Arc};
 
 /// A topology on a fixed number of nodes, with its mixing matrix for each round.
@@ -10,17 +10,18 @@ use std::{borrow::Cow, sync::Arc};
 /// so each other's degrees, and it keeps the mass uniform in the absence of faults. Directed graphs use push
 /// weights.
 #[derive(Debug, Clone)]
-pub struct Schedule {
+pub struct MixingSchedule {
     topology: Arc<dyn Topology>,
-    view: View,
+    view: TopologyContext,
     /// The matrices of one period. Empty if the schedule never repeats.
-    rounds: Vec<Mixing>,
+    rounds: Vec<MixingMatrix>,
 }
 
-impl Schedule {
+impl MixingSchedule {
     /// Builds the schedule of `topology` on `nodes` nodes.
     pub fn new(topology: Arc<dyn Topology>, nodes: usize, seed: u64) -> Result<Self, MixingError> {
-        let mut schedule = Self { topology, view: View { nodes, round: 0, seed }, rounds: Vec::new() };
+        let mut schedule =
+            Self { topology, view: TopologyContext { nodes, round: 0, seed }, rounds: Vec::new() };
         // Validation does not depend on the round, so checking round 0 covers all rounds.
         schedule.compute(0)?;
         let period = schedule.topology.period(nodes).unwrap_or(0);
@@ -28,13 +29,13 @@ impl Schedule {
         Ok(schedule)
     }
 
-    fn compute(&self, round: u64) -> Result<Mixing, MixingError> {
-        let weights = if self.topology.directed() { Weights::Push } else { Weights::Metropolis };
-        Mixing::new(self.topology.as_ref(), weights, &View { round, ..self.view })
+    fn compute(&self, round: u64) -> Result<MixingMatrix, MixingError> {
+        let weights = if self.topology.directed() { WeightScheme::Push } else { WeightScheme::Metropolis };
+        MixingMatrix::new(self.topology.as_ref(), weights, &TopologyContext { round, ..self.view })
     }
 
     /// Returns the mixing matrix of `round`.
-    pub fn mixing(&self, round: u64) -> Cow<'_, Mixing> {
+    pub fn mixing(&self, round: u64) -> Cow<'_, MixingMatrix> {
         match round.checked_rem(self.rounds.len() as u64) {
             Some(at) => Cow::Borrowed(&self.rounds[at as usize]),
             None => {
@@ -65,6 +66,12 @@ impl Schedule {
 
     /// Returns whether every matrix equals its transpose, so that plain averaging can be done pairwise.
     pub fn symmetric(&self) -> bool {
-        !self.topology.directed() && self.rounds.iter().all(Mixing::symmetric)
+        !self.topology.directed() && self.rounds.iter().all(MixingMatrix::symmetric)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MixingSchedule`")]
+pub type Schedule = MixingSchedule;

@@ -5,9 +5,9 @@
 
 /// A reproducible stream of random numbers.
 #[derive(Debug, Clone)]
-pub struct Stream(u64);
+pub struct RandomStream(u64);
 
-impl Stream {
+impl RandomStream {
     /// Creates the stream for `purpose`. Each sequence of `parts` gives a different stream.
     pub fn new(seed: u64, purpose: &str, parts: &[u64]) -> Self {
         let word = purpose.bytes().fold(0xCBF2_9CE4_8422_2325, |hash, byte| {
@@ -17,14 +17,14 @@ impl Stream {
     }
 
     /// Returns the next 64 random bits.
-    pub fn word(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(GAMMA);
         finalise(self.0)
     }
 
     /// Returns a number in `[0, 1)` with 53 random bits.
     pub fn unit(&mut self) -> f64 {
-        (self.word() >> 11) as f64 / (1_u64 << 53) as f64
+        (self.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// Returns an unbiased integer in `0..end` (Lemire 2019), or 0 if `end` is 0.
@@ -32,7 +32,7 @@ impl Stream {
         let end = end as u64;
         let threshold = end.wrapping_neg().checked_rem(end).unwrap_or(0);
         loop {
-            let product = u128::from(self.word()) * u128::from(end);
+            let product = u128::from(self.next_u64()) * u128::from(end);
             if product as u64 >= threshold {
                 return (product >> 64) as usize;
             }
@@ -63,6 +63,20 @@ fn finalise(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RandomStream`")]
+pub use self::RandomStream as Stream;
+
+impl RandomStream {
+    #[doc(hidden)]
+    #[deprecated(note = "use `next_u64`")]
+    pub fn word(&mut self) -> u64 {
+        Self::next_u64(self)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,14 +84,14 @@ mod tests {
     #[test]
     fn the_stream_is_splitmix() {
         // First outputs of SplitMix64 seeded with 1234567 (Vigna's reference code).
-        let mut stream = Stream(1_234_567);
-        let first: Vec<u64> = (0..3).map(|_| stream.word()).collect();
+        let mut stream = RandomStream(1_234_567);
+        let first: Vec<u64> = (0..3).map(|_| stream.next_u64()).collect();
         assert_eq!(first, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);
     }
 
     #[test]
     fn streams_differ_by_seed_purpose_and_parts() {
-        let first = |seed, purpose, parts: &[u64]| Stream::new(seed, purpose, parts).word();
+        let first = |seed, purpose, parts: &[u64]| RandomStream::new(seed, purpose, parts).next_u64();
         let base = first(1, "graph", &[3, 4]);
         assert_eq!(base, first(1, "graph", &[3, 4]));
         for other in [
@@ -92,7 +106,7 @@ mod tests {
 
     #[test]
     fn below_is_even_and_choose_is_a_permutation() {
-        let mut stream = Stream::new(1, "test", &[]);
+        let mut stream = RandomStream::new(1, "test", &[]);
         let mut counts = [0_u32; 7];
         (0..70_000).for_each(|_| counts[stream.below(7)] += 1);
         assert!(counts.iter().all(|count| (9_600..10_400).contains(count)), "{counts:?}");

@@ -5,7 +5,7 @@
 //! random bucket with a random sign. Squared norms are unbiased. With k buckets their relative standard
 //! deviation is at most `√(2/k)`, which is 4.4 % here and less for the mean over nodes.
 
-use crate::{kernel::Scalar, predict::Pilot, seed::Stream};
+use crate::{kernel::Scalar, predict::ChangeStatistics, seed::RandomStream};
 
 /// Number of buckets in a sketch, k.
 pub const BUCKETS: usize = 1024;
@@ -13,10 +13,10 @@ pub const BUCKETS: usize = 1024;
 /// Returns the sketch of `x`. All nodes of a run must use the same seed.
 pub fn sketch<T: Scalar>(seed: u64, x: &[T]) -> Vec<f32> {
     let mut buckets = vec![0.0_f64; BUCKETS];
-    let mut stream = Stream::new(seed, "sketch", &[]);
+    let mut stream = RandomStream::new(seed, "sketch", &[]);
     // Each random `u64` serves five coordinates, with ten bits for the bucket and one for the sign.
     for part in x.chunks(5) {
-        let mut word = stream.word();
+        let mut word = stream.next_u64();
         for x in part {
             let bucket = (word & 0x3ff) as usize;
             let sign = word & 0x400;
@@ -29,7 +29,7 @@ pub fn sketch<T: Scalar>(seed: u64, x: &[T]) -> Vec<f32> {
 
 /// Returns `(1/n) Σ‖s_i − s̄‖²`, an estimate of the models' consensus distance. Returns 0 if there are no
 /// sketches.
-pub fn spread(sketches: &[Vec<f32>]) -> f64 {
+pub fn mean_squared_spread(sketches: &[Vec<f32>]) -> f64 {
     let n = sketches.len().max(1) as f64;
     let centred = centred(sketches);
     centred.iter().map(|row| dot(row, row)).sum::<f64>() / n
@@ -37,7 +37,7 @@ pub fn spread(sketches: &[Vec<f32>]) -> f64 {
 
 /// Returns `‖Σ s_i‖ / Σ ‖s_i‖`, which is 0 for vectors that sum to zero and 1 for vectors in the same
 /// direction. Returns 0 if there are no sketches.
-pub fn gap(sketches: &[&[f32]]) -> f64 {
+pub fn relative_sum_norm(sketches: &[&[f32]]) -> f64 {
     let mut sum = vec![0.0; sketches.first().map_or(0, |sketch| sketch.len())];
     let mut lengths = 0.0;
     for sketch in sketches {
@@ -49,7 +49,7 @@ pub fn gap(sketches: &[&[f32]]) -> f64 {
 
 /// Estimates change statistics for [`crate::predict::consensus_distance`] from sketches indexed by round and
 /// then by node. Returns `None` for fewer than two rounds.
-pub fn pilot(rounds: &[Vec<Vec<f32>>]) -> Option<Pilot> {
+pub fn change_statistics(rounds: &[Vec<Vec<f32>>]) -> Option<ChangeStatistics> {
     let nodes = rounds.first()?.len();
     if rounds.len() < 2 || nodes == 0 || rounds.iter().any(|round| round.len() != nodes) {
         return None;
@@ -75,7 +75,7 @@ pub fn pilot(rounds: &[Vec<Vec<f32>>]) -> Option<Pilot> {
     let left = |i, j| noise / count * (f64::from(u8::from(i == j)) - 1.0 / n);
     let entry = |i: usize, j: usize| dot(&centred[i], &centred[j]) - left(i, j);
     let gram = (0..nodes).map(|i| (0..nodes).map(|j| entry(i, j)).collect()).collect();
-    Some(Pilot { gram, noise })
+    Some(ChangeStatistics { gram, noise })
 }
 
 fn centred(rows: &[Vec<f32>]) -> Vec<Vec<f64>> {
@@ -92,12 +92,32 @@ fn dot(a: &[f64], b: &[f64]) -> f64 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `mean_squared_spread`")]
+pub fn spread(sketches: &[Vec<f32>]) -> f64 {
+    mean_squared_spread(sketches)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `relative_sum_norm`")]
+pub fn gap(sketches: &[&[f32]]) -> f64 {
+    relative_sum_norm(sketches)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `change_statistics`")]
+pub fn pilot(rounds: &[Vec<Vec<f32>>]) -> Option<ChangeStatistics> {
+    change_statistics(rounds)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn drawn(seed: u64, length: usize) -> Vec<f32> {
-        let mut stream = Stream::new(seed, "test", &[]);
+        let mut stream = RandomStream::new(seed, "test", &[]);
         (0..length).map(|_| (stream.unit() - 0.5) as f32).collect()
     }
 
@@ -110,22 +130,24 @@ mod tests {
     fn distances_survive_the_sketch() {
         let models: Vec<Vec<f32>> = (0..8).map(|node| drawn(node, 20_003)).collect();
         let sketches: Vec<Vec<f32>> = models.iter().map(|model| sketch(1, model)).collect();
-        let ratio = spread(&sketches) / exact(&models);
+        let ratio = mean_squared_spread(&sketches) / exact(&models);
         assert!((ratio - 1.0).abs() < 0.06, "{ratio}");
-        assert_eq!(spread(&[sketches[0].clone(), sketches[0].clone()]), 0.0);
-        assert_eq!(spread(&[]), 0.0);
+        assert_eq!(mean_squared_spread(&[sketches[0].clone(), sketches[0].clone()]), 0.0);
+        assert_eq!(mean_squared_spread(&[]), 0.0);
         // The sketch of a single non-zero coordinate is exact.
         let mut one = vec![0.0; 100];
         one[7] = 3.0_f32;
-        assert!((spread(&[sketch(2, &one), sketch(2, &vec![0.0_f32; 100])]) - 2.25).abs() < 1e-6);
+        assert!(
+            (mean_squared_spread(&[sketch(2, &one), sketch(2, &vec![0.0_f32; 100])]) - 2.25).abs() < 1e-6
+        );
     }
 
     #[test]
     fn what_sums_up_to_nothing_has_no_gap() {
         let (a, b) = (sketch(1, &drawn(1, 500)), sketch(1, &drawn(2, 500)));
         let rest: Vec<f32> = a.iter().zip(&b).map(|(a, b)| -a - b).collect();
-        assert!(gap(&[&a, &b, &rest]) < 1e-6 && gap(&[&a, &b]) > 0.3);
-        assert_eq!((gap(&[&a, &a]), gap(&[])), (1.0, 0.0));
+        assert!(relative_sum_norm(&[&a, &b, &rest]) < 1e-6 && relative_sum_norm(&[&a, &b]) > 0.3);
+        assert_eq!((relative_sum_norm(&[&a, &a]), relative_sum_norm(&[])), (1.0, 0.0));
     }
 
     #[test]
@@ -138,11 +160,11 @@ mod tests {
         };
         let rounds: Vec<Vec<Vec<f32>>> =
             (0..40).map(|round| (0..4).map(|node| change(round, node)).collect()).collect();
-        let Pilot { gram, noise } = pilot(&rounds).unwrap();
+        let ChangeStatistics { gram, noise } = change_statistics(&rounds).unwrap();
         assert!((noise / 50.0 - 1.0).abs() < 0.1, "{noise}");
         // Σ (i − 1.5)² = 5.
         let trace: f64 = (0..4).map(|i| gram[i][i]).sum();
         assert!((trace - 5.0).abs() < 1.5, "{trace}");
-        assert!(pilot(&rounds[..1]).is_none());
+        assert!(change_statistics(&rounds[..1]).is_none());
     }
 }

@@ -1,7 +1,7 @@
 //! The [`Topology`] trait, which defines each node's receivers in each round, and its registry. Each file in
 //! [`crate::topologies`] defines one topology and its parameters.
 
-use crate::{Share, topologies::TOPOLOGIES};
+use crate::{MixingShare, topologies::TOPOLOGIES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 
@@ -10,7 +10,7 @@ pub type Params = serde_json::Map<String, serde_json::Value>;
 
 /// The only inputs that a topology's graph may depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct View {
+pub struct TopologyContext {
     /// Number of live nodes, `n`. Their ids are `0..n`.
     pub nodes: usize,
     /// Zero-based round number.
@@ -24,7 +24,7 @@ pub trait Topology: Send + Sync + Debug {
     /// Returns the `kind` that selects the topology in a run file.
     fn name(&self) -> &'static str;
 
-    /// Returns whether edges can be one-way. Directed graphs need [`crate::Weights::Push`].
+    /// Returns whether edges can be one-way. Directed graphs need [`crate::WeightScheme::Push`].
     fn directed(&self) -> bool {
         false
     }
@@ -37,23 +37,23 @@ pub trait Topology: Send + Sync + Debug {
 
     /// Validates that the topology supports `view.nodes` nodes with this seed. The result must not depend on
     /// the round.
-    fn check(&self, _view: &View) -> Result<(), SizeError> {
+    fn check(&self, _view: &TopologyContext) -> Result<(), NodeCountError> {
         Ok(())
     }
 
     /// Returns the nodes to which `node` sends in the round of `view`. The list is sorted, has no duplicates
     /// and excludes `node`.
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize>;
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize>;
 
     /// Returns [`Topology::out_neighbours`] for every node. Topologies that sample the whole graph at once
     /// override this.
-    fn graph(&self, view: &View) -> Vec<Vec<usize>> {
+    fn graph(&self, view: &TopologyContext) -> Vec<Vec<usize>> {
         (0..view.nodes).map(|node| self.out_neighbours(node, view)).collect()
     }
 
     /// Returns the topology's explicit weights as matrix columns, each sorted by receiver and including the
-    /// sender's own share. Returns `None` if weights are derived from the degrees ([`crate::Weights`]).
-    fn given(&self, _view: &View) -> Option<Vec<Vec<Share>>> {
+    /// sender's own share. Returns `None` if weights are derived from the degrees ([`crate::WeightScheme`]).
+    fn given(&self, _view: &TopologyContext) -> Option<Vec<Vec<MixingShare>>> {
         None
     }
 }
@@ -61,7 +61,7 @@ pub trait Topology: Send + Sync + Debug {
 /// The error for a number of nodes that a topology does not support.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("topology `{topology}` has no graph over {nodes} nodes: expected {expected}")]
-pub struct SizeError {
+pub struct NodeCountError {
     /// Name of the topology.
     pub topology: &'static str,
     /// Number of live nodes.
@@ -77,7 +77,7 @@ pub struct NoKeys {}
 
 /// An entry in the topology registry.
 #[derive(Debug, Clone, Copy)]
-pub struct Row {
+pub struct TopologyEntry {
     /// The `kind` that selects the topology in a run file.
     pub name: &'static str,
     /// Citation of the topology's paper.
@@ -89,14 +89,14 @@ pub struct Row {
 }
 
 /// A topology without parameters.
-pub(crate) trait Plain: Topology + Default + 'static {
+pub(crate) trait Parameterless: Topology + Default + 'static {
     /// The `kind` that selects the topology in a run file.
     const NAME: &'static str;
 }
 
-impl Row {
+impl TopologyEntry {
     /// Creates the entry for a topology without parameters. The citation is left empty.
-    pub(crate) const fn plain<T: Plain>() -> Self {
+    pub(crate) const fn plain<T: Parameterless>() -> Self {
         Self {
             name: T::NAME,
             citation: "",
@@ -147,7 +147,7 @@ pub(crate) fn parse<C: DeserializeOwned>(topology: &'static str, params: &Params
         .map_err(|error| ParamError::Key { topology, detail: error.to_string() })
 }
 
-/// Converts a configuration struct to parameters, for [`Row::defaults`].
+/// Converts a configuration struct to parameters, for [`TopologyEntry::defaults`].
 pub(crate) fn params_of<C: Serialize>(config: &C) -> Params {
     match serde_json::to_value(config) {
         Ok(serde_json::Value::Object(map)) => map,
@@ -161,7 +161,7 @@ pub(crate) fn circulant(node: usize, nodes: usize, hops: impl IntoIterator<Item 
     if nodes < 2 {
         return Vec::new();
     }
-    tidy(node, hops.into_iter().map(|hop| (node + hop) % nodes).collect())
+    normalise_receivers(node, hops.into_iter().map(|hop| (node + hop) % nodes).collect())
 }
 
 /// Returns the rows and columns of a lattice with `rows` rows, or of the layout closest to a square. Returns
@@ -173,20 +173,20 @@ pub(crate) fn lattice(rows: Option<usize>, nodes: usize) -> Option<(usize, usize
 }
 
 /// Creates the error for a number of nodes that does not fill the lattice.
-pub(crate) fn lattice_error(topology: &'static str, rows: Option<usize>, nodes: usize) -> SizeError {
-    SizeError { topology, nodes, expected: format!("a multiple of rows = {}", rows.unwrap_or_default()) }
+pub(crate) fn lattice_error(topology: &'static str, rows: Option<usize>, nodes: usize) -> NodeCountError {
+    NodeCountError { topology, nodes, expected: format!("a multiple of rows = {}", rows.unwrap_or_default()) }
 }
 
 /// Validates that the number of nodes is a power of two.
-pub(crate) fn power_of_two(topology: &'static str, nodes: usize) -> Result<(), SizeError> {
+pub(crate) fn require_power_of_two(topology: &'static str, nodes: usize) -> Result<(), NodeCountError> {
     if nodes < 2 || nodes.is_power_of_two() {
         return Ok(());
     }
-    Err(SizeError { topology, nodes, expected: "a power of two".to_owned() })
+    Err(NodeCountError { topology, nodes, expected: "a power of two".to_owned() })
 }
 
 /// Sorts and deduplicates a receiver list and removes `node`, as [`Topology::out_neighbours`] requires.
-pub(crate) fn tidy(node: usize, mut to: Vec<usize>) -> Vec<usize> {
+pub(crate) fn normalise_receivers(node: usize, mut to: Vec<usize>) -> Vec<usize> {
     to.retain(|to| *to != node);
     to.sort_unstable();
     to.dedup();
@@ -197,6 +197,20 @@ pub(crate) fn tidy(node: usize, mut to: Vec<usize>) -> Vec<usize> {
 pub(crate) fn log2_ceil(nodes: usize) -> u32 {
     nodes.saturating_sub(1).checked_ilog2().map_or(0, |log| log + 1)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TopologyContext`")]
+pub type View = TopologyContext;
+
+#[doc(hidden)]
+#[deprecated(note = "use `NodeCountError`")]
+pub type SizeError = NodeCountError;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TopologyEntry`")]
+pub type Row = TopologyEntry;
 
 #[cfg(test)]
 mod tests {

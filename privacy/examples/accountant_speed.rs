@@ -6,7 +6,8 @@
 use std::num::NonZeroU64;
 
 use privacy::{
-    Adjacency, Budget, Event, Ledger, Mechanism, NoiseMultiplier, Probability, Sampling, Unit,
+    Adjacency, Mechanism, NoiseMultiplier, PrivacyBudget, PrivacyEvent, PrivacyLedger, PrivacyUnit,
+    Probability, Sampling,
     accountants::{calibrate::GaussianRun, report},
 };
 use serde_json::Value;
@@ -33,7 +34,7 @@ fn timed<T>(call: impl Fn() -> T) -> (f64, T) {
     }
 }
 
-struct Line {
+struct Measurement {
     name: String,
     epsilon_ms: f64,
     calibration_ms: f64,
@@ -41,7 +42,7 @@ struct Line {
     error: Option<f64>,
 }
 
-fn measure(case: &Value, rounds: u64, delta: f64) -> Line {
+fn measure(case: &Value, rounds: u64, delta: f64) -> Measurement {
     let number = |field: &str| case[field].as_f64().expect("a number");
     let (rate, z) =
         (case["q"].as_f64().unwrap_or(1.0), NoiseMultiplier::new(number("sigma")).expect("in bounds"));
@@ -51,12 +52,13 @@ fn measure(case: &Value, rounds: u64, delta: f64) -> Line {
         Sampling::Poisson { rate: Probability::new(rate).expect("in bounds") }
     };
     let rounds = NonZeroU64::new(rounds).expect("not 0");
-    let mut ledger = Ledger::new(Unit::Client, Adjacency::AddRemove);
-    let event = Event { mechanism: Mechanism::Gaussian { noise_multiplier: z }, sampling, count: rounds };
+    let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::AddRemove);
+    let event =
+        PrivacyEvent { mechanism: Mechanism::Gaussian { noise_multiplier: z }, sampling, count: rounds };
     ledger.record(event).expect("covered");
     let (epsilon_ms, found) = timed(|| report::epsilon(&ledger, delta, 1));
-    let budget = Budget::new(found.epsilon.clamp(1e-9, 1e9), delta).expect("in bounds");
-    let plan = GaussianRun { unit: Unit::Client, adjacency: Adjacency::AddRemove, sampling, rounds };
+    let budget = PrivacyBudget::new(found.epsilon.clamp(1e-9, 1e9), delta).expect("in bounds");
+    let plan = GaussianRun { unit: PrivacyUnit::Client, adjacency: Adjacency::AddRemove, sampling, rounds };
     let (calibration_ms, calibrated) = timed(|| plan.noise(budget));
     let calibrated = calibrated.map_or(f64::NAN, NoiseMultiplier::get);
     let own = rounds.get() == case["steps"].as_u64().unwrap_or(0) && delta == number("delta");
@@ -69,7 +71,7 @@ fn measure(case: &Value, rounds: u64, delta: f64) -> Line {
         found.epsilon,
         found.accountant.name(),
     );
-    Line { name, epsilon_ms, calibration_ms, error }
+    Measurement { name, epsilon_ms, calibration_ms, error }
 }
 
 fn main() {
@@ -91,7 +93,7 @@ fn main() {
             lines.push(line);
         }
     }
-    let most = |value: &dyn Fn(&Line) -> f64| lines.iter().map(value).fold(0.0, f64::max);
+    let most = |value: &dyn Fn(&Measurement) -> f64| lines.iter().map(value).fold(0.0, f64::max);
     let errors = || lines.iter().filter_map(|line| line.error);
     println!(
         "{} cases; most processor ms: epsilon {:.1}, calibration {:.1}; error of epsilon from {:+.1e} to {:+.1e}",

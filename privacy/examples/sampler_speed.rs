@@ -11,7 +11,9 @@ use opendp::{
     measures::ZeroConcentratedDivergence,
     metrics::L2Distance,
 };
-use privacy::sampler::{Key, Kind, SHARD, Sampler, Short, shards, short::DRAWS};
+use privacy::sampler::{
+    GaussianKind, GaussianSampler, GaussianSampler32, NoiseKey, SHARD, shards, short::DRAWS,
+};
 use rand_chacha_09::{
     ChaCha20Rng,
     rand_core::{RngCore, SeedableRng},
@@ -43,8 +45,8 @@ fn report(name: &str, draws: usize, mut call: impl FnMut(u64)) {
 fn report_large() {
     let mut sum = vec![1_i64; 100_000_000];
     let variance = NonZeroU64::new(1 << 36).expect("not 0");
-    let sampler = Sampler::new(Kind::Rounded, variance).expect("in bounds");
-    let key = Key::new([1; 32]).release(1);
+    let sampler = GaussianSampler::new(GaussianKind::Rounded, variance).expect("in bounds");
+    let key = NoiseKey::new([1; 32]).release(1);
     let (began, cores) = (Instant::now(), thread::available_parallelism().map_or(1, usize::from));
     let spent = Mutex::new(0.0);
     let work = Mutex::new(shards(&mut sum));
@@ -72,11 +74,11 @@ fn main() {
     let mut bytes = vec![0; 8 * SHARD];
     report("ChaCha20 alone: the 8 bytes of a draw", SHARD, |_| random.fill_bytes(&mut bytes));
     for deviation in [4_u64, 32, 1 << 10, 1 << 16, 1 << 24] {
-        for kind in [Kind::Rounded, Kind::Discrete] {
+        for kind in [GaussianKind::Rounded, GaussianKind::Discrete] {
             let variance = NonZeroU64::new(deviation * deviation).expect("not 0");
-            let sampler = Sampler::new(kind, variance).expect("in bounds");
-            let key = Key::new([1; 32]);
-            if let (Kind::Rounded, Some(short)) = (kind, Short::new(variance)) {
+            let sampler = GaussianSampler::new(kind, variance).expect("in bounds");
+            let key = NoiseKey::new([1; 32]);
+            if let (GaussianKind::Rounded, Some(short)) = (kind, GaussianSampler32::new(variance)) {
                 report(&format!("ours, 32 bits a draw, sigma {deviation}"), SHARD, |call| {
                     let release = key.release(call);
                     let mut draws = short.draws_of(&release, 0, 0);

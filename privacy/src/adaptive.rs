@@ -119,7 +119,7 @@ impl AdaptiveClip {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sampler::{Key, Kind, Sampler};
+    use crate::sampler::{GaussianKind, GaussianSampler, NoiseKey};
 
     #[test]
     fn the_norm_settles_at_the_quantile() {
@@ -154,10 +154,10 @@ mod tests {
         let (clients, count_noise) = (Positive::new(200.0).unwrap(), Positive::new(10.0).unwrap());
         let mut clip = AdaptiveClip::new(rule, ClipNorm::new(1e-3).unwrap(), clients, count_noise);
         assert_eq!(clip.count_variance().unwrap().get(), 400);
-        let sampler = Sampler::new(Kind::Discrete, clip.count_variance().unwrap()).unwrap();
+        let sampler = GaussianSampler::new(GaussianKind::Discrete, clip.count_variance().unwrap()).unwrap();
         for round in 0..250 {
             let bits = (1..=200).map(|x| AdaptiveClip::bit(f64::from(x) <= clip.norm().get())).sum::<i64>();
-            let noise = sampler.sample(&mut Key::new([6; 32]).release(round).stream(9, 0));
+            let noise = sampler.sample(&mut NoiseKey::new([6; 32]).release(round).stream(9, 0));
             let text = serde_json::to_string(&clip).unwrap();
             clip = serde_json::from_str(&text).unwrap();
             clip.close(bits + noise);

@@ -20,7 +20,7 @@ const THRESHOLDS: usize = 256;
 
 /// Lower bounds on the privacy parameters, obtained by distinguishing two neighbouring datasets.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Distinguished {
+pub struct AuditBounds {
     /// Lower bound on ε at the requested δ.
     pub epsilon: f64,
     /// Lower bound on μ, for mechanisms that claim Gaussian differential privacy.
@@ -42,7 +42,7 @@ pub fn distinguish(
     without: &[f64],
     delta: f64,
     confidence: Probability,
-) -> Result<Distinguished, ParameterError> {
+) -> Result<AuditBounds, ParameterError> {
     let fewest = with.len().min(without.len());
     require(fewest >= 20, "scores", fewest as f64, "at least 20 of either kind")?;
     require((0.0..1.0).contains(&delta), "delta", delta, "a number from 0 to below 1")?;
@@ -61,26 +61,26 @@ pub fn distinguish(
     let candidates: Vec<f64> = candidates.into_iter().step_by(stride).collect();
     // Split the failure probability over four bounds: an upper and a lower bound for each of two rates.
     let fail = 0.25 * (1.0 - confidence.get());
-    let best = |value: &dyn Fn(&Rates) -> f64| {
-        let at = |threshold: f64| value(&Rates::at(&choose, threshold, fail));
+    let best = |value: &dyn Fn(&RateIntervals) -> f64| {
+        let at = |threshold: f64| value(&RateIntervals::at(&choose, threshold, fail));
         let start = (f64::NEG_INFINITY, candidates[0]);
         let pick = |best: (f64, f64), t: f64| if at(t) > best.0 { (at(t), t) } else { best };
         candidates.iter().copied().fold(start, pick).1
     };
     let threshold = best(&|rates| rates.epsilon(delta));
-    let epsilon = Rates::at(&judge, threshold, fail).epsilon(delta);
-    let mu = Rates::at(&judge, best(&Rates::mu), fail).mu();
-    Ok(Distinguished { epsilon: epsilon.max(0.0), mu: mu.max(0.0), threshold })
+    let epsilon = RateIntervals::at(&judge, threshold, fail).epsilon(delta);
+    let mu = RateIntervals::at(&judge, best(&RateIntervals::mu), fail).mu();
+    Ok(AuditBounds { epsilon: epsilon.max(0.0), mu: mu.max(0.0), threshold })
 }
 
 /// Confidence intervals (lower, upper) for the rate of guessing "present", in runs with and without the
 /// canary.
-struct Rates {
+struct RateIntervals {
     with: (f64, f64),
     without: (f64, f64),
 }
 
-impl Rates {
+impl RateIntervals {
     fn at([with, without]: &[Vec<f64>; 2], threshold: f64, fail: f64) -> Self {
         let rate = |sorted: &[f64]| {
             let above = sorted.len() - sorted.partition_point(|score| *score < threshold);
@@ -122,7 +122,7 @@ pub fn clopper_pearson(hits: u64, tries: u64, fail: f64) -> (f64, f64) {
 /// An attacker's membership guesses in a one-run audit, where each canary is included independently with
 /// probability ½.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Guesses {
+pub struct CanaryGuesses {
     /// Number of canaries.
     pub canaries: u64,
     /// Number of guesses made. The attacker abstains on the other canaries.
@@ -131,7 +131,7 @@ pub struct Guesses {
     pub right: u64,
 }
 
-impl Guesses {
+impl CanaryGuesses {
     /// Guesses "included" for the `sure` highest scores and "excluded" for the `sure` lowest. `sure` must not
     /// be chosen by looking at `included`.
     ///
@@ -224,9 +224,19 @@ impl Guesses {
 }
 
 /// Returns whether the audit result refutes a claim of μ-GDP.
-pub fn refutes(found: Distinguished, claimed: Mu) -> bool {
+pub fn refutes(found: AuditBounds, claimed: Mu) -> bool {
     found.mu > claimed.get()
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `AuditBounds`")]
+pub type Distinguished = AuditBounds;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CanaryGuesses`")]
+pub type Guesses = CanaryGuesses;
 
 #[cfg(test)]
 mod tests {
@@ -236,8 +246,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        ClipNorm, Grid, NoiseMultiplier,
-        sampler::{Key, Kind, Sampler},
+        ClipNorm, NoiseMultiplier, QuantisationGrid,
+        sampler::{GaussianKind, GaussianSampler, NoiseKey},
     };
 
     fn sure(confidence: f64) -> Probability {
@@ -258,11 +268,11 @@ mod tests {
     /// The canary's update is three times the clipping norm, so clipping matters.
     fn scores(canary: bool, noise_scale: f64, clips: bool, runs: u64) -> Vec<f64> {
         let (norm, length) = (ClipNorm::new(1.0).unwrap(), 4);
-        let grid = Grid::new(norm, NonZeroU64::new(length).unwrap()).unwrap();
+        let grid = QuantisationGrid::new(norm, NonZeroU64::new(length).unwrap()).unwrap();
         let variance = grid.variance(NoiseMultiplier::new(1.0).unwrap()).unwrap().get() as f64;
         let variance = NonZeroU64::new((variance * noise_scale * noise_scale) as u64).unwrap();
-        let sampler = Sampler::new(Kind::Rounded, variance).unwrap();
-        let key = Key::new([if canary { 1 } else { 2 }; 32]);
+        let sampler = GaussianSampler::new(GaussianKind::Rounded, variance).unwrap();
+        let key = NoiseKey::new([if canary { 1 } else { 2 }; 32]);
         let run = |run: u64| {
             let mut sum = vec![0_i64; length as usize];
             for client in 0..3 {
@@ -306,7 +316,7 @@ mod tests {
     #[test]
     fn one_run_with_many_canaries() {
         // From the reference code of the paper: get_eps_audit(1000, 100, 100, 1e-5, 0.05) and others.
-        let guesses = |canaries, made, right| Guesses { canaries, made, right };
+        let guesses = |canaries, made, right| CanaryGuesses { canaries, made, right };
         let p = guesses(100, 100, 100).p_value(0.0, 0.0);
         assert!((p / 0.5_f64.powi(100) - 1.0).abs() < 1e-10, "{p}");
         // With δ = 0 this is the binomial tail: all r guesses are correct with probability q^r.
@@ -335,24 +345,25 @@ mod tests {
     fn canaries_in_one_noisy_sum_show_what_noise_there_was() {
         // Each canary has its own coordinate with noise σ, and that coordinate is its score.
         let count = 2000;
-        let mut coin = Key::new([3; 32]).release(0).stream(0, 0);
+        let mut coin = NoiseKey::new([3; 32]).release(0).stream(0, 0);
         let included: Vec<bool> = (0..count).map(|_| coin.next_u64() & 1 == 1).collect();
         let ask = |deviation: u64| {
             let sampler =
-                Sampler::new(Kind::Rounded, NonZeroU64::new(deviation * deviation).unwrap()).unwrap();
+                GaussianSampler::new(GaussianKind::Rounded, NonZeroU64::new(deviation * deviation).unwrap())
+                    .unwrap();
             let mut sum: Vec<i64> = included.iter().map(|there| i64::from(*there) << 16).collect();
-            Key::new([4; 32]).release(deviation).noise_shard(&sampler, 0, 0, &mut sum, 1);
+            NoiseKey::new([4; 32]).release(deviation).noise_shard(&sampler, 0, 0, &mut sum, 1);
             let scores: Vec<f64> = sum.iter().map(|x| *x as f64).collect();
-            let guesses = Guesses::by_score(&scores, &included, 50).unwrap();
+            let guesses = CanaryGuesses::by_score(&scores, &included, 50).unwrap();
             guesses.epsilon(1e-5, sure(0.95)).unwrap()
         };
         let claimed = Mu::new(1.0).unwrap().epsilon(1e-5);
         let (sound, broken) = (ask(1 << 16), ask(1 << 13));
         assert!(sound < claimed && sound > 0.5, "{sound} {claimed}");
         assert!(broken > sound + 1.0, "{broken} {sound}");
-        assert!(Guesses::by_score(&[0.0; 4], &[true; 3], 1).is_err());
-        assert!(Guesses::by_score(&[f64::NAN; 4], &[true; 4], 1).is_err());
-        assert!(Guesses::by_score(&[0.0; 4], &[true; 4], 3).is_err());
+        assert!(CanaryGuesses::by_score(&[0.0; 4], &[true; 3], 1).is_err());
+        assert!(CanaryGuesses::by_score(&[f64::NAN; 4], &[true; 4], 1).is_err());
+        assert!(CanaryGuesses::by_score(&[0.0; 4], &[true; 4], 3).is_err());
         assert!(distinguish(&[0.0; 30], &[f64::NAN; 30], 0.0, sure(0.9)).is_err());
         assert!(distinguish(&[0.0; 3], &[0.0; 30], 0.0, sure(0.9)).is_err());
     }

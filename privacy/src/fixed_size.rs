@@ -6,8 +6,8 @@
 //! the integrand is positive.
 
 use crate::{
-    Adjacency, Event, Mechanism, NoiseMultiplier, Sampling,
-    loss::Loss,
+    Adjacency, Mechanism, NoiseMultiplier, PrivacyEvent, Sampling,
+    loss::PrivacyLoss,
     numeric::special::{ln_binomial, ln_sum_exp},
 };
 
@@ -53,12 +53,12 @@ fn central_moments(noise: f64) -> Vec<f64> {
     let Ok(noise_multiplier) = NoiseMultiplier::new(noise) else {
         return vec![f64::INFINITY; MOST_EXACT as usize + 1];
     };
-    let event = Event {
+    let event = PrivacyEvent {
         mechanism: Mechanism::Gaussian { noise_multiplier },
         sampling: Sampling::Everyone,
         count: std::num::NonZeroU64::MIN,
     };
-    let loss = Loss::of(&event, Adjacency::AddRemove, 1);
+    let loss = PrivacyLoss::from_event(&event, Adjacency::AddRemove, 1);
     let points = loss.map(|loss| loss.points(f64::from(MOST_EXACT) + 1.0)).unwrap_or_default();
     (0..=MOST_EXACT as i32 / 2 + 1).map(|k| points.ln_central(2 * k)).collect()
 }

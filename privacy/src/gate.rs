@@ -6,19 +6,19 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Accountant, Budget, Event, Ledger, LedgerError, Report,
+    Accountant, EpsilonReport, LedgerError, PrivacyBudget, PrivacyEvent, PrivacyLedger,
     accountants::{
         calibrate::{self, CalibrationError},
-        filter::{Filter, FilterError, Measure},
+        filter::{CostMeasure, FilterError, PrivacyFilter},
         report,
     },
-    parameters::Short,
+    parameters::CompactNumber,
 };
 
 /// How the costs of releases are composed when the budget is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Rule {
+pub enum CompositionRule {
     /// Composition for a schedule of events that was fixed before the run.
     Schedule {
         /// The accountant to use. By default, the one that gives the smallest ε.
@@ -28,18 +28,18 @@ pub enum Rule {
     /// A privacy filter, which remains valid if events are chosen adaptively from earlier releases.
     Filter {
         /// The cost measure that the filter sums. It must not change during a run.
-        measure: Measure,
+        measure: CostMeasure,
     },
 }
 
 /// A privacy budget and the composition rule that enforces it.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Gate {
+pub struct BudgetGate {
     /// Budget that must not be exceeded.
-    pub budget: Budget,
+    pub budget: PrivacyBudget,
     /// How the costs of releases are composed.
-    pub rule: Rule,
+    pub rule: CompositionRule,
 }
 
 /// Why a release is not allowed.
@@ -48,42 +48,42 @@ pub enum GateError {
     /// The budget would be exceeded.
     #[error(
         "the release would bring ε to {} at δ = {:e}, above the budget of {} (by the accountant `{}`)",
-        Short(.after.epsilon), .budget.delta(), Short(.budget.epsilon()), .after.accountant.name()
+        CompactNumber(.after.epsilon), .budget.delta(), CompactNumber(.budget.epsilon()), .after.accountant.name()
     )]
     Exceeded {
         /// The ε that the release would bring the ledger to.
-        after: Report,
+        after: EpsilonReport,
         /// The budget that would be exceeded.
-        budget: Budget,
+        budget: PrivacyBudget,
     },
     /// The privacy filter rejected the release.
-    #[error("{error}, which ε = {} at δ = {:e} allows", Short(.budget.epsilon()), .budget.delta())]
+    #[error("{error}, which ε = {} at δ = {:e} allows", CompactNumber(.budget.epsilon()), .budget.delta())]
     Filtered {
         /// Error of the filter.
         error: FilterError,
         /// The budget that the filter enforces.
-        budget: Budget,
+        budget: PrivacyBudget,
     },
     /// The ledger does not support the event.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
 }
 
-impl Gate {
+impl BudgetGate {
     /// Returns the ledger's ε under this gate's rule. It is infinite if the accountant cannot give a bound.
-    pub fn epsilon(&self, ledger: &Ledger) -> Report {
+    pub fn epsilon(&self, ledger: &PrivacyLedger) -> EpsilonReport {
         let delta = self.budget.delta();
         match self.rule {
-            Rule::Schedule { accountant: None } => report::epsilon(ledger, delta, 1),
-            Rule::Schedule { accountant: Some(accountant) } => {
+            CompositionRule::Schedule { accountant: None } => report::epsilon(ledger, delta, 1),
+            CompositionRule::Schedule { accountant: Some(accountant) } => {
                 let epsilon = accountant.epsilon(ledger, delta, 1).unwrap_or(f64::INFINITY);
-                Report { epsilon, accountant }
+                EpsilonReport { epsilon, accountant }
             }
-            Rule::Filter { measure } => {
-                let epsilon = Filter::new(self.budget, measure)
+            CompositionRule::Filter { measure } => {
+                let epsilon = PrivacyFilter::new(self.budget, measure)
                     .ok()
                     .and_then(|filter| Some(filter.epsilon(filter.cost(ledger).ok()?, delta)));
-                Report { epsilon: epsilon.unwrap_or(f64::INFINITY), accountant: Accountant::Rdp }
+                EpsilonReport { epsilon: epsilon.unwrap_or(f64::INFINITY), accountant: Accountant::Rdp }
             }
         }
     }
@@ -92,13 +92,13 @@ impl Gate {
     ///
     /// # Errors
     /// Fails if the ledger does not support the event or the budget would be exceeded.
-    pub fn admit(&self, ledger: &Ledger, event: &Event) -> Result<Report, GateError> {
+    pub fn admit(&self, ledger: &PrivacyLedger, event: &PrivacyEvent) -> Result<EpsilonReport, GateError> {
         let mut next = ledger.clone();
         next.record(event.clone())?;
         let budget = self.budget;
         let after = self.epsilon(&next);
-        if let Rule::Filter { measure } = self.rule {
-            let filter = Filter::new(budget, measure).map_err(FilterError::Parameter);
+        if let CompositionRule::Filter { measure } = self.rule {
+            let filter = PrivacyFilter::new(budget, measure).map_err(FilterError::Parameter);
             filter
                 .and_then(|filter| filter.admit(ledger, event))
                 .map_err(|error| GateError::Filtered { error, budget })?;
@@ -109,7 +109,7 @@ impl Gate {
     }
 
     /// Returns whether the gate would reject `event`.
-    pub fn would_exceed(&self, ledger: &Ledger, event: &Event) -> bool {
+    pub fn would_exceed(&self, ledger: &PrivacyLedger, event: &PrivacyEvent) -> bool {
         self.admit(ledger, event).is_err()
     }
 
@@ -117,8 +117,8 @@ impl Gate {
     ///
     /// # Errors
     /// Fails if the ledger does not support the event.
-    pub fn rounds(&self, ledger: &Ledger, event: &Event) -> Result<u64, GateError> {
-        if let Rule::Schedule { accountant } = self.rule {
+    pub fn rounds(&self, ledger: &PrivacyLedger, event: &PrivacyEvent) -> Result<u64, GateError> {
+        if let CompositionRule::Schedule { accountant } = self.rule {
             return match calibrate::rounds(ledger, event, self.budget, accountant) {
                 Ok(rounds) => Ok(rounds.get()),
                 Err(CalibrationError::Ledger(error)) => Err(error.into()),
@@ -127,7 +127,7 @@ impl Gate {
         }
         let fits = |n: u64| {
             NonZeroU64::new(n)
-                .is_some_and(|count| self.admit(ledger, &Event { count, ..event.clone() }).is_ok())
+                .is_some_and(|count| self.admit(ledger, &PrivacyEvent { count, ..event.clone() }).is_ok())
         };
         ledger.clone().record(event.clone())?;
         if !fits(1) {
@@ -144,40 +144,50 @@ impl Gate {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CompositionRule`")]
+pub use self::CompositionRule as Rule;
+
+#[doc(hidden)]
+#[deprecated(note = "use `BudgetGate`")]
+pub type Gate = BudgetGate;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Adjacency, Mechanism, NoiseMultiplier, Probability, Sampling, Unit};
+    use crate::{Adjacency, Mechanism, NoiseMultiplier, PrivacyUnit, Probability, Sampling};
 
-    fn round() -> Event {
-        Event {
+    fn round() -> PrivacyEvent {
+        PrivacyEvent {
             mechanism: Mechanism::Gaussian { noise_multiplier: NoiseMultiplier::new(1.0).unwrap() },
             sampling: Sampling::Poisson { rate: Probability::new(0.01).unwrap() },
             count: NonZeroU64::MIN,
         }
     }
 
-    fn gates() -> Vec<Gate> {
-        let budget = Budget::new(2.0, 1e-5).unwrap();
-        let mut planned = Ledger::new(Unit::Client, Adjacency::ZeroOut);
-        planned.record(Event { count: NonZeroU64::new(1500).unwrap(), ..round() }).unwrap();
-        let measure = Filter::best_order(&planned, 1e-5).unwrap();
+    fn gates() -> Vec<BudgetGate> {
+        let budget = PrivacyBudget::new(2.0, 1e-5).unwrap();
+        let mut planned = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
+        planned.record(PrivacyEvent { count: NonZeroU64::new(1500).unwrap(), ..round() }).unwrap();
+        let measure = PrivacyFilter::best_order(&planned, 1e-5).unwrap();
         let rules = [
-            Rule::Schedule { accountant: None },
-            Rule::Schedule { accountant: Some(Accountant::Rdp) },
-            Rule::Filter { measure },
+            CompositionRule::Schedule { accountant: None },
+            CompositionRule::Schedule { accountant: Some(Accountant::Rdp) },
+            CompositionRule::Filter { measure },
         ];
-        rules.map(|rule| Gate { budget, rule }).to_vec()
+        rules.map(|rule| BudgetGate { budget, rule }).to_vec()
     }
 
     #[test]
     fn what_fits_is_admitted_and_one_more_is_not() {
         let mut most = Vec::new();
         for gate in gates() {
-            let mut ledger = Ledger::new(Unit::Client, Adjacency::ZeroOut);
+            let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
             let rounds = gate.rounds(&ledger, &round()).unwrap();
             most.push(rounds);
-            let whole = Event { count: NonZeroU64::new(rounds).unwrap(), ..round() };
+            let whole = PrivacyEvent { count: NonZeroU64::new(rounds).unwrap(), ..round() };
             let after = gate.admit(&ledger, &whole).unwrap();
             assert!(after.epsilon <= 2.0 && after.epsilon > 1.95, "{gate:?} {after:?}");
             ledger.record(whole).unwrap();
@@ -193,26 +203,26 @@ mod tests {
     #[test]
     fn calibrated_noise_passes_the_gate_of_its_own_budget() {
         for epsilon in [2.0, 2.5] {
-            let budget = Budget::new(epsilon, 1e-5).unwrap();
+            let budget = PrivacyBudget::new(epsilon, 1e-5).unwrap();
             let sampling = Sampling::Poisson { rate: Probability::new(0.25).unwrap() };
             let count = NonZeroU64::new(2).unwrap();
-            let (unit, adjacency) = (Unit::Record, Adjacency::ZeroOut);
+            let (unit, adjacency) = (PrivacyUnit::Record, Adjacency::ZeroOut);
             let noise_multiplier =
                 calibrate::GaussianRun { unit, adjacency, sampling, rounds: count }.noise(budget).unwrap();
-            let event = Event { mechanism: Mechanism::Gaussian { noise_multiplier }, sampling, count };
-            let gate = Gate { budget, rule: Rule::Schedule { accountant: None } };
-            let after = gate.admit(&Ledger::new(unit, adjacency), &event).unwrap();
+            let event = PrivacyEvent { mechanism: Mechanism::Gaussian { noise_multiplier }, sampling, count };
+            let gate = BudgetGate { budget, rule: CompositionRule::Schedule { accountant: None } };
+            let after = gate.admit(&PrivacyLedger::new(unit, adjacency), &event).unwrap();
             assert!(after.epsilon > 0.9999 * epsilon, "{after:?}");
         }
     }
 
     #[test]
     fn an_accountant_without_a_statement_admits_nothing() {
-        let gate = Gate {
-            budget: Budget::new(1e6, 1e-5).unwrap(),
-            rule: Rule::Schedule { accountant: Some(Accountant::Pure) },
+        let gate = BudgetGate {
+            budget: PrivacyBudget::new(1e6, 1e-5).unwrap(),
+            rule: CompositionRule::Schedule { accountant: Some(Accountant::Pure) },
         };
-        let ledger = Ledger::new(Unit::Client, Adjacency::ZeroOut);
+        let ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
         assert!(gate.would_exceed(&ledger, &round()));
         assert_eq!(gate.rounds(&ledger, &round()), Ok(0));
     }
@@ -221,9 +231,9 @@ mod tests {
     fn gates_survive_a_round_trip() {
         for gate in gates() {
             let text = serde_json::to_string(&gate).unwrap();
-            assert_eq!(serde_json::from_str::<Gate>(&text).unwrap(), gate);
+            assert_eq!(serde_json::from_str::<BudgetGate>(&text).unwrap(), gate);
         }
         let bad = r#"{"budget":{"epsilon":2,"delta":1e-5},"rule":{"kind":"filter","measure":{"kind":"renyi","order":0.5}}}"#;
-        assert!(serde_json::from_str::<Gate>(bad).unwrap_err().to_string().contains("order"));
+        assert!(serde_json::from_str::<BudgetGate>(bad).unwrap_err().to_string().contains("order"));
     }
 }

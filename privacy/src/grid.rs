@@ -20,7 +20,7 @@ const MOST_BITS: i32 = 23;
 /// The quantisation grid and norm bound of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawGrid")]
-pub struct Grid {
+pub struct QuantisationGrid {
     /// Base-2 logarithm of the quantum.
     exponent: i32,
     /// Largest L2 norm of a contribution, in quanta.
@@ -34,7 +34,7 @@ struct RawGrid {
     sensitivity: NonZeroU64,
 }
 
-impl TryFrom<RawGrid> for Grid {
+impl TryFrom<RawGrid> for QuantisationGrid {
     type Error = ParameterError;
 
     fn try_from(raw: RawGrid) -> Result<Self, ParameterError> {
@@ -52,7 +52,7 @@ impl TryFrom<RawGrid> for Grid {
 
 /// Why a vector is not a valid quantised contribution.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
-pub enum OffGrid {
+pub enum OffGridError {
     /// An element is NaN or infinite.
     #[error(transparent)]
     NotFinite(#[from] NotFinite),
@@ -82,7 +82,7 @@ fn exp2(exponent: i32) -> f64 {
     2.0_f64.powi(exponent)
 }
 
-impl Grid {
+impl QuantisationGrid {
     /// Creates a grid for contributions with `dimensions` elements and an L2 norm of at most `norm`.
     ///
     /// The norm spans at least `16·√dimensions` quanta, as far as `f32` allows. Rounding errors are then
@@ -209,7 +209,7 @@ impl Grid {
     ///
     /// # Panics
     /// Panics if the lengths differ.
-    pub fn add(self, sum: &mut [i64], x: &[f32]) -> Result<(), OffGrid> {
+    pub fn add(self, sum: &mut [i64], x: &[f32]) -> Result<(), OffGridError> {
         assert_eq!(sum.len(), x.len(), "grid: lengths differ");
         self.check(&[x])?;
         for (sum, x) in sum.iter_mut().zip(x) {
@@ -222,7 +222,7 @@ impl Grid {
     ///
     /// # Errors
     /// Reports the first invalid element, or the excessive norm.
-    pub fn check(self, parts: &[&[f32]]) -> Result<(), OffGrid> {
+    pub fn check(self, parts: &[&[f32]]) -> Result<(), OffGridError> {
         let inverse = exp2(-self.exponent);
         let exponent = self.exponent;
         let mut square = 0_u128;
@@ -235,14 +235,14 @@ impl Grid {
                     return Err(NotFinite { index }.into());
                 }
                 if quanta.fract() != 0.0 || quanta.abs() > self.sensitivity.get() as f64 {
-                    return Err(OffGrid::Between { index, value, exponent });
+                    return Err(OffGridError::Between { index, value, exponent });
                 }
                 square += u128::from((quanta.abs() as u64).pow(2));
             }
             before += part.len();
         }
         let most = u128::from(self.sensitivity.get()).pow(2);
-        if square > most { Err(OffGrid::TooLong { square, most }) } else { Ok(()) }
+        if square > most { Err(OffGridError::TooLong { square, most }) } else { Ok(()) }
     }
 
     /// Rounds a floating-point sum to quanta.
@@ -311,7 +311,8 @@ impl Grid {
 
     /// Converts quanta to floats by multiplying with `unit`. Magnitudes must be below 2^51.
     pub fn values(quanta: &[i64], unit: f64, values: &mut [f32]) {
-        let value = |q: i64| f64::from_bits(MAGIC.to_bits().wrapping_add(q as u64)) - MAGIC;
+        let value =
+            |q: i64| f64::from_bits(ROUNDING_OFFSET.to_bits().wrapping_add(q as u64)) - ROUNDING_OFFSET;
         values.iter_mut().zip(quanta).for_each(|(x, q)| *x = (value(*q) * unit) as f32);
     }
 
@@ -333,11 +334,11 @@ impl Grid {
 
 /// At this magnitude the last bit of an `f64` is worth 1, so adding it rounds to the nearest integer, with
 /// ties to even. Every processor can vectorise that addition, but few can vectorise the conversion to `i64`.
-const MAGIC: f64 = 1.5 * 4_503_599_627_370_496.0;
+const ROUNDING_OFFSET: f64 = 1.5 * 4_503_599_627_370_496.0;
 
 fn nearest(x: f64) -> i64 {
     let bounded = x.clamp(-exp2(50), exp2(50));
-    (bounded + MAGIC).to_bits().wrapping_sub(MAGIC.to_bits()) as i64
+    (bounded + ROUNDING_OFFSET).to_bits().wrapping_sub(ROUNDING_OFFSET.to_bits()) as i64
 }
 
 /// Rounds `sums` to quanta, adds `noise`, and scales the result by `unit`.
@@ -350,7 +351,7 @@ fn noised(values: &mut [f32], sums: impl Iterator<Item = f64>, noise: &[i32], sc
     let [inverse, unit] = scales;
     for ((value, sum), noise) in values.iter_mut().zip(sums).zip(noise) {
         // Both terms are integers and their sum is below 2^51, so the addition is exact.
-        let quanta = (sum * inverse).max(-MOST).min(MOST) + MAGIC - MAGIC;
+        let quanta = (sum * inverse).max(-MOST).min(MOST) + ROUNDING_OFFSET - ROUNDING_OFFSET;
         *value = ((quanta + f64::from(*noise)) * unit) as f32;
     }
 }
@@ -386,13 +387,23 @@ pub fn grouped_float_slack(terms: u64, group: u64) -> f64 {
     2.0 * (terms as f64 + 2.0) * gamma
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `QuantisationGrid`")]
+pub type Grid = QuantisationGrid;
+
+#[doc(hidden)]
+#[deprecated(note = "use `OffGridError`")]
+pub use self::OffGridError as OffGrid;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn grid(norm: f64, dimensions: u64) -> Grid {
-        Grid::new(ClipNorm::new(norm).unwrap(), NonZeroU64::new(dimensions).unwrap()).unwrap()
+    fn grid(norm: f64, dimensions: u64) -> QuantisationGrid {
+        QuantisationGrid::new(ClipNorm::new(norm).unwrap(), NonZeroU64::new(dimensions).unwrap()).unwrap()
     }
 
     #[test]
@@ -432,11 +443,11 @@ mod tests {
         let grid = grid(1.0, 3);
         let mut sum = [7; 3];
         let between = grid.add(&mut sum, &[0.0, 1e-6, 0.0]).unwrap_err();
-        assert!(matches!(between, OffGrid::Between { index: 1, .. }), "{between}");
+        assert!(matches!(between, OffGridError::Between { index: 1, .. }), "{between}");
         let long = grid.add(&mut sum, &[0.75, 0.75, 0.0]).unwrap_err();
-        assert!(matches!(long, OffGrid::TooLong { .. }), "{long}");
+        assert!(matches!(long, OffGridError::TooLong { .. }), "{long}");
         let endless = grid.add(&mut sum, &[0.0, 0.0, f32::NAN]).unwrap_err();
-        assert_eq!(endless, OffGrid::NotFinite(NotFinite { index: 2 }));
+        assert_eq!(endless, OffGridError::NotFinite(NotFinite { index: 2 }));
         assert!(grid.check(&[&[1.0], &[0.0, f32::INFINITY]]).is_err());
         assert_eq!(sum, [7; 3]);
         grid.add(&mut sum, &[0.5, 0.0, -0.75]).unwrap();
@@ -462,7 +473,7 @@ mod tests {
                 let want = x.clamp(-exp2(50), exp2(50)).round_ties_even() as i64;
                 assert_eq!(quanta[i], want, "{x}");
             }
-            Grid::values(&quanta, unit, &mut values);
+            QuantisationGrid::values(&quanta, unit, &mut values);
             for (q, x) in quanta.iter().zip(values) {
                 assert_eq!(x, (*q as f64 * unit) as f32);
             }
@@ -478,14 +489,14 @@ mod tests {
     fn a_grid_survives_a_round_trip_and_is_checked() {
         let grid = grid(0.3, 1000);
         let text = serde_json::to_string(&grid).unwrap();
-        assert_eq!(serde_json::from_str::<Grid>(&text).unwrap(), grid);
+        assert_eq!(serde_json::from_str::<QuantisationGrid>(&text).unwrap(), grid);
         for bad in [
             r#"{"exponent":-16,"sensitivity":0}"#,
             r#"{"exponent":-160,"sensitivity":9}"#,
             r#"{"exponent":0,"sensitivity":8388608}"#,
             r#"{"exponent":66,"sensitivity":8388607}"#,
         ] {
-            assert!(serde_json::from_str::<Grid>(bad).is_err(), "{bad}");
+            assert!(serde_json::from_str::<QuantisationGrid>(bad).is_err(), "{bad}");
         }
     }
 

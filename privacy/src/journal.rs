@@ -2,13 +2,13 @@
 //! accounts for, and any tool can read it.
 //!
 //! The first line opens the ledger of a dataset. Each later line records a release or a reset by an operator.
-//! A reset does not delete earlier lines, and [`Journal::resets`] counts the resets.
+//! A reset does not delete earlier lines, and [`PrivacyJournal::resets`] counts the resets.
 
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Adjacency, Event, Ledger, LedgerError, Unit};
+use crate::{Adjacency, LedgerError, PrivacyEvent, PrivacyLedger, PrivacyUnit};
 
 /// Version of the format.
 const VERSION: u32 = 1;
@@ -16,7 +16,7 @@ const VERSION: u32 = 1;
 /// One line of the journal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Entry {
+pub enum JournalEntry {
     /// The header, which is always the first line.
     Opened {
         /// Version of the format: 1.
@@ -24,7 +24,7 @@ pub enum Entry {
         /// Name of the dataset whose privacy loss is tracked.
         dataset: String,
         /// Whether the guarantee protects a record or a client.
-        unit: Unit,
+        unit: PrivacyUnit,
         /// Definition of neighbouring datasets.
         adjacency: Adjacency,
     },
@@ -35,7 +35,7 @@ pub enum Entry {
         /// Round number, counted from 1. Round 0 is a charge made before the first round.
         round: u64,
         /// The mechanism and sampling of the release.
-        event: Event,
+        event: PrivacyEvent,
         /// BLAKE3 digest of the release, in a worker's ledger. Retrying a round with a different release is
         /// charged again.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,10 +50,10 @@ pub enum Entry {
 
 /// The parsed privacy journal of one dataset.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Journal {
+pub struct PrivacyJournal {
     dataset: String,
-    ledger: Ledger,
-    entries: Vec<Entry>,
+    ledger: PrivacyLedger,
+    entries: Vec<JournalEntry>,
     resets: u64,
 }
 
@@ -86,7 +86,7 @@ pub enum JournalError {
     },
 }
 
-impl Entry {
+impl JournalEntry {
     /// Serialises the entry as one line, including the newline.
     pub fn to_line(&self) -> String {
         let mut line = serde_json::to_string(self).expect("an entry has string keys and finite numbers");
@@ -95,11 +95,11 @@ impl Entry {
     }
 }
 
-impl Journal {
+impl PrivacyJournal {
     /// Creates a journal that contains only its header.
-    pub fn open(dataset: &str, unit: Unit, adjacency: Adjacency) -> Self {
-        let entry = Entry::Opened { version: VERSION, dataset: dataset.to_owned(), unit, adjacency };
-        let ledger = Ledger::new(unit, adjacency);
+    pub fn open(dataset: &str, unit: PrivacyUnit, adjacency: Adjacency) -> Self {
+        let entry = JournalEntry::Opened { version: VERSION, dataset: dataset.to_owned(), unit, adjacency };
+        let ledger = PrivacyLedger::new(unit, adjacency);
         Self { dataset: dataset.to_owned(), ledger, entries: vec![entry], resets: 0 }
     }
 
@@ -113,13 +113,13 @@ impl Journal {
         let whole = text.rfind('\n').map_or("", |end| &text[..=end]);
         for (index, text) in whole.lines().enumerate() {
             let line = index + 1;
-            let entry: Entry =
+            let entry: JournalEntry =
                 serde_json::from_str(text).map_err(|error| JournalError::Line { line, error })?;
             match (&mut journal, entry) {
-                (None, Entry::Opened { version: VERSION, dataset, unit, adjacency }) => {
+                (None, JournalEntry::Opened { version: VERSION, dataset, unit, adjacency }) => {
                     journal = Some(Self::open(&dataset, unit, adjacency));
                 }
-                (None, Entry::Opened { .. }) => {
+                (None, JournalEntry::Opened { .. }) => {
                     return Err(JournalError::Order { line, expected: "expected version 1 of the format" });
                 }
                 (None, _) => {
@@ -128,7 +128,7 @@ impl Journal {
                         expected: "expected `opened` as the first entry",
                     });
                 }
-                (Some(_), Entry::Opened { .. }) => {
+                (Some(_), JournalEntry::Opened { .. }) => {
                     return Err(JournalError::Order { line, expected: "expected `opened` only once" });
                 }
                 (Some(journal), entry) => {
@@ -143,8 +143,8 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the ledger does not support the event.
-    pub fn release(&mut self, run: &str, round: u64, event: Event) -> Result<String, LedgerError> {
-        self.append(Entry::Released { run: run.to_owned(), round, event, digest: None })?;
+    pub fn release(&mut self, run: &str, round: u64, event: PrivacyEvent) -> Result<String, LedgerError> {
+        self.append(JournalEntry::Released { run: run.to_owned(), round, event, digest: None })?;
         Ok(self.last_line())
     }
 
@@ -153,52 +153,52 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the ledger does not support the event.
-    pub fn pay_once(
+    pub fn charge_once(
         &mut self,
         run: &str,
         round: u64,
-        event: Event,
+        event: PrivacyEvent,
         digest: &str,
     ) -> Result<Option<String>, LedgerError> {
-        let same = |entry: &Entry| {
-            matches!(entry, Entry::Released { run: r, round: n, digest: Some(d), .. }
+        let same = |entry: &JournalEntry| {
+            matches!(entry, JournalEntry::Released { run: r, round: n, digest: Some(d), .. }
                 if r == run && *n == round && d == digest)
         };
         if self.current().any(same) {
             return Ok(None);
         }
         let digest = Some(digest.to_owned());
-        self.append(Entry::Released { run: run.to_owned(), round, event, digest })?;
+        self.append(JournalEntry::Released { run: run.to_owned(), round, event, digest })?;
         Ok(Some(self.last_line()))
     }
 
     /// Resets the privacy loss to zero and returns the line that records the reset.
     pub fn reset(&mut self, reason: &str) -> String {
-        let entry = Entry::Reset { reason: reason.to_owned() };
+        let entry = JournalEntry::Reset { reason: reason.to_owned() };
         self.append(entry).expect("a reset is always in place");
         self.last_line()
     }
 
-    fn append(&mut self, entry: Entry) -> Result<(), LedgerError> {
+    fn append(&mut self, entry: JournalEntry) -> Result<(), LedgerError> {
         match &entry {
-            Entry::Released { event, .. } => self.ledger.record(event.clone())?,
-            Entry::Reset { .. } => {
-                self.ledger = Ledger::new(self.ledger.unit(), self.ledger.adjacency());
+            JournalEntry::Released { event, .. } => self.ledger.record(event.clone())?,
+            JournalEntry::Reset { .. } => {
+                self.ledger = PrivacyLedger::new(self.ledger.unit(), self.ledger.adjacency());
                 self.resets += 1;
             }
-            Entry::Opened { .. } => {}
+            JournalEntry::Opened { .. } => {}
         }
         self.entries.push(entry);
         Ok(())
     }
 
     fn last_line(&self) -> String {
-        self.entries.last().map(Entry::to_line).unwrap_or_default()
+        self.entries.last().map(JournalEntry::to_line).unwrap_or_default()
     }
 
     /// Returns the error message for a run whose privacy unit or adjacency differs from this ledger's.
-    pub fn other_promise(&self) -> String {
-        let unit = if self.ledger.unit() == Unit::Record { "record" } else { "client" };
+    pub fn guarantee_mismatch_message(&self) -> String {
+        let unit = if self.ledger.unit() == PrivacyUnit::Record { "record" } else { "client" };
         let adjacency = self.ledger.adjacency().name();
         format!(
             "the ledger of `{}` counts unit `{unit}` and adjacency `{adjacency}`; state the same in `[privacy]`: \
@@ -213,12 +213,12 @@ impl Journal {
     }
 
     /// Returns the ledger of all releases since the last reset.
-    pub fn ledger(&self) -> &Ledger {
+    pub fn ledger(&self) -> &PrivacyLedger {
         &self.ledger
     }
 
     /// Returns all entries, including those before a reset.
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[JournalEntry] {
         &self.entries
     }
 
@@ -229,38 +229,74 @@ impl Journal {
 
     /// Returns whether this round has been charged since the last reset. A retry of the same release reuses
     /// its noise, so it is not charged twice.
-    pub fn paid(&self, run: &str, round: u64) -> bool {
+    pub fn is_charged(&self, run: &str, round: u64) -> bool {
         self.current()
-            .any(|entry| matches!(entry, Entry::Released { run: r, round: n, .. } if r == run && *n == round))
+            .any(|entry| matches!(entry, JournalEntry::Released { run: r, round: n, .. } if r == run && *n == round))
     }
 
     /// Returns how many of the run's rounds have been charged individually since the last reset.
     pub fn rounds(&self, run: &str) -> u64 {
-        let of = |entry: &&Entry| matches!(entry, Entry::Released { run: r, round: 1.., .. } if r == run);
+        let of = |entry: &&JournalEntry| matches!(entry, JournalEntry::Released { run: r, round: 1.., .. } if r == run);
         self.current().filter(of).count() as u64
     }
 
     /// Returns whether the run has been charged at all since the last reset.
     pub fn has_run(&self, run: &str) -> bool {
-        self.current().any(|entry| matches!(entry, Entry::Released { run: r, .. } if r == run))
+        self.current().any(|entry| matches!(entry, JournalEntry::Released { run: r, .. } if r == run))
     }
 
     /// Returns the entries since the last reset, newest first.
-    fn current(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().rev().take_while(|entry| !matches!(entry, Entry::Reset { .. }))
+    fn current(&self) -> impl Iterator<Item = &JournalEntry> {
+        self.entries.iter().rev().take_while(|entry| !matches!(entry, JournalEntry::Reset { .. }))
     }
 
     /// Serialises the whole journal.
     pub fn export(&self) -> String {
-        self.entries.iter().map(Entry::to_line).collect()
+        self.entries.iter().map(JournalEntry::to_line).collect()
     }
 
     /// Returns a copy of the ledger with `rounds` repetitions of `event` added, for checking against the
     /// budget.
-    pub fn with(&self, event: &Event, rounds: NonZeroU64) -> Result<Ledger, LedgerError> {
+    pub fn with(&self, event: &PrivacyEvent, rounds: NonZeroU64) -> Result<PrivacyLedger, LedgerError> {
         let mut ledger = self.ledger.clone();
-        ledger.record(Event { count: event.count.saturating_mul(rounds), ..event.clone() })?;
+        ledger.record(PrivacyEvent { count: event.count.saturating_mul(rounds), ..event.clone() })?;
         Ok(ledger)
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `JournalEntry`")]
+pub use self::JournalEntry as Entry;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyJournal`")]
+pub type Journal = PrivacyJournal;
+
+impl PrivacyJournal {
+    #[doc(hidden)]
+    #[deprecated(note = "use `charge_once`")]
+    pub fn pay_once(
+        &mut self,
+        run: &str,
+        round: u64,
+        event: PrivacyEvent,
+        digest: &str,
+    ) -> Result<Option<String>, LedgerError> {
+        Self::charge_once(self, run, round, event, digest)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `guarantee_mismatch_message`")]
+    pub fn other_promise(&self) -> String {
+        Self::guarantee_mismatch_message(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_charged`")]
+    pub fn paid(&self, run: &str, round: u64) -> bool {
+        Self::is_charged(self, run, round)
     }
 }
 
@@ -269,8 +305,8 @@ mod tests {
     use super::*;
     use crate::{Mechanism, NoiseMultiplier, Probability, Sampling, accountants::report};
 
-    fn event(z: f64) -> Event {
-        Event {
+    fn event(z: f64) -> PrivacyEvent {
+        PrivacyEvent {
             mechanism: Mechanism::Gaussian { noise_multiplier: NoiseMultiplier::new(z).unwrap() },
             sampling: Sampling::Poisson { rate: Probability::new(0.1).unwrap() },
             count: NonZeroU64::MIN,
@@ -279,17 +315,17 @@ mod tests {
 
     #[test]
     fn what_was_written_is_read_back_and_costs_the_same() {
-        let mut journal = Journal::open("mnist", Unit::Client, Adjacency::ZeroOut);
+        let mut journal = PrivacyJournal::open("mnist", PrivacyUnit::Client, Adjacency::ZeroOut);
         let mut text = journal.export();
         for round in 1..=20 {
             text += &journal.release("a", round, event(1.1)).unwrap();
         }
-        let read = Journal::parse(&text).unwrap();
+        let read = PrivacyJournal::parse(&text).unwrap();
         assert_eq!(read, journal);
         assert_eq!(read.export(), text);
         assert_eq!((read.dataset(), read.ledger().events().len(), text.lines().count()), ("mnist", 20, 21));
         assert_eq!(report::epsilon(read.ledger(), 1e-5, 1), report::epsilon(journal.ledger(), 1e-5, 1));
-        assert!(read.paid("a", 20) && !read.paid("a", 21) && !read.paid("b", 1));
+        assert!(read.is_charged("a", 20) && !read.is_charged("a", 21) && !read.is_charged("b", 1));
         assert_eq!([read.rounds("a"), read.rounds("b")], [20, 0]);
         // Each line is a self-contained JSON object.
         let line = text.lines().nth(1).unwrap();
@@ -303,25 +339,25 @@ mod tests {
 
     #[test]
     fn a_reset_is_told_and_keeps_the_lines() {
-        let mut journal = Journal::open("d", Unit::Record, Adjacency::AddRemove);
+        let mut journal = PrivacyJournal::open("d", PrivacyUnit::Record, Adjacency::AddRemove);
         journal.release("a", 1, event(1.0)).unwrap();
         journal.reset("the records were replaced");
         assert_eq!(journal.ledger().events().len(), 0);
-        assert!(!journal.paid("a", 1) && journal.rounds("a") == 0);
+        assert!(!journal.is_charged("a", 1) && journal.rounds("a") == 0);
         journal.release("b", 1, event(2.0)).unwrap();
-        let read = Journal::parse(&journal.export()).unwrap();
+        let read = PrivacyJournal::parse(&journal.export()).unwrap();
         assert_eq!((read.resets(), read.entries().len(), read.ledger().events().len()), (1, 4, 1));
         assert_eq!(read, journal);
     }
 
     #[test]
     fn a_torn_last_line_is_left_out_and_a_bad_one_is_named() {
-        let mut journal = Journal::open("d", Unit::Client, Adjacency::ZeroOut);
+        let mut journal = PrivacyJournal::open("d", PrivacyUnit::Client, Adjacency::ZeroOut);
         journal.release("a", 1, event(1.0)).unwrap();
         let text = journal.export();
         let torn = format!("{text}{{\"entry\":\"relea");
-        assert_eq!(Journal::parse(&torn).unwrap(), journal);
-        let bad = |text: &str| Journal::parse(text).unwrap_err().to_string();
+        assert_eq!(PrivacyJournal::parse(&torn).unwrap(), journal);
+        let bad = |text: &str| PrivacyJournal::parse(text).unwrap_err().to_string();
         assert!(bad("").contains("`opened` as the first"));
         assert!(bad(&text.replace("\"version\":1", "\"version\":2")).contains("line 1: expected version 1"));
         assert!(bad(&text.replace("\"count\":1", "\"count\":0")).contains("line 2"));

@@ -2,7 +2,7 @@
 //!
 //! The crate is pure: it uses no clocks, files or threads. All randomness comes from a key that the caller
 //! obtains from the operating system. The crate does not make a run private by itself. The caller must check
-//! each release against a [`Gate`] and record it in a [`Ledger`] before it happens.
+//! each release against a [`BudgetGate`] and record it in a [`PrivacyLedger`] before it happens.
 //!
 //! Suggested reading order:
 //!
@@ -46,12 +46,37 @@ pub mod trade_off;
 pub use crate::renamed::Plan;
 pub use accountants::{
     gaussian::Mu,
-    report::{Accountant, Refusal, Report},
+    report::{Accountant, AccountingError, EpsilonReport},
 };
 pub use clip::{NotFinite, clip};
-pub use gate::{Gate, GateError, Rule};
+pub use gate::{BudgetGate, CompositionRule, GateError};
+pub use grid::{OffGridError, QuantisationGrid};
+pub use journal::{JournalEntry, JournalError, PrivacyJournal};
+pub use ledger::{
+    Adjacency, Categories, LedgerError, Mechanism, PrivacyEvent, PrivacyLedger, PrivacyUnit, Sampling,
+};
+pub use parameters::{ClipNorm, NoiseMultiplier, ParameterError, Positive, PrivacyBudget, Probability};
+pub use spec::{NoisePlan, PlanError, PrivacySpec, PrivacySpecError, RunDimensions};
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use accountants::report::{Refusal, Report};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use gate::{Gate, Rule};
+
+#[allow(deprecated, reason = "released names stay available")]
 pub use grid::{Grid, OffGrid};
-pub use journal::{Entry, Journal, JournalError};
-pub use ledger::{Adjacency, Categories, Event, Ledger, LedgerError, Mechanism, Sampling, Unit};
-pub use parameters::{Budget, ClipNorm, NoiseMultiplier, ParameterError, Positive, Probability};
-pub use spec::{NoisePlan, PlanError, PrivacySpec, RunFacts, SpecError};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use journal::{Entry, Journal};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use ledger::{Event, Ledger, Unit};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use parameters::Budget;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use spec::{RunFacts, SpecError};

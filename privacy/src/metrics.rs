@@ -12,7 +12,7 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NoiseMultiplier, ParameterError, Positive, parameters::require, sampler::Sampler};
+use crate::{NoiseMultiplier, ParameterError, Positive, parameters::require, sampler::GaussianSampler};
 use rand_chacha::rand_core::Rng;
 
 /// Maximum contribution of one client to either sum, in quanta.
@@ -48,7 +48,7 @@ impl TryFrom<RawMetrics> for MetricsSpec {
 
 /// Sums over the participants of a round, in quanta.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct MetricSums {
     participants: i64,
     loss: i64,
 }
@@ -89,7 +89,7 @@ impl MetricsSpec {
     }
 
     /// Adds one participant to `tally`. A missing or non-finite loss counts as `loss_bound`.
-    pub fn count(self, tally: &mut Tally, loss: Option<f64>) {
+    pub fn count(self, tally: &mut MetricSums, loss: Option<f64>) {
         let bound = self.loss_bound.get();
         let loss = loss.filter(|loss| loss.is_finite()).unwrap_or(bound).clamp(0.0, bound);
         tally.participants += SCALE;
@@ -98,7 +98,12 @@ impl MetricsSpec {
 
     /// Adds noise to both sums. `sampler` must have the variance from [`Self::variance`], and the two streams
     /// must not be used elsewhere.
-    pub fn release(self, tally: Tally, sampler: &Sampler, [one, two]: [&mut impl Rng; 2]) -> NoisyMetrics {
+    pub fn release(
+        self,
+        tally: MetricSums,
+        sampler: &GaussianSampler,
+        [one, two]: [&mut impl Rng; 2],
+    ) -> NoisyMetrics {
         let participants = (tally.participants + sampler.sample(one)) as f64 / SCALE as f64;
         let loss = (tally.loss + sampler.sample(two)) as f64 / SCALE as f64 * self.loss_bound.get();
         let mean = (loss / participants).clamp(0.0, self.loss_bound.get());
@@ -109,17 +114,23 @@ impl MetricsSpec {
     }
 }
 
-impl Tally {
+impl MetricSums {
     /// Returns the two sums, which go into the noise key so that different sums never get the same noise.
     pub fn numbers(self) -> [i64; 2] {
         [self.participants, self.loss]
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MetricSums`")]
+pub type Tally = MetricSums;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sampler::{Key, Kind};
+    use crate::sampler::{GaussianKind, NoiseKey};
 
     fn spec(share: f64) -> MetricsSpec {
         serde_json::from_str(&format!(r#"{{"budget_share":{share},"loss_bound":4.0}}"#)).unwrap()
@@ -154,13 +165,13 @@ mod tests {
     #[test]
     fn what_is_told_is_near_the_truth_and_nobody_moves_it_far() {
         let (metrics, z) = (spec(0.5), NoiseMultiplier::new(1.0).unwrap());
-        let sampler = Sampler::new(Kind::Rounded, metrics.variance(z).unwrap()).unwrap();
-        let mut tally = Tally::default();
+        let sampler = GaussianSampler::new(GaussianKind::Rounded, metrics.variance(z).unwrap()).unwrap();
+        let mut tally = MetricSums::default();
         for client in 0..400 {
             metrics.count(&mut tally, Some(1.0 + f64::from(client % 2)));
         }
-        let release = |tally: Tally, number: u64| {
-            let key = Key::new([1; 32]).release(number);
+        let release = |tally: MetricSums, number: u64| {
+            let key = NoiseKey::new([1; 32]).release(number);
             metrics.release(tally, &sampler, [&mut key.stream(0, 0), &mut key.stream(1, 0)])
         };
         let told = release(tally, 1);
@@ -176,7 +187,7 @@ mod tests {
             let [count, loss] = [0, 1].map(|at| after.numbers()[at] - before.numbers()[at]);
             assert!(count == SCALE && (0..=SCALE).contains(&loss));
         }
-        let nobody = release(Tally::default(), 3);
+        let nobody = release(MetricSums::default(), 3);
         assert!(nobody.participants < 15, "{nobody:?}");
     }
 }

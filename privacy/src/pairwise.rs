@@ -3,10 +3,10 @@
 //!
 //! There are two bounds for each ordered pair of nodes:
 //!
-//! * [`View::rounds`] holds for any training. An update that cannot reach a node before the run ends is
+//! * [`GossipView::rounds`] holds for any training. An update that cannot reach a node before the run ends is
 //!   invisible
 //!   to that node, and every other update is counted as if it were public.
-//! * [`View::linear`] also credits the noise of intermediate nodes, and is exact for what gossip reveals. It
+//! * [`GossipView::linear`] also credits the noise of intermediate nodes, and is exact for what gossip reveals. It
 //!   is
 //!   proved only if no update depends on received values: one training round from a public model, followed by
 //!   any
@@ -18,17 +18,17 @@
 
 use crate::{ParameterError, parameters::require};
 
-/// Maximum number of multiplications that [`View::linear`] may need for all nodes together.
-const MOST_WORK: f64 = 4e10;
-/// Maximum number of counters that [`Trace::reached`] may store.
+/// Maximum number of multiplications that [`GossipView::linear`] may need for all nodes together.
+const MAX_MULTIPLICATIONS: f64 = 4e10;
+/// Maximum number of counters that [`GossipTrace::reached`] may store.
 const MOST_STATES: f64 = 4e7;
 /// A message is treated as linearly dependent on earlier ones if its residual is below this fraction of its
 /// norm.
-const NOTHING: f64 = 1e-9;
+const DEPENDENCE_TOLERANCE: f64 = 1e-9;
 
 /// One gossip step.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Step {
+pub struct GossipStep {
     /// For each node, the receivers of its value and their weights, including the node itself.
     pub columns: Vec<Vec<(usize, f64)>>,
     /// Whether nodes add a noisy update before this step.
@@ -37,17 +37,17 @@ pub struct Step {
 
 /// The gossip steps of a synchronous run, from which each node's observations follow.
 #[derive(Debug, Clone, PartialEq)]
-pub struct View {
+pub struct GossipView {
     nodes: usize,
-    steps: Vec<Step>,
+    steps: Vec<GossipStep>,
 }
 
-impl View {
+impl GossipView {
     /// Creates the view of a run with these steps.
     ///
     /// # Errors
     /// Fails if a step does not cover exactly `nodes` nodes.
-    pub fn new(nodes: usize, steps: Vec<Step>) -> Result<Self, ParameterError> {
+    pub fn new(nodes: usize, steps: Vec<GossipStep>) -> Result<Self, ParameterError> {
         for step in &steps {
             let inside = step.columns.iter().flatten().all(|(to, _)| *to < nodes);
             let count = step.columns.len();
@@ -95,10 +95,10 @@ impl View {
     /// Panics if there is no node `v`.
     pub fn linear(&self, v: usize) -> Result<Vec<Option<f64>>, ParameterError> {
         let trainings = self.steps.iter().filter(|step| step.trains).count();
-        let seen = |step: &Step| senders(step, v).count();
+        let seen = |step: &GossipStep| senders(step, v).count();
         let rows = self.steps.iter().map(seen).sum::<usize>() as f64;
         let work = rows * rows * (self.nodes * trainings * self.nodes) as f64;
-        require(work <= MOST_WORK, "rounds", trainings as f64, "fewer rounds, or fewer nodes")?;
+        require(work <= MAX_MULTIPLICATIONS, "rounds", trainings as f64, "fewer rounds, or fewer nodes")?;
         let basis = self.basis(v, trainings);
         let most = self.rounds(v);
         let moved = |u: usize| {
@@ -142,7 +142,7 @@ impl View {
     }
 }
 
-fn senders(step: &Step, v: usize) -> impl Iterator<Item = usize> + '_ {
+fn senders(step: &GossipStep, v: usize) -> impl Iterator<Item = usize> + '_ {
     let sends = move |(w, column): (usize, &Vec<(usize, f64)>)| {
         let to = column.iter().any(|(to, weight)| *to == v && *weight > 0.0);
         (w != v && to).then_some(w)
@@ -152,7 +152,7 @@ fn senders(step: &Step, v: usize) -> impl Iterator<Item = usize> + '_ {
 
 /// A record that a node received a vector during a finished run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Arrival {
+pub struct ReceivedVector {
     /// The receiving node.
     pub by: usize,
     /// The receiver's gossip step at the time.
@@ -165,7 +165,7 @@ pub struct Arrival {
 
 /// The record of which vectors reached which nodes in a finished run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trace {
+pub struct GossipTrace {
     /// Number of rounds that each node trained.
     pub trained: Vec<u64>,
     /// Number of gossip steps per round.
@@ -173,10 +173,10 @@ pub struct Trace {
     /// Whether the run was synchronous, so that a vector received in one step only affects later steps.
     pub in_step: bool,
     /// All vectors that any node received.
-    pub arrivals: Vec<Arrival>,
+    pub arrivals: Vec<ReceivedVector>,
 }
 
-impl Trace {
+impl GossipTrace {
     /// Returns one row per node `v`. Each entry counts the rounds of another node whose updates may have
     /// reached `v`, and the entry for `v` is `None`.
     ///
@@ -188,10 +188,10 @@ impl Trace {
     pub fn reached(&self) -> Result<Vec<Vec<Option<u64>>>, ParameterError> {
         let nodes = self.trained.len();
         let repeats = self.repeats.max(1);
-        let named = |arrival: &Arrival| arrival.by.max(arrival.from.unwrap_or(0));
+        let named = |arrival: &ReceivedVector| arrival.by.max(arrival.from.unwrap_or(0));
         let most = self.arrivals.iter().map(named).max().unwrap_or(0);
         require(self.arrivals.is_empty() || most < nodes, "arrivals", most as f64, "nodes of the run")?;
-        let last = |arrival: &Arrival| arrival.at.max(arrival.step.unwrap_or(0)) + 1;
+        let last = |arrival: &ReceivedVector| arrival.at.max(arrival.step.unwrap_or(0)) + 1;
         let rounds = self.trained.iter().map(|rounds| rounds.saturating_mul(repeats)).max().unwrap_or(0);
         let steps = self.arrivals.iter().map(last).max().unwrap_or(0).max(rounds);
         let work = steps as f64 * (nodes * nodes) as f64;
@@ -204,7 +204,7 @@ impl Trace {
             (0..steps).map(at).collect()
         };
         let mut values: Vec<Vec<Vec<u64>>> = (0..nodes).map(value).collect();
-        let mut arrivals: Vec<&Arrival> = self.arrivals.iter().collect();
+        let mut arrivals: Vec<&ReceivedVector> = self.arrivals.iter().collect();
         arrivals.sort_by_key(|arrival| (arrival.at.max(arrival.step.unwrap_or(0)), arrival.by));
         // One pass in step order is enough for synchronous runs. More passes are needed when senders run
         // ahead.
@@ -212,7 +212,7 @@ impl Trace {
             let mut moved = false;
             for arrival in &arrivals {
                 let first = if self.in_step { last(arrival) } else { arrival.at } as usize;
-                let brought = brought(arrival, &values);
+                let brought = influencing_rounds(arrival, &values);
                 // Once an update has influenced a node's value, it influences all later steps.
                 let later = values[arrival.by].iter_mut().skip(first);
                 moved |= later.map_while(|value| raise(value, &brought).then_some(())).count() > 0;
@@ -223,7 +223,7 @@ impl Trace {
         }
         let mut rows = vec![vec![0; nodes]; nodes];
         for arrival in &arrivals {
-            raise(&mut rows[arrival.by], &brought(arrival, &values));
+            raise(&mut rows[arrival.by], &influencing_rounds(arrival, &values));
         }
         let row = |(v, row): (usize, Vec<u64>)| {
             row.into_iter().enumerate().map(|(u, count)| (u != v).then_some(count)).collect()
@@ -233,7 +233,7 @@ impl Trace {
 }
 
 /// Returns, for each node, how many of its rounds may have influenced `arrival`.
-fn brought(arrival: &Arrival, values: &[Vec<Vec<u64>>]) -> Vec<u64> {
+fn influencing_rounds(arrival: &ReceivedVector, values: &[Vec<Vec<u64>>]) -> Vec<u64> {
     let of = |from: usize| {
         let last = values[from].len() - 1;
         &values[from][arrival.step.map_or(last, |step| (step as usize).min(last))]
@@ -270,7 +270,7 @@ fn extend(basis: &mut Vec<Vec<f64>>, vector: &[f64]) {
         }
     }
     let length = norm(&rest);
-    if length > NOTHING * whole {
+    if length > DEPENDENCE_TOLERANCE * whole {
         for x in &mut rest {
             *x /= length;
         }
@@ -278,19 +278,37 @@ fn extend(basis: &mut Vec<Vec<f64>>, vector: &[f64]) {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GossipStep`")]
+pub type Step = GossipStep;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GossipView`")]
+pub type View = GossipView;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ReceivedVector`")]
+pub type Arrival = ReceivedVector;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GossipTrace`")]
+pub type Trace = GossipTrace;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ring(n: usize, trains: bool) -> Step {
+    fn ring(n: usize, trains: bool) -> GossipStep {
         let third = 1.0 / 3.0;
         let column = |u| vec![((u + n - 1) % n, third), (u, third), ((u + 1) % n, third)];
-        Step { columns: (0..n).map(column).collect(), trains }
+        GossipStep { columns: (0..n).map(column).collect(), trains }
     }
 
     #[test]
     fn what_has_not_arrived_was_not_seen() {
-        let view = View::new(8, vec![ring(8, true); 5]).unwrap();
+        let view = GossipView::new(8, vec![ring(8, true); 5]).unwrap();
         let rounds = view.rounds(0);
         // A neighbour's updates from all rounds arrive, and each further hop loses one round.
         assert_eq!(rounds, [None, Some(5), Some(4), Some(3), Some(2), Some(3), Some(4), Some(5)]);
@@ -304,17 +322,17 @@ mod tests {
         assert!(linear[1].unwrap() > 2.0 && linear[4].unwrap() < 0.2 * linear[1].unwrap(), "{linear:?}");
         assert!((linear[3].unwrap() - linear[5].unwrap()).abs() < 1e-9);
         // If the graph has no edges to v, then v learns nothing.
-        let alone = Step { columns: (0..3).map(|u| vec![(u, 1.0)]).collect(), trains: true };
-        let view = View::new(3, vec![alone; 4]).unwrap();
+        let alone = GossipStep { columns: (0..3).map(|u| vec![(u, 1.0)]).collect(), trains: true };
+        let view = GossipView::new(3, vec![alone; 4]).unwrap();
         assert_eq!((view.rounds(1)[0], view.linear(1).unwrap()[0]), (Some(0), Some(0.0)));
     }
 
     /// Returns the arrivals of a ring schedule, except those for which `lost` is true.
-    fn arrivals(n: usize, steps: u64, lost: impl Fn(&Arrival) -> bool) -> Vec<Arrival> {
+    fn arrivals(n: usize, steps: u64, lost: impl Fn(&ReceivedVector) -> bool) -> Vec<ReceivedVector> {
         let at = |step: u64| {
             (0..n).flat_map(move |by| {
                 let from = [(by + n - 1) % n, (by + 1) % n];
-                from.map(|from| Arrival { by, at: step, from: Some(from), step: Some(step) })
+                from.map(|from| ReceivedVector { by, at: step, from: Some(from), step: Some(step) })
             })
         };
         (0..steps).flat_map(at).filter(|arrival| !lost(arrival)).collect()
@@ -324,8 +342,8 @@ mod tests {
     fn a_run_that_went_as_planned_taught_what_was_planned_and_losses_teach_less() {
         for (n, repeats, rounds) in [(8, 1, 5), (7, 2, 3), (3, 1, 4)] {
             let plan = (0..rounds * repeats).map(|step| ring(n, step % repeats == 0)).collect();
-            let view = View::new(n, plan).unwrap();
-            let trace = |lost: &dyn Fn(&Arrival) -> bool| Trace {
+            let view = GossipView::new(n, plan).unwrap();
+            let trace = |lost: &dyn Fn(&ReceivedVector) -> bool| GossipTrace {
                 trained: vec![rounds; n],
                 repeats,
                 in_step: true,
@@ -349,8 +367,8 @@ mod tests {
     fn what_came_late_or_from_a_sponsor_was_seen_all_the_same() {
         // Node 1 receives from node 0 late, in its fourth step. It sends to node 2 both before and after
         // that.
-        let arrival = |by, at, from, step| Arrival { by, at, from: Some(from), step: Some(step) };
-        let mut trace = Trace {
+        let arrival = |by, at, from, step| ReceivedVector { by, at, from: Some(from), step: Some(step) };
+        let mut trace = GossipTrace {
             trained: vec![4, 4, 2],
             repeats: 1,
             in_step: true,
@@ -363,7 +381,7 @@ mod tests {
         trace.in_step = false;
         trace.arrivals.pop();
         assert_eq!(trace.reached().unwrap()[2], [Some(1), Some(4), None]);
-        trace.arrivals = vec![Arrival { by: 0, at: 2, from: None, step: None }];
+        trace.arrivals = vec![ReceivedVector { by: 0, at: 2, from: None, step: None }];
         assert_eq!(trace.reached().unwrap()[0], [None, Some(4), Some(2)]);
         trace.arrivals = vec![arrival(3, 0, 0, 0)];
         assert!(trace.reached().is_err());
@@ -376,7 +394,7 @@ mod tests {
         let n = 9;
         let linear = |mixings: usize| {
             let steps = (0..mixings).map(|step| ring(n, step == 0)).collect();
-            View::new(n, steps).unwrap().linear(2).unwrap()
+            GossipView::new(n, steps).unwrap().linear(2).unwrap()
         };
         // A neighbour's first message is its own value.
         assert!((linear(1)[1].unwrap() - 1.0).abs() < 1e-9 && linear(1)[0] == Some(0.0));
@@ -396,13 +414,19 @@ mod tests {
     fn a_chain_by_hand() {
         // In the chain 0 → 1 → 2, node 2 sees node 0's noisy update only through node 1, in the second step.
         let columns = vec![vec![(0, 0.5), (1, 0.5)], vec![(1, 0.5), (2, 0.5)], vec![(2, 1.0)]];
-        let steps = vec![Step { columns: columns.clone(), trains: true }, Step { columns, trains: false }];
-        let linear = View::new(3, steps).unwrap().linear(2).unwrap();
+        let steps = vec![
+            GossipStep { columns: columns.clone(), trains: true },
+            GossipStep { columns, trains: false },
+        ];
+        let linear = GossipView::new(3, steps).unwrap().linear(2).unwrap();
         // Node 2 receives y1 and then y1/2 + y0/2, so it learns both.
         assert_eq!(linear[2], None);
         assert!((linear[1].unwrap() - 1.0).abs() < 1e-12 && (linear[0].unwrap() - 1.0).abs() < 1e-12);
-        assert!(View::new(2, vec![Step { columns: vec![vec![(2, 1.0)]; 2], trains: true }]).is_err());
-        let error = View::new(200, vec![ring(200, true); 3000]).unwrap().linear(0).unwrap_err().to_string();
+        assert!(
+            GossipView::new(2, vec![GossipStep { columns: vec![vec![(2, 1.0)]; 2], trains: true }]).is_err()
+        );
+        let error =
+            GossipView::new(200, vec![ring(200, true); 3000]).unwrap().linear(0).unwrap_err().to_string();
         assert!(error.contains("expected fewer rounds"), "{error}");
     }
 }

@@ -6,9 +6,9 @@
 use serde::{Deserialize, Serialize};
 
 /// Displays a number, using scientific notation if it is very large or very small.
-pub(crate) struct Short(pub(crate) f64);
+pub(crate) struct CompactNumber(pub(crate) f64);
 
-impl std::fmt::Display for Short {
+impl std::fmt::Display for CompactNumber {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let size = self.0.abs();
         let plain = !size.is_finite() || size == 0.0 || (1e-5..1e17).contains(&size);
@@ -18,7 +18,7 @@ impl std::fmt::Display for Short {
 
 /// The error returned when a parameter is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
-#[error("`{parameter}` is {}, expected {expected}", Short(*.value))]
+#[error("`{parameter}` is {}, expected {expected}", CompactNumber(*.value))]
 pub struct ParameterError {
     /// Name of the parameter, as in a run file.
     pub parameter: &'static str,
@@ -31,7 +31,7 @@ pub struct ParameterError {
 /// The target (ε, δ) of a differentially private run (Dwork and Roth 2014, definition 2.4).
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "RawBudget")]
-pub struct Budget {
+pub struct PrivacyBudget {
     epsilon: f64,
     delta: f64,
 }
@@ -43,7 +43,7 @@ struct RawBudget {
     delta: f64,
 }
 
-impl Budget {
+impl PrivacyBudget {
     /// Creates a budget. `epsilon` must be finite and above 0, and `delta` at least 0 and below 1.
     pub fn new(epsilon: f64, delta: f64) -> Result<Self, ParameterError> {
         let positive = epsilon.is_finite() && epsilon > 0.0;
@@ -63,7 +63,7 @@ impl Budget {
     }
 }
 
-impl TryFrom<RawBudget> for Budget {
+impl TryFrom<RawBudget> for PrivacyBudget {
     type Error = ParameterError;
 
     fn try_from(raw: RawBudget) -> Result<Self, ParameterError> {
@@ -153,6 +153,12 @@ pub(crate) fn require(
     if holds { Ok(()) } else { Err(ParameterError { parameter, value, expected }) }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyBudget`")]
+pub type Budget = PrivacyBudget;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,9 +172,9 @@ mod tests {
     fn no_text_has_hundreds_of_zeros() {
         for (value, want) in [(0.0, "0"), (-3.0, "-3"), (0.25, "0.25"), (1e-300, "1e-300"), (1e300, "1e300")]
         {
-            assert_eq!(Short(value).to_string(), want);
+            assert_eq!(CompactNumber(value).to_string(), want);
         }
-        let message = Budget::new(1e-320, 2.0).unwrap_err().to_string();
+        let message = PrivacyBudget::new(1e-320, 2.0).unwrap_err().to_string();
         assert!(message.len() < 100, "{message}");
     }
 
@@ -183,7 +189,11 @@ mod tests {
             (1.0, 1.0, "delta"),
             (1.0, f64::NAN, "delta"),
         ] {
-            assert_eq!(Budget::new(epsilon, delta).unwrap_err().parameter, parameter, "{epsilon} {delta}");
+            assert_eq!(
+                PrivacyBudget::new(epsilon, delta).unwrap_err().parameter,
+                parameter,
+                "{epsilon} {delta}"
+            );
         }
         for norm in [0.0, -1.0, 1e-21, 1e21, f64::NAN, f64::INFINITY] {
             assert_eq!(ClipNorm::new(norm).unwrap_err().parameter, "clip_norm", "{norm}");
@@ -199,12 +209,16 @@ mod tests {
 
     #[test]
     fn deserialising_checks_the_same_bounds() {
-        let message = parse::<Budget>(r#"{"epsilon": -2, "delta": 1e-5}"#).unwrap_err();
+        let message = parse::<PrivacyBudget>(r#"{"epsilon": -2, "delta": 1e-5}"#).unwrap_err();
         assert!(message.contains("`epsilon` is -2, expected a finite number above 0"), "{message}");
-        let message = parse::<Budget>(r#"{"epsilon": 2, "delta": 1}"#).unwrap_err();
+        let message = parse::<PrivacyBudget>(r#"{"epsilon": 2, "delta": 1}"#).unwrap_err();
         assert!(message.contains("`delta` is 1, expected a number from 0 to below 1"), "{message}");
-        assert!(parse::<Budget>(r#"{"epsilon": 1, "delta": 0, "dleta": 0}"#).unwrap_err().contains("dleta"));
-        assert!(parse::<Budget>(r#"{"epsilon": 1}"#).unwrap_err().contains("delta"));
+        assert!(
+            parse::<PrivacyBudget>(r#"{"epsilon": 1, "delta": 0, "dleta": 0}"#)
+                .unwrap_err()
+                .contains("dleta")
+        );
+        assert!(parse::<PrivacyBudget>(r#"{"epsilon": 1}"#).unwrap_err().contains("delta"));
         assert!(parse::<ClipNorm>("0").unwrap_err().contains("clip_norm"));
         assert!(parse::<NoiseMultiplier>("-0.5").unwrap_err().contains("noise_multiplier"));
         assert!(parse::<Probability>("1.5").unwrap_err().contains("probability"));
@@ -213,9 +227,9 @@ mod tests {
 
     #[test]
     fn good_values_survive_a_round_trip() {
-        let budget = Budget::new(8.0, 0.0).unwrap();
+        let budget = PrivacyBudget::new(8.0, 0.0).unwrap();
         assert_eq!((budget.epsilon(), budget.delta()), (8.0, 0.0));
-        assert_eq!(parse::<Budget>(&serde_json::to_string(&budget).unwrap()), Ok(budget));
+        assert_eq!(parse::<PrivacyBudget>(&serde_json::to_string(&budget).unwrap()), Ok(budget));
         let (norm, noise) = (ClipNorm::new(1.5).unwrap(), NoiseMultiplier::new(0.7).unwrap());
         assert_eq!((norm.get(), noise.get()), (1.5, 0.7));
         assert_eq!(parse::<ClipNorm>(&serde_json::to_string(&norm).unwrap()), Ok(norm));

@@ -7,9 +7,9 @@
 //! * [`factor`] and [`norms`] suit an engine that uses ghost clipping or holds a batch of gradients as one
 //!   matrix, and reweights the examples in a second pass. The floating-point sum is then rounded to the grid,
 //!   and
-//!   [`Grid::loose_variance`](crate::Grid::loose_variance) adds noise to cover its rounding error.
+//!   [`QuantisationGrid::loose_variance`](crate::QuantisationGrid::loose_variance) adds noise to cover its rounding error.
 
-use crate::{ClipNorm, Grid, NotFinite, ParameterError, parameters::require};
+use crate::{ClipNorm, NotFinite, ParameterError, QuantisationGrid, parameters::require};
 
 /// Returns the factor in (0, 1] that clips a vector with squared norm `square` to `bound`. It aims slightly
 /// below the bound to allow for rounding.
@@ -34,7 +34,7 @@ pub fn norms(gradients: &[f32], parameters: usize) -> Vec<f64> {
 /// The sum of the clipped gradients of a batch, in quanta of a grid.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClippedSum {
-    grid: Grid,
+    grid: QuantisationGrid,
     sum: Vec<i64>,
     scratch: Vec<f32>,
     examples: u64,
@@ -43,7 +43,7 @@ pub struct ClippedSum {
 
 impl ClippedSum {
     /// Creates an empty sum for a model with `parameters` parameters.
-    pub fn new(grid: Grid, parameters: usize) -> Self {
+    pub fn new(grid: QuantisationGrid, parameters: usize) -> Self {
         Self { grid, sum: vec![0; parameters], scratch: vec![0.0; parameters], examples: 0, clipped: 0 }
     }
 
@@ -112,8 +112,8 @@ mod tests {
 
     use super::*;
 
-    fn grid(norm: f64) -> Grid {
-        Grid::new(ClipNorm::new(norm).unwrap(), NonZeroU64::new(3).unwrap()).unwrap()
+    fn grid(norm: f64) -> QuantisationGrid {
+        QuantisationGrid::new(ClipNorm::new(norm).unwrap(), NonZeroU64::new(3).unwrap()).unwrap()
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::{
 /// How noise is correlated across rounds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Strategy {
+pub enum NoiseStrategy {
     /// Binary tree aggregation with periodic restarts (Kairouz, McMahan, Song, Thakkar, Thakurta and Xu
     /// 2021). Each unit takes part once.
     Tree {
@@ -27,7 +27,7 @@ pub enum Strategy {
     /// A lower-triangular Toeplitz matrix `C` with non-negative, non-increasing coefficients.
     Toeplitz {
         /// The coefficients of the matrix.
-        factor: Factor,
+        factor: ToeplitzFactor,
         /// The number of rounds and the limits on each unit's participation.
         participation: Participation,
     },
@@ -36,7 +36,7 @@ pub enum Strategy {
 /// The coefficients of the Toeplitz matrix `C`, which form its first column.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", try_from = "RawFactor")]
-pub enum Factor {
+pub enum ToeplitzFactor {
     /// The square-root factorisation, with the coefficients of `(1 − x)^{-1/2}` (Fichtenberger, Henzinger and
     /// Upadhyay 2023).
     SquareRoot,
@@ -96,7 +96,7 @@ impl TryFrom<RawParticipation> for Participation {
     }
 }
 
-impl TryFrom<RawFactor> for Factor {
+impl TryFrom<RawFactor> for ToeplitzFactor {
     type Error = ParameterError;
 
     fn try_from(raw: RawFactor) -> Result<Self, ParameterError> {
@@ -108,7 +108,7 @@ impl TryFrom<RawFactor> for Factor {
     }
 }
 
-impl Factor {
+impl ToeplitzFactor {
     /// Creates a banded factor.
     ///
     /// # Errors
@@ -167,7 +167,7 @@ impl Factor {
     }
 }
 
-impl Strategy {
+impl NoiseStrategy {
     /// Returns the L2 sensitivity of `C x` to one unit whose contributions have norm 1.
     ///
     /// For a Toeplitz factor, the worst case is a unit that takes part as early and as often as possible
@@ -175,9 +175,10 @@ impl Strategy {
     pub fn sensitivity(&self) -> f64 {
         match self {
             Self::Tree { .. } => (self.depth() as f64).sqrt(),
-            Self::Toeplitz { factor, participation } => {
-                sensitivity_of(&factor.coefficients(participation.rounds.get() as usize), *participation)
-            }
+            Self::Toeplitz { factor, participation } => toeplitz_sensitivity(
+                &factor.coefficients(participation.rounds.get() as usize),
+                *participation,
+            ),
         }
     }
 
@@ -213,7 +214,7 @@ impl Strategy {
 
 /// Returns the sensitivity of the Toeplitz matrix whose first column is `coefficients` followed by zeros. The
 /// coefficients must be non-negative and non-increasing.
-pub(crate) fn sensitivity_of(coefficients: &[f64], participation: Participation) -> f64 {
+pub(crate) fn toeplitz_sensitivity(coefficients: &[f64], participation: Participation) -> f64 {
     let rounds = participation.rounds.get() as usize;
     let mut sum = vec![0.0; rounds];
     let step = participation.separation.get() as usize;
@@ -244,3 +245,13 @@ pub(crate) fn correlated_mu(mechanism: &Mechanism) -> Option<f64> {
         _ => None,
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `NoiseStrategy`")]
+pub use self::NoiseStrategy as Strategy;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ToeplitzFactor`")]
+pub use self::ToeplitzFactor as Factor;

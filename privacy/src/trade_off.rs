@@ -53,7 +53,9 @@ pub fn from_profile(profile: &[(f64, f64)], a: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Accountant, Adjacency, Event, Ledger, Mechanism, NoiseMultiplier, Sampling, Unit};
+    use crate::{
+        Accountant, Adjacency, Mechanism, NoiseMultiplier, PrivacyEvent, PrivacyLedger, PrivacyUnit, Sampling,
+    };
 
     const ERRORS: [f64; 7] = [1e-6, 0.01, 0.1, 0.3, 0.5, 0.9, 0.999];
 
@@ -76,10 +78,10 @@ mod tests {
     #[test]
     fn points_of_the_profile_touch_the_curve() {
         let (z, rate) = (0.8, Probability::new(0.2).unwrap());
-        let mut ledger = Ledger::new(Unit::Record, Adjacency::AddRemove);
+        let mut ledger = PrivacyLedger::new(PrivacyUnit::Record, Adjacency::AddRemove);
         let mechanism = Mechanism::Gaussian { noise_multiplier: NoiseMultiplier::new(z).unwrap() };
         let sampling = Sampling::Poisson { rate };
-        ledger.record(Event { mechanism, sampling, count: std::num::NonZeroU64::MIN }).unwrap();
+        ledger.record(PrivacyEvent { mechanism, sampling, count: std::num::NonZeroU64::MIN }).unwrap();
         let curve = |a: f64| sampled_gaussian(rate, Mu::new(1.0 / z).unwrap(), a);
         for a in ERRORS {
             assert!((curve(curve(a)) / a - 1.0).abs() < 1e-6, "{a}");

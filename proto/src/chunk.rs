@@ -58,9 +58,9 @@ pub enum ChunkError {
     },
 }
 
-struct Shared(Arc<Vec<f32>>);
+struct SharedVector(Arc<Vec<f32>>);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for SharedVector {
     fn as_ref(&self) -> &[u8] {
         bytemuck::cast_slice(&self.0)
     }
@@ -68,7 +68,7 @@ impl AsRef<[u8]> for Shared {
 
 /// Returns the bytes of a vector without copying them.
 pub fn bytes_of(vector: &Arc<Vec<f32>>) -> Bytes {
-    Bytes::from_owner(Shared(Arc::clone(vector)))
+    Bytes::from_owner(SharedVector(Arc::clone(vector)))
 }
 
 /// Wraps `data` in a chunk that starts at byte `offset` of the payload.
@@ -103,7 +103,7 @@ pub fn chunks(parts: Vec<Bytes>, offset: u64) -> impl Iterator<Item = Chunk> + S
 }
 
 /// Reassembles a vector from its chunks. It can outlive a broken stream, so that the transfer can resume.
-pub struct Assembler {
+pub struct ChunkAssembler {
     values: Vec<f32>,
     /// Expected number of elements.
     length: usize,
@@ -112,13 +112,13 @@ pub struct Assembler {
     announced: Digest,
 }
 
-impl std::fmt::Debug for Assembler {
+impl std::fmt::Debug for ChunkAssembler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Assembler({} of {} bytes)", self.received, self.length * 4)
     }
 }
 
-impl Assembler {
+impl ChunkAssembler {
     /// Creates an empty assembler for `length` elements.
     pub fn new(length: usize, announced: Digest) -> Self {
         Self::filling(vec![0.0; length], announced)
@@ -192,6 +192,12 @@ impl Assembler {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ChunkAssembler`")]
+pub type Assembler = ChunkAssembler;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -206,7 +212,7 @@ mod tests {
         let (a, b) = (vector(100_000), vector(70_001));
         let whole: Vec<f32> = a.iter().chain(b.iter()).copied().collect();
         let parts = vec![bytes_of(&a), bytes_of(&b)];
-        let mut assembler = Assembler::new(whole.len(), Digest::of_vector(&whole));
+        let mut assembler = ChunkAssembler::new(whole.len(), Digest::hash_vector(&whole));
         for chunk in chunks(parts.clone(), 0).take(2) {
             assembler.push(&chunk).unwrap();
         }
@@ -222,7 +228,7 @@ mod tests {
     #[test]
     fn what_a_buffer_held_before_does_not_show() {
         let a = vector(70_001);
-        let mut assembler = Assembler::filling(vec![f32::NAN; a.len()], Digest::of_vector(&a));
+        let mut assembler = ChunkAssembler::filling(vec![f32::NAN; a.len()], Digest::hash_vector(&a));
         assert!(assembler.arrived().is_empty());
         for chunk in chunks(vec![bytes_of(&a)], 0) {
             assembler.push(&chunk).unwrap();
@@ -233,13 +239,13 @@ mod tests {
     #[test]
     fn a_length_that_nobody_vouches_for_takes_no_memory() {
         let a = vector(70_001);
-        let mut assembler = Assembler::growing(a.len(), Digest::of_vector(&a));
+        let mut assembler = ChunkAssembler::growing(a.len(), Digest::hash_vector(&a));
         assert_eq!(assembler.values.capacity(), 0);
         for chunk in chunks(vec![bytes_of(&a)], 0) {
             assembler.push(&chunk).unwrap();
         }
         assert_eq!(assembler.finish().unwrap(), *a);
-        let huge = Assembler::growing(1 << 40, Digest::of(b""));
+        let huge = ChunkAssembler::growing(1 << 40, Digest::hash(b""));
         assert!(matches!(huge.finish(), Err(ChunkError::TooShort { got: 0, .. })));
     }
 
@@ -247,16 +253,16 @@ mod tests {
     fn damage_is_named() {
         let a = vector(10);
         let good = chunks(vec![bytes_of(&a)], 0).next().unwrap();
-        let mut assembler = Assembler::new(10, Digest::of_vector(&a));
+        let mut assembler = ChunkAssembler::new(10, Digest::hash_vector(&a));
         let moved = Chunk { offset: 4, ..good.clone() };
         assert_eq!(assembler.push(&moved), Err(ChunkError::Offset { got: 4, expected: 0 }));
         let flipped = Chunk { crc32c: good.crc32c ^ 1, ..good.clone() };
         assert!(matches!(assembler.push(&flipped), Err(ChunkError::Crc { .. })));
-        let mut short = Assembler::new(9, Digest::of_vector(&a));
+        let mut short = ChunkAssembler::new(9, Digest::hash_vector(&a));
         assert!(matches!(short.push(&good), Err(ChunkError::TooLong { .. })));
-        let longer = Assembler::new(11, Digest::of_vector(&a));
+        let longer = ChunkAssembler::new(11, Digest::hash_vector(&a));
         assert!(matches!(longer.finish(), Err(ChunkError::TooShort { got: 0, expected: 44 })));
-        let mut wrong = Assembler::new(10, Digest::of(b"other"));
+        let mut wrong = ChunkAssembler::new(10, Digest::hash(b"other"));
         wrong.push(&good).unwrap();
         assert!(matches!(wrong.finish(), Err(ChunkError::Digest { .. })));
     }
@@ -264,7 +270,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_never_panic(offset in 0_u64..64, data in prop::collection::vec(any::<u8>(), 0..64), crc: u32) {
-            let mut assembler = Assembler::new(8, Digest::of(b""));
+            let mut assembler = ChunkAssembler::new(8, Digest::hash(b""));
             let _ = assembler.push(&Chunk { offset, crc32c: crc, data: data.clone().into() });
             let _ = assembler.push(&chunk(offset, data.into()));
             prop_assert!(assembler.received() <= 32);

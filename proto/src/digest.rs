@@ -15,13 +15,13 @@ pub struct DigestError(String);
 
 impl Digest {
     /// Hashes a byte string.
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn hash(bytes: &[u8]) -> Self {
         Self(*blake3::hash(bytes).as_bytes())
     }
 
     /// Hashes the little-endian bytes of a vector.
-    pub fn of_vector(vector: &[f32]) -> Self {
-        Self::of(bytemuck::cast_slice(vector))
+    pub fn hash_vector(vector: &[f32]) -> Self {
+        Self::hash(bytemuck::cast_slice(vector))
     }
 
     /// Wraps the 32 bytes of a digest received in a message.
@@ -66,13 +66,29 @@ impl From<Digest> for String {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+impl Digest {
+    #[doc(hidden)]
+    #[deprecated(note = "use `hash`")]
+    pub fn of(bytes: &[u8]) -> Self {
+        Self::hash(bytes)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `hash_vector`")]
+    pub fn of_vector(vector: &[f32]) -> Self {
+        Self::hash_vector(vector)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn text_and_back() {
-        let digest = Digest::of(b"starling");
+        let digest = Digest::hash(b"starling");
         assert_eq!(digest.to_string().parse(), Ok(digest));
         assert!("abc".parse::<Digest>().unwrap_err().to_string().contains("abc"));
         assert!(Digest::from_bytes(&[0; 31]).is_err());
@@ -81,6 +97,6 @@ mod tests {
     #[test]
     fn the_published_digest_of_nothing() {
         let text = "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262";
-        assert_eq!(Digest::of(b"").to_string(), text);
+        assert_eq!(Digest::hash(b"").to_string(), text);
     }
 }

@@ -15,14 +15,17 @@ use tonic_health::pb::{
 
 /// Reports one state for a list of services. The empty name stands for the whole process.
 #[derive(Debug, Clone)]
-pub struct OneState {
+pub struct SharedHealthState {
     services: &'static [&'static str],
     serving: watch::Receiver<bool>,
 }
 
 /// Creates a health service that reports the value of `serving` for each of `services`.
-pub fn server(services: &'static [&'static str], serving: watch::Receiver<bool>) -> HealthServer<OneState> {
-    HealthServer::new(OneState { services, serving })
+pub fn server(
+    services: &'static [&'static str],
+    serving: watch::Receiver<bool>,
+) -> HealthServer<SharedHealthState> {
+    HealthServer::new(SharedHealthState { services, serving })
 }
 
 /// Returns whether the response has the status SERVING.
@@ -35,7 +38,7 @@ fn status(serving: bool) -> ServingStatus {
 }
 
 #[tonic::async_trait]
-impl Health for OneState {
+impl Health for SharedHealthState {
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
@@ -62,3 +65,9 @@ impl Health for OneState {
         Ok(Response::new(Box::pin(changes)))
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SharedHealthState`")]
+pub type OneState = SharedHealthState;

@@ -32,43 +32,43 @@ const DATA: u32 = 2;
 const CHUNK: u32 = 2;
 
 /// A message that can be encoded without copying its payload.
-pub trait Framed {
+pub trait FramedMessage {
     /// Encodes the message as two parts: the bytes before the payload, and the unmodified payload.
     fn frames(self) -> [Bytes; 2];
 }
 
 /// Encodes a message as HTTP body frames.
-pub fn data(message: impl Framed) -> impl Iterator<Item = Frame<Bytes>> {
+pub fn data(message: impl FramedMessage) -> impl Iterator<Item = Frame<Bytes>> {
     message.frames().into_iter().filter(|part| !part.is_empty()).map(Frame::data)
 }
 
-impl Framed for Chunk {
+impl FramedMessage for Chunk {
     fn frames(mut self) -> [Bytes; 2] {
         let data = std::mem::take(&mut self.data);
-        let inner = self.encoded_len() + data_head(&data) + data.len();
+        let inner = self.encoded_len() + data_header_len(&data) + data.len();
         let mut head = BytesMut::with_capacity(64);
         prefix(&mut head, inner);
-        chunk_head(&self, &data, &mut head);
+        encode_chunk_header(&self, &data, &mut head);
         [head.freeze(), data]
     }
 }
 
-impl Framed for FetchRequest {
+impl FramedMessage for FetchRequest {
     fn frames(self) -> [Bytes; 2] {
         whole(&self)
     }
 }
 
-impl Framed for UploadRequest {
+impl FramedMessage for UploadRequest {
     fn frames(self) -> [Bytes; 2] {
         let Some(upload_request::Body::Chunk(mut chunk)) = self.body else { return whole(&self) };
         let data = std::mem::take(&mut chunk.data);
-        let inner = chunk.encoded_len() + data_head(&data) + data.len();
+        let inner = chunk.encoded_len() + data_header_len(&data) + data.len();
         let mut head = BytesMut::with_capacity(64);
         prefix(&mut head, 1 + encoded_len_varint(inner as u64) + inner);
         encode_key(CHUNK, WireType::LengthDelimited, &mut head);
         encode_varint(inner as u64, &mut head);
-        chunk_head(&chunk, &data, &mut head);
+        encode_chunk_header(&chunk, &data, &mut head);
         [head.freeze(), data]
     }
 }
@@ -87,12 +87,12 @@ fn prefix(head: &mut BytesMut, length: usize) {
 }
 
 /// Returns the encoded size of the `data` field's key and length.
-fn data_head(data: &Bytes) -> usize {
+fn data_header_len(data: &Bytes) -> usize {
     1 + encoded_len_varint(data.len() as u64)
 }
 
 /// Encodes everything but the payload. The `data` field comes last, since protobuf allows any field order.
-fn chunk_head(empty: &Chunk, data: &Bytes, head: &mut BytesMut) {
+fn encode_chunk_header(empty: &Chunk, data: &Bytes, head: &mut BytesMut) {
     empty.encode(head).expect("a buffer grows");
     encode_key(DATA, WireType::LengthDelimited, head);
     encode_varint(data.len() as u64, head);
@@ -100,7 +100,7 @@ fn chunk_head(empty: &Chunk, data: &Bytes, head: &mut BytesMut) {
 
 /// Decodes a stream of messages from an HTTP body.
 #[derive(Debug)]
-pub struct Messages<M> {
+pub struct MessageStream<M> {
     body: Body,
     arrived: Rope,
     /// Length of the incoming message, once its prefix has been read.
@@ -114,9 +114,9 @@ pub struct Messages<M> {
     message: PhantomData<fn() -> M>,
 }
 
-impl<M: Message + Default> Messages<M> {
+impl<M: Message + Default> MessageStream<M> {
     /// Decodes a request body whose messages are at most `largest` bytes each.
-    pub fn of_request(body: Body, largest: usize) -> Self {
+    pub fn from_request(body: Body, largest: usize) -> Self {
         Self {
             body,
             arrived: Rope::default(),
@@ -130,8 +130,8 @@ impl<M: Message + Default> Messages<M> {
     }
 
     /// Decodes a response body whose messages are at most `largest` bytes each.
-    pub fn of_response(body: Body, largest: usize) -> Self {
-        Self { response: true, ..Self::of_request(body, largest) }
+    pub fn from_response(body: Body, largest: usize) -> Self {
+        Self { response: true, ..Self::from_request(body, largest) }
     }
 
     /// Increments `frames` for each frame received. On a slow connection a message takes a long time, and
@@ -259,6 +259,30 @@ impl Buf for Rope {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `FramedMessage`")]
+pub use self::FramedMessage as Framed;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MessageStream`")]
+pub type Messages<M> = MessageStream<M>;
+
+impl<M: Message + Default> MessageStream<M> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_request`")]
+    pub fn of_request(body: Body, largest: usize) -> Self {
+        Self::from_request(body, largest)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_response`")]
+    pub fn of_response(body: Body, largest: usize) -> Self {
+        Self::from_response(body, largest)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -281,7 +305,7 @@ mod tests {
         Body::new(StreamBody::new(futures::stream::iter(frames)))
     }
 
-    fn all<M: Message + Default>(mut messages: Messages<M>) -> Result<Vec<M>, Status> {
+    fn all<M: Message + Default>(mut messages: MessageStream<M>) -> Result<Vec<M>, Status> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let mut got = Vec::new();
@@ -318,29 +342,30 @@ mod tests {
     fn a_payload_that_comes_as_one_frame_is_not_copied() {
         let sent = chunk(1_000);
         let at = sent.data.as_ptr();
-        let got = all(Messages::<Chunk>::of_request(body(sent.frames().to_vec(), None), 2_000)).unwrap();
+        let got =
+            all(MessageStream::<Chunk>::from_request(body(sent.frames().to_vec(), None), 2_000)).unwrap();
         assert_eq!(got[0].data.as_ptr(), at);
     }
 
     #[test]
     fn the_end_is_told_apart_from_a_break() {
         let frames = || chunk(10).frames().to_vec();
-        let of = |trailers| all(Messages::<Chunk>::of_response(body(frames(), trailers), 100));
+        let of = |trailers| all(MessageStream::<Chunk>::from_response(body(frames(), trailers), 100));
         assert_eq!(of(Some(Status::ok(""))).unwrap(), [chunk(10)]);
         assert_eq!(of(Some(Status::not_found("gone"))).unwrap_err().code(), tonic::Code::NotFound);
         assert_eq!(of(None).unwrap_err().code(), tonic::Code::Unknown);
         let cut = vec![chunk(10).frames().concat()[..12].to_vec().into()];
-        let error = all(Messages::<Chunk>::of_request(body(cut, None), 100)).unwrap_err();
+        let error = all(MessageStream::<Chunk>::from_request(body(cut, None), 100)).unwrap_err();
         assert!(error.message().contains("in the middle of a message"), "{error}");
     }
 
     #[test]
     fn what_is_too_large_is_refused_before_it_arrives() {
         let prefix: Bytes = vec![0, 0, 1, 0, 0].into();
-        let error = all(Messages::<Chunk>::of_request(body(vec![prefix], None), 65_535)).unwrap_err();
+        let error = all(MessageStream::<Chunk>::from_request(body(vec![prefix], None), 65_535)).unwrap_err();
         assert!(error.message().contains("65536"), "{error}");
         let packed: Bytes = vec![1, 0, 0, 0, 0].into();
-        let error = all(Messages::<Chunk>::of_request(body(vec![packed], None), 9)).unwrap_err();
+        let error = all(MessageStream::<Chunk>::from_request(body(vec![packed], None), 9)).unwrap_err();
         assert_eq!(error.code(), tonic::Code::Unimplemented);
     }
 
@@ -350,12 +375,12 @@ mod tests {
             let sent: Vec<Chunk> = sizes.into_iter().map(chunk).collect();
             let bytes: Vec<u8> = sent.iter().flat_map(|chunk| chunk.clone().frames().concat()).collect();
             let parts = bytes.chunks(cut).map(Bytes::copy_from_slice).collect();
-            prop_assert_eq!(all(Messages::<Chunk>::of_request(body(parts, None), 1_000)).unwrap(), sent);
+            prop_assert_eq!(all(MessageStream::<Chunk>::from_request(body(parts, None), 1_000)).unwrap(), sent);
         }
 
         #[test]
         fn any_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            let _ = all(Messages::<UploadRequest>::of_request(body(vec![bytes.into()], None), 50));
+            let _ = all(MessageStream::<UploadRequest>::from_request(body(vec![bytes.into()], None), 50));
         }
     }
 }

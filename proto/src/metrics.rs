@@ -1,7 +1,7 @@
 //! Converts a model's custom metrics to and from their protobuf form.
 
 use crate::v1::{EvaluationReport, MetricFunction, NamedMetric};
-use algorithms::evaluation::{Function, Metric, MetricError, Metrics};
+use algorithms::evaluation::{Metric, MetricError, MetricTransform, Metrics};
 
 /// Encodes an evaluation report as protobuf.
 pub fn encode_report(report: &EvaluationReport) -> Vec<u8> {
@@ -15,9 +15,9 @@ pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
         sum: metric.sum,
         weight: metric.weight,
         function: match metric.function {
-            Function::None => MetricFunction::Unspecified,
-            Function::Sqrt => MetricFunction::Sqrt,
-            Function::Exp => MetricFunction::Exp,
+            MetricTransform::None => MetricFunction::Unspecified,
+            MetricTransform::Sqrt => MetricFunction::Sqrt,
+            MetricTransform::Exp => MetricFunction::Exp,
         }
         .into(),
     };
@@ -30,9 +30,9 @@ pub fn read(told: &[NamedMetric]) -> (Metrics, Option<MetricError>) {
     let mut fault = None;
     for NamedMetric { name, sum, weight, function } in told {
         let function = match MetricFunction::try_from(*function) {
-            Ok(MetricFunction::Unspecified) => Function::None,
-            Ok(MetricFunction::Sqrt) => Function::Sqrt,
-            Ok(MetricFunction::Exp) => Function::Exp,
+            Ok(MetricFunction::Unspecified) => MetricTransform::None,
+            Ok(MetricFunction::Sqrt) => MetricTransform::Sqrt,
+            Ok(MetricFunction::Exp) => MetricTransform::Exp,
             // Skip functions that only a newer worker knows.
             Err(_) => continue,
         };
@@ -51,8 +51,8 @@ mod tests {
     fn what_is_written_is_read_and_the_impossible_is_left_out() {
         let mut metrics = Metrics::default();
         metrics.insert("f1", Metric::new(3.0, 4.0)).unwrap();
-        metrics.insert("rmse", Metric::new(3.0, 4.0).with(Function::Sqrt)).unwrap();
-        metrics.insert("perplexity", Metric::new(3.0, 4.0).with(Function::Exp)).unwrap();
+        metrics.insert("rmse", Metric::new(3.0, 4.0).with(MetricTransform::Sqrt)).unwrap();
+        metrics.insert("perplexity", Metric::new(3.0, 4.0).with(MetricTransform::Exp)).unwrap();
         let mut told = write(&metrics);
         assert_eq!(read(&told), (metrics.clone(), None));
         let good = told[0].clone();

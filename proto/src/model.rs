@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Name of the vector that holds the buffers, which the forward pass updates.
-pub use algorithms::buffered::BUFFERS;
+pub use algorithms::model_buffers::BUFFERS;
 /// Name of the vector that holds the constant tensors.
 pub const CONSTANTS: &str = "constants";
 
@@ -38,7 +38,7 @@ pub struct ModelParts {
 pub struct FileParts {
     /// Tensors that never change, such as counters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub constants: Vec<Constant>,
+    pub constants: Vec<ConstantTensor>,
     /// Tied tensors, as pairs of an alias and the name of the tensor that holds the values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tied: Vec<(String, String)>,
@@ -46,7 +46,7 @@ pub struct FileParts {
 
 /// A constant tensor of any element type.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Constant {
+pub struct ConstantTensor {
     /// Name of the tensor.
     pub name: String,
     /// Dimensions of the tensor.
@@ -57,7 +57,7 @@ pub struct Constant {
 
 /// A model's layout and initial values.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct FirstModel {
+pub struct InitialModelData {
     /// The tensor layout.
     pub parts: ModelParts,
     /// Values of the trainable tensors.
@@ -100,19 +100,19 @@ pub enum ModelError {
 
 /// Number of elements in each of a model's vectors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Lengths {
+struct VectorLengths {
     weights: usize,
     buffers: usize,
     constants: usize,
 }
 
-impl Lengths {
+impl VectorLengths {
     fn all(self) -> usize {
         self.weights + self.buffers + self.constants
     }
 }
 
-impl Constant {
+impl ConstantTensor {
     /// Returns the size of the tensor in bytes.
     ///
     /// # Errors
@@ -148,12 +148,12 @@ fn sum(lengths: impl Iterator<Item = Result<usize, ModelError>>) -> Result<usize
 }
 
 impl ModelParts {
-    fn lengths(&self) -> Result<Lengths, ModelError> {
+    fn lengths(&self) -> Result<VectorLengths, ModelError> {
         let scalars = |tensors: &Tensors| sum(tensors.iter().map(|(_, shape)| count(shape)));
-        Ok(Lengths {
+        Ok(VectorLengths {
             weights: scalars(&self.tensors)?,
             buffers: scalars(&self.buffers)?,
-            constants: sum(self.file.constants.iter().map(Constant::bytes))?.div_ceil(4),
+            constants: sum(self.file.constants.iter().map(ConstantTensor::bytes))?.div_ceil(4),
         })
     }
 
@@ -167,7 +167,7 @@ impl ModelParts {
     }
 }
 
-impl FirstModel {
+impl InitialModelData {
     /// Returns the header and payload for uploading this model to a coordinator. A worker must then fill in
     /// `run` and `worker`.
     pub fn offer(self) -> (v1::UploadHeader, Vectors) {
@@ -198,7 +198,7 @@ impl FirstModel {
     /// # Errors
     /// Fails if the payload length does not match the layout.
     pub fn read(parts: ModelParts, mut payload: Vec<f32>) -> Result<Self, ModelError> {
-        let Lengths { buffers, constants, .. } = check_length(&parts, payload.len() as u64)?;
+        let VectorLengths { buffers, constants, .. } = check_length(&parts, payload.len() as u64)?;
         let mut front = payload.drain(..buffers + constants);
         let values = front.by_ref().take(buffers).collect();
         let words = front.collect();
@@ -206,7 +206,7 @@ impl FirstModel {
     }
 }
 
-fn check_length(parts: &ModelParts, got: u64) -> Result<Lengths, ModelError> {
+fn check_length(parts: &ModelParts, got: u64) -> Result<VectorLengths, ModelError> {
     let lengths = parts.lengths()?;
     let expected = lengths.all() as u64;
     if got == expected { Ok(lengths) } else { Err(ModelError::Length { got, expected }) }
@@ -216,7 +216,7 @@ fn check_length(parts: &ModelParts, got: u64) -> Result<Lengths, ModelError> {
 ///
 /// # Errors
 /// Fails if the header has no model or the model is invalid.
-pub fn announced(header: &v1::UploadHeader) -> Result<(ModelParts, usize), ModelError> {
+pub fn announced_layout(header: &v1::UploadHeader) -> Result<(ModelParts, usize), ModelError> {
     let parts = ModelParts::from(header.model.as_ref().ok_or(ModelError::Empty)?);
     if parts.tensors.is_empty() {
         return Err(ModelError::Empty);
@@ -243,7 +243,7 @@ fn from_wire(tensors: &[v1::Tensor]) -> Tensors {
 
 impl From<&ModelParts> for v1::ModelParts {
     fn from(parts: &ModelParts) -> Self {
-        let constant = |constant: &Constant| v1::ConstantTensor {
+        let constant = |constant: &ConstantTensor| v1::ConstantTensor {
             name: constant.name.clone(),
             shape: constant.shape.iter().map(|extent| *extent as u64).collect(),
             element: constant.element.clone(),
@@ -264,7 +264,7 @@ impl From<&ModelParts> for v1::ModelParts {
 
 impl From<&v1::ModelParts> for ModelParts {
     fn from(parts: &v1::ModelParts) -> Self {
-        let constant = |constant: &v1::ConstantTensor| Constant {
+        let constant = |constant: &v1::ConstantTensor| ConstantTensor {
             name: constant.name.clone(),
             shape: extents(&constant.shape),
             element: constant.element.clone(),
@@ -281,13 +281,29 @@ impl From<&v1::ModelParts> for ModelParts {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ConstantTensor`")]
+pub type Constant = ConstantTensor;
+
+#[doc(hidden)]
+#[deprecated(note = "use `InitialModelData`")]
+pub type FirstModel = InitialModelData;
+
+#[doc(hidden)]
+#[deprecated(note = "use `announced_layout`")]
+pub fn announced(header: &v1::UploadHeader) -> Result<(ModelParts, usize), ModelError> {
+    announced_layout(header)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn model() -> FirstModel {
+    fn model() -> InitialModelData {
         let named = |name: &str, shape: &[usize]| (name.to_owned(), shape.to_vec());
-        let constant = |name: &str, element: &str| Constant {
+        let constant = |name: &str, element: &str| ConstantTensor {
             name: name.into(),
             shape: vec![],
             element: element.into(),
@@ -301,7 +317,7 @@ mod tests {
                 tied: vec![("head.weight".into(), "fc.weight".into())],
             },
         };
-        FirstModel {
+        InitialModelData {
             parts,
             weights: (0..8).map(|i| i as f32).collect(),
             buffers: vec![0.5, 1.5],
@@ -312,10 +328,10 @@ mod tests {
     #[test]
     fn a_model_arrives_as_it_was_sent() {
         let (header, vectors) = model().offer();
-        let (parts, length) = announced(&header).unwrap();
+        let (parts, length) = announced_layout(&header).unwrap();
         let payload: Vec<f32> = vectors.values().flat_map(|vector| vector.iter().copied()).collect();
-        assert_eq!((payload.len(), Digest::of_vector(&payload).0.to_vec()), (length, header.digest));
-        assert_eq!(FirstModel::read(parts, payload).unwrap(), model());
+        assert_eq!((payload.len(), Digest::hash_vector(&payload).0.to_vec()), (length, header.digest));
+        assert_eq!(InitialModelData::read(parts, payload).unwrap(), model());
     }
 
     #[test]
@@ -323,7 +339,7 @@ mod tests {
         let refused = |change: fn(&mut v1::UploadHeader)| {
             let (mut header, _) = model().offer();
             change(&mut header);
-            announced(&header).unwrap_err().to_string()
+            announced_layout(&header).unwrap_err().to_string()
         };
         assert!(refused(|header| header.model = None).contains("no tensor"));
         assert!(

@@ -3,7 +3,10 @@
 use crate::v1::{self, peer_message::Body as Wire, peer_transfer::Content as WireContent};
 use gossip::{
     Mass,
-    machine::{Body, Content, Envelope, Member, Membership, Payload, Refusal, Transfer, Verdict},
+    machine::{
+        Envelope, Member, Membership, MessageBody, Payload, RefusalReason, Transfer, TransferKind,
+        TransferVerdict,
+    },
 };
 
 /// The error returned for a malformed peer message.
@@ -12,7 +15,7 @@ use gossip::{
 pub struct PeerError(pub &'static str);
 
 /// Returns the id of the named peer, which is the first 8 bytes of the name's BLAKE3 hash.
-pub fn id_of(name: &str) -> u64 {
+pub fn peer_id(name: &str) -> u64 {
     let hash = blake3::hash(name.as_bytes());
     hash.as_bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
@@ -46,14 +49,14 @@ pub fn read_membership(wire: v1::PeerMembership) -> Result<Membership, PeerError
             membership.evict(member);
         } else {
             membership.admit(member);
-            membership.weigh(member, examples);
+            membership.set_examples(member, examples);
         }
     }
     Ok(membership)
 }
 
 /// Converts a mass to units of 2⁻⁴⁸. The mass of one node always fits, see [`Mass`].
-pub fn units(mass: Mass) -> u64 {
+pub fn mass_units(mass: Mass) -> u64 {
     u64::try_from(mass.units()).unwrap_or(u64::MAX)
 }
 
@@ -61,33 +64,33 @@ pub fn units(mass: Mass) -> u64 {
 pub fn write(envelope: &Envelope<f32>) -> (v1::PeerMessage, Option<Payload<f32>>) {
     let mut payload = None;
     let body = match &envelope.body {
-        Body::Transfer(transfer) => {
+        MessageBody::Transfer(transfer) => {
             payload = Some(transfer.payload.clone());
             let content = match transfer.content {
-                Content::Share { mass } => WireContent::Mass(units(mass)),
-                Content::Offer { weight } => WireContent::Weight(weight),
+                TransferKind::Share { mass } => WireContent::Mass(mass_units(mass)),
+                TransferKind::Offer { weight } => WireContent::Weight(weight),
             };
             let Transfer { seq, round, epoch, .. } = *transfer;
             let packed = transfer.payload.words().is_some();
             Wire::Transfer(v1::PeerTransfer { seq, round, epoch, packed, content: Some(content) })
         }
-        Body::Verdict { seq, verdict } => {
+        MessageBody::Verdict { seq, verdict } => {
             use v1::peer_verdict::Verdict as To;
             let verdict = match verdict {
-                Verdict::Applied => To::Applied(v1::PeerApplied {}),
-                Verdict::Answered(model) => {
+                TransferVerdict::Applied => To::Applied(v1::PeerApplied {}),
+                TransferVerdict::Answered(model) => {
                     payload = Some(model.clone());
                     To::Answered(v1::PeerAnswered { packed: model.words().is_some() })
                 }
-                Verdict::Refused(why) => To::Refused(refusal(*why).into()),
+                TransferVerdict::Refused(why) => To::Refused(refusal(*why).into()),
             };
             Wire::Verdict(v1::PeerVerdict { seq: *seq, verdict: Some(verdict) })
         }
-        Body::Poll => Wire::Poll(v1::PeerPoll {}),
-        Body::Progress { round } => Wire::Progress(v1::PeerProgress { round: *round }),
-        Body::Leave => Wire::Leave(v1::PeerLeave {}),
-        Body::Closed => Wire::Closed(v1::PeerClosed {}),
-        Body::Membership(of) => Wire::Membership(membership(of)),
+        MessageBody::Poll => Wire::Poll(v1::PeerPoll {}),
+        MessageBody::Progress { round } => Wire::Progress(v1::PeerProgress { round: *round }),
+        MessageBody::Leave => Wire::Leave(v1::PeerLeave {}),
+        MessageBody::Closed => Wire::Closed(v1::PeerClosed {}),
+        MessageBody::Membership(of) => Wire::Membership(membership(of)),
     };
     let message = v1::PeerMessage {
         from: Some(member(envelope.from)),
@@ -98,7 +101,7 @@ pub fn write(envelope: &Envelope<f32>) -> (v1::PeerMessage, Option<Payload<f32>>
 }
 
 /// Returns whether the message's payload is compressed.
-pub fn packed(message: &v1::PeerMessage) -> bool {
+pub fn is_compressed(message: &v1::PeerMessage) -> bool {
     use v1::peer_verdict::Verdict::Answered;
     match &message.body {
         Some(Wire::Transfer(transfer)) => transfer.packed,
@@ -114,46 +117,66 @@ pub fn read(message: v1::PeerMessage, vector: Payload<f32>) -> Result<Envelope<f
     let body = match message.body.ok_or(PeerError("the body is missing"))? {
         Wire::Transfer(v1::PeerTransfer { seq, round, epoch, content, packed: _ }) => {
             let content = match content.ok_or(PeerError("a transfer without content"))? {
-                WireContent::Mass(units) => Content::Share { mass: Mass::from_units(units.into()) },
-                WireContent::Weight(weight) => Content::Offer { weight },
+                WireContent::Mass(units) => TransferKind::Share { mass: Mass::from_units(units.into()) },
+                WireContent::Weight(weight) => TransferKind::Offer { weight },
             };
-            Body::Transfer(Transfer { seq, round, epoch, content, payload: vector })
+            MessageBody::Transfer(Transfer { seq, round, epoch, content, payload: vector })
         }
         Wire::Verdict(v1::PeerVerdict { seq, verdict }) => {
             use v1::peer_verdict::Verdict as From;
             let verdict = match verdict.ok_or(PeerError("a verdict has no outcome"))? {
-                From::Applied(_) => Verdict::Applied,
-                From::Answered(_) => Verdict::Answered(vector),
-                From::Refused(why) => Verdict::Refused(read_refusal(why)?),
+                From::Applied(_) => TransferVerdict::Applied,
+                From::Answered(_) => TransferVerdict::Answered(vector),
+                From::Refused(why) => TransferVerdict::Refused(read_refusal(why)?),
             };
-            Body::Verdict { seq, verdict }
+            MessageBody::Verdict { seq, verdict }
         }
-        Wire::Poll(_) => Body::Poll,
-        Wire::Progress(v1::PeerProgress { round }) => Body::Progress { round },
-        Wire::Leave(_) => Body::Leave,
-        Wire::Closed(_) => Body::Closed,
-        Wire::Membership(of) => Body::Membership(read_membership(of)?),
+        Wire::Poll(_) => MessageBody::Poll,
+        Wire::Progress(v1::PeerProgress { round }) => MessageBody::Progress { round },
+        Wire::Leave(_) => MessageBody::Leave,
+        Wire::Closed(_) => MessageBody::Closed,
+        Wire::Membership(of) => MessageBody::Membership(read_membership(of)?),
     };
     Ok(Envelope { from, to, body })
 }
 
-fn refusal(why: Refusal) -> v1::PeerRefusal {
+fn refusal(why: RefusalReason) -> v1::PeerRefusal {
     match why {
-        Refusal::Shape => v1::PeerRefusal::Shape,
-        Refusal::NotFinite => v1::PeerRefusal::NotFinite,
-        Refusal::Disagreement => v1::PeerRefusal::Disagreement,
-        Refusal::Late => v1::PeerRefusal::Late,
+        RefusalReason::Shape => v1::PeerRefusal::Shape,
+        RefusalReason::NotFinite => v1::PeerRefusal::NotFinite,
+        RefusalReason::Disagreement => v1::PeerRefusal::Disagreement,
+        RefusalReason::Late => v1::PeerRefusal::Late,
     }
 }
 
-fn read_refusal(why: i32) -> Result<Refusal, PeerError> {
+fn read_refusal(why: i32) -> Result<RefusalReason, PeerError> {
     match v1::PeerRefusal::try_from(why) {
-        Ok(v1::PeerRefusal::Shape) => Ok(Refusal::Shape),
-        Ok(v1::PeerRefusal::NotFinite) => Ok(Refusal::NotFinite),
-        Ok(v1::PeerRefusal::Disagreement) => Ok(Refusal::Disagreement),
-        Ok(v1::PeerRefusal::Late) => Ok(Refusal::Late),
+        Ok(v1::PeerRefusal::Shape) => Ok(RefusalReason::Shape),
+        Ok(v1::PeerRefusal::NotFinite) => Ok(RefusalReason::NotFinite),
+        Ok(v1::PeerRefusal::Disagreement) => Ok(RefusalReason::Disagreement),
+        Ok(v1::PeerRefusal::Late) => Ok(RefusalReason::Late),
         Ok(v1::PeerRefusal::Unspecified) | Err(_) => Err(PeerError("a refusal without a reason")),
     }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `peer_id`")]
+pub fn id_of(name: &str) -> u64 {
+    peer_id(name)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `mass_units`")]
+pub fn units(mass: Mass) -> u64 {
+    mass_units(mass)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `is_compressed`")]
+pub fn packed(message: &v1::PeerMessage) -> bool {
+    is_compressed(message)
 }
 
 #[cfg(test)]
@@ -164,30 +187,31 @@ mod tests {
     fn messages_survive_the_wire() {
         let (a, b) = (Member { id: 1, incarnation: 7 }, Member { id: u64::MAX, incarnation: 0 });
         let mut membership = Membership::new([a, b]);
-        membership.weigh(a, 17);
+        membership.set_examples(a, 17);
         membership.evict(b);
         let some = || Payload::from(vec![1.0, -2.5]);
-        let transfer =
-            |content| Body::Transfer(Transfer { seq: 3, round: 9, epoch: 1 << 60, content, payload: some() });
-        let verdict = |verdict| Body::Verdict { seq: 5, verdict };
+        let transfer = |content| {
+            MessageBody::Transfer(Transfer { seq: 3, round: 9, epoch: 1 << 60, content, payload: some() })
+        };
+        let verdict = |verdict| MessageBody::Verdict { seq: 5, verdict };
         for body in [
-            transfer(Content::Share { mass: Mass::ONE.portion(0.25) }),
-            transfer(Content::Offer { weight: 1.0 / 3.0 }),
-            verdict(Verdict::Applied),
-            verdict(Verdict::Answered(vec![0.5].into())),
-            verdict(Verdict::Answered(Payload::packed(vec![0.5], vec![7]))),
-            verdict(Verdict::Refused(Refusal::Late)),
-            verdict(Verdict::Refused(Refusal::Shape)),
-            Body::Poll,
-            Body::Progress { round: 4 },
-            Body::Leave,
-            Body::Closed,
-            Body::Membership(membership),
+            transfer(TransferKind::Share { mass: Mass::ONE.portion(0.25) }),
+            transfer(TransferKind::Offer { weight: 1.0 / 3.0 }),
+            verdict(TransferVerdict::Applied),
+            verdict(TransferVerdict::Answered(vec![0.5].into())),
+            verdict(TransferVerdict::Answered(Payload::packed(vec![0.5], vec![7]))),
+            verdict(TransferVerdict::Refused(RefusalReason::Late)),
+            verdict(TransferVerdict::Refused(RefusalReason::Shape)),
+            MessageBody::Poll,
+            MessageBody::Progress { round: 4 },
+            MessageBody::Leave,
+            MessageBody::Closed,
+            MessageBody::Membership(membership),
         ] {
             let envelope = Envelope { from: a, to: b, body };
             let (message, payload) = write(&envelope);
             let vector = payload.unwrap_or_else(|| Vec::new().into());
-            assert_eq!(packed(&message), vector.words().is_some());
+            assert_eq!(is_compressed(&message), vector.words().is_some());
             assert_eq!(read(message, vector), Ok(envelope));
         }
     }
@@ -197,7 +221,7 @@ mod tests {
         let (message, _) = write(&Envelope {
             from: Member { id: 1, incarnation: 0 },
             to: Member { id: 2, incarnation: 0 },
-            body: Body::Poll,
+            body: MessageBody::Poll,
         });
         for broken in [
             v1::PeerMessage { from: None, ..message.clone() },
@@ -207,6 +231,6 @@ mod tests {
         ] {
             assert!(read(broken, Vec::new().into()).is_err());
         }
-        assert_ne!(id_of("peer-1"), id_of("peer-2"));
+        assert_ne!(peer_id("peer-1"), peer_id("peer-2"));
     }
 }

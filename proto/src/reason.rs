@@ -32,7 +32,7 @@ impl RejectReason {
     }
 
     /// Returns whether the round should stop waiting for the worker, because a retry would not help.
-    pub fn settles(self) -> bool {
+    pub fn ends_participation(self) -> bool {
         self.is_fault() || matches!(self, Self::TooSlow | Self::Masks)
     }
 
@@ -129,5 +129,15 @@ impl ErrorCode {
             Self::Forbidden => Code::PermissionDenied,
         };
         Status::new(code, detail)
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl RejectReason {
+    #[doc(hidden)]
+    #[deprecated(note = "use `ends_participation`")]
+    pub fn settles(self) -> bool {
+        Self::ends_participation(self)
     }
 }

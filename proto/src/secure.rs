@@ -6,12 +6,12 @@ use crate::{
     spec::RunSpec,
     v1::{self, Assignment, ElementType},
 };
-use masks::{Circle, Digest, Introduction, Opening, Salt, Terms, Width};
+use masks::{Digest, KeyAnnouncement, MaskingGroup, RoundParameters, Salt, ShareRequest, WordWidth};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Name of the vector with the masked integers in an upload.
 pub const RING: &str = "ring";
-/// Name of the vector that follows the masked integers in an upload. See [`masks::Sealed`].
+/// Name of the vector that follows the masked integers in an upload. See [`masks::UploadTrailer`].
 pub const SEALED: &str = "sealed";
 /// Maximum number of sealed bytes per message.
 const PIECE: usize = MESSAGE_BYTES / 2;
@@ -37,10 +37,10 @@ pub enum SecureError {
     Twice(String),
     /// The members do not form a valid masking group.
     #[error(transparent)]
-    Objection(#[from] masks::Objection),
+    Objection(#[from] masks::ProtocolRefusal),
 }
 
-fn fixed<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], SecureError> {
+fn fixed_bytes<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], SecureError> {
     bytes.try_into().map_err(|_| SecureError::Length { field, found: bytes.len(), expected: N })
 }
 
@@ -49,32 +49,32 @@ fn fixed<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], S
 /// # Errors
 /// Fails if a vector's digest is malformed or two vectors share a name. With a duplicate name, a worker could
 /// train on one vector while the digest covers the other.
-pub fn task(assignment: &Assignment) -> Result<Digest, SecureError> {
-    let mut vectors = masks::Vectors::new();
+pub fn assignment_digest(assignment: &Assignment) -> Result<Digest, SecureError> {
+    let mut vectors = masks::VectorDigests::new();
     for vector in &assignment.vectors {
-        let told = (vector.length, fixed("vectors.digest", &vector.digest)?);
+        let told = (vector.length, fixed_bytes("vectors.digest", &vector.digest)?);
         if vectors.insert(&vector.name, told).is_some() {
             return Err(SecureError::Twice(vector.name.clone()));
         }
     }
-    Ok(masks::task(&assignment.spec, assignment.lr, assignment.clip_norm, &vectors))
+    Ok(masks::task_digest(&assignment.spec, assignment.lr, assignment.clip_norm, &vectors))
 }
 
-/// Parses a worker's key announcement without verifying its signature. See [`Introduction::is_sound`].
+/// Parses a worker's key announcement without verifying its signature. See [`Introduction::is_valid`].
 ///
 /// # Errors
 /// Fails if a key has the wrong length.
-pub fn introduction(said: &v1::Introduction) -> Result<Introduction, SecureError> {
-    Ok(Introduction {
+pub fn parse_introduction(said: &v1::Introduction) -> Result<KeyAnnouncement, SecureError> {
+    Ok(KeyAnnouncement {
         worker: said.worker.clone(),
-        mask_key: fixed("mask_key", &said.mask_key)?,
-        vouching_key: fixed("vouching_key", &said.vouching_key)?,
+        mask_key: fixed_bytes("mask_key", &said.mask_key)?,
+        vouching_key: fixed_bytes("vouching_key", &said.vouching_key)?,
         signature: said.signature.clone(),
     })
 }
 
 /// Builds the message that announces a worker's keys for a run.
-pub fn introduce(run: &str, introduction: &Introduction) -> v1::Introduction {
+pub fn introduction_message(run: &str, introduction: &KeyAnnouncement) -> v1::Introduction {
     v1::Introduction {
         run: run.to_owned(),
         worker: introduction.worker.clone(),
@@ -88,31 +88,32 @@ pub fn introduce(run: &str, introduction: &Introduction) -> v1::Introduction {
 ///
 /// # Errors
 /// Fails unless `bits` is 32 or 64.
-pub fn width(bits: u32) -> Result<Width, SecureError> {
-    let found = [Width::Bits32, Width::Bits64].into_iter().find(|width| u32::from(width.bits()) == bits);
+pub fn width(bits: u32) -> Result<WordWidth, SecureError> {
+    let found =
+        [WordWidth::Bits32, WordWidth::Bits64].into_iter().find(|width| u32::from(width.bits()) == bits);
     found.ok_or(SecureError::Width(bits))
 }
 
 /// Returns the width of the run's masked integers.
-pub fn width_of(spec: &RunSpec) -> Width {
-    if spec.has_narrow_sums() { Width::Bits32 } else { Width::Bits64 }
+pub fn width_of(spec: &RunSpec) -> WordWidth {
+    if spec.has_narrow_sums() { WordWidth::Bits32 } else { WordWidth::Bits64 }
 }
 
 /// Returns the element type used to upload integers of this width.
-pub fn element(width: Width) -> ElementType {
+pub fn element(width: WordWidth) -> ElementType {
     match width {
-        Width::Bits32 => ElementType::Ring32,
-        Width::Bits64 => ElementType::Ring64,
+        WordWidth::Bits32 => ElementType::Ring32,
+        WordWidth::Bits64 => ElementType::Ring64,
     }
 }
 
 /// Builds the message that announces a round's masking group.
-pub fn mask(circle: &Circle) -> v1::Mask {
+pub fn mask_message(circle: &MaskingGroup) -> v1::Mask {
     let terms = circle.terms();
     v1::Mask {
         run: terms.run.clone(),
         round: terms.round,
-        members: circle.members().iter().map(|member| introduce(&terms.run, member)).collect(),
+        members: circle.members().iter().map(|member| introduction_message(&terms.run, member)).collect(),
         task: terms.task.to_vec(),
         length: terms.length,
         bits: terms.width.bits().into(),
@@ -125,21 +126,21 @@ pub fn mask(circle: &Circle) -> v1::Mask {
 ///
 /// # Errors
 /// Fails if the message is malformed or the group is invalid.
-pub fn circle(told: &v1::Mask) -> Result<Circle, SecureError> {
-    let members = told.members.iter().map(introduction).collect::<Result<_, _>>()?;
-    let terms = Terms {
+pub fn parse_masking_group(told: &v1::Mask) -> Result<MaskingGroup, SecureError> {
+    let members = told.members.iter().map(parse_introduction).collect::<Result<_, _>>()?;
+    let terms = RoundParameters {
         run: told.run.clone(),
         round: told.round,
-        task: fixed("task", &told.task)?,
+        task: fixed_bytes("task", &told.task)?,
         width: width(told.bits)?,
         length: told.length,
         min_updates: told.min_updates as usize,
     };
-    Ok(Circle::new(terms, members)?)
+    Ok(MaskingGroup::new(terms, members)?)
 }
 
 /// Builds the message that requests a vote on the set of updates.
-pub fn close(circle: &Circle, salts: &BTreeMap<usize, Salt>) -> v1::Close {
+pub fn close_message(circle: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> v1::Close {
     let salts = salts.iter().map(|(index, salt)| (*index as u32, salt.to_vec())).collect();
     v1::Close { run: circle.terms().run.clone(), round: circle.terms().round, salts }
 }
@@ -149,11 +150,11 @@ pub fn close(circle: &Circle, salts: &BTreeMap<usize, Salt>) -> v1::Close {
 /// # Errors
 /// Fails if a salt has the wrong length.
 pub fn salts(told: &v1::Close) -> Result<BTreeMap<usize, Salt>, SecureError> {
-    told.salts.iter().map(|(index, salt)| Ok((*index as usize, fixed("salts", salt)?))).collect()
+    told.salts.iter().map(|(index, salt)| Ok((*index as usize, fixed_bytes("salts", salt)?))).collect()
 }
 
 /// Builds the message that requests unmasking shares.
-pub fn open(circle: &Circle, opening: &Opening) -> v1::Open {
+pub fn open_message(circle: &MaskingGroup, opening: &ShareRequest) -> v1::Open {
     v1::Open {
         run: circle.terms().run.clone(),
         round: circle.terms().round,
@@ -165,7 +166,7 @@ pub fn open(circle: &Circle, opening: &Opening) -> v1::Open {
 }
 
 /// Splits an `Open` message into pieces, because for a large masking group it exceeds the message size limit.
-pub fn pieces(mut whole: v1::Open) -> Vec<v1::Open> {
+pub fn split_open(mut whole: v1::Open) -> Vec<v1::Open> {
     let more = whole.sealed.split_off(whole.sealed.len().min(PIECE));
     let run = whole.run.clone();
     let round = whole.round;
@@ -186,9 +187,9 @@ pub fn pieces(mut whole: v1::Open) -> Vec<v1::Open> {
 
 /// Reassembles an `Open` message that was sent in pieces.
 #[derive(Debug, Default)]
-pub struct Pieces(Option<v1::Open>);
+pub struct OpenAssembler(Option<v1::Open>);
 
-impl Pieces {
+impl OpenAssembler {
     /// Adds a piece and returns the whole message after the last one. An oversized message is returned
     /// incomplete, and cannot unmask anything.
     pub fn join(&mut self, piece: v1::Open) -> Option<v1::Open> {
@@ -211,38 +212,98 @@ impl Pieces {
 }
 
 /// Extracts the update set, the votes and the sealed shares from an `Open` message.
-pub fn opening(told: v1::Open) -> Opening {
-    Opening {
+pub fn parse_opening(told: v1::Open) -> ShareRequest {
+    ShareRequest {
         set: told.set.iter().map(|index| *index as usize).collect::<BTreeSet<_>>(),
         votes: told.votes.into_iter().map(|(helper, vote)| (helper as usize, vote)).collect(),
         sealed: told.sealed,
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `assignment_digest`")]
+pub fn task(assignment: &Assignment) -> Result<Digest, SecureError> {
+    assignment_digest(assignment)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `parse_introduction`")]
+pub fn introduction(said: &v1::Introduction) -> Result<KeyAnnouncement, SecureError> {
+    parse_introduction(said)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `introduction_message`")]
+pub fn introduce(run: &str, introduction: &KeyAnnouncement) -> v1::Introduction {
+    introduction_message(run, introduction)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `mask_message`")]
+pub fn mask(circle: &MaskingGroup) -> v1::Mask {
+    mask_message(circle)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `parse_masking_group`")]
+pub fn circle(told: &v1::Mask) -> Result<MaskingGroup, SecureError> {
+    parse_masking_group(told)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `close_message`")]
+pub fn close(circle: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> v1::Close {
+    close_message(circle, salts)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `open_message`")]
+pub fn open(circle: &MaskingGroup, opening: &ShareRequest) -> v1::Open {
+    open_message(circle, opening)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `split_open`")]
+pub fn pieces(whole: v1::Open) -> Vec<v1::Open> {
+    split_open(whole)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `OpenAssembler`")]
+pub use self::OpenAssembler as Pieces;
+
+#[doc(hidden)]
+#[deprecated(note = "use `parse_opening`")]
+pub fn opening(told: v1::Open) -> ShareRequest {
+    parse_opening(told)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use masks::{MaskKey, VouchingKey};
+    use masks::{MaskKey, WorkerSigningKey};
 
-    fn ring() -> Circle {
+    fn ring() -> MaskingGroup {
         let member = |name: &str, seed: u8| {
-            Introduction::new("r-1", name, &MaskKey::new([seed; 32]), &VouchingKey::new(&[seed; 32]))
+            KeyAnnouncement::new("r-1", name, &MaskKey::new([seed; 32]), &WorkerSigningKey::new(&[seed; 32]))
         };
         let vectors = BTreeMap::from([("w", (7, [3; 32]))]);
-        let terms = Terms {
+        let terms = RoundParameters {
             run: "r-1".into(),
             round: 4,
-            task: masks::task("{}", 0.1, None, &vectors),
-            width: Width::Bits64,
+            task: masks::task_digest("{}", 0.1, None, &vectors),
+            width: WordWidth::Bits64,
             length: 10,
             min_updates: 3,
         };
-        Circle::new(terms, vec![member("a", 1), member("b", 2), member("c", 3)]).unwrap()
+        MaskingGroup::new(terms, vec![member("a", 1), member("b", 2), member("c", 3)]).unwrap()
     }
 
     #[test]
     fn a_circle_survives_the_wire() {
-        assert_eq!(circle(&mask(&ring())).unwrap(), ring());
+        assert_eq!(parse_masking_group(&mask_message(&ring())).unwrap(), ring());
     }
 
     #[test]
@@ -250,38 +311,38 @@ mod tests {
         let vectors = vec![v1::VectorRef { name: "w".into(), digest: vec![3; 32], length: 7 }];
         let assignment = Assignment { spec: "{}".into(), lr: 0.1, vectors, ..Assignment::default() };
         let later = Assignment { committed: Some(3), remaining_ms: 5, ..assignment.clone() };
-        assert_eq!(task(&assignment).unwrap(), ring().terms().task);
-        assert_eq!(task(&later).unwrap(), ring().terms().task);
+        assert_eq!(assignment_digest(&assignment).unwrap(), ring().terms().task);
+        assert_eq!(assignment_digest(&later).unwrap(), ring().terms().task);
     }
 
     #[test]
     fn no_second_model_hides_behind_the_one_that_all_are_told() {
         let model = |digest| v1::VectorRef { name: "w".into(), digest: vec![digest; 32], length: 7 };
         let assignment = Assignment { vectors: vec![model(8), model(3)], ..Assignment::default() };
-        assert_eq!(task(&assignment), Err(SecureError::Twice("w".into())));
+        assert_eq!(assignment_digest(&assignment), Err(SecureError::Twice("w".into())));
     }
 
     #[test]
     fn messages_of_the_end_survive_the_wire() {
         let salts_of = BTreeMap::from([(0, [1; 16]), (2, [2; 16])]);
-        assert_eq!(salts(&close(&ring(), &salts_of)).unwrap(), salts_of);
-        let opened = Opening {
+        assert_eq!(salts(&close_message(&ring(), &salts_of)).unwrap(), salts_of);
+        let opened = ShareRequest {
             set: BTreeSet::from([0, 2]),
             votes: BTreeMap::from([(1, vec![7; 64])]),
             sealed: vec![9; 33],
         };
-        assert_eq!(opening(open(&ring(), &opened)), opened);
+        assert_eq!(parse_opening(open_message(&ring(), &opened)), opened);
     }
 
     #[test]
     fn a_request_that_is_too_long_for_a_message_travels_in_several() {
         let sealed: Vec<u8> = (0..2 * PIECE + 7).map(|at| (at % 251) as u8).collect();
         let opened =
-            Opening { set: BTreeSet::from([0, 1]), votes: BTreeMap::from([(1, vec![7; 64])]), sealed };
-        let whole = open(&ring(), &opened);
-        let sent = pieces(whole.clone());
+            ShareRequest { set: BTreeSet::from([0, 1]), votes: BTreeMap::from([(1, vec![7; 64])]), sealed };
+        let whole = open_message(&ring(), &opened);
+        let sent = split_open(whole.clone());
         assert_eq!(sent.iter().map(|piece| piece.rest).collect::<Vec<_>>(), [PIECE as u64 + 7, 7, 0]);
-        let mut pieces = Pieces::default();
+        let mut pieces = OpenAssembler::default();
         // On the first attempt the connection breaks after two pieces.
         let received = sent[..2].iter().chain(&sent).filter_map(|piece| pieces.join(piece.clone()));
         assert_eq!(received.collect::<Vec<_>>(), [whole]);
@@ -289,10 +350,16 @@ mod tests {
 
     #[test]
     fn what_is_no_key_is_named() {
-        let mut told = mask(&ring());
+        let mut told = mask_message(&ring());
         told.members[1].mask_key = vec![0; 31];
-        assert_eq!(circle(&told).unwrap_err().to_string(), "`mask_key` has 31 bytes, expected 32");
-        let told = v1::Mask { bits: 16, ..mask(&ring()) };
-        assert_eq!(circle(&told).unwrap_err().to_string(), "integers of 16 bits, expected 64 or 32");
+        assert_eq!(
+            parse_masking_group(&told).unwrap_err().to_string(),
+            "`mask_key` has 31 bytes, expected 32"
+        );
+        let told = v1::Mask { bits: 16, ..mask_message(&ring()) };
+        assert_eq!(
+            parse_masking_group(&told).unwrap_err().to_string(),
+            "integers of 16 bits, expected 64 or 32"
+        );
     }
 }

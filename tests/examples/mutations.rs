@@ -6,16 +6,16 @@
 //! cargo run -p starling-tests --example mutations
 //! ```
 
-use starling_tests::schedules::{TRAPS, mirroring, spring};
+use starling_tests::schedules::{PLANTED_DEFECTS, detect_defect, mirrored_state_algorithms};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let mut survived = 0;
     println!("{:<18} {:<44} {:<10} {:>4}  caught by", "mutation", "description", "algorithm", "seed");
-    for trap in TRAPS {
-        for algorithm in mirroring() {
+    for trap in PLANTED_DEFECTS {
+        for algorithm in mirrored_state_algorithms() {
             let (name, about) = (format!("{:?}", trap.mutation), trap.about);
-            match spring(trap, algorithm) {
+            match detect_defect(trap, algorithm) {
                 Some((seed, invariant)) if trap.caught_by.contains(&invariant) => {
                     println!("{name:<18} {about:<44} {algorithm:<10} {seed:>4}  {invariant}");
                 }
@@ -29,6 +29,6 @@ fn main() -> ExitCode {
             }
         }
     }
-    println!("\n{} mutations, {survived} not caught", TRAPS.len());
+    println!("\n{} mutations, {survived} not caught", PLANTED_DEFECTS.len());
     if survived == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

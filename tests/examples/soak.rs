@@ -6,7 +6,9 @@
 //! cargo run -p starling-tests --example soak -- --profile disks --algorithm scaffold --from 17 --seeds 1
 //! ```
 
-use starling_tests::schedules::{Incidents, PROFILES, Profile, Report, run, stateful};
+use starling_tests::schedules::{
+    FaultProfile, Incidents, PROFILES, ScheduleReport, run, stateful_algorithms,
+};
 use std::{
     process::ExitCode,
     sync::{
@@ -38,7 +40,7 @@ struct Total {
 }
 
 fn plan() -> Result<Plan, String> {
-    let algorithms = stateful().into_iter().map(str::to_owned).collect();
+    let algorithms = stateful_algorithms().into_iter().map(str::to_owned).collect();
     let mut plan = Plan { profiles: PROFILES.iter().collect(), algorithms, from: 0, seeds: 1_000 };
     let mut words = std::env::args().skip(1);
     while let Some(key) = words.next() {
@@ -61,7 +63,7 @@ fn plan() -> Result<Plan, String> {
 
 impl Plan {
     /// Runs one seed. Successive seeds cycle through the selected profiles and algorithms.
-    fn run(&self, seed: u64) -> Result<Report, String> {
+    fn run(&self, seed: u64) -> Result<ScheduleReport, String> {
         let profile = self.profiles[seed as usize % self.profiles.len()];
         let algorithm = &self.algorithms[seed as usize / self.profiles.len() % self.algorithms.len()];
         run(&profile.schedule(algorithm, seed)).map_err(|error| error.to_string())
@@ -89,7 +91,7 @@ impl Plan {
 }
 
 impl Total {
-    fn take(&mut self, seed: u64, report: Result<Report, String>) {
+    fn take(&mut self, seed: u64, report: Result<ScheduleReport, String>) {
         self.seeds += 1;
         match report {
             Ok(report) => {

@@ -1,9 +1,9 @@
 //! Runs a coordinator and workers inside the test process, over real sockets.
 
 use crate::{
-    host::{DATA, Host, digits},
-    operator::{Operator, PATIENCE},
-    toy::{Bowl, Own, Toy},
+    model_host::{DATA, TestModelHost, digits},
+    operator::{TEST_TIMEOUT, TestOperator},
+    stub_trainers::{CustomModelTrainer, QuadraticTrainer, ShrinkTrainer},
 };
 use std::{
     net::SocketAddr,
@@ -18,11 +18,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use worker::rules::{Answer, OwnRules};
+use worker::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
 
 /// A running coordinator; aborted when dropped.
 #[derive(Debug)]
-pub struct Coordinator {
+pub struct TestCoordinator {
     /// Address on which it listens.
     pub address: SocketAddr,
     /// Address of the status page.
@@ -31,7 +31,7 @@ pub struct Coordinator {
     task: JoinHandle<Result<(), coordinator::ServeError>>,
 }
 
-impl Coordinator {
+impl TestCoordinator {
     /// Starts a coordinator at `address` (port 0 picks a free port) and waits until it responds. It retries,
     /// because a coordinator that just stopped may still hold the port and the store.
     pub async fn start(dir: &Path, address: SocketAddr) -> Self {
@@ -40,7 +40,7 @@ impl Coordinator {
 
     /// Starts a coordinator with custom limits.
     async fn start_with(dir: &Path, address: SocketAddr, limits: &coordinator::Config) -> Self {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let listener = loop {
                 match TcpListener::bind(address).await {
@@ -51,20 +51,20 @@ impl Coordinator {
             };
             let address = listener.local_addr().expect("a bound socket has an address");
             let here = ([127, 0, 0, 1], 0).into();
-            let page = Some(coordinator::Page { listen: here, tls: false, insecure: false });
+            let page = Some(coordinator::DashboardConfig { listen: here, tls: false, insecure: false });
             let config = coordinator::Config { data_dir: dir.to_owned(), page, ..limits.clone() };
             let page = coordinator::bind_page(&config).await.expect("a free port").expect("a page");
             let at = page.local_addr().expect("a bound socket has an address");
             let stop = CancellationToken::new();
             let serving = coordinator::serve_with_page(
                 config,
-                Arc::new(Host),
+                Arc::new(TestModelHost),
                 listener,
                 Some(page),
                 stop.clone().cancelled_owned(),
             );
             let task = tokio::spawn(serving);
-            let mut operator = Operator::new(address);
+            let mut operator = TestOperator::new(address);
             while !task.is_finished() {
                 if operator.is_up().await {
                     return Self { address, page: at, stop, task };
@@ -79,7 +79,7 @@ impl Coordinator {
     /// Shuts the coordinator down gracefully and waits until it has drained.
     pub async fn stop(mut self) {
         self.stop.cancel();
-        let drained = timeout(PATIENCE, &mut self.task).await.expect("a coordinator drains in time");
+        let drained = timeout(TEST_TIMEOUT, &mut self.task).await.expect("a coordinator drains in time");
         drained.expect("it does not panic").expect("it stops without an error");
     }
 
@@ -90,12 +90,12 @@ impl Coordinator {
     }
 
     /// Returns an operator client for this coordinator.
-    pub fn operator(&self) -> Operator {
-        Operator::new(self.address)
+    pub fn operator(&self) -> TestOperator {
+        TestOperator::new(self.address)
     }
 }
 
-impl Drop for Coordinator {
+impl Drop for TestCoordinator {
     fn drop(&mut self) {
         self.stop.cancel();
         self.task.abort();
@@ -104,7 +104,7 @@ impl Drop for Coordinator {
 
 /// The trainer that a test worker uses.
 #[derive(Debug, Clone, Copy)]
-pub enum Trainer {
+pub enum TrainerKind {
     /// The real engine, on one shard of the digits dataset.
     Engine {
         /// Shard index and number of shards.
@@ -113,22 +113,22 @@ pub enum Trainer {
         threads: usize,
     },
     /// A stub that shrinks the weights.
-    Toy(Toy),
+    Toy(ShrinkTrainer),
     /// A stub that minimises a quadratic and follows the algorithm's local plan.
-    Bowl(Bowl),
+    Bowl(QuadraticTrainer),
     /// A stub with a custom model and no dataset.
-    Own(Own),
+    Own(CustomModelTrainer),
 }
 
 /// A running worker; aborted when dropped.
 #[derive(Debug)]
-pub struct Worker {
+pub struct TestWorker {
     task: JoinHandle<()>,
 }
 
-impl Worker {
+impl TestWorker {
     /// Starts a worker whose state directory is `dir/name`.
-    pub fn start(address: SocketAddr, dir: &Path, name: &str, trainer: Trainer) -> Self {
+    pub fn start(address: SocketAddr, dir: &Path, name: &str, trainer: TrainerKind) -> Self {
         Self::start_with(address, dir, name, trainer, |_| ())
     }
 
@@ -137,36 +137,36 @@ impl Worker {
         address: SocketAddr,
         dir: &Path,
         name: &str,
-        trainer: Trainer,
+        trainer: TrainerKind,
         change: impl FnOnce(&mut worker::Config),
     ) -> Self {
         let mut config = worker::Config::new(name.parse().expect("a worker's name"));
         config.coordinator = format!("http://{address}");
         config.state_dir = dir.join(name);
-        config.rules.own = OwnRules::Any(Answer::Allowed);
-        if !matches!(trainer, Trainer::Own(_)) {
+        config.rules.own = AllowedCustomAlgorithms::Any(BlanketDecision::Allowed);
+        if !matches!(trainer, TrainerKind::Own(_)) {
             config.datasets.insert(DATA.to_owned(), digits());
         }
-        if let Trainer::Engine { share: (index, of), threads } = trainer {
-            config.share = Some(worker::Share { index, of });
+        if let TrainerKind::Engine { share: (index, of), threads } = trainer {
+            config.share = Some(worker::DataShard { index, of });
             config.threads = threads;
         }
         change(&mut config);
         let task = tokio::spawn(async move {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TEST_TIMEOUT;
             // Retry, because a killed worker's last step may still hold the state lock.
             loop {
                 let result = match trainer {
-                    Trainer::Engine { .. } => {
+                    TrainerKind::Engine { .. } => {
                         worker::run_with_engine(config.clone(), std::future::pending()).await
                     }
-                    Trainer::Toy(toy) => {
+                    TrainerKind::Toy(toy) => {
                         worker::run(config.clone(), Box::new(toy), std::future::pending()).await
                     }
-                    Trainer::Bowl(bowl) => {
+                    TrainerKind::Bowl(bowl) => {
                         worker::run(config.clone(), Box::new(bowl), std::future::pending()).await
                     }
-                    Trainer::Own(own) => {
+                    TrainerKind::Own(own) => {
                         worker::run(config.clone(), Box::new(own), std::future::pending()).await
                     }
                 };
@@ -184,7 +184,7 @@ impl Worker {
     }
 }
 
-impl Drop for Worker {
+impl Drop for TestWorker {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -192,17 +192,17 @@ impl Drop for Worker {
 
 /// A coordinator and its workers, sharing one temporary directory.
 #[derive(Debug)]
-pub struct Federation {
+pub struct TestFederation {
     /// The coordinator.
-    pub coordinator: Coordinator,
+    pub coordinator: TestCoordinator,
     /// An operator client for the coordinator.
-    pub operator: Operator,
+    pub operator: TestOperator,
     /// The workers, in order of start.
-    pub workers: Vec<Worker>,
+    pub workers: Vec<TestWorker>,
     dir: TempDir,
 }
 
-impl Federation {
+impl TestFederation {
     /// Starts a coordinator on a free port, without workers.
     pub async fn start() -> Self {
         Self::start_with(&coordinator::Config::default()).await
@@ -212,35 +212,35 @@ impl Federation {
     pub async fn start_with(limits: &coordinator::Config) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let folder = dir.path().join("coordinator");
-        let coordinator = Coordinator::start_with(&folder, ([127, 0, 0, 1], 0).into(), limits).await;
+        let coordinator = TestCoordinator::start_with(&folder, ([127, 0, 0, 1], 0).into(), limits).await;
         Self { operator: coordinator.operator(), coordinator, workers: Vec::new(), dir }
     }
 
     /// Adds a worker.
-    pub fn add(&mut self, name: &str, trainer: Trainer) {
-        let worker = Worker::start(self.coordinator.address, &self.workers_dir(), name, trainer);
+    pub fn add(&mut self, name: &str, trainer: TrainerKind) {
+        let worker = TestWorker::start(self.coordinator.address, &self.workers_dir(), name, trainer);
         self.workers.push(worker);
     }
 
     /// Adds a worker whose configuration the test changes.
-    pub fn add_with(&mut self, name: &str, trainer: Trainer, change: impl FnOnce(&mut worker::Config)) {
+    pub fn add_with(&mut self, name: &str, trainer: TrainerKind, change: impl FnOnce(&mut worker::Config)) {
         let address = self.coordinator.address;
         let dir = self.workers_dir();
-        self.workers.push(Worker::start_with(address, &dir, name, trainer, change));
+        self.workers.push(TestWorker::start_with(address, &dir, name, trainer, change));
     }
 
     /// Adds workers `w0`, `w1`, … with one shard each. They start in the given order, `apart_ms` apart.
-    pub async fn add_shares(&mut self, order: &[usize], threads: usize, apart_ms: u64) {
+    pub async fn add_sharded_workers(&mut self, order: &[usize], threads: usize, apart_ms: u64) {
         for &index in order {
-            let trainer = Trainer::Engine { share: (index, order.len()), threads };
+            let trainer = TrainerKind::Engine { share: (index, order.len()), threads };
             self.add(&format!("w{index}"), trainer);
             sleep(Duration::from_millis(apart_ms)).await;
         }
     }
 
     /// Waits until `wanted` workers are connected.
-    pub async fn connected(&mut self, wanted: usize) {
-        let deadline = Instant::now() + PATIENCE;
+    pub async fn wait_for_workers(&mut self, wanted: usize) {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while self.operator.workers().await.iter().filter(|worker| worker.connected).count() < wanted {
             assert!(Instant::now() < deadline, "{wanted} workers do not connect");
             sleep(Duration::from_millis(10)).await;
@@ -263,7 +263,7 @@ impl Federation {
         let address = coordinator.address;
         let folder = dir.path().join("coordinator");
         coordinator.kill().await;
-        let coordinator = Coordinator::start(&folder, address).await;
+        let coordinator = TestCoordinator::start(&folder, address).await;
         Self { coordinator, operator, workers, dir }
     }
 
@@ -274,7 +274,7 @@ impl Federation {
         let folder = dir.path().join("coordinator");
         coordinator.stop().await;
         meanwhile(&folder);
-        let coordinator = Coordinator::start(&folder, address).await;
+        let coordinator = TestCoordinator::start(&folder, address).await;
         Self { coordinator, operator, workers, dir }
     }
 }

@@ -8,17 +8,17 @@
 use std::path::Path;
 use tempfile::TempDir;
 
-pub mod asker;
 pub mod decoders;
 pub mod federation;
-pub mod honest;
-pub mod host;
+pub mod honest_peer;
 pub mod http;
+pub mod model_host;
 pub mod operator;
-pub mod peer;
+pub mod peer_client;
 pub mod relay;
 pub mod schedules;
-pub mod toy;
+pub mod scripted_worker;
+pub mod stub_trainers;
 
 /// Creates a temporary directory, in memory if possible. Use it for tests that would otherwise spend most of
 /// their time waiting for the disk.

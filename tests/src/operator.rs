@@ -1,10 +1,10 @@
 //! An operator client for tests, which submits runs, waits for events and exports models.
 
 use proto::{
-    chunk::{Assembler, bytes_of, chunks},
+    chunk::{ChunkAssembler, bytes_of, chunks},
     digest::Digest,
-    event::{Metrics, RunEvent},
-    model::FirstModel,
+    event::{RoundMetrics, RunEvent},
+    model::InitialModelData,
     v1::{
         self, export_message::Body, operator_client::OperatorClient, submit_run_from_request::First,
         upload_reply::Body as Reply, upload_request::Body as Sent,
@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, transport::Channel};
 
 /// Default timeout for anything that a test waits for.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An operator client that reconnects after a coordinator restart.
 #[derive(Debug, Clone)]
-pub struct Operator {
+pub struct TestOperator {
     client: OperatorClient<Channel>,
 }
 
@@ -28,14 +28,14 @@ pub fn channel(address: SocketAddr) -> Channel {
     Channel::from_shared(format!("http://{address}")).expect("an address makes a URL").connect_lazy()
 }
 
-impl Operator {
+impl TestOperator {
     /// Creates a client for the coordinator at `address`.
     pub fn new(address: SocketAddr) -> Self {
-        Self::over(channel(address))
+        Self::from_channel(channel(address))
     }
 
     /// Creates a client on an existing channel.
-    pub fn over(channel: Channel) -> Self {
+    pub fn from_channel(channel: Channel) -> Self {
         Self { client: OperatorClient::new(channel) }
     }
 
@@ -63,7 +63,7 @@ impl Operator {
     ///
     /// # Errors
     /// Returns the verdict's detail if the weights are rejected.
-    pub async fn offer(&mut self, model: FirstModel) -> Result<First, String> {
+    pub async fn upload_weights(&mut self, model: InitialModelData) -> Result<First, String> {
         let (header, vectors) = model.offer();
         let digest = header.digest.clone();
         let parts: Vec<_> = vectors.values().map(bytes_of).collect();
@@ -85,7 +85,7 @@ impl Operator {
     }
 
     /// Submits a run file that must be rejected, and returns the reason.
-    pub async fn refused(&mut self, spec: &str) -> String {
+    pub async fn expect_rejection(&mut self, spec: &str) -> String {
         let request = v1::SubmitRunRequest { spec: spec.to_owned() };
         self.client.submit_run(request).await.expect_err("the run file is refused").message().to_owned()
     }
@@ -115,7 +115,7 @@ impl Operator {
     }
 
     /// Returns the stored metrics record of each committed round.
-    pub async fn metrics(&mut self, run: &str) -> Vec<Metrics> {
+    pub async fn metrics(&mut self, run: &str) -> Vec<RoundMetrics> {
         self.try_metrics(run).await.expect("the run is known")
     }
 
@@ -123,7 +123,7 @@ impl Operator {
     ///
     /// # Errors
     /// If the call fails.
-    pub async fn try_metrics(&mut self, run: &str) -> Result<Vec<Metrics>, Status> {
+    pub async fn try_metrics(&mut self, run: &str) -> Result<Vec<RoundMetrics>, Status> {
         let request = v1::RunRequest { run: run.to_owned() };
         let lines = self.client.show_run(request).await?.into_inner().metrics;
         Ok(lines.iter().map(|line| serde_json::from_str(line).expect("a line of metrics")).collect())
@@ -186,10 +186,10 @@ impl Operator {
     /// coordinator restarts.
     ///
     /// # Panics
-    /// Panics if no such event arrives within [`PATIENCE`], or if the run ends first.
+    /// Panics if no such event arrives within [`TEST_TIMEOUT`], or if the run ends first.
     pub async fn watch(&mut self, run: &str, wanted: impl Fn(&RunEvent) -> bool) -> Vec<RunEvent> {
         let mut seen = Vec::new();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while Instant::now() < deadline {
             let left = deadline.saturating_duration_since(Instant::now());
             match timeout(left, self.follow(run, &mut seen, &wanted)).await {
@@ -199,7 +199,7 @@ impl Operator {
                 Err(_) => break,
             }
         }
-        panic!("{run}: what was waited for did not come within {PATIENCE:?}: {seen:#?}");
+        panic!("{run}: what was waited for did not come within {TEST_TIMEOUT:?}: {seen:#?}");
     }
 
     /// Appends the run's events to `seen`. Returns true at the first wanted event, or false if the stream
@@ -226,14 +226,14 @@ impl Operator {
     }
 
     /// Waits for a run to finish successfully and returns all its events.
-    pub async fn finished(&mut self, run: &str) -> Vec<RunEvent> {
+    pub async fn wait_until_finished(&mut self, run: &str) -> Vec<RunEvent> {
         let events = self.watch(run, RunEvent::is_last).await;
         assert!(matches!(events.last(), Some(RunEvent::Finished { .. })), "{run}: {events:#?}");
         events
     }
 
     /// Waits until a round is committed.
-    pub async fn committed(&mut self, run: &str, wanted: u64) {
+    pub async fn wait_for_commit(&mut self, run: &str, wanted: u64) {
         self.watch(run, |event| matches!(event, RunEvent::RoundCommitted { round, .. } if *round == wanted))
             .await;
     }
@@ -251,11 +251,11 @@ impl Operator {
     ) -> Result<(v1::ExportHeader, Vec<f32>), Status> {
         let run = run.to_owned();
         let average = average.to_owned();
-        self.exported(v1::ExportRequest { run, average, ..v1::ExportRequest::default() }).await
+        self.export_vector(v1::ExportRequest { run, average, ..v1::ExportRequest::default() }).await
     }
 
     /// Exports the vector that `request` selects and verifies its digest.
-    pub async fn exported(
+    pub async fn export_vector(
         &mut self,
         request: v1::ExportRequest,
     ) -> Result<(v1::ExportHeader, Vec<f32>), Status> {
@@ -265,7 +265,7 @@ impl Operator {
         };
         let model = header.model.clone().expect("the header names the model");
         let digest = Digest::from_bytes(&model.digest).expect("the header has a digest");
-        let mut assembler = Assembler::new(model.length as usize, digest);
+        let mut assembler = ChunkAssembler::new(model.length as usize, digest);
         while let Some(message) = messages.message().await? {
             let Some(Body::Chunk(chunk)) = message.body else { panic!("chunks follow the header") };
             assembler.push(&chunk).expect("chunks come in order");

@@ -3,19 +3,19 @@
 use coordinator::Upstream;
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
-use worker::access::Route;
+use worker::access::CoordinatorRoute;
 
-use crate::host::Host;
+use crate::model_host::TestModelHost;
 
 /// A running relay; aborted when dropped.
 #[derive(Debug)]
-pub struct Relay {
+pub struct TestRelay {
     /// Address on which it listens.
     pub address: SocketAddr,
     task: JoinHandle<()>,
 }
 
-impl Relay {
+impl TestRelay {
     /// Starts a relay at `address` (port 0 picks a free port) for the coordinator at `above`. It retries,
     /// because a relay that was just killed may still hold the port.
     pub async fn start(dir: &Path, name: &str, address: SocketAddr, above: SocketAddr) -> Self {
@@ -27,7 +27,7 @@ impl Relay {
         let listener = bound.expect("it is bound");
         let address = listener.local_addr().expect("a bound socket has an address");
         let config = coordinator::Config { data_dir: dir.join(name), ..coordinator::Config::default() };
-        let route = Route::plain(&format!("http://{above}"), Arc::new(identity::Tcp));
+        let route = CoordinatorRoute::plain(&format!("http://{above}"), Arc::new(identity::TcpDialer));
         let name = name.parse().expect("a relay's name");
         let upstream = Upstream {
             endpoint: route.endpoint().expect("an address makes a URL"),
@@ -37,7 +37,8 @@ impl Relay {
             let never = std::future::pending();
             let joining = async { Some(upstream) };
             let served =
-                coordinator::serve_relay(config, Arc::new(Host), listener, name, joining, never).await;
+                coordinator::serve_relay(config, Arc::new(TestModelHost), listener, name, joining, never)
+                    .await;
             panic!("the relay ended: {served:?}");
         });
         Self { address, task }
@@ -50,7 +51,7 @@ impl Relay {
     }
 }
 
-impl Drop for Relay {
+impl Drop for TestRelay {
     fn drop(&mut self) {
         self.task.abort();
     }

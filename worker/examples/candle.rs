@@ -10,7 +10,7 @@ use worker::{
     Config, WorkerError,
     data::Split,
     evaluation::{Metric, Metrics},
-    objective::{Candle, Examples, Objective},
+    objective::{CandleObjective, ExampleCounts, Objective},
 };
 
 const TRAIN: usize = 400;
@@ -79,7 +79,7 @@ fn model() -> Result<impl Objective> {
         cross_entropy(&net.forward(&places)?, &outside)
     };
     let measure = move |split| measure(&judged, if split == Split::Train { &seen } else { &test });
-    Candle::new(&map, &device, Examples { train: TRAIN, test: TEST }, loss, measure)
+    CandleObjective::new(&map, &device, ExampleCounts { train: TRAIN, test: TEST }, loss, measure)
 }
 
 #[tokio::main]

@@ -6,7 +6,8 @@
 use crate::{Config, ConfigError, WorkerError, session::backoff};
 use algorithms::seed;
 use identity::{
-    Bundle, Connector, Current, Dial, Fingerprint, Identity, IdentityError, Role, SigningRequest, Token,
+    Connector, CurrentCertificate, Dial, Fingerprint, Identity, IdentityBundle, IdentityError, Role,
+    SigningRequest, Token,
 };
 use proto::{
     limits,
@@ -23,7 +24,7 @@ use tonic::{
 };
 
 /// Timeout for establishing a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum and minimum intervals between checks for a due renewal.
 const RENEWAL_CHECK: Duration = Duration::from_secs(30);
 const RENEWAL_CHECK_MIN: Duration = Duration::from_millis(200);
@@ -41,12 +42,12 @@ pub enum RouteError {
 
 /// A coordinator's address and the connector used to reach it.
 #[derive(Debug, Clone)]
-pub struct Route {
+pub struct CoordinatorRoute {
     url: String,
     connector: Connector,
 }
 
-impl Route {
+impl CoordinatorRoute {
     /// Creates an unencrypted route.
     pub fn plain(url: &str, dial: Arc<dyn Dial>) -> Self {
         Self { url: url.to_owned(), connector: Connector::new(dial, None) }
@@ -57,12 +58,12 @@ impl Route {
     ///
     /// # Errors
     /// Fails if the key and the certificate do not match.
-    pub fn known(
+    pub fn with_certificate(
         url: &str,
         dial: Arc<dyn Dial>,
-        bundle: &Bundle,
-    ) -> Result<(Self, Arc<Current>), RouteError> {
-        let current = Current::new(bundle).map_err(RouteError::Bundle)?;
+        bundle: &IdentityBundle,
+    ) -> Result<(Self, Arc<CurrentCertificate>), RouteError> {
+        let current = CurrentCertificate::new(bundle).map_err(RouteError::Bundle)?;
         let tls = identity::client(Arc::clone(&current), bundle.authority()).map_err(RouteError::Bundle)?;
         Ok((Self { url: url.to_owned(), connector: Connector::new(dial, Some(tls)) }, current))
     }
@@ -71,8 +72,8 @@ impl Route {
     ///
     /// # Errors
     /// Fails if the TLS library rejects the settings.
-    pub fn newcomer(url: &str, dial: Arc<dyn Dial>, authority: Fingerprint) -> Result<Self, RouteError> {
-        let tls = identity::enrolling(authority).map_err(RouteError::Enrolment)?;
+    pub fn for_enrolment(url: &str, dial: Arc<dyn Dial>, authority: Fingerprint) -> Result<Self, RouteError> {
+        let tls = identity::enrolment_client(authority).map_err(RouteError::Enrolment)?;
         Ok(Self { url: url.to_owned(), connector: Connector::new(dial, Some(tls)) })
     }
 
@@ -92,7 +93,7 @@ impl Route {
             expected: "https://HOST:PORT".into(),
         })?;
         Ok(endpoint
-            .connect_timeout(CONNECT)
+            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(limits::SILENCE)
             .keep_alive_timeout(limits::PONG))
     }
@@ -100,7 +101,7 @@ impl Route {
     async fn access(&self) -> Result<AccessClient<Channel>, Status> {
         let endpoint = self.endpoint().map_err(|error| Status::invalid_argument(error.to_string()))?;
         let channel = endpoint.connect_with_connector(self.connector()).await;
-        channel.map(AccessClient::new).map_err(|error| Status::unavailable(chain(&error)))
+        channel.map(AccessClient::new).map_err(|error| Status::unavailable(format_error_chain(&error)))
     }
 }
 
@@ -116,9 +117,10 @@ pub async fn enrol(
     token: &Token,
     name: &str,
     file: &Path,
-) -> Result<Bundle, Status> {
+) -> Result<IdentityBundle, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-    let route = Route::newcomer(url, dial, token.authority()).map_err(|error| failed(&error))?;
+    let route =
+        CoordinatorRoute::for_enrolment(url, dial, token.authority()).map_err(|error| failed(&error))?;
     let request = SigningRequest::open(file).map_err(|error| failed(&error))?;
     let asked = v1::EnrolRequest {
         token_id: token.id(),
@@ -136,14 +138,18 @@ pub async fn enrol(
 ///
 /// # Errors
 /// Same as [`enrol`].
-pub async fn renew(route: &Route, bundle: &Bundle, file: &Path) -> Result<Bundle, Status> {
+pub async fn renew(
+    route: &CoordinatorRoute,
+    bundle: &IdentityBundle,
+    file: &Path,
+) -> Result<IdentityBundle, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
     let request = SigningRequest::open(file).map_err(|error| failed(&error))?;
     let asked = v1::RenewRequest { request: request.der().map_err(|error| failed(&error))? };
     let mut asked = tonic::Request::new(asked);
     asked.set_timeout(limits::CALL);
     let answer = route.access().await?.renew(asked).await?.into_inner();
-    let trusted = Fingerprint::of(bundle.authority());
+    let trusted = Fingerprint::from_certificate(bundle.authority());
     request.complete(answer.certificate, answer.authority, trusted).map_err(|error| failed(&error))
 }
 
@@ -151,15 +157,15 @@ pub async fn renew(route: &Route, bundle: &Bundle, file: &Path) -> Result<Bundle
 #[derive(Debug)]
 pub struct Membership {
     /// Route to the coordinator.
-    pub route: Route,
-    renewal: Option<Renewal>,
+    pub route: CoordinatorRoute,
+    renewal: Option<CertificateRenewal>,
 }
 
 #[derive(Debug)]
-struct Renewal {
+struct CertificateRenewal {
     file: PathBuf,
-    bundle: Bundle,
-    current: Arc<Current>,
+    bundle: IdentityBundle,
+    current: Arc<CurrentCertificate>,
 }
 
 /// Builds a worker's route from its configuration. Enrols first if necessary, retrying until the coordinator
@@ -175,15 +181,15 @@ pub(crate) async fn join(config: &Config, dial: Arc<dyn Dial>) -> Result<Members
 pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result<Membership, WorkerError> {
     let url = &config.coordinator;
     if !config.is_encrypted() {
-        return Ok(Membership { route: Route::plain(url, dial), renewal: None });
+        return Ok(Membership { route: CoordinatorRoute::plain(url, dial), renewal: None });
     }
     let file = config.identity_file();
     let wrong = |detail: String| WorkerError::Identity { file: file.clone(), detail };
-    let held = Bundle::load(&file).map_err(|error| wrong(error.to_string()))?;
+    let held = IdentityBundle::load(&file).map_err(|error| wrong(error.to_string()))?;
     let bundle = match (held, &config.token) {
         (Some(held), None) => held,
         (Some(held), Some(_)) if held.identity().not_after > now_s() => held,
-        (_, Some(token)) => enrolled(config, &dial, token, &file).await?,
+        (_, Some(token)) => enrol_with_retries(config, &dial, token, &file).await?,
         (None, None) => {
             return Err(wrong(format!(
                 "there is no certificate and no token; let an operator run `starling token create --role {role}`, \
@@ -195,26 +201,27 @@ pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result
     if holder.role != role || holder.name != config.name.as_str() {
         return Err(wrong(format!("it is for {holder}, this is {role} `{}`", config.name)));
     }
-    let (route, current) = Route::known(url, dial, &bundle).map_err(|error| wrong(error.to_string()))?;
-    Ok(Membership { route, renewal: Some(Renewal { file, bundle, current }) })
+    let (route, current) =
+        CoordinatorRoute::with_certificate(url, dial, &bundle).map_err(|error| wrong(error.to_string()))?;
+    Ok(Membership { route, renewal: Some(CertificateRenewal { file, bundle, current }) })
 }
 
-async fn enrolled(
+async fn enrol_with_retries(
     config: &Config,
     dial: &Arc<dyn Dial>,
     token: &Token,
     file: &Path,
-) -> Result<Bundle, WorkerError> {
+) -> Result<IdentityBundle, WorkerError> {
     let url = &config.coordinator;
     let name = config.name.as_str();
-    let key = seed::word(name);
+    let key = seed::hash_name(name);
     for attempt in 0_u32.. {
         match enrol(url, Arc::clone(dial), token, name, file).await {
             Ok(bundle) => {
                 tracing::info!(name, token = token.id(), "enrolled");
                 return Ok(bundle);
             }
-            Err(status) if is_passing(&status) => {
+            Err(status) if is_transient(&status) => {
                 tracing::warn!(coordinator = url, why = status.message(), "cannot enrol yet, trying again");
                 tokio::time::sleep(backoff::delay(key, attempt.into(), attempt)).await;
             }
@@ -233,7 +240,7 @@ async fn enrolled(
     unreachable!("there are 2^32 attempts, ten seconds apart")
 }
 
-fn is_passing(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable
@@ -246,17 +253,17 @@ fn is_passing(status: &Status) -> bool {
 
 impl Membership {
     /// Returns the worker's client certificate, if it has one.
-    pub(crate) fn certificate(&self) -> Option<Arc<Current>> {
+    pub(crate) fn certificate(&self) -> Option<Arc<CurrentCertificate>> {
         self.renewal.as_ref().map(|renewal| Arc::clone(&renewal.current))
     }
 
     /// Renews the certificate after two thirds of its lifetime. The future never completes.
-    pub async fn keep(self) {
-        let Some(Renewal { file, mut bundle, current }) = self.renewal else {
+    pub async fn renew_forever(self) {
+        let Some(CertificateRenewal { file, mut bundle, current }) = self.renewal else {
             return std::future::pending().await;
         };
         let mut attempt = 0_u32;
-        let mut held = Held { since: Instant::now(), is_first: true };
+        let mut held = CertificateAge { since: Instant::now(), is_first: true };
         loop {
             let holder = bundle.identity();
             let life = holder.not_after.saturating_sub(holder.issued);
@@ -274,12 +281,12 @@ impl Membership {
                 Ok(new) => {
                     tracing::info!(until = new.identity().not_after, "the certificate was renewed");
                     (bundle, attempt) = (new, 0);
-                    held = Held { since: Instant::now(), is_first: false };
+                    held = CertificateAge { since: Instant::now(), is_first: false };
                 }
                 Err(status) => {
                     let left = holder.not_after.saturating_sub(now_s());
                     tracing::warn!(why = status.message(), left_s = left, "the certificate was not renewed");
-                    let key = seed::word(&holder.name);
+                    let key = seed::hash_name(&holder.name);
                     tokio::time::sleep(backoff::delay(key, attempt.into(), attempt)).await;
                     attempt = attempt.saturating_add(1);
                 }
@@ -289,13 +296,13 @@ impl Membership {
 }
 
 /// Time since this process obtained its certificate.
-struct Held {
+struct CertificateAge {
     since: Instant,
     /// Whether this is the certificate that the process started with.
     is_first: bool,
 }
 
-impl Held {
+impl CertificateAge {
     /// Returns whether renewal is due at `now`, in Unix seconds.
     fn is_due(&self, holder: &Identity, now: u64) -> bool {
         let life = holder.not_after.saturating_sub(holder.issued);
@@ -313,26 +320,58 @@ fn now_s() -> u64 {
 }
 
 /// Formats an error with its causes, because the outermost message is often just "transport error".
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CoordinatorRoute`")]
+pub type Route = CoordinatorRoute;
+
+impl CoordinatorRoute {
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_certificate`")]
+    pub fn known(
+        url: &str,
+        dial: Arc<dyn Dial>,
+        bundle: &IdentityBundle,
+    ) -> Result<(Self, Arc<CurrentCertificate>), RouteError> {
+        Self::with_certificate(url, dial, bundle)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `for_enrolment`")]
+    pub fn newcomer(url: &str, dial: Arc<dyn Dial>, authority: Fingerprint) -> Result<Self, RouteError> {
+        Self::for_enrolment(url, dial, authority)
+    }
+}
+
+impl Membership {
+    #[doc(hidden)]
+    #[deprecated(note = "use `renew_forever`")]
+    pub async fn keep(self) {
+        Self::renew_forever(self).await;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use identity::{Role, Serial};
+    use identity::{Role, SerialNumberHex};
 
     #[test]
     fn a_certificate_from_the_future_is_renewed_once_and_not_for_ever() {
         let holder = Identity {
             role: Role::Worker,
             name: "w".into(),
-            serial: Serial(String::new()),
+            serial: SerialNumberHex(String::new()),
             issued: 1_000,
             not_after: 1_300,
         };
-        let due = |now, is_first| Held { since: Instant::now(), is_first }.is_due(&holder, now);
+        let due = |now, is_first| CertificateAge { since: Instant::now(), is_first }.is_due(&holder, now);
         assert_eq!([1_000, 1_199, 1_200, 9_000].map(|now| due(now, true)), [false, false, true, true]);
         assert_eq!([true, false].map(|is_first| due(10, is_first)), [true, false]);
     }

@@ -3,16 +3,18 @@
 //! A run names a data set, never a path. This configuration maps names to local paths, and the mapping never
 //! leaves the machine. The command-line crate reads the file and the environment.
 
-use crate::{policy::Policy, provider::ProviderConfig, rules::Rules, secure::Secure};
-use data::Source;
-use engine::cuda::{Choice, Precision};
+use crate::{
+    custom_algorithms::AlgorithmPolicy, policy::SitePolicy, provider::ProviderConfig, secure::SecureConfig,
+};
+use data::DataSource;
+use engine::cuda::{DeviceSelection, Precision};
 use identity::Token;
-use privacy::Budget;
+use privacy::PrivacyBudget;
 use proto::{limits::DATASETS_MAX, names::WorkerName};
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
-pub use training::Share;
-use training::{Resources, objective};
+pub use training::DataShard;
+use training::{TrainerResources, objective};
 
 /// A worker's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -52,7 +54,7 @@ pub struct Config {
     /// Training device: `auto` (a GPU if one is usable, otherwise the CPU), `cpu`, `cuda` or `cuda:N`.
     /// Devices of the same kind give identical results.
     #[serde(default)]
-    pub device: Choice,
+    pub device: DeviceSelection,
     /// Precision of matrix products on a GPU: `f32`, `tf32` or `bf16`.
     #[serde(default)]
     pub precision: Precision,
@@ -75,32 +77,32 @@ pub struct Config {
     pub health: Option<SocketAddr>,
     /// The data sets that this worker offers, by the name that runs use.
     #[serde(default, rename = "data", alias = "datasets")]
-    pub datasets: BTreeMap<String, Source>,
+    pub datasets: BTreeMap<String, DataSource>,
     /// Custom models, by the name that runs use. Each one runs in a process that the worker starts.
     #[serde(default, rename = "model", skip_serializing_if = "BTreeMap::is_empty")]
-    pub models: BTreeMap<String, objective::Command>,
+    pub models: BTreeMap<String, objective::ProcessCommand>,
     /// Providers of black-box models, which can only be queried, by the name that runs use.
     #[serde(default, rename = "provider", skip_serializing_if = "BTreeMap::is_empty")]
     pub providers: BTreeMap<String, ProviderConfig>,
     /// Total privacy budget across all runs, by the name of a data set or a custom model. Data with a budget
     /// is used only by runs in which workers add the noise themselves.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub budgets: BTreeMap<String, Budget>,
+    pub budgets: BTreeMap<String, PrivacyBudget>,
     /// Custom algorithms that this worker is allowed to run.
     #[serde(default)]
-    pub rules: Rules,
+    pub rules: AlgorithmPolicy,
     /// This worker's shard when a run partitions one data set among workers, as in demos and experiments.
     /// Omit it for a worker with its own data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub share: Option<Share>,
+    pub share: Option<DataShard>,
     /// The site owner's settings for secure aggregation. Without this section, the worker cannot mask its
     /// updates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub secure: Option<Secure>,
+    pub secure: Option<SecureConfig>,
     /// The site owner's limits on runs. Without this section the defaults apply, except that there is no
     /// minimum number of records while `describes_data` is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy: Option<Policy>,
+    pub policy: Option<SitePolicy>,
 }
 
 /// A configuration value that parses but is invalid.
@@ -147,7 +149,7 @@ impl Config {
             token_file: None,
             state_dir: default_state_dir(),
             threads: 0,
-            device: Choice::default(),
+            device: DeviceSelection::default(),
             precision: Precision::default(),
             until_done: false,
             describes_data: true,
@@ -157,7 +159,7 @@ impl Config {
             models: BTreeMap::new(),
             providers: BTreeMap::new(),
             budgets: BTreeMap::new(),
-            rules: Rules::default(),
+            rules: AlgorithmPolicy::default(),
             share: None,
             secure: None,
             policy: None,
@@ -184,7 +186,7 @@ impl Config {
             }
             _ => return wrong("coordinator", format!("`{}`", self.coordinator), "https://HOST:PORT"),
         }
-        if let Some(Share { index, of }) = self.share
+        if let Some(DataShard { index, of }) = self.share
             && index >= of
         {
             return wrong("share", format!("index {index} of {of}"), "an index below `of`");
@@ -227,8 +229,8 @@ impl Config {
             let most = format!("at most {DATASETS_MAX} data sets");
             return wrong("data", format!("{} data sets", self.datasets.len()), &most);
         }
-        self.policy.as_ref().map_or(Ok(()), Policy::check)?;
-        self.secure.as_ref().map_or(Ok(()), Secure::check)
+        self.policy.as_ref().map_or(Ok(()), SitePolicy::check)?;
+        self.secure.as_ref().map_or(Ok(()), SecureConfig::check)
     }
 
     /// Returns whether the connection to the coordinator uses TLS.
@@ -242,8 +244,8 @@ impl Config {
     }
 
     /// Resources that the training engine may use.
-    pub fn resources(&self) -> Resources {
-        Resources {
+    pub fn resources(&self) -> TrainerResources {
+        TrainerResources {
             worker: self.name.to_string(),
             datasets: self.datasets.clone(),
             share: self.share,
@@ -283,6 +285,11 @@ fn default_state_dir() -> PathBuf {
     PathBuf::from("starling-worker")
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use training::Share;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -310,7 +317,7 @@ mod tests {
         let error = far.check().unwrap_err().to_string();
         assert!(error.contains("insecure = true") && error.contains("https://"), "{error}");
         Config { insecure: true, ..far }.check().unwrap();
-        let error = Config { share: Some(Share { index: 3, of: 3 }), ..config() }.check().unwrap_err();
+        let error = Config { share: Some(DataShard { index: 3, of: 3 }), ..config() }.check().unwrap_err();
         assert!(error.to_string().contains("index 3 of 3"), "{error}");
         let ward =
             r#"{"name":"w1","provider":{"ward":{"url":"https://far.example","data":["scan"],"queries":1}}}"#;

@@ -97,7 +97,7 @@ impl DisclosureLog {
     /// # Errors
     /// If it cannot be written.
     pub fn store(&self, json: &str) -> io::Result<()> {
-        let path = self.document(&Digest::of(json.as_bytes()));
+        let path = self.document(&Digest::hash(json.as_bytes()));
         if path.exists() {
             return Ok(());
         }
@@ -184,10 +184,10 @@ mod tests {
             round: Some(round),
             kind: DisclosureKind::Update,
             data: "ward".into(),
-            run_file: Digest::of(b"{}"),
+            run_file: Digest::hash(b"{}"),
             submitter: None,
             bytes: 8,
-            digest: Digest::of(b"payload"),
+            digest: Digest::hash(b"payload"),
             masked: false,
             epsilon: None,
             delta: None,

@@ -23,10 +23,10 @@ pub enum WorkerError {
     },
     /// A privacy ledger cannot be used.
     #[error(transparent)]
-    Ledger(#[from] crate::ledger::LedgerFault),
+    Ledger(#[from] crate::ledger::LedgerError),
     /// The keys or settings for secure aggregation cannot be used.
     #[error(transparent)]
-    Secure(#[from] crate::secure::SecureFault),
+    Secure(#[from] crate::secure::SecureAggregationError),
     /// The worker's certificate is missing or cannot be used.
     #[error("identity {}: {detail}", file.display())]
     Identity {

@@ -7,7 +7,10 @@
 //! Each entry identifies its release by digest. Resending the same bytes after a crash costs nothing, but a
 //! release that is recomputed with new noise is charged again.
 
-use privacy::{Adjacency, Entry, Event, Gate, Journal, JournalError, Ledger, Unit, accountants::report};
+use privacy::{
+    Adjacency, BudgetGate, JournalEntry, JournalError, PrivacyEvent, PrivacyJournal, PrivacyLedger,
+    PrivacyUnit, accountants::report,
+};
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -23,7 +26,7 @@ const SHOWN_DELTA: f64 = 1e-5;
 
 /// Error in reading or charging a privacy ledger.
 #[derive(Debug, thiserror::Error)]
-pub enum LedgerFault {
+pub enum LedgerError {
     /// An I/O operation failed.
     #[error("privacy ledger {}: {error}", path.display())]
     Io {
@@ -50,7 +53,7 @@ pub enum LedgerFault {
 
 /// The privacy cost of one round of a run.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Payment {
+pub struct PrivacyCharge {
     /// Name of the data set whose ledger is charged.
     pub dataset: String,
     /// Run id.
@@ -58,38 +61,38 @@ pub struct Payment {
     /// Round number, starting at 1.
     pub round: u64,
     /// Unit of privacy: a record or a client.
-    pub unit: Unit,
+    pub unit: PrivacyUnit,
     /// Adjacency relation that defines neighbouring data sets.
     pub adjacency: Adjacency,
     /// The mechanism and sampling of the release.
-    pub event: Event,
+    pub event: PrivacyEvent,
     /// All budget limits that apply, from the run file and from the site owner.
-    pub gates: Vec<Gate>,
+    pub gates: Vec<BudgetGate>,
 }
 
 #[derive(Debug)]
 struct LedgerFile {
-    journal: Journal,
+    journal: PrivacyJournal,
     /// Total length in bytes of the complete lines.
     length: u64,
 }
 
 /// The ledgers of one worker.
 #[derive(Debug)]
-pub struct Ledgers {
+pub struct PrivacyLedgers {
     folder: PathBuf,
     by_dataset: BTreeMap<String, LedgerFile>,
 }
 
-impl Ledgers {
+impl PrivacyLedgers {
     /// Loads the ledgers in a state directory. Writing requires the directory's lock
-    /// (`client_state::States`).
+    /// (`client_state::ClientStateStore`).
     ///
     /// # Errors
     /// Fails if a file is unreadable or corrupt.
-    pub fn open(state_dir: &Path) -> Result<Self, LedgerFault> {
+    pub fn open(state_dir: &Path) -> Result<Self, LedgerError> {
         let folder = state_dir.join(FOLDER);
-        let fail = |error| LedgerFault::Io { path: folder.clone(), error };
+        let fail = |error| LedgerError::Io { path: folder.clone(), error };
         let mut by_dataset = BTreeMap::new();
         match fs::read_dir(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -109,19 +112,19 @@ impl Ledgers {
     }
 
     /// Returns all journals, ordered by data set name.
-    pub fn journals(&self) -> impl Iterator<Item = &Journal> {
+    pub fn journals(&self) -> impl Iterator<Item = &PrivacyJournal> {
         self.by_dataset.values().map(|stored| &stored.journal)
     }
 
     /// Returns a data set's journal, if anything was ever charged to it.
-    pub fn journal(&self, dataset: &str) -> Option<&Journal> {
+    pub fn journal(&self, dataset: &str) -> Option<&PrivacyJournal> {
         self.by_dataset.get(dataset).map(|stored| &stored.journal)
     }
 
     /// Returns whether the release with this digest was charged since the last reset.
-    pub(crate) fn is_paid(&self, payment: &Payment, digest: &str) -> bool {
-        let is_same = |entry: &Entry| {
-            matches!(entry, Entry::Released { run, round, digest: Some(known), .. }
+    pub(crate) fn is_charged(&self, payment: &PrivacyCharge, digest: &str) -> bool {
+        let is_same = |entry: &JournalEntry| {
+            matches!(entry, JournalEntry::Released { run, round, digest: Some(known), .. }
                 if *run == payment.run && *round == payment.round && known == digest)
         };
         self.journal(&payment.dataset).is_some_and(|journal| since_reset(journal).iter().any(is_same))
@@ -137,26 +140,26 @@ impl Ledgers {
     ///
     /// # Errors
     /// Fails if the ledgers differ in unit or adjacency, or the entries cannot be written.
-    pub(crate) fn carry_over(&mut self, from: &str, to: &str) -> Result<(), LedgerFault> {
+    pub(crate) fn carry_over(&mut self, from: &str, to: &str) -> Result<(), LedgerError> {
         let Some(source) = self.journal(from) else { return Ok(()) };
         let (unit, adjacency) = (source.ledger().unit(), source.ledger().adjacency());
-        let (mut journal, mut text, length) = self.continued(to, unit, adjacency);
+        let (mut journal, mut text, length) = self.journal_for_append(to, unit, adjacency);
         let mut copied = false;
         for entry in since_reset(source) {
-            let Entry::Released { run, round, event, digest: Some(digest) } = entry else { continue };
+            let JournalEntry::Released { run, round, event, digest: Some(digest) } = entry else { continue };
             // Skip releases from `starling privacy release`, because the owner chose their ledger.
             if from_owner(event) || journal.entries().contains(entry) {
                 continue;
             }
             if (journal.ledger().unit(), journal.ledger().adjacency()) != (unit, adjacency) {
-                return Err(LedgerFault::Refused(format!(
+                return Err(LedgerError::Refused(format!(
                     "earlier runs of a custom model were charged to this worker's ledger `{from}`, whose unit or \
                      adjacency differs from that of `{to}`, so the two cannot be added up; if they concern other \
                      records, the owner runs `starling privacy ledger reset {from} --state-dir DIR --reason TEXT`"
                 )));
             }
-            let line = journal.pay_once(run, *round, event.clone(), digest);
-            text.extend(line.map_err(|error| LedgerFault::Refused(error.to_string()))?);
+            let line = journal.charge_once(run, *round, event.clone(), digest);
+            text.extend(line.map_err(|error| LedgerError::Refused(error.to_string()))?);
             copied = true;
         }
         if copied { self.append(journal, length, &text) } else { Ok(()) }
@@ -164,11 +167,16 @@ impl Ledgers {
 
     /// Returns a copy of a journal to append to, the header to write first if it is new, and the length of
     /// its file.
-    fn continued(&self, dataset: &str, unit: Unit, adjacency: Adjacency) -> (Journal, String, u64) {
+    fn journal_for_append(
+        &self,
+        dataset: &str,
+        unit: PrivacyUnit,
+        adjacency: Adjacency,
+    ) -> (PrivacyJournal, String, u64) {
         if let Some(stored) = self.by_dataset.get(dataset) {
             return (stored.journal.clone(), String::new(), stored.length);
         }
-        let journal = Journal::open(dataset, unit, adjacency);
+        let journal = PrivacyJournal::open(dataset, unit, adjacency);
         let text = journal.export();
         (journal, text, 0)
     }
@@ -176,20 +184,23 @@ impl Ledgers {
     /// Checks that a release fits the budget.
     ///
     /// # Errors
-    /// Returns [`LedgerFault::Refused`] with the release's cost and how many more would fit.
-    pub fn admit(&self, payment: &Payment) -> Result<(), LedgerFault> {
-        let Payment { dataset, unit, adjacency, event, gates, .. } = payment;
+    /// Returns [`LedgerError::Refused`] with the release's cost and how many more would fit.
+    pub fn admit(&self, payment: &PrivacyCharge) -> Result<(), LedgerError> {
+        let PrivacyCharge { dataset, unit, adjacency, event, gates, .. } = payment;
         let journal = self.by_dataset.get(dataset).map(|stored| &stored.journal);
-        let empty = privacy::Ledger::new(*unit, *adjacency);
-        let ledger = journal.map_or(&empty, Journal::ledger);
+        let empty = privacy::PrivacyLedger::new(*unit, *adjacency);
+        let ledger = journal.map_or(&empty, PrivacyJournal::ledger);
         if let Some(journal) = journal.filter(|_| (ledger.unit(), ledger.adjacency()) != (*unit, *adjacency))
         {
-            return Err(LedgerFault::Refused(format!("this worker: {}", journal.other_promise())));
+            return Err(LedgerError::Refused(format!(
+                "this worker: {}",
+                journal.guarantee_mismatch_message()
+            )));
         }
         for gate in gates {
             if let Err(error) = gate.admit(ledger, event) {
                 let spent = describe_spent(dataset, ledger, gate.budget.delta());
-                return Err(LedgerFault::Refused(format!("{spent}, and {error}")));
+                return Err(LedgerError::Refused(format!("{spent}, and {error}")));
             }
         }
         Ok(())
@@ -199,12 +210,12 @@ impl Ledgers {
     ///
     /// # Errors
     /// Fails if the budget is insufficient or the entry cannot be written. The release must then not be sent.
-    pub fn pay(&mut self, payment: &Payment, digest: &str) -> Result<(), LedgerFault> {
-        let Payment { dataset, run, round, unit, adjacency, event, .. } = payment;
-        let (mut journal, mut text, length) = self.continued(dataset, *unit, *adjacency);
+    pub fn charge(&mut self, payment: &PrivacyCharge, digest: &str) -> Result<(), LedgerError> {
+        let PrivacyCharge { dataset, run, round, unit, adjacency, event, .. } = payment;
+        let (mut journal, mut text, length) = self.journal_for_append(dataset, *unit, *adjacency);
         let line = journal
-            .pay_once(run, *round, event.clone(), digest)
-            .map_err(|error| LedgerFault::Refused(error.to_string()))?;
+            .charge_once(run, *round, event.clone(), digest)
+            .map_err(|error| LedgerError::Refused(error.to_string()))?;
         let Some(line) = line else { return Ok(()) };
         self.admit(payment)?;
         text.push_str(&line);
@@ -215,7 +226,7 @@ impl Ledgers {
     ///
     /// # Errors
     /// Fails if the entry cannot be written, in which case nothing changes.
-    pub fn reset(&mut self, dataset: &str, reason: &str) -> Result<Option<&Journal>, LedgerFault> {
+    pub fn reset(&mut self, dataset: &str, reason: &str) -> Result<Option<&PrivacyJournal>, LedgerError> {
         let Some(stored) = self.by_dataset.get(dataset) else { return Ok(None) };
         let mut journal = stored.journal.clone();
         let length = stored.length;
@@ -225,7 +236,7 @@ impl Ledgers {
     }
 
     /// Appends after the last complete line, truncating any partial line left by a crash.
-    fn append(&mut self, journal: Journal, length: u64, text: &str) -> Result<(), LedgerFault> {
+    fn append(&mut self, journal: PrivacyJournal, length: u64, text: &str) -> Result<(), LedgerError> {
         let dataset = journal.dataset().to_owned();
         let path = self.folder.join(format!("{dataset}.{ENDING}"));
         let write = || {
@@ -241,75 +252,103 @@ impl Ledgers {
             }
             Ok(())
         };
-        write().map_err(|error| LedgerFault::Io { path: path.clone(), error })?;
+        write().map_err(|error| LedgerError::Io { path: path.clone(), error })?;
         self.by_dataset.insert(dataset, LedgerFile { journal, length: length + text.len() as u64 });
         Ok(())
     }
 }
 
 /// Describes a ledger's spending at `delta`, as `starling privacy ledger show` computes and prints it.
-pub(crate) fn describe_spent(dataset: &str, ledger: &Ledger, delta: f64) -> String {
+pub(crate) fn describe_spent(dataset: &str, ledger: &PrivacyLedger, delta: f64) -> String {
     let at = |delta: f64| format!("ε = {:.6} at δ = {delta:e}", report::epsilon(ledger, delta, 1).epsilon);
     let is_shown = delta == SHOWN_DELTA || ledger.events().is_empty();
     let shown = if is_shown { String::new() } else { format!(" ({})", at(SHOWN_DELTA)) };
     format!("this worker's ledger of `{dataset}` holds {}{shown}", at(delta))
 }
 
-fn since_reset(journal: &Journal) -> &[Entry] {
-    journal.entries().rsplit(|entry| matches!(entry, Entry::Reset { .. })).next().unwrap_or_default()
+fn since_reset(journal: &PrivacyJournal) -> &[JournalEntry] {
+    journal.entries().rsplit(|entry| matches!(entry, JournalEntry::Reset { .. })).next().unwrap_or_default()
 }
 
 /// Returns whether an event is of the kind that only `starling privacy release` records.
-fn from_owner(event: &Event) -> bool {
+fn from_owner(event: &PrivacyEvent) -> bool {
     matches!(event.mechanism, privacy::Mechanism::DiscreteGaussian { .. })
 }
 
 /// Reads a ledger file. Returns `None` if even its first line is incomplete, which means that nothing was
 /// charged.
-fn read(path: &Path) -> Result<Option<LedgerFile>, LedgerFault> {
-    let text = fs::read_to_string(path).map_err(|error| LedgerFault::Io { path: path.to_owned(), error })?;
+fn read(path: &Path) -> Result<Option<LedgerFile>, LedgerError> {
+    let text = fs::read_to_string(path).map_err(|error| LedgerError::Io { path: path.to_owned(), error })?;
     let Some(end) = text.rfind('\n') else { return Ok(None) };
-    let journal =
-        Journal::parse(&text).map_err(|error| LedgerFault::Damaged { path: path.to_owned(), error })?;
+    let journal = PrivacyJournal::parse(&text)
+        .map_err(|error| LedgerError::Damaged { path: path.to_owned(), error })?;
     Ok(Some(LedgerFile { journal, length: end as u64 + 1 }))
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LedgerError`")]
+pub use self::LedgerError as LedgerFault;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyCharge`")]
+pub type Payment = PrivacyCharge;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyLedgers`")]
+pub type Ledgers = PrivacyLedgers;
+
+impl PrivacyLedgers {
+    #[doc(hidden)]
+    #[deprecated(note = "use `charge`")]
+    pub fn pay(&mut self, payment: &PrivacyCharge, digest: &str) -> Result<(), LedgerError> {
+        Self::charge(self, payment, digest)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use privacy::{Budget, Mechanism, NoiseMultiplier, Rule, Sampling, accountants::filter::Measure};
+    use privacy::{
+        CompositionRule, Mechanism, NoiseMultiplier, PrivacyBudget, Sampling,
+        accountants::filter::CostMeasure,
+    };
     use std::num::NonZeroU64;
 
-    fn payment(round: u64, epsilon: f64) -> Payment {
-        let budget = Budget::new(epsilon, 1e-5).unwrap();
-        Payment {
+    fn payment(round: u64, epsilon: f64) -> PrivacyCharge {
+        let budget = PrivacyBudget::new(epsilon, 1e-5).unwrap();
+        PrivacyCharge {
             dataset: "digits".into(),
             run: "r-1".into(),
             round,
-            unit: Unit::Record,
+            unit: PrivacyUnit::Record,
             adjacency: Adjacency::ZeroOut,
-            event: Event {
+            event: PrivacyEvent {
                 mechanism: Mechanism::Gaussian { noise_multiplier: NoiseMultiplier::new(5.0).unwrap() },
                 sampling: Sampling::Everyone,
                 count: NonZeroU64::new(2).unwrap(),
             },
-            gates: vec![Gate { budget, rule: Rule::Filter { measure: Measure::of(budget).unwrap() } }],
+            gates: vec![BudgetGate {
+                budget,
+                rule: CompositionRule::Filter { measure: CostMeasure::from_budget(budget).unwrap() },
+            }],
         }
     }
 
-    fn lines(ledgers: &Ledgers) -> usize {
+    fn lines(ledgers: &PrivacyLedgers) -> usize {
         ledgers.journals().map(|journal| journal.entries().len() - 1).sum()
     }
 
     #[test]
     fn the_same_bytes_are_paid_for_once_and_others_again() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ledgers = Ledgers::open(dir.path()).unwrap();
+        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
         assert_eq!(lines(&ledgers), 0);
         for (round, digest, want) in [(1, "a", 1), (1, "a", 1), (2, "b", 2), (1, "c", 3)] {
-            ledgers.pay(&payment(round, 50.0), digest).unwrap();
+            ledgers.charge(&payment(round, 50.0), digest).unwrap();
             assert_eq!(lines(&ledgers), want);
-            ledgers = Ledgers::open(dir.path()).unwrap();
+            ledgers = PrivacyLedgers::open(dir.path()).unwrap();
             assert_eq!(lines(&ledgers), want, "it is on disk");
         }
     }
@@ -317,10 +356,10 @@ mod tests {
     #[test]
     fn a_budget_ends_it_until_somebody_says_otherwise() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ledgers = Ledgers::open(dir.path()).unwrap();
+        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
         let mut paid = 0;
         let refused = loop {
-            match ledgers.pay(&payment(paid + 1, 2.0), &paid.to_string()) {
+            match ledgers.charge(&payment(paid + 1, 2.0), &paid.to_string()) {
                 Ok(()) => paid += 1,
                 Err(error) => break error.to_string(),
             }
@@ -329,50 +368,50 @@ mod tests {
         assert!(refused.contains("`digits` holds ε = 1.") && refused.contains("above"), "{refused}");
         assert!(ledgers.admit(&payment(99, 2.0)).is_err() && ledgers.admit(&payment(99, 3.0)).is_ok());
         // An upload that was already charged may be resent.
-        ledgers.pay(&payment(paid, 2.0), &(paid - 1).to_string()).unwrap();
+        ledgers.charge(&payment(paid, 2.0), &(paid - 1).to_string()).unwrap();
         assert_eq!(ledgers.reset("digits", "new records").unwrap().unwrap().resets(), 1);
         assert!(ledgers.reset("mnist", "x").unwrap().is_none());
-        let mut ledgers = Ledgers::open(dir.path()).unwrap();
-        ledgers.pay(&payment(1, 2.0), "0").unwrap();
+        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
+        ledgers.charge(&payment(1, 2.0), "0").unwrap();
         assert_eq!(lines(&ledgers) as u64, paid + 2);
-        let other = Payment { adjacency: Adjacency::ReplaceOne, ..payment(2, 2.0) };
+        let other = PrivacyCharge { adjacency: Adjacency::ReplaceOne, ..payment(2, 2.0) };
         assert!(ledgers.admit(&other).unwrap_err().to_string().contains("cannot be added up"));
     }
 
     #[test]
     fn half_a_line_paid_for_nothing_and_a_changed_one_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ledgers = Ledgers::open(dir.path()).unwrap();
-        ledgers.pay(&payment(1, 50.0), "a").unwrap();
+        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
+        ledgers.charge(&payment(1, 50.0), "a").unwrap();
         let path = dir.path().join("ledger/digits.jsonl");
         let whole = fs::read(&path).unwrap();
-        ledgers.pay(&payment(2, 50.0), "b").unwrap();
+        ledgers.charge(&payment(2, 50.0), "b").unwrap();
         let two = fs::read(&path).unwrap();
         for cut in [whole.len(), whole.len() + 1, two.len() - 1] {
             fs::write(&path, &two[..cut]).unwrap();
-            let mut ledgers = Ledgers::open(dir.path()).unwrap();
+            let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
             assert_eq!(lines(&ledgers), 1, "{cut}");
-            ledgers.pay(&payment(2, 50.0), "b").unwrap();
+            ledgers.charge(&payment(2, 50.0), "b").unwrap();
             assert_eq!(fs::read(&path).unwrap(), two);
         }
         fs::write(&path, &two[..20]).unwrap();
-        let mut ledgers = Ledgers::open(dir.path()).unwrap();
-        ledgers.pay(&payment(1, 50.0), "a").unwrap();
+        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
+        ledgers.charge(&payment(1, 50.0), "a").unwrap();
         assert_eq!(fs::read(&path).unwrap(), whole);
         fs::write(&path, String::from_utf8(two).unwrap().replace("5.0", "-5.0")).unwrap();
-        let error = Ledgers::open(dir.path()).unwrap_err().to_string();
+        let error = PrivacyLedgers::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("digits.jsonl is damaged") && error.contains("put the right file"), "{error}");
     }
 
     #[test]
     fn what_the_disk_does_not_take_is_not_paid() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ledgers = Ledgers::open(dir.path()).unwrap();
+        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
         fs::write(dir.path().join("ledger"), "in the way").unwrap();
-        assert!(matches!(ledgers.pay(&payment(1, 50.0), "a"), Err(LedgerFault::Io { .. })));
+        assert!(matches!(ledgers.charge(&payment(1, 50.0), "a"), Err(LedgerError::Io { .. })));
         assert_eq!(lines(&ledgers), 0);
         fs::remove_file(dir.path().join("ledger")).unwrap();
-        ledgers.pay(&payment(1, 50.0), "a").unwrap();
+        ledgers.charge(&payment(1, 50.0), "a").unwrap();
         assert_eq!(lines(&ledgers), 1);
     }
 }

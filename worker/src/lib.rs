@@ -18,30 +18,42 @@ pub mod budget;
 pub mod client_state;
 pub mod config;
 pub mod consent;
+pub mod custom_algorithms;
 pub mod disclosures;
 pub mod driver;
 mod error;
-mod first_weights;
+mod initial_weights;
 pub mod ledger;
 pub mod memory;
 pub mod message;
+#[cfg(test)]
+mod mock_coordinator;
 pub mod peer;
 pub mod policy;
 pub mod provider;
-pub mod rules;
 pub mod secure;
 pub mod session;
-mod site;
-#[cfg(test)]
-mod testing;
+mod site_settings;
 mod trainers;
 pub mod transfer;
 
 pub use algorithms::evaluation;
-pub use config::{Config, ConfigError, Share};
+pub use config::{Config, ConfigError, DataShard};
 pub use driver::{run, run_on, run_with_engine, run_with_model};
 pub use error::WorkerError;
-pub use trainers::{Parent, Trainers};
+pub use trainers::{ParentProcess, Trainers};
 pub use training::{Train, objective};
 // Re-exported under their former paths, for compatibility.
 pub use {data, engine, training as trainer};
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `custom_algorithms`")]
+pub use self::custom_algorithms as rules;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use config::Share;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use trainers::Parent;

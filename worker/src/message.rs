@@ -3,10 +3,10 @@
 //! A message of an unknown kind is ignored, because a newer coordinator may send it. An assignment that
 //! cannot be parsed is declined with the reason, so that the round does not wait for its deadline.
 
-use crate::client_state::Pending;
+use crate::client_state::PendingUpload;
 use algorithms::{
     Vector, Vectors,
-    evaluation::{Cell, ConfidenceBin, Details, ScorePart},
+    evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin},
 };
 use privacy::ClipNorm;
 use proto::{
@@ -17,7 +17,7 @@ use proto::{
     v1::{self, DeclineReason, ErrorCode, coordinator_message::Body},
 };
 use std::{sync::Arc, time::Duration};
-use training::{Judged, Measured, Scores, TrainError};
+use training::{EvaluationResult, EvaluationScores, TrainError, WorkerEvaluation};
 
 /// Maps a training error to a decline reason. Returns `None` for a cancellation, which is not reported.
 pub fn decline_reason(error: &TrainError) -> Option<DeclineReason> {
@@ -31,7 +31,7 @@ pub fn decline_reason(error: &TrainError) -> Option<DeclineReason> {
 
 /// A validated message from the coordinator.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Command {
+pub enum CoordinatorCommand {
     /// The worker is accepted.
     Welcome {
         /// Protocol version for the rest of the session.
@@ -55,9 +55,9 @@ pub enum Command {
     /// Train one round.
     Assign(Box<Assignment>),
     /// Evaluate a model on held-out data.
-    Evaluate(Box<Evaluation>),
+    Evaluate(Box<EvaluationAssignment>),
     /// Send the run's initial weights or a description of the data.
-    Open(Box<Opening>),
+    Open(Box<RunSetupRequest>),
     /// A round was committed.
     Closed {
         /// Run id.
@@ -130,7 +130,7 @@ pub enum SecureStep {
 
 /// A reference to a vector that can be downloaded.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Wanted {
+pub struct RemoteVector {
     /// Name of the vector in the server's state.
     pub name: String,
     /// Digest of its content.
@@ -153,7 +153,7 @@ pub struct Assignment {
     /// Last round of the run in which this worker's update was aggregated.
     pub committed: Option<u64>,
     /// The model and the algorithm's other vectors.
-    pub vectors: Vec<Wanted>,
+    pub vectors: Vec<RemoteVector>,
     /// Joint clipping norm of the upload, in runs where the coordinator adds the noise.
     pub clip_norm: Option<ClipNorm>,
     /// Whether all workers must discard their client state for this run and start from an empty one.
@@ -181,7 +181,7 @@ impl Assignment {
         for vector in &self.vectors {
             text.push_str(&["\n", &vector.name, " ", &vector.digest.to_string()].concat());
         }
-        Digest::of(text.as_bytes())
+        Digest::hash(text.as_bytes())
     }
 
     /// Returns whether `other` requests the same work. The remaining time and the last committed round may
@@ -193,7 +193,7 @@ impl Assignment {
 
 /// A request to evaluate a committed model.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Evaluation {
+pub struct EvaluationAssignment {
     /// Run id.
     pub run: RunId,
     /// The committed round.
@@ -201,16 +201,16 @@ pub struct Evaluation {
     /// Run specification, which names the model and the data.
     pub spec: Arc<RunSpec>,
     /// The model to evaluate.
-    pub model: Wanted,
+    pub model: RemoteVector,
     /// A compressed form from which the algorithm can reconstruct the model, if there is one.
-    pub packed: Option<Wanted>,
+    pub packed: Option<RemoteVector>,
     /// The model's buffers, such as BatchNorm statistics, if it has any.
-    pub buffers: Option<Wanted>,
+    pub buffers: Option<RemoteVector>,
 }
 
 /// A request before a run's first round, for its initial weights or a description of the data.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Opening {
+pub struct RunSetupRequest {
     /// Run id.
     pub run: RunId,
     /// Run specification, which names the model and the data.
@@ -226,18 +226,18 @@ pub struct MessageError {
 }
 
 /// Parses a coordinator message. Returns `None` if this version does not know its kind.
-pub fn read(message: v1::CoordinatorMessage) -> Result<Option<Command>, MessageError> {
+pub fn read(message: v1::CoordinatorMessage) -> Result<Option<CoordinatorCommand>, MessageError> {
     let Some(body) = message.body else { return Ok(None) };
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let command = match body {
-        Body::Welcome(m) => Command::Welcome {
+        Body::Welcome(m) => CoordinatorCommand::Welcome {
             version: m.protocol_version,
             heartbeat: millis(m.heartbeat_ms),
             silence: millis(m.silence_ms),
         },
-        Body::Refusal(m) => Command::Refusal { code: m.code(), detail: m.detail },
-        Body::Heartbeat(_) => Command::Heartbeat,
-        Body::Offer(m) => Command::Offer(Box::new(RunOffer {
+        Body::Refusal(m) => CoordinatorCommand::Refusal { code: m.code(), detail: m.detail },
+        Body::Heartbeat(_) => CoordinatorCommand::Heartbeat,
+        Body::Offer(m) => CoordinatorCommand::Offer(Box::new(RunOffer {
             run: run("offer", &m.run)?,
             spec: RunSpec::from_json(&m.spec).map_err(|error| error.to_string()),
             signature: m.signature,
@@ -248,18 +248,20 @@ pub fn read(message: v1::CoordinatorMessage) -> Result<Option<Command>, MessageE
         Body::Model(m) => {
             let run = run("request for a model", &m.run)?;
             match RunSpec::from_json(&m.spec) {
-                Ok(spec) => Command::Open(Box::new(Opening { run, spec: Arc::new(spec) })),
-                Err(error) => Command::Unusable { run, round: 0, detail: error.to_string() },
+                Ok(spec) => CoordinatorCommand::Open(Box::new(RunSetupRequest { run, spec: Arc::new(spec) })),
+                Err(error) => CoordinatorCommand::Unusable { run, round: 0, detail: error.to_string() },
             }
         }
-        Body::Closed(m) => {
-            Command::Closed { run: run("round closure", &m.run)?, round: m.round, included: m.included }
-        }
+        Body::Closed(m) => CoordinatorCommand::Closed {
+            run: run("round closure", &m.run)?,
+            round: m.round,
+            included: m.included,
+        },
         Body::Abandon(m) => {
             let reason = m.reason();
-            Command::Abandon { run: run("abandon", &m.run)?, round: m.round, reason }
+            CoordinatorCommand::Abandon { run: run("abandon", &m.run)?, round: m.round, reason }
         }
-        Body::Notice(m) => Command::Notice(m.text),
+        Body::Notice(m) => CoordinatorCommand::Notice(m.text),
         Body::Introduce(m) => secure_step(&m.run, 0, SecureStep::Introduce)?,
         Body::Mask(m) => secure_step(&m.run.clone(), m.round, SecureStep::Mask(m))?,
         Body::Close(m) => secure_step(&m.run.clone(), m.round, SecureStep::Close(m))?,
@@ -272,17 +274,21 @@ fn run(what: &'static str, text: &str) -> Result<RunId, MessageError> {
     text.parse::<RunId>().map_err(|error| MessageError { what, problem: error.to_string() })
 }
 
-fn secure_step(name: &str, round: u64, step: SecureStep) -> Result<Command, MessageError> {
-    Ok(Command::Secure(SecureRequest { run: run("step of secure aggregation", name)?, round, step }))
+fn secure_step(name: &str, round: u64, step: SecureStep) -> Result<CoordinatorCommand, MessageError> {
+    Ok(CoordinatorCommand::Secure(SecureRequest {
+        run: run("step of secure aggregation", name)?,
+        round,
+        step,
+    }))
 }
 
-fn wanted(vector: &v1::VectorRef) -> Result<Wanted, String> {
+fn parse_vector_ref(vector: &v1::VectorRef) -> Result<RemoteVector, String> {
     let digest =
         Digest::from_bytes(&vector.digest).map_err(|error| format!("vector `{}`: {error}", vector.name))?;
-    Ok(Wanted { name: vector.name.clone(), digest, length: vector.length })
+    Ok(RemoteVector { name: vector.name.clone(), digest, length: vector.length })
 }
 
-fn assignment(m: &v1::Assignment) -> Result<Command, MessageError> {
+fn assignment(m: &v1::Assignment) -> Result<CoordinatorCommand, MessageError> {
     let run = run("assignment", &m.run)?;
     let parts = || -> Result<Assignment, String> {
         let spec = RunSpec::from_json(&m.spec).map_err(|error| error.to_string())?;
@@ -294,14 +300,18 @@ fn assignment(m: &v1::Assignment) -> Result<Command, MessageError> {
             let text = "a clipping norm belongs to a run whose coordinator adds noise, and only there";
             return Err(text.to_owned());
         }
-        let task = spec.secure.map(|_| secure::task(m)).transpose().map_err(|error| error.to_string())?;
+        let task = spec
+            .secure
+            .map(|_| secure::assignment_digest(m))
+            .transpose()
+            .map_err(|error| error.to_string())?;
         Ok(Assignment {
             run: run.clone(),
             round: m.round,
             spec: Arc::new(spec),
             lr: m.lr,
             committed: m.committed,
-            vectors: m.vectors.iter().map(wanted).collect::<Result<_, _>>()?,
+            vectors: m.vectors.iter().map(parse_vector_ref).collect::<Result<_, _>>()?,
             clip_norm,
             begins_anew: m.begins_anew,
             remaining: Duration::from_millis(m.remaining_ms),
@@ -309,30 +319,41 @@ fn assignment(m: &v1::Assignment) -> Result<Command, MessageError> {
         })
     };
     Ok(match parts() {
-        Ok(assignment) => Command::Assign(Box::new(assignment)),
-        Err(detail) => Command::Unusable { run, round: m.round, detail },
+        Ok(assignment) => CoordinatorCommand::Assign(Box::new(assignment)),
+        Err(detail) => CoordinatorCommand::Unusable { run, round: m.round, detail },
     })
 }
 
-fn evaluation(m: &v1::EvaluationRequest) -> Result<Command, MessageError> {
+fn evaluation(m: &v1::EvaluationRequest) -> Result<CoordinatorCommand, MessageError> {
     let run = run("evaluation request", &m.run)?;
-    let parts = || -> Result<Evaluation, String> {
+    let parts = || -> Result<EvaluationAssignment, String> {
         let spec = RunSpec::from_json(&m.spec).map_err(|error| error.to_string())?;
-        let model = wanted(m.model.as_ref().ok_or("no model, expected a vector")?)?;
-        let packed = m.packed.as_ref().map(wanted).transpose()?;
-        let buffers = m.buffers.as_ref().map(wanted).transpose()?;
-        Ok(Evaluation { run: run.clone(), round: m.round, spec: Arc::new(spec), model, packed, buffers })
+        let model = parse_vector_ref(m.model.as_ref().ok_or("no model, expected a vector")?)?;
+        let packed = m.packed.as_ref().map(parse_vector_ref).transpose()?;
+        let buffers = m.buffers.as_ref().map(parse_vector_ref).transpose()?;
+        Ok(EvaluationAssignment {
+            run: run.clone(),
+            round: m.round,
+            spec: Arc::new(spec),
+            model,
+            packed,
+            buffers,
+        })
     };
     parts()
-        .map(|evaluation| Command::Evaluate(Box::new(evaluation)))
+        .map(|evaluation| CoordinatorCommand::Evaluate(Box::new(evaluation)))
         .map_err(|problem| MessageError { what: "evaluation request", problem })
 }
 
 /// Builds the protobuf report of an evaluation. `by_name` allows it to be shown under the worker's name.
-pub fn report(run: &RunId, round: u64, judged: Judged, by_name: bool) -> v1::EvaluationReport {
-    let Judged { shared: Measured { scores: shared, metrics }, personal, details } = judged;
-    let Details { confusion, parts, scores: ranked } = details.unwrap_or_default();
-    let cell = |Cell { label, prediction, count }: Cell| v1::ConfusionCell { label, prediction, count };
+pub fn report(run: &RunId, round: u64, judged: WorkerEvaluation, by_name: bool) -> v1::EvaluationReport {
+    let WorkerEvaluation { shared: EvaluationResult { scores: shared, metrics }, personal, details } = judged;
+    let EvaluationDetails { confusion, parts, scores: ranked } = details.unwrap_or_default();
+    let cell = |ConfusionCell { label, prediction, count }: ConfusionCell| v1::ConfusionCell {
+        label,
+        prediction,
+        count,
+    };
     let part = |sums: ConfidenceBin| v1::CalibrationPart {
         part: sums.part,
         count: sums.count,
@@ -341,13 +362,13 @@ pub fn report(run: &RunId, round: u64, judged: Judged, by_name: bool) -> v1::Eva
         spread: sums.spread,
         spread_squares: sums.spread_squares,
     };
-    let score = |ScorePart { class, part, positive, negative }: ScorePart| v1::ScorePart {
+    let score = |ScoreBin { class, part, positive, negative }: ScoreBin| v1::ScorePart {
         class,
         part,
         positive,
         negative,
     };
-    let scores = |Scores { predictions, correct, loss_sum }: Scores| v1::PersonalScores {
+    let scores = |EvaluationScores { predictions, correct, loss_sum }: EvaluationScores| v1::PersonalScores {
         predictions,
         correct,
         loss_sum,
@@ -371,7 +392,7 @@ pub fn report(run: &RunId, round: u64, judged: Judged, by_name: bool) -> v1::Eva
 pub fn upload_header(
     run: &RunId,
     worker: &WorkerName,
-    pending: &Pending,
+    pending: &PendingUpload,
     element: v1::ElementType,
 ) -> v1::UploadHeader {
     v1::UploadHeader {
@@ -402,7 +423,7 @@ pub fn vector_shapes(vectors: &Vectors, element: v1::ElementType) -> Vec<v1::Vec
 
 /// A message to the coordinator.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Say {
+pub enum OutgoingMessage {
     /// The first message of a session.
     Hello,
     /// A heartbeat from the worker.
@@ -424,6 +445,28 @@ pub enum Say {
         detail: String,
     },
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CoordinatorCommand`")]
+pub use self::CoordinatorCommand as Command;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RemoteVector`")]
+pub type Wanted = RemoteVector;
+
+#[doc(hidden)]
+#[deprecated(note = "use `EvaluationAssignment`")]
+pub type Evaluation = EvaluationAssignment;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunSetupRequest`")]
+pub type Opening = RunSetupRequest;
+
+#[doc(hidden)]
+#[deprecated(note = "use `OutgoingMessage`")]
+pub use self::OutgoingMessage as Say;
 
 #[cfg(test)]
 mod tests {
@@ -451,7 +494,9 @@ mod tests {
 
     #[test]
     fn an_assignment_is_read_and_its_basis_ignores_time() {
-        let Ok(Some(Command::Assign(a))) = read(wire(SPEC, vec![7; 32])) else { panic!("not read") };
+        let Ok(Some(CoordinatorCommand::Assign(a))) = read(wire(SPEC, vec![7; 32])) else {
+            panic!("not read")
+        };
         assert_eq!((a.round, a.committed, a.vectors.len()), (4, Some(2), 1));
         let later = Assignment { remaining: Duration::ZERO, committed: None, ..(*a).clone() };
         assert!(a.same_work(&later));
@@ -461,7 +506,7 @@ mod tests {
     #[test]
     fn what_cannot_be_understood_is_declined_or_named() {
         for message in [wire("{}", vec![7; 32]), wire(SPEC, vec![7; 31]), wire("nonsense", vec![7; 32])] {
-            let Ok(Some(Command::Unusable { run, round: 4, detail })) = read(message) else {
+            let Ok(Some(CoordinatorCommand::Unusable { run, round: 4, detail })) = read(message) else {
                 panic!("not refused")
             };
             assert_eq!(run.as_str(), "r-1");

@@ -13,7 +13,7 @@ const UNNAMED_LEDGER: &str = "model";
 /// The site owner's limits on runs. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Policy {
+pub struct SitePolicy {
     /// Runs that the worker takes part in: `all` (the default), or `approved` to require the owner's
     /// approval.
     pub runs: AllowedRuns,
@@ -40,7 +40,7 @@ pub struct Policy {
     pub models: BTreeMap<String, ModelPolicy>,
 }
 
-impl Default for Policy {
+impl Default for SitePolicy {
     fn default() -> Self {
         Self {
             runs: AllowedRuns::All,
@@ -54,7 +54,7 @@ impl Default for Policy {
     }
 }
 
-impl Policy {
+impl SitePolicy {
     /// Returns the limits of the custom model that serves runs which request `name`.
     pub fn model(&self, name: &str) -> Option<&ModelPolicy> {
         self.models.get(name).or_else(|| self.models.get(ANY_MODEL))

@@ -1,8 +1,8 @@
 //! `starling bench aggregate`: arguments and output of the aggregation benchmark.
 
-use crate::{exit::Failure, output};
+use crate::{exit::CommandError, output};
 use benchmarks::{
-    Size,
+    ModelSize,
     aggregate::{self, AggregateOptions, AggregateReport},
 };
 use serde_json::json;
@@ -13,13 +13,13 @@ use serde_json::json;
 /// pass_seconds (median time of the plain pass), ratio, fold_gigabytes_per_second (at 20 bytes per
 /// parameter).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchAggregateArgs {
     /// Number of updates per round
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=40))]
     updates: u16,
     /// Parameters per update; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "25M")]
-    parameters: Size,
+    parameters: ModelSize,
     /// Number of repetitions
     #[arg(long, value_name = "N", default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..=100))]
     repeats: u16,
@@ -28,14 +28,14 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchAggregateArgs {
     fn options(&self) -> AggregateOptions {
         AggregateOptions { updates: self.updates, parameters: self.parameters, repeats: self.repeats }
     }
 }
 
 /// Runs the benchmark and prints the results.
-pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) fn measure(args: &BenchAggregateArgs) -> Result<(), CommandError> {
     let AggregateReport { fold, pass, rate } = aggregate::measure(&args.options())?;
     let size = args.parameters.get();
     if args.json {

@@ -1,15 +1,15 @@
 //! Runs the coordinator, workers and relays of a benchmark as child processes of this binary.
 
 use crate::{
-    client::Operator,
-    exit::Failure,
+    client::OperatorConnection,
+    exit::CommandError,
     fleet::{Fleet, FleetPlan, read_address},
-    life, loopback,
-    process::Process,
-    run::{self, Logged, RunNotice},
+    lifecycle, loopback,
+    process::ChildProcess,
+    run::{self, LoggedEvent, RunNotice},
 };
 use benchmarks::{BenchmarkError, Cluster, ClusterPlan};
-use proto::event::{Metrics, RunEvent};
+use proto::event::{RoundMetrics, RunEvent};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -17,19 +17,19 @@ use std::path::PathBuf;
 pub(super) struct LocalCluster {
     plan: FleetPlan,
     fleet: Fleet,
-    relays: Vec<Process>,
-    operator: Option<Operator>,
+    relays: Vec<ChildProcess>,
+    operator: Option<OperatorConnection>,
 }
 
 impl Cluster for LocalCluster {
     fn raise_file_limit() -> u64 {
-        life::raise_file_limit()
+        lifecycle::raise_file_limit()
     }
 
     async fn interruptible<T>(
         work: impl Future<Output = Result<T, BenchmarkError>>,
     ) -> Result<T, BenchmarkError> {
-        Ok(life::interruptible(async { Ok(work.await?) }).await?)
+        Ok(lifecycle::interruptible(async { Ok(work.await?) }).await?)
     }
 
     async fn start(plan: &ClusterPlan) -> Result<Self, BenchmarkError> {
@@ -60,28 +60,28 @@ impl Cluster for LocalCluster {
     async fn connected_workers(&mut self) -> Result<usize, BenchmarkError> {
         let operator = match &mut self.operator {
             Some(operator) => operator,
-            None => self.operator.insert(Operator::connect(self.fleet.target()).await?),
+            None => self.operator.insert(OperatorConnection::connect(self.fleet.target()).await?),
         };
         Ok(operator.workers().await?.iter().filter(|worker| worker.connected).count())
     }
 
     async fn submit(&self, spec: String) -> Result<String, BenchmarkError> {
-        Ok(Operator::connect(self.fleet.target()).await?.submit(spec).await?.id)
+        Ok(OperatorConnection::connect(self.fleet.target()).await?.submit(spec).await?.id)
     }
 
     async fn follow(
         &mut self,
         run: &str,
-        mut on_round: impl FnMut(&Metrics) -> Result<(), BenchmarkError>,
+        mut on_round: impl FnMut(&RoundMetrics) -> Result<(), BenchmarkError>,
     ) -> Result<(), BenchmarkError> {
         let each = |notice: RunNotice<'_>| match notice {
-            RunNotice::Event(Logged { event: Some(RunEvent::RoundMetrics { metrics }), .. }) => {
+            RunNotice::Event(LoggedEvent { event: Some(RunEvent::RoundMetrics { metrics }), .. }) => {
                 Ok(on_round(metrics)?)
             }
             _ => Ok(()),
         };
         let ended = self.fleet.follow(run, each).await?;
-        Ok(run::verdict(run, &ended)?)
+        Ok(run::run_outcome(run, &ended)?)
     }
 
     async fn stop(self) -> Result<(), BenchmarkError> {
@@ -104,7 +104,11 @@ struct RelayFile<'a> {
     data_dir: PathBuf,
 }
 
-async fn start_relay(plan: &FleetPlan, name: &str, above: &str) -> Result<(Process, String), Failure> {
+async fn start_relay(
+    plan: &FleetPlan,
+    name: &str,
+    above: &str,
+) -> Result<(ChildProcess, String), CommandError> {
     let address = plan.folder.join(format!("{name}.address"));
     let file = RelayFile {
         name,
@@ -113,11 +117,11 @@ async fn start_relay(plan: &FleetPlan, name: &str, above: &str) -> Result<(Proce
         plaintext: true,
         data_dir: plan.folder.join(name),
     };
-    let more = ["--address-file", loopback::text_of(&address)?];
+    let more = ["--address-file", loopback::path_to_str(&address)?];
     let mut relay = loopback::start(&plan.folder, "relay", name, &file, &more, None)?;
     let address = tokio::select! {
         biased;
-        dead = relay.died() => return Err(dead),
+        dead = relay.wait_for_crash() => return Err(dead),
         address = read_address(&address) => address?,
     };
     Ok((relay, address))

@@ -1,10 +1,10 @@
 //! `starling bench connections`: arguments and output of the benchmark with many connected workers.
 
 use super::cluster::LocalCluster;
-use crate::{exit::Failure, output, process, table};
+use crate::{exit::CommandError, output, process, table};
 use benchmarks::{
-    connections::{self, ConnectionOptions, Measured},
-    small_size,
+    connections::{self, ConnectionOptions, ConnectionReport},
+    parse_small_size,
 };
 use proto::limits;
 use serde_json::json;
@@ -19,12 +19,12 @@ use serde_json::json;
 /// when each worker has a second connection for vectors), peak_bytes, open_files, available_bytes (the
 /// machine's available memory).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchConnectionsArgs {
     /// Number of workers
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     workers: u32,
     /// Number of model parameters; accepts the suffixes k and M
-    #[arg(long, value_name = "P", default_value_t = 1000, value_parser = small_size::<1>)]
+    #[arg(long, value_name = "P", default_value_t = 1000, value_parser = parse_small_size::<1>)]
     parameters: u32,
     /// Number of rounds, each with all workers
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -40,7 +40,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchConnectionsArgs {
     fn options(&self) -> ConnectionOptions {
         ConnectionOptions {
             workers: self.workers,
@@ -53,11 +53,11 @@ impl Args {
 }
 
 /// Runs the benchmark and prints the results.
-pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) async fn measure(args: &BenchConnectionsArgs) -> Result<(), CommandError> {
     print(args, &Box::pin(connections::measure::<LocalCluster>(&args.options())).await?)
 }
 
-fn print(args: &Args, measured: &Measured) -> Result<(), Failure> {
+fn print(args: &BenchConnectionsArgs, measured: &ConnectionReport) -> Result<(), CommandError> {
     let workers = f64::from(args.workers);
     let each = |bytes: u64| (bytes.saturating_sub(measured.base)) as f64 / workers;
     let heartbeats = workers * measured.idle_seconds / limits::HEARTBEAT.as_secs_f64();
@@ -70,7 +70,7 @@ fn print(args: &Args, measured: &Measured) -> Result<(), Failure> {
             "workers": args.workers, "tls": args.tls, "connect_seconds": measured.connect,
             "base_bytes": measured.base, "idle_bytes_per_worker": idle, "heartbeats": heartbeats,
             "cpu_seconds_per_1000_heartbeats": per_thousand, "parameters": args.parameters,
-            "rounds": measured.rounds.counted().len(), "round_seconds_median": median, "round_seconds_max": max,
+            "rounds": measured.rounds.measured_rounds().len(), "round_seconds_median": median, "round_seconds_max": max,
             "round_cpu_seconds": measured.rounds.cpu(), "after_bytes_per_worker": after,
             "peak_bytes": measured.peak, "open_files": measured.files,
             "available_bytes": process::available_memory(),

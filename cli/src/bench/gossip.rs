@@ -1,13 +1,13 @@
 //! `starling bench gossip`: arguments and output of the benchmark with real peers.
 
 use crate::{
-    exit::Failure,
-    life, output,
+    exit::CommandError,
+    lifecycle, output,
     peer::fleet::{PeersPlan, metrics, name},
     process, table,
 };
 use benchmarks::{
-    Size,
+    ModelSize,
     gossip::{self, GossipOptions, PeerMeasurements},
 };
 use std::path::Path;
@@ -18,13 +18,13 @@ use std::path::Path;
 /// seconds_min, seconds_max, bytes_sent (median per round, by the first peer), bytes_expected (from the
 /// topology report), cpu_seconds (per round, all peers), peak_bytes (of the largest peer).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchGossipArgs {
     /// Number of peers
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(2..=256))]
     peers: u16,
     /// Model sizes in parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P,…", value_delimiter = ',', default_values = ["1M", "10M"])]
-    parameters: Vec<Size>,
+    parameters: Vec<ModelSize>,
     /// Communication topology (see `starling topology list`)
     #[arg(long, value_name = "KIND", default_value = "one-peer-exponential")]
     topology: String,
@@ -39,7 +39,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchGossipArgs {
     fn options(&self) -> GossipOptions {
         GossipOptions {
             peers: self.peers,
@@ -51,15 +51,15 @@ impl Args {
 }
 
 /// Runs the benchmark for each model size and prints the results.
-pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) async fn measure(args: &BenchGossipArgs) -> Result<(), CommandError> {
     let mut rows = Vec::new();
     for size in &args.parameters {
         if !args.json {
             output::note(format!("measuring {} peers with {} parameters", args.peers, size.get()));
         }
         let peers = async |folder: &Path, run| Ok(run_peers(folder, args.peers.into(), run).await?);
-        let measured = async { Ok(gossip::one(&args.options(), size.get(), peers).await?) };
-        let found = life::interruptible(measured).await?;
+        let measured = async { Ok(gossip::measure(&args.options(), size.get(), peers).await?) };
+        let found = lifecycle::interruptible(measured).await?;
         if args.json {
             output::line(&found)?;
         }
@@ -86,11 +86,11 @@ pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
 }
 
 /// Runs the peers as child processes until the run ends.
-async fn run_peers(folder: &Path, peers: usize, run: String) -> Result<PeerMeasurements, Failure> {
+async fn run_peers(folder: &Path, peers: usize, run: String) -> Result<PeerMeasurements, CommandError> {
     let mut fleet = PeersPlan { folder, peers, run, data: None }.start()?;
     let ids = fleet.ids();
     let cpu = |ids: &[u32]| ids.iter().filter_map(|id| process::cpu_seconds(*id)).sum::<f64>();
-    let finished = fleet.finished(|_, _| {}).await;
+    let finished = fleet.wait_until_finished(|_, _| {}).await;
     let spent = cpu(&ids);
     let peak = ids.iter().filter_map(|id| process::peak_memory(*id)).max();
     fleet.stop().await?;

@@ -1,12 +1,11 @@
 //! `starling bench kernels`: arguments and output of the kernel benchmark.
 
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use benchmarks::{
-    Size,
+    ModelSize,
     kernels::{
-        self, BOUND, DeviceChoice, KernelFigures, KernelOptions, Took,
-        noise::{self, NoiseFigures},
-        verdict,
+        self, CallTime, DeviceChoice, KernelMeasurement, KernelOptions, MAX_ERROR, check_accuracy,
+        noise::{self, NoiseMeasurement},
     },
 };
 use serde_json::json;
@@ -27,10 +26,10 @@ use serde_json::json;
 /// fields (one object per distribution): noise, variance, device, parameters, seconds, per_second, equal
 /// (whether 196,685 sums match the single-threaded result).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchKernelsArgs {
     /// Vector length; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "25M")]
-    parameters: Size,
+    parameters: ModelSize,
     /// Device: cpu, cuda or cuda:N
     #[arg(long, value_name = "DEVICE", default_value = "cpu")]
     device: DeviceChoice,
@@ -45,7 +44,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchKernelsArgs {
     fn options(&self) -> KernelOptions {
         KernelOptions {
             parameters: self.parameters,
@@ -57,17 +56,17 @@ impl Args {
 }
 
 /// Verifies the kernels, runs the benchmark and prints the results.
-pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) fn measure(args: &BenchKernelsArgs) -> Result<(), CommandError> {
     let measured = kernels::measure(&args.options())?;
     report(args, &measured.device, &measured.kernels)?;
     if args.device == DeviceChoice::Cpu { Ok(()) } else { report_noise(args) }
 }
 
-fn report(args: &Args, device: &str, all: &[KernelFigures]) -> Result<(), Failure> {
+fn report(args: &BenchKernelsArgs, device: &str, all: &[KernelMeasurement]) -> Result<(), CommandError> {
     let parameters = args.parameters.get();
-    let rate = |bytes: f64, took: &Took| bytes * parameters as f64 / took.wall / 1e9;
+    let rate = |bytes: f64, took: &CallTime| bytes * parameters as f64 / took.wall / 1e9;
     let mut rows = Vec::new();
-    for KernelFigures { case, error, from_cpu, kernel, copy } in all {
+    for KernelMeasurement { case, error, from_cpu, kernel, copy } in all {
         let ours = rate(case.bytes(), kernel);
         let copied = rate(8.0, copy);
         if args.json {
@@ -83,14 +82,14 @@ fn report(args: &Args, device: &str, all: &[KernelFigures]) -> Result<(), Failur
                 "ratio": ours / copied,
                 "processor_ratio": case.bytes() / kernel.processor / (8.0 / copy.processor),
                 "error": error,
-                "bound": BOUND,
+                "bound": MAX_ERROR,
                 "from_cpu": from_cpu,
             }))?;
         }
         let mut row = vec![case.name().to_owned(), format!("{:.3}", kernel.wall * 1e3)];
         row.extend([ours, copied].map(|value| format!("{value:.1}")));
         row.push(format!("{:.2}", ours / copied));
-        row.extend([*error, BOUND, *from_cpu].map(|value| format!("{value:.1e}")));
+        row.extend([*error, MAX_ERROR, *from_cpu].map(|value| format!("{value:.1e}")));
         rows.push(row);
     }
     if !args.json {
@@ -98,14 +97,14 @@ fn report(args: &Args, device: &str, all: &[KernelFigures]) -> Result<(), Failur
         output::line(table::table(&head, &rows))?;
         output::line(format!("{device}, {parameters} parameters"))?;
     }
-    Ok(verdict(all)?)
+    Ok(check_accuracy(all)?)
 }
 
-fn report_noise(args: &Args) -> Result<(), Failure> {
+fn report_noise(args: &BenchKernelsArgs) -> Result<(), CommandError> {
     let options = args.options();
     let parameters = args.parameters.get();
     let mut rows = Vec::new();
-    noise::measure(&options, &mut |NoiseFigures { name, variance, seconds, rate, equal }| {
+    noise::measure(&options, &mut |NoiseMeasurement { name, variance, seconds, rate, equal }| {
         if args.json {
             output::line(json!({
                 "noise": name, "variance": variance, "device": options.cpu_name(), "parameters": parameters,

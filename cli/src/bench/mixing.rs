@@ -1,8 +1,8 @@
 //! `starling bench mixing`: arguments and output of the in-process gossip benchmark.
 
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use benchmarks::{
-    Size,
+    ModelSize,
     mixing::{self, MixingOptions},
 };
 
@@ -14,13 +14,13 @@ use benchmarks::{
 /// splitting and adding shares, in push mode), kernel_ratio (kernel_seconds relative to the three copies that
 /// the kernels make).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchMixingArgs {
     /// Peer counts to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values = ["8", "32", "128"])]
     peers: Vec<u16>,
     /// Number of model parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "1M")]
-    parameters: Size,
+    parameters: ModelSize,
     /// Communication topology (see `starling topology list`)
     #[arg(long, value_name = "KIND", default_value = "one-peer-exponential")]
     topology: String,
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchMixingArgs {
     fn options(&self) -> MixingOptions {
         MixingOptions {
             parameters: self.parameters,
@@ -47,10 +47,10 @@ impl Args {
 }
 
 /// Runs the benchmark for each peer count and prints the results.
-pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) fn measure(args: &BenchMixingArgs) -> Result<(), CommandError> {
     let mut rows = Vec::new();
     for peers in &args.peers {
-        let found = mixing::one(&args.options(), *peers)?;
+        let found = mixing::measure(&args.options(), *peers)?;
         if args.json {
             output::line(&found)?;
         }

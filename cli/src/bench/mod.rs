@@ -15,48 +15,48 @@ mod simulate;
 mod soak;
 mod train;
 
-use crate::{exit::Failure, life};
+use crate::{exit::CommandError, lifecycle};
 use clap::Subcommand;
 
 /// Runs performance benchmarks on this machine.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchArgs {
     #[command(subcommand)]
-    what: What,
+    what: BenchCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    Round(round::Args),
-    Rule(rule::Args),
-    Gossip(gossip::Args),
-    Mixing(mixing::Args),
-    Simulate(simulate::Args),
-    Aggregate(aggregate::Args),
-    Train(train::Args),
-    Kernels(kernels::Args),
-    Privacy(privacy::Args),
-    Secure(secure::Args),
-    Connections(connections::Args),
-    Relay(relay::Args),
-    Soak(soak::Args),
+enum BenchCommand {
+    Round(round::BenchRoundArgs),
+    Rule(rule::BenchRuleArgs),
+    Gossip(gossip::BenchGossipArgs),
+    Mixing(mixing::BenchMixingArgs),
+    Simulate(simulate::BenchSimulateArgs),
+    Aggregate(aggregate::BenchAggregateArgs),
+    Train(train::BenchTrainArgs),
+    Kernels(kernels::BenchKernelsArgs),
+    Privacy(privacy::BenchPrivacyArgs),
+    Secure(secure::BenchSecureArgs),
+    Connections(connections::BenchConnectionsArgs),
+    Relay(relay::BenchRelayArgs),
+    Soak(soak::BenchSoakArgs),
 }
 
 /// Runs the selected benchmark.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
+pub(crate) fn main(args: BenchArgs) -> Result<(), CommandError> {
     match args.what {
-        What::Aggregate(args) => aggregate::measure(&args),
-        What::Gossip(args) => life::runtime()?.block_on(gossip::measure(&args)),
-        What::Connections(args) => life::runtime()?.block_on(connections::measure(&args)),
-        What::Rule(args) => rule::measure(&args),
-        What::Relay(args) => life::runtime()?.block_on(relay::measure(&args)),
-        What::Soak(args) => life::runtime()?.block_on(soak::measure(&args)),
-        What::Mixing(args) => mixing::measure(&args),
-        What::Simulate(args) => simulate::measure(&args),
-        What::Kernels(args) => kernels::measure(&args),
-        What::Privacy(args) => privacy::measure(&args),
-        What::Secure(args) => secure::measure(&args),
-        What::Train(args) => train::measure(&args),
-        What::Round(args) => life::runtime()?.block_on(round::measure(&args)),
+        BenchCommand::Aggregate(args) => aggregate::measure(&args),
+        BenchCommand::Gossip(args) => lifecycle::runtime()?.block_on(gossip::measure(&args)),
+        BenchCommand::Connections(args) => lifecycle::runtime()?.block_on(connections::measure(&args)),
+        BenchCommand::Rule(args) => rule::measure(&args),
+        BenchCommand::Relay(args) => lifecycle::runtime()?.block_on(relay::measure(&args)),
+        BenchCommand::Soak(args) => lifecycle::runtime()?.block_on(soak::measure(&args)),
+        BenchCommand::Mixing(args) => mixing::measure(&args),
+        BenchCommand::Simulate(args) => simulate::measure(&args),
+        BenchCommand::Kernels(args) => kernels::measure(&args),
+        BenchCommand::Privacy(args) => privacy::measure(&args),
+        BenchCommand::Secure(args) => secure::measure(&args),
+        BenchCommand::Train(args) => train::measure(&args),
+        BenchCommand::Round(args) => lifecycle::runtime()?.block_on(round::measure(&args)),
     }
 }

@@ -1,8 +1,8 @@
 //! `starling bench privacy`: arguments and output of the differential privacy benchmark.
 
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use benchmarks::{
-    Size,
+    ModelSize,
     privacy::{self, NoiseReport, PrivacyOptions},
 };
 use serde_json::json;
@@ -20,7 +20,7 @@ use serde_json::json;
 /// JSON fields for noise: parameters, threads, seconds, draws_per_second, gigabytes_per_second (read and
 /// written), stream_gigabytes_per_second (ChaCha20 on one thread), pass_seconds.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchPrivacyArgs {
     /// Model kinds: linear, mlp, lenet, cnn
     #[arg(long, value_name = "M,…", value_delimiter = ',', default_values = ["mlp", "lenet", "cnn"])]
     models: Vec<String>,
@@ -36,13 +36,13 @@ pub(crate) struct Args {
     seconds: f64,
     /// Length of the vector that receives central noise; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "100M")]
-    parameters: Size,
+    parameters: ModelSize,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
 }
 
-impl Args {
+impl BenchPrivacyArgs {
     fn options(&self) -> PrivacyOptions {
         PrivacyOptions { threads: self.threads, seconds: self.seconds, parameters: self.parameters }
     }
@@ -56,13 +56,13 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 /// Runs the benchmark and prints the results.
-pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) fn measure(args: &BenchPrivacyArgs) -> Result<(), CommandError> {
     let mut rows = Vec::new();
     for model in &args.models {
         for batch in &args.batch {
-            let step = privacy::step(model, usize::from(*batch), &args.options())?;
-            let [plain, private, noise] = step.wall();
-            let cpu = step.processor();
+            let step = privacy::measure_step(model, usize::from(*batch), &args.options())?;
+            let [plain, private, noise] = step.wall_ms();
+            let cpu = step.cpu_ms();
             let ratios = [private / plain, cpu[1] / cpu[0]];
             if args.json {
                 output::line(json!({
@@ -95,9 +95,9 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     noise(args)
 }
 
-fn noise(args: &Args) -> Result<(), Failure> {
+fn noise(args: &BenchPrivacyArgs) -> Result<(), CommandError> {
     let NoiseReport { threads, seconds, draws, gigabytes, stream_rate, pass } =
-        privacy::noise(&args.options())?;
+        privacy::measure_noise(&args.options())?;
     let size = args.parameters.get();
     if args.json {
         return output::line(json!({

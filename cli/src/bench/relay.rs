@@ -1,13 +1,12 @@
 //! `starling bench relay`: arguments and output of the relay benchmark.
 
 use super::cluster::LocalCluster;
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use benchmarks::{
-    Rounds,
+    RoundMeasurements, parse_small_size,
     relay::{self, RelayOptions, RelayReport},
-    small_size,
 };
-use proto::event::Metrics;
+use proto::event::RoundMetrics;
 use serde_json::{Value, json};
 
 /// Compares rounds with workers connected directly and through relays.
@@ -18,7 +17,7 @@ use serde_json::{Value, json};
 /// JSON fields: regions, workers (per region), parameters, rounds, flat, relayed. Both flat and relayed
 /// contain the coordinator's per-round bytes_down, bytes_up, round_seconds_median and round_cpu_seconds.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchRelayArgs {
     /// Number of regions, each with one relay
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     regions: u32,
@@ -26,7 +25,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=500))]
     workers: u32,
     /// Number of model parameters; accepts the suffixes k and M
-    #[arg(long, value_name = "P", default_value_t = 100_000, value_parser = small_size::<1>)]
+    #[arg(long, value_name = "P", default_value_t = 100_000, value_parser = parse_small_size::<1>)]
     parameters: u32,
     /// Rounds to measure, after one warm-up round that opens the connections
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -36,7 +35,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchRelayArgs {
     fn options(&self) -> RelayOptions {
         RelayOptions {
             regions: self.regions,
@@ -48,7 +47,7 @@ impl Args {
 }
 
 /// Returns the measurements of one federation as JSON.
-fn json(rounds: &Rounds) -> Value {
+fn json(rounds: &RoundMeasurements) -> Value {
     json!({
         "bytes_down": mean(rounds, |round| round.bytes_down), "bytes_up": mean(rounds, |round| round.bytes_up),
         "round_seconds_median": rounds.seconds().0, "round_cpu_seconds": rounds.cpu(),
@@ -56,23 +55,24 @@ fn json(rounds: &Rounds) -> Value {
 }
 
 /// Returns the mean of a metric over the measured rounds.
-fn mean(rounds: &Rounds, number: impl Fn(&Metrics) -> u64) -> u64 {
-    let counted = rounds.counted();
+fn mean(rounds: &RoundMeasurements, number: impl Fn(&RoundMetrics) -> u64) -> u64 {
+    let counted = rounds.measured_rounds();
     counted.iter().map(number).sum::<u64>() / counted.len().max(1) as u64
 }
 
 /// Runs the benchmark and prints the results.
-pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) async fn measure(args: &BenchRelayArgs) -> Result<(), CommandError> {
     let RelayReport { flat, relayed } = relay::measure::<LocalCluster>(&args.options()).await?;
-    let Args { regions, workers, parameters, rounds, json: as_json } = args;
+    let BenchRelayArgs { regions, workers, parameters, rounds, json: as_json } = args;
     if *as_json {
         return output::line(json!({
             "regions": regions, "workers": workers, "parameters": parameters, "rounds": rounds,
             "flat": json(&flat), "relayed": json(&relayed),
         }));
     }
-    let row =
-        |what: &str, show: &dyn Fn(&Rounds) -> String| vec![what.to_owned(), show(&flat), show(&relayed)];
+    let row = |what: &str, show: &dyn Fn(&RoundMeasurements) -> String| {
+        vec![what.to_owned(), show(&flat), show(&relayed)]
+    };
     let rows = [
         row("coordinator bytes sent per round", &|m| table::bytes(mean(m, |round| round.bytes_down))),
         row("coordinator bytes received per round", &|m| table::bytes(mean(m, |round| round.bytes_up))),

@@ -1,10 +1,10 @@
 //! `starling bench round`: arguments and output of the round benchmark.
 
 use super::cluster::LocalCluster;
-use crate::{exit::Failure, output, process};
+use crate::{exit::CommandError, output, process};
 use benchmarks::{
-    Size,
-    round::{fits, listing, one},
+    ModelSize,
+    round::{check_memory, format_table, measure},
 };
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -22,14 +22,14 @@ use indicatif::{ProgressBar, ProgressStyle};
 /// bounds), coordinator_cpu_seconds and workers_cpu_seconds (per round, all workers together),
 /// coordinator_peak_bytes, worker_peak_bytes (largest worker), bytes_down and bytes_up (per round).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchRoundArgs {
     /// Worker counts to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [2_u16, 10],
           value_parser = clap::value_parser!(u16).range(1..=1024))]
     workers: Vec<u16>,
     /// Model sizes in parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P,…", value_delimiter = ',', default_values = ["100k", "1M", "10M"])]
-    parameters: Vec<Size>,
+    parameters: Vec<ModelSize>,
     /// Rounds to measure, after one warm-up round
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=1000))]
     rounds: u64,
@@ -42,14 +42,14 @@ pub(crate) struct Args {
 }
 
 /// Runs the benchmark for each combination and prints the results.
-pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) async fn measure(args: &BenchRoundArgs) -> Result<(), CommandError> {
     let pairs: Vec<(u16, u64)> = args
         .parameters
         .iter()
         .flat_map(|size| args.workers.iter().map(move |&workers| (workers, size.get())))
         .collect();
     if let Some(available) = process::available_memory() {
-        pairs.iter().try_for_each(|&(workers, size)| fits(workers, size, available))?;
+        pairs.iter().try_for_each(|&(workers, size)| check_memory(workers, size, available))?;
     }
     let bar = ProgressBar::new(pairs.len() as u64 * (args.rounds + 1));
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} rounds  {elapsed}  {wide_msg}");
@@ -58,12 +58,12 @@ pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     for (workers, size) in pairs {
         bar.set_message(format!("{workers} workers, {size} parameters"));
         let measured =
-            Box::pin(one::<LocalCluster>(workers, size, args.rounds, args.tls, &|| bar.inc(1))).await?;
+            Box::pin(measure::<LocalCluster>(workers, size, args.rounds, args.tls, &|| bar.inc(1))).await?;
         if args.json {
             bar.suspend(|| output::line(measured.json()))?;
         }
         all.push(measured);
     }
     bar.finish_and_clear();
-    if args.json { Ok(()) } else { output::line(listing(&all)) }
+    if args.json { Ok(()) } else { output::line(format_table(&all)) }
 }

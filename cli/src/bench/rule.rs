@@ -1,14 +1,14 @@
 //! `starling bench rule`: arguments and output of the benchmark of a custom algorithm.
 
-use crate::{exit::Failure, output, rule};
-use benchmarks::Size;
+use crate::{exit::CommandError, output, rule};
+use benchmarks::ModelSize;
 use serde_json::json;
 
 /// Compares the server step of a custom algorithm with that of a built-in one.
 ///
 /// JSON fields: rule, against, parameters, seconds and against_seconds (medians), ratio.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchRuleArgs {
     /// The custom algorithm, as FILE.py:CLASS
     rule: String,
     /// Built-in algorithm to compare with, using its default settings
@@ -16,7 +16,7 @@ pub(crate) struct Args {
     against: String,
     /// Number of model parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "1M")]
-    parameters: Size,
+    parameters: ModelSize,
     /// Number of repetitions
     #[arg(long, value_name = "N", default_value_t = 31, value_parser = clap::value_parser!(u16).range(1..=1000))]
     repeats: u16,
@@ -26,11 +26,12 @@ pub(crate) struct Args {
 }
 
 /// Runs the benchmark and prints the results.
-pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) fn measure(args: &BenchRuleArgs) -> Result<(), CommandError> {
     let size = args.parameters.get();
-    benchmarks::rule::check_memory(size)?;
+    benchmarks::custom_algorithm::check_memory(size)?;
     let program = rule::read(&args.rule)?;
-    let [seconds, against] = benchmarks::rule::measure(&program, &args.against, size, args.repeats)?;
+    let [seconds, against] =
+        benchmarks::custom_algorithm::measure(&program, &args.against, size, args.repeats)?;
     let ratio = seconds / against;
     if args.json {
         return output::line(json!({

@@ -1,8 +1,8 @@
 //! `starling bench secure`: arguments and output of the secure aggregation benchmark.
 
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use benchmarks::{
-    Size,
+    ModelSize,
     secure::{self, IntegerWidth, SecureOptions},
 };
 use serde_json::Value;
@@ -17,16 +17,16 @@ use serde_json::Value;
 /// peak_bytes (of this process, which holds one update at a time), bits. The baseline without masking is in
 /// plain_client_seconds, plain_coordinator_seconds, plain_client_bytes and plain_peak_bytes.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchSecureArgs {
     /// Number of workers in the round
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(3..=4096))]
     workers: u16,
     /// Number of model parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "1M")]
-    parameters: Size,
+    parameters: ModelSize,
     /// Width of the summed integers, like `secure.bits` in a run file
     #[arg(long, value_name = "BITS", default_value = "64")]
-    bits: Bits,
+    bits: IntegerWidthArg,
     /// Percentages of workers that drop out
     #[arg(long, value_name = "PERCENT,…", value_delimiter = ',', default_values = ["0", "10"],
           value_parser = clap::value_parser!(u8).range(0..=50))]
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchSecureArgs {
     fn options(&self) -> SecureOptions {
         SecureOptions {
             workers: self.workers,
@@ -48,24 +48,24 @@ impl Args {
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
-enum Bits {
+enum IntegerWidthArg {
     #[value(name = "32")]
     Narrow,
     #[value(name = "64")]
     Wide,
 }
 
-impl From<Bits> for IntegerWidth {
-    fn from(value: Bits) -> Self {
+impl From<IntegerWidthArg> for IntegerWidth {
+    fn from(value: IntegerWidthArg) -> Self {
         match value {
-            Bits::Narrow => Self::Narrow,
-            Bits::Wide => Self::Wide,
+            IntegerWidthArg::Narrow => Self::Narrow,
+            IntegerWidthArg::Wide => Self::Wide,
         }
     }
 }
 
 /// Runs the benchmark for each dropout rate and prints the results.
-pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) fn measure(args: &BenchSecureArgs) -> Result<(), CommandError> {
     let mut rows = Vec::new();
     secure::measure(&args.options(), &mut |found| {
         if args.json {

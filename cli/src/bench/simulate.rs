@@ -1,8 +1,8 @@
 //! `starling bench simulate`: arguments and output of the simulator benchmark.
 
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use benchmarks::simulate::{self, DIGITS, SimulationOptions};
-use experiments::sweep::{DataArg, Library};
+use experiments::sweep::{DataArg, DatasetCache};
 use serde_json::Value;
 
 /// Measures the simulator's throughput and its overhead over bare training steps.
@@ -15,7 +15,7 @@ use serde_json::Value;
 /// three), bare_cpu_seconds, simulation_cpu_seconds, overhead and cpu_overhead (fractions),
 /// clients_per_second, rounds_per_second, memory (a list of objects with clients and peak_bytes).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchSimulateArgs {
     /// Number of virtual clients
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
     clients: u32,
@@ -48,7 +48,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchSimulateArgs {
     fn options(&self) -> SimulationOptions {
         SimulationOptions {
             clients: self.clients,
@@ -65,11 +65,12 @@ impl Args {
 }
 
 /// Runs the benchmark and prints the results.
-pub(super) fn measure(args: &Args) -> Result<(), Failure> {
+pub(super) fn measure(args: &BenchSimulateArgs) -> Result<(), CommandError> {
     let options = args.options();
     let places: Vec<DataArg> = args.data.iter().cloned().collect();
-    let train =
-        Library::new(&places, DIGITS, data::TableKeys::default(), output::note).load(&options.spec()?)?.train;
+    let train = DatasetCache::new(&places, DIGITS, data::TableOptions::default(), output::note)
+        .load(&options.spec()?)?
+        .train;
     let result = simulate::measure(&options, &train)?;
     if args.json { output::line(result) } else { output::line(text(&result)) }
 }

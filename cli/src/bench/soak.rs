@@ -2,12 +2,12 @@
 
 use super::cluster::LocalCluster;
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output, table,
 };
 use benchmarks::{
-    small_size,
-    soak::{self, Measured, SoakOptions, grown},
+    parse_small_size,
+    soak::{self, SoakOptions, SoakReport, resource_growth},
 };
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -22,7 +22,7 @@ use serde_json::json;
 /// from the first third to the last), open_files_growth, disk_bytes_per_round, verdict (`flat`, or the
 /// resources that grew).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchSoakArgs {
     /// Number of rounds
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
     rounds: u32,
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u32).range(4..=1000))]
     workers: u32,
     /// Number of model parameters; accepts the suffixes k and M
-    #[arg(long, value_name = "P", default_value_t = 20_000, value_parser = small_size::<1000>)]
+    #[arg(long, value_name = "P", default_value_t = 20_000, value_parser = parse_small_size::<1000>)]
     parameters: u32,
     /// Uses mutual TLS
     #[arg(long)]
@@ -40,14 +40,14 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl BenchSoakArgs {
     fn options(&self) -> SoakOptions {
         SoakOptions { rounds: self.rounds, workers: self.workers, parameters: self.parameters, tls: self.tls }
     }
 }
 
 /// Runs the soak test and reports any resource growth.
-pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) async fn measure(args: &BenchSoakArgs) -> Result<(), CommandError> {
     let bar = ProgressBar::new(u64::from(args.rounds));
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} rounds  {elapsed}  {wide_msg}");
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
@@ -57,9 +57,9 @@ pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     print(args, &measured)
 }
 
-fn print(args: &Args, measured: &Measured) -> Result<(), Failure> {
+fn print(args: &BenchSoakArgs, measured: &SoakReport) -> Result<(), CommandError> {
     let samples = &measured.samples;
-    let (grown, memory, files, disk) = grown(&args.options(), samples);
+    let (grown, memory, files, disk) = resource_growth(&args.options(), samples);
     let verdict = if grown.is_empty() { "flat".to_owned() } else { format!("{} grew", grown.join(", ")) };
     if args.json {
         output::line(json!({
@@ -83,5 +83,5 @@ fn print(args: &Args, measured: &Measured) -> Result<(), Failure> {
             ("verdict", verdict.clone()),
         ]))?;
     }
-    if grown.is_empty() { Ok(()) } else { Err(Failure::new(Code::Failed, verdict)) }
+    if grown.is_empty() { Ok(()) } else { Err(CommandError::new(FailureCode::Failed, verdict)) }
 }

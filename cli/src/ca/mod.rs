@@ -3,11 +3,11 @@
 mod revoke;
 
 use crate::{
-    exit::{Code, Failure},
-    life, output, table,
+    exit::{CommandError, FailureCode},
+    lifecycle, output, table,
 };
 use clap::Subcommand;
-use identity::{Authority, Bundle, Role, Validity};
+use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use proto::names::WorkerName;
 use serde_json::json;
 use std::{
@@ -20,36 +20,36 @@ const DAY_S: u64 = 24 * 3600;
 
 /// Manages the federation's certificate authority.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct CaArgs {
     #[command(subcommand)]
-    what: What,
+    what: CaCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum CaCommand {
     /// Creates a certificate authority and the first operator's identity.
     ///
     /// Writes authority.pem (secret, for the coordinator only), ca.pem (public) and operator.pem (the first
     /// operator's key and certificate).
     ///
     /// JSON fields: authority, certificate, operator, fingerprint, until.
-    Init(Init),
+    Init(InitArgs),
     /// Issues a key and certificate for a peer in decentralised runs.
     ///
     /// Peers have no coordinator to enrol with, so their certificates are issued offline.
     ///
     /// JSON fields: name, identity, until.
-    Peer(HolderArgs),
+    Peer(IssueArgs),
     /// Issues a key and certificate for an operator.
     ///
     /// Works offline, so it can restore access when no other operator is left.
     ///
     /// JSON fields: name, identity, until.
-    Operator(HolderArgs),
+    Operator(IssueArgs),
     /// Issues a key and certificate for an observer, with read-only access to coordinators and peers.
     ///
     /// JSON fields: name, identity, until.
-    Observer(HolderArgs),
+    Observer(IssueArgs),
     /// Revokes a peer's certificates.
     ///
     /// Writes the signed revocation list revoked.txt to the authority's folder and sends it to the peers
@@ -60,7 +60,7 @@ enum What {
 }
 
 #[derive(Debug, clap::Args)]
-struct HolderArgs {
+struct IssueArgs {
     /// Folder that contains authority.pem
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -79,7 +79,7 @@ struct HolderArgs {
 }
 
 #[derive(Debug, clap::Args)]
-struct Init {
+struct InitArgs {
     /// Output folder; existing files are never replaced
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -102,7 +102,7 @@ struct Init {
 
 /// The files of a newly created certificate authority.
 #[derive(Debug)]
-pub(crate) struct Made {
+pub(crate) struct AuthorityFiles {
     /// The authority's key and certificate. Only the coordinator may have this file.
     pub(crate) authority: PathBuf,
     /// The authority's public certificate.
@@ -114,17 +114,17 @@ pub(crate) struct Made {
 }
 
 /// Runs the selected `starling ca` subcommand.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &CaArgs) -> Result<(), CommandError> {
     let init = match &args.what {
-        What::Init(init) => init,
-        What::Peer(args) => return holder_main(Role::Peer, args),
-        What::Operator(args) => return holder_main(Role::Operator, args),
-        What::Observer(args) => return holder_main(Role::Observer, args),
-        What::Revoke(args) => return life::runtime()?.block_on(revoke::main(args)),
+        CaCommand::Init(init) => init,
+        CaCommand::Peer(args) => return run_issue_command(Role::Peer, args),
+        CaCommand::Operator(args) => return run_issue_command(Role::Operator, args),
+        CaCommand::Observer(args) => return run_issue_command(Role::Observer, args),
+        CaCommand::Revoke(args) => return lifecycle::runtime()?.block_on(revoke::main(args)),
     };
     let life_s = u64::from(init.days) * DAY_S;
     let operator_s = u64::from(init.operator_days) * DAY_S;
-    let made = make(&init.dir, &init.name, init.operator.as_str(), life_s, operator_s)?;
+    let made = create_authority(&init.dir, &init.name, init.operator.as_str(), life_s, operator_s)?;
     if init.json {
         return output::line(json!({
             "authority": made.authority, "certificate": made.certificate, "operator": made.operator,
@@ -141,9 +141,10 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     ]))
 }
 
-fn holder_main(role: Role, args: &HolderArgs) -> Result<(), Failure> {
+fn run_issue_command(role: Role, args: &IssueArgs) -> Result<(), CommandError> {
     let authority = args.dir.join("authority.pem");
-    let until = holder(&authority, role, args.name.as_str(), u64::from(args.days) * DAY_S, &args.to)?;
+    let until =
+        issue_certificate(&authority, role, args.name.as_str(), u64::from(args.days) * DAY_S, &args.to)?;
     if args.json {
         return output::line(json!({ "name": args.name, "identity": args.to, "until": until }));
     }
@@ -154,29 +155,42 @@ fn holder_main(role: Role, args: &HolderArgs) -> Result<(), Failure> {
 }
 
 /// Writes a peer's key and certificate. Returns the expiry time in Unix seconds.
-pub(crate) fn peer(authority: &Path, name: &str, life_s: u64, to: &Path) -> Result<u64, Failure> {
-    holder(authority, Role::Peer, name, life_s, to)
+pub(crate) fn issue_peer_certificate(
+    authority: &Path,
+    name: &str,
+    life_s: u64,
+    to: &Path,
+) -> Result<u64, CommandError> {
+    issue_certificate(authority, Role::Peer, name, life_s, to)
 }
 
-fn holder(authority: &Path, role: Role, name: &str, life_s: u64, to: &Path) -> Result<u64, Failure> {
-    output::refuse_secret(to)?;
-    let authority = Authority::load(authority).map_err(|error| Failure::new(Code::NotFound, error))?;
+fn issue_certificate(
+    authority: &Path,
+    role: Role,
+    name: &str,
+    life_s: u64,
+    to: &Path,
+) -> Result<u64, CommandError> {
+    output::refuse_existing_secret(to)?;
+    let authority = CertificateAuthority::load(authority)
+        .map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let validity = Validity::lasting(now, life_s);
-    let bundle = Bundle::issue(&authority, role, name, &[], validity).map_err(Failure::internal)?;
-    bundle.save(to).map_err(|error| Failure::new(Code::Create, error))?;
+    let validity = ValidityPeriod::lasting(now, life_s);
+    let bundle =
+        IdentityBundle::issue(&authority, role, name, &[], validity).map_err(CommandError::internal)?;
+    bundle.save(to).map_err(|error| CommandError::new(FailureCode::Create, error))?;
     Ok(bundle.identity().not_after)
 }
 
 /// Creates an authority in `dir`, with its public certificate and the first operator's identity.
-pub(crate) fn make(
+pub(crate) fn create_authority(
     dir: &Path,
     name: &str,
     operator: &str,
     life_s: u64,
     operator_s: u64,
-) -> Result<Made, Failure> {
-    let cannot = |error: &dyn std::fmt::Display| Failure::new(Code::Create, error);
+) -> Result<AuthorityFiles, CommandError> {
+    let cannot = |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Create, error);
     fs::create_dir_all(dir).map_err(|error| cannot(&format!("{}: {error}", dir.display())))?;
     let path = |name: &str| dir.join(name);
     let authority = path("authority.pem");
@@ -187,20 +201,21 @@ pub(crate) fn make(
             authority.display(),
             dir.display()
         );
-        return Err(Failure::new(Code::Create, text));
+        return Err(CommandError::new(FailureCode::Create, text));
     }
     for file in ["ca.pem", "operator.pem"] {
-        output::refuse_secret(&path(file))?;
+        output::refuse_existing_secret(&path(file))?;
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let failed = |error: identity::AuthorityError| Failure::internal(error);
-    let authority = Authority::create(name, Validity::lasting(now, life_s)).map_err(failed)?;
-    let validity = Validity::lasting(now, operator_s);
-    let first = Bundle::issue(&authority, Role::Operator, operator, &[], validity).map_err(failed)?;
+    let failed = |error: identity::AuthorityError| CommandError::internal(error);
+    let authority =
+        CertificateAuthority::create(name, ValidityPeriod::lasting(now, life_s)).map_err(failed)?;
+    let validity = ValidityPeriod::lasting(now, operator_s);
+    let first = IdentityBundle::issue(&authority, Role::Operator, operator, &[], validity).map_err(failed)?;
     authority.save(&path("authority.pem")).map_err(|error| cannot(&error))?;
     output::write_file(&path("ca.pem"), false, &[authority.certificate_pem().as_bytes()])?;
     first.save(&path("operator.pem")).map_err(|error| cannot(&error))?;
-    Ok(Made {
+    Ok(AuthorityFiles {
         authority: path("authority.pem"),
         certificate: path("ca.pem"),
         operator: path("operator.pem"),
@@ -216,24 +231,30 @@ mod tests {
     #[test]
     fn an_authority_is_made_once() {
         let folder = tempfile::tempdir().unwrap();
-        let made = make(folder.path(), "test", "anna", 1_000, 500).unwrap();
-        let authority = Authority::load(&made.authority).unwrap();
-        let operator = Bundle::load(&made.operator).unwrap().unwrap();
+        let made = create_authority(folder.path(), "test", "anna", 1_000, 500).unwrap();
+        let authority = CertificateAuthority::load(&made.authority).unwrap();
+        let operator = IdentityBundle::load(&made.operator).unwrap().unwrap();
         assert_eq!(operator.identity().to_string(), "operator `anna`");
         assert_eq!(operator.authority(), authority.certificate());
         let public = fs::read_to_string(&made.certificate).unwrap();
         assert!(public.contains("CERTIFICATE") && !public.contains("PRIVATE"));
-        let again = make(folder.path(), "test", "anna", 1_000, 500).unwrap_err();
-        assert_eq!(again.code, Code::Create);
+        let again = create_authority(folder.path(), "test", "anna", 1_000, 500).unwrap_err();
+        assert_eq!(again.code, FailureCode::Create);
         assert!(again.message.contains("authority.pem"), "{again}");
-        assert_eq!(Authority::load(&made.authority).unwrap().fingerprint(), authority.fingerprint());
+        assert_eq!(
+            CertificateAuthority::load(&made.authority).unwrap().fingerprint(),
+            authority.fingerprint()
+        );
         let to = folder.path().join("p.pem");
-        peer(&made.authority, "peer-1", 100, &to).unwrap();
-        assert_eq!(Bundle::load(&to).unwrap().unwrap().identity().to_string(), "peer `peer-1`");
-        assert_eq!(peer(&made.authority, "peer-1", 100, &to).unwrap_err().code, Code::Create);
+        issue_peer_certificate(&made.authority, "peer-1", 100, &to).unwrap();
+        assert_eq!(IdentityBundle::load(&to).unwrap().unwrap().identity().to_string(), "peer `peer-1`");
+        assert_eq!(
+            issue_peer_certificate(&made.authority, "peer-1", 100, &to).unwrap_err().code,
+            FailureCode::Create
+        );
         assert!(again.message.contains("starling ca operator"), "{again}");
         let to = folder.path().join("o.pem");
-        holder(&made.authority, Role::Observer, "olga", 100, &to).unwrap();
-        assert_eq!(Bundle::load(&to).unwrap().unwrap().identity().to_string(), "observer `olga`");
+        issue_certificate(&made.authority, Role::Observer, "olga", 100, &to).unwrap();
+        assert_eq!(IdentityBundle::load(&to).unwrap().unwrap().identity().to_string(), "observer `olga`");
     }
 }

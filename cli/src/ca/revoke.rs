@@ -1,12 +1,12 @@
 //! `starling ca revoke`: revokes a peer's certificates before they expire.
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    peer::ask::{Asked, Who},
+    peer::client::{PeerQueryClient, PeerTarget},
     table,
 };
-use identity::{Authority, Revocations, Role};
+use identity::{CertificateAuthority, RevocationList, Role};
 use proto::names::WorkerName;
 use serde_json::json;
 use std::{
@@ -35,13 +35,13 @@ pub(super) struct RevokeArgs {
 }
 
 /// Updates the revocation list and sends it to the given peers.
-pub(super) async fn main(args: &RevokeArgs) -> Result<(), Failure> {
+pub(super) async fn main(args: &RevokeArgs) -> Result<(), CommandError> {
     let file = args.dir.join("revoked.txt");
     let list = revoke(&args.dir.join("authority.pem"), args.name.as_str(), &file)?;
     let identity = args.identity.clone().unwrap_or_else(|| args.dir.join("operator.pem"));
     for peer in &args.tell {
-        let who = Who { peer: peer.clone(), identity: identity.clone() };
-        Asked::new(&who)?.revoke(peer, list.text()).await?;
+        let who = PeerTarget { peer: peer.clone(), identity: identity.clone() };
+        PeerQueryClient::new(&who)?.revoke(peer, list.text()).await?;
     }
     if args.json {
         return output::line(json!({ "list": file, "number": list.number(), "told": args.tell }));
@@ -58,17 +58,18 @@ pub(super) async fn main(args: &RevokeArgs) -> Result<(), Failure> {
 }
 
 /// Adds a peer to the revocation list in `file`, creating the file if necessary.
-fn revoke(authority: &Path, name: &str, file: &Path) -> Result<Revocations, Failure> {
-    let authority = Authority::load(authority).map_err(|error| Failure::new(Code::NotFound, error))?;
+fn revoke(authority: &Path, name: &str, file: &Path) -> Result<RevocationList, CommandError> {
+    let authority = CertificateAuthority::load(authority)
+        .map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
     let shown = |why: &dyn std::fmt::Display| format!("{}: {why}", file.display());
     let known = match fs::read_to_string(file) {
-        Ok(text) => Revocations::read(&text, authority.certificate())
-            .map_err(|why| Failure::new(Code::Data, shown(&why)))?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Revocations::default(),
-        Err(error) => return Err(Failure::new(Code::NotFound, shown(&error))),
+        Ok(text) => RevocationList::read(&text, authority.certificate())
+            .map_err(|why| CommandError::new(FailureCode::Data, shown(&why)))?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => RevocationList::default(),
+        Err(error) => return Err(CommandError::new(FailureCode::NotFound, shown(&error))),
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let list = authority.revoke(&known, Role::Peer, name, now).map_err(Failure::internal)?;
+    let list = authority.revoke(&known, Role::Peer, name, now).map_err(CommandError::internal)?;
     output::write_file(file, true, &[list.text().as_bytes()])?;
     Ok(list)
 }
@@ -76,18 +77,18 @@ fn revoke(authority: &Path, name: &str, file: &Path) -> Result<Revocations, Fail
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ca::make;
+    use crate::ca::create_authority;
 
     #[test]
     fn a_list_grows_and_a_foreign_one_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let made = make(folder.path(), "test", "anna", 1_000, 500).unwrap();
+        let made = create_authority(folder.path(), "test", "anna", 1_000, 500).unwrap();
         let file = folder.path().join("revoked.txt");
         assert_eq!(revoke(&made.authority, "p1", &file).unwrap().number(), 1);
         let list = revoke(&made.authority, "p2", &file).unwrap();
         assert_eq!(list.names(Role::Peer).collect::<Vec<_>>(), ["p1", "p2"]);
         assert_eq!(fs::read_to_string(&file).unwrap(), list.text());
-        let other = make(&folder.path().join("other"), "test", "anna", 1_000, 500).unwrap();
+        let other = create_authority(&folder.path().join("other"), "test", "anna", 1_000, 500).unwrap();
         let refused = revoke(&other.authority, "p3", &file).unwrap_err();
         assert!(refused.message.contains("not signed by"), "{refused}");
     }

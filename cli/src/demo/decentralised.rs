@@ -1,13 +1,14 @@
 //! `starling demo --mode decentralised`: peers that train one model over a graph, without a coordinator.
 
-use super::{Args, SHOWN, folder::Folder, plan::Planned};
+use super::{DemoArgs, SHOWN, folder::DemoFolder, plan::DemoPlan};
 use crate::{
-    exit::{Code, Failure},
-    host::Host,
-    life, output,
+    exit::{CommandError, FailureCode},
+    lifecycle,
+    model_host::EngineHost,
+    output,
     peer::{
-        ask,
-        fleet::{self, Peers, PeersPlan, name},
+        client,
+        fleet::{self, LocalPeers, PeersPlan, name},
     },
     table,
 };
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use std::{collections::BTreeMap, io::IsTerminal, time::Instant};
 
 /// Results of a finished demo.
-struct Trained {
+struct PeerDemoResult {
     seconds: f64,
     metrics: Vec<Value>,
     exported: Value,
@@ -28,16 +29,19 @@ struct Trained {
 }
 
 /// Runs the decentralised demo.
-pub(super) fn main(args: &Args, planned: &Planned, folder: &Folder) -> Result<(), Failure> {
-    life::runtime()?.block_on(async {
-        let mixing = planned.spec.mixing().map_err(Failure::usage)?;
+pub(super) fn main(args: &DemoArgs, planned: &DemoPlan, folder: &DemoFolder) -> Result<(), CommandError> {
+    lifecycle::runtime()?.block_on(async {
+        let mixing = planned.spec.mixing().map_err(CommandError::usage)?;
         let report = mixing.report(planned.spec.rounds);
         if !args.json {
             output::line(planned.describe(args.workers).replace(" workers ", " peers "))?;
             output::line(report.to_string().trim_end())?;
         }
         if !report.accepted() {
-            return Err(Failure::new(Code::Failed, "the topology does not let the peers reach consensus"));
+            return Err(CommandError::new(
+                FailureCode::Failed,
+                "the topology does not let the peers reach consensus",
+            ));
         }
         let plan = PeersPlan {
             folder: folder.root(),
@@ -46,7 +50,7 @@ pub(super) fn main(args: &Args, planned: &Planned, folder: &Folder) -> Result<()
             data: Some(planned.data.clone()),
         };
         let mut peers = plan.start()?;
-        let trained = life::interruptible(train(args, planned, &mut peers, folder)).await;
+        let trained = lifecycle::interruptible(train(args, planned, &mut peers, folder)).await;
         let stopped = peers.stop().await;
         let trained = trained?;
         stopped?;
@@ -56,11 +60,11 @@ pub(super) fn main(args: &Args, planned: &Planned, folder: &Folder) -> Result<()
 
 /// Waits until all live peers have finished. If a peer dies, the others continue.
 async fn train(
-    args: &Args,
-    planned: &Planned,
-    peers: &mut Peers,
-    folder: &Folder,
-) -> Result<Trained, Failure> {
+    args: &DemoArgs,
+    planned: &DemoPlan,
+    peers: &mut LocalPeers,
+    folder: &DemoFolder,
+) -> Result<PeerDemoResult, CommandError> {
     let began = Instant::now();
     if !args.json {
         let identity = folder.path("ca/operator.pem");
@@ -76,27 +80,27 @@ async fn train(
         bar.set_position(round);
         bar.set_message(format!("{answering} of {of} peers"));
     };
-    let statuses = peers.finished(tell).await?;
+    let statuses = peers.wait_until_finished(tell).await?;
     bar.finish_and_clear();
     let seconds = began.elapsed().as_secs_f64();
-    let (address, first) = statuses.first().ok_or_else(|| Failure::internal("no peer is left"))?;
+    let (address, first) = statuses.first().ok_or_else(|| CommandError::internal("no peer is left"))?;
     let found = peers.asked.consensus(&address.to_string()).await?;
     let evaluation = evaluate(planned, &found.model)?;
     let file = folder.path("model.safetensors");
-    let exported = ask::write(&found.header, &found.model, &file, true)?.json(&file);
+    let exported = client::write(&found.header, &found.model, &file, true)?.json(&file);
     let metrics = fleet::metrics(&folder.path(&first.name))?;
     let lines: Vec<String> = metrics.iter().map(|line| line.to_string() + "\n").collect();
     output::write_file(&folder.path("metrics.jsonl"), true, &[lines.concat().as_bytes()])?;
     let topology = serde_json::from_str(&first.topology).unwrap_or_default();
     let (accuracy, loss) = evaluation.unzip();
-    Ok(Trained { seconds, metrics, exported, mass: found.mass, accuracy, loss, topology })
+    Ok(PeerDemoResult { seconds, metrics, exported, mass: found.mass, accuracy, loss, topology })
 }
 
 /// Returns the accuracy and loss of the consensus model on the whole held-out set.
-fn evaluate(planned: &Planned, model: &[f32]) -> Result<Option<(f64, f64)>, Failure> {
+fn evaluate(planned: &DemoPlan, model: &[f32]) -> Result<Option<(f64, f64)>, CommandError> {
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let host = Host::new(BTreeMap::from([planned.data.clone()]), BTreeMap::new(), threads);
-    let found = host.evaluate(&planned.spec, model).map_err(Failure::internal)?;
+    let host = EngineHost::new(BTreeMap::from([planned.data.clone()]), BTreeMap::new(), threads);
+    let found = host.evaluate(&planned.spec, model).map_err(CommandError::internal)?;
     Ok(found.filter(|found| found.predictions > 0).map(|found| {
         let predictions = found.predictions as f64;
         (found.correct as f64 / predictions, found.loss_sum / predictions)
@@ -112,7 +116,12 @@ fn bar(rounds: u64, show: bool) -> ProgressBar {
     bar
 }
 
-fn show(args: &Args, planned: &Planned, trained: &Trained, folder: &Folder) -> Result<(), Failure> {
+fn show(
+    args: &DemoArgs,
+    planned: &DemoPlan,
+    trained: &PeerDemoResult,
+    folder: &DemoFolder,
+) -> Result<(), CommandError> {
     let last = trained.metrics.last().cloned().unwrap_or_default();
     let sent: u64 = trained.metrics.iter().filter_map(|line| line["bytes_sent"].as_u64()).sum();
     if args.json {

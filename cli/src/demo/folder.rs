@@ -1,6 +1,6 @@
 //! The demo's output folder. Later demos reuse it, but a non-empty folder that no demo created is rejected.
 
-use crate::exit::{Code, Failure};
+use crate::exit::{CommandError, FailureCode};
 use std::{
     fs::File,
     io::ErrorKind,
@@ -8,9 +8,9 @@ use std::{
 };
 
 /// Marker file that identifies a folder created by a demo.
-const MARK: &str = ".starling-demo";
+const MARKER_FILE: &str = ".starling-demo";
 /// The files that a demo writes, in addition to `worker-*`. Other files in the folder are left alone.
-const OURS: [&str; 8] = [
+const DEMO_FILES: [&str; 8] = [
     "coordinator",
     "coordinator.toml",
     "coordinator.address",
@@ -23,27 +23,29 @@ const OURS: [&str; 8] = [
 
 /// An output folder that is locked against concurrent demos.
 #[derive(Debug)]
-pub(super) struct Folder {
+pub(super) struct DemoFolder {
     root: PathBuf,
     /// The marker file, which stays locked until this value is dropped.
     _mark: File,
 }
 
-impl Folder {
+impl DemoFolder {
     /// Creates the folder, or removes the output of an earlier demo from it.
-    pub(super) fn open(root: &Path) -> Result<Self, Failure> {
-        let cannot =
-            |error: std::io::Error| Failure::new(Code::Create, format!("--out {}: {error}", root.display()));
-        let refuse = |why: &str| Failure::new(Code::Create, format!("--out {}: {why}", root.display()));
+    pub(super) fn open(root: &Path) -> Result<Self, CommandError> {
+        let cannot = |error: std::io::Error| {
+            CommandError::new(FailureCode::Create, format!("--out {}: {error}", root.display()))
+        };
+        let refuse =
+            |why: &str| CommandError::new(FailureCode::Create, format!("--out {}: {why}", root.display()));
         std::fs::create_dir_all(root).map_err(cannot)?;
-        let mark = root.join(MARK);
+        let mark = root.join(MARKER_FILE);
         let entries = names(root).map_err(cannot)?;
         if !entries.is_empty() && !mark.exists() {
             return Err(refuse("not empty, and not made by a demo; choose another folder"));
         }
         let file = File::create(&mark).map_err(cannot)?;
         file.try_lock().map_err(|_| refuse("another demo is using it; choose another folder"))?;
-        for name in entries.iter().filter(|name| OURS.contains(&name.as_str()) || is_worker(name)) {
+        for name in entries.iter().filter(|name| DEMO_FILES.contains(&name.as_str()) || is_worker(name)) {
             remove(&root.join(name)).map_err(cannot)?;
         }
         // Keep the path as the user typed it, because it appears in logs and messages. Child processes may
@@ -88,26 +90,26 @@ mod tests {
     fn only_what_a_demo_wrote_is_removed() {
         let parent = tempfile::tempdir().unwrap();
         let root = parent.path().join("out");
-        drop(Folder::open(&root).unwrap());
+        drop(DemoFolder::open(&root).unwrap());
         for folder in ["logs", "worker-12", "worker-x"] {
             std::fs::create_dir(root.join(folder)).unwrap();
         }
         for file in ["logs/a.log", "worker-12.toml", "model.safetensors", "my-notes.txt"] {
             std::fs::write(root.join(file), "x").unwrap();
         }
-        let folder = Folder::open(&root).unwrap();
+        let folder = DemoFolder::open(&root).unwrap();
         let mut left = names(folder.root()).unwrap();
         left.sort();
-        assert_eq!(left, [MARK, "my-notes.txt", "worker-x"]);
-        assert!(Folder::open(&root).unwrap_err().message.contains("another demo"));
+        assert_eq!(left, [MARKER_FILE, "my-notes.txt", "worker-x"]);
+        assert!(DemoFolder::open(&root).unwrap_err().message.contains("another demo"));
     }
 
     #[test]
     fn a_folder_of_somebody_else_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("thesis.tex"), "x").unwrap();
-        let failure = Folder::open(folder.path()).unwrap_err();
-        assert_eq!(failure.code, Code::Create);
+        let failure = DemoFolder::open(folder.path()).unwrap_err();
+        assert_eq!(failure.code, FailureCode::Create);
         assert!(failure.message.contains("not empty"), "{failure}");
     }
 }

@@ -8,18 +8,18 @@ mod folder;
 mod plan;
 
 use crate::{
-    client::{Operator, Target},
+    client::{CoordinatorTarget, OperatorConnection},
     describe, events,
-    exit::Failure,
+    exit::CommandError,
     fleet::{self, Fleet},
-    life, output, plot,
-    progress::Board,
-    reading::Reading,
+    lifecycle, output, plot,
+    progress::ProgressDisplay,
+    read_options::ReadOptionArgs,
     run::{self, RunNotice},
     table,
 };
-use plan::{PartitionArg, Planned};
-use proto::event::{Metrics, RunEvent};
+use plan::{DemoPlan, PartitionArg};
+use proto::event::{RoundMetrics, RunEvent};
 use serde_json::json;
 use std::{path::PathBuf, time::Instant};
 
@@ -38,7 +38,7 @@ const SHOWN: usize = 20;
 /// bytes_sent_by_first, mass, consensus_distance and consensus_predicted.
 #[derive(Debug, clap::Args)]
 #[allow(clippy::struct_excessive_bools, reason = "flags are booleans")]
-pub(crate) struct Args {
+pub(crate) struct DemoArgs {
     /// How models are aggregated
     #[arg(long, value_enum, default_value_t = ModeArg::Federated)]
     pub(crate) mode: ModeArg,
@@ -52,7 +52,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "PATH")]
     pub(crate) data: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) reading: Reading,
+    pub(crate) reading: ReadOptionArgs,
     /// Number of synthetic digits to train on
     #[arg(long, value_name = "N", default_value_t = 10_000, conflicts_with = "data",
           value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
@@ -105,27 +105,27 @@ pub(crate) enum ModeArg {
 }
 
 /// Results of a finished demo.
-struct Trained {
+struct DemoResult {
     run: String,
-    metrics: Vec<Metrics>,
+    metrics: Vec<RoundMetrics>,
     exported: serde_json::Value,
     seconds: f64,
 }
 
 /// Runs the demo.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &DemoArgs) -> Result<(), CommandError> {
     if args.mode == ModeArg::Federated && args.topology.is_some() {
-        return Err(Failure::usage("--topology requires --mode decentralised"));
+        return Err(CommandError::usage("--topology requires --mode decentralised"));
     }
     let planned = plan::plan(args)?;
-    let folder = folder::Folder::open(&args.out)?;
+    let folder = folder::DemoFolder::open(&args.out)?;
     if args.mode == ModeArg::Decentralised {
         return decentralised::main(args, &planned, &folder);
     }
-    life::runtime()?.block_on(demo(args, &planned, &folder))
+    lifecycle::runtime()?.block_on(demo(args, &planned, &folder))
 }
 
-async fn demo(args: &Args, planned: &Planned, folder: &folder::Folder) -> Result<(), Failure> {
+async fn demo(args: &DemoArgs, planned: &DemoPlan, folder: &folder::DemoFolder) -> Result<(), CommandError> {
     let spec = planned.to_toml()?;
     output::write_file(&folder.path("run.toml"), true, &[spec.as_bytes()])?;
     let plan = fleet::FleetPlan {
@@ -137,8 +137,8 @@ async fn demo(args: &Args, planned: &Planned, folder: &folder::Folder) -> Result
     if !args.json {
         output::line(planned.describe(args.workers))?;
     }
-    let mut fleet = life::interruptible(Fleet::start(&plan)).await?;
-    let trained = life::interruptible(train(args, &mut fleet, spec, folder)).await;
+    let mut fleet = lifecycle::interruptible(Fleet::start(&plan)).await?;
+    let trained = lifecycle::interruptible(train(args, &mut fleet, spec, folder)).await;
     let stopped = fleet.stop().await;
     let trained = trained?;
     stopped?;
@@ -147,17 +147,17 @@ async fn demo(args: &Args, planned: &Planned, folder: &folder::Folder) -> Result
 
 /// Submits the run, waits for it to finish and exports its results.
 async fn train(
-    args: &Args,
+    args: &DemoArgs,
     fleet: &mut Fleet,
     spec: String,
-    folder: &folder::Folder,
-) -> Result<Trained, Failure> {
+    folder: &folder::DemoFolder,
+) -> Result<DemoResult, CommandError> {
     let started = Instant::now();
-    let mut operator = Operator::connect(fleet.target()).await?;
+    let mut operator = OperatorConnection::connect(fleet.target()).await?;
     let run = operator.submit(spec).await?;
-    let mut board = Board::new(run.rounds, 0, !args.json);
+    let mut board = ProgressDisplay::new(run.rounds, 0, !args.json);
     if !args.json {
-        let Target { coordinator, identity, .. } = fleet.target();
+        let CoordinatorTarget { coordinator, identity, .. } = fleet.target();
         let identity = identity.as_ref().map(|file| format!(" --identity {}", file.display()));
         let asks = format!(
             "starling run show {} --coordinator {coordinator}{}",
@@ -178,22 +178,27 @@ async fn train(
     };
     let ended = fleet.follow(&run.id, each).await;
     board.finish();
-    run::verdict(&run.id, &ended?)?;
+    run::run_outcome(&run.id, &ended?)?;
     let seconds = started.elapsed().as_secs_f64();
     let model = folder.path("model.safetensors");
-    let wanted = run::Wanted { run: &run.id, average: None, best: false };
+    let wanted = run::ExportSelection { run: &run.id, average: None, best: false };
     let exported = run::export(&mut operator, wanted, &model, true).await?.json(&model);
     let lines: Vec<String> = metrics.iter().map(|line| json!(line).to_string() + "\n").collect();
     output::write_file(&folder.path("metrics.jsonl"), true, &[lines.concat().as_bytes()])?;
     output::write_file(&folder.path("plot.svg"), true, &[plot::svg(&run.id, &metrics)?.as_bytes()])?;
-    Ok(Trained { run: run.id, metrics, exported, seconds })
+    Ok(DemoResult { run: run.id, metrics, exported, seconds })
 }
 
-fn report(args: &Args, planned: &Planned, trained: &Trained, folder: &folder::Folder) -> Result<(), Failure> {
+fn report(
+    args: &DemoArgs,
+    planned: &DemoPlan,
+    trained: &DemoResult,
+    folder: &folder::DemoFolder,
+) -> Result<(), CommandError> {
     let last = trained.metrics.last();
     let accuracy = last.and_then(|line| line.eval_accuracy);
     let loss = last.and_then(|line| line.eval_loss);
-    let sum = |part: fn(&Metrics) -> u64| trained.metrics.iter().map(part).sum::<u64>();
+    let sum = |part: fn(&RoundMetrics) -> u64| trained.metrics.iter().map(part).sum::<u64>();
     let down = sum(|line| line.bytes_down);
     let up = sum(|line| line.bytes_up);
     let rounds = trained.metrics.len();

@@ -1,21 +1,21 @@
 //! Builds a demo's run file from defaults that suit the data and from the flags.
 
-use super::{Args, ModeArg};
-use crate::exit::{Code, Failure};
-use data::{self, Both, DataInfo, Source, TextKey};
+use super::{DemoArgs, ModeArg};
+use crate::exit::{CommandError, FailureCode};
+use data::{self, DataInfo, DataSource, TextKey, TrainTestSplit};
 use proto::spec::{
-    AlgorithmSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, Mode, ModelSpec, PartitionSpec, RunSpec,
-    TopologySpec, VettingSpec,
+    AlgorithmSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, ModelSpec, PartitionSpec, RunMode,
+    RunSpec, TopologySpec, UpdateValidationSpec,
 };
 use std::str::FromStr;
 
 /// The run and data set of a demo.
 #[derive(Debug)]
-pub(super) struct Planned {
+pub(super) struct DemoPlan {
     /// The run specification.
     pub(super) spec: RunSpec,
     /// The data set's name and source.
-    pub(super) data: (String, Source),
+    pub(super) data: (String, DataSource),
     /// A one-line summary of the loaded table or text.
     pub(super) read: Option<String>,
 }
@@ -49,7 +49,7 @@ impl FromStr for PartitionArg {
 }
 
 /// Hyper-parameters that train well on a kind of data.
-struct Defaults {
+struct DemoDefaults {
     model: ModelSpec,
     rounds: u64,
     partition: PartitionSpec,
@@ -59,23 +59,23 @@ struct Defaults {
 
 /// Returns defaults that were tuned on the data sets that `--data` recognises. They are small enough for two
 /// cores.
-fn defaults(info: &DataInfo, source: &Source) -> Defaults {
+fn defaults(info: &DataInfo, source: &DataSource) -> DemoDefaults {
     let skewed = PartitionSpec::Dirichlet { alpha: 0.5, replacement: false };
     let local = LocalSpec { batch: 32, lr: 0.05, ..LocalSpec::default() };
     match info {
-        DataInfo::Images { channels: 1, .. } => Defaults {
+        DataInfo::Images { channels: 1, .. } => DemoDefaults {
             model: ModelSpec::Lenet {},
             rounds: 10,
             partition: skewed,
             augment: false,
             // Real data sets have more examples, and so more steps, than the synthetic digits.
-            local: if matches!(source, Source::Digits { .. }) {
+            local: if matches!(source, DataSource::Digits { .. }) {
                 local
             } else {
                 LocalSpec { lr: 0.1, ..local }
             },
         },
-        DataInfo::Images { .. } => Defaults {
+        DataInfo::Images { .. } => DemoDefaults {
             model: ModelSpec::Cnn {},
             rounds: 20,
             partition: skewed,
@@ -83,7 +83,7 @@ fn defaults(info: &DataInfo, source: &Source) -> Defaults {
             // An epoch of 50,000 colour images would take minutes.
             local: LocalSpec { steps: Some(50), batch: 50, clip: Some(10.0), weight_decay: 5e-4, ..local },
         },
-        DataInfo::Features { .. } | DataInfo::Quantity { .. } => Defaults {
+        DataInfo::Features { .. } | DataInfo::Quantity { .. } => DemoDefaults {
             model: ModelSpec::Mlp { hidden: vec![64] },
             rounds: 10,
             // Regression data has no classes to partition by.
@@ -91,11 +91,11 @@ fn defaults(info: &DataInfo, source: &Source) -> Defaults {
             augment: false,
             local,
         },
-        DataInfo::Text { .. } => Defaults {
+        DataInfo::Text { .. } => DemoDefaults {
             model: ModelSpec::CharLstm { embedding: 8, hidden: 128, layers: 1 },
             rounds: 10,
             partition: match source {
-                Source::Text { key: TextKey::None, .. } => PartitionSpec::Iid {},
+                DataSource::Text { key: TextKey::None, .. } => PartitionSpec::Iid {},
                 _ => PartitionSpec::Natural {},
             },
             augment: false,
@@ -106,41 +106,47 @@ fn defaults(info: &DataInfo, source: &Source) -> Defaults {
 }
 
 /// Detects the data format and builds the run specification.
-pub(super) fn plan(args: &Args) -> Result<Planned, Failure> {
+pub(super) fn plan(args: &DemoArgs) -> Result<DemoPlan, CommandError> {
     let (name, source) = if let Some(path) = &args.data {
-        let path = path
-            .canonicalize()
-            .map_err(|error| Failure::new(Code::NotFound, format!("--data {}: {error}", path.display())))?;
+        let path = path.canonicalize().map_err(|error| {
+            CommandError::new(FailureCode::NotFound, format!("--data {}: {error}", path.display()))
+        })?;
         let (name, source) =
-            data::detect(&path).map_err(|error| Failure::usage(format!("--data: {error}")))?;
+            data::detect(&path).map_err(|error| CommandError::usage(format!("--data: {error}")))?;
         (name, source.with_keys(&args.reading.keys()?))
     } else {
         let train = args.examples as usize;
         let test = (train / 5).clamp(10, 2_000);
-        ("digits".to_owned(), Source::Digits { train, test, seed: args.seed })
+        ("digits".to_owned(), DataSource::Digits { train, test, seed: args.seed })
     };
     let data = (run_name(&name), source);
-    let unreadable = |error: data::DataError| Failure::usage(format!("data: {error}"));
+    let unreadable = |error: data::DataError| CommandError::usage(format!("data: {error}"));
     let mut read = None;
-    let (info, schema) = if let Source::Table(_) | Source::Text { .. } = &data.1 {
+    let (info, schema) = if let DataSource::Table(_) | DataSource::Text { .. } = &data.1 {
         let run = DataSpec { sequence: SEQUENCE, ..DataSpec::default() };
-        let Both { train, notes, .. } = data.1.load_both(&run).map_err(unreadable)?;
-        read = train.line().map(|line| notes.iter().fold(line.to_owned(), |text, note| text + "; " + note));
+        let TrainTestSplit { train, notes, .. } = data.1.load_both(&run).map_err(unreadable)?;
+        read =
+            train.summary().map(|line| notes.iter().fold(line.to_owned(), |text, note| text + "; " + note));
         (train.info().clone(), train.schema().cloned())
     } else {
         (data.1.info(SEQUENCE).map_err(unreadable)?, None)
     };
     let mut spec = spec(args, &data.0, &data.1, &info)?;
     spec.data.schema = schema;
-    Ok(Planned { spec, data, read })
+    Ok(DemoPlan { spec, data, read })
 }
 
 /// Characters in a training sequence (McMahan et al. 2017).
 const SEQUENCE: usize = 80;
 
-fn spec(args: &Args, dataset: &str, source: &Source, info: &DataInfo) -> Result<RunSpec, Failure> {
-    let Defaults { model, rounds, partition, augment, local } = defaults(info, source);
-    let partition = if let Source::Leaf { .. } = source { PartitionSpec::Natural {} } else { partition };
+fn spec(
+    args: &DemoArgs,
+    dataset: &str,
+    source: &DataSource,
+    info: &DataInfo,
+) -> Result<RunSpec, CommandError> {
+    let DemoDefaults { model, rounds, partition, augment, local } = defaults(info, source);
+    let partition = if let DataSource::Leaf { .. } = source { PartitionSpec::Natural {} } else { partition };
     let partition = match (args.alpha, &args.partition) {
         (Some(alpha), _) => PartitionSpec::Dirichlet { alpha, replacement: false },
         (None, Some(PartitionArg(given))) => given.clone(),
@@ -151,10 +157,10 @@ fn spec(args: &Args, dataset: &str, source: &Source, info: &DataInfo) -> Result<
     let kind = args.algorithm.clone().unwrap_or_else(|| if peers { "sgp" } else { "fedavg" }.to_owned());
     let spec = RunSpec {
         name: format!("demo-{dataset}"),
-        mode: if peers { Mode::Decentralised } else { Mode::Federated },
+        mode: if peers { RunMode::Decentralised } else { RunMode::Federated },
         rounds: args.rounds.unwrap_or(rounds),
         seed: args.seed,
-        model: args.model.as_deref().map_or(Ok(model), model_of)?,
+        model: args.model.as_deref().map_or(Ok(model), parse_model_kind)?,
         data: DataSpec {
             name: dataset.to_owned(),
             partition: Some(partition),
@@ -183,22 +189,22 @@ fn spec(args: &Args, dataset: &str, source: &Source, info: &DataInfo) -> Result<
         average: None,
         history: None,
         secure: None,
-        vetting: VettingSpec::default(),
+        vetting: UpdateValidationSpec::default(),
         personal: None,
         compression: None,
         combiner: None,
         attack: None,
         privacy: None,
     };
-    spec.check().map_err(|error| Failure::usage(format!("this demo cannot work: {error}")))?;
+    spec.check().map_err(|error| CommandError::usage(format!("this demo cannot work: {error}")))?;
     Ok(spec)
 }
 
 /// Returns the topology given by `--topology`, or a default that suits the algorithm.
-fn topology(args: &Args, algorithm: &str) -> TopologySpec {
+fn topology(args: &DemoArgs, algorithm: &str) -> TopologySpec {
     let symmetric = gossip::rules::RULES
         .iter()
-        .any(|row| row.name == algorithm && row.mode == gossip::report::Mode::Symmetric);
+        .any(|row| row.name == algorithm && row.mode == gossip::report::MixingMode::Symmetric);
     let kind = match &args.topology {
         Some(given) => given.as_str(),
         None if algorithm == "adpsgd" => "random-pair",
@@ -213,9 +219,10 @@ fn topology(args: &Args, algorithm: &str) -> TopologySpec {
 }
 
 /// Returns the model of the given kind with its default settings.
-fn model_of(kind: &str) -> Result<ModelSpec, Failure> {
-    serde_json::from_value(serde_json::json!({ "kind": kind }))
-        .map_err(|error| Failure::usage(format!("--model: {}", proto::nearest::explain(&error.to_string()))))
+fn parse_model_kind(kind: &str) -> Result<ModelSpec, CommandError> {
+    serde_json::from_value(serde_json::json!({ "kind": kind })).map_err(|error| {
+        CommandError::usage(format!("--model: {}", proto::nearest::explain(&error.to_string())))
+    })
 }
 
 /// Sanitises a data set name for use in a run file.
@@ -228,11 +235,11 @@ fn run_name(name: &str) -> String {
     if clean.is_empty() { "data".to_owned() } else { clean }
 }
 
-impl Planned {
+impl DemoPlan {
     /// Serialises the run file.
-    pub(super) fn to_toml(&self) -> Result<String, Failure> {
+    pub(super) fn to_toml(&self) -> Result<String, CommandError> {
         toml::to_string(&self.spec)
-            .map_err(|error| Failure::internal(format!("cannot write the run file: {error}")))
+            .map_err(|error| CommandError::internal(format!("cannot write the run file: {error}")))
     }
 
     /// Returns the model kind as written in run files.
@@ -267,26 +274,26 @@ fn tag(value: &impl serde::Serialize) -> String {
 mod tests {
     use super::*;
     use clap::Parser;
-    use data::formats::idx::Idx;
+    use data::formats::idx::IdxSource;
 
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        args: Args,
+        args: DemoArgs,
     }
 
-    fn args(line: &str) -> Args {
+    fn args(line: &str) -> DemoArgs {
         Line::parse_from(std::iter::once("demo").chain(line.split_whitespace())).args
     }
 
-    fn text_source(key: TextKey) -> Source {
-        Source::Text { path: "plays.txt".into(), key, encoding: None }
+    fn text_source(key: TextKey) -> DataSource {
+        DataSource::Text { path: "plays.txt".into(), key, encoding: None }
     }
 
     #[test]
     fn defaults_are_runs_that_a_coordinator_accepts() {
-        let digits = Source::default();
-        let files = || Source::Idx(Idx { path: "files".into(), ..Idx::default() });
+        let digits = DataSource::default();
+        let files = || DataSource::Idx(IdxSource { path: "files".into(), ..IdxSource::default() });
         let text = || DataInfo::Text { vocabulary: 65, sequence: 80 };
         let images = |channels, side| DataInfo::Images { channels, height: side, width: side, classes: 10 };
         let cases = [
@@ -300,7 +307,7 @@ mod tests {
         for (info, source, model, partition, lr) in cases {
             let data = ("some-data".to_owned(), source);
             let planned =
-                Planned { spec: spec(&args(""), &data.0, &data.1, &info).unwrap(), data, read: None };
+                DemoPlan { spec: spec(&args(""), &data.0, &data.1, &info).unwrap(), data, read: None };
             assert_eq!(planned.spec.local.lr, lr);
             assert_eq!(planned.model_kind(), model);
             assert_eq!(planned.spec.data.partition.as_ref().map(tag).as_deref(), Some(partition));
@@ -316,7 +323,7 @@ mod tests {
         let spec = &planned.spec;
         assert_eq!((spec.rounds, spec.seed, spec.local.epochs, spec.local.lr), (2, 9, 4, 0.2));
         assert_eq!(spec.cohort.min_workers, 3);
-        assert_eq!(planned.data.1, Source::Digits { train: 100, test: 20, seed: 9 });
+        assert_eq!(planned.data.1, DataSource::Digits { train: 100, test: 20, seed: 9 });
         assert_eq!(
             planned.describe(3),
             "3 workers share digits (dirichlet 0.1); mlp, scaffold, 2 rounds, seed 9"

@@ -1,10 +1,10 @@
 //! Checks that key and certificate files exist, are intact and private, belong to the right holder and have
 //! not expired.
 
-use super::Report;
+use super::DoctorReport;
 use crate::table::instant;
-use ::coordinator::Tls;
-use identity::{Authority, Bundle, BundleError, Role, Validity};
+use ::coordinator::TlsConfig;
+use identity::{BundleError, CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use std::path::Path;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -15,9 +15,9 @@ const NEW_AUTHORITY: &str = "create a new authority with `starling ca init` befo
     members must enrol again";
 
 /// Checks the coordinator's authority file and that it can issue a certificate for the configured hosts.
-pub(super) fn authority(report: &mut Report, tls: &Tls, now: u64) {
+pub(super) fn authority(report: &mut DoctorReport, tls: &TlsConfig, now: u64) {
     let file = tls.authority.display();
-    let authority = match Authority::load(&tls.authority) {
+    let authority = match CertificateAuthority::load(&tls.authority) {
         Ok(authority) => authority,
         Err(error) => {
             let otherwise =
@@ -26,18 +26,22 @@ pub(super) fn authority(report: &mut Report, tls: &Tls, now: u64) {
         }
     };
     report.ok("authority", format!("{file}, private; the key matches the certificate"));
-    if !life(report, "authority's life", validity(authority.certificate()), now, NEW_AUTHORITY) {
+    if !check_expiry(report, "authority's life", validity(authority.certificate()), now, NEW_AUTHORITY) {
         return;
     }
-    let probe = Validity { from: now, until: authority.until() };
-    match Bundle::issue(&authority, Role::Coordinator, "doctor", &tls.hosts, probe) {
+    let probe = ValidityPeriod { from: now, until: authority.until() };
+    match IdentityBundle::issue(&authority, Role::Coordinator, "doctor", &tls.hosts, probe) {
         Ok(_) => report.ok("hosts", tls.hosts.join(", ")),
         Err(error) => report.fail("hosts", error, "correct `hosts` under [tls]"),
     }
 }
 
 /// Checks a worker's certificate. Returns `None` if there is no usable certificate.
-pub(super) fn worker(report: &mut Report, config: &::worker::Config, now: u64) -> Option<Bundle> {
+pub(super) fn worker(
+    report: &mut DoctorReport,
+    config: &::worker::Config,
+    now: u64,
+) -> Option<IdentityBundle> {
     let file = config.identity_file();
     if !file.exists() && config.token.is_some() {
         report.ok(
@@ -63,12 +67,12 @@ pub(super) fn worker(report: &mut Report, config: &::worker::Config, now: u64) -
     }
     let renew = "a running worker renews it automatically after two thirds of its lifetime: start it, or look for \
                  `was not renewed` in its log; if it has expired, enrol with a new token";
-    lives(report, &bundle, now, renew);
+    check_expiry_dates(report, &bundle, now, renew);
     Some(bundle)
 }
 
 /// Checks the certificate of an operator or observer.
-pub(super) fn client(report: &mut Report, file: &Path, now: u64) -> Option<Bundle> {
+pub(super) fn client(report: &mut DoctorReport, file: &Path, now: u64) -> Option<IdentityBundle> {
     let get = "`starling ca init` creates the first operator's certificate, and `starling identity enrol` \
         obtains others";
     let bundle = load(report, file, get)?;
@@ -79,12 +83,17 @@ pub(super) fn client(report: &mut Report, file: &Path, now: u64) -> Option<Bundl
         let advice = "use the certificate of an operator or an observer";
         report.fail("holder", format!("{holder} is not allowed to access runs"), advice);
     }
-    lives(report, &bundle, now, "enrol again with a token from an operator: `starling identity enrol`");
+    check_expiry_dates(
+        report,
+        &bundle,
+        now,
+        "enrol again with a token from an operator: `starling identity enrol`",
+    );
     Some(bundle)
 }
 
-fn load(report: &mut Report, file: &Path, get: &str) -> Option<Bundle> {
-    match Bundle::load(file) {
+fn load(report: &mut DoctorReport, file: &Path, get: &str) -> Option<IdentityBundle> {
+    match IdentityBundle::load(file) {
         Ok(Some(bundle)) => {
             report.ok("certificate", format!("{}, private; the key matches the certificate", file.display()));
             return Some(bundle);
@@ -103,10 +112,10 @@ fn advice(error: &BundleError, otherwise: &str) -> String {
     }
 }
 
-fn lives(report: &mut Report, bundle: &Bundle, now: u64, renew: &str) {
+fn check_expiry_dates(report: &mut DoctorReport, bundle: &IdentityBundle, now: u64, renew: &str) {
     let holder = bundle.identity();
-    life(report, "certificate's life", Ok((holder.issued, holder.not_after)), now, renew);
-    life(report, "authority's life", validity(bundle.authority()), now, NEW_AUTHORITY);
+    check_expiry(report, "certificate's life", Ok((holder.issued, holder.not_after)), now, renew);
+    check_expiry(report, "authority's life", validity(bundle.authority()), now, NEW_AUTHORITY);
 }
 
 /// Returns the start and end of a DER certificate's validity in Unix seconds.
@@ -117,8 +126,8 @@ fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
 }
 
 /// Returns whether a certificate is unexpired. Warns during the last third of its lifetime.
-fn life(
-    report: &mut Report,
+fn check_expiry(
+    report: &mut DoctorReport,
     what: &str,
     validity: Result<(u64, u64), String>,
     now: u64,

@@ -1,13 +1,13 @@
 //! Checks that this machine's clock is plausible, because certificate validation depends on it.
 
-use super::Report;
+use super::DoctorReport;
 use crate::table::instant;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The start of the year in which this version was written, in Unix seconds. Any earlier time is wrong.
 const WRITTEN_S: u64 = 1_767_225_600;
 /// Maximum tolerated clock skew in seconds.
-const APART_S: u64 = 60;
+const MAX_SKEW_S: u64 = 60;
 
 /// The coordinator's time and the local time at the same moment, in Unix seconds.
 #[derive(Debug, Clone, Copy)]
@@ -27,14 +27,14 @@ pub(super) fn seconds(time: SystemTime) -> u64 {
 
 /// Compares the clock with this version's date, the certificate's issue time (`issued`) and the coordinator's
 /// clock.
-pub(super) fn check(report: &mut Report, now: u64, issued: Option<u64>, told: Option<ClockReading>) {
+pub(super) fn check(report: &mut DoctorReport, now: u64, issued: Option<u64>, told: Option<ClockReading>) {
     let set = "set the clock of this machine and keep it synchronised (NTP; `timedatectl set-ntp true`)";
     let shown = instant(now);
     if now < WRITTEN_S {
         let text = format!("local time is {shown}, which is before this version of starling was written");
         return report.fail("clock", text, set);
     }
-    if let Some(issued) = issued.filter(|issued| *issued > now + APART_S) {
+    if let Some(issued) = issued.filter(|issued| *issued > now + MAX_SKEW_S) {
         let text = format!("local time is {shown}, but the certificate was issued at {}", instant(issued));
         return report.fail("clock", text, set);
     }
@@ -46,7 +46,7 @@ pub(super) fn check(report: &mut Report, now: u64, issued: Option<u64>, told: Op
         return report.ok("clock", text);
     };
     let apart = theirs.abs_diff(ours);
-    if apart > APART_S {
+    if apart > MAX_SKEW_S {
         let direction = if ours > theirs { "ahead of" } else { "behind" };
         let text = format!("local time is {shown}: {apart} s {direction} the coordinator's");
         return report.fail(

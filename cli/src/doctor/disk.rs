@@ -1,9 +1,9 @@
 //! Checks that a process can write its state and read its data sets.
 
-use super::Report;
+use super::DoctorReport;
 use crate::table;
-use ::data::{DataInfo, Dataset, Source, Split};
-use proto::spec::{DataSpec, Predicts};
+use ::data::{DataInfo, DataSource, Dataset, Split};
+use proto::spec::{DataSpec, PredictionTarget};
 use std::{
     collections::BTreeMap,
     io::{self, Write},
@@ -16,9 +16,10 @@ const SPACE: u64 = 1 << 30;
 const SEQUENCE: usize = 80;
 
 /// Checks that a state folder exists or can be created, is writable and has free space.
-pub(super) fn folder(report: &mut Report, what: &str, path: &Path) {
+pub(super) fn folder(report: &mut DoctorReport, what: &str, path: &Path) {
     let exists = path.exists();
-    let place = path.ancestors().map(named).find(|place| place.exists()).unwrap_or(Path::new("."));
+    let place =
+        path.ancestors().map(or_current_folder).find(|place| place.exists()).unwrap_or(Path::new("."));
     let shown = path.display();
     if let Err(error) = try_write(place) {
         let advice = "give a folder that this user may write to, on a disk that works and is not full";
@@ -36,7 +37,7 @@ pub(super) fn folder(report: &mut Report, what: &str, path: &Path) {
 }
 
 /// Maps the empty path, which is the last ancestor of a relative path, to the current folder.
-fn named(path: &Path) -> &Path {
+fn or_current_folder(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
 
@@ -47,7 +48,7 @@ fn try_write(folder: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
-pub(super) fn space(report: &mut Report, free: u64) {
+pub(super) fn space(report: &mut DoctorReport, free: u64) {
     if free < SPACE {
         let advice =
             "make room, or use a larger disk: each round writes a model before the last one is removed";
@@ -58,17 +59,17 @@ pub(super) fn space(report: &mut Report, free: u64) {
 }
 
 /// Checks that each data set can be read, and reports its shape.
-pub(super) fn data_sets(report: &mut Report, sources: &BTreeMap<String, Source>) {
+pub(super) fn data_sets(report: &mut DoctorReport, sources: &BTreeMap<String, DataSource>) {
     for (name, source) in sources {
         let what = format!("data `{name}`");
         let found = match source {
-            Source::Table(_) => source.load(Split::Train, SEQUENCE).map(|data| line(&data)),
-            Source::Text { .. } => source.load_both(&DataSpec::default()).map(|both| line(&both.train)),
-            _ => source.info(SEQUENCE).map(|info| words(&info)),
+            DataSource::Table(_) => source.load(Split::Train, SEQUENCE).map(|data| line(&data)),
+            DataSource::Text { .. } => source.load_both(&DataSpec::default()).map(|both| line(&both.train)),
+            _ => source.info(SEQUENCE).map(|info| describe_shape(&info)),
         };
         match found {
             Ok(found) => report.ok(&what, found),
-            Err(error) if is_for_runs_to_say(source) => {
+            Err(error) if needs_prediction_type(source) => {
                 let advice = format!(
                     "set `predicts` under [data.{name}], or leave it to run files that have it under [data]"
                 );
@@ -85,16 +86,16 @@ pub(super) fn data_sets(report: &mut Report, sources: &BTreeMap<String, Source>)
 }
 
 /// Returns true if the table becomes readable when a run file sets `data.predicts`.
-fn is_for_runs_to_say(source: &Source) -> bool {
-    let run = DataSpec { predicts: Some(Predicts::Number), ..DataSpec::default() };
-    matches!(source, Source::Table(_)) && source.load_both(&run).is_ok()
+fn needs_prediction_type(source: &DataSource) -> bool {
+    let run = DataSpec { predicts: Some(PredictionTarget::Number), ..DataSpec::default() };
+    matches!(source, DataSource::Table(_)) && source.load_both(&run).is_ok()
 }
 
 fn line(data: &Dataset) -> String {
-    data.line().unwrap_or_default().to_owned()
+    data.summary().unwrap_or_default().to_owned()
 }
 
-fn words(info: &DataInfo) -> String {
+fn describe_shape(info: &DataInfo) -> String {
     match info {
         DataInfo::Images { channels, height, width, classes } => {
             format!("images of {channels} × {height} × {width}, {classes} classes")

@@ -3,14 +3,14 @@
 //! These findings describe the owner's choices. They are warnings only where a control that the owner has set does not
 //! cover what it seems to.
 
-use super::Report;
+use super::DoctorReport;
 use ::worker::{
     Config,
-    policy::{AllowedRuns, Policy},
+    policy::{AllowedRuns, SitePolicy},
 };
 
 /// Reports who may start runs, what each data set and custom model exposes, and what failures reveal.
-pub(super) fn check(report: &mut Report, config: &Config) {
+pub(super) fn check(report: &mut DoctorReport, config: &Config) {
     let policy = config.effective_policy();
     report.ok("exposure to submitters", submitters(&policy));
     for name in config.datasets.keys() {
@@ -47,7 +47,7 @@ pub(super) fn check(report: &mut Report, config: &Config) {
     report.ok("exposure through failures", failures);
 }
 
-fn submitters(policy: &Policy) -> String {
+fn submitters(policy: &SitePolicy) -> String {
     let who = match policy.submitters.len() {
         0 => "every operator of the coordinator".to_owned(),
         1 => "only the holder of the key in `policy.submitters`".to_owned(),
@@ -62,7 +62,7 @@ fn submitters(policy: &Policy) -> String {
 
 /// Describes what is disclosed about the records charged to `ledger`. `dataset` names their data set, if one
 /// is configured.
-fn exposure(config: &Config, policy: &Policy, ledger: &str, dataset: Option<&String>) -> String {
+fn exposure(config: &Config, policy: &SitePolicy, ledger: &str, dataset: Option<&String>) -> String {
     if let Some(budget) = config.budgets.get(ledger) {
         return format!(
             "only updates with noise added here leave, up to ε = {} at δ = {:e} over all runs; no statistics, scores or \
@@ -87,7 +87,7 @@ fn exposure(config: &Config, policy: &Policy, ledger: &str, dataset: Option<&Str
         ),
     }];
     if let Some(source) =
-        dataset.and_then(|name| config.datasets.get(name)).filter(|source| source.can_tell())
+        dataset.and_then(|name| config.datasets.get(name)).filter(|source| source.negotiates_schema())
     {
         if config.describes_data {
             sentences.push("It also gets column names, classes and exact sums.".to_owned());
@@ -98,7 +98,7 @@ fn exposure(config: &Config, policy: &Policy, ledger: &str, dataset: Option<&Str
 }
 
 /// The columns of a table that a run may use.
-fn columns(source: &::data::Source) -> Option<String> {
+fn columns(source: &::data::DataSource) -> Option<String> {
     let keys = serde_json::to_value(source).ok()?;
     if !matches!(keys["kind"].as_str(), Some("table" | "csv")) {
         return None;
@@ -114,7 +114,7 @@ fn columns(source: &::data::Source) -> Option<String> {
     })
 }
 
-fn model_inputs(config: &Config, policy: &Policy, name: &str) -> String {
+fn model_inputs(config: &Config, policy: &SitePolicy, name: &str) -> String {
     let sends_weights = policy.initial_weights && !config.budgets.contains_key(policy.ledger_of_model(name));
     let weights = if sends_weights { "It can ask for the model's initial weights. " } else { "" };
     let options = match policy.model(name).and_then(|model| model.options.as_ref()) {
@@ -130,7 +130,7 @@ mod tests {
 
     fn findings(keys: &str) -> String {
         let ward = "[data.ward]\nkind = 'table'\npath = 'ward.csv'\nleave_out = ['hiv']";
-        let mut report = Report::new("worker");
+        let mut report = DoctorReport::new("worker");
         check(&mut report, &toml::from_str(&format!("name = 'w'\n{keys}\n{ward}")).unwrap());
         report.findings.iter().map(|finding| finding.text() + "\n").collect()
     }

@@ -3,22 +3,22 @@
 
 mod certificates;
 mod clock;
+mod connectivity;
 mod disk;
 mod exposure;
 mod providers;
-mod reach;
 mod secure;
 #[cfg(test)]
 mod tests;
 
 use crate::{
     client::DEFAULT_URL,
-    config::Layers,
-    exit::{Code, Failure},
-    life, output,
+    config::ConfigLayers,
+    exit::{CommandError, FailureCode},
+    lifecycle, output,
 };
-use ::worker::access::Route;
-use identity::{Outward, Role};
+use ::worker::access::CoordinatorRoute;
+use identity::{ProxyDialer, Role};
 use serde::Serialize;
 use std::{
     fmt::Display,
@@ -36,7 +36,7 @@ use std::{
 /// JSON fields (one object per check): check, result, detail, advice.
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("subject").required(true).multiple(true)))]
-pub(crate) struct Args {
+pub(crate) struct DoctorArgs {
     /// Configuration file of a coordinator on this machine
     #[arg(long, value_name = "FILE", group = "subject")]
     coordinator_config: Option<PathBuf>,
@@ -57,7 +57,7 @@ pub(crate) struct Args {
 /// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Verdict {
+enum CheckOutcome {
     Ok,
     Warn,
     Fail,
@@ -65,20 +65,20 @@ enum Verdict {
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct Finding {
+struct CheckResult {
     check: String,
-    result: Verdict,
+    result: CheckOutcome,
     detail: String,
     /// The suggested fix, or empty if no action is needed.
     advice: String,
 }
 
-impl Finding {
+impl CheckResult {
     fn text(&self) -> String {
         let result = match self.result {
-            Verdict::Ok => "ok  ",
-            Verdict::Warn => "warn",
-            Verdict::Fail => "fail",
+            CheckOutcome::Ok => "ok  ",
+            CheckOutcome::Warn => "warn",
+            CheckOutcome::Fail => "fail",
         };
         let advice = if self.advice.is_empty() { String::new() } else { format!(" → {}", self.advice) };
         format!("{result}  {}: {}{advice}", self.check, self.detail)
@@ -87,37 +87,37 @@ impl Finding {
 
 /// All checks of one subject: the coordinator, the worker or the client.
 #[derive(Debug)]
-struct Report {
+struct DoctorReport {
     subject: &'static str,
-    findings: Vec<Finding>,
+    findings: Vec<CheckResult>,
 }
 
-impl Report {
+impl DoctorReport {
     fn new(subject: &'static str) -> Self {
         Self { subject, findings: Vec::new() }
     }
 
     fn ok(&mut self, what: &str, detail: impl Display) {
-        self.push(Verdict::Ok, what, &detail, "");
+        self.push(CheckOutcome::Ok, what, &detail, "");
     }
 
     fn warn(&mut self, what: &str, detail: impl Display, advice: &str) {
-        self.push(Verdict::Warn, what, &detail, advice);
+        self.push(CheckOutcome::Warn, what, &detail, advice);
     }
 
     fn fail(&mut self, what: &str, detail: impl Display, advice: &str) {
-        self.push(Verdict::Fail, what, &detail, advice);
+        self.push(CheckOutcome::Fail, what, &detail, advice);
     }
 
-    fn push(&mut self, result: Verdict, what: &str, detail: &dyn Display, advice: &str) {
+    fn push(&mut self, result: CheckOutcome, what: &str, detail: &dyn Display, advice: &str) {
         // Collapse multi-line errors, so that each check prints one line.
         let detail = detail.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         let check = format!("{} {what}", self.subject);
-        self.findings.push(Finding { check, result, detail, advice: advice.to_owned() });
+        self.findings.push(CheckResult { check, result, detail, advice: advice.to_owned() });
     }
 
     /// Records whether the configuration could be read, and returns it if so.
-    fn configuration<T>(&mut self, file: &Path, read: Result<T, Failure>) -> Option<T> {
+    fn configuration<T>(&mut self, file: &Path, read: Result<T, CommandError>) -> Option<T> {
         match read {
             Ok(config) => {
                 self.ok("configuration", file.display());
@@ -132,7 +132,7 @@ impl Report {
     }
 
     /// Checks that a local address can be bound.
-    fn listens(&mut self, what: &str, address: SocketAddr) {
+    fn check_bind(&mut self, what: &str, address: SocketAddr) {
         match std::net::TcpListener::bind(address) {
             Ok(_) => self.ok(what, format!("{address} is free")),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
@@ -152,22 +152,25 @@ impl Report {
 }
 
 /// Runs `starling doctor`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    let findings = life::runtime()?.block_on(examine(args));
+pub(crate) fn main(args: &DoctorArgs) -> Result<(), CommandError> {
+    let findings = lifecycle::runtime()?.block_on(examine(args));
     for finding in &findings {
         if args.json {
-            output::line(serde_json::to_string(finding).map_err(Failure::internal)?)?;
+            output::line(serde_json::to_string(finding).map_err(CommandError::internal)?)?;
         } else {
             output::line(finding.text())?;
         }
     }
-    match findings.iter().filter(|finding| finding.result == Verdict::Fail).count() {
+    match findings.iter().filter(|finding| finding.result == CheckOutcome::Fail).count() {
         0 => Ok(()),
-        failed => Err(Failure::new(Code::Failed, format!("{failed} of {} checks failed", findings.len()))),
+        failed => Err(CommandError::new(
+            FailureCode::Failed,
+            format!("{failed} of {} checks failed", findings.len()),
+        )),
     }
 }
 
-async fn examine(args: &Args) -> Vec<Finding> {
+async fn examine(args: &DoctorArgs) -> Vec<CheckResult> {
     let mut findings = Vec::new();
     if let Some(file) = &args.coordinator_config {
         findings.extend(coordinator(file));
@@ -176,25 +179,25 @@ async fn examine(args: &Args) -> Vec<Finding> {
         findings.extend(worker(file, args.coordinator_config.is_some()).await);
     }
     if args.coordinator.is_some() || args.identity.is_some() {
-        findings.extend(client(&coordinator_asked(args), args.identity.as_deref()).await);
+        findings.extend(client(&coordinator_url(args), args.identity.as_deref()).await);
     }
     findings
 }
 
 /// Returns the coordinator URL for the client checks: from the flag, the worker's configuration or the
 /// default.
-fn coordinator_asked(args: &Args) -> String {
+fn coordinator_url(args: &DoctorArgs) -> String {
     let of_worker = |file: &PathBuf| {
-        let config = Layers::read(file).and_then(|layers| crate::worker::configure(&layers)).ok()?;
+        let config = ConfigLayers::read(file).and_then(|layers| crate::worker::configure(&layers)).ok()?;
         Some(config.coordinator)
     };
     let named = args.coordinator.clone().or_else(|| args.worker_config.as_ref().and_then(of_worker));
     named.unwrap_or_else(|| DEFAULT_URL.to_owned())
 }
 
-fn coordinator(file: &Path) -> Vec<Finding> {
-    let mut report = Report::new("coordinator");
-    let read = Layers::read(file).and_then(|layers| crate::coordinator::configure(&layers));
+fn coordinator(file: &Path) -> Vec<CheckResult> {
+    let mut report = DoctorReport::new("coordinator");
+    let read = ConfigLayers::read(file).and_then(|layers| crate::coordinator::configure(&layers));
     let Some((settings, config)) = report.configuration(file, read) else { return report.findings };
     let now = clock::now();
     match &config.tls {
@@ -207,9 +210,9 @@ fn coordinator(file: &Path) -> Vec<Finding> {
             report.warn("encryption", "none; anyone who can reach it can read and change models", advice);
         }
     }
-    report.listens("address", settings.listen);
+    report.check_bind("address", settings.listen);
     if let Some(page) = &config.page {
-        report.listens("page", page.listen);
+        report.check_bind("page", page.listen);
     }
     clock::check(&mut report, now, None, None);
     disk::folder(&mut report, "data directory", &config.data_dir);
@@ -218,50 +221,55 @@ fn coordinator(file: &Path) -> Vec<Finding> {
 }
 
 /// Checks a worker. `beside_coordinator` is true if a coordinator also runs on this machine.
-async fn worker(file: &Path, beside_coordinator: bool) -> Vec<Finding> {
-    let mut report = Report::new("worker");
-    let read = Layers::read(file).and_then(|layers| crate::worker::configure(&layers));
+async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
+    let mut report = DoctorReport::new("worker");
+    let read = ConfigLayers::read(file).and_then(|layers| crate::worker::configure(&layers));
     let Some(config) = report.configuration(file, read) else { return report.findings };
     let now = clock::now();
     let bundle = if config.is_encrypted() { certificates::worker(&mut report, &config, now) } else { None };
     disk::folder(&mut report, "state directory", &config.state_dir);
     disk::data_sets(&mut report, &config.datasets);
     if let Some(settings) = &config.secure {
-        secure::check(&mut report, settings, beside_coordinator || secure::is_beside(&config));
+        secure::check(&mut report, settings, beside_coordinator || secure::has_local_coordinator(&config));
     }
     if config.datasets.is_empty() {
         let advice = "add a [data.NAME] section for each data set that this machine has";
         report.warn("data", "no data set is configured, so no run can train here", advice);
     }
     if let Some(address) = config.health {
-        report.listens("health address", address);
+        report.check_bind("health address", address);
     }
     providers::check(&mut report, &config);
     exposure::check(&mut report, &config);
     let url = &config.coordinator;
     let (route, role) = match (&bundle, &config.token) {
         _ if !config.is_encrypted() => {
-            (Ok(Route::plain(url, Arc::new(Outward::from_environment()))), Some(Role::Worker))
+            (Ok(CoordinatorRoute::plain(url, Arc::new(ProxyDialer::from_environment()))), Some(Role::Worker))
         }
         (Some(bundle), _) => {
-            let route = Route::known(url, Arc::new(Outward::from_environment()), bundle)
-                .map(|(route, _)| route)
-                .map_err(|error| error.to_string());
+            let route =
+                CoordinatorRoute::with_certificate(url, Arc::new(ProxyDialer::from_environment()), bundle)
+                    .map(|(route, _)| route)
+                    .map_err(|error| error.to_string());
             (route, Some(bundle.identity().role))
         }
         (None, Some(token)) => {
-            let route = Route::newcomer(url, Arc::new(Outward::from_environment()), token.authority());
+            let route = CoordinatorRoute::for_enrolment(
+                url,
+                Arc::new(ProxyDialer::from_environment()),
+                token.authority(),
+            );
             (route.map_err(|error| error.to_string()), None)
         }
         (None, None) => (Err("there is neither a certificate nor a token".to_owned()), None),
     };
-    let told = reach::check(&mut report, url, route, role).await;
+    let told = connectivity::check(&mut report, url, route, role).await;
     clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), told);
     report.findings
 }
 
-async fn client(url: &str, identity: Option<&Path>) -> Vec<Finding> {
-    let mut report = Report::new("client");
+async fn client(url: &str, identity: Option<&Path>) -> Vec<CheckResult> {
+    let mut report = DoctorReport::new("client");
     let now = clock::now();
     let is_plain = url.starts_with("http://");
     let bundle = match identity {
@@ -275,16 +283,20 @@ async fn client(url: &str, identity: Option<&Path>) -> Vec<Finding> {
         }
     };
     let (route, role) = match &bundle {
-        _ if is_plain => (Ok(Route::plain(url, Arc::new(Outward::from_environment()))), Some(Role::Operator)),
+        _ if is_plain => (
+            Ok(CoordinatorRoute::plain(url, Arc::new(ProxyDialer::from_environment()))),
+            Some(Role::Operator),
+        ),
         Some(bundle) => {
-            let route = Route::known(url, Arc::new(Outward::from_environment()), bundle)
-                .map(|(route, _)| route)
-                .map_err(|error| error.to_string());
+            let route =
+                CoordinatorRoute::with_certificate(url, Arc::new(ProxyDialer::from_environment()), bundle)
+                    .map(|(route, _)| route)
+                    .map_err(|error| error.to_string());
             (route, Some(bundle.identity().role))
         }
         None => (Err("there is no certificate".to_owned()), None),
     };
-    let told = reach::check(&mut report, url, route, role).await;
+    let told = connectivity::check(&mut report, url, route, role).await;
     clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), told);
     report.findings
 }

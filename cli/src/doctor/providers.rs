@@ -1,11 +1,11 @@
 //! Checks a worker's model providers. No query is sent, because queries cost money.
 
-use super::Report;
+use super::DoctorReport;
 use ::worker::{Config, provider};
 use page::table::count;
 
 /// Checks each provider's API key and query budget.
-pub(super) fn check(report: &mut Report, config: &Config) {
+pub(super) fn check(report: &mut DoctorReport, config: &Config) {
     for (name, provider) in &config.providers {
         let what = format!("provider {name}");
         if let Some(variable) = provider.key_env.as_ref().filter(|variable| std::env::var(variable).is_err())
@@ -39,7 +39,7 @@ pub(super) fn check(report: &mut Report, config: &Config) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::Verdict;
+    use crate::doctor::CheckOutcome;
 
     #[test]
     fn a_budget_that_is_used_up_is_seen_before_a_run_is() {
@@ -50,17 +50,17 @@ mod tests {
             serde_json::json!({"url": "https://ward.example/score", "data": ["scans"], "queries": 2000});
         config.providers.insert("ward".into(), serde_json::from_value(ward).unwrap());
         let found = |config: &Config| {
-            let mut report = Report::new("worker");
+            let mut report = DoctorReport::new("worker");
             check(&mut report, config);
             (report.findings[0].result, report.findings[0].detail.clone())
         };
-        assert_eq!(found(&config), (Verdict::Ok, "0 of 2,000 queries used".into()));
+        assert_eq!(found(&config), (CheckOutcome::Ok, "0 of 2,000 queries used".into()));
         std::fs::create_dir(folder.path().join("queries")).unwrap();
         let file = folder.path().join("queries/ward.json");
         std::fs::write(&file, "{\"queries\":2000}").unwrap();
-        assert_eq!(found(&config), (Verdict::Warn, "2,000 of 2,000 queries used".into()));
+        assert_eq!(found(&config), (CheckOutcome::Warn, "2,000 of 2,000 queries used".into()));
         std::fs::write(&file, "").unwrap();
-        assert_eq!(found(&config).0, Verdict::Fail);
+        assert_eq!(found(&config).0, CheckOutcome::Fail);
         config.providers.get_mut("ward").unwrap().key_env = Some("STARLING_TEST_NO_SUCH_KEY".into());
         assert!(found(&config).1.contains("STARLING_TEST_NO_SUCH_KEY"));
     }

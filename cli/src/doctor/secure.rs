@@ -1,16 +1,16 @@
 //! Checks who could read a worker's updates although they are masked.
 
-use super::Report;
-use ::worker::{config::is_loopback, secure::Secure};
+use super::DoctorReport;
+use ::worker::{config::is_loopback, secure::SecureConfig};
 
 /// Returns true if the worker's coordinator address is a loopback address.
-pub(super) fn is_beside(config: &::worker::Config) -> bool {
+pub(super) fn has_local_coordinator(config: &::worker::Config) -> bool {
     let uri = config.coordinator.parse::<tonic::transport::Uri>().ok();
     uri.and_then(|uri| uri.host().map(is_loopback)).unwrap_or_default()
 }
 
 /// Checks a worker's `[secure]` section.
-pub(super) fn check(report: &mut Report, settings: &Secure, beside_coordinator: bool) {
+pub(super) fn check(report: &mut DoctorReport, settings: &SecureConfig, beside_coordinator: bool) {
     const WHAT: &str = "secure aggregation";
     match settings.read_known() {
         Err(error) => report.fail(WHAT, error, "correct the file that `secure.known` names"),
@@ -33,11 +33,11 @@ pub(super) fn check(report: &mut Report, settings: &Secure, beside_coordinator: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::Verdict;
+    use crate::doctor::CheckOutcome;
     use masks::FederationSecret;
 
-    fn found(settings: &Secure, beside: bool) -> Verdict {
-        let mut report = Report::new("worker");
+    fn found(settings: &SecureConfig, beside: bool) -> CheckOutcome {
+        let mut report = DoctorReport::new("worker");
         check(&mut report, settings, beside);
         report.findings[0].result
     }
@@ -45,12 +45,12 @@ mod tests {
     #[test]
     fn a_coordinator_beside_a_worker_needs_known_workers() {
         let folder = tempfile::tempdir().unwrap();
-        let open = Secure::new(FederationSecret([3; 32]));
-        assert_eq!([true, false].map(|beside| found(&open, beside)), [Verdict::Warn, Verdict::Ok]);
-        let known = Secure { known: Some(folder.path().join("known.toml")), ..open };
-        assert_eq!(found(&known, true), Verdict::Fail);
+        let open = SecureConfig::new(FederationSecret([3; 32]));
+        assert_eq!([true, false].map(|beside| found(&open, beside)), [CheckOutcome::Warn, CheckOutcome::Ok]);
+        let known = SecureConfig { known: Some(folder.path().join("known.toml")), ..open };
+        assert_eq!(found(&known, true), CheckOutcome::Fail);
         std::fs::write(folder.path().join("known.toml"), "").unwrap();
-        assert_eq!(found(&known, true), Verdict::Ok);
+        assert_eq!(found(&known, true), CheckOutcome::Ok);
     }
 
     #[test]
@@ -60,6 +60,6 @@ mod tests {
             ..::worker::Config::new("w1".parse().unwrap())
         };
         let beside = ["https://localhost:7077", "https://127.0.0.1:1", "https://fl.example:7077"];
-        assert_eq!(beside.map(|url| is_beside(&config(url))), [true, true, false]);
+        assert_eq!(beside.map(|url| has_local_coordinator(&config(url))), [true, true, false]);
     }
 }

@@ -1,23 +1,23 @@
 //! Tests passing and failing cases of each check, including connectivity to a real coordinator.
 
 use super::*;
-use crate::{ca, host::Host};
-use ::coordinator::Tls;
-use ::data::Source;
-use identity::{Authority, Bundle, Validity};
+use crate::{ca, model_host::EngineHost};
+use ::coordinator::TlsConfig;
+use ::data::DataSource;
+use identity::{CertificateAuthority, IdentityBundle, ValidityPeriod};
 use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 const DAY_S: u64 = 24 * 3600;
 
-fn find<'a>(findings: &'a [Finding], check: &str) -> &'a Finding {
+fn find<'a>(findings: &'a [CheckResult], check: &str) -> &'a CheckResult {
     let named = findings.iter().find(|finding| finding.check == check);
     named.unwrap_or_else(|| panic!("no check `{check}` among {findings:#?}"))
 }
 
 /// Asserts that a check has the given result and that its detail and advice contain the given text.
-fn assert_bad(findings: &[Finding], check: &str, result: Verdict, detail: &str, advice: &str) {
+fn assert_bad(findings: &[CheckResult], check: &str, result: CheckOutcome, detail: &str, advice: &str) {
     let finding = find(findings, check);
     assert_eq!(finding.result, result, "{finding:?}");
     assert!(finding.detail.contains(detail) && finding.advice.contains(advice), "{finding:?}");
@@ -25,9 +25,9 @@ fn assert_bad(findings: &[Finding], check: &str, result: Verdict, detail: &str, 
 }
 
 /// Asserts that all checks passed, except free disk space, which the test does not control.
-fn assert_all_ok(findings: &[Finding]) {
+fn assert_all_ok(findings: &[CheckResult]) {
     for finding in findings.iter().filter(|finding| !finding.check.ends_with("free space")) {
-        assert_eq!(finding.result, Verdict::Ok, "{finding:?}");
+        assert_eq!(finding.result, CheckOutcome::Ok, "{finding:?}");
         assert!(finding.advice.is_empty() && !finding.detail.is_empty(), "{finding:?}");
     }
 }
@@ -39,9 +39,9 @@ fn write(folder: &TempDir, name: &str, text: &str) -> PathBuf {
 }
 
 /// Creates an authority and its first operator, with lifetimes in seconds.
-fn authority(folder: &TempDir, life_s: u64, operator_s: u64) -> (Authority, ca::Made) {
-    let made = ca::make(&folder.path().join("ca"), "test", "anna", life_s, operator_s).unwrap();
-    (Authority::load(&made.authority).unwrap(), made)
+fn authority(folder: &TempDir, life_s: u64, operator_s: u64) -> (CertificateAuthority, ca::AuthorityFiles) {
+    let made = ca::create_authority(&folder.path().join("ca"), "test", "anna", life_s, operator_s).unwrap();
+    (CertificateAuthority::load(&made.authority).unwrap(), made)
 }
 
 fn worker_config(folder: &TempDir, coordinator: &str) -> PathBuf {
@@ -56,7 +56,7 @@ fn worker_config(folder: &TempDir, coordinator: &str) -> PathBuf {
 
 #[test]
 fn a_finding_is_one_line_or_one_object() {
-    let mut report = Report::new("worker");
+    let mut report = DoctorReport::new("worker");
     report.fail("clock", "it is\n   wrong", "set it");
     report.ok("data", "fine");
     assert_eq!(report.findings[0].text(), "fail  worker clock: it is wrong → set it");
@@ -68,7 +68,7 @@ fn a_finding_is_one_line_or_one_object() {
 #[test]
 fn a_client_asks_the_coordinator_that_is_named_or_that_of_the_worker() {
     let folder = tempfile::tempdir().unwrap();
-    let args = |worker_config: Option<PathBuf>, named: Option<&str>| Args {
+    let args = |worker_config: Option<PathBuf>, named: Option<&str>| DoctorArgs {
         coordinator_config: None,
         worker_config,
         coordinator: named.map(str::to_owned),
@@ -76,9 +76,9 @@ fn a_client_asks_the_coordinator_that_is_named_or_that_of_the_worker() {
         json: false,
     };
     let file = Some(worker_config(&folder, "https://fl.example:7099"));
-    assert_eq!(coordinator_asked(&args(file.clone(), None)), "https://fl.example:7099");
-    assert_eq!(coordinator_asked(&args(file, Some("https://other.example:1"))), "https://other.example:1");
-    assert_eq!(coordinator_asked(&args(None, None)), DEFAULT_URL);
+    assert_eq!(coordinator_url(&args(file.clone(), None)), "https://fl.example:7099");
+    assert_eq!(coordinator_url(&args(file, Some("https://other.example:1"))), "https://other.example:1");
+    assert_eq!(coordinator_url(&args(None, None)), DEFAULT_URL);
 }
 
 #[test]
@@ -87,8 +87,14 @@ fn a_misspelt_key_is_named_and_the_exit_code_tells() {
     let file = write(&folder, "c.toml", "plaintext = true\ndata_dri = \"x\"\n");
     let findings = coordinator(&file);
     assert_eq!(findings.len(), 1, "nothing else can be said");
-    assert_bad(&findings, "coordinator configuration", Verdict::Fail, "did you mean `data_dir`", "samples");
-    let args = |file: PathBuf| Args {
+    assert_bad(
+        &findings,
+        "coordinator configuration",
+        CheckOutcome::Fail,
+        "did you mean `data_dir`",
+        "samples",
+    );
+    let args = |file: PathBuf| DoctorArgs {
         coordinator_config: Some(file),
         worker_config: None,
         coordinator: None,
@@ -96,7 +102,7 @@ fn a_misspelt_key_is_named_and_the_exit_code_tells() {
         json: true,
     };
     let failure = main(&args(file)).unwrap_err();
-    assert_eq!((failure.code, failure.message.as_str()), (Code::Failed, "1 of 1 checks failed"));
+    assert_eq!((failure.code, failure.message.as_str()), (FailureCode::Failed, "1 of 1 checks failed"));
     let data = folder.path().join("data");
     let text = format!("listen = \"127.0.0.1:0\"\nplaintext = true\ndata_dir = \"{}\"\n", data.display());
     main(&args(write(&folder, "good.toml", &text))).unwrap();
@@ -124,16 +130,16 @@ fn a_coordinator_with_its_authority() {
 
     let address = taken.local_addr().unwrap().to_string();
     let findings = config(&address, &made.authority, "kind = \"csv\"\npath = \"no/such.csv\"\nlabel = \"y\"");
-    assert_bad(&findings, "coordinator address", Verdict::Warn, "in use", "another port");
-    assert_bad(&findings, "coordinator data `x`", Verdict::Fail, "no/such.csv", "[data.x]");
+    assert_bad(&findings, "coordinator address", CheckOutcome::Warn, "in use", "another port");
+    assert_bad(&findings, "coordinator data `x`", CheckOutcome::Fail, "no/such.csv", "[data.x]");
     let findings = config("127.0.0.1:0", Path::new("no/such.pem"), digits);
-    assert_bad(&findings, "coordinator authority", Verdict::Fail, "no/such.pem", "starling ca init");
+    assert_bad(&findings, "coordinator authority", CheckOutcome::Fail, "no/such.pem", "starling ca init");
 }
 
-fn examine_authority(file: &Path, hosts: &[&str], now: u64) -> Vec<Finding> {
-    let mut report = Report::new("coordinator");
+fn examine_authority(file: &Path, hosts: &[&str], now: u64) -> Vec<CheckResult> {
+    let mut report = DoctorReport::new("coordinator");
     let hosts = hosts.iter().map(ToString::to_string).collect();
-    certificates::authority(&mut report, &Tls { hosts, ..Tls::new(file.to_owned()) }, now);
+    certificates::authority(&mut report, &TlsConfig { hosts, ..TlsConfig::new(file.to_owned()) }, now);
     report.findings
 }
 
@@ -145,19 +151,19 @@ fn an_authority_that_ends_is_seen_before() {
     let file = &made.authority;
     let late = examine_authority(file, &["a.example"], now + 65 * DAY_S);
     let life = "coordinator authority's life";
-    assert_bad(&late, life, Verdict::Warn, "less than a third", "starling ca init");
+    assert_bad(&late, life, CheckOutcome::Warn, "less than a third", "starling ca init");
     let ended = examine_authority(file, &["a.example"], now + 91 * DAY_S);
-    assert_bad(&ended, life, Verdict::Fail, "expired at", "starling ca init");
+    assert_bad(&ended, life, CheckOutcome::Fail, "expired at", "starling ca init");
     assert_bad(
         &examine_authority(file, &["höst"], now),
         "coordinator hosts",
-        Verdict::Fail,
+        CheckOutcome::Fail,
         "höst",
         "`hosts`",
     );
     fs::set_permissions(file, fs::Permissions::from_mode(0o644)).unwrap();
     let open = examine_authority(file, &["a.example"], now);
-    assert_bad(&open, "coordinator authority", Verdict::Fail, "others may read", "chmod 600");
+    assert_bad(&open, "coordinator authority", CheckOutcome::Fail, "others may read", "chmod 600");
 }
 
 #[test]
@@ -167,43 +173,43 @@ fn a_certificate_is_of_its_key_its_holder_and_its_time() {
     let now = clock::now();
     let file = folder.path().join("state/identity.pem");
     let issue = |role, name: &str| {
-        Bundle::issue(&authority, role, name, &[], Validity::lasting(now, 30 * DAY_S)).unwrap()
+        IdentityBundle::issue(&authority, role, name, &[], ValidityPeriod::lasting(now, 30 * DAY_S)).unwrap()
     };
     let mut config = ::worker::Config::new("w1".parse().unwrap());
     config.identity = Some(file.clone());
     let at = |now: u64| {
-        let mut report = Report::new("worker");
+        let mut report = DoctorReport::new("worker");
         let found = certificates::worker(&mut report, &config, now);
         (report.findings, found.is_some())
     };
     let (findings, found) = at(now);
     assert!(!found);
-    assert_bad(&findings, "worker certificate", Verdict::Fail, "no such file", "starling token create");
+    assert_bad(&findings, "worker certificate", CheckOutcome::Fail, "no such file", "starling token create");
     issue(Role::Worker, "w1").save(&file).unwrap();
     let (findings, found) = at(now);
     assert!(found);
     assert_all_ok(&findings);
     let life = "worker certificate's life";
     assert_eq!(find(&findings, life).detail.split(" left").next(), Some("30 days"));
-    assert_bad(&at(now + 21 * DAY_S).0, life, Verdict::Warn, "9 days left", "renews");
-    assert_bad(&at(now + 31 * DAY_S).0, life, Verdict::Fail, "expired at", "new token");
+    assert_bad(&at(now + 21 * DAY_S).0, life, CheckOutcome::Warn, "9 days left", "renews");
+    assert_bad(&at(now + 31 * DAY_S).0, life, CheckOutcome::Fail, "expired at", "new token");
 
     let whole = fs::read_to_string(&file).unwrap();
     for (role, name) in [(Role::Worker, "w2"), (Role::Operator, "w1")] {
         issue(role, name).save(&file).unwrap();
-        assert_bad(&at(now).0, "worker holder", Verdict::Fail, name, "`name`");
+        assert_bad(&at(now).0, "worker holder", CheckOutcome::Fail, name, "`name`");
     }
     let other = fs::read_to_string(&file).unwrap();
     let begin = "-----BEGIN CERTIFICATE";
     let mixed = [&whole[..whole.find(begin).unwrap()], &other[other.find(begin).unwrap()..]].concat();
     fs::write(&file, mixed).unwrap();
-    assert_bad(&at(now).0, "worker certificate", Verdict::Fail, "does not belong", "restore");
+    assert_bad(&at(now).0, "worker certificate", CheckOutcome::Fail, "does not belong", "restore");
 }
 
 #[test]
 fn a_clock_is_compared_with_what_is_known() {
     let said = |now: u64, issued: Option<u64>, theirs: Option<u64>| {
-        let mut report = Report::new("client");
+        let mut report = DoctorReport::new("client");
         clock::check(
             &mut report,
             now,
@@ -223,7 +229,7 @@ fn a_clock_is_compared_with_what_is_known() {
         (said(now, None, Some(now + 61)), "61 s behind"),
         (said(now, None, Some(now - 100)), "100 s ahead of"),
     ] {
-        assert_bad(&findings, "client clock", Verdict::Fail, detail, "NTP");
+        assert_bad(&findings, "client clock", CheckOutcome::Fail, detail, "NTP");
     }
 }
 
@@ -232,7 +238,7 @@ fn a_folder_must_be_writable_and_have_space() {
     let folder = tempfile::tempdir().unwrap();
     let file = write(&folder, "file", "x");
     let at = |path: &Path| {
-        let mut report = Report::new("worker");
+        let mut report = DoctorReport::new("worker");
         disk::folder(&mut report, "state directory", path);
         report.findings
     };
@@ -241,24 +247,24 @@ fn a_folder_must_be_writable_and_have_space() {
     {
         let findings = at(&path);
         let found = find(&findings, "worker state directory");
-        assert!(found.result == Verdict::Ok && found.detail.contains(detail), "{found:?}");
+        assert!(found.result == CheckOutcome::Ok && found.detail.contains(detail), "{found:?}");
     }
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing is left behind");
     for path in [file.clone(), file.join("below"), PathBuf::from("/proc/starling")] {
         let advice = "write";
-        assert_bad(&at(&path), "worker state directory", Verdict::Fail, &path.to_string_lossy(), advice);
+        assert_bad(&at(&path), "worker state directory", CheckOutcome::Fail, &path.to_string_lossy(), advice);
     }
-    let mut report = Report::new("worker");
+    let mut report = DoctorReport::new("worker");
     disk::space(&mut report, (1 << 30) - 1);
-    assert_bad(&report.findings, "worker free space", Verdict::Warn, "1.1 GB", "make room");
+    assert_bad(&report.findings, "worker free space", CheckOutcome::Warn, "1.1 GB", "make room");
     disk::space(&mut report, 1 << 30);
-    assert_eq!(report.findings[1].result, Verdict::Ok);
+    assert_eq!(report.findings[1].result, CheckOutcome::Ok);
 }
 
 #[test]
 fn data_that_is_not_there_is_named() {
-    let mut report = Report::new("worker");
-    let source = Source::Folder {
+    let mut report = DoctorReport::new("worker");
+    let source = DataSource::Folder {
         path: "no/such/folder".into(),
         key: data::FolderKey::default(),
         size: None,
@@ -266,7 +272,7 @@ fn data_that_is_not_there_is_named() {
         std: None,
     };
     disk::data_sets(&mut report, &BTreeMap::from([("xrays".to_owned(), source)]));
-    assert_bad(&report.findings, "worker data `xrays`", Verdict::Fail, "no/such/folder", "[data.xrays]");
+    assert_bad(&report.findings, "worker data `xrays`", CheckOutcome::Fail, "no/such/folder", "[data.xrays]");
 }
 
 #[test]
@@ -276,15 +282,15 @@ fn a_table_whose_runs_may_say_what_is_predicted_is_no_failure() {
     let rows = (0..20).map(|i| format!("{},{}\n", 85 - i, 3 + i % 7)).collect::<Vec<_>>();
     std::fs::write(&path, format!("age,days\n{}", rows.concat())).unwrap();
     let source = serde_json::from_value(serde_json::json!({"kind": "table", "path": path})).unwrap();
-    let mut report = Report::new("worker");
+    let mut report = DoctorReport::new("worker");
     disk::data_sets(&mut report, &BTreeMap::from([("ward".to_owned(), source)]));
-    assert_bad(&report.findings, "worker data `ward`", Verdict::Warn, "column days", "run files");
+    assert_bad(&report.findings, "worker data `ward`", CheckOutcome::Warn, "column days", "run files");
 }
 
 /// Starts a coordinator, in plaintext if `tls` is `None`.
-async fn serve(data: &Path, tls: Option<Tls>, stop: CancellationToken) -> SocketAddr {
+async fn serve(data: &Path, tls: Option<TlsConfig>, stop: CancellationToken) -> SocketAddr {
     let config = ::coordinator::Config { data_dir: data.to_owned(), tls, ..::coordinator::Config::default() };
-    let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));
+    let host = Arc::new(EngineHost::new(BTreeMap::new(), BTreeMap::new(), 1));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(::coordinator::serve(config, host, listener, stop.cancelled_owned()));
@@ -295,7 +301,7 @@ async fn serve(data: &Path, tls: Option<Tls>, stop: CancellationToken) -> Socket
 async fn the_way_to_a_real_coordinator() {
     let folder = tempfile::tempdir().unwrap();
     let (authority, made) = authority(&folder, 100 * DAY_S, DAY_S);
-    let tls = Tls { hosts: vec!["127.0.0.1".into()], ..Tls::new(made.authority.clone()) };
+    let tls = TlsConfig { hosts: vec!["127.0.0.1".into()], ..TlsConfig::new(made.authority.clone()) };
     let stop = CancellationToken::new();
     let address = serve(&folder.path().join("data"), Some(tls), stop.clone()).await;
     let url = format!("https://{address}");
@@ -307,7 +313,7 @@ async fn the_way_to_a_real_coordinator() {
     find(&findings, "client identity");
 
     let file = worker_config(&folder, &url);
-    assert_bad(&worker(&file, false).await, "worker handshake", Verdict::Warn, "neither", "first");
+    assert_bad(&worker(&file, false).await, "worker handshake", CheckOutcome::Warn, "neither", "first");
     let token = identity::Token::create(authority.fingerprint());
     let with_token = fs::read_to_string(&file).unwrap().replacen(
         "name",
@@ -316,9 +322,9 @@ async fn the_way_to_a_real_coordinator() {
     );
     let newcomer = worker(&write(&folder, "newcomer.toml", &with_token), false).await;
     assert_eq!(find(&newcomer, "worker health").detail, "SERVING");
-    assert_bad(&newcomer, "worker identity", Verdict::Warn, "not enrolled yet", "token");
-    let lasting = Validity::lasting(clock::now(), 30 * DAY_S);
-    let issued = Bundle::issue(&authority, Role::Worker, "w1", &[], lasting).unwrap();
+    assert_bad(&newcomer, "worker identity", CheckOutcome::Warn, "not enrolled yet", "token");
+    let lasting = ValidityPeriod::lasting(clock::now(), 30 * DAY_S);
+    let issued = IdentityBundle::issue(&authority, Role::Worker, "w1", &[], lasting).unwrap();
     issued.save(&folder.path().join("state/identity.pem")).unwrap();
     let findings = worker(&file, false).await;
     assert_all_ok(&findings);
@@ -327,19 +333,30 @@ async fn the_way_to_a_real_coordinator() {
     let stranger = tempfile::tempdir().unwrap();
     let (_, foreign) = self::authority(&stranger, 100 * DAY_S, DAY_S);
     let findings = client(&url, Some(&foreign.operator)).await;
-    assert_bad(&findings, "client handshake", Verdict::Fail, "invalid peer certificate", "another authority");
+    assert_bad(
+        &findings,
+        "client handshake",
+        CheckOutcome::Fail,
+        "invalid peer certificate",
+        "another authority",
+    );
     let wrong_name = format!("https://localhost:{}", address.port());
     let findings = client(&wrong_name, Some(&made.operator)).await;
-    assert_bad(&findings, "client handshake", Verdict::Fail, "localhost", "`hosts`");
+    assert_bad(&findings, "client handshake", CheckOutcome::Fail, "localhost", "`hosts`");
     let findings = client(&format!("http://{address}"), None).await;
-    assert_bad(&findings, "client health", Verdict::Fail, "no answer", "https://");
-    let ended =
-        Bundle::issue(&authority, Role::Operator, "old", &[], Validity::lasting(clock::now() - 1_000, 9));
+    assert_bad(&findings, "client health", CheckOutcome::Fail, "no answer", "https://");
+    let ended = IdentityBundle::issue(
+        &authority,
+        Role::Operator,
+        "old",
+        &[],
+        ValidityPeriod::lasting(clock::now() - 1_000, 9),
+    );
     let ended_file = folder.path().join("ended.pem");
     ended.unwrap().save(&ended_file).unwrap();
     let findings = client(&url, Some(&ended_file)).await;
-    assert_bad(&findings, "client certificate's life", Verdict::Fail, "expired at", "enrol");
-    assert_bad(&findings, "client health", Verdict::Fail, "Expired", "refuses this certificate");
+    assert_bad(&findings, "client certificate's life", CheckOutcome::Fail, "expired at", "enrol");
+    assert_bad(&findings, "client health", CheckOutcome::Fail, "Expired", "refuses this certificate");
     stop.cancel();
 }
 
@@ -351,15 +368,15 @@ async fn the_way_that_ends_early_or_is_plain() {
     assert_all_ok(&worker(&worker_config(&folder, &format!("http://{address}")), false).await);
     let (_, made) = authority(&folder, 100 * DAY_S, DAY_S);
     let findings = client(&format!("https://{address}"), Some(&made.operator)).await;
-    assert_bad(&findings, "client handshake", Verdict::Fail, "", "http://");
+    assert_bad(&findings, "client handshake", CheckOutcome::Fail, "", "http://");
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let findings = client(&format!("http://{free}"), None).await;
-    assert_bad(&findings, "client port", Verdict::Fail, "refused", "start the coordinator");
+    assert_bad(&findings, "client port", CheckOutcome::Fail, "refused", "start the coordinator");
     assert!(
         !findings.iter().any(|finding| finding.check == "client health"),
         "nothing after the step that fails"
     );
     let findings = client("http://no-such-host.invalid:1", None).await;
-    assert_bad(&findings, "client name", Verdict::Fail, "no-such-host.invalid", "DNS");
-    assert_bad(&client("ftp://x", None).await, "client address", Verdict::Fail, "ftp://x", "https://");
+    assert_bad(&findings, "client name", CheckOutcome::Fail, "no-such-host.invalid", "DNS");
+    assert_bad(&client("ftp://x", None).await, "client address", CheckOutcome::Fail, "ftp://x", "https://");
 }

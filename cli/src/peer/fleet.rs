@@ -1,15 +1,15 @@
 //! Runs the peers of one run as child processes on loopback, for the demo and the benchmarks.
 
-use super::ask::{Asked, Who};
+use super::client::{PeerQueryClient, PeerTarget};
 pub(crate) use crate::loopback::name;
 use crate::{
     ca,
-    exit::{Code, Failure},
-    loopback::{self, LIFE_S},
+    exit::{CommandError, FailureCode},
+    loopback::{self, CERTIFICATE_LIFETIME_S},
     output,
-    process::Process,
+    process::ChildProcess,
 };
-use ::worker::{Share, data::Source, peer::Config, rules::Rules};
+use ::worker::{DataShard, custom_algorithms::AlgorithmPolicy, data::DataSource, peer::Config};
 use proto::v1::PeerStatusReply;
 use serde_json::Value;
 use std::{
@@ -20,7 +20,7 @@ use std::{
 };
 
 /// Interval between status polls.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Time without progress after which the peers are considered stuck.
 const STUCK: Duration = Duration::from_mins(5);
 
@@ -32,40 +32,50 @@ pub(crate) struct PeersPlan<'a> {
     /// The run file's content.
     pub(crate) run: String,
     /// The data set's name and source. Peer `i` gets shard `i`.
-    pub(crate) data: Option<(String, Source)>,
+    pub(crate) data: Option<(String, DataSource)>,
 }
 
 /// Running peers; killed when dropped.
-pub(crate) struct Peers {
-    processes: Vec<Process>,
+pub(crate) struct LocalPeers {
+    processes: Vec<ChildProcess>,
     pub(crate) addresses: Vec<SocketAddr>,
-    pub(crate) asked: Asked,
+    pub(crate) asked: PeerQueryClient,
     logs: PathBuf,
 }
 
 impl PeersPlan<'_> {
     /// Creates the authority if necessary, writes certificates and configurations, and starts all peers.
-    pub(crate) fn start(&self) -> Result<Peers, Failure> {
+    pub(crate) fn start(&self) -> Result<LocalPeers, CommandError> {
         output::write_file(&self.folder.join("run.toml"), true, &[self.run.as_bytes()])?;
         let authority = loopback::authority(self.folder)?;
         // Use fixed addresses, so that a restarted peer keeps its address.
-        let addresses = loopback::free_addresses(self.peers).map_err(Failure::internal)?;
+        let addresses = loopback::free_addresses(self.peers).map_err(CommandError::internal)?;
         let mut processes = Vec::new();
         for index in 0..self.peers {
             let name = name(index);
             let config = self.config(index, &addresses)?;
-            ca::peer(&authority.join("authority.pem"), &name, LIFE_S, &config.identity)?;
+            ca::issue_peer_certificate(
+                &authority.join("authority.pem"),
+                &name,
+                CERTIFICATE_LIFETIME_S,
+                &config.identity,
+            )?;
             processes.push(loopback::start(self.folder, "peer", &name, &config, &[], None)?);
         }
-        let who = Who { peer: addresses[0].to_string(), identity: authority.join("operator.pem") };
-        Ok(Peers { processes, addresses, asked: Asked::new(&who)?, logs: self.folder.join("logs") })
+        let who = PeerTarget { peer: addresses[0].to_string(), identity: authority.join("operator.pem") };
+        Ok(LocalPeers {
+            processes,
+            addresses,
+            asked: PeerQueryClient::new(&who)?,
+            logs: self.folder.join("logs"),
+        })
     }
 
-    fn config(&self, index: usize, addresses: &[SocketAddr]) -> Result<Config, Failure> {
+    fn config(&self, index: usize, addresses: &[SocketAddr]) -> Result<Config, CommandError> {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let state_dir = self.folder.join(name(index));
         Ok(Config {
-            name: name(index).parse().map_err(Failure::internal)?,
+            name: name(index).parse().map_err(CommandError::internal)?,
             run: self.folder.join("run.toml"),
             listen: addresses[index],
             advertise: None,
@@ -77,25 +87,25 @@ impl PeersPlan<'_> {
             threads: (cores / self.peers).max(1),
             datasets: self.data.iter().cloned().collect::<BTreeMap<_, _>>(),
             models: [].into(),
-            rules: Rules::default(),
+            rules: AlgorithmPolicy::default(),
             weights: None,
-            share: Some(Share { index, of: self.peers }),
+            share: Some(DataShard { index, of: self.peers }),
             until_done: false,
         })
     }
 }
 
-impl Peers {
+impl LocalPeers {
     /// Waits until every live peer has finished all rounds. Calls `tell` with the slowest peer's round and
     /// the number of responding peers. If a peer dies, the others continue.
-    pub(crate) async fn finished(
+    pub(crate) async fn wait_until_finished(
         &mut self,
         mut tell: impl FnMut(u64, usize),
-    ) -> Result<Vec<(SocketAddr, PeerStatusReply)>, Failure> {
+    ) -> Result<Vec<(SocketAddr, PeerStatusReply)>, CommandError> {
         let mut moved = Instant::now();
         let mut slowest = 0;
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let mut statuses = Vec::new();
             let mut running = 0;
             for (process, address) in self.processes.iter_mut().zip(&self.addresses) {
@@ -108,7 +118,7 @@ impl Peers {
                 }
             }
             if running == 0 {
-                return Err(self.processes[0].died().await);
+                return Err(self.processes[0].wait_for_crash().await);
             }
             let least = statuses.iter().map(|(_, status)| status.round).min().unwrap_or(0);
             if least != slowest {
@@ -124,20 +134,20 @@ impl Peers {
                     STUCK.as_secs(),
                     self.logs.display()
                 );
-                return Err(Failure::new(Code::Failed, text));
+                return Err(CommandError::new(FailureCode::Failed, text));
             }
         }
     }
 
     /// Returns the process IDs of the running peers.
     pub(crate) fn ids(&self) -> Vec<u32> {
-        self.processes.iter().filter_map(Process::id).collect()
+        self.processes.iter().filter_map(ChildProcess::id).collect()
     }
 
     /// Stops the remaining peers. A peer that exited earlier is not an error, because runs tolerate peer
     /// failures.
-    pub(crate) async fn stop(mut self) -> Result<(), Failure> {
-        let with = |mut process: Process| (process.is_running(), process);
+    pub(crate) async fn stop(mut self) -> Result<(), CommandError> {
+        let with = |mut process: ChildProcess| (process.is_running(), process);
         let (running, ended): (Vec<_>, Vec<_>) =
             self.processes.drain(..).map(with).partition(|(running, _)| *running);
         for (_, process) in &ended {
@@ -161,7 +171,7 @@ fn is_done(status: &PeerStatusReply) -> bool {
 }
 
 /// Reads the records of a peer's `metrics.jsonl`.
-pub(crate) fn metrics(state_dir: &Path) -> Result<Vec<Value>, Failure> {
+pub(crate) fn metrics(state_dir: &Path) -> Result<Vec<Value>, CommandError> {
     let lines = output::read_text(&state_dir.join("metrics.jsonl"))?;
     Ok(lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
 }

@@ -1,21 +1,21 @@
 //! `starling peer`: runs a peer of a decentralised run, or queries running peers.
 
-pub(crate) mod ask;
+pub(crate) mod client;
 pub(crate) mod fleet;
 mod observe;
 
 use crate::{
-    config::Layers,
-    daemon::Daemon,
-    exit::{Code, Failure},
-    life, missing, notify, output, run,
+    config::ConfigLayers,
+    daemon::DaemonArgs,
+    exit::{CommandError, FailureCode},
+    lifecycle, missing_data, output, run,
     run_file::read_spec,
-    table,
+    systemd, table,
     worker::parent,
 };
 use ::worker::{Trainers, peer as node};
-use ask::{Asked, Who};
 use clap::Subcommand;
+use client::{PeerQueryClient, PeerTarget};
 use proto::v1::PeerStatusReply;
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -28,15 +28,15 @@ use tokio_util::sync::CancellationToken;
 /// override the configuration file.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub(crate) struct Args {
+pub(crate) struct PeerArgs {
     #[command(subcommand)]
-    ask: Option<Ask>,
+    ask: Option<PeerCommand>,
     #[command(flatten)]
-    serve: Serve,
+    serve: PeerDaemonArgs,
 }
 
 #[derive(Debug, clap::Args)]
-struct Serve {
+struct PeerDaemonArgs {
     /// Run file (TOML)
     #[arg(long, value_name = "FILE")]
     run: Option<PathBuf>,
@@ -53,18 +53,18 @@ struct Serve {
     #[arg(long)]
     until_done: bool,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum Ask {
+enum PeerCommand {
     /// Shows a peer's round, members, push-sum mass and consensus distance.
     ///
     /// JSON fields: name, run, phase, round, rounds, epoch, incarnation, members, w, holding, account,
     /// balanced, metrics, topology.
     Status {
         #[command(flatten)]
-        who: Who,
+        who: PeerTarget,
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
@@ -77,21 +77,21 @@ enum Ask {
     /// incarnation, state, suspected_by, last_heard_s, trouble, phase, round, rounds, epoch, w, holding,
     /// account, balanced, consensus_distance, consensus_predicted, mass, mass_published, bytes_sent,
     /// bytes_received and epsilon.
-    Observe(observe::Observe),
+    Observe(observe::ObserveArgs),
     /// Exports a peer's de-biased model z = x/w as safetensors.
     ///
     /// JSON fields: run, peer, round, digest, parameters, average, best, file.
-    Export(Taken),
+    Export(PeerExportArgs),
     /// Exports the consensus model Σ x / Σ w of all reachable peers as safetensors.
     ///
     /// JSON fields: run, round, digest, parameters, average, best, file, peers, mass.
-    Consensus(Taken),
+    Consensus(PeerExportArgs),
     /// Asks a peer to hand over its mass and leave the run permanently.
     ///
     /// JSON fields: peer, leaving.
     Leave {
         #[command(flatten)]
-        who: Who,
+        who: PeerTarget,
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
@@ -99,9 +99,9 @@ enum Ask {
 }
 
 #[derive(Debug, clap::Args)]
-struct Taken {
+struct PeerExportArgs {
     #[command(flatten)]
-    who: Who,
+    who: PeerTarget,
     /// Output file
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
@@ -114,64 +114,68 @@ struct Taken {
 }
 
 /// Runs a peer or the selected subcommand.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
+pub(crate) fn main(args: PeerArgs) -> Result<(), CommandError> {
     match args.ask {
-        Some(ask) => life::runtime()?.block_on(answer(ask)),
+        Some(ask) => lifecycle::runtime()?.block_on(run_subcommand(ask)),
         None => serve(&args.serve),
     }
 }
 
 /// Extracts and validates a peer's configuration.
-pub(crate) fn configure(layers: &Layers) -> Result<node::Config, Failure> {
+pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Config, CommandError> {
     let config: node::Config = layers.extract()?;
-    config.check().map_err(Failure::usage)?;
+    config.check().map_err(CommandError::usage)?;
     Ok(config)
 }
 
-fn serve(args: &Serve) -> Result<(), Failure> {
+fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("run", args.run.as_ref()).flag("listen", args.listen);
     let layers = layers.flag("weights", args.weights.as_ref());
     let layers = layers.flag("until_done", args.until_done.then_some(true));
     let config = configure(&layers)?;
     let (_, spec) = read_spec(&config.run)?;
-    missing::warn(&config.datasets);
+    missing_data::warn(&config.datasets);
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;
     let first = config.weights.as_deref().map(run::weights::read).transpose()?.map(|given| given.model);
     let trainers = Trainers::for_peer(&config, parent, first)
-        .map_err(|error| Failure::new(Code::Unavailable, error.to_string()))?;
-    life::runtime()?.block_on(async {
-        let cannot =
-            |error| Failure::new(Code::Unavailable, format!("cannot listen on {}: {error}", config.listen));
+        .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
+    lifecycle::runtime()?.block_on(async {
+        let cannot = |error| {
+            CommandError::new(
+                FailureCode::Unavailable,
+                format!("cannot listen on {}: {error}", config.listen),
+            )
+        };
         let listener = tokio::net::TcpListener::bind(config.listen).await.map_err(cannot)?;
         let address = listener.local_addr().map_err(cannot)?;
         tracing::info!(name = %config.name, run = spec.name, %address, "starting");
-        notify::ready();
+        systemd::ready();
         let stopping = stop.clone();
         let work = async { node::run(config, spec, listener, Box::new(trainers), stopping).await.map(drop) };
-        life::supervise(args.daemon.life, stop, Box::pin(work)).await
+        lifecycle::supervise(args.daemon.life, stop, Box::pin(work)).await
     })
 }
 
-async fn answer(ask: Ask) -> Result<(), Failure> {
+async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
     match ask {
-        Ask::Status { who, json } => {
-            let status = Asked::new(&who)?.status(&who.peer).await?;
+        PeerCommand::Status { who, json } => {
+            let status = PeerQueryClient::new(&who)?.status(&who.peer).await?;
             output::line(if json { status_json(&status).to_string() } else { status_text(&status) })
         }
-        Ask::Observe(args) => observe::main(&args).await,
-        Ask::Leave { who, json } => {
-            Asked::new(&who)?.leave(&who.peer).await?;
+        PeerCommand::Observe(args) => observe::main(&args).await,
+        PeerCommand::Leave { who, json } => {
+            PeerQueryClient::new(&who)?.leave(&who.peer).await?;
             if json {
                 return output::line(json!({ "peer": who.peer, "leaving": true }));
             }
             output::line(format!("{} is leaving", who.peer))
         }
-        Ask::Export(Taken { who, to, force, json }) => {
+        PeerCommand::Export(PeerExportArgs { who, to, force, json }) => {
             output::refuse_existing(&to, force)?;
-            let (header, model) = Asked::new(&who)?.model(&who.peer).await?;
+            let (header, model) = PeerQueryClient::new(&who)?.model(&who.peer).await?;
             let peer = header.name.clone();
-            let exported = ask::write(&header, &model, &to, force)?;
+            let exported = client::write(&header, &model, &to, force)?;
             if !json {
                 return output::line(exported.text(&to));
             }
@@ -179,10 +183,10 @@ async fn answer(ask: Ask) -> Result<(), Failure> {
             object["peer"] = peer.into();
             output::line(object)
         }
-        Ask::Consensus(Taken { who, to, force, json }) => {
+        PeerCommand::Consensus(PeerExportArgs { who, to, force, json }) => {
             output::refuse_existing(&to, force)?;
-            let found = Asked::new(&who)?.consensus(&who.peer).await?;
-            let exported = ask::write(&found.header, &found.model, &to, force)?;
+            let found = PeerQueryClient::new(&who)?.consensus(&who.peer).await?;
+            let exported = client::write(&found.header, &found.model, &to, force)?;
             if json {
                 let mut object = exported.json(&to);
                 (object["peers"], object["mass"]) = (json!(found.peers), json!(found.mass));

@@ -1,8 +1,8 @@
 //! `starling privacy audit`: arguments and output of the empirical privacy audit.
 
-use super::setting::{bounded, delta, show};
+use super::accounting_args::{delta, format_epsilon, parse_bounded};
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
 };
 use clap::ValueEnum;
@@ -26,15 +26,15 @@ use serde_json::json;
 /// claimed_epsilon, epsilon_at_least, claimed_mu and mu_at_least (null with sampling), violated. With
 /// --one-run, the fields canaries, included, guesses and right replace trials.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct PrivacyAuditArgs {
     /// Mechanism to attack
     #[arg(long, value_enum, default_value = "central")]
-    mechanism: Kind,
+    mechanism: MechanismArg,
     /// Standard deviation of the noise divided by the clipping norm
-    #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
+    #[arg(long, value_name = "Z", value_parser = parse_bounded::<NoiseMultiplier>)]
     noise_multiplier: NoiseMultiplier,
     /// Probability of sampling each unit per round (`central`) or each record per step (`dp-sgd`)
-    #[arg(long, value_name = "Q", default_value = "1", value_parser = bounded::<Probability>)]
+    #[arg(long, value_name = "Q", default_value = "1", value_parser = parse_bounded::<Probability>)]
     sampling_rate: Probability,
     /// Number of rounds per run
     #[arg(long, value_name = "T", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -63,7 +63,7 @@ pub(crate) struct Args {
     confidence: Probability,
     /// Injects a fault into the mechanism, to check that the audit detects it
     #[arg(long, value_enum, default_value = "none")]
-    mutation: Mutation,
+    mutation: FaultArg,
     /// Seed of the simulation
     #[arg(long, default_value_t = 0)]
     seed: u64,
@@ -72,7 +72,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl PrivacyAuditArgs {
     fn options(&self) -> AuditOptions {
         AuditOptions {
             mechanism: self.mechanism.into(),
@@ -93,7 +93,7 @@ impl Args {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Kind {
+enum MechanismArg {
     /// Central noise on each round's sum (DP-FedAvg)
     Central,
     /// Central noise that is correlated across rounds (DP-FTRL, square-root factorisation)
@@ -108,21 +108,21 @@ enum Kind {
     SkellamShares,
 }
 
-impl From<Kind> for AuditedMechanism {
-    fn from(value: Kind) -> Self {
+impl From<MechanismArg> for AuditedMechanism {
+    fn from(value: MechanismArg) -> Self {
         match value {
-            Kind::Central => Self::Central,
-            Kind::DpFtrl => Self::DpFtrl,
-            Kind::DpSgd => Self::DpSgd,
-            Kind::Local => Self::Local,
-            Kind::DiscreteGaussianShares => Self::DiscreteGaussianShares,
-            Kind::SkellamShares => Self::SkellamShares,
+            MechanismArg::Central => Self::Central,
+            MechanismArg::DpFtrl => Self::DpFtrl,
+            MechanismArg::DpSgd => Self::DpSgd,
+            MechanismArg::Local => Self::Local,
+            MechanismArg::DiscreteGaussianShares => Self::DiscreteGaussianShares,
+            MechanismArg::SkellamShares => Self::SkellamShares,
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Mutation {
+enum FaultArg {
     /// No fault
     None,
     /// Halves the standard deviation of the noise
@@ -131,18 +131,18 @@ enum Mutation {
     NoClip,
 }
 
-impl From<Mutation> for InjectedFault {
-    fn from(value: Mutation) -> Self {
+impl From<FaultArg> for InjectedFault {
+    fn from(value: FaultArg) -> Self {
         match value {
-            Mutation::None => Self::None,
-            Mutation::HalfNoise => Self::HalfNoise,
-            Mutation::NoClip => Self::NoClip,
+            FaultArg::None => Self::None,
+            FaultArg::HalfNoise => Self::HalfNoise,
+            FaultArg::NoClip => Self::NoClip,
         }
     }
 }
 
 fn confidence(text: &str) -> Result<Probability, String> {
-    let confidence: Probability = bounded(text)?;
+    let confidence: Probability = parse_bounded(text)?;
     if confidence.get() < 1.0 {
         Ok(confidence)
     } else {
@@ -151,7 +151,7 @@ fn confidence(text: &str) -> Result<Probability, String> {
 }
 
 /// Runs the audit and prints its result.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &PrivacyAuditArgs) -> Result<(), CommandError> {
     // The progress bar is only drawn on a terminal.
     let bar = if args.one_run { ProgressBar::hidden() } else { ProgressBar::new(2 * u64::from(args.trials)) };
     let report = audit::run(&args.options(), &|| bar.inc(1))?;
@@ -160,7 +160,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// Prints the report, and fails if the claim is refuted.
-fn print(args: &Args, report: AuditReport) -> Result<(), Failure> {
+fn print(args: &PrivacyAuditArgs, report: AuditReport) -> Result<(), CommandError> {
     let violated = report.is_violated();
     let AuditReport { evidence: from, claim, proved, counts: mut told } = report;
     let name = |value: Option<clap::builder::PossibleValue>| value.map(|value| value.get_name().to_owned());
@@ -180,10 +180,10 @@ fn print(args: &Args, report: AuditReport) -> Result<(), Failure> {
     } else {
         output::line(format!(
             "epsilon is at least {} at delta {:e}, with confidence {} from {from}; claimed: {}",
-            show(proved.epsilon),
+            format_epsilon(proved.epsilon),
             args.delta,
             args.confidence.get(),
-            show(claim.epsilon),
+            format_epsilon(claim.epsilon),
         ))?;
         if let Some(mu) = claim.mu {
             output::line(format!("mu is at least {:.4}; claimed: {:.4}", proved.mu, mu.get()))?;
@@ -191,7 +191,7 @@ fn print(args: &Args, report: AuditReport) -> Result<(), Failure> {
     }
     if violated {
         let text = "the claim is false: the mechanism leaks more than its epsilon allows";
-        return Err(Failure::new(Code::Failed, text));
+        return Err(CommandError::new(FailureCode::Failed, text));
     }
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! `starling privacy curve`: plots a run's trade-off curve and its ε by round.
 
-use super::{given::Run, picture};
-use crate::{exit::Failure, output};
+use super::{curve_plot, shared_args::PlannedRunArgs};
+use crate::{exit::CommandError, output};
 use indicatif::ProgressBar;
 use privacy::{
-    Ledger,
+    PrivacyLedger,
     accountants::{gaussian, report},
     trade_off,
 };
@@ -24,9 +24,9 @@ const ROUNDS: u64 = 24;
 ///
 /// JSON fields: file, trade_off (a list of [type_1, type_2]), epsilon (a list of [rounds, epsilon]).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct CurveArgs {
     #[command(flatten)]
-    run: Run,
+    run: PlannedRunArgs,
     /// Output file (SVG)
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
@@ -39,7 +39,7 @@ pub(crate) struct Args {
 }
 
 /// Runs `starling privacy curve`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &CurveArgs) -> Result<(), CommandError> {
     output::refuse_existing(&args.to, args.force)?;
     let run = &args.run;
     let ledger = args.run.ledger()?;
@@ -48,7 +48,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let trade_off = trade_off(&ledger, &bar);
     let epsilon = over_rounds(run, &bar)?;
     bar.finish_and_clear();
-    let text = picture::svg(&run.text(), &trade_off, &epsilon, run.delta)?;
+    let text = curve_plot::svg(&run.text(), &trade_off, &epsilon, run.delta)?;
     output::write_file(&args.to, args.force, &[text.as_bytes()])?;
     if args.json {
         return output::line(json!({"file": args.to, "trade_off": trade_off, "epsilon": epsilon}));
@@ -57,7 +57,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// Returns the trade-off curve as pairs of type I and type II error rates.
-fn trade_off(ledger: &Ledger, bar: &ProgressBar) -> Vec<(f64, f64)> {
+fn trade_off(ledger: &PrivacyLedger, bar: &ProgressBar) -> Vec<(f64, f64)> {
     let errors = (0..=200).map(|i| f64::from(i) / 200.0);
     if let Some(mu) = gaussian::mu(ledger, 1) {
         return errors.map(|a| (a, trade_off::gaussian(mu, a))).collect();
@@ -73,7 +73,7 @@ fn trade_off(ledger: &Ledger, bar: &ProgressBar) -> Vec<(f64, f64)> {
     errors.map(|a| (a, trade_off::from_profile(&profile, a))).collect()
 }
 
-fn over_rounds(run: &Run, bar: &ProgressBar) -> Result<Vec<(u64, f64)>, Failure> {
+fn over_rounds(run: &PlannedRunArgs, bar: &ProgressBar) -> Result<Vec<(u64, f64)>, CommandError> {
     let mut points: Vec<(u64, f64)> = Vec::new();
     let most = run.rounds.get();
     for i in 1..=ROUNDS {

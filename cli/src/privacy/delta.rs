@@ -1,14 +1,14 @@
 //! `starling privacy delta`: computes a run's δ for a given ε.
 
 use super::{
-    given::joined,
-    setting::{Accountants, Setting, accountants, bounded},
+    accounting_args::{AccountantChoice, AccountingArgs, accountants, parse_bounded},
+    shared_args::merge_objects,
 };
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
 };
-use privacy::{Accountant, Budget, NoiseMultiplier, accountants::report};
+use privacy::{Accountant, NoiseMultiplier, PrivacyBudget, accountants::report};
 use serde_json::json;
 use std::num::{NonZeroU32, NonZeroU64};
 
@@ -16,9 +16,9 @@ use std::num::{NonZeroU32, NonZeroU64};
 ///
 /// JSON fields: unit, adjacency, sampling, noise_multiplier, rounds, epsilon, group, delta, accountant.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct DeltaArgs {
     /// Standard deviation of the noise (scale for Laplace) divided by the clipping norm
-    #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
+    #[arg(long, value_name = "Z", value_parser = parse_bounded::<NoiseMultiplier>)]
     noise_multiplier: NoiseMultiplier,
     /// Number of rounds
     #[arg(long, value_name = "T")]
@@ -27,29 +27,33 @@ pub(crate) struct Args {
     #[arg(long)]
     epsilon: f64,
     #[command(flatten)]
-    setting: Setting,
+    setting: AccountingArgs,
     /// Group size for group privacy
     #[arg(long, value_name = "K", default_value = "1")]
     group: NonZeroU32,
     /// Privacy accountant: best, pure, gaussian, rdp, contour or pld
     #[arg(long, default_value = "best", value_parser = accountants)]
-    accountant: Accountants,
+    accountant: AccountantChoice,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
 }
 
 /// Runs `starling privacy delta`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &DeltaArgs) -> Result<(), CommandError> {
     // Validate ε with the same limits as a budget.
-    let epsilon = Budget::new(args.epsilon, 0.0).map_err(Failure::usage)?.epsilon();
+    let epsilon = PrivacyBudget::new(args.epsilon, 0.0).map_err(CommandError::usage)?.epsilon();
     let ledger = args.setting.ledger(args.noise_multiplier, args.rounds)?;
     let group = args.group.get();
     let (delta, accountant): (f64, Accountant) = match args.accountant.one() {
         None => report::delta(&ledger, epsilon, group),
         Some(one) => {
-            let refused =
-                |why| Failure::new(Code::Failed, format!("`{}` makes no statement here: {why}", one.name()));
+            let refused = |why| {
+                CommandError::new(
+                    FailureCode::Failed,
+                    format!("`{}` makes no statement here: {why}", one.name()),
+                )
+            };
             (one.delta(&ledger, epsilon, group).map_err(refused)?.min(1.0), one)
         }
     };
@@ -58,7 +62,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
             "noise_multiplier": args.noise_multiplier, "rounds": args.rounds, "epsilon": epsilon,
             "group": args.group, "delta": delta, "accountant": accountant,
         });
-        return output::line(joined(args.setting.json(), found));
+        return output::line(merge_objects(args.setting.json(), found));
     }
     output::line(format!(
         "delta {delta:.6e} at epsilon {epsilon} by `{}`: {} rounds with noise multiplier {}, {}",

@@ -1,30 +1,30 @@
 //! `starling privacy ledger`: reads the record of releases from each data set, on a coordinator or on a
 //! worker that adds its own noise. A ledger stores releases rather than ε, so anyone can recompute ε from it.
 
-use super::{setting::word, verify::releases};
+use super::{accounting_args::serialised_name, verify::releases};
 use crate::{
-    client::{Operator, Remote},
-    exit::{Code, Failure},
-    life, output, table,
+    client::{OperatorConnection, RemoteArgs},
+    exit::{CommandError, FailureCode},
+    lifecycle, output, table,
 };
 use clap::Subcommand;
-use privacy::{Accountant, Journal, accountants::report};
+use privacy::{Accountant, PrivacyJournal, accountants::report};
 use proto::v1;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use worker::ledger::Ledgers;
+use worker::ledger::PrivacyLedgers;
 
 /// Shows, exports or resets the privacy ledgers of a coordinator or worker.
 ///
 /// Each data set has one ledger, which covers all runs.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct LedgerArgs {
     #[command(subcommand)]
-    what: What,
+    what: LedgerCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum LedgerCommand {
     /// Shows the releases from each data set and their total privacy cost.
     ///
     /// JSON fields (one object per data set): dataset, unit, adjacency, releases, resets, delta, epsilon,
@@ -33,12 +33,12 @@ enum What {
         /// Data set to show [default: all]
         dataset: Option<String>,
         /// δ at which ε is reported
-        #[arg(long, default_value = "1e-5", value_parser = super::setting::delta)]
+        #[arg(long, default_value = "1e-5", value_parser = super::accounting_args::delta)]
         delta: f64,
         #[command(flatten)]
         place: LedgerSource,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Exports a ledger as JSON lines, for `starling privacy verify`.
     ///
@@ -55,7 +55,7 @@ enum What {
         #[command(flatten)]
         place: LedgerSource,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Resets a ledger's privacy cost to zero, keeping its earlier entries.
     ///
@@ -69,7 +69,7 @@ enum What {
         #[command(flatten)]
         place: LedgerSource,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
 }
 
@@ -83,60 +83,75 @@ struct LedgerSource {
 
 impl LedgerSource {
     /// Returns the ledger of `dataset`, or all ledgers if it is `None`.
-    async fn journals(&self, dataset: Option<&str>, remote: &Remote) -> Result<Vec<Journal>, Failure> {
+    async fn journals(
+        &self,
+        dataset: Option<&str>,
+        remote: &RemoteArgs,
+    ) -> Result<Vec<PrivacyJournal>, CommandError> {
         let Some(dir) = &self.state_dir else {
-            let ledgers =
-                Operator::connect(&remote.target).await?.ledgers(dataset.unwrap_or_default()).await?;
+            let ledgers = OperatorConnection::connect(&remote.target)
+                .await?
+                .ledgers(dataset.unwrap_or_default())
+                .await?;
             return ledgers.iter().map(read).collect();
         };
         if !dir.is_dir() {
             let text = format!("{}: no such directory; expected `state_dir` of a worker", dir.display());
-            return Err(Failure::new(Code::NotFound, text));
+            return Err(CommandError::new(FailureCode::NotFound, text));
         }
-        let ledgers = Ledgers::open(dir).map_err(|error| Failure::new(Code::Data, error))?;
-        let wanted = |journal: &&Journal| dataset.is_none_or(|dataset| journal.dataset() == dataset);
-        let found: Vec<Journal> = ledgers.journals().filter(wanted).cloned().collect();
+        let ledgers =
+            PrivacyLedgers::open(dir).map_err(|error| CommandError::new(FailureCode::Data, error))?;
+        let wanted = |journal: &&PrivacyJournal| dataset.is_none_or(|dataset| journal.dataset() == dataset);
+        let found: Vec<PrivacyJournal> = ledgers.journals().filter(wanted).cloned().collect();
         match dataset.filter(|_| found.is_empty()) {
-            Some(dataset) => Err(nothing(dir, dataset)),
+            Some(dataset) => Err(missing_ledger(dir, dataset)),
             None => Ok(found),
         }
     }
 
-    async fn reset(&self, dataset: &str, reason: &str, remote: &Remote) -> Result<Journal, Failure> {
+    async fn reset(
+        &self,
+        dataset: &str,
+        reason: &str,
+        remote: &RemoteArgs,
+    ) -> Result<PrivacyJournal, CommandError> {
         let Some(dir) = &self.state_dir else {
-            return read(&Operator::connect(&remote.target).await?.reset_ledger(dataset, reason).await?);
+            return read(
+                &OperatorConnection::connect(&remote.target).await?.reset_ledger(dataset, reason).await?,
+            );
         };
         if reason.trim().is_empty() {
-            return Err(Failure::usage("a reset needs its reason, which is recorded permanently"));
+            return Err(CommandError::usage("a reset needs its reason, which is recorded permanently"));
         }
-        let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
+        let failed =
+            |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Failed, error.to_string());
         // A running worker would keep counting from its in-memory ledger.
         let _lock = worker::client_state::lock(dir)
             .map_err(|error| failed(&format!("{error}; stop the worker first")))?;
-        let mut ledgers = Ledgers::open(dir).map_err(|error| failed(&error))?;
+        let mut ledgers = PrivacyLedgers::open(dir).map_err(|error| failed(&error))?;
         let journal = ledgers.reset(dataset, reason.trim()).map_err(|error| failed(&error))?;
-        journal.cloned().ok_or_else(|| nothing(dir, dataset))
+        journal.cloned().ok_or_else(|| missing_ledger(dir, dataset))
     }
 }
 
-fn nothing(dir: &Path, dataset: &str) -> Failure {
-    Failure::new(Code::NotFound, format!("{}: no privacy ledger of `{dataset}`", dir.display()))
+fn missing_ledger(dir: &Path, dataset: &str) -> CommandError {
+    CommandError::new(FailureCode::NotFound, format!("{}: no privacy ledger of `{dataset}`", dir.display()))
 }
 
 /// Runs the selected `starling privacy ledger` subcommand.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
-    life::runtime()?.block_on(answer(args.what))
+pub(crate) fn main(args: LedgerArgs) -> Result<(), CommandError> {
+    lifecycle::runtime()?.block_on(answer(args.what))
 }
 
-async fn answer(what: What) -> Result<(), Failure> {
+async fn answer(what: LedgerCommand) -> Result<(), CommandError> {
     match what {
-        What::Show { dataset, delta, place, remote } => {
+        LedgerCommand::Show { dataset, delta, place, remote } => {
             show(dataset.as_deref(), delta, &place, &remote).await
         }
-        What::Export { dataset, to, force, place, remote } => {
+        LedgerCommand::Export { dataset, to, force, place, remote } => {
             output::refuse_existing(&to, force)?;
             let journals = place.journals(Some(&dataset), &remote).await?;
-            let text = journals.first().map(Journal::export).unwrap_or_default();
+            let text = journals.first().map(PrivacyJournal::export).unwrap_or_default();
             output::write_file(&to, force, &[text.as_bytes()])?;
             let entries = text.lines().count();
             if remote.json {
@@ -144,7 +159,7 @@ async fn answer(what: What) -> Result<(), Failure> {
             }
             output::line(format!("{}: {entries} entries of `{dataset}`", to.display()))
         }
-        What::Reset { dataset, reason, place, remote } => {
+        LedgerCommand::Reset { dataset, reason, place, remote } => {
             let journal = place.reset(&dataset, &reason, &remote).await?;
             if remote.json {
                 return output::line(as_json(&journal, 1e-5));
@@ -161,8 +176,8 @@ async fn show(
     dataset: Option<&str>,
     delta: f64,
     place: &LedgerSource,
-    remote: &Remote,
-) -> Result<(), Failure> {
+    remote: &RemoteArgs,
+) -> Result<(), CommandError> {
     let journals = place.journals(dataset, remote).await?;
     if remote.json {
         return journals.iter().try_for_each(|journal| output::line(as_json(journal, delta)));
@@ -175,17 +190,19 @@ async fn show(
     output::line(table::table(&heading, &rows))
 }
 
-fn read(ledger: &v1::Ledger) -> Result<Journal, Failure> {
-    let damaged = |error| Failure::new(Code::Data, format!("privacy ledger of {}: {error}", ledger.dataset));
-    Journal::parse(&ledger.journal).map_err(damaged)
+fn read(ledger: &v1::Ledger) -> Result<PrivacyJournal, CommandError> {
+    let damaged = |error| {
+        CommandError::new(FailureCode::Data, format!("privacy ledger of {}: {error}", ledger.dataset))
+    };
+    PrivacyJournal::parse(&ledger.journal).map_err(damaged)
 }
 
-fn row(journal: &Journal, delta: f64) -> Vec<String> {
+fn row(journal: &PrivacyJournal, delta: f64) -> Vec<String> {
     let best = report::epsilon(journal.ledger(), delta, 1);
     vec![
         journal.dataset().to_owned(),
-        word(journal.ledger().unit()),
-        word(journal.ledger().adjacency()),
+        serialised_name(journal.ledger().unit()),
+        serialised_name(journal.ledger().adjacency()),
         releases(journal.ledger()).to_string(),
         journal.resets().to_string(),
         format!("{:.6}", best.epsilon),
@@ -194,7 +211,7 @@ fn row(journal: &Journal, delta: f64) -> Vec<String> {
     ]
 }
 
-fn as_json(journal: &Journal, delta: f64) -> Value {
+fn as_json(journal: &PrivacyJournal, delta: f64) -> Value {
     let best = report::epsilon(journal.ledger(), delta, 1);
     // An empty ledger costs nothing under every accountant, so list none.
     let asked = if releases(journal.ledger()) == 0 { &[][..] } else { &Accountant::ALL[..] };
@@ -203,8 +220,8 @@ fn as_json(journal: &Journal, delta: f64) -> Value {
     });
     json!({
         "dataset": journal.dataset(),
-        "unit": word(journal.ledger().unit()),
-        "adjacency": word(journal.ledger().adjacency()),
+        "unit": serialised_name(journal.ledger().unit()),
+        "adjacency": serialised_name(journal.ledger().adjacency()),
         "releases": releases(journal.ledger()),
         "resets": journal.resets(),
         "delta": delta,

@@ -1,12 +1,15 @@
 //! `starling privacy long-run`: privacy bounds for Noisy-FedAvg and Noisy-FedProx, with their assumptions and
 //! threat models.
 
-use super::setting::{bounded, delta, show};
-use crate::{exit::Failure, output};
+use super::accounting_args::{delta, format_epsilon, parse_bounded};
+use crate::{exit::CommandError, output};
 use clap::ValueEnum;
 use privacy::{
     Mu, Positive,
-    long_run::{Assumption, Local, Round, Run, Schedule, Threat, published, strongly_convex},
+    long_run::{
+        Assumption, LocalTraining, NoisyRun, RoundSensitivity, StepSizeSchedule, ThreatModel, published,
+        strongly_convex,
+    },
 };
 use serde_json::{Value, json};
 
@@ -22,9 +25,9 @@ const FALSE: &str = "false as stated: two rounds with linear losses already leak
 /// JSON fields: threat, delta, bounds (a list of objects with name, assumes, mu, epsilon). --published adds
 /// published (name, mu, epsilon, verdict).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct LongRunArgs {
     /// V: gradient clipping norm
-    #[arg(long, value_name = "V", value_parser = bounded::<Positive>)]
+    #[arg(long, value_name = "V", value_parser = parse_bounded::<Positive>)]
     clip: Positive,
     /// m: number of clients, all of which take part in every round
     #[arg(long, value_name = "M", value_parser = clap::value_parser!(u32).range(1..))]
@@ -33,13 +36,13 @@ pub(crate) struct Args {
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..))]
     steps: u32,
     /// μ: base step size
-    #[arg(long, value_name = "ETA", value_parser = bounded::<Positive>)]
+    #[arg(long, value_name = "ETA", value_parser = parse_bounded::<Positive>)]
     learning_rate: Positive,
     /// L: every local loss has an L-Lipschitz gradient
-    #[arg(long, value_name = "L", value_parser = bounded::<Positive>)]
+    #[arg(long, value_name = "L", value_parser = parse_bounded::<Positive>)]
     smoothness: Positive,
     /// σ: standard deviation of each client's noise, in model units
-    #[arg(long, value_name = "SIGMA", value_parser = bounded::<Positive>)]
+    #[arg(long, value_name = "SIGMA", value_parser = parse_bounded::<Positive>)]
     noise: Positive,
     /// Number of rounds
     #[arg(long, value_name = "T", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
@@ -51,16 +54,16 @@ pub(crate) struct Args {
     #[arg(long, value_enum, default_value = "constant")]
     schedule: ScheduleName,
     /// α: proximal weight of FedProx, above the smoothness unless the losses are convex
-    #[arg(long, value_name = "ALPHA", value_parser = bounded::<Positive>)]
+    #[arg(long, value_name = "ALPHA", value_parser = parse_bounded::<Positive>)]
     proximal: Option<Positive>,
     /// Threat model
     #[arg(long, value_enum, default_value = "every-model")]
     threat: ThreatName,
     /// Assumes that the server projects the model after each round onto a set of this diameter
-    #[arg(long, value_name = "D", value_parser = bounded::<Positive>, conflicts_with = "convexity")]
+    #[arg(long, value_name = "D", value_parser = parse_bounded::<Positive>, conflicts_with = "convexity")]
     diameter: Option<Positive>,
     /// Assumes that every local loss is strongly convex with this constant and that clipping is never active
-    #[arg(long, value_name = "BETA", value_parser = bounded::<Positive>)]
+    #[arg(long, value_name = "BETA", value_parser = parse_bounded::<Positive>)]
     convexity: Option<Positive>,
     /// Also prints the formulas of arXiv 2408.15621, all but one of which are false as stated
     #[arg(long)]
@@ -92,32 +95,32 @@ enum ThreatName {
     LastModelOnly,
 }
 
-struct Bound {
+struct PrivacyBound {
     name: &'static str,
     assumes: String,
     mu: Mu,
 }
 
-impl Args {
-    fn schedule(&self) -> Schedule {
+impl LongRunArgs {
+    fn schedule(&self) -> StepSizeSchedule {
         match self.schedule {
-            ScheduleName::Constant => Schedule::Constant,
-            ScheduleName::Cyclic => Schedule::Cyclic,
-            ScheduleName::Stage => Schedule::Stage,
-            ScheduleName::Continuous => Schedule::Continuous,
+            ScheduleName::Constant => StepSizeSchedule::Constant,
+            ScheduleName::Cyclic => StepSizeSchedule::Cyclic,
+            ScheduleName::Stage => StepSizeSchedule::Stage,
+            ScheduleName::Continuous => StepSizeSchedule::Continuous,
         }
     }
 
-    fn threat(&self) -> Threat {
+    fn threat(&self) -> ThreatModel {
         match self.threat {
-            ThreatName::EveryModel => Threat::EveryModel,
-            ThreatName::EveryUpload => Threat::EveryUpload,
-            ThreatName::LastModelOnly => Threat::LastModelOnly,
+            ThreatName::EveryModel => ThreatModel::EveryModel,
+            ThreatName::EveryUpload => ThreatModel::EveryUpload,
+            ThreatName::LastModelOnly => ThreatModel::LastModelOnly,
         }
     }
 
-    fn local(&self) -> Local {
-        Local {
+    fn local(&self) -> LocalTraining {
+        LocalTraining {
             clip: self.clip,
             clients: self.clients,
             steps: self.steps,
@@ -134,36 +137,36 @@ impl Args {
         }
     }
 
-    fn check(&self) -> Result<(), Failure> {
+    fn check(&self) -> Result<(), CommandError> {
         let constant = self.schedule == ScheduleName::Constant;
         if !constant && (self.proximal.is_some() || self.convexity.is_some()) {
             let text = "`--proximal` and `--convexity` are covered for `--schedule constant` only";
-            return Err(Failure::usage(text));
+            return Err(CommandError::usage(text));
         }
         let assumes = self.diameter.map(|_| "--diameter").or(self.convexity.map(|_| "--convexity"));
         match assumes {
-            Some(flag) if self.threat != ThreatName::LastModelOnly => Err(Failure::usage(format!(
+            Some(flag) if self.threat != ThreatName::LastModelOnly => Err(CommandError::usage(format!(
                 "`{flag}`: the bound holds only where nobody sees a model before the last; use `--threat last-model-only` if that is so, else leave `{flag}` out: composition holds"
             ))),
             _ => Ok(()),
         }
     }
 
-    fn rounds(&self) -> Result<Vec<Round>, Failure> {
+    fn rounds(&self) -> Result<Vec<RoundSensitivity>, CommandError> {
         let local = self.local();
         let assumption = self.assumption();
         if let Assumption::StronglyConvex { .. } = assumption {
-            return strongly_convex(local, assumption, self.rounds).map_err(Failure::usage);
+            return strongly_convex(local, assumption, self.rounds).map_err(CommandError::usage);
         }
         match self.proximal {
-            Some(alpha) => local.fed_prox(alpha, self.rounds).map_err(Failure::usage),
+            Some(alpha) => local.fed_prox(alpha, self.rounds).map_err(CommandError::usage),
             None => Ok(local.fed_avg(self.schedule(), self.rounds)),
         }
     }
 
-    fn bounds(&self) -> Result<Vec<Bound>, Failure> {
-        let run = Run { rounds: self.rounds()?, noise: self.noise, clients: self.clients };
-        let mu = run.composition(self.threat()).map_err(Failure::usage)?;
+    fn bounds(&self) -> Result<Vec<PrivacyBound>, CommandError> {
+        let run = NoisyRun { rounds: self.rounds()?, noise: self.noise, clients: self.clients };
+        let mu = run.composition(self.threat()).map_err(CommandError::usage)?;
         let smooth = format!("gradients clipped to {}", self.clip.get());
         let convex = self.convexity.map(|beta| {
             format!(
@@ -173,9 +176,9 @@ impl Args {
             )
         });
         let base = convex.unwrap_or(smooth);
-        let mut bounds = vec![Bound { name: "composition", assumes: base.clone(), mu }];
+        let mut bounds = vec![PrivacyBound { name: "composition", assumes: base.clone(), mu }];
         if self.threat == ThreatName::LastModelOnly {
-            let mu = run.last_model(self.threat(), self.assumption()).map_err(Failure::usage)?;
+            let mu = run.last_model(self.threat(), self.assumption()).map_err(CommandError::usage)?;
             let projects = self
                 .diameter
                 .map(|diameter| format!("; the server projects onto a set of diameter {}", diameter.get()));
@@ -184,17 +187,17 @@ impl Args {
                 self.smoothness.get(),
                 projects.unwrap_or_default()
             );
-            bounds.push(Bound { name: "last model", assumes, mu });
+            bounds.push(PrivacyBound { name: "last model", assumes, mu });
         }
         Ok(bounds)
     }
 
     /// Returns the published formula's name, its μ and a verdict on its validity.
-    fn published(&self) -> Result<(&'static str, f64, &'static str), Failure> {
+    fn published(&self) -> Result<(&'static str, f64, &'static str), CommandError> {
         let local = self.local();
         if let Some(alpha) = self.proximal {
             if alpha.get() <= self.smoothness.get() {
-                return Err(Failure::usage("theorem 4 needs a `--proximal` above the `--smoothness`"));
+                return Err(CommandError::usage("theorem 4 needs a `--proximal` above the `--smoothness`"));
             }
             return Ok(("theorem 4", published::fed_prox(local, alpha, self.noise, self.rounds), FALSE));
         }
@@ -207,21 +210,21 @@ impl Args {
         };
         let mu = published::fed_avg(local, self.schedule(), self.noise, self.rounds);
         let none = "theorem 3(d) has a constant that depends on the number of local steps; there is no formula to print";
-        Ok((name, mu.ok_or_else(|| Failure::usage(none))?, verdict))
+        Ok((name, mu.ok_or_else(|| CommandError::usage(none))?, verdict))
     }
 }
 
 /// Runs `starling privacy long-run`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &LongRunArgs) -> Result<(), CommandError> {
     args.check()?;
     let bounds = args.bounds()?;
     let published = args.published.then(|| args.published()).transpose()?;
-    let epsilon = |mu: f64| Mu::new(mu).map(|mu| mu.epsilon(args.delta)).map_err(Failure::usage);
+    let epsilon = |mu: f64| Mu::new(mu).map(|mu| mu.epsilon(args.delta)).map_err(CommandError::usage);
     let threat = args.threat.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
     if args.json {
         let list: Vec<Value> = bounds
             .iter()
-            .map(|Bound { name, assumes, mu }| {
+            .map(|PrivacyBound { name, assumes, mu }| {
                 json!({"name": name, "assumes": assumes, "mu": mu.get(), "epsilon": mu.epsilon(args.delta)})
             })
             .collect();
@@ -233,8 +236,8 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         return output::line(object);
     }
     output::line(format!("against `{threat}`, one record of one client, after {} rounds:", args.rounds))?;
-    for Bound { name, assumes, mu } in &bounds {
-        let epsilon = show(mu.epsilon(args.delta));
+    for PrivacyBound { name, assumes, mu } in &bounds {
+        let epsilon = format_epsilon(mu.epsilon(args.delta));
         output::line(format!(
             "{name}: mu {:.6}, epsilon {epsilon} at delta {:e}; {assumes}",
             mu.get(),
@@ -242,7 +245,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         ))?;
     }
     if let Some((name, mu, verdict)) = published {
-        let epsilon = show(epsilon(mu)?);
+        let epsilon = format_epsilon(epsilon(mu)?);
         output::line(format!("published {name}: mu {mu:.6}, epsilon {epsilon}; {verdict}"))?;
     }
     Ok(())

@@ -1,61 +1,61 @@
 //! `starling privacy`: privacy accounting before and after a run, with one module per subcommand. Only
 //! `ledger` contacts a coordinator. The others work from their arguments or from files.
 
+mod accounting_args;
 mod audit;
 mod curve;
+mod curve_plot;
 mod delta;
 mod epsilon;
-mod given;
 mod ledger;
 mod long_run;
 mod noise;
 mod pairwise;
-mod picture;
 mod release;
 mod rounds;
-mod setting;
+mod shared_args;
 mod verify;
 
-pub(crate) use setting::warn_of_run;
+pub(crate) use accounting_args::warn_if_run_delta_too_large;
 
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use clap::Subcommand;
 
 /// Plans, inspects and audits differential privacy guarantees.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct PrivacyArgs {
     #[command(subcommand)]
-    what: What,
+    what: PrivacyCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    Epsilon(epsilon::Args),
-    Delta(delta::Args),
-    Noise(noise::Args),
-    Rounds(rounds::Args),
-    Curve(curve::Args),
-    LongRun(long_run::Args),
-    Pairwise(pairwise::Args),
-    Verify(verify::Args),
-    Audit(audit::Args),
-    Ledger(ledger::Args),
-    Release(release::Args),
+enum PrivacyCommand {
+    Epsilon(epsilon::EpsilonArgs),
+    Delta(delta::DeltaArgs),
+    Noise(noise::NoiseArgs),
+    Rounds(rounds::RoundsArgs),
+    Curve(curve::CurveArgs),
+    LongRun(long_run::LongRunArgs),
+    Pairwise(pairwise::PairwiseArgs),
+    Verify(verify::VerifyArgs),
+    Audit(audit::PrivacyAuditArgs),
+    Ledger(ledger::LedgerArgs),
+    Release(release::ReleaseArgs),
 }
 
 /// Runs the selected `starling privacy` subcommand.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
+pub(crate) fn main(args: PrivacyArgs) -> Result<(), CommandError> {
     match args.what {
-        What::Epsilon(args) => epsilon::main(&args),
-        What::Delta(args) => delta::main(&args),
-        What::Noise(args) => noise::main(&args),
-        What::Rounds(args) => rounds::main(&args),
-        What::Curve(args) => curve::main(&args),
-        What::LongRun(args) => long_run::main(&args),
-        What::Pairwise(args) => pairwise::main(&args),
-        What::Verify(args) => verify::main(&args),
-        What::Audit(args) => audit::main(&args),
-        What::Ledger(args) => ledger::main(args),
-        What::Release(args) => release::main(&args),
+        PrivacyCommand::Epsilon(args) => epsilon::main(&args),
+        PrivacyCommand::Delta(args) => delta::main(&args),
+        PrivacyCommand::Noise(args) => noise::main(&args),
+        PrivacyCommand::Rounds(args) => rounds::main(&args),
+        PrivacyCommand::Curve(args) => curve::main(&args),
+        PrivacyCommand::LongRun(args) => long_run::main(&args),
+        PrivacyCommand::Pairwise(args) => pairwise::main(&args),
+        PrivacyCommand::Verify(args) => verify::main(&args),
+        PrivacyCommand::Audit(args) => audit::main(&args),
+        PrivacyCommand::Ledger(args) => ledger::main(args),
+        PrivacyCommand::Release(args) => release::main(&args),
     }
 }

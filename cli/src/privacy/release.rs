@@ -1,10 +1,12 @@
 //! `starling privacy release`: arguments and output of a differentially private statistic.
 
-use super::setting::{bounded, delta, show};
-use crate::{exit::Failure, output, run::weights::read_whole, run_file::read_spec, scoring::schema_of};
+use super::accounting_args::{delta, format_epsilon, parse_bounded};
+use crate::{
+    exit::CommandError, output, run::weights::read_model_bytes, run_file::read_spec, scoring::schema_of,
+};
 use clap::ValueEnum;
 use experiments::release::{
-    self, About, Question, Read, RecordStatistic, ReleaseOptions, ReleaseReport, answer,
+    self, QueryModel, RecordStatistic, ReleaseOptions, ReleaseQuery, ReleaseReport, ReleaseRequest, answer,
 };
 use privacy::{Positive, Probability};
 use serde_json::json;
@@ -25,23 +27,23 @@ use std::path::{Path, PathBuf};
 /// where noise leaves no estimate. For metrics, it has examples, accuracy and loss, the last two null if the
 /// noisy count is too small.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct ReleaseArgs {
     /// Data set, as for `starling simulate`
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     /// Name of the data set in the ledger [default: the detected name]
-    #[arg(long, value_name = "NAME", value_parser = plain)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     dataset: Option<String>,
     /// State folder of the worker whose ledger is charged; stop the worker first
     #[arg(long, value_name = "DIR")]
     state_dir: PathBuf,
     /// Name of the release
-    #[arg(long, value_parser = plain)]
+    #[arg(long, value_parser = parse_name)]
     name: String,
     #[command(flatten)]
-    asked: Asked,
+    asked: StatisticArgs,
     /// Standard deviation of the noise on each count, in records
-    #[arg(long, value_name = "SIGMA", value_parser = bounded::<Positive>)]
+    #[arg(long, value_name = "SIGMA", value_parser = parse_bounded::<Positive>)]
     deviation: Positive,
     /// Maximum total ε of the ledger, at --delta
     #[arg(long, value_name = "EPSILON")]
@@ -54,7 +56,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-impl Args {
+impl ReleaseArgs {
     fn options(&self) -> ReleaseOptions {
         ReleaseOptions {
             data: self.data.clone(),
@@ -70,10 +72,10 @@ impl Args {
 
 /// The arguments that define the statistic.
 #[derive(Debug, clap::Args)]
-struct Asked {
+struct StatisticArgs {
     /// Statistic to release
     #[arg(long, value_enum)]
-    what: What,
+    what: StatisticKind,
     /// Run file that defines the network; required for quantiles and metrics
     #[arg(long, value_name = "FILE", required_if_eq_any = [("what", "quantiles"), ("what", "metrics")])]
     run: Option<PathBuf>,
@@ -82,12 +84,12 @@ struct Asked {
     model: Option<PathBuf>,
     /// Per-record value whose quantiles are released
     #[arg(long, value_enum, default_value = "gradient-norm")]
-    of: Of,
+    of: RecordStatisticArg,
     /// Quantiles in ascending order
-    #[arg(long, value_name = "P,...", value_delimiter = ',', default_value = "0.5", value_parser = bounded::<Probability>)]
+    #[arg(long, value_name = "P,...", value_delimiter = ',', default_value = "0.5", value_parser = parse_bounded::<Probability>)]
     quantiles: Vec<Probability>,
     /// Upper bound at which each record's loss or norm is clipped; must not be derived from the records
-    #[arg(long, value_name = "BOUND", value_parser = bounded::<Positive>,
+    #[arg(long, value_name = "BOUND", value_parser = parse_bounded::<Positive>,
           required_if_eq_any = [("what", "quantiles"), ("what", "metrics")])]
     up_to: Option<Positive>,
     /// Number of equal histogram bins between 0 and --up-to, for quantiles
@@ -96,7 +98,7 @@ struct Asked {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum What {
+enum StatisticKind {
     /// The number of records
     Records,
     /// The number of records of each class
@@ -109,63 +111,63 @@ enum What {
 
 /// A value that a model computes for each record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Of {
+enum RecordStatisticArg {
     /// L2 norm of the record's loss gradient
     GradientNorm,
     /// The record's loss
     Loss,
 }
 
-impl From<Of> for RecordStatistic {
-    fn from(value: Of) -> Self {
+impl From<RecordStatisticArg> for RecordStatistic {
+    fn from(value: RecordStatisticArg) -> Self {
         match value {
-            Of::GradientNorm => Self::GradientNorm,
-            Of::Loss => Self::Loss,
+            RecordStatisticArg::GradientNorm => Self::GradientNorm,
+            RecordStatisticArg::Loss => Self::Loss,
         }
     }
 }
 
-impl Asked {
+impl StatisticArgs {
     /// Builds the query, reading the run file and the model if they are given.
-    fn read(&self) -> Result<Read, Failure> {
+    fn read(&self) -> Result<ReleaseRequest, CommandError> {
         let about = self.run.as_ref().map(|path| self.about(path)).transpose()?;
         let (model, about) = about.map_or((String::new(), None), |(model, about)| (model, Some(about)));
-        let bound = || self.up_to.ok_or_else(|| Failure::usage("`--up-to` is missing"));
+        let bound = || self.up_to.ok_or_else(|| CommandError::usage("`--up-to` is missing"));
         let question = match self.what {
-            What::Records => Question::Records,
-            What::Classes => Question::Classes,
-            What::Quantiles => {
+            StatisticKind::Records => ReleaseQuery::Records,
+            StatisticKind::Classes => ReleaseQuery::Classes,
+            StatisticKind::Quantiles => {
                 let rising = self.quantiles.windows(2).all(|two| two[0].get() < two[1].get());
                 if !rising {
-                    return Err(Failure::usage("`--quantiles`: expected rising numbers"));
+                    return Err(CommandError::usage("`--quantiles`: expected rising numbers"));
                 }
                 let quantiles = self.quantiles.clone();
                 let up_to = bound()?;
-                Question::Quantiles { of: self.of.into(), model, quantiles, up_to, bins: self.bins }
+                ReleaseQuery::Quantiles { of: self.of.into(), model, quantiles, up_to, bins: self.bins }
             }
-            What::Metrics => Question::Metrics { model, up_to: bound()? },
+            StatisticKind::Metrics => ReleaseQuery::Metrics { model, up_to: bound()? },
         };
-        Ok(Read { question, about })
+        Ok(ReleaseRequest { question, about })
     }
 
-    fn about(&self, path: &Path) -> Result<(String, About), Failure> {
+    fn about(&self, path: &Path) -> Result<(String, QueryModel), CommandError> {
         let (_, mut spec) = read_spec(path)?;
-        let read = |file: &PathBuf| Ok::<_, Failure>((file.clone(), read_whole(file)?));
+        let read = |file: &PathBuf| Ok::<_, CommandError>((file.clone(), read_model_bytes(file)?));
         let file = self.model.as_ref().map(read).transpose()?;
         if let (None, Some((path, bytes))) = (&spec.data.schema, &file) {
             // The sites may have negotiated a schema that is not in the run file.
             spec.data.schema = schema_of(path, bytes)?;
         }
-        let kind = serde_json::to_string(&spec.model).map_err(Failure::internal)?;
+        let kind = serde_json::to_string(&spec.model).map_err(CommandError::internal)?;
         let digest = match &file {
             Some((_, bytes)) => blake3::hash(bytes).to_string(),
             None => format!("first of seed {} of {kind}", spec.seed),
         };
-        Ok((digest, About { spec, file }))
+        Ok((digest, QueryModel { spec, file }))
     }
 }
 
-fn plain(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, String> {
     let good = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if (1..=80).contains(&text.len()) && text.chars().all(good) && !text.starts_with('.') {
         Ok(text.to_owned())
@@ -175,14 +177,14 @@ fn plain(text: &str) -> Result<String, String> {
 }
 
 /// Releases the statistic and prints it.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    tell(args, &release::run(&args.options(), &args.asked.read()?)?)
+pub(crate) fn main(args: &ReleaseArgs) -> Result<(), CommandError> {
+    print_report(args, &release::run(&args.options(), &args.asked.read()?)?)
 }
 
-fn tell(args: &Args, report: &ReleaseReport) -> Result<(), Failure> {
+fn print_report(args: &ReleaseArgs, report: &ReleaseReport) -> Result<(), CommandError> {
     let &ReleaseReport { ref drawn, epsilon, paid } = report;
     if args.json {
-        let mut object = serde_json::to_value(drawn).map_err(Failure::internal)?;
+        let mut object = serde_json::to_value(drawn).map_err(CommandError::internal)?;
         object["told"] = answer::json(drawn);
         (object["epsilon"], object["delta"], object["paid"]) =
             (json!(epsilon), json!(args.delta), json!(paid));
@@ -193,7 +195,7 @@ fn tell(args: &Args, report: &ReleaseReport) -> Result<(), Failure> {
         "noise of deviation {} on each; the ledger of `{}` holds epsilon {} at delta {:e} for one record{}",
         drawn.deviation.get(),
         drawn.dataset,
-        show(epsilon),
+        format_epsilon(epsilon),
         args.delta,
         if paid { "" } else { ": this release was charged before" }
     ))
@@ -210,7 +212,7 @@ mod tests {
 
     #[test]
     fn names_are_no_paths() {
-        assert!(plain("a/b").is_err() && plain("..").is_err() && plain("labels-2026").is_ok());
+        assert!(parse_name("a/b").is_err() && parse_name("..").is_err() && parse_name("labels-2026").is_ok());
     }
 
     #[test]
@@ -221,19 +223,20 @@ mod tests {
         std::fs::write(&run, text).unwrap();
         let agreed = Schema::from(TextSchema { alphabet: "\nакущ".into() });
         let network = RunSpec::from_toml(text).unwrap().model;
-        let network = Model::new(&network, &data::DataInfo::of(&agreed)).unwrap();
+        let network = Model::new(&network, &data::DataInfo::from_schema(&agreed)).unwrap();
         let notes = std::collections::BTreeMap::from([("schema".to_owned(), agreed.to_json())]);
-        std::fs::write(&model, save_safetensors(&network, &network.initial(0), &notes).unwrap()).unwrap();
-        let asked = |model: Option<PathBuf>| Asked {
-            what: What::Metrics,
+        std::fs::write(&model, save_safetensors(&network, &network.initial_weights(0), &notes).unwrap())
+            .unwrap();
+        let asked = |model: Option<PathBuf>| StatisticArgs {
+            what: StatisticKind::Metrics,
             run: Some(run.clone()),
             model,
-            of: Of::Loss,
+            of: RecordStatisticArg::Loss,
             quantiles: Vec::new(),
             up_to: Positive::new(1.0).ok(),
             bins: 2,
         };
-        let schema = |asked: Asked| asked.read().unwrap().about.unwrap().spec.data.schema;
+        let schema = |asked: StatisticArgs| asked.read().unwrap().about.unwrap().spec.data.schema;
         assert_eq!((schema(asked(Some(model))), schema(asked(None))), (Some(agreed), None));
     }
 }

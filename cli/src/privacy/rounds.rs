@@ -1,10 +1,10 @@
 //! `starling privacy rounds`: calibrates the number of rounds to a budget.
 
 use super::{
-    given::{Limit, refused},
-    setting::bounded,
+    accounting_args::parse_bounded,
+    shared_args::{BudgetArgs, calibration_failure},
 };
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use privacy::{NoiseMultiplier, accountants::calibrate};
 use std::num::NonZeroU64;
 
@@ -13,19 +13,20 @@ use std::num::NonZeroU64;
 /// JSON fields: unit, adjacency, sampling, noise_multiplier, delta, rounds, epsilon (the actual cost, at most
 /// the budget), accountant.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct RoundsArgs {
     /// Standard deviation of the noise (scale for Laplace) divided by the clipping norm
-    #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
+    #[arg(long, value_name = "Z", value_parser = parse_bounded::<NoiseMultiplier>)]
     noise_multiplier: NoiseMultiplier,
     #[command(flatten)]
-    limit: Limit,
+    limit: BudgetArgs,
 }
 
 /// Runs `starling privacy rounds`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    let Args { noise_multiplier: noise, limit } = args;
+pub(crate) fn main(args: &RoundsArgs) -> Result<(), CommandError> {
+    let RoundsArgs { noise_multiplier: noise, limit } = args;
     let event = limit.setting.event(*noise, NonZeroU64::MIN);
     let rounds = calibrate::rounds(&limit.setting.empty(), &event, limit.budget()?, limit.accountant.one());
-    let rounds = rounds.map_err(|error| refused(error, "; use more noise or fewer participants a round"))?;
-    limit.answer(*noise, rounds, &format!("{rounds} rounds with noise multiplier {} fit", noise.get()))
+    let rounds = rounds
+        .map_err(|error| calibration_failure(error, "; use more noise or fewer participants a round"))?;
+    limit.print_result(*noise, rounds, &format!("{rounds} rounds with noise multiplier {} fit", noise.get()))
 }

@@ -1,11 +1,14 @@
 //! `starling privacy verify`: independently recomputes the ε of an exported ledger.
 
-use super::setting::{Accountants, Answer, answers_json, answers_text, ask, delta, show, word};
+use super::accounting_args::{
+    AccountantChoice, AccountantResult, answers_json, answers_text, compute_epsilon, delta, format_epsilon,
+    serialised_name,
+};
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
 };
-use privacy::{Entry, Journal, Ledger};
+use privacy::{JournalEntry, PrivacyJournal, PrivacyLedger};
 use serde_json::json;
 use std::{num::NonZeroU32, path::PathBuf};
 
@@ -18,7 +21,7 @@ use std::{num::NonZeroU32, path::PathBuf};
 /// accountant, accountants (epsilon or refused for each), epsilon_without_resets, torn (whether the last line
 /// is incomplete).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct VerifyArgs {
     /// Ledger file from `starling privacy ledger export`
     #[arg(value_name = "LEDGER.jsonl")]
     file: PathBuf,
@@ -37,24 +40,32 @@ pub(crate) struct Args {
 }
 
 /// Runs `starling privacy verify`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &VerifyArgs) -> Result<(), CommandError> {
     let text = output::read_text(&args.file)?;
-    let journal = Journal::parse(&text)
-        .map_err(|error| Failure::new(Code::Data, format!("{}: {error}", args.file.display())))?;
+    let journal = PrivacyJournal::parse(&text)
+        .map_err(|error| CommandError::new(FailureCode::Data, format!("{}: {error}", args.file.display())))?;
     let wrong = args.claimed.filter(|claimed| !(claimed.is_finite() && *claimed >= 0.0));
     if let Some(claimed) = wrong {
-        return Err(Failure::usage(format!("`--claimed` is {claimed}, expected a finite number from 0")));
+        return Err(CommandError::usage(format!(
+            "`--claimed` is {claimed}, expected a finite number from 0"
+        )));
     }
     let torn = !text.ends_with('\n');
-    let (all, (accountant, answer)) = ask(Accountants::All, journal.ledger(), args.delta, args.group.get());
+    let (all, (accountant, answer)) =
+        compute_epsilon(AccountantChoice::All, journal.ledger(), args.delta, args.group.get());
     let epsilon = answer.unwrap_or(f64::INFINITY);
     let ever = if journal.resets() == 0 {
         epsilon
     } else {
-        ask(Accountants::Best, &everything(&journal)?, args.delta, args.group.get())
-            .1
-            .1
-            .unwrap_or(f64::INFINITY)
+        compute_epsilon(
+            AccountantChoice::Best,
+            &ledger_without_resets(&journal)?,
+            args.delta,
+            args.group.get(),
+        )
+        .1
+        .1
+        .unwrap_or(f64::INFINITY)
     };
     if args.json {
         let ledger = journal.ledger();
@@ -71,54 +82,54 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         }
     }
     match args.claimed {
-        Some(claimed) if epsilon > claimed => Err(Failure::new(
-            Code::Failed,
-            format!("the ledger costs epsilon {}, above the claimed {claimed}", show(epsilon)),
+        Some(claimed) if epsilon > claimed => Err(CommandError::new(
+            FailureCode::Failed,
+            format!("the ledger costs epsilon {}, above the claimed {claimed}", format_epsilon(epsilon)),
         )),
         _ => Ok(()),
     }
 }
 
 /// Counts a ledger's releases. The sum saturates, because an untrusted ledger may contain any count.
-pub(super) fn releases(ledger: &Ledger) -> u64 {
+pub(super) fn releases(ledger: &PrivacyLedger) -> u64 {
     ledger.events().iter().fold(0, |sum, event| sum.saturating_add(event.count.get()))
 }
 
 /// Returns a ledger of all releases, ignoring resets.
-fn everything(journal: &Journal) -> Result<Ledger, Failure> {
-    let mut ledger = Ledger::new(journal.ledger().unit(), journal.ledger().adjacency());
+fn ledger_without_resets(journal: &PrivacyJournal) -> Result<PrivacyLedger, CommandError> {
+    let mut ledger = PrivacyLedger::new(journal.ledger().unit(), journal.ledger().adjacency());
     for entry in journal.entries() {
-        if let Entry::Released { event, .. } = entry {
-            ledger.record(event.clone()).map_err(|error| Failure::new(Code::Data, error))?;
+        if let JournalEntry::Released { event, .. } = entry {
+            ledger.record(event.clone()).map_err(|error| CommandError::new(FailureCode::Data, error))?;
         }
     }
     Ok(ledger)
 }
 
 fn print(
-    args: &Args,
-    journal: &Journal,
-    all: &[Answer],
+    args: &VerifyArgs,
+    journal: &PrivacyJournal,
+    all: &[AccountantResult],
     accountant: &str,
     epsilon: f64,
     ever: f64,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let ledger = journal.ledger();
     output::line(format!("{}\n", answers_text(all)))?;
     output::line(format!(
         "data set `{}`: epsilon {} at delta {:e} by `{accountant}` for {} releases, unit {}, adjacency {}",
         journal.dataset(),
-        show(epsilon),
+        format_epsilon(epsilon),
         args.delta,
         releases(ledger),
-        word(ledger.unit()),
-        word(ledger.adjacency()),
+        serialised_name(ledger.unit()),
+        serialised_name(ledger.adjacency()),
     ))?;
     if journal.resets() > 0 {
         output::line(format!(
             "it was reset {} times by an operator; without resets, epsilon {}",
             journal.resets(),
-            show(ever)
+            format_epsilon(ever)
         ))?;
     }
     Ok(())

@@ -1,11 +1,11 @@
 //! Loads a saved model for inference only.
 
 use crate::{
-    exit::{Code, Failure},
-    run::weights::read_whole,
+    exit::{CommandError, FailureCode},
+    run::weights::read_model_bytes,
     run_file::read_spec,
 };
-use engine::{Frozen, read_notes};
+use engine::{FrozenModel, read_safetensors_metadata};
 use proto::spec::ModelSpec;
 use std::{
     path::{Path, PathBuf},
@@ -28,7 +28,7 @@ impl FrozenArgs {
     ///
     /// # Errors
     /// Fails if the model cannot be read.
-    pub(super) fn model(&self) -> Result<Option<(Arc<Frozen>, String)>, Failure> {
+    pub(super) fn model(&self) -> Result<Option<(Arc<FrozenModel>, String)>, CommandError> {
         let Some(file) = &self.provider else { return Ok(None) };
         let (model, version) = read(file, self.provider_run.as_deref(), "--provider-run")?;
         Ok(Some((Arc::new(model), version)))
@@ -40,11 +40,16 @@ impl FrozenArgs {
 ///
 /// # Errors
 /// Fails if a file cannot be read or neither file specifies the network.
-pub(crate) fn read(file: &Path, run: Option<&Path>, flag: &str) -> Result<(Frozen, String), Failure> {
+pub(crate) fn read(
+    file: &Path,
+    run: Option<&Path>,
+    flag: &str,
+) -> Result<(FrozenModel, String), CommandError> {
     let shown = file.display();
-    let bytes = read_whole(file)?;
-    let damaged = |error: &dyn std::fmt::Display| Failure::new(Code::Data, format!("{shown}: {error}"));
-    let notes = read_notes(&bytes).map_err(|error| damaged(&error))?;
+    let bytes = read_model_bytes(file)?;
+    let damaged =
+        |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Data, format!("{shown}: {error}"));
+    let notes = read_safetensors_metadata(&bytes).map_err(|error| damaged(&error))?;
     let network: ModelSpec = match (run, notes.get("network")) {
         (Some(run), _) => read_spec(run)?.1.model,
         (None, Some(network)) => serde_json::from_str(network).map_err(|error| damaged(&error))?,
@@ -56,5 +61,5 @@ pub(crate) fn read(file: &Path, run: Option<&Path>, flag: &str) -> Result<(Froze
         }
     };
     let version = blake3::hash(&bytes).to_hex()[..16].to_owned();
-    Ok((Frozen::new(network, bytes), version))
+    Ok((FrozenModel::new(network, bytes), version))
 }

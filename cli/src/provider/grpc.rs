@@ -1,6 +1,6 @@
 //! Serves a model over gRPC as `starling.v1.Provider`.
 
-use super::{Ask, QUESTION_BYTES, Served, scores};
+use super::{QUESTION_BYTES, ScoringQuery, ServedModel, scores};
 use proto::v1::{
     ScoreReply, ScoreRequest,
     provider_server::{Provider, ProviderServer},
@@ -13,21 +13,21 @@ use tonic::{
     transport::{Error, Server, server::TcpIncoming},
 };
 
-struct Answering(Arc<Served>);
+struct ProviderService(Arc<ServedModel>);
 
 /// Serves until `stop` is cancelled.
 pub(super) async fn serve(
     listener: TcpListener,
-    served: Arc<Served>,
+    served: Arc<ServedModel>,
     stop: CancellationToken,
 ) -> Result<(), Error> {
-    let service = ProviderServer::new(Answering(served)).max_decoding_message_size(QUESTION_BYTES);
+    let service = ProviderServer::new(ProviderService(served)).max_decoding_message_size(QUESTION_BYTES);
     let routes = Server::builder().add_service(service);
     routes.serve_with_incoming_shutdown(TcpIncoming::from(listener), stop.cancelled_owned()).await
 }
 
 #[tonic::async_trait]
-impl Provider for Answering {
+impl Provider for ProviderService {
     async fn score(&self, request: Request<ScoreRequest>) -> Result<Response<ScoreReply>, Status> {
         let ScoreRequest { shape, inputs, classes, .. } = request.into_inner();
         let size = |side: &u64| usize::try_from(*side).unwrap_or(usize::MAX);
@@ -37,7 +37,7 @@ impl Provider for Answering {
                 "`shape` has {given} numbers, expected inputs, channels, height and width"
             )));
         };
-        let ask = Ask { shape, inputs, classes: size(&classes) };
+        let ask = ScoringQuery { shape, inputs, classes: size(&classes) };
         let served = Arc::clone(&self.0);
         let answered = spawn_blocking(move || (scores(&served, &ask), served)).await;
         let (scores, served) = answered.map_err(|error| Status::internal(error.to_string()))?;

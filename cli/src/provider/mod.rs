@@ -1,17 +1,17 @@
 //! `starling provider`: serves a model for inference only, without disclosing its weights.
 
-mod asked;
 mod frozen;
 mod grpc;
 mod price;
+mod source;
 
-pub(crate) use asked::AskedArgs;
 use frozen::read;
-pub(crate) use price::note_of_run;
+pub(crate) use price::print_provider_cost;
+pub(crate) use source::ProviderSourceArgs;
 
 use crate::{
-    exit::{Code, Failure},
-    life::{self, LifeArgs},
+    exit::{CommandError, FailureCode},
+    lifecycle::{self, ShutdownArgs},
     log::{self, LogArgs},
     output,
 };
@@ -23,8 +23,8 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use engine::{Answers, Frozen, Question};
-use page::http::{self, Unhurried};
+use engine::{FrozenModel, ScoreProvider, ScoreQuery};
+use page::http::{self, OpenAccessWithTimeout};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -42,7 +42,7 @@ const ANSWER: Duration = Duration::from_mins(5);
 /// class scores from it (see docs/guides/black-box.md). The provider only listens on loopback, without
 /// encryption. To serve other machines, put it behind a reverse proxy with TLS and an API key.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct ProviderArgs {
     /// Model file from `run export`, `demo` or `simulate`
     #[arg(value_name = "MODEL")]
     model: PathBuf,
@@ -61,27 +61,27 @@ pub(crate) struct Args {
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
-    life: LifeArgs,
+    life: ShutdownArgs,
 }
 
 /// The served model and its version string.
-struct Served {
-    model: Frozen,
+struct ServedModel {
+    model: FrozenModel,
     version: String,
 }
 
 #[derive(Debug, Deserialize)]
-struct Ask {
+struct ScoringQuery {
     shape: [usize; 4],
     inputs: Vec<f32>,
     classes: usize,
 }
 
 /// Serves the model.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &ProviderArgs) -> Result<(), CommandError> {
     log::init(&args.log)?;
     let (model, version) = read(&args.model, args.run.as_deref(), "--run")?;
-    life::runtime()?.block_on(async {
+    lifecycle::runtime()?.block_on(async {
         let (listener, address) = listen("--listen", args.listen).await?;
         let mut addresses = address.to_string();
         let grpc = match args.grpc {
@@ -97,13 +97,13 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
             output::write_file(file, true, &[addresses.as_bytes()])?;
         }
         output::note(format!("answers at http://{address}/score"));
-        let served = Arc::new(Served { model, version });
+        let served = Arc::new(ServedModel { model, version });
         let routes = Router::new()
             .route("/score", post(score))
             .fallback(http::not_found)
             .with_state(Arc::clone(&served));
         let stop = CancellationToken::new();
-        let serving = http::serve(listener, routes, Unhurried(ANSWER), stop.clone());
+        let serving = http::serve(listener, routes, OpenAccessWithTimeout(ANSWER), stop.clone());
         let closing = stop.clone();
         let work = async {
             let grpc = async {
@@ -114,27 +114,27 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
             };
             tokio::join!(serving, grpc).1
         };
-        life::supervise(args.life, stop, work).await
+        lifecycle::supervise(args.life, stop, work).await
     })
 }
 
 /// Binds a loopback address. `flag` names its flag for error messages.
-async fn listen(flag: &str, address: SocketAddr) -> Result<(TcpListener, SocketAddr), Failure> {
+async fn listen(flag: &str, address: SocketAddr) -> Result<(TcpListener, SocketAddr), CommandError> {
     if !address.ip().is_loopback() {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "{flag}: {address} can be reached from other machines, and queries would be sent unencrypted; \
              use 127.0.0.1 behind a reverse proxy with TLS"
         )));
     }
     let cannot = |error: io::Error| {
-        Failure::new(Code::Unavailable, format!("{flag}: cannot listen on {address}: {error}"))
+        CommandError::new(FailureCode::Unavailable, format!("{flag}: cannot listen on {address}: {error}"))
     };
     let listener = TcpListener::bind(address).await.map_err(cannot)?;
     let bound = listener.local_addr().map_err(cannot)?;
     Ok((listener, bound))
 }
 
-async fn score(State(served): State<Arc<Served>>, request: Request) -> Response {
+async fn score(State(served): State<Arc<ServedModel>>, request: Request) -> Response {
     let answered = match to_bytes(request.into_body(), QUESTION_BYTES).await {
         Ok(body) => spawn_blocking(move || answer(&served, &body)).await,
         Err(error) => Ok(Err(format!(
@@ -154,16 +154,16 @@ fn refusal(status: StatusCode, why: &str) -> Response {
 }
 
 /// Handles a JSON scoring request.
-fn answer(served: &Served, body: &Bytes) -> Result<Value, String> {
-    let ask: Ask = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+fn answer(served: &ServedModel, body: &Bytes) -> Result<Value, String> {
+    let ask: ScoringQuery = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let scores = scores(served, &ask)?;
     let rows: Vec<&[f32]> = scores.chunks(ask.classes.max(1)).collect();
     Ok(json!({"scores": rows, "version": served.version, "billed": ask.shape[0]}))
 }
 
 /// Returns the scores for a request in row-major order.
-fn scores(served: &Served, ask: &Ask) -> Result<Vec<f32>, String> {
-    let Ask { shape: [size, channels, height, width], ref inputs, classes } = *ask;
+fn scores(served: &ServedModel, ask: &ScoringQuery) -> Result<Vec<f32>, String> {
+    let ScoringQuery { shape: [size, channels, height, width], ref inputs, classes } = *ask;
     let scalars = [channels, height, width].iter().try_fold(size, |all, side| all.checked_mul(*side));
     if size == 0 || scalars != Some(inputs.len()) {
         let given = inputs.len();
@@ -171,7 +171,7 @@ fn scores(served: &Served, ask: &Ask) -> Result<Vec<f32>, String> {
             "{given} inputs, expected {size} × {channels} × {height} × {width}, at least one image"
         ));
     }
-    let question = Question { inputs, shape: [channels, height, width], classes };
+    let question = ScoreQuery { inputs, shape: [channels, height, width], classes };
     served.model.scores(question).map_err(|error| error.to_string())
 }
 
@@ -187,8 +187,8 @@ mod tests {
     fn questions_that_make_no_sense_are_refused_with_what_was_expected() {
         let info = DataInfo::Images { channels: 1, height: 2, width: 2, classes: 3 };
         let model = Model::new(&ModelSpec::Linear {}, &info).unwrap();
-        let file = save_safetensors(&model, &model.initial(0), &BTreeMap::new()).unwrap();
-        let served = Served { model: Frozen::new(ModelSpec::Linear {}, file), version: "1".into() };
+        let file = save_safetensors(&model, &model.initial_weights(0), &BTreeMap::new()).unwrap();
+        let served = ServedModel { model: FrozenModel::new(ModelSpec::Linear {}, file), version: "1".into() };
         let ask = |question: Value| answer(&served, &question.to_string().into());
         let good =
             ask(json!({"request_id": "a", "shape": [1, 1, 2, 2], "inputs": [0, 1, 2, 3], "classes": 3}));

@@ -2,10 +2,10 @@
 
 use crate::output;
 use page::table::count;
-use proto::spec::{Queries, RunSpec};
+use proto::spec::{QueryCounts, RunSpec};
 
 /// Prints the cost and privacy note if the run uses a provider.
-pub(crate) fn note_of_run(spec: &RunSpec) {
+pub(crate) fn print_provider_cost(spec: &RunSpec) {
     if let Some(text) = text(spec) {
         output::note(text);
     }
@@ -13,10 +13,13 @@ pub(crate) fn note_of_run(spec: &RunSpec) {
 
 fn text(spec: &RunSpec) -> Option<String> {
     let name = spec.provider()?;
-    let Queries { update, run, always } = spec.queries()?;
+    let QueryCounts { update, run, always } = spec.queries()?;
     let whole = run.map_or_else(String::new, |run| format!(", {} in all", count(run)));
-    let all =
-        if spec.asks_for_all() { "; each update asks for all examples of its worker besides" } else { "" };
+    let all = if spec.queries_all_examples() {
+        "; each update asks for all examples of its worker besides"
+    } else {
+        ""
+    };
     let repeated = spec.batch(0);
     let judged = if spec.evaluation.federated {
         "; each evaluation by workers asks for their held-out examples besides"

@@ -1,6 +1,6 @@
 //! Adds an algorithm's digest to a worker's configuration file, preserving all other lines and comments.
 
-use ::worker::rules::{Answer, OwnRules};
+use ::worker::custom_algorithms::{AllowedCustomAlgorithms, BlanketDecision};
 use proto::digest::Digest;
 use serde::{Deserialize, de::IgnoredAny};
 use std::{
@@ -13,19 +13,19 @@ use toml::Spanned;
 
 /// The sections of a worker's configuration that matter for this edit.
 #[derive(Deserialize)]
-struct File {
-    rules: Option<Section>,
+struct WorkerConfigSections {
+    rules: Option<RulesSection>,
     secure: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
-struct Section {
-    own: Option<Spanned<OwnRules>>,
+struct RulesSection {
+    own: Option<Spanned<AllowedCustomAlgorithms>>,
 }
 
 /// Returns the configuration text with `digest` allowed, or `None` if it is already allowed.
 pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String> {
-    let file: File = toml::from_str(text).map_err(|error| error.to_string())?;
+    let file: WorkerConfigSections = toml::from_str(text).map_err(|error| error.to_string())?;
     let Some(section) = file.rules else {
         let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
         return Ok(Some(format!("{text}{gap}\n[rules]\nown = [\"{digest}\"]\n")));
@@ -34,15 +34,15 @@ pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String
     let mut listed = match own.get_ref() {
         // With secure aggregation, a worker only runs listed algorithms. Replacing "allowed" with a list
         // would block all others in its remaining runs.
-        OwnRules::Any(Answer::Allowed) if file.secure.is_some() => {
+        AllowedCustomAlgorithms::Any(BlanketDecision::Allowed) if file.secure.is_some() => {
             return Err(format!(
                 "`own = \"allowed\"` does not hold in runs with [secure]; write `own = [\"{digest}\"]`"
             ));
         }
-        OwnRules::Any(Answer::Allowed) => return Ok(None),
-        OwnRules::Listed(listed) if listed.contains(&digest) => return Ok(None),
-        OwnRules::Any(Answer::Refused) => Vec::new(),
-        OwnRules::Listed(listed) => listed.clone(),
+        AllowedCustomAlgorithms::Any(BlanketDecision::Allowed) => return Ok(None),
+        AllowedCustomAlgorithms::Listed(listed) if listed.contains(&digest) => return Ok(None),
+        AllowedCustomAlgorithms::Any(BlanketDecision::Refused) => Vec::new(),
+        AllowedCustomAlgorithms::Listed(listed) => listed.clone(),
     };
     listed.push(digest);
     let listed: Vec<String> = listed.iter().map(|digest| format!("\"{digest}\"")).collect();
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_digest_is_added_and_all_else_stays() {
-        let [a, b] = [b"a", b"b"].map(|text| Digest::of(text));
+        let [a, b] = [b"a", b"b"].map(|text| Digest::hash(text));
         let with = |own: &str| {
             format!("name = \"w\" # mine\n[rules]\nown = {own} # few\n[data.d]\nkind = \"digits\"\n")
         };

@@ -4,10 +4,10 @@
 //! The table is derived, not declared. Costs are measured by running one client round on a model with two
 //! weights. Incompatibilities are found by validating run files.
 
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use algorithms::{
-    Algorithm, MODEL, Params, Rule, Vectors, fresh_server,
-    local::{LocalSteps, StepSize},
+    Algorithm, MODEL, Params, Rule, Vectors, initial_server_state,
+    local::{LocalSteps, StepSettings},
     rules::RULES,
 };
 use serde::Serialize;
@@ -31,7 +31,7 @@ const COLUMNS: &str = "`d` is the number of model parameters. Download (at most)
                        brings its own keys, costs and incompatibilities.";
 
 /// A run feature that some algorithms do not support.
-struct Feature {
+struct RunFeature {
     /// The feature's name in the table.
     label: &'static str,
     /// The feature's name in JSON output.
@@ -47,63 +47,63 @@ struct Feature {
 const OWN_LOOP: &str = "own_loop";
 
 #[rustfmt::skip]
-const FEATURES: [Feature; 13] = [
-    Feature { label: "async", name: "fedbuff", meaning: "any `[async]` section", within: None,
+const FEATURES: [RunFeature; 13] = [
+    RunFeature { label: "async", name: "fedbuff", meaning: "any `[async]` section", within: None,
         lines: "[async]\nkind='fedbuff'" },
-    Feature { label: "FedAsync", name: "fedasync", meaning: "`[async]` of kind `fedasync`", within: Some("fedbuff"),
+    RunFeature { label: "FedAsync", name: "fedasync", meaning: "`[async]` of kind `fedasync`", within: Some("fedbuff"),
         lines: "[async]\nkind='fedasync'" },
-    Feature { label: "robust aggregation", name: "robust", meaning: "a robust `[combiner]`, such as `median`", within: None,
+    RunFeature { label: "robust aggregation", name: "robust", meaning: "a robust `[combiner]`, such as `median`", within: None,
         lines: "[combiner]\nkind='median'" },
-    Feature { label: "update-level DP", name: "central_noise", meaning: "`[privacy]` with noise on whole updates", within: None,
+    RunFeature { label: "update-level DP", name: "central_noise", meaning: "`[privacy]` with noise on whole updates", within: None,
         lines: "[cohort]\npopulation=9\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='everyone'}" },
-    Feature { label: "local DP", name: "local_noise", meaning: "`[privacy]` with `local_gaussian`", within: Some("central_noise"),
+    RunFeature { label: "local DP", name: "local_noise", meaning: "`[privacy]` with `local_gaussian`", within: Some("central_noise"),
         lines: "[privacy]\nunit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='everyone'}" },
-    Feature { label: "DP-SGD", name: "dp_sgd", meaning: "`[privacy]` with `dp_sgd`", within: None,
+    RunFeature { label: "DP-SGD", name: "dp_sgd", meaning: "`[privacy]` with `dp_sgd`", within: None,
         lines: "[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}" },
-    Feature { label: "secure aggregation", name: "secure", meaning: "`[secure]`", within: None,
+    RunFeature { label: "secure aggregation", name: "secure", meaning: "`[secure]`", within: None,
         lines: "[cohort]\nmin_updates=3\n[secure]" },
-    Feature { label: "compression", name: "compression", meaning: "`[compression]`", within: None,
+    RunFeature { label: "compression", name: "compression", meaning: "`[compression]`", within: None,
         lines: "[compression]\nkind='int8'" },
-    Feature { label: "non-SGD optimisers", name: "momentum", meaning: "any `local.optimizer` other than plain SGD", within: None,
+    RunFeature { label: "non-SGD optimisers", name: "momentum", meaning: "any `local.optimizer` other than plain SGD", within: None,
         lines: "optimizer={kind='sgd',momentum=0.9}" },
-    Feature { label: "Adam", name: "adam", meaning: "Adam and AdamW, and momentum in private runs", within: Some("momentum"),
+    RunFeature { label: "Adam", name: "adam", meaning: "Adam and AdamW, and momentum in private runs", within: Some("momentum"),
         lines: "optimizer={kind='adam'}" },
-    Feature { label: "personal layers", name: "personal", meaning: "`[personal]`", within: None,
+    RunFeature { label: "personal layers", name: "personal", meaning: "`[personal]`", within: None,
         lines: "[personal]\ntensors=['*.bias']" },
-    Feature { label: "partial participation", name: "partial_cohorts", meaning: "cohorts that contain only some of the workers", within: None,
+    RunFeature { label: "partial participation", name: "partial_cohorts", meaning: "cohorts that contain only some of the workers", within: None,
         lines: "[cohort]\nfraction=0.5" },
-    Feature { label: "custom loops", name: OWN_LOOP, meaning: "a user-defined training loop", within: None,
+    RunFeature { label: "custom loops", name: OWN_LOOP, meaning: "a user-defined training loop", within: None,
         lines: "" },
 ];
 
-impl Feature {
+impl RunFeature {
     /// Returns true if a run that combines this feature with the algorithm is rejected.
     fn refuses(&self, kind: &str) -> bool {
         let run = "name='r'\nrounds=5\nmodel={kind='linear'}\ndata={name='d'}";
         let text = format!("{run}\nalgorithm={{kind='{kind}'}}\n[local]\nsteps=3\n{}\n", self.lines);
         let Ok(spec) = RunSpec::from_toml(&text) else { return true };
-        self.name == OWN_LOOP && spec.check_own_loop().is_err()
+        self.name == OWN_LOOP && spec.check_custom_loop().is_err()
     }
 }
 
 /// An amount of data, as a number of model-sized vectors plus a number of scalars.
 #[derive(Debug, Clone, Copy, Serialize)]
-struct Volume {
+struct DataVolume {
     models: usize,
     numbers: usize,
 }
 
-impl Volume {
-    fn of(lengths: impl Iterator<Item = usize>) -> Self {
+impl DataVolume {
+    fn from_lengths(lengths: impl Iterator<Item = usize>) -> Self {
         let (models, numbers): (Vec<usize>, Vec<usize>) = lengths.partition(|length| *length == WEIGHTS);
         Self { models: models.len(), numbers: numbers.into_iter().sum() }
     }
 }
 
-impl std::fmt::Display for Volume {
+impl std::fmt::Display for DataVolume {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.models {
             0 => f.write_str("–")?,
@@ -116,25 +116,25 @@ impl std::fmt::Display for Volume {
 
 /// The costs of one round for one client.
 #[derive(Debug, Serialize)]
-struct Costs {
+struct RoundCosts {
     /// The most that a worker downloads.
-    down: Volume,
-    up: Volume,
+    down: DataVolume,
+    up: DataVolume,
     /// Gradient evaluations per local step, including those for a personalised model.
     gradients: u64,
     /// Whether the algorithm computes the loss on all examples before the first step.
     start_loss: bool,
-    kept: Volume,
+    kept: DataVolume,
     /// Whether the server relies on the client state being kept.
     must_be_kept: bool,
 }
 
-impl Costs {
-    fn of(algorithm: &dyn Algorithm) -> Self {
-        let server = fresh_server(algorithm, Arc::new(vec![1.0; WEIGHTS]));
+impl RoundCosts {
+    fn measure(algorithm: &dyn Algorithm) -> Self {
+        let server = initial_server_state(algorithm, Arc::new(vec![1.0; WEIGHTS]));
         let state = Vectors::new();
         let plan = algorithm.plan(&server, &state);
-        let size = StepSize { lr: 0.1, weight_decay: 0.0, clip: None, compat: false };
+        let size = StepSettings { lr: 0.1, weight_decay: 0.0, clip: None, compat: false };
         let mut steps = LocalSteps::new(&server[MODEL], &plan, size);
         let Ok(()) = steps.step(|weights, gradient| {
             gradient.copy_from_slice(weights);
@@ -146,11 +146,13 @@ impl Costs {
         let received = algorithm.down().iter().chain(recalled).chain([&MODEL]);
         let personal = algorithm.personal(&server, &state).map_or(0, |own| own.plan.probe.passes());
         Self {
-            down: Volume::of(received.map(|name| server[*name].len())),
-            up: Volume::of(algorithm.upload(WEIGHTS).into_iter().map(|(_, length)| length)),
+            down: DataVolume::from_lengths(received.map(|name| server[*name].len())),
+            up: DataVolume::from_lengths(algorithm.upload(WEIGHTS).into_iter().map(|(_, length)| length)),
             gradients: plan.probe.passes() + personal,
             start_loss: plan.start_loss,
-            kept: Volume::of(algorithm.finish(run, &server, &state).next.values().map(|kept| kept.len())),
+            kept: DataVolume::from_lengths(
+                algorithm.finish(run, &server, &state).next.values().map(|kept| kept.len()),
+            ),
             must_be_kept: !(algorithm.mirrored().is_empty() && algorithm.recalled().is_empty()),
         }
     }
@@ -158,24 +160,24 @@ impl Costs {
 
 /// The properties of one algorithm with its default settings.
 #[derive(Debug, Serialize)]
-struct Row {
+struct AlgorithmRow {
     kind: &'static str,
     keys: Params,
     #[serde(flatten)]
-    costs: Costs,
+    costs: RoundCosts,
     /// The JSON names of the features that the algorithm does not support.
     not_with: Vec<&'static str>,
     citation: &'static str,
 }
 
-impl Row {
-    fn of(rule: &Rule) -> Result<Self, Failure> {
-        let algorithm = (rule.make)(&Params::new()).map_err(Failure::internal)?;
+impl AlgorithmRow {
+    fn new(rule: &Rule) -> Result<Self, CommandError> {
+        let algorithm = (rule.make)(&Params::new()).map_err(CommandError::internal)?;
         let refusing = FEATURES.iter().filter(|feature| feature.refuses(rule.name));
         Ok(Self {
             kind: rule.name,
             keys: (rule.defaults)(),
-            costs: Costs::of(algorithm.as_ref()),
+            costs: RoundCosts::measure(algorithm.as_ref()),
             not_with: refusing.map(|feature| feature.name).collect(),
             citation: rule.citation,
         })
@@ -183,7 +185,7 @@ impl Row {
 
     /// Returns the row's cells in the order of [`HEADING`]. `quote` surrounds run file syntax.
     fn cells(&self, quote: &str) -> Vec<String> {
-        let Costs { down, up, gradients, start_loss, kept, must_be_kept } = self.costs;
+        let RoundCosts { down, up, gradients, start_loss, kept, must_be_kept } = self.costs;
         let keys = self.keys.iter().map(|(key, value)| match value {
             serde_json::Value::Null => format!("{quote}{key}{quote}"),
             value => format!("{quote}{key} = {value}{quote}"),
@@ -220,7 +222,7 @@ impl Row {
 /// JSON fields (one object per algorithm): kind, keys, down, up, gradients, start_loss, kept, must_be_kept,
 /// not_with, citation.
 #[derive(Debug, clap::Args)]
-pub(super) struct Args {
+pub(super) struct RuleListArgs {
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
@@ -229,13 +231,13 @@ pub(super) struct Args {
     markdown: bool,
 }
 
-pub(super) fn main(args: &Args) -> Result<(), Failure> {
-    let rows: Vec<Row> = RULES.iter().map(Row::of).collect::<Result<_, _>>()?;
+pub(super) fn main(args: &RuleListArgs) -> Result<(), CommandError> {
+    let rows: Vec<AlgorithmRow> = RULES.iter().map(AlgorithmRow::new).collect::<Result<_, _>>()?;
     if args.json {
         return rows.iter().try_for_each(|row| output::line(serde_json::json!(row)));
     }
     let table = if args.markdown {
-        let rows: Vec<String> = rows.iter().map(Row::markdown).collect();
+        let rows: Vec<String> = rows.iter().map(AlgorithmRow::markdown).collect();
         format!("| {} |\n|{}\n{}", HEADING.join(" | "), "---|".repeat(HEADING.len()), rows.join("\n"))
     } else {
         table::table(&HEADING, &rows.iter().map(|row| row.cells("")).collect::<Vec<_>>())

@@ -5,29 +5,29 @@ mod allow;
 mod list;
 
 use crate::{
-    client::{Operator, Remote},
-    exit::{Code, Failure},
-    life, output,
+    client::{OperatorConnection, RemoteArgs},
+    exit::{CommandError, FailureCode},
+    lifecycle, output,
     run_file::read_spec,
 };
-use ::worker::rules::{digest, peer_digest};
-use algorithms::own::{self, PeerProgram, Program};
+use ::worker::custom_algorithms::{digest, peer_digest};
+use algorithms::custom::{self, AlgorithmProgram, PeerProgram};
 use clap::Subcommand;
-use experiments::rule::{OwnRules, rust, trial};
+use experiments::custom_algorithm::{CustomAlgorithmLoader, rust, toy_problem};
 use proto::{digest::Digest, spec::RunSpec};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
 /// Lists built-in algorithms, and shows, checks or allows custom ones.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct RuleArgs {
     #[command(subcommand)]
-    what: What,
+    what: RuleCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    List(list::Args),
+enum RuleCommand {
+    List(list::RuleListArgs),
     /// Shows a custom algorithm's formulas and the digest that site owners use to allow it.
     ///
     /// JSON fields: digest, program.
@@ -39,7 +39,7 @@ enum What {
         #[arg(long, value_name = "RUN", conflicts_with = "rule")]
         run: Option<String>,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Tests a custom algorithm for 60 rounds on a small problem with four clients.
     ///
@@ -72,25 +72,28 @@ enum What {
 }
 
 /// Runs the selected `starling rule` subcommand.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
+pub(crate) fn main(args: RuleArgs) -> Result<(), CommandError> {
     match args.what {
-        What::List(args) => list::main(&args),
-        What::Show { rule, run, remote } => {
+        RuleCommand::List(args) => list::main(&args),
+        RuleCommand::Show { rule, run, remote } => {
             let written = match (rule, run) {
-                (Some(rule), _) => Written::read(&rule)?,
+                (Some(rule), _) => CustomAlgorithmSource::read(&rule)?,
                 (None, run) => {
-                    let program = life::runtime()?.block_on(of_run(&run.unwrap_or_default(), &remote))?;
-                    Written::Rule(Box::new(program))
+                    let program =
+                        lifecycle::runtime()?.block_on(program_of_run(&run.unwrap_or_default(), &remote))?;
+                    CustomAlgorithmSource::Rule(Box::new(program))
                 }
             };
             written.show(remote.json)
         }
-        What::Check { rule, json } => {
-            let report = trial::run(&read(&rule)?).map_err(Failure::usage)?;
+        RuleCommand::Check { rule, json } => {
+            let report = toy_problem::run(&read(&rule)?).map_err(CommandError::usage)?;
             if json { output::line(json!(report)) } else { output::line(report) }
         }
-        What::Rust { rule } => output::line(rust::write(&read(&rule)?).map_err(Failure::usage)?.trim_end()),
-        What::Allow { digest, config, json } => {
+        RuleCommand::Rust { rule } => {
+            output::line(rust::generate(&read(&rule)?).map_err(CommandError::usage)?.trim_end())
+        }
+        RuleCommand::Allow { digest, config, json } => {
             let print = |changed: bool, text: String| {
                 if json {
                     output::line(json!({ "config": config, "digest": digest, "changed": changed }))
@@ -99,12 +102,12 @@ pub(crate) fn main(args: Args) -> Result<(), Failure> {
                 }
             };
             let text = output::read_text(&config)?;
-            let wrong = |error: String| Failure::usage(format!("{}: {error}", config.display()));
+            let wrong = |error: String| CommandError::usage(format!("{}: {error}", config.display()));
             let Some(changed) = allow::allow(&text, digest).map_err(wrong)? else {
                 return print(false, format!("{} allows it already", config.display()));
             };
             allow::replace(&config, &changed).map_err(|error| {
-                Failure::new(Code::Create, format!("cannot write {}: {error}", config.display()))
+                CommandError::new(FailureCode::Create, format!("cannot write {}: {error}", config.display()))
             })?;
             print(true, format!("{} allows {digest}; start the worker again", config.display()))
         }
@@ -112,17 +115,17 @@ pub(crate) fn main(args: Args) -> Result<(), Failure> {
 }
 
 /// A user-defined algorithm.
-enum Written {
+enum CustomAlgorithmSource {
     /// An algorithm for federated runs.
-    Rule(Box<Program>),
+    Rule(Box<AlgorithmProgram>),
     /// An algorithm for decentralised runs.
     Peers(PeerProgram),
 }
 
-impl Written {
+impl CustomAlgorithmSource {
     /// Loads the algorithm from a Python class or a run file.
-    fn read(rule: &str) -> Result<Self, Failure> {
-        let wrong = |error: String| Failure::usage(format!("{rule}: {error}"));
+    fn read(rule: &str) -> Result<Self, CommandError> {
+        let wrong = |error: String| CommandError::usage(format!("{rule}: {error}"));
         if Path::new(rule).extension().is_some_and(|ending| ending == "toml") {
             let (_, spec) = read_spec(Path::new(rule))?;
             let program = spec.algorithm.program().map(Box::new).map(Self::Rule);
@@ -130,14 +133,14 @@ impl Written {
             let kind = &spec.algorithm.kind;
             return program.ok_or_else(|| wrong(format!("it uses `{kind}`, which is a built-in algorithm")));
         }
-        let value = OwnRules::default().program(rule)?;
-        if own::is_for_peers(&value) {
+        let value = CustomAlgorithmLoader::default().program(rule)?;
+        if custom::is_for_peers(&value) {
             return PeerProgram::read(&value).map(Self::Peers).map_err(|error| wrong(error.to_string()));
         }
-        Program::read(&value).map(Box::new).map(Self::Rule).map_err(|error| wrong(error.to_string()))
+        AlgorithmProgram::read(&value).map(Box::new).map(Self::Rule).map_err(|error| wrong(error.to_string()))
     }
 
-    fn show(&self, json: bool) -> Result<(), Failure> {
+    fn show(&self, json: bool) -> Result<(), CommandError> {
         let (digest, program, text) = match self {
             Self::Rule(program) => (digest(program), json!(program), program.to_string()),
             Self::Peers(program) => (peer_digest(program), json!(program), program.to_string()),
@@ -150,20 +153,20 @@ impl Written {
 }
 
 /// Loads the formulas of a Python class that defines a federated algorithm.
-pub(crate) fn read(rule: &str) -> Result<Program, Failure> {
-    let value = OwnRules::default().program(rule)?;
-    let wrong = |error: String| Failure::usage(format!("{rule}: {error}"));
-    let program = Program::read(&value).map_err(|error| wrong(error.to_string()))?;
-    if program.is_beside() {
+pub(crate) fn read(rule: &str) -> Result<AlgorithmProgram, CommandError> {
+    let value = CustomAlgorithmLoader::default().program(rule)?;
+    let wrong = |error: String| CommandError::usage(format!("{rule}: {error}"));
+    let program = AlgorithmProgram::read(&value).map_err(|error| wrong(error.to_string()))?;
+    if program.has_external_step() {
         return Err(wrong("its server step is no formula; test it with `starling simulate`".into()));
     }
     Ok(program)
 }
 
-async fn of_run(run: &str, remote: &Remote) -> Result<Program, Failure> {
-    let detail = Operator::connect(&remote.target).await?.show(run).await?;
-    let spec = RunSpec::from_json(&detail.spec).map_err(Failure::internal)?;
+async fn program_of_run(run: &str, remote: &RemoteArgs) -> Result<AlgorithmProgram, CommandError> {
+    let detail = OperatorConnection::connect(&remote.target).await?.show(run).await?;
+    let spec = RunSpec::from_json(&detail.spec).map_err(CommandError::internal)?;
     let kind = &spec.algorithm.kind;
     let program = spec.algorithm.program();
-    program.ok_or_else(|| Failure::usage(format!("{run} trains by `{kind}`, which every worker has")))
+    program.ok_or_else(|| CommandError::usage(format!("{run} trains by `{kind}`, which every worker has")))
 }

@@ -3,9 +3,9 @@
 
 use super::watch;
 use crate::{
-    client::{Operator, Remote},
+    client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
 };
 use proto::v1::{ForgetWorkerRequest, Retraining};
@@ -18,7 +18,7 @@ const NAMED: usize = 20;
 /// Arguments of `starling run forget`.
 #[derive(Debug, clap::Args)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command")]
-pub(super) struct Args {
+pub(super) struct ForgetArgs {
     /// Run ID, or the run's name if it is unique
     #[arg(value_name = "ID")]
     run: String,
@@ -38,19 +38,19 @@ pub(super) struct Args {
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
-    remote: Remote,
+    remote: RemoteArgs,
 }
 
 /// Shows the plan, asks for confirmation and starts retraining.
-pub(super) async fn forget(args: &Args) -> Result<(), Failure> {
+pub(super) async fn forget(args: &ForgetArgs) -> Result<(), CommandError> {
     let remote = &args.remote;
     let asks = !args.yes && !args.dry_run;
     if asks && (remote.json || !std::io::stdin().is_terminal()) {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "cannot ask for confirmation here; give --yes, or --dry-run to see what would happen",
         ));
     }
-    let mut operator = Operator::connect(&remote.target).await?;
+    let mut operator = OperatorConnection::connect(&remote.target).await?;
     let request = |dry_run| ForgetWorkerRequest {
         run: args.run.clone(),
         worker: args.worker.clone(),
@@ -64,7 +64,7 @@ pub(super) async fn forget(args: &Args) -> Result<(), Failure> {
             return Ok(());
         }
         if !confirmed()? {
-            return Err(Failure::new(Code::Failed, "nothing was changed"));
+            return Err(CommandError::new(FailureCode::Failed, "nothing was changed"));
         }
     }
     let told = operator.forget(request(false)).await?;
@@ -81,11 +81,11 @@ pub(super) async fn forget(args: &Args) -> Result<(), Failure> {
 }
 
 /// Asks for confirmation. The default is no.
-fn confirmed() -> Result<bool, Failure> {
+fn confirmed() -> Result<bool, CommandError> {
     let mut out = std::io::stderr();
-    write!(out, "Continue? [y/N] ").and_then(|()| out.flush()).map_err(Failure::internal)?;
+    write!(out, "Continue? [y/N] ").and_then(|()| out.flush()).map_err(CommandError::internal)?;
     let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer).map_err(Failure::internal)?;
+    std::io::stdin().lock().read_line(&mut answer).map_err(CommandError::internal)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 

@@ -3,21 +3,21 @@
 pub(crate) mod export;
 mod follow;
 mod forget;
-mod offer;
 mod signing;
+mod upload;
 mod watch;
 pub(crate) mod weights;
 
-pub(crate) use export::{Wanted, export};
-pub(crate) use follow::{Logged, RunNotice, follow, verdict};
+pub(crate) use export::{ExportSelection, export};
+pub(crate) use follow::{LoggedEvent, RunNotice, follow, run_outcome};
 
 use crate::{
-    client::{Operator, Remote},
+    client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::Failure,
-    life, output, plot,
-    privacy::warn_of_run,
-    provider::note_of_run,
+    exit::CommandError,
+    lifecycle, output, plot,
+    privacy::warn_if_run_delta_too_large,
+    provider::print_provider_cost,
     run_file::read_spec,
 };
 use clap::Subcommand;
@@ -29,24 +29,24 @@ use std::path::{Path, PathBuf};
 
 /// Submits, watches and controls runs.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct RunArgs {
     #[command(subcommand)]
-    what: What,
+    what: RunSubcommand,
 }
 
 /// Common arguments of commands about one run.
 #[derive(Debug, clap::Args)]
-struct One {
+struct RunSelector {
     /// Run ID, or the run's name if it is unique
     #[arg(value_name = "ID")]
     run: String,
     #[command(flatten)]
-    remote: Remote,
+    remote: RemoteArgs,
 }
 
 /// Common arguments of commands that write a file.
 #[derive(Debug, clap::Args)]
-struct Output {
+struct OutputFileArgs {
     /// Output file
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
@@ -56,7 +56,7 @@ struct Output {
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum RunSubcommand {
     /// Validates a run file and submits it to the coordinator.
     ///
     /// JSON fields: the same as `run list`. With --watch, events follow as in `run watch`.
@@ -76,7 +76,7 @@ enum What {
         #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
         signing_key: Option<PathBuf>,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Signs an existing run.
     ///
@@ -85,7 +85,7 @@ enum What {
     /// JSON fields: the same as `run list`.
     Sign {
         #[command(flatten)]
-        one: One,
+        one: RunSelector,
         /// Your own copy of the run file; before `extend`, with the new total in `rounds`
         file: PathBuf,
         /// Signing key from `run key create`
@@ -101,18 +101,18 @@ enum What {
     /// model_digest, best.
     List {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Shows the details of a run.
     ///
     /// JSON fields: those of `run list`, plus spec, metrics, cohort, rejections, approvals.
-    Show(One),
+    Show(RunSelector),
     /// Streams a run's events from the beginning until the run ends.
     ///
     /// JSON fields (one object per event): sequence, time_ms, event, and the fields of that event.
     Watch {
         #[command(flatten)]
-        one: One,
+        one: RunSelector,
         /// Sequence number of the first event to show
         #[arg(long, value_name = "SEQUENCE", default_value_t = 0)]
         from: u64,
@@ -120,13 +120,13 @@ enum What {
     /// Pauses a run once its current state is saved.
     ///
     /// JSON fields: the same as `run list`.
-    Pause(One),
+    Pause(RunSelector),
     /// Resumes a paused run, or a failed run from its last committed round.
     ///
     /// JSON fields: the same as `run list`.
     Resume {
         #[command(flatten)]
-        one: One,
+        one: RunSelector,
         /// Resets all workers' client state; use this after a worker has lost its state or a backup was
         /// restored
         #[arg(long)]
@@ -135,13 +135,13 @@ enum What {
     /// Cancels a run permanently.
     ///
     /// JSON fields: the same as `run list`.
-    Cancel(One),
+    Cancel(RunSelector),
     /// Adds rounds to a finished run, which continues with its model and state.
     ///
     /// JSON fields: the same as `run list`.
     Extend {
         #[command(flatten)]
-        one: One,
+        one: RunSelector,
         /// Number of additional rounds
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         rounds: u64,
@@ -153,13 +153,13 @@ enum What {
     /// JSON fields: run, worker, first_counted, last_counted, from_round, rounds, others, workers, absent,
     /// deleted, remains, promised_epsilon, epsilon, replacement (as in `run list`). With --watch, events
     /// follow as in `run watch`.
-    Forget(forget::Args),
+    Forget(forget::ForgetArgs),
     /// Exports the latest committed model as safetensors, with PyTorch tensor names.
     ///
     /// JSON fields: run, round, digest, parameters, average, best, file.
     Export {
         #[command(flatten)]
-        one: One,
+        one: RunSelector,
         /// Exports a weight average instead: ema or swa (requires [average] in the run file)
         #[arg(long, value_name = "NAME")]
         average: Option<String>,
@@ -167,59 +167,59 @@ enum What {
         #[arg(long, conflicts_with = "average")]
         best: bool,
         #[command(flatten)]
-        output: Output,
+        output: OutputFileArgs,
     },
     /// Plots accuracy and loss by round as SVG.
     ///
     /// JSON fields: run, rounds, file.
     Plot {
         #[command(flatten)]
-        one: One,
+        one: RunSelector,
         #[command(flatten)]
-        output: Output,
+        output: OutputFileArgs,
     },
 }
 
 /// Runs the selected `starling run` subcommand.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
-    life::runtime()?.block_on(answer(args.what))
+pub(crate) fn main(args: RunArgs) -> Result<(), CommandError> {
+    lifecycle::runtime()?.block_on(run_subcommand(args.what))
 }
 
-async fn answer(what: What) -> Result<(), Failure> {
+async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     match what {
-        What::Submit { file, watch, weights, from, signing_key, remote } => {
+        RunSubcommand::Submit { file, watch, weights, from, signing_key, remote } => {
             let begins = match (weights, from) {
-                (Some(file), _) => Begins::File(file),
-                (None, Some(run)) => Begins::Run(run),
-                (None, None) => Begins::Alone,
+                (Some(file), _) => InitialWeightsSource::File(file),
+                (None, Some(run)) => InitialWeightsSource::Run(run),
+                (None, None) => InitialWeightsSource::Alone,
             };
             let run = submit(&file, begins, signing_key.as_deref(), &remote).await?;
             if watch { watch::watch(&run, 0, &remote).await } else { Ok(()) }
         }
-        What::Sign { one, file, signing_key } => {
+        RunSubcommand::Sign { one, file, signing_key } => {
             signing::sign(&one.run, &file, &signing_key, &one.remote).await
         }
-        What::Key(command) => signing::key(&command),
-        What::List { remote } => list(&remote).await,
-        What::Show(one) => show(&one).await,
-        What::Watch { one, from } => watch::watch(&one.run, from, &one.remote).await,
-        What::Pause(one) => control(&one, RunCommand::Pause).await,
-        What::Resume { one, reset_client_state } => {
+        RunSubcommand::Key(command) => signing::key(&command),
+        RunSubcommand::List { remote } => list(&remote).await,
+        RunSubcommand::Show(one) => show(&one).await,
+        RunSubcommand::Watch { one, from } => watch::watch(&one.run, from, &one.remote).await,
+        RunSubcommand::Pause(one) => control(&one, RunCommand::Pause).await,
+        RunSubcommand::Resume { one, reset_client_state } => {
             let command = if reset_client_state { RunCommand::ResumeAnew } else { RunCommand::Resume };
             control(&one, command).await
         }
-        What::Cancel(one) => control(&one, RunCommand::Cancel).await,
-        What::Extend { one, rounds } => extend(&one, rounds).await,
-        What::Forget(args) => forget::forget(&args).await,
-        What::Export { one, average, best, output } => {
-            save(&one, Wanted { run: &one.run, average: average.as_deref(), best }, &output).await
+        RunSubcommand::Cancel(one) => control(&one, RunCommand::Cancel).await,
+        RunSubcommand::Extend { one, rounds } => extend(&one, rounds).await,
+        RunSubcommand::Forget(args) => forget::forget(&args).await,
+        RunSubcommand::Export { one, average, best, output } => {
+            save(&one, ExportSelection { run: &one.run, average: average.as_deref(), best }, &output).await
         }
-        What::Plot { one, output } => draw(&one, &output).await,
+        RunSubcommand::Plot { one, output } => draw(&one, &output).await,
     }
 }
 
 /// The source of a submitted run's initial weights.
-enum Begins {
+enum InitialWeightsSource {
     /// The initialisation that the run file specifies.
     Alone,
     /// The weights in a file.
@@ -229,24 +229,29 @@ enum Begins {
 }
 
 /// Submits a run file to the coordinator and returns the run's ID.
-async fn submit(file: &Path, begins: Begins, key: Option<&Path>, remote: &Remote) -> Result<String, Failure> {
+async fn submit(
+    file: &Path,
+    begins: InitialWeightsSource,
+    key: Option<&Path>,
+    remote: &RemoteArgs,
+) -> Result<String, CommandError> {
     let (mut text, mut spec) = read_spec(file)?;
     let key = key.map(signing::load_key).transpose()?;
-    warn_of_run(&spec, spec.cohort.population);
-    note_of_run(&spec);
-    let mut operator = Operator::connect(&remote.target).await?;
+    warn_if_run_delta_too_large(&spec, spec.cohort.population);
+    print_provider_cost(&spec);
+    let mut operator = OperatorConnection::connect(&remote.target).await?;
     let first = match begins {
-        Begins::Alone => None,
-        Begins::Run(run) => Some(First::Run(run)),
-        Begins::File(file) => {
-            let weights::Given { model, schema } = weights::read(&file)?;
+        InitialWeightsSource::Alone => None,
+        InitialWeightsSource::Run(run) => Some(First::Run(run)),
+        InitialWeightsSource::File(file) => {
+            let weights::InitialWeightsFile { model, schema } = weights::read(&file)?;
             if spec.data.schema.is_none() && spec.external().is_none() && schema.is_some() {
                 // Keep the schema that these weights were trained with, so that their inputs keep their
                 // meaning.
                 spec.data.schema = schema;
-                text = toml::to_string(&spec).map_err(Failure::internal)?;
+                text = toml::to_string(&spec).map_err(CommandError::internal)?;
             }
-            let digest = offer::offer(&mut operator, model, !remote.json).await?;
+            let digest = upload::upload_weights(&mut operator, model, !remote.json).await?;
             Some(First::Weights(digest))
         }
     };
@@ -264,32 +269,32 @@ async fn submit(file: &Path, begins: Begins, key: Option<&Path>, remote: &Remote
     Ok(run.id)
 }
 
-async fn list(remote: &Remote) -> Result<(), Failure> {
-    let runs = Operator::connect(&remote.target).await?.runs().await?;
+async fn list(remote: &RemoteArgs) -> Result<(), CommandError> {
+    let runs = OperatorConnection::connect(&remote.target).await?.runs().await?;
     if remote.json {
         return runs.iter().try_for_each(|run| output::line(describe::run_json(run)));
     }
     output::line(if runs.is_empty() { "no runs yet".to_owned() } else { describe::run_table(&runs) })
 }
 
-async fn show(one: &One) -> Result<(), Failure> {
-    let detail = Operator::connect(&one.remote.target).await?.show(&one.run).await?;
+async fn show(one: &RunSelector) -> Result<(), CommandError> {
+    let detail = OperatorConnection::connect(&one.remote.target).await?.show(&one.run).await?;
     if one.remote.json {
         return output::line(describe::detail_json(&detail));
     }
     output::line(describe::detail_text(&detail))
 }
 
-async fn control(one: &One, command: RunCommand) -> Result<(), Failure> {
-    let run = Operator::connect(&one.remote.target).await?.control(&one.run, command).await?;
+async fn control(one: &RunSelector, command: RunCommand) -> Result<(), CommandError> {
+    let run = OperatorConnection::connect(&one.remote.target).await?.control(&one.run, command).await?;
     if one.remote.json {
         return output::line(describe::run_json(&run));
     }
     output::line(format!("{}: {}", run.id, describe::state(run.state)))
 }
 
-async fn extend(one: &One, rounds: u64) -> Result<(), Failure> {
-    let mut operator = Operator::connect(&one.remote.target).await?;
+async fn extend(one: &RunSelector, rounds: u64) -> Result<(), CommandError> {
+    let mut operator = OperatorConnection::connect(&one.remote.target).await?;
     let run = operator.extend(&one.run, rounds).await?;
     if one.remote.json {
         return output::line(describe::run_json(&run));
@@ -297,10 +302,10 @@ async fn extend(one: &One, rounds: u64) -> Result<(), Failure> {
     output::line(format!(
         "{}: {}, {} in all",
         run.id,
-        crate::table::things(rounds as usize, "more round"),
+        crate::table::pluralise(rounds as usize, "more round"),
         run.rounds
     ))?;
-    let spec = RunSpec::from_json(&operator.show(&run.id).await?.spec).map_err(Failure::internal)?;
+    let spec = RunSpec::from_json(&operator.show(&run.id).await?.spec).map_err(CommandError::internal)?;
     rate_note(&spec, rounds).map_or(Ok(()), output::line)
 }
 
@@ -319,9 +324,13 @@ fn rate_note(spec: &RunSpec, more: u64) -> Option<String> {
     })
 }
 
-async fn save(one: &One, wanted: Wanted<'_>, to: &Output) -> Result<(), Failure> {
+async fn save(
+    one: &RunSelector,
+    wanted: ExportSelection<'_>,
+    to: &OutputFileArgs,
+) -> Result<(), CommandError> {
     output::refuse_existing(&to.to, to.force)?;
-    let mut operator = Operator::connect(&one.remote.target).await?;
+    let mut operator = OperatorConnection::connect(&one.remote.target).await?;
     let exported = export(&mut operator, wanted, &to.to, to.force).await?;
     if one.remote.json {
         return output::line(exported.json(&to.to));
@@ -329,9 +338,9 @@ async fn save(one: &One, wanted: Wanted<'_>, to: &Output) -> Result<(), Failure>
     output::line(exported.text(&to.to))
 }
 
-async fn draw(one: &One, to: &Output) -> Result<(), Failure> {
+async fn draw(one: &RunSelector, to: &OutputFileArgs) -> Result<(), CommandError> {
     output::refuse_existing(&to.to, to.force)?;
-    let detail = Operator::connect(&one.remote.target).await?.show(&one.run).await?;
+    let detail = OperatorConnection::connect(&one.remote.target).await?.show(&one.run).await?;
     let metrics = describe::parse_metrics(&detail.metrics);
     let id = detail.summary.unwrap_or_default().id;
     output::write_file(&to.to, to.force, &[plot::svg(&id, &metrics)?.as_bytes()])?;

@@ -3,9 +3,9 @@
 //! What is signed always comes from the submitter's own file, never from the coordinator.
 
 use crate::{
-    client::{Operator, Remote},
+    client::{OperatorConnection, RemoteArgs},
     describe,
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
     run_file::read_spec,
 };
@@ -57,11 +57,11 @@ pub(super) enum KeyCommand {
     },
 }
 
-pub(super) fn key(command: &KeyCommand) -> Result<(), Failure> {
+pub(super) fn key(command: &KeyCommand) -> Result<(), CommandError> {
     let (key, file, json) = match command {
         KeyCommand::Create { to, json } => {
-            output::refuse_secret(to)?;
-            (SigningKey::create(to).map_err(|error| Failure::new(Code::Create, error))?, to, json)
+            output::refuse_existing_secret(to)?;
+            (SigningKey::create(to).map_err(|error| CommandError::new(FailureCode::Create, error))?, to, json)
         }
         KeyCommand::Show { file, json } => (load_key(file)?, file, json),
     };
@@ -73,19 +73,19 @@ pub(super) fn key(command: &KeyCommand) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn load_key(file: &Path) -> Result<SigningKey, Failure> {
-    let code = if file.exists() { Code::Usage } else { Code::NotFound };
-    SigningKey::load(file).map_err(|error| Failure::new(code, format!("signing key: {error}")))
+pub(super) fn load_key(file: &Path) -> Result<SigningKey, CommandError> {
+    let code = if file.exists() { FailureCode::Usage } else { FailureCode::NotFound };
+    SigningKey::load(file).map_err(|error| CommandError::new(code, format!("signing key: {error}")))
 }
 
 /// Signs a run file and submits it.
 pub(super) async fn submit(
-    operator: &mut Operator,
+    operator: &mut OperatorConnection,
     run_file: String,
     first: Option<First>,
     key: &SigningKey,
-) -> Result<v1::RunSummary, Failure> {
-    let signature = Some(signature(&RunSpec::from_toml(&run_file).map_err(Failure::usage)?, key));
+) -> Result<v1::RunSummary, CommandError> {
+    let signature = Some(signature(&RunSpec::from_toml(&run_file).map_err(CommandError::usage)?, key));
     let run = Some(v1::SubmitRunFromRequest { spec: run_file, first });
     let mut request = Request::new(v1::SubmitSignedRunRequest { run, signature });
     request.set_timeout(SUBMISSION);
@@ -94,10 +94,15 @@ pub(super) async fn submit(
 }
 
 /// Signs the run file of an existing run.
-pub(super) async fn sign(run: &str, file: &Path, key: &Path, remote: &Remote) -> Result<(), Failure> {
+pub(super) async fn sign(
+    run: &str,
+    file: &Path,
+    key: &Path,
+    remote: &RemoteArgs,
+) -> Result<(), CommandError> {
     let (_, spec) = read_spec(file)?;
     let key = load_key(key)?;
-    let mut operator = Operator::connect(&remote.target).await?;
+    let mut operator = OperatorConnection::connect(&remote.target).await?;
     let detail = operator.show(run).await?;
     let id = detail.summary.unwrap_or_default().id;
     let mut request =
@@ -111,7 +116,7 @@ pub(super) async fn sign(run: &str, file: &Path, key: &Path, remote: &Remote) ->
             if status.code() != tonic::Code::InvalidArgument || differing.is_empty() {
                 return Err(failure(&operator, &status));
             }
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "{} is not the run file of {id}: {}; if you accept the run's values, write them into the file",
                 file.display(),
                 differing.join(", ")
@@ -129,15 +134,15 @@ fn signature(run_file: &RunSpec, key: &SigningKey) -> v1::RunSignature {
     v1::RunSignature { signature: key.sign(&spec), key: key.public().to_string(), spec }
 }
 
-fn failure(operator: &Operator, status: &Status) -> Failure {
+fn failure(operator: &OperatorConnection, status: &Status) -> CommandError {
     // With TLS, an older coordinator denies a call that it does not know.
     let is_unknown = status.code() == tonic::Code::Unimplemented
         || (status.code() == tonic::Code::PermissionDenied && status.message().contains("nothing is served"));
     if !is_unknown {
         return operator.failure(status);
     }
-    Failure::new(
-        Code::Unavailable,
+    CommandError::new(
+        FailureCode::Unavailable,
         format!(
             "the coordinator is too old to pass a signature on to workers, and nothing was changed; upgrade it, or \
              submit without --signing-key and {KEY_VARIABLE}"

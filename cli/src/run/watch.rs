@@ -1,19 +1,20 @@
 //! `starling run watch`: streams a run's events. The exit code reports how the run ended.
 
-use super::follow::{RunNotice, follow, verdict};
+use super::follow::{RunNotice, follow, run_outcome};
 use crate::{
-    client::{Operator, Remote},
-    exit::{Code, Failure},
+    client::{OperatorConnection, RemoteArgs},
+    exit::{CommandError, FailureCode},
     output,
-    progress::Board,
+    progress::ProgressDisplay,
 };
 
 /// Follows a run until it ends. Ctrl-C stops watching without affecting the run.
-pub(super) async fn watch(run: &str, from: u64, remote: &Remote) -> Result<(), Failure> {
-    let summary = Operator::connect(&remote.target).await?.show(run).await?.summary.unwrap_or_default();
+pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let summary =
+        OperatorConnection::connect(&remote.target).await?.show(run).await?.summary.unwrap_or_default();
     // Follow the ID, because a second run may take the same name in the meantime.
     let id = if summary.id.is_empty() { run.to_owned() } else { summary.id };
-    let mut board = Board::new(summary.rounds, 0, !remote.json);
+    let mut board = ProgressDisplay::new(summary.rounds, 0, !remote.json);
     let show = |seen: RunNotice<'_>| match seen {
         RunNotice::Event(logged) if remote.json => output::line(logged.json()),
         RunNotice::Event(logged) => board.show(logged),
@@ -31,9 +32,9 @@ pub(super) async fn watch(run: &str, from: u64, remote: &Remote) -> Result<(), F
         ended = follow(&remote.target, &id, from, show) => ended,
         _ = tokio::signal::ctrl_c() => {
             let text = format!("no longer watching; run {id} continues (`starling run watch {id}`)");
-            Err(Failure::new(Code::Interrupted, text))
+            Err(CommandError::new(FailureCode::Interrupted, text))
         }
     };
     board.finish();
-    verdict(&id, &ended?)
+    run_outcome(&id, &ended?)
 }

@@ -1,9 +1,9 @@
 //! Reads initial weights from a safetensors file. Files from `starling.torch.save` and `run export` record in
 //! their metadata which tensors are trained. In other files, every `F32` tensor is trained.
 
-use crate::exit::{Code, Failure};
+use crate::exit::{CommandError, FailureCode};
 use proto::{
-    model::{Constant, FileParts, FirstModel, Tensors, element_bytes},
+    model::{ConstantTensor, FileParts, InitialModelData, Tensors, element_bytes},
     spec::schema::Schema,
 };
 use serde::{Deserialize, de::DeserializeOwned};
@@ -22,15 +22,15 @@ const LARGE: u64 = 64 << 20;
 
 /// A tensor's type, shape and position in the file.
 #[derive(Debug, Clone, Deserialize)]
-struct Entry {
+struct TensorEntry {
     dtype: String,
     shape: Vec<usize>,
     data_offsets: (u64, u64),
 }
 
 /// A parsed header: the tensors in file order and the metadata.
-struct Content {
-    entries: Vec<(String, Entry)>,
+struct SafetensorsHeader {
+    entries: Vec<(String, TensorEntry)>,
     metadata: BTreeMap<String, String>,
     /// Byte offset of the first tensor in the file.
     data: u64,
@@ -38,36 +38,38 @@ struct Content {
 
 /// A run's initial weights, with the schema of their training data.
 #[derive(Debug)]
-pub(crate) struct Given {
+pub(crate) struct InitialWeightsFile {
     /// The weights.
-    pub(crate) model: FirstModel,
+    pub(crate) model: InitialModelData,
     /// The schema of the model's inputs, if the file contains one.
     pub(crate) schema: Option<Schema>,
 }
 
 /// Reads a model's initial weights.
-pub(crate) fn read(path: &Path) -> Result<Given, Failure> {
-    let file = File::open(path)
-        .map_err(|error| Failure::new(Code::NotFound, format!("cannot read {}: {error}", path.display())))?;
-    let given = |content: Content| {
+pub(crate) fn read(path: &Path) -> Result<InitialWeightsFile, CommandError> {
+    let file = File::open(path).map_err(|error| {
+        CommandError::new(FailureCode::NotFound, format!("cannot read {}: {error}", path.display()))
+    })?;
+    let given = |content: SafetensorsHeader| {
         let schema = content.metadata.get("schema").map(|text| Schema::from_json(text)).transpose();
         let schema = schema.map_err(|error| error.to_string())?;
-        Ok(Given { model: model(&file, &content)?, schema })
+        Ok(InitialWeightsFile { model: model(&file, &content)?, schema })
     };
     content(&file)
         .and_then(given)
-        .map_err(|why| Failure::new(Code::Data, format!("{}: {why}", path.display())))
+        .map_err(|why| CommandError::new(FailureCode::Data, format!("{}: {why}", path.display())))
 }
 
 /// Reads a whole model file into memory. A large file is rejected first if it is not a valid model.
-pub(crate) fn read_whole(path: &Path) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read_model_bytes(path: &Path) -> Result<Vec<u8>, CommandError> {
     let shown = path.display();
-    let unread = |error: std::io::Error| Failure::new(Code::NotFound, format!("{shown}: {error}"));
+    let unread =
+        |error: std::io::Error| CommandError::new(FailureCode::NotFound, format!("{shown}: {error}"));
     let file = File::open(path).map_err(unread)?;
     let size = file.metadata().map_err(unread)?.len();
     if size > LARGE {
-        let damaged = |why: String| Failure::new(Code::Data, format!("{shown}: {why}"));
-        let Content { entries, data, .. } = content(&file).map_err(damaged)?;
+        let damaged = |why: String| CommandError::new(FailureCode::Data, format!("{shown}: {why}"));
+        let SafetensorsHeader { entries, data, .. } = content(&file).map_err(damaged)?;
         let end = entries.last().map_or(0, |(_, entry)| entry.data_offsets.1).saturating_add(data);
         if end < size {
             return Err(damaged(format!("its tensors end at byte {end} of {size}")));
@@ -76,7 +78,7 @@ pub(crate) fn read_whole(path: &Path) -> Result<Vec<u8>, Failure> {
     std::fs::read(path).map_err(unread)
 }
 
-fn content(file: &File) -> Result<Content, String> {
+fn content(file: &File) -> Result<SafetensorsHeader, String> {
     let mut length = [0; 8];
     let none = "it is no safetensors file";
     file.read_exact_at(&mut length, 0).map_err(|error| format!("{none}: {error}"))?;
@@ -90,10 +92,10 @@ fn content(file: &File) -> Result<Content, String> {
         serde_json::from_slice(&text).map_err(|error| format!("{none}: {error}"))?;
     let metadata = header.remove("__metadata__").map(serde_json::from_value).transpose();
     let entry = |(name, entry)| {
-        let entry = serde_json::from_value::<Entry>(entry);
+        let entry = serde_json::from_value::<TensorEntry>(entry);
         entry.map(|entry| (name, entry)).map_err(|error| format!("{none}: {error}"))
     };
-    let mut entries: Vec<(String, Entry)> = header.into_iter().map(entry).collect::<Result<_, _>>()?;
+    let mut entries: Vec<(String, TensorEntry)> = header.into_iter().map(entry).collect::<Result<_, _>>()?;
     entries.sort_by_key(|(_, entry)| entry.data_offsets);
     let metadata = metadata.map_err(|error| format!("{none}: {error}"))?.unwrap_or_default();
     let end = entries.last().map_or(0, |(_, entry)| entry.data_offsets.1);
@@ -101,18 +103,18 @@ fn content(file: &File) -> Result<Content, String> {
     if end > there {
         return Err(format!("it is cut off: {there} of {end} bytes are there"));
     }
-    Ok(Content { entries, metadata, data: 8 + length })
+    Ok(SafetensorsHeader { entries, metadata, data: 8 + length })
 }
 
-impl Content {
+impl SafetensorsHeader {
     /// Parses a JSON list or map from the metadata, or returns an empty one if the key is absent.
-    fn told<T: DeserializeOwned + Default>(&self, key: &str) -> Result<T, String> {
+    fn metadata_value<T: DeserializeOwned + Default>(&self, key: &str) -> Result<T, String> {
         let text = self.metadata.get(key).map(|text| serde_json::from_str(text));
         text.transpose().map(Option::unwrap_or_default).map_err(|error| format!("metadata `{key}`: {error}"))
     }
 
     /// Reads a tensor into `bytes`, which must have the tensor's length.
-    fn fill(&self, file: &File, entry: &Entry, bytes: &mut [u8]) -> Result<(), String> {
+    fn fill(&self, file: &File, entry: &TensorEntry, bytes: &mut [u8]) -> Result<(), String> {
         let (from, to) = entry.data_offsets;
         if to.checked_sub(from) != Some(bytes.len() as u64) {
             return Err(format!("its bytes {from} to {to} are not of the shape {:?}", entry.shape));
@@ -121,11 +123,11 @@ impl Content {
     }
 }
 
-fn model(file: &File, content: &Content) -> Result<FirstModel, String> {
+fn model(file: &File, content: &SafetensorsHeader) -> Result<InitialModelData, String> {
     let (buffers, constants): (BTreeSet<String>, BTreeSet<String>) =
-        (content.told("buffers")?, content.told("constants")?);
-    let tied: BTreeMap<String, String> = content.told("tied")?;
-    let mut model = FirstModel::default();
+        (content.metadata_value("buffers")?, content.metadata_value("constants")?);
+    let tied: BTreeMap<String, String> = content.metadata_value("tied")?;
+    let mut model = InitialModelData::default();
     let mut kept = Vec::new();
     for (name, entry) in &content.entries {
         let failed = |why: String| format!("tensor `{name}`: {why}");
@@ -154,7 +156,7 @@ fn model(file: &File, content: &Content) -> Result<FirstModel, String> {
     if model.parts.tensors.is_empty() {
         return Err("no tensor of it is trained".to_owned());
     }
-    model.parts.frozen = content.told("frozen")?;
+    model.parts.frozen = content.metadata_value("frozen")?;
     model.parts.file = FileParts { constants: Vec::new(), tied: tied.into_iter().collect() };
     read_constants(file, content, kept, &mut model)?;
     Ok(model)
@@ -163,16 +165,16 @@ fn model(file: &File, content: &Content) -> Result<FirstModel, String> {
 /// Reads the constants, widest element type first, so that they stay aligned when exported.
 fn read_constants(
     file: &File,
-    content: &Content,
-    mut kept: Vec<(&String, &Entry)>,
-    model: &mut FirstModel,
+    content: &SafetensorsHeader,
+    mut kept: Vec<(&String, &TensorEntry)>,
+    model: &mut InitialModelData,
 ) -> Result<(), String> {
     kept.sort_by_key(|(_, entry)| std::cmp::Reverse(element_bytes(&entry.dtype)));
     let mut bytes = Vec::new();
     for (name, entry) in kept {
         let failed = |why: String| format!("tensor `{name}`: {why}");
         let constant =
-            Constant { name: name.clone(), shape: entry.shape.clone(), element: entry.dtype.clone() };
+            ConstantTensor { name: name.clone(), shape: entry.shape.clone(), element: entry.dtype.clone() };
         let from = bytes.len();
         bytes.resize(from + constant.bytes().map_err(|error| error.to_string())?, 0);
         content.fill(file, entry, &mut bytes[from..]).map_err(failed)?;
@@ -202,13 +204,13 @@ mod tests {
     #[test]
     fn a_large_file_that_is_no_model_is_refused_before_it_is_read() {
         let file = written(&[], &[("fc", Dtype::F32, &[0; 4])]);
-        assert_eq!(read_whole(file.path()).unwrap(), std::fs::read(file.path()).unwrap());
+        assert_eq!(read_model_bytes(file.path()).unwrap(), std::fs::read(file.path()).unwrap());
         let content = File::options().write(true).open(file.path()).unwrap();
         content.set_len(1 << 40).unwrap();
-        let refusal = read_whole(file.path()).unwrap_err().message;
+        let refusal = read_model_bytes(file.path()).unwrap_err().message;
         assert!(refusal.ends_with("of 1099511627776"), "{refusal}");
         content.write_all_at(&[b'#'; 8], 0).unwrap();
-        let refusal = read_whole(file.path()).unwrap_err().message;
+        let refusal = read_model_bytes(file.path()).unwrap_err().message;
         assert!(refusal.contains("it is no safetensors file"), "{refusal}");
     }
 
@@ -249,8 +251,8 @@ mod tests {
         {
             std::fs::write(whole.path(), content).unwrap();
             let failure = read(whole.path()).unwrap_err();
-            assert!(failure.code == Code::Data && failure.message.contains(want), "{failure}");
+            assert!(failure.code == FailureCode::Data && failure.message.contains(want), "{failure}");
         }
-        assert_eq!(read(Path::new("none")).unwrap_err().code, Code::NotFound);
+        assert_eq!(read(Path::new("none")).unwrap_err().code, FailureCode::NotFound);
     }
 }

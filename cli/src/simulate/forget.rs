@@ -1,24 +1,24 @@
 //! `starling simulate --forget`: arguments and output of the unlearning experiment.
 
-use super::Args;
-use crate::{exit::Failure, output, table};
+use super::SimulateArgs;
+use crate::{exit::CommandError, output, table};
 use experiments::sweep::{
     Sweep, SweepOptions,
-    forget::{self, Row, UnlearningMethod, UnlearningOptions},
+    unlearning::{self, UnlearningMethod, UnlearningOptions, UnlearningResult},
 };
 use serde_json::json;
-use simulation::unlearning::Knowledge;
+use simulation::unlearning::UnlearningMetrics;
 
 /// Flags that select the client to unlearn and the method.
 #[derive(Debug, clap::Args)]
-pub(super) struct Asked {
+pub(super) struct UnlearningArgs {
     /// Runs an unlearning experiment: trains with and without this client (worker-1, …, or its name in the
     /// data) and measures what each model retains about it
     #[arg(long = "forget", value_name = "CLIENT")]
     pub(super) client: Option<String>,
     /// Unlearning method
-    #[arg(long, value_enum, default_value_t = Method::Again, requires = "client")]
-    method: Method,
+    #[arg(long, value_enum, default_value_t = UnlearningMethodArg::Again, requires = "client")]
+    method: UnlearningMethodArg,
     /// Number of gradient ascent steps
     #[arg(long, value_name = "N", default_value_t = 200, requires = "client", value_parser = clap::value_parser!(u32).range(1..))]
     steps: u32,
@@ -30,7 +30,7 @@ pub(super) struct Asked {
     more: Option<u64>,
 }
 
-impl Asked {
+impl UnlearningArgs {
     fn options(&self) -> UnlearningOptions {
         UnlearningOptions {
             method: self.method.into(),
@@ -43,7 +43,7 @@ impl Asked {
 
 /// A method for removing a client's influence from a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Method {
+pub(super) enum UnlearningMethodArg {
     /// Retrains without the client
     Again,
     /// Runs gradient ascent on the client's data
@@ -53,12 +53,12 @@ pub(super) enum Method {
     Subspace,
 }
 
-impl From<Method> for UnlearningMethod {
-    fn from(value: Method) -> Self {
+impl From<UnlearningMethodArg> for UnlearningMethod {
+    fn from(value: UnlearningMethodArg) -> Self {
         match value {
-            Method::Again => Self::Again,
-            Method::Uphill => Self::Uphill,
-            Method::Subspace => Self::Subspace,
+            UnlearningMethodArg::Again => Self::Again,
+            UnlearningMethodArg::Uphill => Self::Uphill,
+            UnlearningMethodArg::Subspace => Self::Subspace,
         }
     }
 }
@@ -69,14 +69,19 @@ fn energy(text: &str) -> Result<f64, String> {
 }
 
 /// Runs the experiment and prints its table.
-pub(super) fn main(client: &str, args: &Args, sweep: &Sweep, options: &SweepOptions) -> Result<(), Failure> {
-    let rows = forget::main(client, &args.forget.options(), sweep, options, args)?;
+pub(super) fn main(
+    client: &str,
+    args: &SimulateArgs,
+    sweep: &Sweep,
+    options: &SweepOptions,
+) -> Result<(), CommandError> {
+    let rows = unlearning::run_experiment(client, &args.forget.options(), sweep, options, args)?;
     output::line(if args.json { as_json(client, args.forget.method, &rows) } else { as_text(client, &rows) })
 }
 
-fn as_json(client: &str, method: Method, rows: &[Row]) -> String {
-    let row = |row: &Row| {
-        let Knowledge { held_out, others, client, membership } = row.known;
+fn as_json(client: &str, method: UnlearningMethodArg, rows: &[UnlearningResult]) -> String {
+    let row = |row: &UnlearningResult| {
+        let UnlearningMetrics { held_out, others, client, membership } = row.known;
         json!({
             "model": row.name, "held_out": held_out, "others": others, "client": client, "membership": membership,
         })
@@ -85,9 +90,9 @@ fn as_json(client: &str, method: Method, rows: &[Row]) -> String {
     json!({"client": client, "method": method, "rows": rows.iter().map(row).collect::<Vec<_>>()}).to_string()
 }
 
-fn as_text(client: &str, rows: &[Row]) -> String {
+fn as_text(client: &str, rows: &[UnlearningResult]) -> String {
     let percent = |share: Option<f64>| table::or_dash(share, table::percent);
-    let cells = rows.iter().map(|Row { name, known }| {
+    let cells = rows.iter().map(|UnlearningResult { name, known }| {
         vec![
             name.clone(),
             percent(known.held_out),

@@ -1,18 +1,18 @@
 //! `starling simulate --list`: lists the trials of a sweep and their progress.
 
-use super::Args;
-use crate::{exit::Failure, output, table};
-use experiments::sweep::{Sweep, state, trial_folder};
+use super::SimulateArgs;
+use crate::{exit::CommandError, output, table};
+use experiments::sweep::{Sweep, trial_folder, trial_status};
 use serde_json::{Value, json};
 
 /// Prints the selected trials.
-pub(super) fn main(args: &Args, sweep: &Sweep) -> Result<(), Failure> {
+pub(super) fn main(args: &SimulateArgs, sweep: &Sweep) -> Result<(), CommandError> {
     let order = sweep.order();
     let mut rows = Vec::new();
-    for place in sweep.chosen(&args.only)? {
+    for place in sweep.select(&args.only)? {
         let point = &sweep.points[order[place]];
         let folder = trial_folder(&args.out, &sweep.points, order[place]);
-        let mut found = state(&folder, point.spec.rounds);
+        let mut found = trial_status(&folder, point.spec.rounds);
         if args.json {
             found["number"] = json!(place + 1);
             found["point"] = json!(point.name);

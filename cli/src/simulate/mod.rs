@@ -8,17 +8,17 @@ mod peers;
 mod report;
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    privacy::warn_of_run,
-    provider::AskedArgs,
-    reading::Reading,
+    privacy::warn_if_run_delta_too_large,
+    provider::ProviderSourceArgs,
+    read_options::ReadOptionArgs,
 };
-use engine::cuda::{Choice, Placement, Precision};
+use engine::cuda::{DeviceSelection, Placement, Precision};
 use experiments::{
     compare,
-    rule::OwnRules,
-    sweep::{self, DataArg, Point, Seeds, Set, Sweep, SweepOptions},
+    custom_algorithm::CustomAlgorithmLoader,
+    sweep::{self, DataArg, Seeds, Sweep, SweepAxis, SweepOptions, Trial},
 };
 use report::report;
 use std::{path::PathBuf, time::Duration};
@@ -46,12 +46,12 @@ use std::{path::PathBuf, time::Duration};
 /// With --list: number, point (the trial's name), state (waiting, running, interrupted, failed or finished),
 /// round, rounds, folder. With --forget: client, method, rows (model, held_out, others, client, membership).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct SimulateArgs {
     /// Run file (TOML)
     file: PathBuf,
     /// Sets a key path, e.g. local.lr=0.1; several values, e.g. algorithm.kind=fedavg,scaffold, make a sweep
     #[arg(long = "set", value_name = "KEY=VALUE,…")]
-    sets: Vec<Set>,
+    sets: Vec<SweepAxis>,
     /// Seeds: 0..3 (0, 1 and 2) or 0,4,7; several make a sweep
     #[arg(long, value_name = "SEEDS")]
     seeds: Option<Seeds>,
@@ -63,7 +63,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "PATH")]
     data: Vec<DataArg>,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptionArgs,
     /// Command that trains a custom model, e.g. "python client.py"
     #[arg(long, value_name = "COMMAND")]
     model: Option<String>,
@@ -77,8 +77,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
     /// Training device: auto (a GPU if available, otherwise the CPU), cpu, cuda or cuda:N
-    #[arg(long, value_name = "DEVICE", default_value_t = Choice::Auto)]
-    device: Choice,
+    #[arg(long, value_name = "DEVICE", default_value_t = DeviceSelection::Auto)]
+    device: DeviceSelection,
     /// Precision of matrix products on a GPU: f32, tf32 or bf16
     #[arg(long, value_name = "PRECISION", default_value_t = Precision::F32)]
     precision: Precision,
@@ -107,21 +107,21 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "client")]
     list: bool,
     #[command(flatten)]
-    asked: AskedArgs,
+    asked: ProviderSourceArgs,
     #[command(flatten)]
-    forget: forget::Asked,
+    forget: forget::UnlearningArgs,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
 }
 
-impl Args {
+impl SimulateArgs {
     fn threads(&self) -> usize {
         let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         if self.threads == 0 { cores() } else { self.threads }
     }
 
-    fn options(&self, placement: Placement) -> Result<SweepOptions, Failure> {
+    fn options(&self, placement: Placement) -> Result<SweepOptions, CommandError> {
         Ok(SweepOptions {
             data: self.data.clone(),
             table_keys: self.reading.keys()?,
@@ -152,17 +152,18 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Runs `starling simulate`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
     let text = output::read_settings(&args.file)?;
-    let mut rules = OwnRules::beside(&args.file);
+    let mut rules = CustomAlgorithmLoader::for_run_file(&args.file);
     let mut sweep = Sweep::read(&text, &args.sets, args.seeds.as_ref(), args.clients, &mut rules)
-        .map_err(|problem| Failure::usage(format!("{}: {problem}", args.file.display())))?;
-    sweep.look_beside(&args.file);
+        .map_err(|problem| CommandError::usage(format!("{}: {problem}", args.file.display())))?;
+    sweep.resolve_partition_files(&args.file);
     if args.list {
         return list::main(args, &sweep);
     }
-    let placement = Placement::open(args.device, args.precision)
-        .map_err(|reason| Failure::new(Code::NotFound, format!("--device {}: {reason}", args.device)))?;
+    let placement = Placement::open(args.device, args.precision).map_err(|reason| {
+        CommandError::new(FailureCode::NotFound, format!("--device {}: {reason}", args.device))
+    })?;
     if let Some(device) = placement.label().filter(|_| !args.json) {
         output::note(format!("clients train on {device}"));
     }
@@ -171,8 +172,8 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
             "warning: sums have 64 bits here: `secure.bits` and `secure.range` only apply in a real federation",
         );
     }
-    if let Some(Point { spec, clients, .. }) = sweep.points.first() {
-        warn_of_run(spec, clients.map(|clients| clients as u64));
+    if let Some(Trial { spec, clients, .. }) = sweep.points.first() {
+        warn_if_run_delta_too_large(spec, clients.map(|clients| clients as u64));
         if let Some(warning) = spec.measured_schema_warning() {
             output::note(format!("warning: {warning}"));
         }
@@ -189,12 +190,12 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         let plot = args.out.join("comparison.svg");
         // Runs without evaluation have nothing to plot.
         let drawn = compare::svg(&compared, compare::AccuracyCurve::HeldOut, None)
-            .map_err(Failure::from)
+            .map_err(CommandError::from)
             .and_then(|picture| output::write_file(&plot, true, &[picture.as_bytes()]))
             .map(|()| format!("\n\n{}", plot.display()));
         if !args.json {
-            let question = compare::Question::default();
-            let table = compared.report(&question)?.sheet().plain();
+            let question = compare::ComparisonOptions::default();
+            let table = compared.report(&question)?.table().plain();
             output::line(format!("\n{table}{}", drawn.unwrap_or_default()))?;
         }
     }
@@ -205,7 +206,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         };
         output::note(text);
     }
-    Ok(sweep::whole(&outcome)?)
+    Ok(sweep::check_complete(&outcome)?)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use crate::table;
 use serde_json::Value;
 
 /// Formats the summary of a decentralised simulation.
-pub(super) fn told(summary: &Value, peers: usize, time: &str) -> String {
+pub(super) fn format_summary(summary: &Value, peers: usize, time: &str) -> String {
     let percent = |key: &str| table::or_dash(summary[key].as_f64(), table::percent);
     let number = |key: &str| table::or_dash(summary[key].as_f64(), |v| format!("{v:.4e}"));
     let bytes = |key: &str| table::bytes(summary[key].as_u64().unwrap_or(0));

@@ -1,9 +1,9 @@
 //! Formats the summary of a finished trial, omitting metrics that were not measured.
 
 use super::peers;
-use crate::{exit::Failure, output, table};
+use crate::{exit::CommandError, output, table};
 use experiments::{
-    by_class::{Class, mean},
+    by_class::{ClassMetrics, macro_average},
     sweep::clients,
 };
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const SHOWN: usize = 3;
 
 /// Prints a trial's summary, or a single line if the trial is one of `many`.
-pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Failure> {
+pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), CommandError> {
     if json {
         return output::line(summary);
     }
@@ -51,7 +51,7 @@ fn line(summary: &Value) -> String {
 
 fn text(summary: &Value) -> String {
     if let Some(peers) = summary["peers"].as_array() {
-        return peers::told(summary, peers.len(), &time(summary));
+        return peers::format_summary(summary, peers.len(), &time(summary));
     }
     let percent = |value: &Value| value.as_f64().map(table::percent);
     let number = |value: &Value| value.as_f64().map(|value| format!("{value:.4}"));
@@ -86,9 +86,9 @@ fn text(summary: &Value) -> String {
         ("metrics", word("metrics_file")),
         ("plot", word("plot_file")),
     ];
-    let classes: Vec<Class> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
-    let classes = of_classes(&classes);
-    let of_clients = clients::lines(summary);
+    let classes: Vec<ClassMetrics> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
+    let classes = class_lines(&classes);
+    let of_clients = clients::summary_lines(summary);
     let all = before.into_iter().chain(named.map(|(name, value)| (name.as_str(), number(value))));
     let all = all.chain(classes.iter().map(|(name, text)| (name.as_str(), Some(text.clone()))));
     let all =
@@ -97,10 +97,10 @@ fn text(summary: &Value) -> String {
 }
 
 /// Returns one line per class if there are few classes, and otherwise one line of means.
-fn of_classes(classes: &[Class]) -> Vec<(String, String)> {
+fn class_lines(classes: &[ClassMetrics]) -> Vec<(String, String)> {
     let percent = |share: Option<f64>| table::or_dash(share, table::percent);
     let area = |area: Option<f64>| table::or_dash(area, |area| format!("{area:.4}"));
-    let each = |class: &Class| {
+    let each = |class: &ClassMetrics| {
         let [sensitivity, specificity, f1] =
             [class.rates.sensitivity, class.rates.specificity, class.rates.f1].map(percent);
         let text =
@@ -111,8 +111,8 @@ fn of_classes(classes: &[Class]) -> Vec<(String, String)> {
         0 => Vec::new(),
         1..=SHOWN => classes.iter().map(each).collect(),
         many => {
-            let f1 = mean(classes, |class| class.rates.f1);
-            let auc = mean(classes, |class| class.auc);
+            let f1 = macro_average(classes, |class| class.rates.f1);
+            let auc = macro_average(classes, |class| class.auc);
             let text = format!("F1 {}, AUC {} on average over {many}", percent(f1), area(auc));
             vec![("classes".to_owned(), text)]
         }

@@ -1,7 +1,7 @@
 //! Draws a topology as SVG, with nodes on a circle and a weighted arrow for each edge. The rounds of a
 //! time-varying topology appear side by side.
 
-use gossip::Schedule;
+use gossip::MixingSchedule;
 use std::{
     f64::consts::{FRAC_PI_2, TAU},
     fmt::Write,
@@ -18,7 +18,7 @@ const ACROSS: u64 = 4;
 const LABELLED: usize = 72;
 
 /// Draws the graphs of one period, or the first rounds of it.
-pub(super) fn svg(schedule: &Schedule) -> String {
+pub(super) fn svg(schedule: &MixingSchedule) -> String {
     let rounds = schedule.period().unwrap_or(ROUNDS).min(ROUNDS);
     let across = rounds.min(ACROSS);
     let down = rounds.div_ceil(ACROSS);
@@ -40,7 +40,7 @@ pub(super) fn svg(schedule: &Schedule) -> String {
     out
 }
 
-fn panel(out: &mut String, schedule: &Schedule, round: u64, left: f64, top: f64) {
+fn panel(out: &mut String, schedule: &MixingSchedule, round: u64, left: f64, top: f64) {
     let mixing = schedule.mixing(round);
     let nodes = mixing.nodes();
     let size = (150.0 / nodes as f64).clamp(4.0, 13.0);
@@ -162,7 +162,7 @@ mod tests {
 
     fn drawn(kind: &str, nodes: usize) -> String {
         let topology = make(kind, &Params::new()).unwrap();
-        svg(&Schedule::new(Arc::from(topology), nodes, 0).unwrap())
+        svg(&MixingSchedule::new(Arc::from(topology), nodes, 0).unwrap())
     }
 
     #[test]

@@ -3,13 +3,13 @@
 mod draw;
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output, table,
 };
 use clap::Subcommand;
 use gossip::{
-    Params, Schedule, make,
-    report::{Level, MixingSetup, Mode, Report},
+    MixingSchedule, Params, make,
+    report::{MixingMode, MixingSetup, Severity, TopologyReport},
     topologies::TOPOLOGIES,
 };
 use proto::nearest::{explain, nearest};
@@ -21,13 +21,13 @@ use std::{
 
 /// Lists and analyses communication topologies for decentralised runs.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct TopologyArgs {
     #[command(subcommand)]
-    what: What,
+    what: TopologyCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum TopologyCommand {
     /// Lists all topologies with their settings and defaults.
     ///
     /// JSON fields (one object per topology): kind, directed, keys, citation.
@@ -41,11 +41,11 @@ enum What {
     /// Exits with 1 if a run on this topology could not reach consensus.
     ///
     /// JSON fields: topology, plan, analysis, findings.
-    Report(Box<Ask>),
+    Report(Box<TopologyReportArgs>),
 }
 
 #[derive(Debug, clap::Args)]
-struct Ask {
+struct TopologyReportArgs {
     /// Topology from `starling topology list` [default with --edges: edges]
     #[arg(long, required_unless_present = "edges")]
     kind: Option<String>,
@@ -103,14 +103,14 @@ enum ModeArg {
 }
 
 /// Runs the selected `starling topology` subcommand.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &TopologyArgs) -> Result<(), CommandError> {
     match &args.what {
-        What::List { json } => list(*json),
-        What::Report(ask) => report(ask),
+        TopologyCommand::List { json } => list(*json),
+        TopologyCommand::Report(ask) => report(ask),
     }
 }
 
-fn list(json: bool) -> Result<(), Failure> {
+fn list(json: bool) -> Result<(), CommandError> {
     let rows = TOPOLOGIES.iter().map(|row| {
         let directed = (row.make)(&Params::new()).is_ok_and(|topology| topology.directed());
         (row.name, directed, (row.defaults)(), row.citation)
@@ -131,19 +131,19 @@ fn list(json: bool) -> Result<(), Failure> {
     output::line(table::table(&["kind", "edges", "keys", "source"], &rows))
 }
 
-fn report(ask: &Ask) -> Result<(), Failure> {
+fn report(ask: &TopologyReportArgs) -> Result<(), CommandError> {
     if let Some(file) = &ask.svg {
         output::refuse_existing(file, ask.force)?;
     }
     let schedule = schedule(ask)?;
     let undirected = !schedule.topology().directed();
     let mode = match ask.mode {
-        Some(ModeArg::Symmetric) => Mode::Symmetric,
-        None if undirected => Mode::Symmetric,
-        Some(ModeArg::Push) | None => Mode::Push,
+        Some(ModeArg::Symmetric) => MixingMode::Symmetric,
+        None if undirected => MixingMode::Symmetric,
+        Some(ModeArg::Push) | None => MixingMode::Push,
     };
     if !(0.0..1.0).contains(&ask.loss) {
-        return Err(Failure::usage(format!("--loss {}: expected at least 0 and below 1", ask.loss)));
+        return Err(CommandError::usage(format!("--loss {}: expected at least 0 and below 1", ask.loss)));
     }
     let plan = MixingSetup {
         repeats: ask.repeats,
@@ -154,7 +154,7 @@ fn report(ask: &Ask) -> Result<(), Failure> {
         ledger: !ask.no_ledger,
         ..MixingSetup::new(mode)
     };
-    let report = Report::new(&schedule, plan);
+    let report = TopologyReport::new(&schedule, plan);
     if let Some(file) = &ask.svg {
         output::write_file(file, ask.force, &[draw::svg(&schedule).as_bytes()])?;
     }
@@ -164,20 +164,20 @@ fn report(ask: &Ask) -> Result<(), Failure> {
         output::line(report.to_string().trim_end())?;
     }
     let errors: Vec<String> =
-        report.findings.iter().filter(|f| f.level == Level::Error).map(|f| f.code.clone()).collect();
+        report.findings.iter().filter(|f| f.level == Severity::Error).map(|f| f.code.clone()).collect();
     if report.accepted() {
         return Ok(());
     }
     let text = format!("a run over this topology would be refused ({})", errors.join(", "));
-    Err(Failure::new(Code::Failed, text))
+    Err(CommandError::new(FailureCode::Failed, text))
 }
 
-fn schedule(ask: &Ask) -> Result<Schedule, Failure> {
+fn schedule(ask: &TopologyReportArgs) -> Result<MixingSchedule, CommandError> {
     let mut params = Params::new();
     for text in &ask.set {
         let (key, value) = text
             .split_once('=')
-            .ok_or_else(|| Failure::usage(format!("--set {text}: expected KEY=VALUE, e.g. peers=2")))?;
+            .ok_or_else(|| CommandError::usage(format!("--set {text}: expected KEY=VALUE, e.g. peers=2")))?;
         // Treat a value that is not JSON as a string, so that `weights=sinkhorn` needs no quotes.
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
         params.insert(key.to_owned(), value);
@@ -196,21 +196,22 @@ fn schedule(ask: &Ask) -> Result<Schedule, Failure> {
     let topology = make(kind, &params).map_err(|error| {
         let near = nearest(kind, TOPOLOGIES.iter().map(|row| row.name)).filter(|near| *near != kind);
         let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
-        Failure::usage(format!("{}{near}", explain(&error.to_string())))
+        CommandError::usage(format!("{}{near}", explain(&error.to_string())))
     })?;
     let nodes = usize::try_from(ask.n.unwrap_or(named).max(1)).unwrap_or(usize::MAX);
-    Schedule::new(Arc::from(topology), nodes, ask.seed).map_err(|error| Failure::usage(error.to_string()))
+    MixingSchedule::new(Arc::from(topology), nodes, ask.seed)
+        .map_err(|error| CommandError::usage(error.to_string()))
 }
 
 /// Reads the sender, receiver and optional weight on each line. `#` starts a comment.
-fn edges(file: &Path) -> Result<Vec<(u64, u64, Option<f64>)>, Failure> {
+fn edges(file: &Path) -> Result<Vec<(u64, u64, Option<f64>)>, CommandError> {
     let text = output::read_settings(file)?;
     let lines = text.lines().enumerate().map(|(at, line)| (at + 1, line.split('#').next().unwrap_or("")));
     let mut edges = Vec::new();
     for (at, line) in lines.filter(|(_, line)| !line.trim().is_empty()) {
         let wrong = || {
             let text = format!("`{}`, expected SENDER RECEIVER or SENDER RECEIVER WEIGHT", line.trim());
-            Failure::usage(format!("{}: line {at}: {text}", file.display()))
+            CommandError::usage(format!("{}: line {at}: {text}", file.display()))
         };
         let parts: Vec<&str> = line.split([' ', '\t', ',']).filter(|part| !part.is_empty()).collect();
         let id = |part: &str| part.parse::<u64>().map_err(|_| wrong());
@@ -221,7 +222,7 @@ fn edges(file: &Path) -> Result<Vec<(u64, u64, Option<f64>)>, Failure> {
         });
     }
     if edges.is_empty() {
-        return Err(Failure::usage(format!("{}: no edges", file.display())));
+        return Err(CommandError::usage(format!("{}: no edges", file.display())));
     }
     Ok(edges)
 }
@@ -234,10 +235,10 @@ mod tests {
     #[derive(Debug, Parser)]
     struct Line {
         #[command(flatten)]
-        ask: Ask,
+        ask: TopologyReportArgs,
     }
 
-    fn schedule_of(line: &str) -> Result<Schedule, Failure> {
+    fn schedule_of(line: &str) -> Result<MixingSchedule, CommandError> {
         schedule(&Line::parse_from(std::iter::once("report").chain(line.split_whitespace())).ask)
     }
 
@@ -252,7 +253,7 @@ mod tests {
             ("--kind ring --n 9 --set x", "KEY=VALUE"),
         ] {
             let failure = schedule_of(line).unwrap_err();
-            assert_eq!(failure.code, Code::Usage);
+            assert_eq!(failure.code, FailureCode::Usage);
             assert!(failure.message.contains(want), "{line}: {failure}");
         }
     }

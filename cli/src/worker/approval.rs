@@ -1,20 +1,20 @@
 //! `starling worker pending`, `approve` and `refuse`: the site owner's decisions on runs.
 
 use crate::{
-    config::Layers,
-    exit::{Code, Failure},
+    config::ConfigLayers,
+    exit::{CommandError, FailureCode},
     output, table,
 };
 use ::worker::{
     Config,
-    consent::{self, Review, ReviewError, ReviewState, Submitter, Summary},
+    consent::{self, ConsentReview, ReviewError, ReviewState, RunSummary, Submitter},
 };
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
 /// Flags that locate the local worker, which does not have to be running.
 #[derive(Debug, clap::Args)]
-pub(super) struct Site {
+pub(super) struct ApprovalArgs {
     /// Worker configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -26,18 +26,18 @@ pub(super) struct Site {
     json: bool,
 }
 
-impl Site {
-    fn load(&self) -> Result<Config, Failure> {
+impl ApprovalArgs {
+    fn load(&self) -> Result<Config, CommandError> {
         // The worker may get its name from a flag, and nothing here depends on the name.
-        let layers = Layers::read(&self.config)?.flag("name", Some("worker"));
+        let layers = ConfigLayers::read(&self.config)?.flag("name", Some("worker"));
         layers.flag("state_dir", self.state_dir.as_ref()).extract()
     }
 }
 
 /// Prints the requests that wait for a decision, or `all` of them.
-pub(super) fn pending(site: &Site, all: bool) -> Result<(), Failure> {
+pub(super) fn pending(site: &ApprovalArgs, all: bool) -> Result<(), CommandError> {
     let config = site.load()?;
-    let mut reviews = consent::list(&config).map_err(|error| failure(&error, Code::Data))?;
+    let mut reviews = consent::list(&config).map_err(|error| failure(&error, FailureCode::Data))?;
     reviews.retain(|review| all || review.state == ReviewState::Pending);
     if site.json {
         return reviews.iter().try_for_each(|review| output::line(as_json(&config, review)));
@@ -49,35 +49,39 @@ pub(super) fn pending(site: &Site, all: bool) -> Result<(), Failure> {
     output::line(texts.join("\n\n"))
 }
 
-pub(super) fn approve(site: &Site, id: &str) -> Result<(), Failure> {
+pub(super) fn approve(site: &ApprovalArgs, id: &str) -> Result<(), CommandError> {
     let config = site.load()?;
     print_decision(site, &config, consent::approve(&config, id))
 }
 
-pub(super) fn refuse(site: &Site, id: &str) -> Result<(), Failure> {
+pub(super) fn refuse(site: &ApprovalArgs, id: &str) -> Result<(), CommandError> {
     let config = site.load()?;
     print_decision(site, &config, consent::refuse(&config, id))
 }
 
-fn print_decision(site: &Site, config: &Config, decided: Result<Review, ReviewError>) -> Result<(), Failure> {
-    let review = decided.map_err(|error| failure(&error, Code::Create))?;
+fn print_decision(
+    site: &ApprovalArgs,
+    config: &Config,
+    decided: Result<ConsentReview, ReviewError>,
+) -> Result<(), CommandError> {
+    let review = decided.map_err(|error| failure(&error, FailureCode::Create))?;
     if site.json {
         return output::line(as_json(config, &review));
     }
     output::line(format!("{} run {}", review.state.label(), review.run))
 }
 
-fn failure(error: &ReviewError, of_store: Code) -> Failure {
+fn failure(error: &ReviewError, of_store: FailureCode) -> CommandError {
     let code = match error {
-        ReviewError::NotRequired | ReviewError::NotARequest(_) => Code::Usage,
-        ReviewError::NoStateDir(_) | ReviewError::Unknown(_) => Code::NotFound,
+        ReviewError::NotRequired | ReviewError::NotARequest(_) => FailureCode::Usage,
+        ReviewError::NoStateDir(_) | ReviewError::Unknown(_) => FailureCode::NotFound,
         ReviewError::Store(_) => of_store,
     };
-    Failure::new(code, error)
+    CommandError::new(code, error)
 }
 
-fn as_json(config: &Config, review: &Review) -> Value {
-    let Summary { trains, reads, sends } = Summary::new(config, &review.spec);
+fn as_json(config: &Config, review: &ConsentReview) -> Value {
+    let RunSummary { trains, reads, sends } = RunSummary::new(config, &review.spec);
     json!({
         "id": review.id, "run": review.run, "state": review.state.label(), "received": review.received,
         "submitter": review.submitter, "trains": trains, "reads": reads, "sends": sends,
@@ -86,9 +90,9 @@ fn as_json(config: &Config, review: &Review) -> Value {
     })
 }
 
-fn as_text(site: &Site, config: &Config, review: &Review) -> String {
-    let Summary { trains, reads, sends } = Summary::new(config, &review.spec);
-    let Review { id, run, state, received, submitter, .. } = review;
+fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> String {
+    let RunSummary { trains, reads, sends } = RunSummary::new(config, &review.spec);
+    let ConsentReview { id, run, state, received, submitter, .. } = review;
     let signed = match submitter {
         Some(Submitter { key, listed: true }) => format!("Signed by {key}, one of your submitters."),
         Some(Submitter { key, listed: false }) => format!("Signed by {key}, a key that you have not listed."),

@@ -1,14 +1,14 @@
 //! `starling worker devices`: reports this machine's compute devices and any missing GPU libraries.
 
-use crate::{exit::Failure, output, table};
-use engine::cuda::{DeviceError, Survey};
+use crate::{exit::CommandError, output, table};
+use engine::cuda::{CudaProbe, DeviceError};
 use serde_json::json;
 
 /// Detects the devices and prints the report.
-pub(super) fn main(json: bool) -> Result<(), Failure> {
+pub(super) fn main(json: bool) -> Result<(), CommandError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let instructions = engine::instructions();
-    let survey = Survey::take();
+    let instructions = engine::gemm_instruction_set();
+    let survey = CudaProbe::take();
     // The device is the one that `device = "auto"` would use.
     let missing = [survey.gpus.as_ref().err(), survey.nvrtc.as_ref().err(), survey.cublas.as_ref().err()];
     let missing = missing.into_iter().flatten().next();

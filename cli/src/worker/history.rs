@@ -2,7 +2,7 @@
 
 use super::secure::LocalWorker;
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output, table,
 };
 use ::worker::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
@@ -10,7 +10,7 @@ use proto::{
     digest::Digest,
     spec::{
         RunSpec,
-        schema::{Content, Site},
+        schema::{SchemaContent, SiteDescription},
     },
 };
 use serde_json::json;
@@ -24,7 +24,7 @@ const COLUMNS_SHOWN: usize = 8;
 /// JSON fields (one object per disclosure): time, coordinator, run, round, kind, data, columns, run_file,
 /// run_file_path, statistics_path, submitter, bytes, digest, masked, epsilon, delta, message.
 #[derive(Debug, clap::Args)]
-pub(super) struct Args {
+pub(super) struct HistoryArgs {
     /// Shows only this run, by its id or its name
     #[arg(long, value_name = "RUN")]
     run: Option<String>,
@@ -36,15 +36,16 @@ pub(super) struct Args {
 }
 
 /// Prints the record. A damaged line does not hide the others, but makes the command fail.
-pub(super) fn main(args: &Args) -> Result<(), Failure> {
+pub(super) fn main(args: &HistoryArgs) -> Result<(), CommandError> {
     let state_dir = args.place.worker()?.state_dir;
     if !state_dir.is_dir() {
         let text =
             format!("{}: no such directory; give the worker's --config or --state-dir", state_dir.display());
-        return Err(Failure::new(Code::NotFound, text));
+        return Err(CommandError::new(FailureCode::NotFound, text));
     }
     let log = DisclosureLog::new(&state_dir);
-    let unreadable = |error| Failure::new(Code::Data, format!("{}: {error}", log.path().display()));
+    let unreadable =
+        |error| CommandError::new(FailureCode::Data, format!("{}: {error}", log.path().display()));
     let mut columns: BTreeMap<Digest, Option<Vec<String>>> = BTreeMap::new();
     let mut rows = Vec::new();
     let mut damage = None;
@@ -61,7 +62,7 @@ pub(super) fn main(args: &Args) -> Result<(), Failure> {
         let document = if is_statistics { entry.digest } else { entry.run_file };
         let columns = columns.entry(document).or_insert_with(|| read_columns(&log, &document, is_statistics));
         if args.json {
-            let mut object = serde_json::to_value(&entry).map_err(Failure::internal)?;
+            let mut object = serde_json::to_value(&entry).map_err(CommandError::internal)?;
             object["columns"] = json!(columns);
             object["run_file_path"] = json!(log.document(&entry.run_file).to_string_lossy());
             object["statistics_path"] =
@@ -97,8 +98,8 @@ fn read_columns(log: &DisclosureLog, document: &Digest, is_statistics: bool) -> 
     let text = std::fs::read_to_string(log.document(document)).ok()?;
     if is_statistics {
         let mut names = Vec::new();
-        for site in serde_json::from_str::<Vec<Site>>(&text).ok()? {
-            let Site::Table(table) = site else { return None };
+        for site in serde_json::from_str::<Vec<SiteDescription>>(&text).ok()? {
+            let SiteDescription::Table(table) = site else { return None };
             names.extend(table.columns.into_iter().chain([table.label]).map(|column| column.name));
         }
         let mut seen = std::collections::BTreeSet::new();
@@ -106,7 +107,7 @@ fn read_columns(log: &DisclosureLog, document: &Digest, is_statistics: bool) -> 
         return Some(names);
     }
     let schema = RunSpec::from_json(&text).ok()?.data.schema?;
-    let Content::Table(table) = schema.content() else { return None };
+    let SchemaContent::Table(table) = schema.content() else { return None };
     Some(table.columns.iter().chain([&table.label]).map(|column| column.name.clone()).collect())
 }
 

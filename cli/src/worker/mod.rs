@@ -7,12 +7,12 @@ pub(crate) mod parent;
 mod secure;
 
 use crate::{
-    client::{Operator, Remote},
-    config::Layers,
-    daemon::Daemon,
+    client::{OperatorConnection, RemoteArgs},
+    config::ConfigLayers,
+    daemon::DaemonArgs,
     describe,
-    exit::{Code, Failure},
-    life, missing, notify, output, table,
+    exit::{CommandError, FailureCode},
+    lifecycle, missing_data, output, systemd, table,
 };
 use ::worker::{Train, Trainers};
 use clap::Subcommand;
@@ -25,15 +25,15 @@ use tokio_util::sync::CancellationToken;
 /// variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), which override the configuration file.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub(crate) struct Args {
+pub(crate) struct WorkerArgs {
     #[command(subcommand)]
-    ask: Option<Ask>,
+    ask: Option<WorkerCommand>,
     #[command(flatten)]
-    serve: Serve,
+    serve: WorkerDaemonArgs,
 }
 
 #[derive(Debug, clap::Args)]
-struct Serve {
+struct WorkerDaemonArgs {
     /// Coordinator URL
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
@@ -44,11 +44,11 @@ struct Serve {
     #[arg(long)]
     until_done: bool,
     #[command(flatten)]
-    daemon: Daemon,
+    daemon: DaemonArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum Ask {
+enum WorkerCommand {
     /// Shows which device a worker on this machine would train on, and why.
     ///
     /// JSON fields: used, why, threads, instructions, gpus (name, compute_capability, memory_bytes), and
@@ -64,9 +64,9 @@ enum Ask {
     /// applied, rejected, address, models (name, can).
     List {
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
-    History(history::Args),
+    History(history::HistoryArgs),
     /// Releases a worker from quarantine.
     ///
     /// JSON fields: the same as `worker list`.
@@ -74,7 +74,7 @@ enum Ask {
         /// Name of the worker
         name: String,
         #[command(flatten)]
-        remote: Remote,
+        remote: RemoteArgs,
     },
     /// Lists the runs that await your approval on the local worker.
     ///
@@ -86,7 +86,7 @@ enum Ask {
         #[arg(long)]
         all: bool,
         #[command(flatten)]
-        site: approval::Site,
+        site: approval::ApprovalArgs,
     },
     /// Approves a run on the local worker, without a restart.
     ///
@@ -95,7 +95,7 @@ enum Ask {
         /// Request ID from `worker pending`
         id: String,
         #[command(flatten)]
-        site: approval::Site,
+        site: approval::ApprovalArgs,
     },
     /// Refuses a run on the local worker, even if it was approved earlier.
     ///
@@ -104,7 +104,7 @@ enum Ask {
         /// Request ID from `worker pending`, or the run's ID
         id: String,
         #[command(flatten)]
-        site: approval::Site,
+        site: approval::ApprovalArgs,
     },
     /// Generates the secret that all site owners share for secure aggregation.
     ///
@@ -147,60 +147,64 @@ enum Ask {
 }
 
 /// Runs a worker or the selected subcommand.
-pub(crate) fn main(args: Args) -> Result<(), Failure> {
+pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
     match args.ask {
-        Some(Ask::Devices { json }) => devices::main(json),
-        Some(Ask::History(args)) => history::main(&args),
-        Some(Ask::Pending { all, site }) => approval::pending(&site, all),
-        Some(Ask::Approve { id, site }) => approval::approve(&site, &id),
-        Some(Ask::Refuse { id, site }) => approval::refuse(&site, &id),
-        Some(Ask::Secret { json }) => secure::secret(json),
-        Some(Ask::Fingerprint { secret, json, place }) => secure::show_fingerprint(&place, secret, json),
-        Some(Ask::Trust { name, json, place }) => secure::trust(&place, &name, json),
-        Some(Ask::List { remote }) => life::runtime()?.block_on(list(&remote)),
-        Some(Ask::Release { name, remote }) => life::runtime()?.block_on(release(&name, &remote)),
+        Some(WorkerCommand::Devices { json }) => devices::main(json),
+        Some(WorkerCommand::History(args)) => history::main(&args),
+        Some(WorkerCommand::Pending { all, site }) => approval::pending(&site, all),
+        Some(WorkerCommand::Approve { id, site }) => approval::approve(&site, &id),
+        Some(WorkerCommand::Refuse { id, site }) => approval::refuse(&site, &id),
+        Some(WorkerCommand::Secret { json }) => secure::secret(json),
+        Some(WorkerCommand::Fingerprint { secret, json, place }) => {
+            secure::show_fingerprint(&place, secret, json)
+        }
+        Some(WorkerCommand::Trust { name, json, place }) => secure::trust(&place, &name, json),
+        Some(WorkerCommand::List { remote }) => lifecycle::runtime()?.block_on(list(&remote)),
+        Some(WorkerCommand::Release { name, remote }) => {
+            lifecycle::runtime()?.block_on(release(&name, &remote))
+        }
         None => serve(&args.serve),
     }
 }
 
 /// Extracts and validates a worker's configuration.
-pub(crate) fn configure(layers: &Layers) -> Result<::worker::Config, Failure> {
+pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Config, CommandError> {
     let mut config: ::worker::Config = layers.extract()?;
-    config.read_token().map_err(Failure::usage)?;
-    config.check().map_err(Failure::usage)?;
+    config.read_token().map_err(CommandError::usage)?;
+    config.check().map_err(CommandError::usage)?;
     Ok(config)
 }
 
-fn serve(args: &Serve) -> Result<(), Failure> {
+fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("coordinator", args.coordinator.as_ref());
     let config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
     tracing::info!(name = %config.name, coordinator = config.coordinator, "starting");
-    missing::warn(&config.datasets);
+    missing_data::warn(&config.datasets);
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;
     let trainers = Trainers::start(&config, parent)
-        .map_err(|error| Failure::new(Code::Unavailable, error.to_string()))?;
+        .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
     let offered: Vec<String> = trainers.offers().into_iter().map(|offer| offer.name).collect();
-    let config = config.bind_models(&offered).map_err(Failure::usage)?;
-    life::runtime()?.block_on(async {
+    let config = config.bind_models(&offered).map_err(CommandError::usage)?;
+    lifecycle::runtime()?.block_on(async {
         // Report readiness without waiting for a connection. An unreachable coordinator must neither block
         // the machine's boot nor make systemd kill the worker.
-        notify::ready();
+        systemd::ready();
         let work = ::worker::run(config, Box::new(trainers), stop.clone().cancelled_owned());
-        life::supervise(args.daemon.life, stop, work).await
+        lifecycle::supervise(args.daemon.life, stop, work).await
     })
 }
 
-async fn list(remote: &Remote) -> Result<(), Failure> {
-    let workers = Operator::connect(&remote.target).await?.workers().await?;
+async fn list(remote: &RemoteArgs) -> Result<(), CommandError> {
+    let workers = OperatorConnection::connect(&remote.target).await?.workers().await?;
     if remote.json {
         return workers.iter().try_for_each(|worker| output::line(describe::worker_json(worker)));
     }
     output::line(if workers.is_empty() { "no workers yet".to_owned() } else { listing(&workers) })
 }
 
-async fn release(name: &str, remote: &Remote) -> Result<(), Failure> {
-    let worker = Operator::connect(&remote.target).await?.release(name).await?;
+async fn release(name: &str, remote: &RemoteArgs) -> Result<(), CommandError> {
+    let worker = OperatorConnection::connect(&remote.target).await?.release(name).await?;
     if remote.json {
         return output::line(describe::worker_json(&worker));
     }

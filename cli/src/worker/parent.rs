@@ -1,7 +1,7 @@
 //! Detects a parent training process that started this one, as `starling.work(model)` does in Python.
 
-use crate::exit::Failure;
-use ::worker::Parent;
+use crate::exit::CommandError;
+use ::worker::ParentProcess;
 use std::{
     io::stdin,
     os::{fd::AsFd, unix::net::UnixStream},
@@ -14,18 +14,22 @@ use training::objective::wait_until_closed;
 const SOCKET: &str = "STARLING_MODEL_SOCKET";
 
 /// Returns the parent training process, if there is one. `stop` is cancelled when the parent disconnects.
-pub(crate) fn find(model: Option<&String>, stop: &CancellationToken) -> Result<Option<Parent>, Failure> {
+pub(crate) fn find(
+    model: Option<&String>,
+    stop: &CancellationToken,
+) -> Result<Option<ParentProcess>, CommandError> {
     if std::env::var_os(SOCKET).is_none_or(|value| value != "stdin") {
         return match model {
             None => Ok(None),
-            Some(name) => Err(Failure::usage(format!(
+            Some(name) => Err(CommandError::usage(format!(
                 "--model {name} names the model of a process that starts this one, and none did; a worker that \
                  starts the process has `[model.{name}]` with `command = [...]` in its configuration"
             ))),
         };
     }
-    let cannot =
-        |error| Failure::internal(format!("the connection to the model's process cannot be used: {error}"));
+    let cannot = |error| {
+        CommandError::internal(format!("the connection to the model's process cannot be used: {error}"))
+    };
     let line = UnixStream::from(stdin().as_fd().try_clone_to_owned().map_err(cannot)?);
     let watched = line.try_clone().map_err(cannot)?;
     let stop = stop.clone();
@@ -33,5 +37,5 @@ pub(crate) fn find(model: Option<&String>, stop: &CancellationToken) -> Result<O
         wait_until_closed(&watched);
         stop.cancel();
     });
-    Ok(Some(Parent { model: model.cloned(), line }))
+    Ok(Some(ParentProcess { model: model.cloned(), line }))
 }

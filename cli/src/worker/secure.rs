@@ -1,11 +1,11 @@
 //! `starling worker secret`, `fingerprint` and `trust`: key management for secure aggregation.
 
 use crate::{
-    config::Layers,
-    exit::{Code, Failure},
+    config::ConfigLayers,
+    exit::{CommandError, FailureCode},
     output,
 };
-use ::worker::secure::{Coworkers, TrustError, fingerprint};
+use ::worker::secure::{KnownWorkers, TrustError, fingerprint};
 use masks::FederationSecret;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -22,24 +22,24 @@ pub(super) struct LocalWorker {
 }
 
 impl LocalWorker {
-    pub(super) fn worker(&self) -> Result<::worker::Config, Failure> {
+    pub(super) fn worker(&self) -> Result<::worker::Config, CommandError> {
         let layers = match &self.config {
-            Some(file) => Layers::read(file)?,
+            Some(file) => ConfigLayers::read(file)?,
             // Nothing here depends on the name.
-            None => Layers::without_file().flag("name", Some("worker")),
+            None => ConfigLayers::without_file().flag("name", Some("worker")),
         };
         layers.flag("state_dir", self.state_dir.as_ref()).extract()
     }
 }
 
 /// Generates a federation secret and prints it.
-pub(super) fn secret(json: bool) -> Result<(), Failure> {
+pub(super) fn secret(json: bool) -> Result<(), CommandError> {
     let secret = FederationSecret(identity::random()).text();
     if json { output::line(json!({ "secret": secret })) } else { output::line(secret) }
 }
 
 /// Prints the fingerprint of the worker's key, or of the shared secret if `of_secret` is true.
-pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool) -> Result<(), Failure> {
+pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool) -> Result<(), CommandError> {
     let config = place.worker()?;
     let print = |kind: &str, text: String| {
         if json { output::line(json!({ "kind": kind, "fingerprint": text })) } else { output::line(text) }
@@ -49,19 +49,19 @@ pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool)
     }
     let advice = "there is no secret in the configuration; give the worker's with --config, and write `secret` under \
                   [secure] there: one owner gets it from `starling worker secret` and gives it to the others";
-    let secure = config.secure.ok_or_else(|| Failure::usage(advice))?;
+    let secure = config.secure.ok_or_else(|| CommandError::usage(advice))?;
     print("secret", secure.secret.fingerprint())
 }
 
 /// Accepts another worker's new key, which its owner has confirmed.
-pub(super) fn trust(place: &LocalWorker, name: &str, json: bool) -> Result<(), Failure> {
+pub(super) fn trust(place: &LocalWorker, name: &str, json: bool) -> Result<(), CommandError> {
     let config = place.worker()?;
     if let Some(file) = config.secure.and_then(|secure| secure.known) {
         let text = format!(
             "this worker takes part only with those in {}: correct the line of `{name}` there",
             file.display()
         );
-        return Err(Failure::usage(text));
+        return Err(CommandError::usage(text));
     }
     let key = accept(&config.state_dir, name)?;
     if json {
@@ -70,14 +70,14 @@ pub(super) fn trust(place: &LocalWorker, name: &str, json: bool) -> Result<(), F
     output::line(format!("{name} is known as {key} from now on"))
 }
 
-fn accept(state_dir: &Path, name: &str) -> Result<String, Failure> {
-    match Coworkers::new(state_dir).trust(name) {
+fn accept(state_dir: &Path, name: &str) -> Result<String, CommandError> {
+    match KnownWorkers::new(state_dir).trust(name) {
         Ok(key) => Ok(key.to_string()),
-        Err(TrustError::Nothing(text)) => Err(Failure::new(Code::NotFound, text)),
+        Err(TrustError::Nothing(text)) => Err(CommandError::new(FailureCode::NotFound, text)),
         Err(TrustError::File(error)) => Err(failed(error)),
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Create, error.to_string())
+fn failed(error: impl std::fmt::Display) -> CommandError {
+    CommandError::new(FailureCode::Create, error.to_string())
 }

@@ -1,6 +1,6 @@
 //! Signed runs and their approval, with the commands that submitters and site owners type.
 
-use crate::fleet::{Fleet, until, worker_name};
+use crate::fleet::{ProcessFleet, wait_until, worker_name};
 use serde_json::Value;
 use std::{fmt::Write, fs, process::Command};
 
@@ -9,25 +9,25 @@ const RUN: &str = "name = 'ward'\nrounds = 2\nmodel = { kind = 'linear' }\ndata 
                    evaluation = { federated = true, central = false }\n";
 
 /// Runs a command in the fleet's folder. Returns its exit code and all that it prints.
-fn starling(fleet: &Fleet, line: &str) -> (i32, String) {
+fn starling(fleet: &ProcessFleet, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     command.current_dir(fleet.folder.path()).env("STARLING_COORDINATOR", fleet.url());
     let output = command.args(line.split(' ')).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
-fn ok(fleet: &Fleet, line: &str) -> String {
+fn ok(fleet: &ProcessFleet, line: &str) -> String {
     let (code, text) = starling(fleet, line);
     assert_eq!(code, 0, "{line}: {text}");
     text
 }
 
-fn await_text(fleet: &Fleet, line: &str, part: &str) -> String {
-    until(part, || Some(starling(fleet, line).1).filter(|text| text.contains(part)))
+fn await_text(fleet: &ProcessFleet, line: &str, part: &str) -> String {
+    wait_until(part, || Some(starling(fleet, line).1).filter(|text| text.contains(part)))
 }
 
 /// Two sites with tables that accept only this submitter. The first one also approves each run.
-fn start_sites(fleet: &mut Fleet, submitter: &str) {
+fn start_sites(fleet: &mut ProcessFleet, submitter: &str) {
     fleet.start_coordinator();
     for (index, runs) in ["approved", "all"].into_iter().enumerate() {
         let name = worker_name(index);
@@ -47,10 +47,10 @@ fn start_sites(fleet: &mut Fleet, submitter: &str) {
         fs::write(config, text).unwrap();
         fleet.start_worker(index);
     }
-    until("both workers", || (fleet.is_connected(0) && fleet.is_connected(1)).then_some(()));
+    wait_until("both workers", || (fleet.is_connected(0) && fleet.is_connected(1)).then_some(()));
 }
 
-fn approve(fleet: &Fleet, run: &str) {
+fn approve(fleet: &ProcessFleet, run: &str) {
     let request = await_text(fleet, "worker pending --config worker-1.toml --json", run);
     let request: Value = serde_json::from_str(&request).unwrap();
     assert_eq!(request["submitter"]["listed"], true);
@@ -61,7 +61,7 @@ fn approve(fleet: &Fleet, run: &str) {
 
 #[test]
 fn a_signed_run_is_reviewed_approved_and_extended() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     let anna = ok(&fleet, "run key create --to anna.pem");
     assert_eq!(ok(&fleet, "run key show anna.pem"), anna);
     assert_eq!(starling(&fleet, "run key create --to anna.pem").0, 73);
@@ -84,7 +84,7 @@ fn a_signed_run_is_reviewed_approved_and_extended() {
     let waiting = "waiting for approval by the owners of worker-1";
     await_text(&fleet, "run list --json", waiting);
     assert!(fleet.page("/").contains(waiting));
-    let shown = fleet.ask(&["run", "show", "ward-2"]).unwrap().remove(0);
+    let shown = fleet.run_json(&["run", "show", "ward-2"]).unwrap().remove(0);
     assert_eq!(shown["approvals"][0]["state"], "pending");
     let text = ok(&fleet, "worker pending --config worker-1.toml");
     for part in [anna.trim(), "worker-1.csv", "Statistics", "up to 2 rounds", "Scores", "worker approve"] {

@@ -1,20 +1,20 @@
 //! Tests asynchronous runs with real processes: killing the coordinator with a partly filled buffer, workers
 //! of different speeds, and reproducing the models exactly from the event log.
 
-use crate::fleet::{Fleet, WORKERS, until};
+use crate::fleet::{ProcessFleet, WORKERS, wait_until};
 use algorithms::{
     MODEL, RoundFacts, Vector, Vectors,
-    fold::{UploadFacts, accumulators, fold_into},
-    staleness::mix,
+    fold::{UploadMetadata, accumulators, fold_into},
+    staleness::fedasync_change,
 };
-use data::{Source, Split};
+use data::{DataSource, Split};
 use engine::Model;
 use proto::{
     digest::Digest,
     spec::{AsyncSpec, RunSpec},
 };
 use serde_json::Value;
-use simulation::training::{LocalWork, Shares, bare};
+use simulation::training::{ClientShards, LocalWork, train_locally};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -35,10 +35,10 @@ fn spec(epochs: u32, section: &str) -> String {
     )
 }
 
-fn submit(fleet: &Fleet, text: &str) -> String {
+fn submit(fleet: &ProcessFleet, text: &str) -> String {
     let file = fleet.path("run.toml");
     fs::write(&file, text).unwrap();
-    let made = fleet.ask(&["run", "submit", file.to_str().unwrap()]).unwrap();
+    let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
     made[0]["id"].as_str().unwrap().to_owned()
 }
 
@@ -79,11 +79,13 @@ fn updates(events: &[Value]) -> BTreeMap<u64, Vec<Update>> {
 fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
     let spec = Arc::new(RunSpec::from_toml(text).unwrap());
     let rules = spec.asynchronous.unwrap();
-    let train = Source::Digits { train: 600, test: 100, seed: 0 }.load(Split::Train, 0).unwrap();
-    let shares = Shares::divide(&train, spec.data.partition.as_ref().unwrap(), WORKERS, spec.seed).unwrap();
+    let train = DataSource::Digits { train: 600, test: 100, seed: 0 }.load(Split::Train, 0).unwrap();
+    let shares =
+        ClientShards::divide(&train, spec.data.partition.as_ref().unwrap(), WORKERS, spec.seed).unwrap();
     let model = Model::new(&spec.model, train.info()).unwrap();
     let algorithm = spec.algorithm.make().unwrap();
-    let mut server = algorithms::fresh_server(algorithm.as_ref(), Arc::new(model.initial(spec.seed)));
+    let mut server =
+        algorithms::initial_server_state(algorithm.as_ref(), Arc::new(model.initial_weights(spec.seed)));
     let mut versions: Vec<Vector> = vec![Arc::clone(&server[MODEL])];
     let mut digests = Vec::new();
     for (round, updates) in updates {
@@ -92,16 +94,16 @@ fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
         for update in updates {
             let client: usize = update.worker.strip_prefix("worker-").unwrap().parse().unwrap();
             let base = &versions[usize::try_from(update.version).unwrap()];
-            let work = LocalWork { spec: &spec, model: &model, examples: &shares.of(client - 1), w: base };
-            let result = bare(&work, client - 1, update.version).unwrap();
-            let facts = UploadFacts {
+            let work = LocalWork { spec: &spec, model: &model, examples: &shares.shard(client - 1), w: base };
+            let result = train_locally(&work, client - 1, update.version).unwrap();
+            let facts = UploadMetadata {
                 examples: result.examples,
                 steps: result.run.steps,
                 lr: spec.lr(update.version),
             };
             assert_eq!(facts.examples, update.examples);
             let mut change = result.run.into_delta();
-            let digest = Digest::of_vector(&Arc::new(change.clone()));
+            let digest = Digest::hash_vector(&Arc::new(change.clone()));
             assert_eq!(
                 digest.to_string(),
                 update.digest,
@@ -109,10 +111,10 @@ fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
             );
             let weight = rules.weight(update.staleness);
             if let AsyncSpec::FedAsync { .. } = rules {
-                mix(&mut change, base, &server[MODEL], weight as f32);
+                fedasync_change(&mut change, base, &server[MODEL], weight as f32);
                 mean.insert("delta".into(), Arc::new(change));
             } else {
-                let (sum, scale) = accumulators[0].parts(&facts);
+                let (sum, scale) = accumulators[0].begin_parallel_add(&facts);
                 fold_into(sum, &change, scale * weight);
             }
         }
@@ -122,7 +124,7 @@ fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
         let facts = RoundFacts { included: updates.len(), population: WORKERS, population_before: WORKERS };
         algorithm.apply(&mut server, &mean, &facts);
         versions.push(Arc::clone(&server[MODEL]));
-        digests.push(Digest::of_vector(&server[MODEL]).to_string());
+        digests.push(Digest::hash_vector(&server[MODEL]).to_string());
         assert_eq!(digests.len() as u64, round + 1);
     }
     digests
@@ -135,7 +137,7 @@ fn count(events: &[Value], kind: &str) -> usize {
 #[test]
 fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() {
     let text = spec(LONG, "kind = \"fedbuff\"\nbuffer_size = 2\nmax_staleness = 30");
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start();
     let run = submit(&fleet, &text);
     let mut watch = fleet.watch(&run);
@@ -148,7 +150,7 @@ fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() 
         // Kill the coordinator right after a buffer's first update, three times, and kill a worker in
         // between.
         let seen = buffered(&fleet.watched());
-        until("a half full buffer, or the end", || {
+        wait_until("a half full buffer, or the end", || {
             let over = watch.try_wait().unwrap().is_some();
             (over || buffered(&fleet.watched()) > seen).then_some(())
         });
@@ -186,16 +188,16 @@ fn mixing_goes_on_after_every_kill_and_can_be_made_again() {
         LONG,
         "kind = \"fedasync\"\nalpha = 0.7\nconcurrency = 2\nstaleness = { kind = \"hinge\", a = 2.0, b = 1 }",
     );
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start();
     let run = submit(&fleet, &text);
     let mut watch = fleet.watch(&run);
     for killed in [2, 7] {
-        until("some versions", || (count(&fleet.watched(), "round_committed") >= killed).then_some(()));
+        wait_until("some versions", || (count(&fleet.watched(), "round_committed") >= killed).then_some(()));
         fleet.kill_coordinator();
         fleet.start_coordinator();
     }
-    let status = until("the end of the run", || watch.try_wait().unwrap());
+    let status = wait_until("the end of the run", || watch.try_wait().unwrap());
     assert!(status.success(), "{status}");
     let (events, digests) = (fleet.events(&run), fleet.digests(&run));
     assert_eq!(replayed(&text, &updates(&events)), digests);
@@ -206,7 +208,7 @@ fn a_buffer_of_all_workers_is_a_round_of_fedavg() {
     let text = spec(1, &format!("kind = \"fedbuff\"\nbuffer_size = {WORKERS}\nconcurrency = {WORKERS}"));
     let rounds = text.split_once("[async]").unwrap().0.replace("rejoin_s", "min_updates = 3, rejoin_s");
     let digests = |text: &str| {
-        let mut fleet = Fleet::new(false);
+        let mut fleet = ProcessFleet::new(false);
         fleet.start();
         let run = submit(&fleet, text);
         fleet.events(&run);

@@ -4,7 +4,7 @@
 //! Processes are given a clock of their own by Debian's package `faketime`. Without it the test says so and
 //! passes, unless `STARLING_FAKETIME_NEEDED=1`.
 
-use crate::fleet::{Fleet, WORKERS, now_ms, spawn, until};
+use crate::fleet::{ProcessFleet, WORKERS, now_ms, spawn, wait_until};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -35,15 +35,15 @@ fn with_clock(library: &Path, clock: &Path, args: [&str; 2], config: &Path) -> C
 }
 
 /// A fleet with a run in progress, and adjustable clocks for the coordinator and the first worker.
-struct Scene {
-    fleet: Fleet,
+struct ClockFixture {
+    fleet: ProcessFleet,
     library: PathBuf,
     run: String,
 }
 
-impl Scene {
+impl ClockFixture {
     fn new(library: PathBuf) -> Self {
-        let mut fleet = Fleet::new(true);
+        let mut fleet = ProcessFleet::new(true);
         fleet.start();
         let run = fleet.submit(1_000_000, 50);
         Self { fleet, library, run }
@@ -73,23 +73,23 @@ impl Scene {
     }
 
     fn rounds(&self) -> Option<u64> {
-        self.fleet.ask(&["run", "show", &self.run]).ok()?[0]["committed"].as_u64()
+        self.fleet.run_json(&["run", "show", &self.run]).ok()?[0]["committed"].as_u64()
     }
 
     /// Waits until all workers have trained a round together.
     fn await_round(&self, when: &str) {
-        until(&format!("all workers {when}"), || {
+        wait_until(&format!("all workers {when}"), || {
             (0..WORKERS).all(|index| self.fleet.is_connected(index)).then_some(())
         });
-        let before = until(&format!("an answer {when}"), || self.rounds());
-        until(&format!("a round {when}"), || self.rounds().filter(|rounds| *rounds > before + 1));
+        let before = wait_until(&format!("an answer {when}"), || self.rounds());
+        wait_until(&format!("a round {when}"), || self.rounds().filter(|rounds| *rounds > before + 1));
     }
 }
 
 #[test]
 fn a_clock_that_is_wrong_or_jumps_locks_nobody_out() {
     let Some(library) = library() else { return };
-    let mut scene = Scene::new(library);
+    let mut scene = ClockFixture::new(library);
     scene.await_round("with right clocks");
     scene.restart_coordinator("-56y");
     scene.await_round("while the coordinator lives in 1970");
@@ -101,7 +101,7 @@ fn a_clock_that_is_wrong_or_jumps_locks_nobody_out() {
     }
     // By then every certificate has expired, including the authority's.
     scene.set("coordinator", "+20y");
-    until("word of the end of the authority", || {
+    wait_until("word of the end of the authority", || {
         scene.fleet.log("coordinator").contains("certificate authority has expired").then_some(())
     });
     scene.set("coordinator", "+0");
@@ -116,8 +116,8 @@ fn a_clock_that_is_wrong_or_jumps_locks_nobody_out() {
     scene.set("worker-1", "+0");
     scene.await_round("after a worker's visit to the year 2046");
     let before = now_ms();
-    scene.fleet.ask(&["token", "create", "--name", "late"]).unwrap();
-    let audit = scene.fleet.ask(&["audit"]).unwrap();
+    scene.fleet.run_json(&["token", "create", "--name", "late"]).unwrap();
+    let audit = scene.fleet.run_json(&["audit"]).unwrap();
     let last = audit.iter().rev().find(|entry| entry["action"] == "token_created").unwrap();
     let written = last["time_ms"].as_u64().unwrap();
     assert!((before..=now_ms()).contains(&written), "{written} is not the time: {before}");

@@ -3,7 +3,7 @@
 //! Set `STARLING_CRASH_S=3600` to repeat the test for that many seconds, and `STARLING_CRASH_SEED` to start
 //! from a different seed.
 
-use crate::fleet::{Fleet, WORKERS, now_ms, signal, terminate, undisturbed, until};
+use crate::fleet::{ProcessFleet, WORKERS, now_ms, signal, terminate, undisturbed, wait_until};
 use algorithms::seed::mix;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -32,7 +32,7 @@ fn variable(name: &str) -> Option<u64> {
 /// Performs one run with kills at times derived from `seed`. Returns the number of kills and the digests.
 fn disturbed(seed: u64) -> (u64, Vec<String>) {
     let mut random = Random(seed);
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.start();
     let run = fleet.submit(ROUNDS, STEPS);
     let mut watch = fleet.watch(&run);
@@ -43,7 +43,7 @@ fn disturbed(seed: u64) -> (u64, Vec<String>) {
             break status;
         }
         if kills == KILLS {
-            break until("the end of the run", || watch.try_wait().unwrap());
+            break wait_until("the end of the run", || watch.try_wait().unwrap());
         }
         // Each of the four processes is killed once before any is killed again.
         let victim = (usize::try_from(kills + seed).unwrap() * 3) % (WORKERS + 1);
@@ -78,19 +78,19 @@ fn a_run_survives_every_kill() {
 }
 
 /// Returns the time of the first event of one of these kinds at or after `after_ms`.
-fn first_after(fleet: &Fleet, kinds: &[&str], after_ms: u64) -> u64 {
+fn first_after(fleet: &ProcessFleet, kinds: &[&str], after_ms: u64) -> u64 {
     let of = |event: &Value| {
         let time = event["time_ms"].as_u64()?;
         (time >= after_ms && kinds.contains(&event["event"].as_str()?)).then_some(time)
     };
-    until(&format!("one of {kinds:?}"), || fleet.watched().iter().find_map(of))
+    wait_until(&format!("one of {kinds:?}"), || fleet.watched().iter().find_map(of))
 }
 
 const TRAINING: &[&str] = &["update_applied", "round_committed"];
 
 #[test]
 fn what_died_is_noticed_and_what_was_restarted_trains() {
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.start();
     let run = fleet.submit(1_000_000, 50);
     let mut watch = fleet.watch(&run);
@@ -105,7 +105,7 @@ fn what_died_is_noticed_and_what_was_restarted_trains() {
         } else {
             signal(fleet.workers[index].as_ref().unwrap(), Signal::STOP);
         }
-        until("a lost worker", || (!fleet.is_connected(index)).then_some(()));
+        wait_until("a lost worker", || (!fleet.is_connected(index)).then_some(()));
         println!("{how} worker noticed after {:.2} s", start.elapsed().as_secs_f64());
         assert!(start.elapsed() <= SECONDS, "{how}: {:?}", start.elapsed());
         fleet.kill_worker(index);
@@ -137,6 +137,6 @@ fn what_died_is_noticed_and_what_was_restarted_trains() {
     let start = now_ms();
     fleet.start_coordinator();
     first_after(&fleet, TRAINING, start);
-    fleet.ask(&["run", "cancel", &run]).unwrap();
-    until("the end of the watch", || watch.try_wait().unwrap());
+    fleet.run_json(&["run", "cancel", &run]).unwrap();
+    wait_until("the end of the watch", || watch.try_wait().unwrap());
 }

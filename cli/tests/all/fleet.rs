@@ -15,10 +15,10 @@ use std::{
 /// Number of workers in a fleet.
 pub(crate) const WORKERS: usize = 3;
 /// Timeout after which a child process is considered stuck.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The coordinator and worker processes, which are killed on drop.
-pub(crate) struct Fleet {
+pub(crate) struct ProcessFleet {
     pub(crate) folder: tempfile::TempDir,
     port: u16,
     tls: bool,
@@ -36,13 +36,13 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 /// Polls `there` until it returns a value.
-pub(crate) fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(value) = there() {
             return value;
         }
-        assert!(start.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "{what}: not within {TEST_TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -66,7 +66,7 @@ pub(crate) fn spawn(mut command: Command, log: &Path) -> Child {
 /// Sends SIGTERM and returns the exit status.
 pub(crate) fn terminate(mut child: Child) -> ExitStatus {
     signal(&child, rustix::process::Signal::TERM);
-    until("the end after SIGTERM", || child.try_wait().unwrap())
+    wait_until("the end after SIGTERM", || child.try_wait().unwrap())
 }
 
 pub(crate) fn signal(child: &Child, signal: rustix::process::Signal) {
@@ -81,7 +81,7 @@ fn kill(child: &mut Option<Child>) {
     }
 }
 
-impl Fleet {
+impl ProcessFleet {
     /// Creates the folders, the configuration files and, with TLS, an authority. No process is started.
     pub(crate) fn new(tls: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
@@ -128,12 +128,12 @@ impl Fleet {
 
     /// Gives all workers the same federation secret for secure aggregation.
     pub(crate) fn share_secret(&self) {
-        let secret = draw_secret();
-        (0..WORKERS).for_each(|index| self.tell_secret(index, &secret));
+        let secret = generate_secret();
+        (0..WORKERS).for_each(|index| self.set_secret(index, &secret));
     }
 
     /// Writes a secret into a worker's configuration, without making secure aggregation mandatory.
-    pub(crate) fn tell_secret(&self, index: usize, secret: &str) {
+    pub(crate) fn set_secret(&self, index: usize, secret: &str) {
         let file = self.path(&format!("{}.toml", worker_name(index)));
         let text = fs::read_to_string(&file).unwrap();
         let text = text.split("[secure]").next().unwrap();
@@ -154,10 +154,10 @@ impl Fleet {
     fn await_coordinator(&mut self, child: Child) {
         self.coordinator = Some(child);
         let log = self.path("coordinator.log");
-        until("an answer of the coordinator", || {
+        wait_until("an answer of the coordinator", || {
             let status = self.coordinator.as_mut().unwrap().try_wait().unwrap();
             assert_eq!(status, None, "{}", fs::read_to_string(&log).unwrap());
-            self.ask(&["run", "list"]).ok()
+            self.run_json(&["run", "list"]).ok()
         });
     }
 
@@ -167,12 +167,12 @@ impl Fleet {
         let mut command = daemon(starling(), "worker", &self.path(&name));
         let identity = self.path(&name).join("identity.pem");
         if self.tls && !identity.exists() {
-            let made = self.ask(&["token", "create", "--name", &name]).unwrap();
+            let made = self.run_json(&["token", "create", "--name", &name]).unwrap();
             command.env("STARLING__TOKEN", made[0]["token"].as_str().unwrap());
         }
         self.workers[index] = Some(command.spawn().unwrap());
         if self.tls {
-            until("the worker's certificate", || identity.exists().then_some(()));
+            wait_until("the worker's certificate", || identity.exists().then_some(()));
         }
     }
 
@@ -212,7 +212,7 @@ impl Fleet {
     }
 
     /// Runs a command and parses each line of its output as JSON.
-    pub(crate) fn ask(&self, args: &[&str]) -> Result<Vec<Value>, String> {
+    pub(crate) fn run_json(&self, args: &[&str]) -> Result<Vec<Value>, String> {
         let output = self.command(args).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
@@ -250,7 +250,7 @@ impl Fleet {
         );
         let file = self.path("run.toml");
         fs::write(&file, text).unwrap();
-        let made = self.ask(&["run", "submit", file.to_str().unwrap()]).unwrap();
+        let made = self.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
         made[0]["id"].as_str().unwrap().to_owned()
     }
 
@@ -263,7 +263,7 @@ impl Fleet {
 
     /// Every event of a run that has ended.
     pub(crate) fn events(&self, run: &str) -> Vec<Value> {
-        self.ask(&["run", "watch", run]).unwrap()
+        self.run_json(&["run", "watch", run]).unwrap()
     }
 
     /// Events so far of a run that is being watched.
@@ -274,7 +274,7 @@ impl Fleet {
 
     /// Returns a run's metrics records.
     pub(crate) fn metrics(&self, run: &str) -> Vec<Value> {
-        self.ask(&["run", "show", run]).unwrap()[0]["metrics"].as_array().unwrap().clone()
+        self.run_json(&["run", "show", run]).unwrap()[0]["metrics"].as_array().unwrap().clone()
     }
 
     /// The model's digest after every round.
@@ -289,28 +289,28 @@ impl Fleet {
             let file = self.path(&format!("{name}.safetensors"));
             let to = file.to_str().unwrap();
             let exported =
-                self.ask(&["run", "export", run, "--average", name, "--to", to, "--force"]).unwrap();
+                self.run_json(&["run", "export", run, "--average", name, "--to", to, "--force"]).unwrap();
             assert_eq!(exported[0]["average"], name);
             exported[0]["digest"].as_str().unwrap().to_owned()
         });
         let file = self.path("best.safetensors");
         let best = self
-            .ask(&["run", "export", run, "--best", "--force", "--to", file.to_str().unwrap()])
+            .run_json(&["run", "export", run, "--best", "--force", "--to", file.to_str().unwrap()])
             .unwrap()
             .remove(0);
-        assert_eq!(best["best"], self.ask(&["run", "show", run]).unwrap()[0]["best"]);
+        assert_eq!(best["best"], self.run_json(&["run", "show", run]).unwrap()[0]["best"]);
         let best = format!("{} {}", best["best"], best["digest"]);
         self.digests(run).into_iter().chain(averages).chain([best]).collect()
     }
 
     /// Whether the coordinator has a session with a worker.
     pub(crate) fn is_connected(&self, index: usize) -> bool {
-        let all = self.ask(&["worker", "list"]).unwrap_or_default();
+        let all = self.run_json(&["worker", "list"]).unwrap_or_default();
         all.iter().any(|worker| worker["name"] == worker_name(index).as_str() && worker["connected"] == true)
     }
 }
 
-impl Drop for Fleet {
+impl Drop for ProcessFleet {
     fn drop(&mut self) {
         self.workers.iter_mut().for_each(kill);
         kill(&mut self.coordinator);
@@ -325,7 +325,7 @@ impl Drop for Fleet {
 }
 
 /// Generates a federation secret.
-pub(crate) fn draw_secret() -> String {
+pub(crate) fn generate_secret() -> String {
     let made = starling().args(["worker", "secret"]).output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     String::from_utf8(made.stdout).unwrap().trim().to_owned()
@@ -337,7 +337,7 @@ pub(crate) fn worker_name(index: usize) -> String {
 
 /// Returns the digests of a fault-free run.
 pub(crate) fn undisturbed(tls: bool, rounds: u64, steps: u64) -> Vec<String> {
-    let mut fleet = Fleet::new(tls);
+    let mut fleet = ProcessFleet::new(tls);
     fleet.start();
     let run = fleet.submit(rounds, steps);
     let start = Instant::now();

@@ -31,7 +31,7 @@ fn description(command: &Command) -> String {
 
 /// Splits an example into arguments as a shell would, with sample values for its variables.
 fn arguments(example: &str) -> Vec<String> {
-    let token = identity::Token::create(identity::Fingerprint::of(b"an authority")).text();
+    let token = identity::Token::create(identity::Fingerprint::from_certificate(b"an authority")).text();
     let line = example.split(" >").next().unwrap();
     let line = line.replace("$TOKEN", &token).replace("$DIGEST", &"ab".repeat(32));
     let mut words = Vec::new();

@@ -1,18 +1,18 @@
 //! Tests secure aggregation between real processes over TLS. The models must match an unmasked run, even
 //! after `kill -9`.
 
-use crate::fleet::{Fleet, WORKERS, draw_secret, now_ms, until};
+use crate::fleet::{ProcessFleet, WORKERS, generate_secret, now_ms, wait_until};
 use std::time::{Duration, Instant};
 
 const SCAFFOLD: &str = "algorithm = { kind = \"scaffold\" }\n";
 
-fn end(fleet: &Fleet, run: &str) -> String {
+fn end(fleet: &ProcessFleet, run: &str) -> String {
     fleet.events(run).last().unwrap()["event"].as_str().unwrap().to_owned()
 }
 
 #[test]
 fn a_secure_run_has_the_models_of_one_that_is_not() {
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.share_secret();
     fleet.start();
     // These cover weighted and uniform means, two accumulators for one vector, scalars in the upload, and
@@ -42,7 +42,7 @@ const PHASES: [(&str, usize); 4] =
 
 /// Returns whether `phase` has started in a round opened after the first `before` events, or the run has
 /// ended.
-fn has_begun(fleet: &Fleet, before: usize, phase: usize) -> bool {
+fn has_begun(fleet: &ProcessFleet, before: usize, phase: usize) -> bool {
     let (wanted, updates) = PHASES[phase];
     let events = fleet.watched();
     let mut applied = 0;
@@ -57,7 +57,7 @@ fn has_begun(fleet: &Fleet, before: usize, phase: usize) -> bool {
 #[test]
 fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
     const ROUNDS: u64 = 60;
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.share_secret();
     fleet.start();
     let plain = fleet.submit_with(ROUNDS, 20, SCAFFOLD);
@@ -81,28 +81,30 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
 
 #[test]
 fn a_run_of_void_rounds_alone_fails_and_says_so_everywhere() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.share_secret();
     fleet.start();
     let run = fleet.submit_with(2, 5, "[secure]\nbits = 32\nrange = 1e-6\nweight = 600\n");
-    let shown = until("its end", || {
-        let shown = fleet.ask(&["run", "show", &run]).ok()?.remove(0);
+    let shown = wait_until("its end", || {
+        let shown = fleet.run_json(&["run", "show", &run]).ok()?.remove(0);
         ["failed", "finished"].contains(&shown["state"].as_str()?).then_some(shown)
     });
     assert!(shown["reason"].as_str().unwrap().starts_with("2 rounds in a row are void"), "{shown}");
-    until("the page", || fleet.page(&format!("/runs/{run}")).contains("and no single one").then_some(()));
+    wait_until("the page", || {
+        fleet.page(&format!("/runs/{run}")).contains("and no single one").then_some(())
+    });
     assert!(fleet.page("/metrics").contains(&format!("starling_secure{{run=\"{run}\"}} 1")));
 }
 
 #[test]
 fn a_worker_with_another_secret_is_named() {
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.share_secret();
-    fleet.tell_secret(2, &draw_secret());
+    fleet.set_secret(2, &generate_secret());
     fleet.start();
     let run = fleet.submit_with(3, 5, &format!("{SCAFFOLD}[secure]\n"));
-    let why = until("a reason", || {
-        let shown = fleet.ask(&["run", "show", &run]).ok()?;
+    let why = wait_until("a reason", || {
+        let shown = fleet.run_json(&["run", "show", &run]).ok()?;
         shown[0]["reason"].as_str().filter(|reason| reason.contains("masks differently")).map(str::to_owned)
     });
     assert!(why.contains("`worker-3`") && why.contains("`secure.secret` is not the same"), "{why}");

@@ -2,7 +2,7 @@
 //! packets, drops a fifth of them and cuts links for half a minute. Two peers are killed and one is
 //! restarted. `tests/namespaces.sh` runs this test as root, and it is not part of `cargo test`.
 
-use crate::peer_fleet::{Fleet, apart, live};
+use crate::peer_fleet::{PeerFleet, live, spread_and_norm};
 use serde_json::Value;
 use std::{
     io::{BufRead, BufReader, Write},
@@ -101,12 +101,12 @@ fn number(status: &Value, key: &str) -> f64 {
 }
 
 /// Rounds of the peers that answer.
-fn rounds(fleet: &Fleet, of: &[usize]) -> Vec<(usize, u64)> {
+fn rounds(fleet: &PeerFleet, of: &[usize]) -> Vec<(usize, u64)> {
     of.iter().filter_map(|peer| Some((*peer, fleet.status(*peer)?["round"].as_u64()?))).collect()
 }
 
 /// Observes the peers for a while, and prints their progress and how often the mass was balanced.
-fn watch(fleet: &Fleet, what: &str, of: &[usize], lasts: Duration) {
+fn watch(fleet: &PeerFleet, what: &str, of: &[usize], lasts: Duration) {
     let (began, before) = (Instant::now(), rounds(fleet, of));
     let (mut seen, mut standing, mut longest) = (0, Instant::now(), Duration::ZERO);
     let mut last = before.iter().map(|(_, round)| *round).min();
@@ -137,7 +137,7 @@ fn watch(fleet: &Fleet, what: &str, of: &[usize], lasts: Duration) {
 }
 
 /// Kills two peers while the network is faulty, and restarts one of them.
-fn kill_two(fleet: &mut Fleet, left: &[usize]) {
+fn kill_two(fleet: &mut PeerFleet, left: &[usize]) {
     fleet.kill(3);
     fleet.kill(5);
     sleep(Duration::from_secs(2));
@@ -153,7 +153,7 @@ fn peers_survive_a_bad_network() {
         (0..PEERS).map(|peer| (format!("peer-{peer}"), format!("10.77.0.{}:7079", peer + 1))).unzip();
     let inside = (network.names[..PEERS].to_vec(), network.names[PEERS].clone());
     assert_eq!(network.order("delay 5"), "ok");
-    let mut fleet = Fleet::start_at(RUN, names, addresses, Some(inside));
+    let mut fleet = PeerFleet::start_at(RUN, names, addresses, Some(inside));
     let all: Vec<usize> = (0..PEERS).collect();
     fleet.wait(0, "the run begins", |status| status["round"].as_u64() >= Some(4));
     watch(&fleet, "5 ms", &all, Duration::from_secs(10));
@@ -193,7 +193,7 @@ fn peers_survive_a_bad_network() {
 }
 
 /// Checks that the remaining peers finish all rounds, conserve the published mass and have similar models.
-fn end_together(fleet: &Fleet, left: &[usize]) {
+fn end_together(fleet: &PeerFleet, left: &[usize]) {
     let began = Instant::now();
     for peer in left {
         fleet.wait(*peer, "all rounds are done", |status| {
@@ -207,7 +207,7 @@ fn end_together(fleet: &Fleet, left: &[usize]) {
     assert!((mass - account).abs() < 1e-12, "mass {mass}, published {account}");
     assert!(statuses.iter().all(|status| status["balanced"] == true));
     let models: Vec<Vec<f32>> = left.iter().map(|peer| fleet.model(*peer)).collect();
-    let (off, norm) = apart(&models);
+    let (off, norm) = spread_and_norm(&models);
     let epoch = &statuses[0]["epoch"];
     println!(
         "the end after {:.0} s: mass {} = {}, epoch {epoch}, at most {:.2} % of the mean model's length from it",

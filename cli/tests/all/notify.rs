@@ -39,7 +39,7 @@ impl Service {
         Self { child, socket }
     }
 
-    fn says(&self) -> String {
+    fn next_notification(&self) -> String {
         let mut text = [0; 64];
         let length = self.socket.recv(&mut text).unwrap();
         String::from_utf8_lossy(&text[..length]).into_owned()
@@ -48,7 +48,7 @@ impl Service {
     fn stop(mut self) {
         let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).unwrap();
         kill_process(id, Signal::TERM).unwrap();
-        while self.says() != "STOPPING=1" {}
+        while self.next_notification() != "STOPPING=1" {}
         assert!(self.child.wait().unwrap().success());
     }
 }
@@ -59,12 +59,12 @@ fn systemd_hears_of_the_start_the_life_and_the_end() {
     let at = folder.path().display();
     let config = format!("listen = '127.0.0.1:0'\nplaintext = true\ndata_dir = '{at}/data'\n");
     let coordinator = Service::start(folder.path(), "coordinator", &config);
-    assert_eq!([coordinator.says(), coordinator.says()], ["READY=1", "WATCHDOG=1"]);
+    assert_eq!([coordinator.next_notification(), coordinator.next_notification()], ["READY=1", "WATCHDOG=1"]);
     coordinator.stop();
 
     // No coordinator is listening, so the worker keeps retrying.
     let config = format!("name = 'w-1'\ncoordinator = 'http://127.0.0.1:9'\nstate_dir = '{at}/worker'\n");
     let worker = Service::start(folder.path(), "worker", &config);
-    assert_eq!([worker.says(), worker.says()], ["READY=1", "WATCHDOG=1"]);
+    assert_eq!([worker.next_notification(), worker.next_notification()], ["READY=1", "WATCHDOG=1"]);
     worker.stop();
 }

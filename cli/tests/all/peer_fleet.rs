@@ -13,7 +13,7 @@ use std::{
 /// Timeout after which a peer is considered stuck. It is generous, to allow for a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_mins(4);
 
-pub(crate) struct Fleet {
+pub(crate) struct PeerFleet {
     folder: tempfile::TempDir,
     pub(crate) addresses: Vec<String>,
     /// Names in their certificates.
@@ -23,7 +23,7 @@ pub(crate) struct Fleet {
     inside: Option<(Vec<String>, String)>,
 }
 
-impl Drop for Fleet {
+impl Drop for PeerFleet {
     fn drop(&mut self) {
         for child in self.children.iter_mut().flatten() {
             let _ = child.kill();
@@ -55,7 +55,7 @@ pub(crate) fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-impl Fleet {
+impl PeerFleet {
     pub(crate) fn start(run: &str, peers: usize) -> Self {
         Self::start_named(run, (0..peers).map(|index| format!("peer-{index}")).collect())
     }
@@ -133,7 +133,7 @@ impl Fleet {
         child.wait().unwrap();
     }
 
-    pub(crate) fn ask(&self, args: &[&str], index: usize) -> Option<Value> {
+    pub(crate) fn run_json(&self, args: &[&str], index: usize) -> Option<Value> {
         let identity = self.path("ca/operator.pem");
         let inside = self.inside.as_ref().map(|(_, asker)| asker.as_str());
         let mut command = starling_in(inside, &[&["peer"], args].concat());
@@ -143,7 +143,7 @@ impl Fleet {
     }
 
     pub(crate) fn status(&self, index: usize) -> Option<Value> {
-        self.ask(&["status"], index)
+        self.run_json(&["status"], index)
     }
 
     /// Waits until a peer's status satisfies `of`.
@@ -164,7 +164,7 @@ impl Fleet {
 
     pub(crate) fn model(&self, index: usize) -> Vec<f32> {
         let to = self.path(&format!("z-{index}.safetensors"));
-        self.ask(&["export", "--to", text(&to), "--force"], index).unwrap();
+        self.run_json(&["export", "--to", text(&to), "--force"], index).unwrap();
         let bytes = std::fs::read(to).unwrap();
         let tensors = safetensors::SafeTensors::deserialize(&bytes).unwrap();
         let mut all: Vec<_> = tensors.tensors();
@@ -179,7 +179,7 @@ pub(crate) fn live(status: &Value) -> usize {
 }
 
 /// Returns the largest distance of a model from the mean model, and the norm of that mean.
-pub(crate) fn apart(models: &[Vec<f32>]) -> (f64, f64) {
+pub(crate) fn spread_and_norm(models: &[Vec<f32>]) -> (f64, f64) {
     let mean = |k: usize| models.iter().map(|model| f64::from(model[k])).sum::<f64>() / models.len() as f64;
     let mean: Vec<f64> = (0..models[0].len()).map(mean).collect();
     let norm = mean.iter().map(|x| x * x).sum::<f64>().sqrt();

@@ -1,7 +1,7 @@
 //! Tests eight peer processes over TLS, of which two are killed and one restarts. The others must continue,
 //! conserve mass and end with similar models.
 
-use crate::peer_fleet::{Fleet, LIMIT, apart, live, starling, text};
+use crate::peer_fleet::{LIMIT, PeerFleet, live, spread_and_norm, starling, text};
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
@@ -55,7 +55,7 @@ impl Drop for Observer {
 }
 
 impl Observer {
-    fn start(fleet: &Fleet) -> Self {
+    fn start(fleet: &PeerFleet) -> Self {
         let (ca, identity) = (fleet.path("ca"), fleet.path("olga.pem"));
         let args = ["ca", "observer", "--dir", text(&ca), "--name", "olga", "--to", text(&identity)];
         assert!(starling(&args).output().unwrap().status.success());
@@ -113,7 +113,7 @@ fn peer(seen: &Value, index: usize) -> &Value {
 
 #[test]
 fn peers_survive_kills_keep_their_mass_and_end_together() {
-    let mut fleet = Fleet::start(RUN, PEERS);
+    let mut fleet = PeerFleet::start(RUN, PEERS);
     fleet.wait(0, "the run begins", |status| status["round"].as_u64() >= Some(4));
     let mut observer = Observer::start(&fleet);
     observer.until("all peers are seen", |seen| states(seen)["alive"] == PEERS);
@@ -158,10 +158,10 @@ fn peers_survive_kills_keep_their_mass_and_end_together() {
     assert!(statuses.iter().all(|status| status["round"] == ROUNDS));
 
     let models: Vec<Vec<f32>> = left.iter().map(|index| fleet.model(*index)).collect();
-    let (off, norm) = apart(&models);
+    let (off, norm) = spread_and_norm(&models);
     assert!(off < 0.25 * norm, "{off} from the mean, whose length is {norm}");
     let to = fleet.path("consensus.safetensors");
-    let consensus = fleet.ask(&["consensus", "--to", text(&to)], 0).unwrap();
+    let consensus = fleet.run_json(&["consensus", "--to", text(&to)], 0).unwrap();
     assert_eq!(consensus["peers"].as_array().unwrap().len(), PEERS - 1);
     assert_eq!(consensus["mass"].as_f64().unwrap(), sum("w"));
     // A metrics record is written once all peers have reported or timed out.
@@ -212,7 +212,7 @@ sampling = { kind = "everyone" }
 "#;
 
 /// Checks the pairwise privacy loss between peers, computed from their stored records.
-fn learned(fleet: &Fleet) {
+fn learned(fleet: &PeerFleet) {
     let (run, drawing) = (fleet.path("run.toml"), fleet.path("pairs.svg"));
     let folders: Vec<_> = (0..3).map(|index| fleet.path(&format!("peer-{index}"))).collect();
     let mut ask =
@@ -250,7 +250,7 @@ fn learned(fleet: &Fleet) {
 
 #[test]
 fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
-    let mut fleet = Fleet::start(PRIVATE, 3);
+    let mut fleet = PeerFleet::start(PRIVATE, 3);
     fleet.wait(0, "the run begins", |status| status["round"].as_u64() >= Some(3));
     fleet.kill(1);
     fleet.launch(1);
@@ -328,7 +328,7 @@ const LINEAR: f64 = 7_850.0;
 fn with_a_kill(algorithm: &str, steps: u64, graph: &str, messages: f64) -> f64 {
     let run =
         METHOD.replace("ALGORITHM", algorithm).replace("STEPS", &steps.to_string()).replace("GRAPH", graph);
-    let mut fleet = Fleet::start(&run, 4);
+    let mut fleet = PeerFleet::start(&run, 4);
     fleet.wait(1, "the run begins", |status| status["round"].as_u64() >= Some(3));
     fleet.kill(2);
     fleet.launch(2);
@@ -436,7 +436,7 @@ fn real_peers_weigh_changes_by_examples_as_simulated_ones_do() {
         .replace("seed = 3", "seed = 1");
     let weighted = format!("{plain}weighting = \"examples\"\n");
     // Use the same names as simulated peers.
-    let mut fleet = Fleet::start_named(&weighted, (1..=4).map(|peer| format!("worker-{peer}")).collect());
+    let mut fleet = PeerFleet::start_named(&weighted, (1..=4).map(|peer| format!("worker-{peer}")).collect());
     fleet.wait(1, "the run begins", |status| status["round"].as_u64() >= Some(3));
     fleet.kill(2);
     fleet.launch(2);

@@ -1,15 +1,15 @@
 //! Tests `kill -9` of the coordinator during a private run. Every stored model must be in the ledger, no
 //! round may be charged twice, and the reported ε must match the exported ledger.
 
-use crate::fleet::{Fleet, until};
-use privacy::{Entry, Journal, accountants::report};
+use crate::fleet::{ProcessFleet, wait_until};
+use privacy::{JournalEntry, PrivacyJournal, accountants::report};
 use serde_json::Value;
 use std::{fs, time::Duration};
 
 const ROUNDS: u64 = 30;
 const KILLS: usize = 6;
 
-fn submit(fleet: &Fleet) -> Result<String, String> {
+fn submit(fleet: &ProcessFleet) -> Result<String, String> {
     let text = format!(
         "name = \"private\"\nrounds = {ROUNDS}\nmodel = {{ kind = \"mlp\", hidden = [32] }}\n\
          data = {{ name = \"digits\", partition = {{ kind = \"iid\" }} }}\nlocal = {{ steps = 100, batch = 20 }}\n\
@@ -19,20 +19,22 @@ fn submit(fleet: &Fleet) -> Result<String, String> {
     );
     let file = fleet.path("private.toml");
     fs::write(&file, text).unwrap();
-    let made = fleet.ask(&["run", "submit", file.to_str().unwrap()])?;
+    let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()])?;
     Ok(made[0]["id"].as_str().unwrap().to_owned())
 }
 
-fn export(fleet: &Fleet) -> Journal {
+fn export(fleet: &ProcessFleet) -> PrivacyJournal {
     let file = fleet.path("ledger.jsonl");
-    fleet.ask(&["privacy", "ledger", "export", "digits", "--force", "--to", file.to_str().unwrap()]).unwrap();
-    Journal::parse(&fs::read_to_string(&file).unwrap()).unwrap()
+    fleet
+        .run_json(&["privacy", "ledger", "export", "digits", "--force", "--to", file.to_str().unwrap()])
+        .unwrap();
+    PrivacyJournal::parse(&fs::read_to_string(&file).unwrap()).unwrap()
 }
 
 /// Returns the rounds recorded in the ledger, in order.
-fn paid(journal: &Journal) -> Vec<u64> {
-    let round = |entry: &Entry| match entry {
-        Entry::Released { round, .. } => Some(*round),
+fn paid(journal: &PrivacyJournal) -> Vec<u64> {
+    let round = |entry: &JournalEntry| match entry {
+        JournalEntry::Released { round, .. } => Some(*round),
         _ => None,
     };
     journal.entries().iter().filter_map(round).collect()
@@ -40,7 +42,7 @@ fn paid(journal: &Journal) -> Vec<u64> {
 
 #[test]
 fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start();
     let run = submit(&fleet).unwrap();
     for kill in 0..KILLS {
@@ -48,21 +50,21 @@ fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
         std::thread::sleep(Duration::from_millis(137 + 211 * kill as u64));
         fleet.kill_coordinator();
         fleet.start_coordinator();
-        let committed = fleet.ask(&["run", "show", &run]).unwrap()[0]["committed"].as_u64().unwrap();
+        let committed = fleet.run_json(&["run", "show", &run]).unwrap()[0]["committed"].as_u64().unwrap();
         let known = paid(&export(&fleet));
         let want: Vec<u64> = (1..=known.len() as u64).collect();
         assert_eq!(known, want, "each round once, in order");
         assert!(known.len() as u64 >= committed, "{committed} rounds are released, {} paid", known.len());
     }
-    until("the end of the run", || {
-        let state = fleet.ask(&["run", "show", &run]).ok()?[0]["state"].clone();
+    wait_until("the end of the run", || {
+        let state = fleet.run_json(&["run", "show", &run]).ok()?[0]["state"].clone();
         (state == "finished").then_some(())
     });
     let (metrics, journal) = (fleet.metrics(&run), export(&fleet));
     assert_eq!(paid(&journal), (1..=ROUNDS).collect::<Vec<_>>());
     let shown = metrics.last().unwrap()["epsilon"].as_f64().unwrap();
     assert!((shown - report::epsilon(journal.ledger(), 1e-5, 1).epsilon).abs() < 1e-9 && shown <= 8.0);
-    let told = fleet.ask(&["privacy", "ledger", "show", "digits"]).unwrap();
+    let told = fleet.run_json(&["privacy", "ledger", "show", "digits"]).unwrap();
     assert!((told[0]["epsilon"].as_f64().unwrap() - shown).abs() < 1e-9, "{told:?}");
 
     // The status page and the Prometheus metrics must match the ledger exactly.
@@ -78,13 +80,13 @@ fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
     // A spent budget stays spent until an operator resets it and gives a reason.
     let refused = submit(&fleet).unwrap_err();
     assert!(refused.contains("not even one round fits"), "{refused}");
-    let reset = fleet.ask(&["privacy", "ledger", "reset", "digits", "--reason", "new clients"]).unwrap();
+    let reset = fleet.run_json(&["privacy", "ledger", "reset", "digits", "--reason", "new clients"]).unwrap();
     assert_eq!((&reset[0]["resets"], &reset[0]["releases"]), (&Value::from(1), &Value::from(0)));
-    let audit = fleet.ask(&["audit"]).unwrap();
+    let audit = fleet.run_json(&["audit"]).unwrap();
     assert!(
         audit.iter().any(|line| line["action"] == "ledger_reset" && line["subject"] == "digits: new clients")
     );
     let again = submit(&fleet).unwrap();
-    fleet.ask(&["run", "cancel", &again]).unwrap();
+    fleet.run_json(&["run", "cancel", &again]).unwrap();
     assert_eq!(export(&fleet).resets(), 1);
 }

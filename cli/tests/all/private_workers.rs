@@ -1,14 +1,20 @@
 //! Tests worker processes that add noise locally. A `kill -9` must not lose or duplicate a ledger entry, the
 //! owner's budget admits a run entirely or not at all, and only the owner can reset it.
 
-use crate::fleet::{Fleet, until};
-use privacy::{Entry, Journal, accountants::report};
+use crate::fleet::{ProcessFleet, wait_until};
+use privacy::{JournalEntry, PrivacyJournal, accountants::report};
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, time::Duration};
 
 const ROUNDS: u64 = 12;
 
-fn submit(fleet: &Fleet, name: &str, rounds: u64, steps: u64, privacy: &str) -> Result<String, String> {
+fn submit(
+    fleet: &ProcessFleet,
+    name: &str,
+    rounds: u64,
+    steps: u64,
+    privacy: &str,
+) -> Result<String, String> {
     // Noise on sums is divided by a declared number of clients.
     let sums = ["dp_ftrl", "skellam"].iter().any(|kind| privacy.contains(kind));
     let population = if sums { "population = 3, min_updates = 3, " } else { "" };
@@ -19,7 +25,7 @@ fn submit(fleet: &Fleet, name: &str, rounds: u64, steps: u64, privacy: &str) -> 
     );
     let file = fleet.path("private.toml");
     fs::write(&file, text).unwrap();
-    let made = fleet.ask(&["run", "submit", file.to_str().unwrap()])?;
+    let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()])?;
     Ok(made[0]["id"].as_str().unwrap().to_owned())
 }
 
@@ -27,27 +33,27 @@ const STEPS: &str = "unit = \"record\"\nadjacency = \"zero_out\"\nmechanism = \"
                      sampling = { kind = \"poisson\", rate = 0.2 }\n";
 
 /// Exports a worker's local ledger.
-fn ledger(fleet: &Fleet, worker: &str) -> Journal {
+fn ledger(fleet: &ProcessFleet, worker: &str) -> PrivacyJournal {
     let file = fleet.path("own.jsonl");
     let (dir, to) = (fleet.path(worker), file.to_str().unwrap());
     let place = ["--state-dir", dir.to_str().unwrap()];
     fleet
-        .ask(&[&["privacy", "ledger", "export", "digits", "--force", "--to", to], &place[..]].concat())
+        .run_json(&[&["privacy", "ledger", "export", "digits", "--force", "--to", to], &place[..]].concat())
         .unwrap();
-    Journal::parse(&fs::read_to_string(&file).unwrap()).unwrap()
+    PrivacyJournal::parse(&fs::read_to_string(&file).unwrap()).unwrap()
 }
 
-fn rounds(journal: &Journal, run: &str) -> Vec<u64> {
-    let round = |entry: &Entry| match entry {
-        Entry::Released { run: of, round, .. } if of == run => Some(*round),
+fn rounds(journal: &PrivacyJournal, run: &str) -> Vec<u64> {
+    let round = |entry: &JournalEntry| match entry {
+        JournalEntry::Released { run: of, round, .. } if of == run => Some(*round),
         _ => None,
     };
     journal.entries().iter().filter_map(round).collect()
 }
 
-fn end(fleet: &Fleet, run: &str) -> Value {
-    until("the end of the run", || {
-        let shown = fleet.ask(&["run", "show", run]).ok()?.remove(0);
+fn end(fleet: &ProcessFleet, run: &str) -> Value {
+    wait_until("the end of the run", || {
+        let shown = fleet.run_json(&["run", "show", run]).ok()?.remove(0);
         let over =
             ["finished", "failed", "exhausted", "cancelled"].iter().any(|state| shown["state"] == *state);
         over.then_some(shown)
@@ -56,7 +62,7 @@ fn end(fleet: &Fleet, run: &str) -> Value {
 
 #[test]
 fn a_worker_pays_once_for_each_round_whenever_it_dies() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start();
     let promise = format!("{STEPS}epsilon = 8.0\n");
     let run = submit(&fleet, "steps", ROUNDS, 300, &promise).unwrap();
@@ -85,16 +91,16 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
     let refused = submit(&fleet, "again", ROUNDS, 300, &promise).unwrap_err();
     assert!(refused.contains("not even one round fits"), "{refused}");
     let reset = ["privacy", "ledger", "reset", "digits", "--reason", "a test"];
-    fleet.ask(&reset).unwrap();
+    fleet.run_json(&reset).unwrap();
     let again = submit(&fleet, "again", ROUNDS, 1, &promise).unwrap();
     let mut watching = fleet.watch(&again);
-    let declined = until("declined", || {
+    let declined = wait_until("declined", || {
         let log = fleet.log("worker-2");
         log.contains("this worker's ledger of `digits` holds").then_some(log)
     });
     assert!(declined.contains("above the budget of 8"), "{declined}");
-    fleet.ask(&["run", "cancel", &again]).unwrap();
-    until("the end of the watch", || watching.try_wait().unwrap());
+    fleet.run_json(&["run", "cancel", &again]).unwrap();
+    wait_until("the end of the watch", || watching.try_wait().unwrap());
     let told = fleet.watched();
     let why: BTreeSet<String> =
         told.iter().filter_map(|event| event["detail"].as_str().map(str::to_owned)).collect();
@@ -103,9 +109,9 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
     // The owner can reset the worker's ledger only while the worker is stopped.
     let dir = fleet.path("worker-2");
     let own = [&reset[..], &["--state-dir", dir.to_str().unwrap()]].concat();
-    assert!(fleet.ask(&own).unwrap_err().contains("stop the worker first"));
+    assert!(fleet.run_json(&own).unwrap_err().contains("stop the worker first"));
     fleet.kill_worker(1);
-    assert_eq!(fleet.ask(&own).unwrap()[0]["resets"], 1);
+    assert_eq!(fleet.run_json(&own).unwrap()[0]["resets"], 1);
     assert_eq!(ledger(&fleet, "worker-2").resets(), 1);
 }
 
@@ -131,7 +137,7 @@ fn every_mechanism_has_paid_for_what_left_whoever_dies() {
         ("masked", &masked, &each, Some(&each)),
         ("ftrl", correlated, &vec![0], None),
     ] {
-        let mut fleet = Fleet::new(false);
+        let mut fleet = ProcessFleet::new(false);
         fleet.share_secret();
         fleet.start();
         let run = submit(&fleet, name, FEW, 200, privacy).unwrap();
@@ -144,7 +150,7 @@ fn every_mechanism_has_paid_for_what_left_whoever_dies() {
             }
             fleet.kill_coordinator();
             fleet.start_coordinator();
-            let committed = fleet.ask(&["run", "show", &run]).unwrap()[0]["committed"].as_u64().unwrap();
+            let committed = fleet.run_json(&["run", "show", &run]).unwrap()[0]["committed"].as_u64().unwrap();
             let known = rounds(&central_ledger(&fleet), &run);
             assert!(central.starts_with(&known), "{name}: {known:?}, each once and in order");
             let paid = if name == "ftrl" { FEW * known.len() as u64 } else { known.len() as u64 };
@@ -166,18 +172,18 @@ fn every_mechanism_has_paid_for_what_left_whoever_dies() {
 }
 
 /// Exports the coordinator's ledger, which is empty if nothing has been charged yet.
-fn central_ledger(fleet: &Fleet) -> Journal {
+fn central_ledger(fleet: &ProcessFleet) -> PrivacyJournal {
     let file = fleet.path("central.jsonl");
     let to = file.to_str().unwrap();
-    match fleet.ask(&["privacy", "ledger", "export", "digits", "--force", "--to", to]) {
-        Ok(_) => Journal::parse(&fs::read_to_string(&file).unwrap()).unwrap(),
-        Err(_) => Journal::open("digits", privacy::Unit::Client, privacy::Adjacency::ZeroOut),
+    match fleet.run_json(&["privacy", "ledger", "export", "digits", "--force", "--to", to]) {
+        Ok(_) => PrivacyJournal::parse(&fs::read_to_string(&file).unwrap()).unwrap(),
+        Err(_) => PrivacyJournal::open("digits", privacy::PrivacyUnit::Client, privacy::Adjacency::ZeroOut),
     }
 }
 
 #[test]
 fn an_owner_has_a_budget_whatever_a_run_asks_for() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     let file = fleet.path("worker-1.toml");
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, format!("{text}[budgets]\ndigits = {{ epsilon = 3.0, delta = 1e-5 }}\n")).unwrap();
@@ -195,7 +201,7 @@ fn an_owner_has_a_budget_whatever_a_run_asks_for() {
     // The refusal of a further run gives the amount that `ledger show` prints.
     let further = submit(&fleet, "further", 12, 2, local).unwrap();
     let dir = fleet.path("worker-1");
-    let shown = fleet.ask(&["privacy", "ledger", "show", "--state-dir", dir.to_str().unwrap()]).unwrap();
+    let shown = fleet.run_json(&["privacy", "ledger", "show", "--state-dir", dir.to_str().unwrap()]).unwrap();
     let spent = format!("holds ε = {:.6} at δ = 1e-5", shown[0]["epsilon"].as_f64().unwrap());
     let told = fleet.events(&further);
     let declined = |event: &&Value| event["reason"] == "privacy" && event["worker"] == "worker-1";
@@ -204,10 +210,10 @@ fn an_owner_has_a_budget_whatever_a_run_asks_for() {
     assert!(detail.contains(&spent) && detail.contains("above the budget of 3"), "{spent}: {detail}");
     // A run without local noise gets no access to the data.
     let plain = fleet.submit(2, 1);
-    let log = until("refused", || {
+    let log = wait_until("refused", || {
         let log = fleet.log("worker-1");
         log.contains("owner has set").then_some(log)
     });
     assert!(log.contains("`dp_sgd`, `local_gaussian`, or noise shares"), "{log}");
-    fleet.ask(&["run", "cancel", &plain]).unwrap();
+    fleet.run_json(&["run", "cancel", &plain]).unwrap();
 }

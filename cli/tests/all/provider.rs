@@ -1,6 +1,6 @@
 //! Tests black-box prompt tuning against a local model provider, with one worker killed during the run.
 
-use crate::fleet::{Fleet, WORKERS, spawn, until, worker_name};
+use crate::fleet::{ProcessFleet, WORKERS, spawn, wait_until, worker_name};
 use std::{fs, process::Child, process::Command};
 
 const BUDGET: u64 = 4_000;
@@ -17,7 +17,7 @@ impl Drop for Provider {
 }
 
 /// Trains a model on digits, serves it as a provider and configures every worker to use it.
-fn with_provider(fleet: &Fleet) -> Provider {
+fn with_provider(fleet: &ProcessFleet) -> Provider {
     let run = fleet.path("trained.toml");
     let text = "name = \"trained\"\nrounds = 2\nmodel = { kind = \"linear\" }\nlocal = { lr = 0.05 }\n\
         data = { name = \"digits\", partition = { kind = \"iid\" } }\n";
@@ -37,7 +37,7 @@ fn with_provider(fleet: &Fleet) -> Provider {
     command.arg("provider").arg(out.join("model.safetensors")).arg("--run").arg(&run);
     command.args(["--listen", "127.0.0.1:0", "--grpc", "127.0.0.1:0", "--address-file"]).arg(&address);
     let provider = Provider(spawn(command, &fleet.path("provider.log")));
-    let addresses = until("the provider's addresses", || {
+    let addresses = wait_until("the provider's addresses", || {
         fs::read_to_string(&address).ok().filter(|addresses| !addresses.is_empty())
     });
     let (http, grpc) = addresses.split_once('\n').unwrap();
@@ -55,7 +55,7 @@ fn with_provider(fleet: &Fleet) -> Provider {
     provider
 }
 
-fn submit(fleet: &Fleet, rounds: u64) -> String {
+fn submit(fleet: &ProcessFleet, rounds: u64) -> String {
     let text = format!(
         "name = \"prompt\"\nrounds = {rounds}\n\
          model = {{ kind = \"black-box\", provider = \"ward\", classes = 10, prompt = {{ kind = \"grid\", size = 4 }} }}\n\
@@ -66,14 +66,14 @@ fn submit(fleet: &Fleet, rounds: u64) -> String {
     );
     let file = fleet.path("run.toml");
     fs::write(&file, text).unwrap();
-    let made = fleet.ask(&["run", "submit", file.to_str().unwrap()]).unwrap();
+    let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
     made[0]["id"].as_str().unwrap().to_owned()
 }
 
 /// Evaluates a run's prompt through the provider, and directly on the saved model behind it.
-fn judge(fleet: &Fleet, run: &str) {
+fn evaluate_prompt(fleet: &ProcessFleet, run: &str) {
     let prompt = fleet.path("prompt.safetensors");
-    fleet.ask(&["run", "export", run, "--to", prompt.to_str().unwrap()]).unwrap();
+    fleet.run_json(&["run", "export", run, "--to", prompt.to_str().unwrap()]).unwrap();
     let worker = fs::read_to_string(fleet.path(&format!("{}.toml", worker_name(1)))).unwrap();
     let (_, provider) = worker.split_once("[provider.ward]").unwrap();
     let (config, state) = (fleet.path("judge.toml"), fleet.path("judge"));
@@ -103,15 +103,20 @@ fn judge(fleet: &Fleet, run: &str) {
 
 #[test]
 fn a_prompt_is_tuned_within_the_budget_though_a_worker_is_killed() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     let _provider = with_provider(&fleet);
     fleet.start();
     let run = submit(&fleet, ROUNDS);
-    until("a round", || (!fleet.metrics(&run).is_empty()).then_some(()));
+    wait_until("a round", || (!fleet.metrics(&run).is_empty()).then_some(()));
     fleet.kill_worker(0);
     fleet.start_worker(0);
     let events = fleet.events(&run);
-    assert_eq!(fleet.ask(&["run", "show", &run]).unwrap()[0]["state"], "finished", "{:?}", events.last());
+    assert_eq!(
+        fleet.run_json(&["run", "show", &run]).unwrap()[0]["state"],
+        "finished",
+        "{:?}",
+        events.last()
+    );
     let metrics = fleet.metrics(&run);
     assert_eq!(metrics.len() as u64, ROUNDS);
     assert!(metrics.last().unwrap()["federated_accuracy"].as_f64().unwrap() > 0.5);
@@ -122,11 +127,11 @@ fn a_prompt_is_tuned_within_the_budget_though_a_worker_is_killed() {
         assert!((ROUNDS * 100..=BUDGET).contains(&used), "{used}");
     }
 
-    judge(&fleet, &run);
+    evaluate_prompt(&fleet, &run);
 
     // Each worker would need 100,000 queries plus two mini-batches, and declines before making any.
     let run = submit(&fleet, 1_000);
-    until("a worker that declines", || {
+    wait_until("a worker that declines", || {
         fleet.log("worker-2").contains("100,010 more are needed").then_some(())
     });
     assert!(fleet.metrics(&run).is_empty());

@@ -1,24 +1,24 @@
 //! Tests the exit codes and advice that accompany fatal errors.
 
-use crate::fleet::{Fleet, spawn, until};
+use crate::fleet::{ProcessFleet, spawn, wait_until};
 use std::process::Command;
 
 #[test]
 fn a_worker_whose_token_is_refused_says_that_it_has_no_permission() {
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();
-    let token = fleet.ask(&["token", "create", "--name", "somebody-else"]).unwrap()[0]["token"].clone();
+    let token = fleet.run_json(&["token", "create", "--name", "somebody-else"]).unwrap()[0]["token"].clone();
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     command.arg("worker").arg("--config").arg(fleet.path("worker-1.toml"));
     command.env("STARLING__TOKEN", token.as_str().unwrap());
     let mut worker = spawn(command, &fleet.path("worker-1.log"));
-    let ended = until("the worker's end", || worker.try_wait().unwrap());
+    let ended = wait_until("the worker's end", || worker.try_wait().unwrap());
     assert_eq!(ended.code(), Some(77), "{}", fleet.log("worker-1"));
 }
 
 #[test]
 fn a_port_with_tls_is_no_place_to_ask_for_health() {
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();
     let url = fleet.url();
     let address = url.strip_prefix("https://").unwrap();

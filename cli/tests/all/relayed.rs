@@ -1,7 +1,7 @@
 //! Tests the documented relay setup with real processes: a region with its own certificate authority, behind
 //! a relay that is killed.
 
-use crate::fleet::{Fleet, WORKERS, spawn, until};
+use crate::fleet::{ProcessFleet, WORKERS, spawn, wait_until};
 use serde_json::Value;
 use std::{
     fs,
@@ -13,9 +13,9 @@ use std::{
 const ROUNDS: u64 = 8;
 
 /// A child process that is killed on drop.
-struct Kept(Child);
+struct ChildGuard(Child);
 
-impl Drop for Kept {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -30,16 +30,16 @@ fn starling(args: &[&str], folder: &Path) -> Output {
 }
 
 /// Starts `starling KIND` with the configuration `NAME.toml`, and a token for its first start.
-fn start(fleet: &Fleet, kind: &str, name: &str, token: Option<&str>) -> Kept {
+fn start(fleet: &ProcessFleet, kind: &str, name: &str, token: Option<&str>) -> ChildGuard {
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     command.arg(kind).arg("--config").arg(fleet.path(&format!("{name}.toml")));
     command.envs(token.map(|token| ("STARLING__TOKEN", token)));
-    Kept(spawn(command, &fleet.path(&format!("{name}.log"))))
+    ChildGuard(spawn(command, &fleet.path(&format!("{name}.log"))))
 }
 
 #[test]
 fn a_region_trains_behind_a_relay_that_is_killed() {
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();
     fleet.start_worker(0);
     let root = fleet.folder.path().to_owned();
@@ -53,9 +53,9 @@ fn a_region_trains_behind_a_relay_that_is_killed() {
         root.join("region/authority.pem").display(),
     );
     fs::write(root.join("north.toml"), text).unwrap();
-    let made = fleet.ask(&["token", "create", "--role", "relay", "--name", "north"]).unwrap();
+    let made = fleet.run_json(&["token", "create", "--role", "relay", "--name", "north"]).unwrap();
     let mut relay = start(&fleet, "relay", "north", made[0]["token"].as_str());
-    until("the relay", || TcpStream::connect(("127.0.0.1", port)).ok());
+    wait_until("the relay", || TcpStream::connect(("127.0.0.1", port)).ok());
 
     let url = format!("https://127.0.0.1:{port}");
     let mut workers = Vec::new();
@@ -71,19 +71,19 @@ fn a_region_trains_behind_a_relay_that_is_killed() {
     }
 
     let run = fleet.submit(ROUNDS, 500);
-    let mut watch = Kept(fleet.watch(&run));
+    let mut watch = ChildGuard(fleet.watch(&run));
     for round in [1, 3] {
-        until("a committed round", || (fleet.metrics(&run).len() > round).then_some(()));
+        wait_until("a committed round", || (fleet.metrics(&run).len() > round).then_some(()));
         relay.0.kill().unwrap();
         relay.0.wait().unwrap();
         relay = start(&fleet, "relay", "north", None);
     }
-    let ended = until("the end of the run", || watch.0.try_wait().unwrap());
+    let ended = wait_until("the end of the run", || watch.0.try_wait().unwrap());
     assert!(ended.success(), "{}", fleet.log("north"));
     let lines = fleet.metrics(&run);
     assert_eq!(lines.len() as u64, ROUNDS);
     assert!(lines.iter().all(|line| line["participants"] == WORKERS), "{lines:?}");
-    let known = fleet.ask(&["worker", "list"]).unwrap();
+    let known = fleet.run_json(&["worker", "list"]).unwrap();
     assert!(known.iter().any(|worker| worker["name"] == "north.1"), "{known:?}");
     let mut steering = Command::new(env!("CARGO_BIN_EXE_starling"));
     steering.args(["run", "list", "--coordinator", &url, "--identity", "region/operator.pem"]);
@@ -94,7 +94,7 @@ fn a_region_trains_behind_a_relay_that_is_killed() {
 
 #[test]
 fn a_relay_whose_token_is_refused_ends_as_a_worker_does() {
-    let mut fleet = Fleet::new(true);
+    let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();
     let text = format!(
         "name = \"south\"\ncoordinator = \"{}\"\nlisten = \"127.0.0.1:0\"\n\
@@ -103,8 +103,8 @@ fn a_relay_whose_token_is_refused_ends_as_a_worker_does() {
         fleet.path("south").display(),
     );
     fs::write(fleet.path("south.toml"), text).unwrap();
-    let made = fleet.ask(&["token", "create", "--role", "relay", "--name", "north"]).unwrap();
+    let made = fleet.run_json(&["token", "create", "--role", "relay", "--name", "north"]).unwrap();
     let mut relay = start(&fleet, "relay", "south", made[0]["token"].as_str());
-    let ended = until("the end of the relay", || relay.0.try_wait().unwrap());
+    let ended = wait_until("the end of the relay", || relay.0.try_wait().unwrap());
     assert_eq!(ended.code(), Some(77), "{}", fleet.log("south"));
 }

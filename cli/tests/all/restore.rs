@@ -1,7 +1,7 @@
 //! Tests restoring the coordinator's folder from an old backup. Workers must reveal the missing rounds, and
 //! those releases must stay charged to the privacy budget.
 
-use crate::fleet::{Fleet, WORKERS, terminate, until};
+use crate::fleet::{ProcessFleet, WORKERS, terminate, wait_until};
 use std::{fs, process::Command};
 
 /// A private run that three clients take part in.
@@ -23,28 +23,28 @@ sampling = { kind = \"poisson\", rate = 0.999 }
 stop = \"schedule\"
 ";
 
-fn submit(fleet: &Fleet, name: &str) -> Result<String, String> {
+fn submit(fleet: &ProcessFleet, name: &str) -> Result<String, String> {
     let file = fleet.path("private.toml");
     fs::write(&file, format!("name = \"{name}\"\n{PRIVATE}")).unwrap();
-    let made = fleet.ask(&["run", "submit", file.to_str().unwrap()])?;
+    let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()])?;
     Ok(made[0]["id"].as_str().unwrap().to_owned())
 }
 
 /// Returns the total ε in the ledger.
-fn spent(fleet: &Fleet) -> Option<f64> {
-    fleet.ask(&["privacy", "ledger", "show", "digits"]).ok()?.first()?["epsilon"].as_f64()
+fn spent(fleet: &ProcessFleet) -> Option<f64> {
+    fleet.run_json(&["privacy", "ledger", "show", "digits"]).ok()?.first()?["epsilon"].as_f64()
 }
 
-fn copy(fleet: &Fleet, from: &str, to: &str) {
+fn copy(fleet: &ProcessFleet, from: &str, to: &str) {
     let copied = Command::new("cp").arg("-a").arg(fleet.path(from)).arg(fleet.path(to)).status().unwrap();
     assert!(copied.success());
 }
 
 #[test]
 fn an_old_copy_of_the_folder_gives_no_privacy_back() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start();
-    until("all workers", || (0..WORKERS).all(|index| fleet.is_connected(index)).then_some(()));
+    wait_until("all workers", || (0..WORKERS).all(|index| fleet.is_connected(index)).then_some(()));
     assert!(terminate(fleet.coordinator.take().unwrap()).success());
     copy(&fleet, "coordinator", "yesterday");
     fleet.start_coordinator();
@@ -56,7 +56,7 @@ fn an_old_copy_of_the_folder_gives_no_privacy_back() {
     copy(&fleet, "yesterday", "coordinator");
     fleet.start_coordinator();
     let is_whole = |spent: &f64| (spent - before).abs() < 1e-6 * before;
-    until("the ledger from the workers' word", || spent(&fleet).filter(is_whole));
+    wait_until("the ledger from the workers' word", || spent(&fleet).filter(is_whole));
     let log = fleet.log("coordinator");
     assert!(log.contains("an older copy") && log.contains("`lost-1`"), "{log}");
     let refused = submit(&fleet, "again").unwrap_err();

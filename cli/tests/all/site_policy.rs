@@ -1,7 +1,7 @@
 //! Tests site policies with real processes and the sample tables, including the output of `worker history`
 //! and the information that a refusal reveals.
 
-use crate::fleet::{Fleet, WORKERS, until, worker_name};
+use crate::fleet::{ProcessFleet, WORKERS, wait_until, worker_name};
 use serde_json::Value;
 use std::{fs, path::Path, process::Command};
 
@@ -10,8 +10,8 @@ fn sample(name: &str) -> String {
 }
 
 /// A fleet whose workers hold the sample tables. `keys` are top-level keys of the first worker.
-fn wards(keys: &str) -> Fleet {
-    let mut fleet = Fleet::new(false);
+fn wards(keys: &str) -> ProcessFleet {
+    let mut fleet = ProcessFleet::new(false);
     for index in 0..WORKERS {
         let name = worker_name(index);
         let text = format!(
@@ -28,14 +28,14 @@ fn wards(keys: &str) -> Fleet {
     fleet
 }
 
-fn submit(fleet: &Fleet, text: &str) -> String {
+fn submit(fleet: &ProcessFleet, text: &str) -> String {
     let file = fleet.path("run.toml");
     fs::write(&file, text).unwrap();
-    fleet.ask(&["run", "submit", file.to_str().unwrap()]).unwrap()[0]["id"].as_str().unwrap().to_owned()
+    fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap()[0]["id"].as_str().unwrap().to_owned()
 }
 
 /// Exit code and output of `worker history` for the first worker.
-fn history(fleet: &Fleet, flags: &[&str]) -> (i32, String) {
+fn history(fleet: &ProcessFleet, flags: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     let output = command
         .args(["worker", "history", "--config"])
@@ -46,7 +46,7 @@ fn history(fleet: &Fleet, flags: &[&str]) -> (i32, String) {
     (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
 }
 
-fn history_lines(fleet: &Fleet) -> Vec<Value> {
+fn history_lines(fleet: &ProcessFleet) -> Vec<Value> {
     history(fleet, &["--json"]).1.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -89,7 +89,7 @@ fn the_cause_of_a_failure_stays_in_the_log_of_a_guarded_site() {
          label = { name = 'diagnosis', kind = 'category', values = ['one', 'other'] }\n",
     );
     let mut watching = fleet.watch(&run);
-    until("the end of the run", || watching.try_wait().unwrap());
+    wait_until("the end of the run", || watching.try_wait().unwrap());
     let events = fleet.watched();
     let detail = |worker: &str| {
         let decline = events.iter().find(|event| event["worker"] == worker && event["detail"].is_string());
@@ -106,7 +106,7 @@ fn the_cause_of_a_failure_stays_in_the_log_of_a_guarded_site() {
 
 #[test]
 fn a_private_run_with_a_measured_schema_is_warned_at_submission() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start_coordinator();
     let starling = || Command::new(env!("CARGO_BIN_EXE_starling"));
     let measured = starling().args(["schema", &sample("ward-1.csv")]).output().unwrap().stdout;

@@ -1,6 +1,6 @@
 //! Tests the coordinator's storage with a disk that fails and recovers, and with corrupt or foreign files.
 
-use crate::fleet::{Fleet, WORKERS, spawn, terminate, undisturbed, until};
+use crate::fleet::{ProcessFleet, WORKERS, spawn, terminate, undisturbed, wait_until};
 use std::{
     fs,
     path::Path,
@@ -15,7 +15,7 @@ const ROUNDS: u64 = 6;
 const STEPS: u64 = 1_000;
 
 /// Returns a coordinator command that ignores SIGXFSZ, so that exceeding a file size limit does not kill it.
-fn limited(fleet: &Fleet, before: &str) -> Command {
+fn limited(fleet: &ProcessFleet, before: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("trap '' XFSZ; {before} exec \"$0\" coordinator --config \"$1\"")]);
     command.arg(env!("CARGO_BIN_EXE_starling")).arg(fleet.path("coordinator.toml"));
@@ -38,16 +38,16 @@ fn health(url: &str) -> Option<ServingStatus> {
     })
 }
 
-fn await_health(fleet: &Fleet, status: ServingStatus) -> f64 {
+fn await_health(fleet: &ProcessFleet, status: ServingStatus) -> f64 {
     let start = Instant::now();
-    until(&format!("health {status:?}"), || (health(&fleet.url()) == Some(status)).then_some(()));
+    wait_until(&format!("health {status:?}"), || (health(&fleet.url()) == Some(status)).then_some(()));
     start.elapsed().as_secs_f64()
 }
 
 #[test]
 fn a_disk_that_fails_and_is_mended_loses_nothing() {
     let want = undisturbed(false, ROUNDS, STEPS);
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     let command = limited(&fleet, "");
     fleet.start_coordinator_as(command);
     (0..WORKERS).for_each(|index| fleet.start_worker(index));
@@ -56,7 +56,7 @@ fn a_disk_that_fails_and_is_mended_loses_nothing() {
     let id = fleet.coordinator.as_ref().unwrap().id();
     for time in 1..=2 {
         let committed = || fleet.watched().iter().filter(|event| event["event"] == "round_committed").count();
-        until("a round", || (committed() >= time).then_some(()));
+        wait_until("a round", || (committed() >= time).then_some(()));
         // No byte can be written to any file.
         limit_files(id, "0");
         let noticed = await_health(&fleet, ServingStatus::NotServing);
@@ -66,7 +66,7 @@ fn a_disk_that_fails_and_is_mended_loses_nothing() {
         let mended = await_health(&fleet, ServingStatus::Serving);
         println!("a failing disk was noticed after {noticed:.1} s, a mended one after {mended:.1} s");
     }
-    let ended = until("the end of the run", || watch.try_wait().unwrap());
+    let ended = wait_until("the end of the run", || watch.try_wait().unwrap());
     assert!(ended.success(), "{}", fleet.log("watch"));
     let log = fleet.log("coordinator");
     assert!(log.contains("the store failed") && log.contains("File too large"), "{log}");
@@ -114,7 +114,7 @@ int fdatasync(int file) {
 "#;
 
 /// Returns a coordinator command that preloads that library, and the path of the trigger file.
-fn forgetful(fleet: &Fleet) -> (Command, std::path::PathBuf) {
+fn forgetful(fleet: &ProcessFleet) -> (Command, std::path::PathBuf) {
     let (source, library) = (fleet.path("sync.c"), fleet.path("sync.so"));
     fs::write(&source, FAILING_SYNC).unwrap();
     let built =
@@ -131,7 +131,7 @@ fn forgetful(fleet: &Fleet) -> (Command, std::path::PathBuf) {
 fn after_a_failed_sync_everything_is_written_again() {
     use std::os::unix::fs::MetadataExt;
     let want = undisturbed(false, ROUNDS, STEPS);
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     let (command, fail) = forgetful(&fleet);
     fleet.start_coordinator_as(command);
     (0..WORKERS).for_each(|index| fleet.start_worker(index));
@@ -149,7 +149,7 @@ fn after_a_failed_sync_everything_is_written_again() {
     let large = "name = \"large\"\nrounds = 1\nmodel = { kind = \"flat\", parameters = 20000000 }\n[data]\nname = \"none\"\n";
     fs::write(fleet.path("large.toml"), large).unwrap();
     let file = fleet.path("large.toml");
-    let submit = || fleet.ask(&["run", "submit", file.to_str().unwrap()]);
+    let submit = || fleet.run_json(&["run", "submit", file.to_str().unwrap()]);
     fs::write(&fail, "partial").unwrap();
     let refused = submit().unwrap_err();
     assert!(refused.contains("cannot be written") && !fail.exists(), "{refused}");
@@ -157,7 +157,7 @@ fn after_a_failed_sync_everything_is_written_again() {
 }
 
 /// Starts a coordinator that must exit with an error, and returns its log.
-fn refused(fleet: &Fleet, before: &str) -> String {
+fn refused(fleet: &ProcessFleet, before: &str) -> String {
     let log = fleet.path("refused.log");
     let _ = fs::remove_file(&log);
     let mut child = spawn(limited(fleet, before), &log);
@@ -190,7 +190,7 @@ fn damage(file: &Path, from: usize, every: usize) {
 
 #[test]
 fn what_cannot_be_used_is_refused_with_the_reason() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start_coordinator();
     fleet.submit(3, 1);
     assert_eq!(terminate(fleet.coordinator.take().unwrap()).code(), Some(0));
@@ -229,30 +229,30 @@ fn what_cannot_be_used_is_refused_with_the_reason() {
 
 #[test]
 fn a_damaged_model_stops_its_run_and_nothing_else() {
-    let mut fleet = Fleet::new(false);
+    let mut fleet = ProcessFleet::new(false);
     fleet.start_coordinator();
     let hurt = fleet.submit(3, 1);
-    let digest = fleet.ask(&["run", "show", &hurt]).unwrap()[0]["model_digest"].clone();
+    let digest = fleet.run_json(&["run", "show", &hurt]).unwrap()[0]["model_digest"].clone();
     assert_eq!(terminate(fleet.coordinator.take().unwrap()).code(), Some(0));
     let vector = fleet.path("coordinator").join("vectors").join(digest.as_str().unwrap());
     let values = fs::read(&vector).unwrap();
-    let state = |fleet: &Fleet, run: &str| {
-        let shown = fleet.ask(&["run", "show", run]).unwrap().remove(0);
+    let state = |fleet: &ProcessFleet, run: &str| {
+        let shown = fleet.run_json(&["run", "show", run]).unwrap().remove(0);
         [&shown["state"], &shown["reason"]].map(|text| text.as_str().unwrap_or_default().to_owned())
     };
     damage(&vector, 17, 1_000_000_000);
     fleet.start_coordinator();
     let [failed, reason] = state(&fleet, &hurt);
     assert!(failed == "failed" && reason.contains("is damaged"), "{failed}: {reason}");
-    let refused = fleet.ask(&["run", "resume", &hurt]).unwrap_err();
+    let refused = fleet.run_json(&["run", "resume", &hurt]).unwrap_err();
     assert!(refused.contains("is damaged"), "{refused}");
     fs::write(&vector, values).unwrap();
-    fleet.ask(&["run", "resume", &hurt]).unwrap();
+    fleet.run_json(&["run", "resume", &hurt]).unwrap();
     assert_ne!(state(&fleet, &hurt)[0], "failed");
 }
 
 /// Checks a read-only store. Permissions have no effect if the test runs as root.
-fn read_only(fleet: &Fleet, dir: &Path) {
+fn read_only(fleet: &ProcessFleet, dir: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let set = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     let database = dir.join("starling.redb");

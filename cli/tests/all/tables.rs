@@ -1,7 +1,7 @@
 //! Tests schema negotiation between three sites whose tables were exported by different tools. They train one
 //! model, which then scores a fourth file. Also tests three sites whose texts use different alphabets.
 
-use crate::fleet::{Fleet, until};
+use crate::fleet::{ProcessFleet, wait_until};
 use std::{fs, path::Path, process::Command};
 
 /// Generates rows with an identifier, two numbers, an uninformative category and a diagnosis that the first
@@ -47,14 +47,14 @@ fn starling(folder: &Path, arguments: &[&str]) -> Result<String, String> {
 }
 
 /// Writes a table for each site and configures its worker to use it.
-fn with_tables(tables: [String; 3]) -> Fleet {
+fn with_tables(tables: [String; 3]) -> ProcessFleet {
     with_files("csv", "kind = \"table\"", tables)
 }
 
 /// Writes a file with this extension for each site, and configures its worker with the dataset settings in
 /// `keys`.
-fn with_files(ending: &str, keys: &str, files: [String; 3]) -> Fleet {
-    let fleet = Fleet::new(false);
+fn with_files(ending: &str, keys: &str, files: [String; 3]) -> ProcessFleet {
+    let fleet = ProcessFleet::new(false);
     for (name, file) in ["worker-1", "worker-2", "worker-3"].into_iter().zip(files) {
         let (config, path) = (fleet.path(&format!("{name}.toml")), fleet.path(&format!("{name}.{ending}")));
         fs::write(&path, file).unwrap();
@@ -92,11 +92,11 @@ fn sites_with_different_programs_train_one_model_that_scores_new_rows() {
 
     fs::write(folder.join("run.toml"), run_file(&schema)).unwrap();
     fleet.start();
-    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    let made = fleet.run_json(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
     let run = made[0]["id"].as_str().unwrap().to_owned();
     fleet.events(&run);
     let model = folder.join("model.safetensors");
-    fleet.ask(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
+    fleet.run_json(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
 
     let mut new = patients(500, 30);
     new[0][0] = "=1+1".to_owned();
@@ -126,16 +126,16 @@ fn a_number_is_predicted_in_its_own_unit() {
     let folder = fleet.folder.path().to_owned();
     fs::write(folder.join("run.toml"), run_file("")).unwrap();
     fleet.start();
-    until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
-    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    wait_until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    let made = fleet.run_json(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
     let run = made[0]["id"].as_str().unwrap().to_owned();
     fleet.events(&run);
-    let shown = fleet.ask(&["run", "show", &run]).unwrap();
+    let shown = fleet.run_json(&["run", "show", &run]).unwrap();
     let last = shown[0]["metrics"].as_array().unwrap().last().unwrap().clone();
     assert!(last["eval_metrics"]["r2"].as_f64().unwrap() > 0.99, "{last}");
     assert_eq!(last["federated_accuracy"], serde_json::Value::Null, "a number has none");
     let model = folder.join("model.safetensors");
-    fleet.ask(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
+    fleet.run_json(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
 
     let new = stays(500, 30);
     fs::write(folder.join("new.csv"), german(&new)).unwrap();
@@ -159,10 +159,10 @@ fn sites_are_asked_for_the_schema_that_a_run_lacks() {
     let folder = fleet.folder.path().to_owned();
     let written = starling(&folder, &["schema", "worker-1.csv", "worker-2.csv", "worker-3.csv"]).unwrap();
     fleet.start();
-    until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    wait_until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
     let train = |schema: &str| {
         fs::write(folder.join("run.toml"), run_file(schema)).unwrap();
-        let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+        let made = fleet.run_json(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
         let events = fleet.events(made[0]["id"].as_str().unwrap());
         let agreed = events.iter().find(|event| event["event"] == "schema_agreed").cloned();
         (events.last().unwrap()["model_digest"].clone(), agreed)
@@ -195,8 +195,8 @@ fn sites_whose_texts_have_different_letters_train_one_model() {
     let run = run_file("").replace("\"linear\"", lstm).replace("rounds = 6", "rounds = 2");
     fs::write(folder.join("run.toml"), run).unwrap();
     fleet.start();
-    until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
-    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    wait_until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    let made = fleet.run_json(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
     let run = made[0]["id"].as_str().unwrap().to_owned();
     let events = fleet.events(&run);
     let agreed = events.iter().find(|event| event["event"] == "schema_agreed").unwrap();
@@ -204,7 +204,7 @@ fn sites_whose_texts_have_different_letters_train_one_model() {
     assert_eq!(agreed["inputs"], alphabet.chars().count() + 1);
 
     let model = folder.join("model.safetensors");
-    fleet.ask(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
+    fleet.run_json(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
     let with = ["--model", "model.safetensors", "--run", "run.toml", "--data", "worker-2.txt", "--json"];
     let judged = starling(&folder, &[&["evaluate"], &with[..]].concat()).unwrap();
     let judged: serde_json::Value = serde_json::from_str(&judged).unwrap();
@@ -223,7 +223,7 @@ fn a_cell_that_cannot_be_read_is_shown_to_its_owner_only() {
     let run = run_file(&schema).replace("min_updates = 3", "min_updates = 2");
     fs::write(folder.join("run.toml"), run).unwrap();
     fleet.start();
-    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    let made = fleet.run_json(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
     let told = serde_json::Value::from(fleet.events(made[0]["id"].as_str().unwrap())).to_string();
     assert!(told.contains("line 11, column crp: not a number"), "{told}");
     assert!(!told.contains("Zenzi") && !fleet.log("coordinator").contains("Zenzi"));
@@ -247,10 +247,10 @@ fn the_private_sample_runs_at_sites_with_a_budget() {
     let text = sample("run-ward-private.toml");
     fs::write(&file, text.split("[data.schema]").next().unwrap()).unwrap();
     fleet.start();
-    let refusal = fleet.ask(&["run", "submit", file.to_str().unwrap()]).unwrap_err();
+    let refusal = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap_err();
     assert!(refusal.contains("`starling schema TABLE --template >> run.toml`"), "{refusal}");
     fs::write(&file, text).unwrap();
-    let made = fleet.ask(&["run", "submit", file.to_str().unwrap()]).unwrap();
+    let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
     let run = made[0]["id"].as_str().unwrap();
     fleet.events(run);
     let metrics = fleet.metrics(run);

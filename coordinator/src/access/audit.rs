@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The kinds of action that the audit log records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Action {
+pub enum AuditAction {
     /// The coordinator started.
     Started,
     /// The coordinator shut down cleanly.
@@ -51,7 +51,7 @@ pub enum Action {
 
 /// One entry of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct AuditRecord {
     /// Milliseconds since 1970.
     pub time_ms: u64,
     /// The caller, such as `operator anna`. `-` is the coordinator itself, and `?` is a caller without a
@@ -60,7 +60,7 @@ pub struct Entry {
     /// Address that the caller connected from; empty for the coordinator itself.
     pub address: String,
     /// The recorded action.
-    pub action: Action,
+    pub action: AuditAction,
     /// The certificate subject, run or file that the action concerns.
     pub subject: String,
     /// `ok`, or the reason for the failure.
@@ -71,22 +71,22 @@ pub struct Entry {
 
 /// An audit entry that has not been timestamped and appended yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Note {
-    /// Caller, named as in [`Entry::who`].
+pub struct AuditNote {
+    /// Caller, named as in [`AuditRecord::who`].
     pub who: String,
     /// Address that the caller connected from; empty for the coordinator itself.
     pub address: String,
     /// The recorded action.
-    pub action: Action,
+    pub action: AuditAction,
     /// The certificate subject, run or file that the action concerns.
     pub subject: String,
     /// `ok`, or the reason for the failure.
     pub outcome: String,
 }
 
-impl Note {
+impl AuditNote {
     /// Creates a note for an action that the coordinator took itself.
-    pub fn own(action: Action, subject: impl Into<String>) -> Self {
+    pub fn by_coordinator(action: AuditAction, subject: impl Into<String>) -> Self {
         Self {
             who: "-".into(),
             address: String::new(),
@@ -103,13 +103,35 @@ impl Note {
     }
 
     /// Converts the note to the entry that follows the one with digest `previous`.
-    pub(crate) fn entry(self, time_ms: u64, previous: String) -> Entry {
+    pub(crate) fn entry(self, time_ms: u64, previous: String) -> AuditRecord {
         let Self { who, address, action, subject, outcome } = self;
-        Entry { time_ms, who, address, action, subject, outcome, previous }
+        AuditRecord { time_ms, who, address, action, subject, outcome, previous }
     }
 }
 
 /// Returns the digest of an entry, which the next entry contains.
 pub fn digest(body: &str) -> String {
     blake3::hash(body.as_bytes()).to_string()
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `AuditAction`")]
+pub use self::AuditAction as Action;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AuditRecord`")]
+pub type Entry = AuditRecord;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AuditNote`")]
+pub type Note = AuditNote;
+
+impl AuditNote {
+    #[doc(hidden)]
+    #[deprecated(note = "use `by_coordinator`")]
+    pub fn own(action: AuditAction, subject: impl Into<String>) -> Self {
+        Self::by_coordinator(action, subject)
+    }
 }

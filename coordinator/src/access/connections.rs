@@ -1,6 +1,6 @@
 //! Tracks open connections by identity, to enforce limits and to close them at once on revocation.
 
-use crate::store::Holder;
+use crate::store::CertificateSubject;
 use identity::Identity;
 use proto::limits;
 use std::{
@@ -10,55 +10,55 @@ use std::{
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Default)]
-struct Open {
+struct OpenConnections {
     next: u64,
     total: usize,
     anonymous: usize,
-    named: BTreeMap<Holder, BTreeMap<u64, CancellationToken>>,
+    named: BTreeMap<CertificateSubject, BTreeMap<u64, CancellationToken>>,
 }
 
 /// All open connections of one coordinator.
 #[derive(Debug)]
-pub(crate) struct Connections {
-    open: Arc<Mutex<Open>>,
+pub(crate) struct ConnectionRegistry {
+    open: Arc<Mutex<OpenConnections>>,
     max: usize,
 }
 
 /// One connection's slot within the limits, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot {
-    open: Arc<Mutex<Open>>,
-    taken: Taken,
+    open: Arc<Mutex<OpenConnections>>,
+    taken: SlotKind,
 }
 
 #[derive(Debug)]
-enum Taken {
+enum SlotKind {
     Total,
     Anonymous,
-    Named(Holder, u64),
+    Named(CertificateSubject, u64),
 }
 
-fn lock(open: &Mutex<Open>) -> MutexGuard<'_, Open> {
+fn lock(open: &Mutex<OpenConnections>) -> MutexGuard<'_, OpenConnections> {
     open.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Connections {
+impl ConnectionRegistry {
     pub(crate) fn new(max: usize) -> Self {
         Self { open: Arc::default(), max }
     }
 
     /// Reserves a slot for a new, unidentified connection. The error names the limit that was reached.
-    pub(crate) fn enter(&self) -> Result<ConnectionSlot, String> {
+    pub(crate) fn reserve_slot(&self) -> Result<ConnectionSlot, String> {
         let mut open = lock(&self.open);
         if open.total >= self.max {
             return Err(format!("{} connections are open, `connections_max`", open.total));
         }
         open.total += 1;
-        Ok(ConnectionSlot { open: Arc::clone(&self.open), taken: Taken::Total })
+        Ok(ConnectionSlot { open: Arc::clone(&self.open), taken: SlotKind::Total })
     }
 
     /// Closes all connections of a subject, and returns their number.
-    pub(crate) fn cut(&self, holder: &Holder) -> usize {
+    pub(crate) fn close_all(&self, holder: &CertificateSubject) -> usize {
         let open = lock(&self.open);
         let Some(connections) = open.named.get(holder) else { return 0 };
         connections.values().for_each(CancellationToken::cancel);
@@ -66,7 +66,7 @@ impl Connections {
     }
 
     /// Returns the number of a subject's open connections.
-    pub(crate) fn of(&self, holder: &Holder) -> usize {
+    pub(crate) fn count_for(&self, holder: &CertificateSubject) -> usize {
         lock(&self.open).named.get(holder).map_or(0, BTreeMap::len)
     }
 }
@@ -74,7 +74,7 @@ impl Connections {
 impl ConnectionSlot {
     /// Assigns the connection to an identity, or marks it as anonymous. The error names the limit that was
     /// reached.
-    pub(crate) fn name(
+    pub(crate) fn identify(
         &mut self,
         identity: Option<&Identity>,
         cancel: &CancellationToken,
@@ -86,10 +86,10 @@ impl ConnectionSlot {
                 return Err(format!("{most} connections without a certificate are open"));
             }
             open.anonymous += 1;
-            self.taken = Taken::Anonymous;
+            self.taken = SlotKind::Anonymous;
             return Ok(());
         };
-        let holder = Holder { role: identity.role, name: identity.name.clone() };
+        let holder = CertificateSubject { role: identity.role, name: identity.name.clone() };
         let number = open.next;
         let own = open.named.entry(holder.clone()).or_default();
         if own.len() >= limits::CONNECTIONS_PER_IDENTITY {
@@ -98,7 +98,7 @@ impl ConnectionSlot {
         }
         own.insert(number, cancel.clone());
         open.next += 1;
-        self.taken = Taken::Named(holder, number);
+        self.taken = SlotKind::Named(holder, number);
         Ok(())
     }
 }
@@ -108,9 +108,9 @@ impl Drop for ConnectionSlot {
         let mut open = lock(&self.open);
         open.total -= 1;
         match &self.taken {
-            Taken::Total => {}
-            Taken::Anonymous => open.anonymous -= 1,
-            Taken::Named(holder, number) => {
+            SlotKind::Total => {}
+            SlotKind::Anonymous => open.anonymous -= 1,
+            SlotKind::Named(holder, number) => {
                 if let Some(own) = open.named.get_mut(holder) {
                     own.remove(number);
                     if own.is_empty() {
@@ -125,13 +125,13 @@ impl Drop for ConnectionSlot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use identity::{Role, Serial};
+    use identity::{Role, SerialNumberHex};
 
     fn worker(name: &str) -> Identity {
         Identity {
             role: Role::Worker,
             name: name.into(),
-            serial: Serial("1".into()),
+            serial: SerialNumberHex("1".into()),
             issued: 0,
             not_after: u64::MAX,
         }
@@ -139,34 +139,34 @@ mod tests {
 
     #[test]
     fn places_are_counted_and_given_back() {
-        let connections = Connections::new(2);
+        let connections = ConnectionRegistry::new(2);
         let cancel = CancellationToken::new();
-        let mut first = connections.enter().unwrap();
-        let second = connections.enter().unwrap();
-        assert!(connections.enter().unwrap_err().contains("connections_max"));
+        let mut first = connections.reserve_slot().unwrap();
+        let second = connections.reserve_slot().unwrap();
+        assert!(connections.reserve_slot().unwrap_err().contains("connections_max"));
         drop(second);
-        let mut third = connections.enter().unwrap();
-        first.name(Some(&worker("a")), &cancel).unwrap();
-        third.name(None, &cancel).unwrap();
-        let holder = |role| Holder { role, name: "a".to_owned() };
+        let mut third = connections.reserve_slot().unwrap();
+        first.identify(Some(&worker("a")), &cancel).unwrap();
+        third.identify(None, &cancel).unwrap();
+        let holder = |role| CertificateSubject { role, name: "a".to_owned() };
         let a = holder(Role::Worker);
-        assert_eq!((connections.of(&a), connections.cut(&holder(Role::Operator))), (1, 0));
+        assert_eq!((connections.count_for(&a), connections.close_all(&holder(Role::Operator))), (1, 0));
         assert!(!cancel.is_cancelled());
-        assert_eq!(connections.cut(&a), 1);
+        assert_eq!(connections.close_all(&a), 1);
         assert!(cancel.is_cancelled());
         drop((first, third));
-        assert_eq!(connections.of(&a), 0);
+        assert_eq!(connections.count_for(&a), 0);
         let open = lock(&connections.open);
         assert_eq!((open.total, open.anonymous), (0, 0));
     }
 
     #[test]
     fn nobody_takes_all_places() {
-        let connections = Connections::new(usize::MAX);
+        let connections = ConnectionRegistry::new(usize::MAX);
         let cancel = CancellationToken::new();
         let take = |identity: Option<&Identity>| {
-            let mut place = connections.enter().unwrap();
-            place.name(identity, &cancel).map(|()| place)
+            let mut place = connections.reserve_slot().unwrap();
+            place.identify(identity, &cancel).map(|()| place)
         };
         let one: Vec<ConnectionSlot> =
             (0..limits::CONNECTIONS_PER_IDENTITY).map(|_| take(Some(&worker("a"))).unwrap()).collect();

@@ -1,14 +1,14 @@
 //! Join tokens, enrolment, renewal and revocation. Each change is stored in one transaction with its audit
 //! entry.
 
-use super::{Access, Closed, audit::Action, lock, noted, who};
+use super::{AccessControl, TlsState, audit::AuditAction, audit_note, caller_name, lock};
 use crate::{
     Clock,
-    store::{AccessTables, Holder, HolderRecord, StoreError, TokenRecord},
-    transport::Peer,
+    store::{AccessTables, CertificateSubject, StoreError, SubjectRecord, TokenRecord},
+    transport::RemotePeer,
 };
-use identity::{Identity, Role, Token, Validity};
-use page::view::Certificate;
+use identity::{Identity, Role, Token, ValidityPeriod};
+use page::view::CertificateExpiry;
 use proto::{
     limits,
     names::WorkerName,
@@ -22,18 +22,18 @@ use tonic::Status;
 
 /// The allowed clock skew in seconds. A certificate dated further in the future was issued by a clock that
 /// ran ahead.
-const CLOCKS_DIFFER_S: u64 = 300;
+const MAX_CLOCK_SKEW_S: u64 = 300;
 
 /// A token bucket that limits enrolments to `per_minute`, with bursts of the same size.
 #[derive(Debug)]
-pub(super) struct Bucket {
+pub(super) struct EnrolmentLimiter {
     per_minute: u32,
     /// The remaining allowance, in sixtieths of an enrolment.
     tokens: u64,
     at: u64,
 }
 
-impl Bucket {
+impl EnrolmentLimiter {
     pub(super) fn full(per_minute: u32) -> Self {
         Self { per_minute, tokens: u64::from(per_minute) * 60, at: 0 }
     }
@@ -53,7 +53,7 @@ impl Bucket {
 }
 
 /// Converts a `Role` to its protobuf value.
-pub(crate) fn role_of(role: Role) -> v1::Role {
+pub(crate) fn role_to_proto(role: Role) -> v1::Role {
     match role {
         Role::Worker => v1::Role::Worker,
         Role::Operator => v1::Role::Operator,
@@ -86,11 +86,11 @@ fn refused(why: impl Into<String>) -> Status {
     ErrorCode::Unauthenticated.status(why)
 }
 
-impl Access {
+impl AccessControl {
     /// Creates a join token.
     pub(crate) fn create_token(
         &self,
-        peer: &Peer,
+        peer: &RemotePeer,
         request: &v1::CreateTokenRequest,
     ) -> Result<v1::JoinToken, Status> {
         let closed = self.closed()?;
@@ -119,13 +119,13 @@ impl Access {
             role,
             name,
             expires: now + request.valid_s,
-            creator: who(peer),
+            creator: caller_name(peer),
             used: None,
             uses,
             keys: BTreeMap::new(),
         };
         let subject = format!("{} for {role} {}", token.id(), record.name.as_deref().unwrap_or("(any name)"));
-        let note = noted(peer, Action::TokenCreated, subject);
+        let note = audit_note(peer, AuditAction::TokenCreated, subject);
         self.store.access().change::<_, Status>(|tables| {
             tables.drop_tokens(now)?;
             tables.put_token(&token.id(), &record)?;
@@ -135,7 +135,11 @@ impl Access {
     }
 
     /// Issues a certificate in exchange for a join token.
-    pub(crate) fn enrol(&self, peer: &Peer, request: &v1::EnrolRequest) -> Result<v1::Certificate, Status> {
+    pub(crate) fn enrol(
+        &self,
+        peer: &RemotePeer,
+        request: &v1::EnrolRequest,
+    ) -> Result<v1::Certificate, Status> {
         let done = self.try_enrol(peer, request);
         if done.is_err() {
             self.enrolments_refused.fetch_add(1, Ordering::Relaxed);
@@ -148,7 +152,7 @@ impl Access {
         self.enrolments_refused.load(Ordering::Relaxed)
     }
 
-    fn try_enrol(&self, peer: &Peer, request: &v1::EnrolRequest) -> Result<v1::Certificate, Status> {
+    fn try_enrol(&self, peer: &RemotePeer, request: &v1::EnrolRequest) -> Result<v1::Certificate, Status> {
         let closed = self.closed()?;
         if !lock(&closed.enrolments).take(self.clock.now() / 1_000) {
             let most = closed.settings.enrolments_per_minute;
@@ -158,16 +162,16 @@ impl Access {
         let id: String = request.token_id.chars().take(32).collect();
         let done = self.store.access().change(|tables| Self::enrol_in(tables, closed, peer, request));
         if let Err(status) = &done {
-            let note = noted(peer, Action::Enrolled, format!("with token {id}"));
-            self.note(note.with_outcome(status.message()));
+            let note = audit_note(peer, AuditAction::Enrolled, format!("with token {id}"));
+            self.audit(note.with_outcome(status.message()));
         }
         done
     }
 
     fn enrol_in(
         tables: &mut AccessTables<'_>,
-        closed: &Closed,
-        peer: &Peer,
+        closed: &TlsState,
+        peer: &RemotePeer,
         request: &v1::EnrolRequest,
     ) -> Result<v1::Certificate, Status> {
         let now = Clock::wall_s();
@@ -198,7 +202,7 @@ impl Access {
             let many = if token.uses > 1 { format!("{} machines", token.uses) } else { "one machine".into() };
             return Err(refused(format!("the token was used already; it lets {many} join, once")));
         }
-        let holder = Holder { role: token.role, name };
+        let holder = CertificateSubject { role: token.role, name };
         if token.name.as_ref() != Some(&holder.name) && closed.revoked_until(&holder).is_some() {
             let text =
                 format!("{} `{}` was revoked; it needs a token for that name", holder.role, holder.name);
@@ -218,21 +222,25 @@ impl Access {
         let certificate = closed.certify(tables, &holder, &request.request)?;
         tables.put_token(&request.token_id, &token.enrolled(key, holder.name.clone()))?;
         let subject = format!("{} {} with token {}", holder.role, holder.name, request.token_id);
-        tables.note(noted(peer, Action::Enrolled, subject), Clock::unix_ms())?;
+        tables.note(audit_note(peer, AuditAction::Enrolled, subject), Clock::unix_ms())?;
         Ok(certificate)
     }
 
     /// Issues a new certificate to a caller that the access layer has authenticated.
-    pub(crate) fn renew(&self, peer: &Peer, request: &v1::RenewRequest) -> Result<v1::Certificate, Status> {
+    pub(crate) fn renew(
+        &self,
+        peer: &RemotePeer,
+        request: &v1::RenewRequest,
+    ) -> Result<v1::Certificate, Status> {
         let closed = self.closed()?;
         let identity = peer.identity.as_ref().ok_or_else(|| refused("renewal requires a certificate"))?;
-        let holder = Holder { role: identity.role, name: identity.name.clone() };
+        let holder = CertificateSubject { role: identity.role, name: identity.name.clone() };
         if holder.role == Role::Coordinator {
             return Err(ErrorCode::Forbidden.status("a coordinator renews its own certificate"));
         }
         self.store.access().change(|tables| {
             let certificate = closed.certify(tables, &holder, &request.request)?;
-            tables.note(noted(peer, Action::Renewed, identity.to_string()), Clock::unix_ms())?;
+            tables.note(audit_note(peer, AuditAction::Renewed, identity.to_string()), Clock::unix_ms())?;
             Ok(certificate)
         })
     }
@@ -240,28 +248,28 @@ impl Access {
     /// Revokes all certificates of a subject and closes its connections.
     pub(crate) fn revoke(
         &self,
-        peer: &Peer,
+        peer: &RemotePeer,
         request: &v1::RevokeIdentityRequest,
     ) -> Result<v1::IdentitySummary, Status> {
         let closed = self.closed()?;
-        let holder = Holder { role: role_from(request.role())?, name: name_from(&request.name)? };
+        let holder = CertificateSubject { role: role_from(request.role())?, name: name_from(&request.name)? };
         let (until, voided_tokens) = self.store.access().change::<_, Status>(|tables| {
             // If the clock is behind, the current time may precede the last issue time.
             let issued = tables.holder(&holder)?.map_or(0, |record| record.issued);
             let until = Clock::wall_s().max(issued);
             let voided = tables.revoke(&holder, until)?;
-            let note = noted(peer, Action::Revoked, format!("{} {}", holder.role, holder.name));
+            let note = audit_note(peer, AuditAction::Revoked, format!("{} {}", holder.role, holder.name));
             tables.note(note, Clock::unix_ms())?;
             Ok((until, voided))
         })?;
         closed.revoked.write().unwrap_or_else(PoisonError::into_inner).insert(holder.clone(), until);
-        let cut = self.connections.cut(&holder);
+        let cut = self.connections.close_all(&holder);
         tracing::warn!(
             role = holder.role.label(),
             name = holder.name,
             cut,
             voided_tokens,
-            by = who(peer),
+            by = caller_name(peer),
             "revoked"
         );
         let record = self.store.access().holders()?.remove(&holder);
@@ -276,16 +284,16 @@ impl Access {
         let mut identities = Vec::new();
         for (holder, until) in &revoked {
             let record = holders.remove(holder);
-            identities.push(summary(holder, record.as_ref(), *until, self.connections.of(holder)));
+            identities.push(summary(holder, record.as_ref(), *until, self.connections.count_for(holder)));
         }
         for (holder, record) in &holders {
-            identities.push(summary(holder, Some(record), 0, self.connections.of(holder)));
+            identities.push(summary(holder, Some(record), 0, self.connections.count_for(holder)));
         }
         let now = Clock::wall_s();
         let tokens = self.store.access().tokens()?.into_iter().filter(|(_, token)| token.left() > 0);
         let tokens = tokens.filter(|(_, token)| token.expires >= now).map(|(id, token)| v1::TokenSummary {
             id,
-            role: role_of(token.role).into(),
+            role: role_to_proto(token.role).into(),
             uses: token.left(),
             name: token.name.unwrap_or_default(),
             expires: token.expires,
@@ -295,32 +303,32 @@ impl Access {
     }
 }
 
-impl Access {
+impl AccessControl {
     /// Lists the valid certificates of the CA, the coordinator, workers and relays. The list is empty without
     /// TLS. A worker with an expired certificate is left out, because it must enrol again.
-    pub(crate) fn certificates(&self) -> Result<Vec<Certificate>, StoreError> {
+    pub(crate) fn certificates(&self) -> Result<Vec<CertificateExpiry>, StoreError> {
         let Some(closed) = &self.closed else { return Ok(Vec::new()) };
         let authority =
-            Certificate { role: "authority", name: String::new(), ends_s: closed.authority.until() };
+            CertificateExpiry { role: "authority", name: String::new(), ends_s: closed.authority.until() };
         let now = Clock::wall_s();
-        let counts = |holder: &Holder, record: &HolderRecord| {
+        let counts = |holder: &CertificateSubject, record: &SubjectRecord| {
             matches!(holder.role, Role::Worker | Role::Relay)
                 && record.not_after > now
                 && !closed.is_revoked(holder, record.issued, now)
         };
         let holders =
             self.store.access().holders()?.into_iter().filter(|(holder, record)| counts(holder, record));
-        let workers = holders.map(|(Holder { role, name }, record)| Certificate {
+        let workers = holders.map(|(CertificateSubject { role, name }, record)| CertificateExpiry {
             role: role.label(),
             name,
             ends_s: record.not_after,
         });
-        let own = closed.current.identity().map(Certificate::from);
+        let own = closed.current.identity().map(CertificateExpiry::from);
         Ok(std::iter::once(authority).chain(own).chain(workers).collect())
     }
 }
 
-impl Closed {
+impl TlsState {
     /// Returns the issue time for a token or certificate, in seconds since 1970.
     ///
     /// # Errors
@@ -340,36 +348,41 @@ impl Closed {
     fn certify(
         &self,
         tables: &mut AccessTables<'_>,
-        holder: &Holder,
+        holder: &CertificateSubject,
         request: &[u8],
     ) -> Result<v1::Certificate, Status> {
         let key = key_of(request)?;
         let now = self.time()?;
         // Date the certificate after any revocation, which would otherwise cover it.
         let from = now.max(self.revoked_until(holder).map_or(0, |until| until + 1));
-        let validity = Validity::lasting(from, self.settings.certificate_s);
+        let validity = ValidityPeriod::lasting(from, self.settings.certificate_s);
         let certificate = self
             .authority
             .sign(request, holder.role, &holder.name, validity)
             .map_err(|error| ErrorCode::State.status(error.to_string()))?;
-        let Identity { serial, not_after, .. } =
-            Identity::of(&certificate).map_err(|error| ErrorCode::State.status(error.to_string()))?;
-        tables.put_holder(holder, &HolderRecord { key, serial, issued: from, not_after })?;
+        let Identity { serial, not_after, .. } = Identity::from_certificate(&certificate)
+            .map_err(|error| ErrorCode::State.status(error.to_string()))?;
+        tables.put_holder(holder, &SubjectRecord { key, serial, issued: from, not_after })?;
         let authority = self.authority.certificate().to_vec();
         Ok(v1::Certificate { certificate: certificate.to_vec(), authority })
     }
 
     /// Returns whether a certificate issued at `issued` is revoked. This includes one that only appears newer
     /// than the revocation because the clock ran ahead when it was issued.
-    pub(super) fn is_revoked(&self, holder: &Holder, issued: u64, now: u64) -> bool {
+    pub(super) fn is_revoked(&self, holder: &CertificateSubject, issued: u64, now: u64) -> bool {
         self.revoked_until(holder)
-            .is_some_and(|until| issued <= until || (until <= now && issued > now + CLOCKS_DIFFER_S))
+            .is_some_and(|until| issued <= until || (until <= now && issued > now + MAX_CLOCK_SKEW_S))
     }
 }
 
-fn summary(holder: &Holder, record: Option<&HolderRecord>, revoked: u64, open: usize) -> v1::IdentitySummary {
+fn summary(
+    holder: &CertificateSubject,
+    record: Option<&SubjectRecord>,
+    revoked: u64,
+    open: usize,
+) -> v1::IdentitySummary {
     v1::IdentitySummary {
-        role: role_of(holder.role).into(),
+        role: role_to_proto(holder.role).into(),
         name: holder.name.clone(),
         serial: record.map(|record| record.serial.to_string()).unwrap_or_default(),
         not_after: record.map_or(0, |record| record.not_after),
@@ -392,26 +405,33 @@ fn key_of(request: &[u8]) -> Result<String, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, Tls, store::Store};
-    use identity::{Authority, Serial};
-    use proto::line::LineSpeed;
+    use crate::{Config, TlsConfig, store::Store};
+    use identity::{CertificateAuthority, SerialNumberHex};
+    use proto::pacing::ConnectionSpeed;
     use std::sync::Arc;
 
     #[test]
     fn a_revocation_by_a_clock_that_runs_behind_counts_once_it_is_set() {
         let folder = tempfile::tempdir().unwrap();
         let (now, file) = (Clock::wall_s(), folder.path().join("authority.pem"));
-        Authority::create("test", Validity::lasting(now, 9_000)).unwrap().save(&file).unwrap();
+        CertificateAuthority::create("test", ValidityPeriod::lasting(now, 9_000))
+            .unwrap()
+            .save(&file)
+            .unwrap();
         let store = Arc::new(Store::open(&folder.path().join("data")).unwrap());
-        let config = Config { tls: Some(Tls::new(file)), ..Config::default() };
-        let access = Access::open(&config, Arc::clone(&store), Clock::new()).unwrap();
-        let holder = Holder { role: Role::Worker, name: "w".into() };
+        let config = Config { tls: Some(TlsConfig::new(file)), ..Config::default() };
+        let access = AccessControl::open(&config, Arc::clone(&store), Clock::new()).unwrap();
+        let holder = CertificateSubject { role: Role::Worker, name: "w".into() };
         let issued = now + 1_000;
-        let serial = Serial("01".into());
-        let record = HolderRecord { key: "k".into(), serial, issued, not_after: issued + 500 };
+        let serial = SerialNumberHex("01".into());
+        let record = SubjectRecord { key: "k".into(), serial, issued, not_after: issued + 500 };
         store.access().change::<_, StoreError>(|tables| tables.put_holder(&holder, &record)).unwrap();
 
-        let peer = Peer { address: ([127, 0, 0, 1], 1).into(), identity: None, speed: LineSpeed::default() };
+        let peer = RemotePeer {
+            address: ([127, 0, 0, 1], 1).into(),
+            identity: None,
+            speed: ConnectionSpeed::default(),
+        };
         let request = v1::RevokeIdentityRequest { role: v1::Role::Worker.into(), name: "w".into() };
         access.revoke(&peer, &request).unwrap();
         let closed = access.closed().unwrap();
@@ -422,7 +442,7 @@ mod tests {
 
     #[test]
     fn a_bucket_refills() {
-        let mut bucket = Bucket::full(2);
+        let mut bucket = EnrolmentLimiter::full(2);
         assert_eq!([0, 0, 0, 0].map(|now| bucket.take(now)), [true, true, false, false]);
         assert_eq!([29, 30, 30].map(|now| bucket.take(now)), [false, true, false]);
         assert_eq!([10_000, 10_000, 10_000].map(|now| bucket.take(now)), [true, true, false]);

@@ -1,7 +1,7 @@
 //! The tower layer that authenticates and authorises every call.
 
-use super::Access;
-use crate::transport::Peer;
+use super::AccessControl;
+use crate::transport::RemotePeer;
 use futures::future::{Either, Ready, ready};
 use std::{
     sync::Arc,
@@ -16,7 +16,7 @@ use tower::{Layer, Service};
 
 /// Wraps a service in an [`AccessFilter`].
 #[derive(Debug, Clone)]
-pub(crate) struct AccessLayer(pub(crate) Arc<Access>);
+pub(crate) struct AccessLayer(pub(crate) Arc<AccessControl>);
 
 impl<S> Layer<S> for AccessLayer {
     type Service = AccessFilter<S>;
@@ -29,7 +29,7 @@ impl<S> Layer<S> for AccessLayer {
 /// Passes an authorised call to the inner service, and answers any other with an error.
 #[derive(Debug, Clone)]
 pub(crate) struct AccessFilter<S> {
-    access: Arc<Access>,
+    access: Arc<AccessControl>,
     inner: S,
 }
 
@@ -46,7 +46,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let refused = match request.extensions().get::<Peer>() {
+        let refused = match request.extensions().get::<RemotePeer>() {
             Some(peer) => self.access.admit(peer, request.uri().path()).err(),
             None => Some(Status::internal("the connection has no peer information")),
         };

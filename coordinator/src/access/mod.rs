@@ -8,22 +8,24 @@ pub mod audit;
 mod connections;
 mod enrol;
 mod layer;
-mod rpc;
+mod permissions;
 
-pub(crate) use connections::{ConnectionSlot, Connections};
+pub(crate) use connections::{ConnectionRegistry, ConnectionSlot};
 pub(crate) use layer::AccessLayer;
 
 use crate::{
     Clock,
-    config::{Config, Tls},
+    config::{Config, TlsConfig},
     health::Health,
-    store::{Holder, Store, StoreError},
-    transport::Peer,
+    store::{CertificateSubject, Store, StoreError},
+    transport::RemotePeer,
 };
-use audit::{Action, Note};
-use identity::{Authority, Bundle, Current, Identity, IdentityError, Role, Validity};
+use audit::{AuditAction, AuditNote};
+use identity::{
+    CertificateAuthority, CurrentCertificate, Identity, IdentityBundle, IdentityError, Role, ValidityPeriod,
+};
+use permissions::AllowedCallers;
 use proto::v1::ErrorCode;
-use rpc::Allowed;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, atomic::AtomicU64},
@@ -45,24 +47,24 @@ const RENEWAL_CHECK_MIN: Duration = Duration::from_millis(500);
 
 /// The certificate authority of a coordinator with TLS, and its related state.
 #[derive(Debug)]
-pub(crate) struct Closed {
-    authority: Authority,
-    current: Arc<Current>,
+pub(crate) struct TlsState {
+    authority: CertificateAuthority,
+    current: Arc<CurrentCertificate>,
     acceptor: Arc<rustls::ServerConfig>,
-    settings: Tls,
-    revoked: RwLock<BTreeMap<Holder, u64>>,
-    enrolments: Mutex<enrol::Bucket>,
+    settings: TlsConfig,
+    revoked: RwLock<BTreeMap<CertificateSubject, u64>>,
+    enrolments: Mutex<enrol::EnrolmentLimiter>,
 }
 
 /// The access control state of one coordinator.
 #[derive(Debug)]
-pub(crate) struct Access {
-    closed: Option<Closed>,
+pub(crate) struct AccessControl {
+    closed: Option<TlsState>,
     /// Whether this is a relay, whose runs are controlled at the upstream coordinator.
     pub(crate) is_relay: bool,
     store: Arc<Store>,
     clock: Clock,
-    connections: Connections,
+    connections: ConnectionRegistry,
     denials: Mutex<BTreeMap<String, u64>>,
     complaints: Mutex<(u64, u64)>,
     enrolments_refused: AtomicU64,
@@ -72,26 +74,26 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Access {
+impl AccessControl {
     /// Sets up access control. With TLS, this also issues the coordinator's certificate.
     pub(crate) fn open(config: &Config, store: Arc<Store>, clock: Clock) -> Result<Self, String> {
         let closed = match &config.tls {
             None => None,
-            Some(tls) => Some(Closed::open(tls.clone(), &store, Clock::wall_s())?),
+            Some(tls) => Some(TlsState::open(tls.clone(), &store, Clock::wall_s())?),
         };
         Ok(Self {
             closed,
             is_relay: false,
             store,
             clock,
-            connections: Connections::new(config.connections_max),
+            connections: ConnectionRegistry::new(config.connections_max),
             denials: Mutex::default(),
             complaints: Mutex::default(),
             enrolments_refused: AtomicU64::new(0),
         })
     }
 
-    pub(crate) fn connections(&self) -> &Connections {
+    pub(crate) fn connections(&self) -> &ConnectionRegistry {
         &self.connections
     }
 
@@ -104,7 +106,7 @@ impl Access {
         self.closed.as_ref().map(|closed| Arc::clone(&closed.acceptor))
     }
 
-    fn closed(&self) -> Result<&Closed, Status> {
+    fn closed(&self) -> Result<&TlsState, Status> {
         self.closed.as_ref().ok_or_else(|| {
             let why =
                 "this coordinator serves plaintext and has no certificate authority; see `starling ca init`";
@@ -113,14 +115,14 @@ impl Access {
     }
 
     /// Authorises a call, or returns the reason for denying it.
-    pub(crate) fn admit(&self, peer: &Peer, path: &str) -> Result<(), Status> {
+    pub(crate) fn admit(&self, peer: &RemotePeer, path: &str) -> Result<(), Status> {
         if self.is_relay && path.starts_with("/starling.v1.Operator/") {
             let why = "this is a relay: manage runs and workers at its upstream coordinator";
             return Err(ErrorCode::State.status(why));
         }
         let Some(closed) = &self.closed else { return Ok(()) };
-        let allowed = rpc::allowed(path);
-        if allowed == Some(Allowed::All) {
+        let allowed = permissions::allowed_callers(path);
+        if allowed == Some(AllowedCallers::All) {
             return Ok(());
         }
         let Some(identity) = &peer.identity else {
@@ -132,9 +134,9 @@ impl Access {
         }
         let forbidden = |why: &str| Err(self.denied(peer, path, ErrorCode::Forbidden, why));
         match allowed {
-            Some(Allowed::All | Allowed::Known) => Ok(()),
-            Some(Allowed::Roles(roles)) if roles.contains(&identity.role) => Ok(()),
-            Some(Allowed::Roles(roles)) => {
+            Some(AllowedCallers::All | AllowedCallers::Known) => Ok(()),
+            Some(AllowedCallers::Roles(roles)) if roles.contains(&identity.role) => Ok(()),
+            Some(AllowedCallers::Roles(roles)) => {
                 let roles: Vec<&str> = roles.iter().map(|role| role.label()).collect();
                 forbidden(&format!("{identity} may not do this; it is for: {}", roles.join(", ")))
             }
@@ -153,8 +155,8 @@ impl Access {
         Err(IdentityError::NotForReading(who.to_string()))
     }
 
-    fn denied(&self, peer: &Peer, path: &str, code: ErrorCode, why: &str) -> Status {
-        let who = who(peer);
+    fn denied(&self, peer: &RemotePeer, path: &str, code: ErrorCode, why: &str) -> Status {
+        let who = caller_name(peer);
         tracing::warn!(who, address = %peer.address, path, why, "a call was refused");
         let now = self.clock.now() / 1_000;
         let key = format!("{who} {path} {why}");
@@ -164,13 +166,13 @@ impl Access {
             denials.len() < DENIALS && denials.insert(key, now).is_none()
         };
         if due {
-            self.note(noted(peer, Action::Denied, path).with_outcome(why));
+            self.audit(audit_note(peer, AuditAction::Denied, path).with_outcome(why));
         }
         code.status(why)
     }
 
     /// Writes an audit entry in the background.
-    pub(crate) fn note(&self, note: Note) {
+    pub(crate) fn audit(&self, note: AuditNote) {
         let store = Arc::clone(&self.store);
         let time_ms = Clock::unix_ms();
         tokio::task::spawn_blocking(move || {
@@ -181,7 +183,7 @@ impl Access {
     }
 
     /// Logs a warning about an unauthenticated connection, with rate limiting.
-    pub(crate) fn complain(&self, what: &str) {
+    pub(crate) fn warn_rate_limited(&self, what: &str) {
         let now = self.clock.now();
         let mut complaints = lock(&self.complaints);
         if complaints.0 > 0 && now < complaints.0 + COMPLAINT_MS {
@@ -194,7 +196,7 @@ impl Access {
     }
 
     /// Renews the coordinator's certificate before it expires, until `stop` is cancelled.
-    pub(crate) async fn keep_current(self: Arc<Self>, health: Health, stop: CancellationToken) {
+    pub(crate) async fn renew_periodically(self: Arc<Self>, health: Health, stop: CancellationToken) {
         let Some(closed) = &self.closed else { return };
         let life = Duration::from_secs(closed.settings.certificate_s);
         let pause = (life / 20).clamp(RENEWAL_CHECK_MIN, RENEWAL_CHECK);
@@ -207,8 +209,8 @@ impl Access {
             }
             let now = Clock::wall_s();
             if now >= closed.authority.until() {
-                health.failed(
-                    crate::health::Component::Certificate,
+                health.report_failure(
+                    crate::health::HealthComponent::Certificate,
                     "the certificate authority has expired; make a new one with `starling ca init`",
                 );
                 continue;
@@ -217,24 +219,24 @@ impl Access {
             // valid yet.
             if now >= issued && now < closed.renewal_due(issued) {
                 // Clear an earlier failure from when the clock showed a time after the CA's expiry.
-                health.works(crate::health::Component::Certificate);
+                health.report_healthy(crate::health::HealthComponent::Certificate);
                 continue;
             }
             match closed.renew_own(now) {
                 Ok(()) => {
                     tracing::info!("the coordinator's certificate was renewed");
-                    health.works(crate::health::Component::Certificate);
+                    health.report_healthy(crate::health::HealthComponent::Certificate);
                     issued = now;
                 }
-                Err(error) => health.failed(crate::health::Component::Certificate, &error),
+                Err(error) => health.report_failure(crate::health::HealthComponent::Certificate, &error),
             }
         }
     }
 }
 
-impl Closed {
-    fn open(settings: Tls, store: &Store, now: u64) -> Result<Self, String> {
-        let authority = Authority::load(&settings.authority).map_err(|error| error.to_string())?;
+impl TlsState {
+    fn open(settings: TlsConfig, store: &Store, now: u64) -> Result<Self, String> {
+        let authority = CertificateAuthority::load(&settings.authority).map_err(|error| error.to_string())?;
         if now < authority.since() {
             tracing::warn!(
                 clock = page::table::instant(now),
@@ -242,12 +244,12 @@ impl Closed {
                  are issued until it is set"
             );
         }
-        let own = own(&authority, &settings, now)?;
-        let current = Current::new(&own).map_err(|error| error.to_string())?;
+        let own = issue_server_certificate(&authority, &settings, now)?;
+        let current = CurrentCertificate::new(&own).map_err(|error| error.to_string())?;
         let acceptor = identity::server(Arc::clone(&current), authority.certificate())
             .map_err(|error| error.to_string())?;
         let revoked = RwLock::new(store.access().revoked().map_err(|error| error.to_string())?);
-        let enrolments = Mutex::new(enrol::Bucket::full(settings.enrolments_per_minute));
+        let enrolments = Mutex::new(enrol::EnrolmentLimiter::full(settings.enrolments_per_minute));
         Ok(Self { authority, current, acceptor, settings, revoked, enrolments })
     }
 
@@ -257,11 +259,11 @@ impl Closed {
     }
 
     fn renew_own(&self, now: u64) -> Result<(), String> {
-        let own = own(&self.authority, &self.settings, now)?;
+        let own = issue_server_certificate(&self.authority, &self.settings, now)?;
         self.current.replace(&own).map_err(|error| error.to_string())
     }
 
-    fn revoked_until(&self, holder: &Holder) -> Option<u64> {
+    fn revoked_until(&self, holder: &CertificateSubject) -> Option<u64> {
         self.revoked.read().unwrap_or_else(PoisonError::into_inner).get(holder).copied()
     }
 
@@ -271,7 +273,7 @@ impl Closed {
         if identity.not_after <= now {
             return Err(IdentityError::Expired(identity.to_string()));
         }
-        let holder = Holder { role: identity.role, name: identity.name.clone() };
+        let holder = CertificateSubject { role: identity.role, name: identity.name.clone() };
         if self.is_revoked(&holder, identity.issued, now) {
             return Err(IdentityError::Revoked(identity.to_string()));
         }
@@ -279,23 +281,27 @@ impl Closed {
     }
 }
 
-fn own(authority: &Authority, settings: &Tls, now: u64) -> Result<Bundle, String> {
+fn issue_server_certificate(
+    authority: &CertificateAuthority,
+    settings: &TlsConfig,
+    now: u64,
+) -> Result<IdentityBundle, String> {
     let validity = if now < authority.since() {
         // The clock is not set. Use the CA's whole lifetime, so that workers can connect in the meantime.
-        Validity { from: authority.since(), until: authority.until() }
+        ValidityPeriod { from: authority.since(), until: authority.until() }
     } else {
-        Validity::lasting(now, settings.certificate_s)
+        ValidityPeriod::lasting(now, settings.certificate_s)
     };
-    Bundle::issue(authority, Role::Coordinator, "coordinator", &settings.hosts, validity)
+    IdentityBundle::issue(authority, Role::Coordinator, "coordinator", &settings.hosts, validity)
         .map_err(|error| error.to_string())
 }
 
 /// Checks that a peer may act as this worker.
-pub(crate) fn speaks_for(peer: &Peer, worker: &str) -> Result<(), String> {
+pub(crate) fn check_acts_for(peer: &RemotePeer, worker: &str) -> Result<(), String> {
     match &peer.identity {
         None => Ok(()),
         Some(identity) if identity.role == Role::Worker && identity.name == worker => Ok(()),
-        Some(identity) if identity.role == Role::Relay => of_region(&identity.name, worker),
+        Some(identity) if identity.role == Role::Relay => check_behind_relay(&identity.name, worker),
         Some(identity) => {
             Err(format!("the certificate is for {identity}, the message for worker `{worker}`"))
         }
@@ -303,7 +309,7 @@ pub(crate) fn speaks_for(peer: &Peer, worker: &str) -> Result<(), String> {
 }
 
 /// Checks that a worker's name places it behind this relay.
-pub(crate) fn of_region(relay: &str, worker: &str) -> Result<(), String> {
+pub(crate) fn check_behind_relay(relay: &str, worker: &str) -> Result<(), String> {
     if worker.strip_prefix(relay).is_some_and(|rest| rest.starts_with('.')) {
         return Ok(());
     }
@@ -311,16 +317,16 @@ pub(crate) fn of_region(relay: &str, worker: &str) -> Result<(), String> {
 }
 
 /// Returns a caller's name for the audit log.
-pub(crate) fn who(peer: &Peer) -> String {
+pub(crate) fn caller_name(peer: &RemotePeer) -> String {
     peer.identity
         .as_ref()
         .map_or_else(|| "?".to_owned(), |identity| format!("{} {}", identity.role, identity.name))
 }
 
 /// Creates an audit note for a caller's action.
-pub(crate) fn noted(peer: &Peer, action: Action, subject: impl Into<String>) -> Note {
-    Note {
-        who: who(peer),
+pub(crate) fn audit_note(peer: &RemotePeer, action: AuditAction, subject: impl Into<String>) -> AuditNote {
+    AuditNote {
+        who: caller_name(peer),
         address: peer.address.to_string(),
         action,
         subject: subject.into(),
@@ -340,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_relay_speaks_for_names_below_its_own() {
-        let is_its = |worker| of_region("north", worker).is_ok();
+        let is_its = |worker| check_behind_relay("north", worker).is_ok();
         assert!(is_its("north.ward-1") && is_its("north.east.1"));
         assert!(["north", "northern.1", "south.1", ""].iter().all(|worker| !is_its(worker)));
     }

@@ -1,13 +1,13 @@
 //! The steps after a commit: notifying the cohort, federated evaluation, early stopping, and the choice of the
 //! next phase.
 
-use super::{Action, End, Evaluated, Machine, Member, Phase, Token};
+use super::{Action, MachineTimer, MemberState, RoundMachine, RunOutcome, RunPhase, WorkerReport};
 use proto::{digest::Digest, event::RunEvent, v1::AbandonReason};
 
-impl Machine {
+impl RoundMachine {
     /// Notifies the cohort that the round is durable, and moves on to evaluation or the next round.
-    pub(super) fn confirm(&mut self, round: u64, digest: Digest, out: &mut Vec<Action>) {
-        if self.phase != Phase::Committing || round != self.open.round {
+    pub(super) fn confirm_commit(&mut self, round: u64, digest: Digest, out: &mut Vec<Action>) {
+        if self.phase != RunPhase::Committing || round != self.open.round {
             return;
         }
         if self.pace.is_buffered() {
@@ -16,16 +16,16 @@ impl Machine {
         let participants = self.open.updates();
         out.push(Action::Publish(RunEvent::RoundCommitted { round, participants, model_digest: digest }));
         for (worker, member) in std::mem::take(&mut self.open.cohort) {
-            let included = matches!(member, Member::Counted(_));
-            if let Member::Counted(facts) = member {
-                self.roster.observations.learn(&worker, facts, self.rules.sampler);
+            let included = matches!(member, MemberState::Counted(_));
+            if let MemberState::Counted(facts) = member {
+                self.roster.observations.record_update(&worker, facts, self.rules.sampler);
                 self.roster.count(&worker, round);
             }
             if self.is_connected(&worker) {
                 out.push(Action::Closed { worker, round, included });
             }
         }
-        self.open.leave(participants, &mut self.roster, &self.rules);
+        self.open.clear_after_commit(participants, &mut self.roster, &self.rules);
         self.closing = None;
         self.open.round += 1;
         self.open.secrets.secret = None;
@@ -41,10 +41,13 @@ impl Machine {
 
     /// Asks workers to evaluate the last committed round.
     fn evaluate(&mut self, workers: Vec<String>, out: &mut Vec<Action>) {
-        self.phase = Phase::Evaluating;
+        self.phase = RunPhase::Evaluating;
         let round = self.open.round - 1;
         self.evaluation.begin(workers, round, &self.roster, out);
-        out.push(Action::Arm { token: Token::Evaluation { round }, at: self.now + self.rules.evaluation_ms });
+        out.push(Action::Arm {
+            token: MachineTimer::Evaluation { round },
+            at: self.now + self.rules.evaluation_ms,
+        });
         self.close_evaluation(out);
     }
 
@@ -55,8 +58,14 @@ impl Machine {
         self.evaluate(expected, out);
     }
 
-    pub(super) fn evaluated(&mut self, worker: &str, round: u64, report: Evaluated, out: &mut Vec<Action>) {
-        let is_asked = self.phase == Phase::Evaluating && round + 1 == self.open.round;
+    pub(super) fn evaluated(
+        &mut self,
+        worker: &str,
+        round: u64,
+        report: WorkerReport,
+        out: &mut Vec<Action>,
+    ) {
+        let is_asked = self.phase == RunPhase::Evaluating && round + 1 == self.open.round;
         if is_asked && self.evaluation.report(worker, report) {
             self.close_evaluation(out);
         }
@@ -64,7 +73,7 @@ impl Machine {
 
     /// Stops waiting for the report of a disconnected worker.
     pub(super) fn evaluate_without(&mut self, worker: &str, out: &mut Vec<Action>) {
-        if self.phase == Phase::Evaluating && self.evaluation.awaiting.remove(worker) {
+        if self.phase == RunPhase::Evaluating && self.evaluation.awaiting.remove(worker) {
             self.close_evaluation(out);
         }
     }
@@ -77,31 +86,31 @@ impl Machine {
     }
 
     /// Records a round's value of the selection metric, or `None` if it has no value.
-    pub(super) fn judge(&mut self, round: u64, value: Option<f64>, out: &mut Vec<Action>) {
+    pub(super) fn record_score(&mut self, round: u64, value: Option<f64>, out: &mut Vec<Action>) {
         let Some(criteria) = &self.rules.criteria else { return };
-        self.evaluation.selection.judge(round, value, criteria);
-        if self.phase == Phase::Judging {
+        self.evaluation.selection.record(round, value, criteria);
+        if self.phase == RunPhase::Judging {
             self.advance(out);
-        } else if self.phase == Phase::Training && self.pace.is_buffered() {
-            self.stops(out);
+        } else if self.phase == RunPhase::Training && self.pace.is_buffered() {
+            self.stop_early_if_due(out);
         }
     }
 
     /// Stops the run early if its metric has not improved for long enough. Returns whether the run was
     /// stopped.
-    pub(super) fn stops(&mut self, out: &mut Vec<Action>) -> bool {
+    pub(super) fn stop_early_if_due(&mut self, out: &mut Vec<Action>) -> bool {
         let criteria = self.rules.criteria.as_ref();
         let Some(reason) = criteria.and_then(|criteria| self.evaluation.reason_to_stop(criteria)) else {
             return false;
         };
-        self.end(End::Stopped(reason), out);
+        self.end(RunOutcome::Stopped(reason), out);
         true
     }
 
     /// Returns whether a pending evaluation could stop the run early. If so, the next round must wait for it.
-    pub(super) fn awaits_judgement(&self) -> bool {
+    pub(super) fn awaits_score(&self) -> bool {
         let selection = &self.evaluation.selection;
-        let may_end = |criteria| selection.may_be_over(criteria, self.open.round, self.rules.rounds);
+        let may_end = |criteria| selection.may_stop(criteria, self.open.round, self.rules.rounds);
         !self.pace.is_buffered() && self.rules.criteria.as_ref().is_some_and(may_end)
     }
 
@@ -111,25 +120,25 @@ impl Machine {
             self.resume_evaluation(out);
         } else if let Some(reason) = self.open.take_void_failure(self.rules.rounds) {
             // The same problem would also void the next round.
-            self.end(End::Failed(reason), out);
+            self.end(RunOutcome::Failed(reason), out);
         } else if self.open.round >= self.rules.rounds {
-            self.end(End::Finished, out);
+            self.end(RunOutcome::Finished, out);
         } else if let Some(reason) = self.spent.clone() {
-            self.end(End::Exhausted(reason), out);
-        } else if self.stops(out) {
+            self.end(RunOutcome::Exhausted(reason), out);
+        } else if self.stop_early_if_due(out) {
             // `stops` has ended the run.
         } else if self.paused {
             if self.pace.is_buffered() {
                 self.abandon_round(AbandonReason::Paused, out);
             }
-            self.phase = Phase::Paused;
+            self.phase = RunPhase::Paused;
             out.push(Action::Persist);
-        } else if self.awaits_judgement() {
-            self.phase = Phase::Judging;
+        } else if self.awaits_score() {
+            self.phase = RunPhase::Judging;
         } else if self.pace.is_buffered() && !self.roster.members.is_empty() {
             self.change_tasks(out, |mut tasks| tasks.open_next());
         } else if !self.skip_lost_round(out) {
-            self.phase = Phase::Waiting;
+            self.phase = RunPhase::Waiting;
             self.try_open(out);
         }
     }

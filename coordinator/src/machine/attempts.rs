@@ -4,7 +4,10 @@
 //! Substitutes are persisted before they get an assignment, and every attempt sets the timer that ends it.
 //! `lifecycle` decides when the round closes.
 
-use super::{Action, Member, Millis, Rules, open_round::OpenRound, pace::Pace, roster::Roster};
+use super::{
+    Action, MachineSettings, MemberState, Millis, open_round::OpenRound, roster::WorkerRoster,
+    schedule::RoundSchedule,
+};
 use algorithms::cohort;
 use proto::{event::RunEvent, v1::AbandonReason};
 
@@ -12,15 +15,15 @@ use proto::{event::RunEvent, v1::AbandonReason};
 const PAUSE: Millis = 2_000;
 
 /// A view of the parts of the state machine that are needed to request updates.
-pub(super) struct Attempts<'a> {
-    pub(super) rules: &'a Rules,
+pub(super) struct RoundAttempts<'a> {
+    pub(super) rules: &'a MachineSettings,
     pub(super) now: Millis,
-    pub(super) pace: &'a Pace,
-    pub(super) roster: &'a mut Roster,
+    pub(super) pace: &'a RoundSchedule,
+    pub(super) roster: &'a mut WorkerRoster,
     pub(super) open: &'a mut OpenRound,
 }
 
-impl Attempts<'_> {
+impl RoundAttempts<'_> {
     /// Sets the deadline of a new round and sends assignments to its cohort.
     pub(super) fn begin(&mut self, out: &mut Vec<Action>) {
         self.open.opened_at = self.now;
@@ -31,7 +34,7 @@ impl Attempts<'_> {
         out.push(Action::Publish(RunEvent::RoundOpened { round, cohort: cohort.clone(), deadline_s }));
         self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
         self.open.motions.clear();
-        self.open.arm_motion(self.now + self.rules.stuck_ms, out);
+        self.open.schedule_stall_check(self.now + self.rules.stuck_ms, out);
         for worker in cohort {
             if self.roster.is_connected(&worker) {
                 self.assign(&worker, out);
@@ -46,14 +49,14 @@ impl Attempts<'_> {
     }
 
     /// Reports newly stalled workers and schedules the next stall check.
-    pub(super) fn look(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn check_stalls(&mut self, out: &mut Vec<Action>) {
         for worker in self.stuck_among(&self.open.names()) {
-            let Some(seconds) = self.open.motions.name(&worker, self.now) else { continue };
+            let Some(seconds) = self.open.motions.mark_reported(&worker, self.now) else { continue };
             let round = self.pace.task_of(&worker, self.open).round;
             out.push(Action::Publish(RunEvent::WorkerStuck { round, worker, seconds }));
         }
-        let next = self.open.motions.next_look(self.now, self.rules.stuck_ms);
-        self.open.arm_motion(next, out);
+        let next = self.open.motions.next_check(self.now, self.rules.stuck_ms);
+        self.open.schedule_stall_check(next, out);
     }
 
     /// Returns those of `workers` that are connected but make no progress.
@@ -69,7 +72,7 @@ impl Attempts<'_> {
             self.open.attempt -= 1;
             return self.end_attempt(out);
         }
-        self.enlist(&substitutes, out);
+        self.add_substitutes(&substitutes, out);
         self.open.arm_attempt(self.open.deadline_at, out);
         for worker in substitutes {
             if self.roster.is_connected(&worker) {
@@ -82,7 +85,7 @@ impl Attempts<'_> {
     /// meanwhile still gets the rest of the round's time.
     fn end_attempt(&mut self, out: &mut Vec<Action>) {
         let at = self.now + PAUSE;
-        if at < self.open.deadline_at && self.open.is_in_vain(self.roster, self.rules) {
+        if at < self.open.deadline_at && self.open.is_waiting_futile(self.roster, self.rules) {
             self.open.arm_attempt(at, out);
         }
     }
@@ -101,7 +104,7 @@ impl Attempts<'_> {
     }
 
     /// Adds substitutes to the cohort, and persists that before they get assignments.
-    fn enlist(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
+    fn add_substitutes(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
         out.push(Action::Publish(RunEvent::RoundShort {
             round: self.open.round,
             updates: self.open.updates(),
@@ -109,19 +112,19 @@ impl Attempts<'_> {
             substitutes: substitutes.to_vec(),
         }));
         self.roster.members.extend(substitutes.iter().cloned());
-        self.open.enlist(substitutes);
+        self.open.add_members(substitutes);
         out.push(Action::Persist);
     }
 
     /// Starts another attempt at the same round: sets a new deadline, adds substitutes and reassigns every
     /// member without an accepted update.
     pub(super) fn ask_again(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
-        self.enlist(substitutes, out);
+        self.add_substitutes(substitutes, out);
         let members = self.open.names();
         let stuck = self.stuck_among(&members);
         self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
         for worker in members {
-            let is_counted = matches!(self.open.cohort.get(&worker), Some(Member::Counted(_)));
+            let is_counted = matches!(self.open.cohort.get(&worker), Some(MemberState::Counted(_)));
             if is_counted || self.roster.is_quarantined(&worker) || !self.roster.is_connected(&worker) {
                 continue;
             }
@@ -131,7 +134,7 @@ impl Attempts<'_> {
                 let reason = AbandonReason::Deadline;
                 out.push(Action::Abandon { worker, round: self.open.round, reason });
             }
-            self.open.cohort.insert(worker.clone(), Member::Training);
+            self.open.cohort.insert(worker.clone(), MemberState::Training);
             self.assign(&worker, out);
         }
     }
@@ -140,7 +143,7 @@ impl Attempts<'_> {
     pub(super) fn ask_objectors(&mut self, out: &mut Vec<Action>) {
         for worker in self.open.due_objectors(self.now, self.rules, out) {
             if self.roster.is_connected(&worker) {
-                self.open.cohort.insert(worker.clone(), Member::Training);
+                self.open.cohort.insert(worker.clone(), MemberState::Training);
                 self.assign(&worker, out);
             }
         }

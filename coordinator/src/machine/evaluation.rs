@@ -10,9 +10,10 @@
 //! same round however long evaluation takes. An asynchronous run cannot wait, and stops as soon as the score
 //! is known.
 
-use super::{Action, roster::Roster};
+use super::{Action, roster::WorkerRoster};
 use algorithms::evaluation::{
-    ACCURACY, Criteria, Details, Goal, LOSS, Metrics, Patience, Selection, Spread, Tally,
+    ACCURACY, ClientSpread, EarlyStopping, EvaluationDetails, LOSS, MetricGoal, Metrics, ModelSelection,
+    PooledEvaluation, SelectionCriteria,
 };
 use proto::event::{self, ClientScores, PersonalScores, WorkerScores};
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ const LOSS_MAX: f64 = 1e30;
 
 /// Totals over the predictions on workers' held-out data.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Federated {
+pub struct PredictionTotals {
     /// Number of predictions.
     pub predictions: u64,
     /// Number of correct predictions.
@@ -36,26 +37,26 @@ pub struct Federated {
 
 /// One worker's evaluation report.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Evaluated {
+pub struct WorkerReport {
     /// Totals for the global model.
-    pub shared: Federated,
+    pub shared: PredictionTotals,
     /// The model's custom metrics.
     pub metrics: Metrics,
     /// Totals for the worker's personalised model, if the run has personalisation.
-    pub personal: Option<Federated>,
+    pub personal: Option<PredictionTotals>,
     /// Detailed results, if the run requests them.
-    pub details: Option<Box<Details>>,
+    pub details: Option<Box<EvaluationDetails>>,
     /// Whether the site owner allows the scores to be shown under the worker's name.
     pub by_name: bool,
 }
 
-impl From<Federated> for Evaluated {
-    fn from(shared: Federated) -> Self {
+impl From<PredictionTotals> for WorkerReport {
+    fn from(shared: PredictionTotals) -> Self {
         Self { shared, ..Self::default() }
     }
 }
 
-impl Federated {
+impl PredictionTotals {
     fn is_possible(&self) -> bool {
         self.predictions <= PREDICTIONS_MAX
             && self.correct <= self.predictions
@@ -81,22 +82,22 @@ impl Federated {
 
 /// The combined result of a federated evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Findings {
+pub struct FederatedEvaluation {
     /// Totals over all predictions.
-    pub sums: Federated,
+    pub sums: PredictionTotals,
     /// The distribution of scores across workers. `None` if no worker made a prediction.
     pub clients: Option<Box<ClientScores>>,
     /// The model's custom metrics, combined over all workers.
     pub metrics: Metrics,
     /// The distribution of each custom metric across workers.
-    pub spreads: BTreeMap<String, Spread>,
+    pub spreads: BTreeMap<String, ClientSpread>,
     /// The scores of the workers that agreed to be named.
     pub by_worker: BTreeMap<String, WorkerScores>,
 }
 
-impl Findings {
+impl FederatedEvaluation {
     /// Writes the results into the round's metrics record.
-    pub fn tell(self, line: &mut event::Metrics) {
+    pub fn write_metrics(self, line: &mut event::RoundMetrics) {
         let Self { sums, clients, metrics, spreads, by_worker } = self;
         line.clients = clients;
         (line.federated_loss, line.federated_accuracy) = loss_and_accuracy(sums, &metrics);
@@ -107,7 +108,7 @@ impl Findings {
 }
 
 /// Returns the loss and accuracy from the custom metrics if they include them, and otherwise from the totals.
-fn loss_and_accuracy(sums: Federated, metrics: &Metrics) -> (Option<f64>, Option<f64>) {
+fn loss_and_accuracy(sums: PredictionTotals, metrics: &Metrics) -> (Option<f64>, Option<f64>) {
     if metrics.has_scores() {
         (metrics.value(LOSS), metrics.value(ACCURACY))
     } else if sums.predictions > 0 {
@@ -118,7 +119,11 @@ fn loss_and_accuracy(sums: Federated, metrics: &Metrics) -> (Option<f64>, Option
 }
 
 /// Returns one worker's scores, or `None` if it measured nothing.
-fn worker_scores(sums: Federated, named: &Metrics, details: Option<&Details>) -> Option<WorkerScores> {
+fn worker_scores(
+    sums: PredictionTotals,
+    named: &Metrics,
+    details: Option<&EvaluationDetails>,
+) -> Option<WorkerScores> {
     let (loss, accuracy) = loss_and_accuracy(sums, named);
     let mut metrics = named.others();
     metrics.extend(
@@ -126,7 +131,7 @@ fn worker_scores(sums: Federated, named: &Metrics, details: Option<&Details>) ->
             .into_iter()
             .filter_map(|(name, value)| Some((name.to_owned(), value?))),
     );
-    let mut tally = Tally::default();
+    let mut tally = PooledEvaluation::default();
     if let Some(details) = details {
         tally.add(details);
     }
@@ -139,21 +144,21 @@ fn worker_scores(sums: Federated, named: &Metrics, details: Option<&Details>) ->
 
 /// The reports received so far in one evaluation.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Reports {
-    shared: BTreeMap<String, Federated>,
-    personal: BTreeMap<String, Federated>,
+pub(super) struct EvaluationReports {
+    shared: BTreeMap<String, PredictionTotals>,
+    personal: BTreeMap<String, PredictionTotals>,
     metrics: BTreeMap<String, Metrics>,
-    tally: Tally,
+    tally: PooledEvaluation,
     by_worker: BTreeMap<String, WorkerScores>,
 }
 
-impl Reports {
-    fn add(&mut self, worker: &str, report: Evaluated) {
-        let Evaluated { shared, metrics, personal, details, by_name } = report;
+impl EvaluationReports {
+    fn add(&mut self, worker: &str, report: WorkerReport) {
+        let WorkerReport { shared, metrics, personal, details, by_name } = report;
         if !shared.is_possible() {
             return;
         }
-        let details = details.filter(|told| told.is_possible(shared.predictions, shared.correct));
+        let details = details.filter(|told| told.is_consistent(shared.predictions, shared.correct));
         if by_name && let Some(scores) = worker_scores(shared, &metrics, details.as_deref()) {
             self.by_worker.insert(worker.to_owned(), scores);
         }
@@ -161,7 +166,7 @@ impl Reports {
         if !metrics.is_empty() {
             self.metrics.insert(worker.to_owned(), metrics);
         }
-        if let Some(personal) = personal.filter(Federated::is_possible) {
+        if let Some(personal) = personal.filter(PredictionTotals::is_possible) {
             self.personal.insert(worker.to_owned(), personal);
         }
         if let Some(details) = details {
@@ -169,14 +174,14 @@ impl Reports {
         }
     }
 
-    fn findings(&self) -> Findings {
+    fn findings(&self) -> FederatedEvaluation {
         let mut metrics = Metrics::default();
         self.metrics.values().for_each(|of_worker| metrics.add(of_worker));
         let spread = |name: &str| {
             let values = self.metrics.values().filter_map(|of_worker| of_worker.value(name)).collect();
-            let spread = match Goal::of(name) {
-                Goal::Min => Spread::of_losses(values),
-                Goal::Max => Spread::of(values),
+            let spread = match MetricGoal::for_metric(name) {
+                MetricGoal::Min => ClientSpread::from_losses(values),
+                MetricGoal::Max => ClientSpread::from_scores(values),
             };
             Some((name.to_owned(), spread?))
         };
@@ -184,12 +189,18 @@ impl Reports {
         // If the custom metrics include only one of loss and accuracy, the other is unknown.
         let both = metrics.get(LOSS).is_some() == metrics.get(ACCURACY).is_some();
         let clients = self.clients().filter(|_| both).map(Box::new);
-        Findings { sums: self.sums(), clients, metrics, spreads, by_worker: self.by_worker.clone() }
+        FederatedEvaluation {
+            sums: self.sums(),
+            clients,
+            metrics,
+            spreads,
+            by_worker: self.by_worker.clone(),
+        }
     }
 
     /// Sums the reports in name order, so that the result does not depend on the order of arrival.
-    fn sums(&self) -> Federated {
-        self.shared.values().fold(Federated::default(), Federated::plus)
+    fn sums(&self) -> PredictionTotals {
+        self.shared.values().fold(PredictionTotals::default(), PredictionTotals::plus)
     }
 
     fn clients(&self) -> Option<ClientScores> {
@@ -205,18 +216,18 @@ impl Reports {
     }
 }
 
-fn personal(reports: &BTreeMap<String, Federated>) -> Option<PersonalScores> {
+fn personal(reports: &BTreeMap<String, PredictionTotals>) -> Option<PersonalScores> {
     let (accuracy, loss) = spreads(reports)?;
-    let sums = reports.values().fold(Federated::default(), Federated::plus);
+    let sums = reports.values().fold(PredictionTotals::default(), PredictionTotals::plus);
     Some(PersonalScores { mean_accuracy: sums.accuracy(), mean_loss: sums.loss(), accuracy, loss })
 }
 
 /// Returns the distributions of accuracy and loss across the workers that made a prediction, or `None` if
 /// none did.
-fn spreads(reports: &BTreeMap<String, Federated>) -> Option<(Spread, Spread)> {
+fn spreads(reports: &BTreeMap<String, PredictionTotals>) -> Option<(ClientSpread, ClientSpread)> {
     let judged = || reports.values().filter(|report| report.predictions > 0);
-    let accuracy = Spread::of(judged().map(Federated::accuracy).collect())?;
-    Some((accuracy, Spread::of_losses(judged().map(Federated::loss).collect())?))
+    let accuracy = ClientSpread::from_scores(judged().map(PredictionTotals::accuracy).collect())?;
+    Some((accuracy, ClientSpread::from_losses(judged().map(PredictionTotals::loss).collect())?))
 }
 
 /// The evaluation state of a run.
@@ -224,12 +235,12 @@ fn spreads(reports: &BTreeMap<String, Federated>) -> Option<(Spread, Spread)> {
 pub(super) struct EvaluationState {
     /// The reports of the current evaluation. Empty between evaluations.
     #[serde(skip)]
-    reports: Reports,
+    reports: EvaluationReports,
     /// Workers whose reports are pending.
     pub(super) awaiting: BTreeSet<String>,
     /// The best-round selection, based on the rounds evaluated so far.
     #[serde(default)]
-    pub(super) selection: Selection,
+    pub(super) selection: ModelSelection,
     /// Whether workers must evaluate the last committed round again.
     #[serde(default)]
     pub(super) unevaluated: bool,
@@ -237,13 +248,19 @@ pub(super) struct EvaluationState {
 
 impl EvaluationState {
     /// Restores the results of the evaluated rounds.
-    pub(super) fn restore(selection: Selection) -> Self {
+    pub(super) fn restore(selection: ModelSelection) -> Self {
         Self { selection, ..Self::default() }
     }
 
     /// Starts the evaluation of a round and sends requests to those of `workers` that are connected.
-    pub(super) fn begin(&mut self, workers: Vec<String>, round: u64, roster: &Roster, out: &mut Vec<Action>) {
-        self.reports = Reports::default();
+    pub(super) fn begin(
+        &mut self,
+        workers: Vec<String>,
+        round: u64,
+        roster: &WorkerRoster,
+        out: &mut Vec<Action>,
+    ) {
+        self.reports = EvaluationReports::default();
         self.awaiting = workers.into_iter().collect();
         for worker in self.awaiting.iter().filter(|worker| roster.is_connected(worker)) {
             out.push(Action::Evaluate { worker: worker.clone(), round });
@@ -251,7 +268,7 @@ impl EvaluationState {
     }
 
     /// Records a worker's report. Returns false if no report from it was pending.
-    pub(super) fn report(&mut self, worker: &str, report: Evaluated) -> bool {
+    pub(super) fn report(&mut self, worker: &str, report: WorkerReport) -> bool {
         let was_awaited = self.awaiting.remove(worker);
         if was_awaited {
             self.reports.add(worker, report);
@@ -260,50 +277,72 @@ impl EvaluationState {
     }
 
     /// Returns the combined result once no report is pending.
-    pub(super) fn finish(&mut self) -> Option<Findings> {
+    pub(super) fn finish(&mut self) -> Option<FederatedEvaluation> {
         self.awaiting.is_empty().then(|| std::mem::take(&mut self.reports).findings())
     }
 
     /// Returns the reason for early stopping, if the metric has not improved for long enough.
-    pub(super) fn reason_to_stop(&self, criteria: &Criteria) -> Option<String> {
-        self.selection.is_over(criteria).then(|| no_improvement(criteria))
+    pub(super) fn reason_to_stop(&self, criteria: &SelectionCriteria) -> Option<String> {
+        self.selection.should_stop(criteria).then(|| no_improvement(criteria))
     }
 }
 
-fn no_improvement(criteria: &Criteria) -> String {
+fn no_improvement(criteria: &SelectionCriteria) -> String {
     let metric = &criteria.best.metric;
-    let Some(Patience { after, by }) = criteria.stop else { return String::new() };
+    let Some(EarlyStopping { after, by }) = criteria.stop else { return String::new() };
     let least = if by > 0.0 { format!(" by {by}") } else { String::new() };
     format!("`{metric}` did not improve{least} in {after} evaluated rounds")
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PredictionTotals`")]
+pub type Federated = PredictionTotals;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerReport`")]
+pub type Evaluated = WorkerReport;
+
+#[doc(hidden)]
+#[deprecated(note = "use `FederatedEvaluation`")]
+pub type Findings = FederatedEvaluation;
+
+impl FederatedEvaluation {
+    #[doc(hidden)]
+    #[deprecated(note = "use `write_metrics`")]
+    pub fn tell(self, line: &mut event::RoundMetrics) {
+        Self::write_metrics(self, line);
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use algorithms::evaluation::{Cell, Metric};
+    use algorithms::evaluation::{ConfusionCell, Metric};
     use proto::digest::Digest;
 
-    fn of(predictions: u64, correct: u64, loss_sum: f64) -> Federated {
-        Federated { predictions, correct, loss_sum }
+    fn of(predictions: u64, correct: u64, loss_sum: f64) -> PredictionTotals {
+        PredictionTotals { predictions, correct, loss_sum }
     }
 
     #[test]
     fn every_worker_counts_alike_and_personal_models_apart() {
-        let mut reports = Reports::default();
+        let mut reports = EvaluationReports::default();
         for (worker, shared, personal) in [
             ("a", of(10, 5, 20.0), Some(of(10, 9, 1.0))),
             ("b", of(30, 30, 3.0), Some(of(30, 31, 1.0))),
-            ("c", Federated::default(), None),
+            ("c", PredictionTotals::default(), None),
             ("d", of(1, 2, 0.0), Some(of(1, 1, 0.0))),
         ] {
-            let count = |label, prediction, count| Cell { label, prediction, count };
+            let count = |label, prediction, count| ConfusionCell { label, prediction, count };
             let cells = vec![
                 count(0, 0, shared.correct),
                 count(1, 0, shared.predictions - shared.correct.min(shared.predictions)),
             ];
-            let details = Details { confusion: cells, ..Details::default() };
+            let details = EvaluationDetails { confusion: cells, ..EvaluationDetails::default() };
             let details = Some(Box::new(details));
-            reports.add(worker, Evaluated { shared, personal, details, ..Evaluated::default() });
+            reports.add(worker, WorkerReport { shared, personal, details, ..WorkerReport::default() });
         }
         assert_eq!(reports.sums(), of(40, 35, 23.0), "an impossible report does not count");
         let clients = reports.clients().unwrap();
@@ -317,15 +356,15 @@ mod tests {
         assert_eq!((personal.accuracy.clients, personal.mean_accuracy, personal.mean_loss), (1, 0.9, 0.1));
         let confusion = clients.confusion.unwrap();
         assert_eq!((confusion.classes, confusion.counts), (2, vec![35, 0, 5, 0]));
-        assert_eq!(Reports::default().clients(), None);
+        assert_eq!(EvaluationReports::default().clients(), None);
     }
 
     #[test]
     fn only_a_worker_whose_owner_allows_it_is_named() {
-        let mut reports = Reports::default();
+        let mut reports = EvaluationReports::default();
         reports.add("shy", of(10, 5, 20.0).into());
-        reports.add("open", Evaluated { by_name: true, ..of(4, 3, 2.0).into() });
-        reports.add("idle", Evaluated { by_name: true, ..Evaluated::default() });
+        reports.add("open", WorkerReport { by_name: true, ..of(4, 3, 2.0).into() });
+        reports.add("idle", WorkerReport { by_name: true, ..WorkerReport::default() });
         let metrics = BTreeMap::from([("accuracy".to_owned(), 0.75), ("loss".to_owned(), 0.5)]);
         let due = BTreeMap::from([("open".to_owned(), WorkerScores { metrics, ..WorkerScores::default() })]);
         assert_eq!(reports.findings().by_worker, due);
@@ -334,7 +373,7 @@ mod tests {
     /// Three workers report. The second makes no prediction that counts towards accuracy.
     #[test]
     fn metrics_of_a_models_own_are_divided_once() {
-        let mut reports = Reports::default();
+        let mut reports = EvaluationReports::default();
         for (worker, named) in [
             ("a", vec![("loss", 4.0, 2.0), ("auc", 0.9, 1.0)]),
             ("b", vec![("auc", 0.5, 1.0)]),
@@ -344,10 +383,10 @@ mod tests {
             for (name, sum, weight) in named {
                 metrics.insert(name, Metric::new(sum, weight)).unwrap();
             }
-            reports.add(worker, Evaluated { shared: of(8, 0, 1.0), metrics, ..Evaluated::default() });
+            reports.add(worker, WorkerReport { shared: of(8, 0, 1.0), metrics, ..WorkerReport::default() });
         }
-        let mut line = event::Metrics::new(0, Digest([0; 32]));
-        reports.findings().tell(&mut line);
+        let mut line = event::RoundMetrics::new(0, Digest([0; 32]));
+        reports.findings().write_metrics(&mut line);
         assert_eq!((line.federated_loss, line.federated_accuracy), (Some(0.75), None));
         assert_eq!(line.clients, None, "without an accuracy there is none of each worker");
         assert_eq!(line.eval_metrics.keys().collect::<Vec<_>>(), ["auc"]);

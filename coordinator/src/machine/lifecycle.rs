@@ -2,14 +2,15 @@
 //! closes. `after_commit` continues from there.
 
 use super::{
-    Action, Counted, Decision, End, Facts, Kept, Machine, Member, Phase, Refusal,
-    attempts::Attempts,
-    open_round::ATTEMPTS,
-    pace::Pace,
+    AcceptedUpdate, Action, MemberState, RoundMachine, RunOutcome, RunPhase, StoredUpdate, UpdateRejection,
+    UpdateStats, UploadDecision,
+    attempts::RoundAttempts,
+    open_round::MAX_ATTEMPTS,
+    relay_sum,
+    schedule::RoundSchedule,
     secure::{self, Unmasking},
-    states::Decline,
-    summed,
-    tasks::{Next, Tasks},
+    states::WorkerDecline,
+    tasks::{NextStep, TaskScheduler},
 };
 use algorithms::{cohort, fold::UPLOADS_MAX};
 use proto::{
@@ -18,7 +19,7 @@ use proto::{
 };
 
 /// Workers joining and leaving.
-impl Machine {
+impl RoundMachine {
     pub(super) fn joined(&mut self, worker: &str, out: &mut Vec<Action>) {
         let was_lost = self.roster.connect(worker);
         if let Some(search) = &mut self.search {
@@ -27,30 +28,32 @@ impl Machine {
         if let Some(census) = &mut self.census {
             census.forget(worker);
         }
-        if self.phase == Phase::Training || self.holds_back() {
+        if self.phase == RunPhase::Training || self.defers_uploads() {
             match self.open.cohort.get(worker) {
                 // A worker whose masks were rejected may have restarted with the correct secret.
-                Some(Member::Training | Member::Lost | Member::Rejected(RejectReason::Masks)) => {
+                Some(
+                    MemberState::Training | MemberState::Lost | MemberState::Rejected(RejectReason::Masks),
+                ) => {
                     if was_lost {
                         let round = self.round_of(worker);
                         let worker = worker.to_owned();
                         out.push(Action::Publish(RunEvent::WorkerReturned { round, worker }));
                     }
-                    self.open.cohort.insert(worker.to_owned(), Member::Training);
+                    self.open.cohort.insert(worker.to_owned(), MemberState::Training);
                     self.attempts().assign(worker, out);
                 }
                 // An accepted update is already aggregated. If the worker lost its disk and was assigned
                 // again, it would train a different update and keep the client state of that one.
-                Some(Member::Counted(_) | Member::Declined | Member::Rejected(_)) => {}
+                Some(MemberState::Counted(_) | MemberState::Declined | MemberState::Rejected(_)) => {}
                 // A round with too few updates uses any new worker as a substitute.
                 None => self.try_close(out),
             }
         }
-        if self.phase == Phase::Closing {
+        if self.phase == RunPhase::Closing {
             self.open.left_out.remove(worker);
-            self.unmasking().greet_helper(worker, out);
+            self.unmasking().request_from_helper(worker, out);
         }
-        if self.phase == Phase::Evaluating && self.evaluation.awaiting.contains(worker) {
+        if self.phase == RunPhase::Evaluating && self.evaluation.awaiting.contains(worker) {
             out.push(Action::Evaluate { worker: worker.to_owned(), round: self.open.round - 1 });
         }
         self.open_if_waiting(out);
@@ -61,7 +64,7 @@ impl Machine {
             return;
         }
         self.roster.lose(worker, self.now, self.rules.rejoin_ms, out);
-        if self.phase == Phase::Training && self.open.cohort.get(worker) == Some(&Member::Training) {
+        if self.phase == RunPhase::Training && self.open.cohort.get(worker) == Some(&MemberState::Training) {
             let round = self.round_of(worker);
             out.push(Action::Publish(RunEvent::WorkerLost { round, worker: worker.to_owned() }));
         }
@@ -69,17 +72,17 @@ impl Machine {
     }
 
     /// Stops waiting for a worker that has been disconnected for too long.
-    pub(super) fn given_up(&mut self, worker: &str, out: &mut Vec<Action>) {
+    pub(super) fn give_up_on(&mut self, worker: &str, out: &mut Vec<Action>) {
         self.roster.give_up(worker);
         if let Some(search) = &mut self.search {
             search.give_up(worker);
         }
         if self.census.as_mut().is_some_and(|census| census.leave_out(worker)) {
-            self.close_census(out);
+            self.close_schema_negotiation(out);
         }
-        let open = self.phase == Phase::Training || self.holds_back();
-        if open && self.open.cohort.get(worker) == Some(&Member::Training) {
-            self.open.cohort.insert(worker.to_owned(), Member::Lost);
+        let open = self.phase == RunPhase::Training || self.defers_uploads();
+        if open && self.open.cohort.get(worker) == Some(&MemberState::Training) {
+            self.open.cohort.insert(worker.to_owned(), MemberState::Lost);
             self.try_close(out);
         }
         self.evaluate_without(worker, out);
@@ -88,7 +91,7 @@ impl Machine {
 
     pub(super) fn withdrawn(&mut self, worker: &str, out: &mut Vec<Action>) {
         if self.roster.expected().any(|expected| expected == worker) {
-            self.given_up(worker, out);
+            self.give_up_on(worker, out);
         }
     }
 
@@ -101,13 +104,13 @@ impl Machine {
         if on {
             self.roster.quarantine(worker);
             if self.awaits(worker, self.round_of(worker)) {
-                self.settle(worker, Member::Rejected(RejectReason::Quarantined));
+                self.settle(worker, MemberState::Rejected(RejectReason::Quarantined));
                 self.try_close(out);
             }
         } else if self.roster.release(worker) {
             match self.phase {
-                Phase::Waiting => self.try_open(out),
-                Phase::Training => self.try_close(out),
+                RunPhase::Waiting => self.try_open(out),
+                RunPhase::Training => self.try_close(out),
                 _ => {}
             }
         }
@@ -115,29 +118,29 @@ impl Machine {
 }
 
 /// Accepting and rejecting updates for the open round.
-impl Machine {
-    pub(super) fn update(&mut self, worker: &str, round: u64, facts: Facts, out: &mut Vec<Action>) {
+impl RoundMachine {
+    pub(super) fn update(&mut self, worker: &str, round: u64, facts: UpdateStats, out: &mut Vec<Action>) {
         let decision = self.offer(worker, round);
-        if self.answer(worker, round, decision, out) {
+        if self.emit_decision(worker, round, decision, out) {
             self.open.count(worker, round, facts, &mut self.roster, out);
             self.try_close(out);
         }
     }
 
     /// Decides whether a relay may upload the sum of these workers' updates for a round.
-    pub fn offer_sum<'a>(&self, workers: impl IntoIterator<Item = &'a str>, round: u64) -> Decision {
-        summed::offer_sum(workers, |worker| self.offer(worker, round))
+    pub fn offer_sum<'a>(&self, workers: impl IntoIterator<Item = &'a str>, round: u64) -> UploadDecision {
+        relay_sum::offer_sum(workers, |worker| self.offer(worker, round))
     }
 
     /// Records the updates in a relay's sum. The driver has already aggregated the sum if all of them are
     /// acceptable.
-    pub(super) fn count_sum(&mut self, round: u64, updates: Vec<Counted>, out: &mut Vec<Action>) {
+    pub(super) fn count_sum(&mut self, round: u64, updates: Vec<AcceptedUpdate>, out: &mut Vec<Action>) {
         let decision = self.offer_sum(updates.iter().map(|update| update.worker.as_str()), round);
         let worker = updates.first().map(|update| update.worker.clone()).unwrap_or_default();
-        let is_accepted = decision == Decision::Accept;
+        let is_accepted = decision == UploadDecision::Accept;
         out.push(Action::Verdict { worker, decision });
         if is_accepted {
-            for Counted { worker, facts } in updates {
+            for AcceptedUpdate { worker, facts } in updates {
                 self.open.count(&worker, round, facts, &mut self.roster, out);
             }
             self.try_close(out);
@@ -149,51 +152,69 @@ impl Machine {
         &mut self,
         worker: &str,
         version: u64,
-        facts: Facts,
-        kept: Kept,
+        facts: UpdateStats,
+        kept: StoredUpdate,
         out: &mut Vec<Action>,
     ) {
         let mut decision = self.offer(worker, version);
-        if self.holds_back() && decision == Decision::Accept {
+        if self.defers_uploads() && decision == UploadDecision::Accept {
             let detail = "the buffer is being committed: offer it again";
-            decision = Decision::reject(RejectReason::StaleRound, detail);
+            decision = UploadDecision::reject(RejectReason::StaleRound, detail);
         }
-        if self.answer(worker, version, decision, out) {
+        if self.emit_decision(worker, version, decision, out) {
             self.change_tasks(out, |mut tasks| tasks.store(worker, version, facts, kept));
         }
     }
 
     /// Emits the decision on a worker's update. Returns whether the update was accepted.
-    fn answer(&mut self, worker: &str, round: u64, decision: Decision, out: &mut Vec<Action>) -> bool {
-        if let Decision::Reject(refusal) = &decision {
+    fn emit_decision(
+        &mut self,
+        worker: &str,
+        round: u64,
+        decision: UploadDecision,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        if let UploadDecision::Reject(refusal) = &decision {
             self.open.note_rejection(worker, round, refusal, out);
         }
-        let is_accepted = decision == Decision::Accept;
+        let is_accepted = decision == UploadDecision::Accept;
         out.push(Action::Verdict { worker: worker.to_owned(), decision });
         is_accepted
     }
 
-    pub(super) fn reject(&mut self, worker: &str, round: u64, refusal: Refusal, out: &mut Vec<Action>) {
+    pub(super) fn reject(
+        &mut self,
+        worker: &str,
+        round: u64,
+        refusal: UpdateRejection,
+        out: &mut Vec<Action>,
+    ) {
         let reason = refusal.reason;
         let detail = refusal.detail.clone();
-        self.answer(worker, round, Decision::Reject(refusal), out);
+        self.emit_decision(worker, round, UploadDecision::Reject(refusal), out);
         if reason.is_fault() {
             self.roster.strike(worker, self.rules.quarantine_after, out);
         }
-        if reason.settles() && self.awaits(worker, round) {
-            self.settle(worker, Member::Rejected(reason));
+        if reason.ends_participation() && self.awaits(worker, round) {
+            self.settle(worker, MemberState::Rejected(reason));
             self.note_refusal(worker, &detail);
             self.try_close(out);
         }
     }
 
-    pub(super) fn decline(&mut self, worker: &str, round: u64, decline: &Decline, out: &mut Vec<Action>) {
-        if self.search.as_mut().is_some_and(|search| search.refuse(worker, decline, out)) {
+    pub(super) fn decline(
+        &mut self,
+        worker: &str,
+        round: u64,
+        decline: &WorkerDecline,
+        out: &mut Vec<Action>,
+    ) {
+        if self.search.as_mut().is_some_and(|search| search.record_decline(worker, decline, out)) {
             self.open_if_waiting(out);
-        } else if self.census.as_mut().is_some_and(|census| census.refuse(worker, decline, out)) {
-            self.close_census(out);
+        } else if self.census.as_mut().is_some_and(|census| census.record_decline(worker, decline, out)) {
+            self.close_schema_negotiation(out);
         } else if self.awaits(worker, round) {
-            self.settle(worker, Member::Declined);
+            self.settle(worker, MemberState::Declined);
             self.open.objections.forget(worker);
             if decline.is_lasting() && self.rules.rate.is_none() {
                 self.roster.note_unable(worker);
@@ -205,12 +226,18 @@ impl Machine {
     }
 
     /// Handles a failed secure-aggregation check that the site owner can fix while the round is open.
-    pub(super) fn object(&mut self, worker: &str, round: u64, detail: String, out: &mut Vec<Action>) {
-        let decline = Decline { reason: DeclineReason::Secure, detail };
+    pub(super) fn handle_objection(
+        &mut self,
+        worker: &str,
+        round: u64,
+        detail: String,
+        out: &mut Vec<Action>,
+    ) {
+        let decline = WorkerDecline { reason: DeclineReason::Secure, detail };
         if !self.rules.secure || !self.awaits(worker, round) {
             return self.decline(worker, round, &decline, out);
         }
-        self.open.object(worker, round, &decline, self.now, &self.rules, out);
+        self.open.record_objection(worker, round, &decline, self.now, &self.rules, out);
         self.try_close(out);
     }
 
@@ -224,15 +251,15 @@ impl Machine {
     /// Returns whether an update from this worker is expected for this round.
     pub(super) fn awaits(&self, worker: &str, round: u64) -> bool {
         let is_open = match &self.pace {
-            Pace::Rounds => round == self.open.round && self.phase == Phase::Training,
-            Pace::Buffered(tasks) => tasks.has_task(worker, round),
+            RoundSchedule::Rounds => round == self.open.round && self.phase == RunPhase::Training,
+            RoundSchedule::Buffered(tasks) => tasks.has_task(worker, round),
         };
         is_open && self.open.is_awaited(worker)
     }
 
     /// Ends a member's work without an update. The member is not assigned this round or version again.
-    fn settle(&mut self, worker: &str, how: Member) {
-        if let Pace::Buffered(tasks) = &mut self.pace {
+    fn settle(&mut self, worker: &str, how: MemberState) {
+        if let RoundSchedule::Buffered(tasks) = &mut self.pace {
             tasks.end_task(worker, &mut self.open);
         }
         self.open.cohort.insert(worker.to_owned(), how);
@@ -245,9 +272,13 @@ impl Machine {
 
     /// Applies `change` to the tasks of an asynchronous run and performs the step that it returns. Does
     /// nothing in a synchronous run.
-    pub(super) fn change_tasks(&mut self, out: &mut Vec<Action>, change: impl FnOnce(Tasks<'_>) -> Next) {
-        let Pace::Buffered(state) = &mut self.pace else { return };
-        let next = change(Tasks {
+    pub(super) fn change_tasks(
+        &mut self,
+        out: &mut Vec<Action>,
+        change: impl FnOnce(TaskScheduler<'_>) -> NextStep,
+    ) {
+        let RoundSchedule::Buffered(state) = &mut self.pace else { return };
+        let next = change(TaskScheduler {
             rules: &self.rules,
             now: self.now,
             phase: &mut self.phase,
@@ -257,18 +288,18 @@ impl Machine {
             out,
         });
         match next {
-            Next::Wait => {}
-            Next::Commit => self.open.commit(&mut self.phase, &self.pace, &self.roster, out),
-            Next::Advance => self.advance(out),
-            Next::Fail(reason) => self.end(End::Failed(reason), out),
+            NextStep::Wait => {}
+            NextStep::Commit => self.open.commit(&mut self.phase, &self.pace, &self.roster, out),
+            NextStep::Advance => self.advance(out),
+            NextStep::Fail(reason) => self.end(RunOutcome::Failed(reason), out),
         }
     }
 }
 
 /// Opening and closing a round.
-impl Machine {
+impl RoundMachine {
     pub(super) fn open_if_waiting(&mut self, out: &mut Vec<Action>) {
-        if self.phase == Phase::Waiting {
+        if self.phase == RunPhase::Waiting {
             self.try_open(out);
         }
     }
@@ -282,13 +313,13 @@ impl Machine {
         let missing = self.missing().len();
         if missing > 0 {
             let awaited = self.gathering.awaited();
-            return self.roster.say_waiting(awaited - missing, awaited, out);
+            return self.roster.publish_waiting(awaited - missing, awaited, out);
         }
         let needed = if is_first { self.rules.min_workers } else { self.rules.min_updates };
         let eligible = self.roster.eligible_for(self.open.round, needed, &self.rules);
         if eligible.len() < needed || self.roster.connected().next().is_none() {
             let eligible = eligible.len();
-            return self.roster.say_waiting(eligible, needed, out);
+            return self.roster.publish_waiting(eligible, needed, out);
         }
         if let Some(search) = &mut self.search {
             return search.ask(&self.roster, self.now, self.rules.deadline_ms, out);
@@ -296,7 +327,7 @@ impl Machine {
         if let Some(census) = &mut self.census {
             census.ask_all(&self.roster, self.now, out);
             // After a pause, all connected workers may have answered already.
-            return self.close_census(out);
+            return self.close_schema_negotiation(out);
         }
         if self.pace.is_buffered() {
             return self.change_tasks(out, |mut tasks| tasks.open());
@@ -307,7 +338,7 @@ impl Machine {
         } else {
             let size = cohort::cohort_size(eligible.len(), self.rules.fraction, self.rules.size);
             let size = size.max(self.rules.min_updates).min(UPLOADS_MAX);
-            self.roster.observations.draw(&eligible, size, self.open.round, &self.rules)
+            self.roster.observations.sample_cohort(&eligible, size, self.open.round, &self.rules)
         };
         let members: Vec<String> = eligible.into_iter().map(str::to_owned).collect();
         if self.rules.noised {
@@ -341,15 +372,15 @@ impl Machine {
     }
 
     /// Ends schema negotiation if every worker that was asked has answered.
-    pub(super) fn close_census(&mut self, out: &mut Vec<Action>) {
-        if let Some(census) = self.census.as_mut().filter(|_| self.phase == Phase::Waiting) {
+    pub(super) fn close_schema_negotiation(&mut self, out: &mut Vec<Action>) {
+        if let Some(census) = self.census.as_mut().filter(|_| self.phase == RunPhase::Waiting) {
             census.close(self.rules.min_workers, out);
         }
     }
 
     /// Enters `Training` with the current cohort.
     pub(super) fn begin_training(&mut self, out: &mut Vec<Action>) {
-        self.phase = Phase::Training;
+        self.phase = RunPhase::Training;
         self.attempts().begin(out);
     }
 
@@ -389,19 +420,19 @@ impl Machine {
         }
         self.open.attempt += 1;
         self.open.shortfalls += 1;
-        if self.unmasking().gives_up(out) {
+        if self.unmasking().void_if_out_of_attempts(out) {
             return;
         }
         let substitutes = self.attempts().substitutes();
-        if late.is_empty() && substitutes.is_empty() && self.open.shortfalls >= ATTEMPTS {
+        if late.is_empty() && substitutes.is_empty() && self.open.shortfalls >= MAX_ATTEMPTS {
             let reason = format!(
-                "round {} got {} of {} updates: every worker declined or was rejected {ATTEMPTS} times{}",
+                "round {} got {} of {} updates: every worker declined or was rejected {MAX_ATTEMPTS} times{}",
                 self.open.round,
                 self.open.updates(),
                 self.rules.min_updates,
                 self.open.last_refusal()
             );
-            return self.end(End::Failed(reason), out);
+            return self.end(RunOutcome::Failed(reason), out);
         }
         self.attempts().ask_again(&substitutes, out);
     }
@@ -409,10 +440,10 @@ impl Machine {
     /// Returns a secure round to `Training` to collect more updates. This is safe because no worker has been
     /// asked to unmask the set yet.
     pub(super) fn wait_for_neighbours(&mut self, round: u64, out: &mut Vec<Action>) {
-        if round != self.open.round || self.phase != Phase::Closing {
+        if round != self.open.round || self.phase != RunPhase::Closing {
             return;
         }
-        self.phase = Phase::Training;
+        self.phase = RunPhase::Training;
         self.open.gaps = self.open.updates();
         if self.now < self.open.deadline_at { self.try_close(out) } else { self.deadline(out) }
     }
@@ -422,8 +453,8 @@ impl Machine {
         if !self.rules.secure {
             return self.open.commit(&mut self.phase, &self.pace, &self.roster, out);
         }
-        self.open.leave_out_misfits();
-        self.phase = Phase::Closing;
+        self.open.exclude_mismatched_masks();
+        self.phase = RunPhase::Closing;
         out.push(Action::Seal { round: self.open.round });
     }
 
@@ -431,16 +462,16 @@ impl Machine {
     /// round.
     pub(super) fn skip_lost_round(&mut self, out: &mut Vec<Action>) -> bool {
         let is_lost = self.open.round < self.open.lost;
-        if is_lost && let Err(reason) = self.unmasking().pass_over(out) {
-            self.end(End::Failed(reason), out);
+        if is_lost && let Err(reason) = self.unmasking().skip_completed_round(out) {
+            self.end(RunOutcome::Failed(reason), out);
         }
         is_lost
     }
 
     /// Provides the round's set of masked updates once it is durable. Send [`super::Event::Sealed`] next, or
     /// [`super::Event::Start`] after a restart. `counted` names the workers whose updates are in the set.
-    pub fn lend_closing(&mut self, closing: masks::Closing, counted: &[String]) {
-        self.unmasking().lend(closing, counted);
+    pub fn provide_sealed_set(&mut self, closing: masks::UnmaskingPhase, counted: &[String]) {
+        self.unmasking().adopt_sealed_set(closing, counted);
     }
 
     /// Returns the members whose site owners must fix a failed secure-aggregation check, each with the
@@ -451,18 +482,28 @@ impl Machine {
 
     /// Returns the workers that can still help to unmask the sum, and how many of them are needed.
     pub fn awaited_helpers(&self) -> Option<(Vec<String>, usize)> {
-        self.closing.as_deref().filter(|_| self.phase == Phase::Closing).map(secure::awaited_helpers)
+        self.closing.as_deref().filter(|_| self.phase == RunPhase::Closing).map(secure::awaited_helpers)
     }
 
     /// Returns the view that requests updates.
-    pub(super) fn attempts(&mut self) -> Attempts<'_> {
+    pub(super) fn attempts(&mut self) -> RoundAttempts<'_> {
         let Self { rules, now, pace, roster, open, .. } = self;
-        Attempts { rules, now: *now, pace, roster, open }
+        RoundAttempts { rules, now: *now, pace, roster, open }
     }
 
     /// Returns the view that unmasks a secure round.
     pub(super) fn unmasking(&mut self) -> Unmasking<'_> {
         let Self { rules, now, pace, roster, phase, open, closing, .. } = self;
         Unmasking { rules, now: *now, pace, roster, phase, open, closing }
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl RoundMachine {
+    #[doc(hidden)]
+    #[deprecated(note = "use `provide_sealed_set`")]
+    pub fn lend_closing(&mut self, closing: masks::UnmaskingPhase, counted: &[String]) {
+        Self::provide_sealed_set(self, closing, counted);
     }
 }

@@ -14,7 +14,7 @@
 //!
 //! The machine keeps three invariants:
 //!
-//! * An update is aggregated at most once. A repeated upload from a `Counted` member gets the reply
+//! * An update is aggregated at most once. A repeated upload from a `AcceptedUpdate` member gets the reply
 //!   `duplicate`.
 //! * Workers receive `RoundClosed`, and advance their client state, only after the commit is durable.
 //! * Every phase either has a timer that ends it, or has published a `Waiting` event that says what it waits
@@ -27,105 +27,108 @@
 
 mod after_commit;
 mod attempts;
-mod census;
 mod evaluation;
-mod gathering;
+mod initial_model;
 mod lifecycle;
-mod model;
 mod objections;
 mod open_round;
-mod pace;
-mod private;
+mod relay_sum;
 mod roster;
-mod rules;
 mod sampling;
+mod schedule;
+mod schema_negotiation;
+mod secrets;
 mod secure;
+mod settings;
+mod start_barrier;
 mod states;
 mod stragglers;
-mod summed;
 mod tasks;
 #[cfg(test)]
 mod tests;
 mod types;
 
-pub use census::Census;
-pub use evaluation::{Evaluated, Federated, Findings};
-pub use model::ModelSearch;
-pub use pace::{AsyncState, Buffered};
-pub use rules::Rules;
-pub use sampling::{Profile, needs_profiles};
-pub use secure::Answer;
-pub(crate) use secure::MASKED;
-pub use states::{Decision, End, Member, Phase, Refusal};
-pub use types::{Action, Command, Counted, Event, Facts, Kept, Millis, Opening, Restored, Token};
+pub use evaluation::{FederatedEvaluation, PredictionTotals, WorkerReport};
+pub use initial_model::ModelSearch;
+pub use sampling::{WorkerProfile, needs_profiles};
+pub use schedule::{AsyncState, BufferedUpdate};
+pub use schema_negotiation::SchemaNegotiation;
+pub use secure::HelperAnswer;
+pub(crate) use secure::MASKED_METADATA;
+pub use settings::MachineSettings;
+pub use states::{MemberState, RunOutcome, RunPhase, UpdateRejection, UploadDecision};
+pub use types::{
+    AcceptedUpdate, Action, Event, MachineTimer, Millis, OperatorCommand, RestoredState, RoundOpening,
+    StoredUpdate, UpdateStats,
+};
 
-use crate::private::Secret;
-use algorithms::evaluation::Selection;
+use crate::private::RoundSecret;
+use algorithms::evaluation::ModelSelection;
 use evaluation::EvaluationState;
-use gathering::Gathering;
 use open_round::OpenRound;
-use pace::Pace;
 use proto::{
     event::{BestRound, RunEvent},
     v1::{AbandonReason, RejectReason},
 };
-use roster::Roster;
+use roster::WorkerRoster;
+use schedule::RoundSchedule;
 use serde::{Deserialize, Serialize};
-use states::Decline;
+use start_barrier::StartBarrier;
+use states::WorkerDecline;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The state machine of one run. After a restart, the coordinator rebuilds it from [`Restored`]. An
+/// The state machine of one run. After a restart, the coordinator rebuilds it from [`RestoredState`]. An
 /// asynchronous simulation instead saves it between events as one flat JSON object.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Machine {
-    rules: Rules,
+pub struct RoundMachine {
+    rules: MachineSettings,
     /// Time of the event that is being handled.
     now: Millis,
-    phase: Phase,
+    phase: RunPhase,
     /// Whether an operator paused the run.
     paused: bool,
     /// Why the privacy budget allows no further round.
     spent: Option<String>,
     #[serde(flatten)]
-    roster: Roster,
+    roster: WorkerRoster,
     #[serde(flatten)]
     open: OpenRound,
     #[serde(flatten)]
     evaluation: EvaluationState,
     #[serde(rename = "flow")]
-    pace: Pace,
+    pace: RoundSchedule,
     /// The request for a custom model's initial weights. Not used in simulations.
     #[serde(skip)]
     search: Option<ModelSearch>,
     /// Schema negotiation, until the schema is fixed. Not used in simulations.
     #[serde(skip)]
-    census: Option<Census>,
+    census: Option<SchemaNegotiation>,
     /// The conditions that delay the first round. Not used in simulations.
     #[serde(skip)]
-    gathering: Gathering,
+    gathering: StartBarrier,
     /// The set of masked updates that is being unmasked. Not used in simulations.
     #[serde(skip)]
-    closing: Option<Box<masks::Closing>>,
+    closing: Option<Box<masks::UnmaskingPhase>>,
 }
 
-impl Machine {
+impl RoundMachine {
     /// Creates a machine for a new or stored run. Send [`Event::Start`] to start it.
-    pub fn new(rules: Rules, restored: Restored) -> Self {
-        let roster = Roster::restore(&restored);
+    pub fn new(rules: MachineSettings, restored: RestoredState) -> Self {
+        let roster = WorkerRoster::restore(&restored);
         let mut open = OpenRound::restore(restored.round, restored.opening);
         open.is_spent = restored.spent == Some(restored.round);
         if rules.secure {
             open.circle = open.names();
         }
-        let pace = Pace::new(rules.asynchronous, restored.async_state);
+        let pace = RoundSchedule::new(rules.asynchronous, restored.async_state);
         if let Some(async_state) = pace.async_state() {
             open.cohort.clear();
-            open.enlist(&async_state.tasks.keys().cloned().collect::<Vec<_>>());
+            open.add_members(&async_state.tasks.keys().cloned().collect::<Vec<_>>());
         }
         Self {
             rules,
             now: 0,
-            phase: Phase::Waiting,
+            phase: RunPhase::Waiting,
             paused: restored.paused,
             spent: None,
             roster,
@@ -133,8 +136,8 @@ impl Machine {
             evaluation: EvaluationState::restore(restored.selection),
             pace,
             search: restored.needs_model.then(ModelSearch::default),
-            census: restored.needs_schema.then(Census::default),
-            gathering: Gathering::new(restored.awaited),
+            census: restored.needs_schema.then(SchemaNegotiation::default),
+            gathering: StartBarrier::new(restored.awaited),
             closing: None,
         }
     }
@@ -143,7 +146,7 @@ impl Machine {
     pub fn handle(&mut self, event: Event, now: Millis) -> Vec<Action> {
         self.now = now;
         let mut out = Vec::new();
-        if matches!(self.phase, Phase::Ended(_)) {
+        if matches!(self.phase, RunPhase::Ended(_)) {
             // Late updates still get a reply, whether they are valid or not.
             if let Event::Update { worker, round, .. }
             | Event::Stored { worker, round, .. }
@@ -154,7 +157,7 @@ impl Machine {
                 self.count_sum(round, updates, &mut out);
             } else if let Event::Judged { round, value } = event {
                 // The scores of the last rounds arrive after the run has ended.
-                self.judge(round, value, &mut out);
+                self.record_score(round, value, &mut out);
             }
             return out;
         }
@@ -177,10 +180,10 @@ impl Machine {
                 self.stored(&worker, round, facts, kept, &mut out);
             }
             Event::Rejected { worker, round, reason, detail } => {
-                self.reject(&worker, round, Refusal { reason, detail }, &mut out);
+                self.reject(&worker, round, UpdateRejection { reason, detail }, &mut out);
             }
             Event::Declined { worker, round, reason, detail } => {
-                self.decline(&worker, round, &Decline { reason, detail }, &mut out);
+                self.decline(&worker, round, &WorkerDecline { reason, detail }, &mut out);
             }
             Event::Progress { worker, round, mark } => {
                 if self.awaits(&worker, round) {
@@ -188,12 +191,12 @@ impl Machine {
                 }
             }
             Event::Described { worker, text } => {
-                if self.census.as_mut().is_some_and(|census| census.describe(worker, text)) {
-                    self.close_census(&mut out);
+                if self.census.as_mut().is_some_and(|census| census.record_description(worker, text)) {
+                    self.close_schema_negotiation(&mut out);
                 }
             }
             Event::Evaluated { worker, round, report } => self.evaluated(&worker, round, report, &mut out),
-            Event::Judged { round, value } => self.judge(round, value, &mut out),
+            Event::Judged { round, value } => self.record_score(round, value, &mut out),
             Event::Sealed { round } => {
                 if round == self.open.round {
                     self.unmasking().begin_closing(&mut out);
@@ -202,7 +205,9 @@ impl Machine {
             Event::Answered { worker, round, answer } => {
                 self.unmasking().answered(&worker, round, answer, &mut out);
             }
-            Event::Objects { worker, round, detail } => self.object(&worker, round, detail, &mut out),
+            Event::Objects { worker, round, detail } => {
+                self.handle_objection(&worker, round, detail, &mut out)
+            }
             Event::Ahead { worker, last } => {
                 if self.unmasking().note_ahead(&worker, last) {
                     self.skip_lost_round(&mut out);
@@ -211,14 +216,14 @@ impl Machine {
             Event::Unmasked { round, fault } => self.unmasking().unmasked(round, fault, &mut out),
             Event::Short { round } => self.wait_for_neighbours(round, &mut out),
             Event::Spoilt { round, reason, worker } => {
-                if round == self.open.round && self.phase == Phase::Closing {
+                if round == self.open.round && self.phase == RunPhase::Closing {
                     self.unmasking().void(reason, worker, &mut out);
                 }
             }
             Event::Timer(token) => self.timer(token, &mut out),
-            Event::Committed { round, digest } => self.confirm(round, digest, &mut out),
-            Event::Failed { reason } => self.end(End::Failed(reason), &mut out),
-            Event::Spent { round, reason } => self.spend(round, reason, &mut out),
+            Event::Committed { round, digest } => self.confirm_commit(round, digest, &mut out),
+            Event::Failed { reason } => self.end(RunOutcome::Failed(reason), &mut out),
+            Event::Spent { round, reason } => self.exhaust_budget(round, reason, &mut out),
             Event::Command(command) => self.command(command, &mut out),
             Event::Quarantine { worker, on } => self.set_quarantine(&worker, on, &mut out),
         }
@@ -226,8 +231,8 @@ impl Machine {
     }
 
     /// Marks a run as ended. Used for runs that had ended before the coordinator restarted.
-    pub fn set_ended(&mut self, end: End) {
-        self.phase = Phase::Ended(end);
+    pub fn set_ended(&mut self, end: RunOutcome) {
+        self.phase = RunPhase::Ended(end);
     }
 
     /// Schedules a repeat of the last committed round's interrupted federated evaluation. Call before
@@ -238,7 +243,7 @@ impl Machine {
 
     /// Prevents a round from opening until [`Event::Gathered`], so that the driver can report several workers
     /// one by one.
-    pub fn gather(&mut self) {
+    pub fn hold_start(&mut self) {
         self.gathering.begin();
     }
 
@@ -248,7 +253,7 @@ impl Machine {
     }
 
     /// Sets each worker's label distribution for the sampler. Only a simulation knows these.
-    pub fn know_labels(&mut self, histograms: BTreeMap<String, Vec<f64>>) {
+    pub fn set_label_histograms(&mut self, histograms: BTreeMap<String, Vec<f64>>) {
         self.roster.observations.histograms = histograms;
     }
 
@@ -258,17 +263,17 @@ impl Machine {
     }
 
     /// Provides a random secret from the operating system for the next round that opens.
-    pub fn lend(&mut self, secret: Secret) {
+    pub fn provide_secret(&mut self, secret: RoundSecret) {
         self.open.secrets.fresh = Some(secret);
     }
 
     /// Returns the run's settings.
-    pub fn rules(&self) -> &Rules {
+    pub fn rules(&self) -> &MachineSettings {
         &self.rules
     }
 
     /// Returns the current phase.
-    pub fn phase(&self) -> &Phase {
+    pub fn phase(&self) -> &RunPhase {
         &self.phase
     }
 
@@ -294,7 +299,7 @@ impl Machine {
     }
 
     /// Returns the members of the current round and their states.
-    pub fn cohort(&self) -> &BTreeMap<String, Member> {
+    pub fn cohort(&self) -> &BTreeMap<String, MemberState> {
         &self.open.cohort
     }
 
@@ -304,12 +309,12 @@ impl Machine {
     }
 
     /// Returns the secret of the open round.
-    pub fn secret(&self) -> Option<&Secret> {
+    pub fn secret(&self) -> Option<&RoundSecret> {
         self.open.secrets.secret.as_ref()
     }
 
     /// Returns the state to persist for an open round, or for an abandoned round whose secret must be reused.
-    pub fn opening(&self) -> Option<Opening> {
+    pub fn opening(&self) -> Option<RoundOpening> {
         self.open.opening()
     }
 
@@ -330,8 +335,8 @@ impl Machine {
 
     /// Returns whether a member was reported as stalled and has made no progress since.
     pub fn is_stuck(&self, worker: &str) -> bool {
-        self.open.motions.is_named(worker)
-            && self.open.stands_still(worker, &self.roster, self.now, &self.rules)
+        self.open.motions.is_reported(worker)
+            && self.open.is_stalled(worker, &self.roster, self.now, &self.rules)
     }
 
     /// Returns every worker that has ever been a candidate for a cohort.
@@ -350,12 +355,12 @@ impl Machine {
     }
 
     /// Returns the profiles of workers with accepted updates. Empty unless the sampler uses profiles.
-    pub fn profiles(&self) -> &BTreeMap<String, Profile> {
+    pub fn profiles(&self) -> &BTreeMap<String, WorkerProfile> {
         &self.roster.observations.profiles
     }
 
     /// Returns the best-round selection, or `None` if the run does not select a best round.
-    pub fn selection(&self) -> Option<&Selection> {
+    pub fn selection(&self) -> Option<&ModelSelection> {
         self.rules.criteria.as_ref().map(|_| &self.evaluation.selection)
     }
 
@@ -371,29 +376,29 @@ impl Machine {
     }
 
     /// Returns the state of schema negotiation while it is in progress.
-    pub fn census(&self) -> Option<&Census> {
+    pub fn schema_negotiation(&self) -> Option<&SchemaNegotiation> {
         self.census.as_ref()
     }
 
     /// Returns whether a timer is obsolete, so that the driver may drop it early.
-    pub fn is_void(&self, token: &Token) -> bool {
+    pub fn is_timer_obsolete(&self, token: &MachineTimer) -> bool {
         let task = |worker| self.async_state().and_then(|async_state| async_state.tasks.get(worker));
-        matches!(token, Token::Task { worker, version } if task(worker) != Some(version))
+        matches!(token, MachineTimer::Task { worker, version } if task(worker) != Some(version))
     }
 
     /// Returns whether complete uploads must wait for the current commit, because they cannot be persisted
     /// during it.
-    pub fn holds_back(&self) -> bool {
-        self.pace.is_buffered() && self.phase == Phase::Committing
+    pub fn defers_uploads(&self) -> bool {
+        self.pace.is_buffered() && self.phase == RunPhase::Committing
     }
 
     /// Decides whether a worker may upload an update for this round. Called before the payload is sent.
-    pub fn offer(&self, worker: &str, round: u64) -> Decision {
+    pub fn offer(&self, worker: &str, round: u64) -> UploadDecision {
         if self.roster.committed.get(worker) == Some(&round) {
-            return Decision::Duplicate;
+            return UploadDecision::Duplicate;
         }
         if self.roster.is_quarantined(worker) {
-            return Decision::reject(
+            return UploadDecision::reject(
                 RejectReason::Quarantined,
                 "an operator has to release this worker first",
             );
@@ -401,7 +406,7 @@ impl Machine {
         if let Some(search) = &self.search {
             return search.offer(worker);
         }
-        if let Pace::Buffered(tasks) = &self.pace {
+        if let RoundSchedule::Buffered(tasks) = &self.pace {
             return tasks.offer(worker, round, &self.open, &self.phase);
         }
         self.open.offer(worker, round, &self.phase, &self.rules)
@@ -424,19 +429,19 @@ impl Machine {
                 "the run ended during this round, and workers never take part in a round twice".to_owned();
             self.unmasking().void(reason, None, out);
         } else if self.paused {
-            self.phase = Phase::Paused;
+            self.phase = RunPhase::Paused;
             self.open.cohort.clear();
             self.pace.abandon(false, &mut self.open);
         } else if self.evaluation.unevaluated {
             self.resume_evaluation(out);
         } else if self.open.round >= self.rules.rounds {
-            self.end(End::Finished, out);
-        } else if self.stops(out) {
+            self.end(RunOutcome::Finished, out);
+        } else if self.stop_early_if_due(out) {
             // The run had stopped early, but the coordinator went down before that was persisted.
         } else if self.async_state().is_some_and(|async_state| *async_state != AsyncState::default()) {
             self.change_tasks(out, |mut tasks| tasks.resume());
-        } else if self.open.cohort.is_empty() && self.awaits_judgement() {
-            self.phase = Phase::Judging;
+        } else if self.open.cohort.is_empty() && self.awaits_score() {
+            self.phase = RunPhase::Judging;
         } else if self.open.cohort.is_empty() {
             self.try_open(out);
         } else {
@@ -445,38 +450,38 @@ impl Machine {
         }
     }
 
-    fn command(&mut self, command: Command, out: &mut Vec<Action>) {
+    fn command(&mut self, command: OperatorCommand, out: &mut Vec<Action>) {
         match command {
-            Command::Pause if !self.paused => {
+            OperatorCommand::Pause if !self.paused => {
                 self.paused = true;
                 out.push(Action::Publish(RunEvent::Paused {}));
                 // A commit or evaluation in progress finishes first, and `advance` then sees the flag.
-                if matches!(self.phase, Phase::Waiting | Phase::Training) {
+                if matches!(self.phase, RunPhase::Waiting | RunPhase::Training) {
                     self.abandon_round(AbandonReason::Paused, out);
-                    self.phase = Phase::Paused;
+                    self.phase = RunPhase::Paused;
                 }
                 self.persist(out);
             }
-            Command::Resume if self.paused => {
+            OperatorCommand::Resume if self.paused => {
                 self.paused = false;
                 out.push(Action::Publish(RunEvent::Resumed { round: self.open.round }));
                 self.persist(out);
-                if self.phase == Phase::Paused {
+                if self.phase == RunPhase::Paused {
                     self.advance(out);
                 }
             }
-            Command::Cancel => {
+            OperatorCommand::Cancel => {
                 self.abandon_round(AbandonReason::Cancelled, out);
-                self.end(End::Cancelled, out);
+                self.end(RunOutcome::Cancelled, out);
             }
-            Command::Pause | Command::Resume => {}
+            OperatorCommand::Pause | OperatorCommand::Resume => {}
         }
     }
 
     /// Requests that the state be persisted, except during a commit: the disk may already be ahead of the
     /// driver's record. In that case `advance` persists later.
     fn persist(&self, out: &mut Vec<Action>) {
-        if self.phase != Phase::Committing {
+        if self.phase != RunPhase::Committing {
             out.push(Action::Persist);
         }
     }
@@ -500,43 +505,45 @@ impl Machine {
         out.push(Action::DropUploads);
     }
 
-    fn end(&mut self, end: End, out: &mut Vec<Action>) {
+    fn end(&mut self, end: RunOutcome, out: &mut Vec<Action>) {
         match end {
-            End::Failed(_) => self.abandon_round(AbandonReason::Failed, out),
-            End::Exhausted(_) | End::Stopped(_) => self.abandon_round(AbandonReason::Finished, out),
-            End::Finished | End::Cancelled => {}
+            RunOutcome::Failed(_) => self.abandon_round(AbandonReason::Failed, out),
+            RunOutcome::Exhausted(_) | RunOutcome::Stopped(_) => {
+                self.abandon_round(AbandonReason::Finished, out)
+            }
+            RunOutcome::Finished | RunOutcome::Cancelled => {}
         }
         self.open.secrets.secret = None;
         // Workers erase their keys when a run ends, so a resumed run needs a new masking group.
         self.open.circle.clear();
         self.closing = None;
-        self.evaluation.selection.rest();
+        self.evaluation.selection.reset_patience();
         self.pace.abandon(true, &mut self.open);
-        self.phase = Phase::Ended(end.clone());
+        self.phase = RunPhase::Ended(end.clone());
         out.push(Action::End(end));
     }
 
     /// Ends the run before the first round that would exceed the privacy budget.
-    fn spend(&mut self, round: u64, reason: String, out: &mut Vec<Action>) {
-        if round > self.open.round || self.phase == Phase::Evaluating {
+    fn exhaust_budget(&mut self, round: u64, reason: String, out: &mut Vec<Action>) {
+        if round > self.open.round || self.phase == RunPhase::Evaluating {
             // `advance` ends the run.
             self.spent = Some(reason);
         } else {
-            self.end(End::Exhausted(reason), out);
+            self.end(RunOutcome::Exhausted(reason), out);
         }
     }
 
-    fn timer(&mut self, token: Token, out: &mut Vec<Action>) {
+    fn timer(&mut self, token: MachineTimer, out: &mut Vec<Action>) {
         match token {
-            Token::Deadline { round, attempt } => {
+            MachineTimer::Deadline { round, attempt } => {
                 // A round that was abandoned and reopened has a later deadline under the same token.
                 let is_buffered = self.pace.is_buffered();
                 let due = self.now >= self.open.deadline_at
-                    || (!is_buffered && self.open.is_in_vain(&self.roster, &self.rules));
+                    || (!is_buffered && self.open.is_waiting_futile(&self.roster, &self.rules));
                 if due
                     && round == self.open.round
                     && attempt == self.open.attempt
-                    && self.phase == Phase::Training
+                    && self.phase == RunPhase::Training
                 {
                     if is_buffered {
                         self.change_tasks(out, |mut tasks| tasks.ask_refused());
@@ -545,49 +552,117 @@ impl Machine {
                     }
                 }
             }
-            Token::Model { worker, since } => {
+            MachineTimer::Model { worker, since } => {
                 if let Some(search) = &mut self.search {
                     search.expire(&worker, since, &self.roster, self.now, self.rules.deadline_ms, out);
                 }
             }
-            Token::Census { since } => {
+            MachineTimer::Census { since } => {
                 let now = self.now;
                 let needed = self.rules.min_workers;
                 if self.census.as_mut().is_some_and(|census| census.expire(since, now, needed, out)) {
-                    self.close_census(out);
+                    self.close_schema_negotiation(out);
                 }
             }
-            Token::Task { worker, version } => {
+            MachineTimer::Task { worker, version } => {
                 self.change_tasks(out, |mut tasks| tasks.expire(&worker, version));
             }
-            Token::Motion { round } => {
+            MachineTimer::Motion { round } => {
                 let is_due = self.now >= self.open.motions.motion_at;
-                if round == self.open.round && is_due && self.phase == Phase::Training {
-                    self.attempts().look(out);
+                if round == self.open.round && is_due && self.phase == RunPhase::Training {
+                    self.attempts().check_stalls(out);
                 }
             }
-            Token::Rejoin { worker, since } => {
+            MachineTimer::Rejoin { worker, since } => {
                 if self.roster.is_lost_since(&worker, since) {
-                    self.given_up(&worker, out);
+                    self.give_up_on(&worker, out);
                 }
             }
-            Token::Awaited => {
+            MachineTimer::Awaited => {
                 self.gathering.give_up();
                 self.open_if_waiting(out);
             }
-            Token::Closing { round } => self.unmasking().closing_deadline(round, out),
-            Token::Objections { round } => {
-                if round == self.open.round && self.phase == Phase::Training {
+            MachineTimer::Closing { round } => self.unmasking().closing_deadline(round, out),
+            MachineTimer::Objections { round } => {
+                if round == self.open.round && self.phase == RunPhase::Training {
                     self.attempts().ask_objectors(out);
                 }
             }
-            Token::Introductions | Token::Approvals => {}
-            Token::Evaluation { round } => {
-                if self.phase == Phase::Evaluating && round + 1 == self.open.round {
+            MachineTimer::Introductions | MachineTimer::Approvals => {}
+            MachineTimer::Evaluation { round } => {
+                if self.phase == RunPhase::Evaluating && round + 1 == self.open.round {
                     self.evaluation.awaiting.clear();
                     self.close_evaluation(out);
                 }
             }
         }
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundMachine`")]
+pub type Machine = RoundMachine;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use schema_negotiation::Census;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use evaluation::{Evaluated, Federated, Findings};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use schedule::Buffered;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use settings::Rules;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use sampling::Profile;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use secure::Answer;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use states::{Decision, End, Member, Phase, Refusal};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use types::{Command, Counted, Facts, Kept, Opening, Restored, Token};
+
+impl RoundMachine {
+    #[doc(hidden)]
+    #[deprecated(note = "use `hold_start`")]
+    pub fn gather(&mut self) {
+        Self::hold_start(self);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `set_label_histograms`")]
+    pub fn know_labels(&mut self, histograms: BTreeMap<String, Vec<f64>>) {
+        Self::set_label_histograms(self, histograms);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `provide_secret`")]
+    pub fn lend(&mut self, secret: RoundSecret) {
+        Self::provide_secret(self, secret);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `schema_negotiation`")]
+    pub fn census(&self) -> Option<&SchemaNegotiation> {
+        Self::schema_negotiation(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_timer_obsolete`")]
+    pub fn is_void(&self, token: &MachineTimer) -> bool {
+        Self::is_timer_obsolete(self, token)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `defers_uploads`")]
+    pub fn holds_back(&self) -> bool {
+        Self::defers_uploads(self)
     }
 }

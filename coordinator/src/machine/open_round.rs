@@ -4,25 +4,26 @@
 //! workers that are training, each possibly on a different version.
 
 use super::{
-    Action, Counted, Decision, Facts, Member, Millis, Opening, Phase, Refusal, Rules, Token,
-    objections::Objections, pace::Pace, private::Secrets, roster::Roster, stragglers::Motions,
+    AcceptedUpdate, Action, MachineSettings, MachineTimer, MemberState, Millis, RoundOpening, RunPhase,
+    UpdateRejection, UpdateStats, UploadDecision, objections::MaskingObjections, roster::WorkerRoster,
+    schedule::RoundSchedule, secrets::RoundSecrets, stragglers::ProgressTracker,
 };
-use masks::Sizes;
+use masks::GroupSizes;
 use proto::{event::RunEvent, v1::RejectReason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of attempts in which every member may decline before the run fails.
-pub(super) const ATTEMPTS: u32 = 3;
+pub(super) const MAX_ATTEMPTS: u32 = 3;
 /// The number of consecutive void rounds after which a run fails. Further rounds would be void for the same
 /// reason.
-const VOIDS: u32 = 3;
+const MAX_VOID_ROUNDS: u32 = 3;
 /// The state of a member whose masks do not match those of the others.
-pub(super) const MISFIT: Member = Member::Rejected(RejectReason::Masks);
+pub(super) const MISMATCHED_MASKS: MemberState = MemberState::Rejected(RejectReason::Masks);
 
 /// A worker's assignment: the round to train, and its deadline.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Task {
+pub(super) struct TrainingTask {
     /// The round, or in an asynchronous run the model version to train on.
     pub(super) round: u64,
     /// The time at which the task is abandoned.
@@ -34,7 +35,7 @@ pub(super) struct Task {
 pub(super) struct OpenRound {
     /// Number of the round, which is also the number of committed rounds.
     pub(super) round: u64,
-    pub(super) cohort: BTreeMap<String, Member>,
+    pub(super) cohort: BTreeMap<String, MemberState>,
     /// The masking group of a secure round. It is kept through pauses until the round is committed.
     #[serde(skip)]
     pub(super) circle: Vec<String>,
@@ -48,7 +49,7 @@ pub(super) struct OpenRound {
     pub(super) left_out: BTreeSet<String>,
     /// Members of a secure round whose site owners must resolve an objection.
     #[serde(skip)]
-    pub(super) objections: Objections,
+    pub(super) objections: MaskingObjections,
     /// The size of the last set of masked updates that left a member with too few neighbours, or 0.
     #[serde(skip)]
     pub(super) gaps: usize,
@@ -75,14 +76,14 @@ pub(super) struct OpenRound {
     pub(super) opened_at: Millis,
     pub(super) deadline_at: Millis,
     #[serde(flatten)]
-    pub(super) motions: Motions,
+    pub(super) motions: ProgressTracker,
     #[serde(flatten)]
-    pub(super) secrets: Secrets,
+    pub(super) secrets: RoundSecrets,
 }
 
 impl OpenRound {
     /// Restores the round that was open when the run was last persisted.
-    pub(super) fn restore(round: u64, opening: Option<Opening>) -> Self {
+    pub(super) fn restore(round: u64, opening: Option<RoundOpening>) -> Self {
         let mut open = Self { round, ..Self::default() };
         if let Some(opening) = opening {
             open.secrets.secret = opening.secret;
@@ -103,22 +104,22 @@ impl OpenRound {
 
     /// Returns the state to persist for an open round, or for an abandoned round whose secret or group must
     /// be reused.
-    pub(super) fn opening(&self) -> Option<Opening> {
+    pub(super) fn opening(&self) -> Option<RoundOpening> {
         let secret = self.secrets.secret.clone();
         if self.cohort.is_empty() && !self.circle.is_empty() {
-            return Some(Opening { round: self.round, cohort: self.circle.clone(), secret });
+            return Some(RoundOpening { round: self.round, cohort: self.circle.clone(), secret });
         }
         if self.cohort.is_empty() && secret.is_none() {
             return None;
         }
         let times = |worker: &String| std::iter::repeat_n(worker.clone(), self.draws(worker));
-        Some(Opening { round: self.round, cohort: self.cohort.keys().flat_map(times).collect(), secret })
+        Some(RoundOpening { round: self.round, cohort: self.cohort.keys().flat_map(times).collect(), secret })
     }
 
     /// Sets the cohort from a list of names, which may contain repeats.
     pub(super) fn set_cohort(&mut self, drawn: Vec<String>) {
         self.cohort.clear();
-        self.enlist(&drawn);
+        self.add_members(&drawn);
         let mut times = BTreeMap::new();
         for worker in drawn {
             *times.entry(worker).or_insert(0) += 1;
@@ -128,8 +129,8 @@ impl OpenRound {
     }
 
     /// Adds workers to the cohort in the `Training` state.
-    pub(super) fn enlist(&mut self, workers: &[String]) {
-        self.cohort.extend(workers.iter().map(|worker| (worker.clone(), Member::Training)));
+    pub(super) fn add_members(&mut self, workers: &[String]) {
+        self.cohort.extend(workers.iter().map(|worker| (worker.clone(), MemberState::Training)));
     }
 
     /// Returns how many times a member was sampled.
@@ -160,13 +161,13 @@ impl OpenRound {
 
     /// Returns the number of members that are still training.
     pub(super) fn training(&self) -> usize {
-        self.cohort.values().filter(|member| **member == Member::Training).count()
+        self.cohort.values().filter(|member| **member == MemberState::Training).count()
     }
 
     /// Returns the accepted updates, in name order.
-    pub(super) fn counted(&self) -> Vec<Counted> {
-        let counted = |(worker, member): (&String, &Member)| match member {
-            Member::Counted(facts) => Some(Counted { worker: worker.clone(), facts: *facts }),
+    pub(super) fn accepted_updates(&self) -> Vec<AcceptedUpdate> {
+        let counted = |(worker, member): (&String, &MemberState)| match member {
+            MemberState::Counted(facts) => Some(AcceptedUpdate { worker: worker.clone(), facts: *facts }),
             _ => None,
         };
         self.cohort.iter().filter_map(counted).collect()
@@ -174,7 +175,7 @@ impl OpenRound {
 
     /// Returns the number of accepted updates.
     pub(super) fn updates(&self) -> usize {
-        self.cohort.values().filter(|member| matches!(member, Member::Counted(_))).count()
+        self.cohort.values().filter(|member| matches!(member, MemberState::Counted(_))).count()
     }
 
     /// Returns whether every member declined or was rejected.
@@ -197,7 +198,7 @@ impl OpenRound {
         &mut self,
         worker: &str,
         round: u64,
-        refusal: &Refusal,
+        refusal: &UpdateRejection,
         out: &mut Vec<Action>,
     ) {
         self.rejected += 1;
@@ -213,8 +214,8 @@ impl OpenRound {
     pub(super) fn assign(
         &mut self,
         worker: &str,
-        task: Task,
-        roster: &Roster,
+        task: TrainingTask,
+        roster: &WorkerRoster,
         now: Millis,
         out: &mut Vec<Action>,
     ) {
@@ -229,7 +230,7 @@ impl OpenRound {
 
     /// Sets the timer that ends the current attempt, at the deadline or earlier.
     pub(super) fn arm_attempt(&self, at: Millis, out: &mut Vec<Action>) {
-        let token = Token::Deadline { round: self.round, attempt: self.attempt };
+        let token = MachineTimer::Deadline { round: self.round, attempt: self.attempt };
         out.push(Action::Arm { token, at });
     }
 
@@ -240,50 +241,64 @@ impl OpenRound {
     }
 
     /// Schedules the next check for stalled members.
-    pub(super) fn arm_motion(&mut self, at: Millis, out: &mut Vec<Action>) {
+    pub(super) fn schedule_stall_check(&mut self, at: Millis, out: &mut Vec<Action>) {
         self.motions.motion_at = at;
-        out.push(Action::Arm { token: Token::Motion { round: self.round }, at });
+        out.push(Action::Arm { token: MachineTimer::Motion { round: self.round }, at });
     }
 
     /// Returns whether a member is connected and training but makes no progress.
-    pub(super) fn stands_still(&self, worker: &str, roster: &Roster, now: Millis, rules: &Rules) -> bool {
-        self.cohort.get(worker) == Some(&Member::Training)
+    pub(super) fn is_stalled(
+        &self,
+        worker: &str,
+        roster: &WorkerRoster,
+        now: Millis,
+        rules: &MachineSettings,
+    ) -> bool {
+        self.cohort.get(worker) == Some(&MemberState::Training)
             && roster.is_connected(worker)
-            && self.motions.stands_still(worker, now, rules.stuck_ms)
+            && self.motions.is_stalled(worker, now, rules.stuck_ms)
     }
 
     /// Returns those of `workers` that are connected but make no progress.
     pub(super) fn stuck_among(
         &self,
         workers: &[String],
-        roster: &Roster,
+        roster: &WorkerRoster,
         now: Millis,
-        rules: &Rules,
+        rules: &MachineSettings,
     ) -> Vec<String> {
-        workers.iter().filter(|worker| self.stands_still(worker, roster, now, rules)).cloned().collect()
+        workers.iter().filter(|worker| self.is_stalled(worker, roster, now, rules)).cloned().collect()
     }
 
     /// Decides whether a worker may upload an update in a synchronous run.
-    pub(super) fn offer(&self, worker: &str, round: u64, phase: &Phase, rules: &Rules) -> Decision {
-        let is_counted = matches!(self.cohort.get(worker), Some(Member::Counted(_)));
+    pub(super) fn offer(
+        &self,
+        worker: &str,
+        round: u64,
+        phase: &RunPhase,
+        rules: &MachineSettings,
+    ) -> UploadDecision {
+        let is_counted = matches!(self.cohort.get(worker), Some(MemberState::Counted(_)));
         if rules.secure && round == self.round && is_counted {
-            return Decision::Duplicate;
+            return UploadDecision::Duplicate;
         }
-        if round != self.round || *phase != Phase::Training {
+        if round != self.round || *phase != RunPhase::Training {
             let state = phase.label();
             let detail = format!("update for round {round}, the run is {state} in round {}", self.round);
-            return Decision::reject(RejectReason::StaleRound, detail);
+            return UploadDecision::reject(RejectReason::StaleRound, detail);
         }
         match self.cohort.get(worker) {
-            Some(Member::Training | Member::Lost) => Decision::Accept,
-            Some(Member::Counted(_)) => Decision::Duplicate,
-            Some(Member::Rejected(reason)) => {
-                Decision::reject(*reason, "an update for this round was already rejected")
+            Some(MemberState::Training | MemberState::Lost) => UploadDecision::Accept,
+            Some(MemberState::Counted(_)) => UploadDecision::Duplicate,
+            Some(MemberState::Rejected(reason)) => {
+                UploadDecision::reject(*reason, "an update for this round was already rejected")
             }
-            Some(Member::Declined) => {
-                Decision::reject(RejectReason::NotAssigned, "the worker declined this round")
+            Some(MemberState::Declined) => {
+                UploadDecision::reject(RejectReason::NotAssigned, "the worker declined this round")
             }
-            None => Decision::reject(RejectReason::NotAssigned, "the worker is not in this round's cohort"),
+            None => {
+                UploadDecision::reject(RejectReason::NotAssigned, "the worker is not in this round's cohort")
+            }
         }
     }
 
@@ -292,12 +307,12 @@ impl OpenRound {
         &mut self,
         worker: &str,
         round: u64,
-        facts: Facts,
-        roster: &mut Roster,
+        facts: UpdateStats,
+        roster: &mut WorkerRoster,
         out: &mut Vec<Action>,
     ) {
-        roster.forgive(worker);
-        self.cohort.insert(worker.to_owned(), Member::Counted(facts));
+        roster.reset_strikes(worker);
+        self.cohort.insert(worker.to_owned(), MemberState::Counted(facts));
         out.push(Action::Publish(RunEvent::UpdateApplied {
             round,
             worker: worker.to_owned(),
@@ -308,18 +323,19 @@ impl OpenRound {
     }
 
     /// Returns the minimum number of updates with which the round can close.
-    pub(super) fn needed(&self, rules: &Rules) -> usize {
+    pub(super) fn needed(&self, rules: &MachineSettings) -> usize {
         if !rules.secure {
             return rules.needed();
         }
         let members = self.cohort.len();
-        let enough = Sizes::of(members).map_or(members, |sizes| sizes.enough(members));
+        let enough =
+            GroupSizes::for_members(members).map_or(members, |sizes| sizes.updates_to_wait_for(members));
         let more = if self.gaps > 0 { self.gaps + 1 } else { 0 };
         enough.max(rules.min_updates).max(more)
     }
 
     /// Returns whether waiting longer cannot bring another update.
-    pub(super) fn is_in_vain(&self, roster: &Roster, rules: &Rules) -> bool {
+    pub(super) fn is_waiting_futile(&self, roster: &WorkerRoster, rules: &MachineSettings) -> bool {
         if rules.secure {
             self.unanswered().is_empty() && !self.awaits_owners(roster, rules)
         } else {
@@ -328,19 +344,25 @@ impl OpenRound {
     }
 
     /// Excludes workers with mismatched masks from later masking groups, whose sums they would corrupt.
-    pub(super) fn leave_out_misfits(&mut self) {
-        let misfits = self.cohort.iter().filter(|(_, member)| **member == MISFIT);
+    pub(super) fn exclude_mismatched_masks(&mut self) {
+        let misfits = self.cohort.iter().filter(|(_, member)| **member == MISMATCHED_MASKS);
         self.left_out.extend(misfits.map(|(worker, _)| worker.clone()));
     }
 
     /// Enters `Committing` and asks the driver to commit the round.
-    pub(super) fn commit(&self, phase: &mut Phase, pace: &Pace, roster: &Roster, out: &mut Vec<Action>) {
-        *phase = Phase::Committing;
+    pub(super) fn commit(
+        &self,
+        phase: &mut RunPhase,
+        pace: &RoundSchedule,
+        roster: &WorkerRoster,
+        out: &mut Vec<Action>,
+    ) {
+        *phase = RunPhase::Committing;
         let round = self.round;
         let population = roster.members.len();
         out.push(Action::Commit {
             round,
-            counted: pace.counted(self),
+            counted: pace.accepted_updates(self),
             population,
             population_before: if round == 0 { population } else { roster.population_before },
             rejected: self.rejected,
@@ -349,7 +371,12 @@ impl OpenRound {
     }
 
     /// Clears the state of a committed round. `updates` is the number of accepted updates.
-    pub(super) fn leave(&mut self, updates: usize, roster: &mut Roster, rules: &Rules) {
+    pub(super) fn clear_after_commit(
+        &mut self,
+        updates: usize,
+        roster: &mut WorkerRoster,
+        rules: &MachineSettings,
+    ) {
         // Workers that joined in a void round are not yet part of the server's means over all members.
         let is_void = rules.secure && updates == 0 && self.round > 0;
         if !is_void {
@@ -358,7 +385,7 @@ impl OpenRound {
         self.circle.clear();
         self.ahead.clear();
         (self.is_spent, self.gaps) = (false, 0);
-        self.objections = Objections::default();
+        self.objections = MaskingObjections::default();
         for worker in std::mem::take(&mut self.left_out) {
             roster.give_up(&worker);
         }
@@ -368,7 +395,7 @@ impl OpenRound {
     /// were.
     pub(super) fn take_void_failure(&mut self, rounds: u64) -> Option<String> {
         let voids = self.voids;
-        if u64::from(voids) < rounds.clamp(1, VOIDS.into()) {
+        if u64::from(voids) < rounds.clamp(1, MAX_VOID_ROUNDS.into()) {
             return None;
         }
         let reason = self.void.take().unwrap_or_default();
@@ -378,11 +405,11 @@ impl OpenRound {
     }
 }
 
-fn is_awaited(member: &Member) -> bool {
-    matches!(member, Member::Training | Member::Lost)
+fn is_awaited(member: &MemberState) -> bool {
+    matches!(member, MemberState::Training | MemberState::Lost)
 }
 
 /// Returns whether a member declined or was rejected.
-pub(super) fn is_refusal(member: &Member) -> bool {
-    matches!(member, Member::Declined | Member::Rejected(_))
+pub(super) fn is_refusal(member: &MemberState) -> bool {
+    matches!(member, MemberState::Declined | MemberState::Rejected(_))
 }

@@ -3,14 +3,14 @@
 //! A disconnected worker stays eligible for `rejoin_ms`. A restart of a few seconds must not change the
 //! cohort, or an interrupted run would train a different model than an uninterrupted one.
 
-use super::{Action, Millis, Restored, Rules, Token, sampling::Observations};
+use super::{Action, MachineSettings, MachineTimer, Millis, RestoredState, sampling::SamplerStatistics};
 use proto::event::RunEvent;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A worker's connection state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Presence {
+enum ConnectionState {
     /// The worker is connected.
     Connected,
     /// The worker disconnected at this time, and the run waits for it to return.
@@ -21,12 +21,12 @@ enum Presence {
 
 /// The per-worker state that outlives a round.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Roster {
+pub(super) struct WorkerRoster {
     /// Every worker that has ever been a candidate for a cohort.
     pub(super) members: BTreeSet<String>,
     /// Number of members when the last round was committed.
     pub(super) population_before: usize,
-    presence: BTreeMap<String, Presence>,
+    presence: BTreeMap<String, ConnectionState>,
     /// For each worker, the last committed round that included its update.
     pub(super) committed: BTreeMap<String, u64>,
     /// For each worker, the number of rounds that included its update.
@@ -42,20 +42,23 @@ pub(super) struct Roster {
     #[serde(skip)]
     pub(super) keyless: BTreeSet<String>,
     #[serde(flatten)]
-    pub(super) observations: Observations,
+    pub(super) observations: SamplerStatistics,
     /// The last published `Waiting` event, to avoid repeating it.
     said_waiting: Option<(usize, usize)>,
 }
 
-impl Roster {
+impl WorkerRoster {
     /// Restores the roster from a stored run. No worker is connected yet.
-    pub(super) fn restore(restored: &Restored) -> Self {
+    pub(super) fn restore(restored: &RestoredState) -> Self {
         Self {
             members: restored.members.clone(),
             population_before: restored.population_before,
             committed: restored.committed.clone(),
             participations: restored.participations.clone(),
-            observations: Observations { profiles: restored.profiles.clone(), ..Observations::default() },
+            observations: SamplerStatistics {
+                profiles: restored.profiles.clone(),
+                ..SamplerStatistics::default()
+            },
             keyless: restored.keyless.clone(),
             ..Self::default()
         }
@@ -63,12 +66,12 @@ impl Roster {
 
     /// Returns whether a worker is connected.
     pub(super) fn is_connected(&self, worker: &str) -> bool {
-        self.presence.get(worker) == Some(&Presence::Connected)
+        self.presence.get(worker) == Some(&ConnectionState::Connected)
     }
 
     /// Returns the connected workers, in name order.
     pub(super) fn connected(&self) -> impl Iterator<Item = &String> {
-        self.with(|presence| presence == Presence::Connected)
+        self.with(|presence| presence == ConnectionState::Connected)
     }
 
     /// Returns the connected workers that are not quarantined, in name order.
@@ -78,40 +81,40 @@ impl Roster {
 
     /// Returns the disconnected workers that may still return, in name order.
     pub(super) fn lost(&self) -> impl Iterator<Item = &String> {
-        self.with(|presence| matches!(presence, Presence::LostAt(_)))
+        self.with(|presence| matches!(presence, ConnectionState::LostAt(_)))
     }
 
     /// Returns the workers that are connected or may still return, in name order.
     pub(super) fn expected(&self) -> impl Iterator<Item = &String> {
-        self.with(|presence| presence != Presence::Gone)
+        self.with(|presence| presence != ConnectionState::Gone)
     }
 
-    fn with(&self, is_wanted: impl Fn(Presence) -> bool) -> impl Iterator<Item = &String> {
+    fn with(&self, is_wanted: impl Fn(ConnectionState) -> bool) -> impl Iterator<Item = &String> {
         self.presence.iter().filter(move |(_, presence)| is_wanted(**presence)).map(|(worker, _)| worker)
     }
 
     /// Marks a worker as connected. Returns whether it had been disconnected.
     pub(super) fn connect(&mut self, worker: &str) -> bool {
         self.unable.remove(worker);
-        let before = self.presence.insert(worker.to_owned(), Presence::Connected);
-        before.is_some_and(|before| before != Presence::Connected)
+        let before = self.presence.insert(worker.to_owned(), ConnectionState::Connected);
+        before.is_some_and(|before| before != ConnectionState::Connected)
     }
 
     /// Marks a worker as disconnected, and waits `rejoin_ms` for it to return.
     pub(super) fn lose(&mut self, worker: &str, now: Millis, rejoin_ms: Millis, out: &mut Vec<Action>) {
-        self.presence.insert(worker.to_owned(), Presence::LostAt(now));
-        let token = Token::Rejoin { worker: worker.to_owned(), since: now };
+        self.presence.insert(worker.to_owned(), ConnectionState::LostAt(now));
+        let token = MachineTimer::Rejoin { worker: worker.to_owned(), since: now };
         out.push(Action::Arm { token, at: now + rejoin_ms });
     }
 
     /// Returns whether a worker disconnected at this time and has not returned since.
     pub(super) fn is_lost_since(&self, worker: &str, since: Millis) -> bool {
-        self.presence.get(worker) == Some(&Presence::LostAt(since))
+        self.presence.get(worker) == Some(&ConnectionState::LostAt(since))
     }
 
     /// Stops waiting for a disconnected worker.
     pub(super) fn give_up(&mut self, worker: &str) {
-        self.presence.insert(worker.to_owned(), Presence::Gone);
+        self.presence.insert(worker.to_owned(), ConnectionState::Gone);
     }
 
     /// Returns whether a worker is quarantined.
@@ -128,13 +131,13 @@ impl Roster {
     pub(super) fn release(&mut self, worker: &str) -> bool {
         let was_quarantined = self.quarantined.remove(worker);
         if was_quarantined {
-            self.forgive(worker);
+            self.reset_strikes(worker);
         }
         was_quarantined
     }
 
     /// Resets a worker's count of consecutive rejections.
-    pub(super) fn forgive(&mut self, worker: &str) {
+    pub(super) fn reset_strikes(&mut self, worker: &str) {
         self.strikes.remove(worker);
     }
 
@@ -162,7 +165,7 @@ impl Roster {
     }
 
     /// Returns the workers that may be sampled for a round, in name order.
-    pub(super) fn eligible(&self, round: u64, rules: &Rules) -> Vec<&str> {
+    pub(super) fn eligible(&self, round: u64, rules: &MachineSettings) -> Vec<&str> {
         let mut eligible = self.allowed(round, rules);
         eligible.retain(|worker| self.is_able(worker));
         eligible
@@ -171,12 +174,12 @@ impl Roster {
     /// Returns the candidates for a round that needs `needed` workers. If there are too few, includes those
     /// that reported they cannot train the run: either they have been fixed, or the run fails with their
     /// reason.
-    pub(super) fn eligible_for(&self, round: u64, needed: usize, rules: &Rules) -> Vec<&str> {
+    pub(super) fn eligible_for(&self, round: u64, needed: usize, rules: &MachineSettings) -> Vec<&str> {
         let eligible = self.eligible(round, rules);
         if eligible.len() < needed { self.allowed(round, rules) } else { eligible }
     }
 
-    fn allowed(&self, round: u64, rules: &Rules) -> Vec<&str> {
+    fn allowed(&self, round: u64, rules: &MachineSettings) -> Vec<&str> {
         self.expected()
             .filter(|worker| !self.is_quarantined(worker) && self.has_rounds_left(worker, round, rules))
             .map(String::as_str)
@@ -184,7 +187,7 @@ impl Roster {
     }
 
     /// Returns whether the participation limit allows a worker to take part in this round.
-    fn has_rounds_left(&self, worker: &str, round: u64, rules: &Rules) -> bool {
+    fn has_rounds_left(&self, worker: &str, round: u64, rules: &MachineSettings) -> bool {
         let Some((most, separation)) = rules.cap else { return true };
         let taken = self.participations.get(worker).copied().unwrap_or(0);
         let far = self.committed.get(worker).is_none_or(|last| round - last >= separation);
@@ -198,7 +201,7 @@ impl Roster {
     }
 
     /// Publishes that too few workers are available, unless the last such event had the same numbers.
-    pub(super) fn say_waiting(&mut self, eligible: usize, needed: usize, out: &mut Vec<Action>) {
+    pub(super) fn publish_waiting(&mut self, eligible: usize, needed: usize, out: &mut Vec<Action>) {
         if self.said_waiting != Some((eligible, needed)) {
             self.said_waiting = Some((eligible, needed));
             out.push(Action::Publish(RunEvent::Waiting { eligible, needed }));

@@ -7,24 +7,24 @@
 //! the next round number.
 
 use super::{
-    Action, Facts, Member, Millis, Rules, Token,
-    open_round::{ATTEMPTS, MISFIT, OpenRound},
-    pace::Pace,
-    roster::Roster,
-    states::{Decline, Phase},
+    Action, MachineSettings, MachineTimer, MemberState, Millis, UpdateStats,
+    open_round::{MAX_ATTEMPTS, MISMATCHED_MASKS, OpenRound},
+    roster::WorkerRoster,
+    schedule::RoundSchedule,
+    states::{RunPhase, WorkerDecline},
 };
 use masks::{
-    Signature, Sizes,
-    closing::{Action as Step, Closing, Event as News, Void},
+    GroupSizes, Signature,
+    closing::{UnmaskingAction as Step, UnmaskingEvent as News, UnmaskingPhase, VoidReason},
 };
 use proto::{event::RunEvent, v1::DeclineReason};
 
 /// Placeholder metadata for a masked update. The real values are known only for the sum.
-pub(crate) const MASKED: Facts = Facts { examples: 1, train_loss: None, seconds: 0.0 };
+pub(crate) const MASKED_METADATA: UpdateStats = UpdateStats { examples: 1, train_loss: None, seconds: 0.0 };
 
 /// A helper's answer to an unmasking request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum HelperAnswer {
     /// The helper's vote for the set.
     Vote(Signature),
     /// The helper's key shares.
@@ -35,24 +35,24 @@ pub enum Answer {
 
 /// A view of the parts of the state machine that are needed to unmask a secure round.
 pub(super) struct Unmasking<'a> {
-    pub(super) rules: &'a Rules,
+    pub(super) rules: &'a MachineSettings,
     pub(super) now: Millis,
-    pub(super) pace: &'a Pace,
-    pub(super) roster: &'a Roster,
-    pub(super) phase: &'a mut Phase,
+    pub(super) pace: &'a RoundSchedule,
+    pub(super) roster: &'a WorkerRoster,
+    pub(super) phase: &'a mut RunPhase,
     pub(super) open: &'a mut OpenRound,
     /// The set of masked updates that is being unmasked.
-    pub(super) closing: &'a mut Option<Box<Closing>>,
+    pub(super) closing: &'a mut Option<Box<UnmaskingPhase>>,
 }
 
 impl Unmasking<'_> {
     /// Adopts the round's sealed set. `counted` names the workers whose updates are in it.
-    pub(super) fn lend(&mut self, closing: Closing, counted: &[String]) {
+    pub(super) fn adopt_sealed_set(&mut self, closing: UnmaskingPhase, counted: &[String]) {
         for (worker, member) in &mut self.open.cohort {
             if counted.contains(worker) {
-                *member = Member::Counted(MASKED);
-            } else if *member == Member::Training {
-                *member = Member::Lost;
+                *member = MemberState::Counted(MASKED_METADATA);
+            } else if *member == MemberState::Training {
+                *member = MemberState::Lost;
             }
         }
         *self.closing = Some(Box::new(closing));
@@ -61,48 +61,48 @@ impl Unmasking<'_> {
     /// Starts unmasking a persisted set by sending requests to all connected helpers.
     pub(super) fn begin_closing(&mut self, out: &mut Vec<Action>) {
         let Some(closing) = self.closing.as_deref() else { return };
-        *self.phase = Phase::Closing;
-        let helpers = (0..closing.circle().helping().len()).map(|helper| name_of(closing, helper));
+        *self.phase = RunPhase::Closing;
+        let helpers = (0..closing.circle().helper_indices().len()).map(|helper| name_of(closing, helper));
         let there: Vec<String> = helpers.filter(|worker| self.roster.is_connected(worker)).collect();
         self.arm_closing(out);
         for worker in there {
-            self.greet_helper(&worker, out);
+            self.request_from_helper(&worker, out);
         }
     }
 
     /// Asks a connected helper for the vote or shares that it has not sent yet.
-    pub(super) fn greet_helper(&mut self, worker: &str, out: &mut Vec<Action>) {
+    pub(super) fn request_from_helper(&mut self, worker: &str, out: &mut Vec<Action>) {
         if let Some(helper) = self.helper(worker) {
-            self.tell_closing(News::Joined(helper), out);
+            self.feed_closing(News::Joined(helper), out);
         }
     }
 
     /// Handles a helper's answer.
-    pub(super) fn answered(&mut self, worker: &str, round: u64, answer: Answer, out: &mut Vec<Action>) {
+    pub(super) fn answered(&mut self, worker: &str, round: u64, answer: HelperAnswer, out: &mut Vec<Action>) {
         let Some(helper) = self.helper(worker).filter(|_| round == self.open.round) else { return };
         let news = match answer {
-            Answer::Vote(signature) => News::Voted { helper, signature },
-            Answer::Shares(shares) => News::Revealed { helper, shares },
-            Answer::Objection(detail) => {
-                let objection = Decline { reason: DeclineReason::Secure, detail };
+            HelperAnswer::Vote(signature) => News::Voted { helper, signature },
+            HelperAnswer::Shares(shares) => News::Revealed { helper, shares },
+            HelperAnswer::Objection(detail) => {
+                let objection = WorkerDecline { reason: DeclineReason::Secure, detail };
                 out.push(objection.published(worker, round));
                 self.open.note_refusal(worker, &objection.detail);
                 News::Objected { helper }
             }
         };
-        self.tell_closing(news, out);
+        self.feed_closing(news, out);
     }
 
     /// Handles the timeout for helpers.
     pub(super) fn closing_deadline(&mut self, round: u64, out: &mut Vec<Action>) {
-        if round == self.open.round && *self.phase == Phase::Closing {
-            self.tell_closing(News::Deadline, out);
+        if round == self.open.round && *self.phase == RunPhase::Closing {
+            self.feed_closing(News::Deadline, out);
         }
     }
 
     /// Commits the unmasked round, or voids it if the sum is invalid.
     pub(super) fn unmasked(&mut self, round: u64, fault: Option<String>, out: &mut Vec<Action>) {
-        if round != self.open.round || *self.phase != Phase::Closing {
+        if round != self.open.round || *self.phase != RunPhase::Closing {
             return;
         }
         match fault {
@@ -119,30 +119,31 @@ impl Unmasking<'_> {
     pub(super) fn void(&mut self, reason: String, without: Option<String>, out: &mut Vec<Action>) {
         *self.closing = None;
         self.open.voids += 1;
-        for member in self.open.cohort.values_mut().filter(|member| matches!(member, Member::Counted(_))) {
-            *member = Member::Lost;
+        for member in self.open.cohort.values_mut().filter(|member| matches!(member, MemberState::Counted(_)))
+        {
+            *member = MemberState::Lost;
         }
         out.push(Action::Publish(RunEvent::RoundVoid { round: self.open.round, reason: reason.clone() }));
         self.open.void = Some(reason);
-        self.open.leave_out_misfits();
+        self.open.exclude_mismatched_masks();
         self.open.left_out.extend(without);
         self.open.commit(self.phase, self.pace, self.roster, out);
     }
 
     /// Voids a secure round that has used up its attempts without enough updates. Returns whether it did.
-    pub(super) fn gives_up(&mut self, out: &mut Vec<Action>) -> bool {
+    pub(super) fn void_if_out_of_attempts(&mut self, out: &mut Vec<Action>) -> bool {
         if self.rules.secure && self.open.awaits_owners(self.roster, self.rules) {
             self.open.shortfalls = 0;
         }
-        if !self.rules.secure || self.open.shortfalls < ATTEMPTS {
+        if !self.rules.secure || self.open.shortfalls < MAX_ATTEMPTS {
             return false;
         }
         let updates = self.open.updates();
         let needed = self.open.needed(self.rules);
         let last = self.open.last_refusal();
-        let reason = format!("{updates} of at least {needed} updates after {ATTEMPTS} tries{last}");
+        let reason = format!("{updates} of at least {needed} updates after {MAX_ATTEMPTS} tries{last}");
         let voids = self.open.voids;
-        let is_counted = !self.open.lost_objected(self.roster);
+        let is_counted = !self.open.lost_member_with_objections(self.roster);
         self.void(reason, None, out);
         if !is_counted {
             // The next round has a different group and waits for site owners again, so this one does not
@@ -156,18 +157,18 @@ impl Unmasking<'_> {
     /// committed. That means the data directory is an older copy. Returns true once more workers claim this
     /// than may be Byzantine.
     pub(super) fn note_ahead(&mut self, worker: &str, last: u64) -> bool {
-        let is_open = self.rules.secure && matches!(*self.phase, Phase::Training | Phase::Closing);
+        let is_open = self.rules.secure && matches!(*self.phase, RunPhase::Training | RunPhase::Closing);
         // A worker whose update is in the sum has legitimately taken part in this round.
         let is_ahead = match self.open.cohort.get(worker) {
             None => false,
-            Some(Member::Counted(_)) => last > self.open.round,
+            Some(MemberState::Counted(_)) => last > self.open.round,
             Some(_) => last >= self.open.round,
         };
         if !is_open || !is_ahead {
             return false;
         }
         self.open.ahead.insert(worker.to_owned(), last);
-        let liars = Sizes::of(self.open.cohort.len()).map_or(0, |sizes| sizes.colluding);
+        let liars = GroupSizes::for_members(self.open.cohort.len()).map_or(0, |sizes| sizes.colluding);
         let mut claims: Vec<u64> = self.open.ahead.values().copied().collect();
         claims.sort_unstable();
         let Some(last) = claims.iter().rev().nth(liars) else { return false };
@@ -179,7 +180,7 @@ impl Unmasking<'_> {
     ///
     /// # Errors
     /// Fails if workers have completed all rounds of the run.
-    pub(super) fn pass_over(&mut self, out: &mut Vec<Action>) -> Result<(), String> {
+    pub(super) fn skip_completed_round(&mut self, out: &mut Vec<Action>) -> Result<(), String> {
         if self.open.lost >= self.rules.rounds {
             let reason = format!(
                 "workers have taken part in all of its {} rounds, and this data directory is an older copy, which has {}; \
@@ -189,8 +190,8 @@ impl Unmasking<'_> {
             return Err(reason);
         }
         // A worker that sent its update from the lost round had different masks, but is not misconfigured.
-        for member in self.open.cohort.values_mut().filter(|member| **member == MISFIT) {
-            *member = Member::Lost;
+        for member in self.open.cohort.values_mut().filter(|member| **member == MISMATCHED_MASKS) {
+            *member = MemberState::Lost;
         }
         let voids = self.open.voids;
         let reason = "workers have taken part in it, and this data directory is an older copy that lacks it";
@@ -201,16 +202,16 @@ impl Unmasking<'_> {
     }
 
     fn helper(&self, worker: &str) -> Option<usize> {
-        let circle = self.closing.as_ref().filter(|_| *self.phase == Phase::Closing)?.circle();
-        circle.helping().binary_search(&circle.index(worker)?).ok()
+        let circle = self.closing.as_ref().filter(|_| *self.phase == RunPhase::Closing)?.circle();
+        circle.helper_indices().binary_search(&circle.index(worker)?).ok()
     }
 
     fn arm_closing(&self, out: &mut Vec<Action>) {
-        let token = Token::Closing { round: self.open.round };
+        let token = MachineTimer::Closing { round: self.open.round };
         out.push(Action::Arm { token, at: self.now + self.rules.deadline_ms });
     }
 
-    fn tell_closing(&mut self, news: News, out: &mut Vec<Action>) {
+    fn feed_closing(&mut self, news: News, out: &mut Vec<Action>) {
         let Some(mut closing) = self.closing.take() else { return };
         let steps = closing.handle(news);
         *self.closing = Some(closing);
@@ -233,17 +234,17 @@ impl Unmasking<'_> {
             }
             Step::Blame(helper) => {
                 let detail = "its vote or its shares are invalid".to_owned();
-                let blame = Decline { reason: DeclineReason::Secure, detail };
+                let blame = WorkerDecline { reason: DeclineReason::Secure, detail };
                 out.push(blame.published(&name_of(closing, helper), round));
             }
             Step::Unmask(masks) => out.push(Action::Unmask { round, masks }),
-            Step::Void(Void::Helpers { there, needed }) => {
+            Step::Void(VoidReason::Helpers { there, needed }) => {
                 let last = self.open.last_refusal();
                 let reason =
                     format!("too few workers helped to unmask the sum: {there} of the {needed} needed{last}");
                 self.void(reason, None, out);
             }
-            Step::Void(Void::Shares { member }) => {
+            Step::Void(VoidReason::Shares { member }) => {
                 let worker = closing.circle().name(member).to_owned();
                 let reason = format!(
                     "the shares of `{worker}` do not match its masks; it is excluded from the next round"
@@ -255,12 +256,18 @@ impl Unmasking<'_> {
 }
 
 /// Returns the workers that can still help to unmask the sum, and how many of them are needed.
-pub(super) fn awaited_helpers(closing: &Closing) -> (Vec<String>, usize) {
+pub(super) fn awaited_helpers(closing: &UnmaskingPhase) -> (Vec<String>, usize) {
     let (missing, needed) = closing.missing();
     (missing.into_iter().map(|helper| name_of(closing, helper)).collect(), needed)
 }
 
-fn name_of(closing: &Closing, helper: usize) -> String {
+fn name_of(closing: &UnmaskingPhase, helper: usize) -> String {
     let circle = closing.circle();
-    circle.name(circle.helping()[helper]).to_owned()
+    circle.name(circle.helper_indices()[helper]).to_owned()
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `HelperAnswer`")]
+pub use self::HelperAnswer as Answer;

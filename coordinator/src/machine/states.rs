@@ -1,6 +1,6 @@
 //! The phases of a run, the states of cohort members, and decisions on updates.
 
-use super::types::{Action, Facts};
+use super::types::{Action, UpdateStats};
 use proto::{
     event::RunEvent,
     v1::{DeclineReason, RejectReason},
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The way in which a run ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum End {
+pub enum RunOutcome {
     /// All rounds are committed.
     Finished,
     /// An operator cancelled the run.
@@ -24,32 +24,32 @@ pub enum End {
 
 /// The coordinator's decision on an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Decision {
+pub enum UploadDecision {
     /// Before the upload, the worker may send the update. After validation, the update is aggregated.
     Accept,
     /// The update was already accepted.
     Duplicate,
     /// The update is rejected.
-    Reject(Refusal),
+    Reject(UpdateRejection),
 }
 
-impl Decision {
+impl UploadDecision {
     /// Creates a rejection.
     pub fn reject(reason: RejectReason, detail: impl Into<String>) -> Self {
-        Self::Reject(Refusal::new(reason, detail))
+        Self::Reject(UpdateRejection::new(reason, detail))
     }
 }
 
 /// The reason why an update was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct UpdateRejection {
     /// The machine-readable category.
     pub reason: RejectReason,
     /// A human-readable explanation that includes the offending values.
     pub detail: String,
 }
 
-impl Refusal {
+impl UpdateRejection {
     /// Creates a rejection from its category and explanation.
     pub fn new(reason: RejectReason, detail: impl Into<String>) -> Self {
         Self { reason, detail: detail.into() }
@@ -58,14 +58,14 @@ impl Refusal {
 
 /// A worker's reason for declining a job.
 #[derive(Debug)]
-pub(super) struct Decline {
+pub(super) struct WorkerDecline {
     /// The machine-readable category.
     pub(super) reason: DeclineReason,
     /// The worker's human-readable explanation.
     pub(super) detail: String,
 }
 
-impl Decline {
+impl WorkerDecline {
     /// Returns whether the worker would decline the next round too, because its model or binary is
     /// incompatible.
     pub(super) fn is_lasting(&self) -> bool {
@@ -85,13 +85,13 @@ impl Decline {
 
 /// State of a cohort member in the open round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub enum Member {
+pub enum MemberState {
     /// The worker has an assignment and has not answered.
     Training,
     /// The worker has been disconnected for too long. Its update is still accepted while the round is open.
     Lost,
     /// The worker's update was accepted and aggregated.
-    Counted(Facts),
+    Counted(UpdateStats),
     /// The worker declined the round.
     Declined,
     /// The worker's update was rejected.
@@ -100,7 +100,7 @@ pub enum Member {
 
 /// Phase of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum RunPhase {
     /// The run waits for more eligible workers.
     Waiting,
     /// A round is open.
@@ -116,10 +116,10 @@ pub enum Phase {
     /// An operator paused the run.
     Paused,
     /// The run has ended.
-    Ended(End),
+    Ended(RunOutcome),
 }
 
-impl Phase {
+impl RunPhase {
     /// Returns the phase name that users see.
     pub fn label(&self) -> &'static str {
         match self {
@@ -129,10 +129,10 @@ impl Phase {
             Self::Committing => "committing",
             Self::Evaluating | Self::Judging => "evaluating",
             Self::Paused => "paused",
-            Self::Ended(End::Finished | End::Stopped(_)) => "finished",
-            Self::Ended(End::Cancelled) => "cancelled",
-            Self::Ended(End::Failed(_)) => "failed",
-            Self::Ended(End::Exhausted(_)) => "exhausted",
+            Self::Ended(RunOutcome::Finished | RunOutcome::Stopped(_)) => "finished",
+            Self::Ended(RunOutcome::Cancelled) => "cancelled",
+            Self::Ended(RunOutcome::Failed(_)) => "failed",
+            Self::Ended(RunOutcome::Exhausted(_)) => "exhausted",
         }
     }
 }
@@ -151,3 +151,25 @@ mod reason {
         RejectReason::try_from(i32::deserialize(from)?).map_err(D::Error::custom)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunOutcome`")]
+pub use self::RunOutcome as End;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UploadDecision`")]
+pub use self::UploadDecision as Decision;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UpdateRejection`")]
+pub type Refusal = UpdateRejection;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MemberState`")]
+pub use self::MemberState as Member;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunPhase`")]
+pub use self::RunPhase as Phase;

@@ -2,10 +2,11 @@
 //! reports when no worker is available.
 
 use super::{
-    Action, Buffered, Facts, Kept, Member, Millis, Phase, Refusal, Rules, Token,
-    open_round::{ATTEMPTS, OpenRound},
-    pace::AsyncRound,
-    roster::Roster,
+    Action, BufferedUpdate, MachineSettings, MachineTimer, MemberState, Millis, RunPhase, StoredUpdate,
+    UpdateRejection, UpdateStats,
+    open_round::{MAX_ATTEMPTS, OpenRound},
+    roster::WorkerRoster,
+    schedule::AsyncRound,
 };
 use algorithms::cohort;
 use proto::{
@@ -18,7 +19,7 @@ use std::collections::BTreeSet;
 /// The step that the machine takes after the tasks have changed.
 #[must_use]
 #[derive(Debug)]
-pub(super) enum Next {
+pub(super) enum NextStep {
     /// Wait for the next event.
     Wait,
     /// Commit the buffer.
@@ -30,51 +31,51 @@ pub(super) enum Next {
 }
 
 /// A view of the tasks, the buffer and the other parts of the state machine that scheduling changes.
-pub(super) struct Tasks<'a> {
-    pub(super) rules: &'a Rules,
+pub(super) struct TaskScheduler<'a> {
+    pub(super) rules: &'a MachineSettings,
     /// Time of the event that is being handled.
     pub(super) now: Millis,
-    pub(super) phase: &'a mut Phase,
+    pub(super) phase: &'a mut RunPhase,
     pub(super) state: &'a mut AsyncRound,
-    pub(super) roster: &'a mut Roster,
+    pub(super) roster: &'a mut WorkerRoster,
     pub(super) open: &'a mut OpenRound,
     pub(super) out: &'a mut Vec<Action>,
 }
 
-impl Tasks<'_> {
+impl TaskScheduler<'_> {
     /// Opens the first version, or continues after a pause.
-    pub(super) fn open(&mut self) -> Next {
-        *self.phase = Phase::Training;
+    pub(super) fn open(&mut self) -> NextStep {
+        *self.phase = RunPhase::Training;
         self.open.opened_at = self.now;
         self.roster.end_waiting();
-        self.open.arm_motion(self.now + self.rules.stuck_ms, self.out);
+        self.open.schedule_stall_check(self.now + self.rules.stuck_ms, self.out);
         self.announce()
     }
 
     /// Continues after a restart. Every worker keeps its task and gets a new deadline.
-    pub(super) fn resume(&mut self) -> Next {
+    pub(super) fn resume(&mut self) -> NextStep {
         self.out.push(Action::Publish(RunEvent::Resumed { round: self.open.round }));
-        *self.phase = Phase::Training;
+        *self.phase = RunPhase::Training;
         self.open.opened_at = self.now;
         for worker in self.open.names() {
             self.arm(&worker);
         }
-        self.open.arm_motion(self.now + self.rules.stuck_ms, self.out);
+        self.open.schedule_stall_check(self.now + self.rules.stuck_ms, self.out);
         self.fill(false)
     }
 
     /// Opens the next version and assigns it to the idle workers.
-    pub(super) fn open_next(&mut self) -> Next {
-        *self.phase = Phase::Training;
+    pub(super) fn open_next(&mut self) -> NextStep {
+        *self.phase = RunPhase::Training;
         // Reschedule the pending stall check with the new version's token.
         let due = self.open.motions.motion_at;
         let look = if due > self.now { due } else { self.now + self.rules.stuck_ms };
-        self.open.arm_motion(look, self.out);
+        self.open.schedule_stall_check(look, self.out);
         self.announce()
     }
 
     /// Assigns the idle workers, and publishes their names ahead of the assignments.
-    fn announce(&mut self) -> Next {
+    fn announce(&mut self) -> NextStep {
         let before: BTreeSet<String> = self.open.cohort.keys().cloned().collect();
         let at = self.out.len();
         let next = self.fill(false);
@@ -93,13 +94,19 @@ impl Tasks<'_> {
         let at = self.now + self.rules.deadline_ms;
         let version = self.state.task_of(worker, self.open).round;
         self.state.deadlines.insert(worker.to_owned(), at);
-        self.out.push(Action::Arm { token: Token::Task { worker: worker.to_owned(), version }, at });
+        self.out.push(Action::Arm { token: MachineTimer::Task { worker: worker.to_owned(), version }, at });
     }
 
     /// Adds an accepted update, whose values are already on disk, to the buffer.
-    pub(super) fn store(&mut self, worker: &str, version: u64, facts: Facts, kept: Kept) -> Next {
+    pub(super) fn store(
+        &mut self,
+        worker: &str,
+        version: u64,
+        facts: UpdateStats,
+        kept: StoredUpdate,
+    ) -> NextStep {
         self.state.end_task(worker, self.open);
-        self.roster.forgive(worker);
+        self.roster.reset_strikes(worker);
         self.open.shortfalls = 0;
         self.roster.committed.insert(worker.to_owned(), version);
         let round = self.open.round;
@@ -108,7 +115,7 @@ impl Tasks<'_> {
         self.state.late.remove(&worker);
         self.state.untold.push((worker.clone(), version));
         let buffer = &mut self.state.async_state.buffer;
-        buffer.push(Buffered { worker: worker.clone(), version, staleness, facts, kept });
+        buffer.push(BufferedUpdate { worker: worker.clone(), version, staleness, facts, kept });
         self.out.push(Action::Publish(RunEvent::UpdateBuffered {
             round,
             worker,
@@ -126,10 +133,10 @@ impl Tasks<'_> {
     }
 
     /// Abandons a task that has passed its deadline.
-    pub(super) fn expire(&mut self, worker: &str, version: u64) -> Next {
+    pub(super) fn expire(&mut self, worker: &str, version: u64) -> NextStep {
         let is_due = self.state.deadlines.get(worker).is_some_and(|due| self.now >= *due);
         if !is_due || !self.state.has_task(worker, version) || !self.open.is_awaited(worker) {
-            return Next::Wait;
+            return NextStep::Wait;
         }
         let workers = vec![worker.to_owned()];
         let stuck = self.open.stuck_among(&workers, self.roster, self.now, self.rules);
@@ -149,7 +156,7 @@ impl Tasks<'_> {
     }
 
     /// Empties the buffer once its version is committed.
-    pub(super) fn confirm(&mut self, digest: Digest) -> Next {
+    pub(super) fn confirm(&mut self, digest: Digest) -> NextStep {
         let participants = std::mem::take(&mut self.state.async_state.buffer).len();
         let round = self.open.round;
         self.out.push(Action::Publish(RunEvent::RoundCommitted {
@@ -157,7 +164,7 @@ impl Tasks<'_> {
             participants,
             model_digest: digest,
         }));
-        self.tell();
+        self.acknowledge_updates();
         self.roster.population_before = self.roster.members.len();
         self.open.round += 1;
         self.open.rejected = 0;
@@ -168,7 +175,7 @@ impl Tasks<'_> {
         if self.open.round < self.rules.rounds {
             self.give_up_stale();
         }
-        Next::Advance
+        NextStep::Advance
     }
 
     /// Ends the tasks whose updates would now be rejected as too stale.
@@ -178,7 +185,7 @@ impl Tasks<'_> {
         let mut tasks = self.state.async_state.tasks.clone();
         tasks.retain(|_, version| round - *version > most);
         for (worker, version) in tasks {
-            let refusal = Refusal::new(RejectReason::TooStale, self.state.too_stale(version, round));
+            let refusal = UpdateRejection::new(RejectReason::TooStale, self.state.too_stale(version, round));
             self.open.note_rejection(&worker, version, &refusal, self.out);
             self.abandon(&worker, version);
         }
@@ -186,16 +193,16 @@ impl Tasks<'_> {
 
     /// Requests a commit if the buffer is full. Otherwise assigns idle workers, or reports what is missing.
     /// `changed` means that state has changed which must be persisted before any worker is notified.
-    pub(super) fn fill(&mut self, changed: bool) -> Next {
-        if *self.phase != Phase::Training {
-            return Next::Wait;
+    pub(super) fn fill(&mut self, changed: bool) -> NextStep {
+        if *self.phase != RunPhase::Training {
+            return NextStep::Wait;
         }
         let buffered = self.state.async_state.buffer.len();
         let (fresh, late) = self.free();
         let enough = buffered >= self.rules.min_updates.max(1);
-        let alone = fresh.is_empty() && !self.anybody_to_come();
+        let alone = fresh.is_empty() && !self.expects_update();
         if buffered >= self.state.rules.buffer_size() || (enough && alone) {
-            return Next::Commit;
+            return NextStep::Commit;
         }
         let training = self.open.training();
         let places = self.state.rules.concurrency().unwrap_or(usize::MAX).saturating_sub(training);
@@ -210,7 +217,7 @@ impl Tasks<'_> {
         if self.open.training() == 0 {
             self.idle();
         }
-        Next::Wait
+        NextStep::Wait
     }
 
     /// Returns the connected workers that can be assigned this version, split into punctual and previously
@@ -232,9 +239,10 @@ impl Tasks<'_> {
 
     /// Returns whether another update can be expected, from a running task or from a worker that may
     /// reconnect.
-    fn anybody_to_come(&self) -> bool {
+    fn expects_update(&self) -> bool {
         let is_late = |worker: &String| self.state.late.contains(worker);
-        let trains = |(worker, member): (&String, &Member)| *member == Member::Training && !is_late(worker);
+        let trains =
+            |(worker, member): (&String, &MemberState)| *member == MemberState::Training && !is_late(worker);
         self.open.cohort.iter().any(trains)
             || self.roster.lost().any(|worker| self.may_train(worker) && !is_late(worker))
     }
@@ -243,12 +251,12 @@ impl Tasks<'_> {
     fn begin(&mut self, chosen: &[String], changed: bool) {
         let round = self.open.round;
         self.roster.members.extend(chosen.iter().cloned());
-        self.open.enlist(chosen);
+        self.open.add_members(chosen);
         self.state.async_state.tasks.extend(chosen.iter().map(|worker| (worker.clone(), round)));
         if changed || !chosen.is_empty() {
             self.out.push(Action::Persist);
         }
-        self.tell();
+        self.acknowledge_updates();
         if !chosen.is_empty() {
             self.roster.end_waiting();
         }
@@ -260,7 +268,7 @@ impl Tasks<'_> {
     }
 
     /// Acknowledges the updates that are now durable.
-    fn tell(&mut self) {
+    fn acknowledge_updates(&mut self) {
         for (worker, round) in std::mem::take(&mut self.state.untold) {
             if self.roster.is_connected(&worker) {
                 self.out.push(Action::Closed { worker, round, included: true });
@@ -278,19 +286,19 @@ impl Tasks<'_> {
         let eligible = self.roster.available().count();
         // All connected workers have already trained this version.
         let missing = self.rules.min_updates.saturating_sub(self.state.async_state.buffer.len()).max(1);
-        self.roster.say_waiting(eligible, eligible + missing, self.out);
+        self.roster.publish_waiting(eligible, eligible + missing, self.out);
     }
 
     /// Assigns the workers that declined again, unless another worker is training.
-    pub(super) fn ask_refused(&mut self) -> Next {
+    pub(super) fn ask_refused(&mut self) -> NextStep {
         if self.open.training() > 0 || !self.open.any_has_refused() {
-            return Next::Wait;
+            return NextStep::Wait;
         }
         self.open.forget_refusals();
         self.open.shortfalls += 1;
-        if self.open.shortfalls >= ATTEMPTS {
-            return Next::Fail(format!(
-                "version {} got no update: every worker declined or was rejected {ATTEMPTS} times{}",
+        if self.open.shortfalls >= MAX_ATTEMPTS {
+            return NextStep::Fail(format!(
+                "version {} got no update: every worker declined or was rejected {MAX_ATTEMPTS} times{}",
                 self.open.round,
                 self.open.last_refusal()
             ));

@@ -1,6 +1,6 @@
 //! The inputs and outputs of the state machine: events, actions, timers and the data that they carry.
 
-use algorithms::evaluation::Selection;
+use algorithms::evaluation::ModelSelection;
 use masks::{Masks, Signature};
 use proto::{
     digest::Digest,
@@ -11,24 +11,24 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    evaluation::{Evaluated, Findings},
-    pace::AsyncState,
-    sampling::Profile,
-    secure::Answer,
-    states::{Decision, End},
+    evaluation::{FederatedEvaluation, WorkerReport},
+    sampling::WorkerProfile,
+    schedule::AsyncState,
+    secure::HelperAnswer,
+    states::{RunOutcome, UploadDecision},
 };
-use crate::private::Secret;
+use crate::private::RoundSecret;
 
 /// Milliseconds on the driver's clock.
 pub type Millis = u64;
 
 /// The state from which a machine starts. The default is a new run.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Restored {
+pub struct RestoredState {
     /// The number of committed rounds.
     pub round: u64,
     /// The round that was open.
-    pub opening: Option<Opening>,
+    pub opening: Option<RoundOpening>,
     /// Every worker that has ever been a candidate for a cohort.
     pub members: BTreeSet<String>,
     /// Number of members when the last round was committed.
@@ -39,7 +39,7 @@ pub struct Restored {
     /// limited.
     pub participations: BTreeMap<String, u64>,
     /// Worker profiles, if the sampler uses them.
-    pub profiles: BTreeMap<String, Profile>,
+    pub profiles: BTreeMap<String, WorkerProfile>,
     /// Whether an operator paused the run.
     pub paused: bool,
     /// Whether a worker must still provide the initial model.
@@ -49,7 +49,7 @@ pub struct Restored {
     /// The tasks and buffer of an asynchronous run.
     pub async_state: AsyncState,
     /// The best-round selection, based on the rounds evaluated so far.
-    pub selection: Selection,
+    pub selection: ModelSelection,
     /// Workers that the first round waits for, for at most one round deadline.
     pub awaited: BTreeSet<String>,
     /// The secure round that was being unmasked when the run ended.
@@ -60,19 +60,19 @@ pub struct Restored {
 
 /// The persisted state of an open round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Opening {
+pub struct RoundOpening {
     /// Number of the round.
     pub round: u64,
     /// The names of the cohort's members. A worker that was sampled several times is repeated.
     pub cohort: Vec<String>,
     /// The secret that seeds the round's noise and cohort sampling. It is erased when the round is committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub secret: Option<Secret>,
+    pub secret: Option<RoundSecret>,
 }
 
 /// The metadata of a validated update.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Facts {
+pub struct UpdateStats {
     /// Number of training examples.
     pub examples: u64,
     /// Mean training loss.
@@ -83,7 +83,7 @@ pub struct Facts {
 
 /// A reference to an update that the driver has stored for an asynchronous run.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct StoredUpdate {
     /// The digest of the update's concatenated vectors.
     pub digest: Digest,
     /// Number of local steps.
@@ -97,7 +97,7 @@ pub struct Kept {
 pub enum Event {
     /// The driver is ready. This must be the first event.
     Start,
-    /// The driver has reported all workers that were already connected. Follows [`super::Machine::gather`].
+    /// The driver has reported all workers that were already connected. Follows [`super::RoundMachine::hold_start`].
     Gathered,
     /// The driver starts or stops waiting for site owners to approve the run. No round opens while it waits.
     AwaitApprovals {
@@ -126,16 +126,16 @@ pub enum Event {
         /// Number of the round.
         round: u64,
         /// The update's metadata.
-        facts: Facts,
+        facts: UpdateStats,
     },
     /// A relay's sum of validated updates has arrived.
     Summed {
         /// Number of the round.
         round: u64,
         /// The updates in the sum.
-        updates: Vec<Counted>,
+        updates: Vec<AcceptedUpdate>,
     },
-    /// A validated update of an asynchronous run is on disk. Sent only while [`super::Machine::holds_back`]
+    /// A validated update of an asynchronous run is on disk. Sent only while [`super::RoundMachine::defers_uploads`]
     /// is false.
     Stored {
         /// Name of the worker.
@@ -143,9 +143,9 @@ pub enum Event {
         /// The model version that the update was trained on.
         round: u64,
         /// The update's metadata.
-        facts: Facts,
+        facts: UpdateStats,
         /// The reference to the stored values.
-        kept: Kept,
+        kept: StoredUpdate,
     },
     /// An update failed validation.
     Rejected {
@@ -192,7 +192,7 @@ pub enum Event {
         /// The committed round whose model it evaluated.
         round: u64,
         /// Scores and metrics of the worker.
-        report: Evaluated,
+        report: WorkerReport,
     },
     /// The metrics of a committed round are complete. Sent once per round, in order.
     Judged {
@@ -213,7 +213,7 @@ pub enum Event {
         /// Number of the round.
         round: u64,
         /// Vote, shares or objection.
-        answer: Answer,
+        answer: HelperAnswer,
     },
     /// A worker objects to a secure round's masking group, and declines until its site owner resolves the
     /// problem.
@@ -256,7 +256,7 @@ pub enum Event {
         worker: Option<String>,
     },
     /// A timer has expired.
-    Timer(Token),
+    Timer(MachineTimer),
     /// A commit is durable.
     Committed {
         /// Number of the round.
@@ -277,7 +277,7 @@ pub enum Event {
         reason: String,
     },
     /// An operator's command.
-    Command(Command),
+    Command(OperatorCommand),
     /// A worker was quarantined or released, here or by another run.
     Quarantine {
         /// Name of the worker.
@@ -289,7 +289,7 @@ pub enum Event {
 
 /// An operator's command to a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Command {
+pub enum OperatorCommand {
     /// Pause after the last committed round, and abandon the open round.
     Pause,
     /// Resume a paused run.
@@ -300,7 +300,7 @@ pub enum Command {
 
 /// The identity of a timer. The machine ignores timers that are out of date.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Token {
+pub enum MachineTimer {
     /// A round's deadline.
     Deadline {
         /// Number of the round.
@@ -362,7 +362,7 @@ pub enum Token {
     Awaited,
 }
 
-impl Token {
+impl MachineTimer {
     /// Returns whether the timer is obsolete once round `committed` is committed, so that the driver may drop
     /// it early.
     pub fn is_over(&self, committed: u64) -> bool {
@@ -423,12 +423,12 @@ pub enum Action {
         /// Name of the worker.
         worker: String,
         /// The decision on the update.
-        decision: Decision,
+        decision: UploadDecision,
     },
     /// Set a timer, and send `Event::Timer` when it expires.
     Arm {
         /// The timer's identity.
-        token: Token,
+        token: MachineTimer,
         /// The time at which the timer expires.
         at: Millis,
     },
@@ -466,7 +466,7 @@ pub enum Action {
         /// Number of the round.
         round: u64,
         /// The accepted updates.
-        counted: Vec<Counted>,
+        counted: Vec<AcceptedUpdate>,
         /// The number of workers that have ever been candidates for a cohort, including this round.
         population: usize,
         /// The number of workers that had been candidates before this round.
@@ -497,7 +497,7 @@ pub enum Action {
         /// Number of the committed round.
         round: u64,
         /// Result of the evaluation.
-        found: Box<Findings>,
+        found: Box<FederatedEvaluation>,
     },
     /// Quarantine a worker in all runs.
     Quarantine {
@@ -507,14 +507,44 @@ pub enum Action {
     /// Write to the event log.
     Publish(RunEvent),
     /// End the run.
-    End(End),
+    End(RunOutcome),
 }
 
 /// An update that the state machine has accepted into a round.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Counted {
+pub struct AcceptedUpdate {
     /// Name of the worker that trained it.
     pub worker: String,
     /// The update's metadata.
-    pub facts: Facts,
+    pub facts: UpdateStats,
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RestoredState`")]
+pub type Restored = RestoredState;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundOpening`")]
+pub type Opening = RoundOpening;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UpdateStats`")]
+pub type Facts = UpdateStats;
+
+#[doc(hidden)]
+#[deprecated(note = "use `StoredUpdate`")]
+pub type Kept = StoredUpdate;
+
+#[doc(hidden)]
+#[deprecated(note = "use `OperatorCommand`")]
+pub use self::OperatorCommand as Command;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MachineTimer`")]
+pub use self::MachineTimer as Token;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AcceptedUpdate`")]
+pub type Counted = AcceptedUpdate;

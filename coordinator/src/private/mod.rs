@@ -1,6 +1,6 @@
 //! Differential privacy, shared by the coordinator and the simulator.
 //!
-//! Clipped updates are validated and summed on an integer grid ([`Sum`]). The sum gets exactly sampled noise
+//! Clipped updates are validated and summed on an integer grid ([`QuantisedSum`]). The sum gets exactly sampled noise
 //! and is divided by a number fixed before the run ([`PrivateAggregator::release`]). Every release is charged
 //! to the dataset's ledger before it becomes visible (`store::ledger`).
 //!
@@ -12,7 +12,18 @@ mod aggregator;
 mod redact;
 mod secret;
 
-pub use admission::{Active, AdmissionError, OverBudget, Room};
-pub use aggregator::{AggregationError, PrivacyState, PrivateAggregator, Sum};
+pub use admission::{ActiveRun, AdmissionError, OverBudget, RemainingRounds};
+pub use aggregator::{AggregationError, PrivacyState, PrivateAggregator, QuantisedSum};
 pub use redact::{redact, redact_metrics};
-pub use secret::{RandomnessError, Secret};
+pub use secret::{RandomnessError, RoundSecret};
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use admission::{Active, Room};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use aggregator::Sum;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use secret::Secret;

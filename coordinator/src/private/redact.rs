@@ -1,7 +1,7 @@
 //! Redacts the event log of a run with a secret cohort. Privacy amplification by sampling holds only if
 //! readers do not learn who was sampled.
 
-use proto::event::{Metrics, RunEvent};
+use proto::event::{RoundMetrics, RunEvent};
 
 /// Removes everything from an event that reveals who took part. Returns `None` if the whole event must be
 /// withheld.
@@ -28,7 +28,7 @@ pub fn redact(event: RunEvent) -> Option<RunEvent> {
 }
 
 /// Removes everything from a round's metrics that reveals how many workers took part.
-pub fn redact_metrics(metrics: &mut Metrics) {
+pub fn redact_metrics(metrics: &mut RoundMetrics) {
     (metrics.participants, metrics.rejected) = (0, 0);
     (metrics.bytes_down, metrics.bytes_up) = (0, 0);
     metrics.clients = None;

@@ -3,7 +3,7 @@
 //! The secret is persisted when the round opens, so that a retry gets the same values. It is erased when the
 //! round is committed, so that a later reader of the disk cannot subtract the noise.
 
-use privacy::sampler::{Key, ReleaseKey};
+use privacy::sampler::{NoiseKey, ReleaseKey};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -14,16 +14,16 @@ pub struct RandomnessError(getrandom::Error);
 
 /// 256 secret bits.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Secret([u8; 32]);
+pub struct RoundSecret([u8; 32]);
 
 // The secret must never appear in a log.
-impl fmt::Debug for Secret {
+impl fmt::Debug for RoundSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
     }
 }
 
-impl Secret {
+impl RoundSecret {
     /// Wraps bits from another source of randomness, such as a simulation's.
     pub fn new(bits: [u8; 32]) -> Self {
         Self(bits)
@@ -58,12 +58,12 @@ impl Secret {
     /// such as one with another update after a restart, gets independent noise.
     pub fn noise(&self, round: u64, sum: &[i64]) -> ReleaseKey {
         let digest = blake3::Hasher::new().update_rayon(bytemuck::cast_slice(sum)).finalize();
-        Key::new(*self.derive("noise", digest.as_bytes()).as_bytes()).release(round)
+        NoiseKey::new(*self.derive("noise", digest.as_bytes()).as_bytes()).release(round)
     }
 
     /// Returns the key for noise that is correlated across rounds.
-    pub fn stream(&self) -> Key {
-        Key::new(*self.derive("stream", &[]).as_bytes())
+    pub fn stream(&self) -> NoiseKey {
+        NoiseKey::new(*self.derive("stream", &[]).as_bytes())
     }
 
     fn derive(&self, purpose: &str, of: &[u8]) -> blake3::Hash {
@@ -72,6 +72,12 @@ impl Secret {
         hasher.finalize()
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundSecret`")]
+pub use self::RoundSecret as Secret;
 
 #[cfg(test)]
 mod tests {
@@ -82,7 +88,7 @@ mod tests {
     fn coins_are_fair_independent_and_stay() {
         let names: Vec<String> = (0..20_000).map(|n| format!("w{n}")).collect();
         let workers: Vec<&str> = names.iter().map(String::as_str).collect();
-        let (one, other) = (Secret::new([1; 32]), Secret::new([2; 32]));
+        let (one, other) = (RoundSecret::new([1; 32]), RoundSecret::new([2; 32]));
         let drawn = one.cohort(&workers, 0.1);
         // Five standard deviations of a binomial are 212.
         assert!(drawn.len().abs_diff(2_000) < 212, "{}", drawn.len());
@@ -101,12 +107,12 @@ mod tests {
 
     #[test]
     fn noise_follows_the_sum_and_the_secret() {
-        let secret = Secret::new([7; 32]);
+        let secret = RoundSecret::new([7; 32]);
         assert_eq!(secret.noise(3, &[1, 2]), secret.noise(3, &[1, 2]));
         assert_ne!(secret.noise(3, &[1, 2]), secret.noise(3, &[1, 3]));
         assert_ne!(secret.noise(3, &[1, 2]), secret.noise(4, &[1, 2]));
-        assert_ne!(secret.noise(3, &[1, 2]), Secret::new([8; 32]).noise(3, &[1, 2]));
+        assert_ne!(secret.noise(3, &[1, 2]), RoundSecret::new([8; 32]).noise(3, &[1, 2]));
         assert_eq!(format!("{secret:?}"), "Secret");
-        assert_ne!(Secret::draw().unwrap(), Secret::draw().unwrap());
+        assert_ne!(RoundSecret::draw().unwrap(), RoundSecret::draw().unwrap());
     }
 }

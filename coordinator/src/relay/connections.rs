@@ -5,7 +5,7 @@ use super::{Upstream, lock};
 use proto::{
     health::{HealthCheckRequest, HealthCheckResponse, HealthClient},
     limits::{CONNECTIONS_PER_IDENTITY, FRAME_BYTES, MESSAGE_BYTES, STREAMS_PER_CONNECTION, WINDOW_BYTES},
-    line::PacedChannel,
+    pacing::PacedChannel,
     v1::fleet_client::FleetClient,
 };
 use std::sync::{Arc, Mutex};
@@ -13,18 +13,18 @@ use tonic::{Response, Status, Streaming};
 
 /// The maximum number of sessions per connection. A few streams stay free for sessions that are still
 /// closing.
-const SEATS: usize = STREAMS_PER_CONNECTION as usize - 4;
+const SESSIONS_PER_CONNECTION: usize = STREAMS_PER_CONNECTION as usize - 4;
 /// The maximum number of workers behind one relay. Of the connections that the coordinator allows per
 /// identity, one carries vectors and one may be left over from a restart.
-pub(crate) const WORKERS_MAX: usize = SEATS * (CONNECTIONS_PER_IDENTITY - 2);
+pub(crate) const WORKERS_MAX: usize = SESSIONS_PER_CONNECTION * (CONNECTIONS_PER_IDENTITY - 2);
 
 /// A session's slot on a connection, released on drop.
-pub(super) type Seat = Arc<()>;
+pub(super) type SessionSlot = Arc<()>;
 
 /// The pool of connections to the coordinator.
-pub(super) struct Connections {
+pub(super) struct UpstreamConnections {
     upstream: Upstream,
-    sessions: Mutex<Vec<(PacedChannel, Seat)>>,
+    sessions: Mutex<Vec<(PacedChannel, SessionSlot)>>,
     vectors: PacedChannel,
 }
 
@@ -34,7 +34,7 @@ fn client(channel: PacedChannel) -> FleetClient<PacedChannel> {
         .max_encoding_message_size(MESSAGE_BYTES)
 }
 
-impl Connections {
+impl UpstreamConnections {
     /// Creates a pool that connects lazily and reconnects after a failure.
     pub(super) fn new(upstream: Upstream) -> Self {
         let wide = upstream.endpoint.clone();
@@ -60,15 +60,17 @@ impl Connections {
     }
 
     /// Returns a client for a new session, and the session's slot.
-    pub(super) fn session(&self) -> (FleetClient<PacedChannel>, Seat) {
+    pub(super) fn session(&self) -> (FleetClient<PacedChannel>, SessionSlot) {
         let mut sessions = lock(&self.sessions);
-        if let Some((channel, seats)) = sessions.iter().find(|(_, seats)| Arc::strong_count(seats) <= SEATS) {
+        if let Some((channel, seats)) =
+            sessions.iter().find(|(_, seats)| Arc::strong_count(seats) <= SESSIONS_PER_CONNECTION)
+        {
             return (client(channel.clone()), Arc::clone(seats));
         }
         let endpoint = self.upstream.endpoint.clone().keep_alive_while_idle(true);
         let channel =
             PacedChannel::from(endpoint.connect_with_connector_lazy(self.upstream.connector.clone()));
-        let seats = Seat::default();
+        let seats = SessionSlot::default();
         sessions.push((channel.clone(), Arc::clone(&seats)));
         (client(channel), seats)
     }

@@ -20,16 +20,16 @@ mod region;
 mod session;
 mod sums;
 mod upstream;
-mod vectors;
+mod vector_cache;
 
 use crate::{
-    run::{Command, RunContext, RunHandle, sums::adds_up},
-    service::Replies,
+    run::{ActorCommand, RunContext, RunHandle, relay_sum::allows_relay_sums},
+    service::UploadReplies,
 };
 use futures::stream;
 use identity::Connector;
 use proto::{
-    messages::Messages,
+    messages::MessageStream,
     names::WorkerName,
     spec::RunSpec,
     v1::{
@@ -38,7 +38,7 @@ use proto::{
         worker_message::Body as Said,
     },
 };
-use region::{Order, Region};
+use region::{RegionMessage, RegionTask};
 use session::Uplink;
 use std::{
     collections::BTreeMap,
@@ -51,7 +51,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 use upstream::UpstreamLink;
-use vectors::VectorCache;
+use vector_cache::VectorCache;
 
 pub(crate) use connections::WORKERS_MAX;
 pub(crate) use session::UpstreamSession;
@@ -67,7 +67,7 @@ pub struct Upstream {
 
 /// An update that was forwarded on its own and accepted by the coordinator.
 #[derive(Debug, Clone, Copy)]
-struct Passed {
+struct ForwardedUpdate {
     round: u64,
     /// The next session number at the time of acceptance.
     at: u64,
@@ -84,9 +84,9 @@ pub(crate) struct Relay {
     uplinks: Mutex<BTreeMap<String, Uplink>>,
     /// The queue of each run's region task, by run id. `None` means that the run's updates are forwarded one
     /// by one.
-    regions: Mutex<BTreeMap<String, Option<mpsc::Sender<Order>>>>,
+    regions: Mutex<BTreeMap<String, Option<mpsc::Sender<RegionMessage>>>>,
     /// The last individually forwarded update, by run and worker.
-    passed: Mutex<BTreeMap<(String, String), Passed>>,
+    passed: Mutex<BTreeMap<(String, String), ForwardedUpdate>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -115,14 +115,16 @@ impl Relay {
         if let Said::Decline(decline) = &said
             && let Some(region) = self.region(&decline.run)
         {
-            let _ = region.send(Order::Declined { worker: worker.to_owned(), round: decline.round }).await;
+            let _ = region
+                .send(RegionMessage::Declined { worker: worker.to_owned(), round: decline.round })
+                .await;
         }
-        self.say(worker, said);
+        self.send_upstream(worker, said);
     }
 
     /// Sends a message on a worker's upstream session. If the queue is full, drops a progress report, and for
     /// any other message ends the session.
-    fn say(&self, worker: &str, said: Said) {
+    fn send_upstream(&self, worker: &str, said: Said) {
         let is_needed = !matches!(said, Said::Progress(_));
         let full = lock(&self.uplinks)
             .get(worker)
@@ -133,7 +135,7 @@ impl Relay {
     }
 
     /// Handles a message from the coordinator to a worker, which arrived on this session.
-    async fn down(self: &Arc<Self>, worker: &str, session: u64, body: Body) {
+    async fn handle_downstream(self: &Arc<Self>, worker: &str, session: u64, body: Body) {
         let run = match &body {
             Body::Welcome(_) | Body::Refusal(_) | Body::Heartbeat(_) => return,
             Body::Assignment(order) => {
@@ -166,13 +168,13 @@ impl Relay {
         match run.and_then(|run| self.region(run)) {
             Some(region) => {
                 let body = Box::new(body);
-                let _ = region.send(Order::Down { worker: worker.to_owned(), session, body }).await;
+                let _ = region.send(RegionMessage::Down { worker: worker.to_owned(), session, body }).await;
             }
             None => self.parts.fleet.send(worker, CoordinatorMessage { body: Some(body) }),
         }
     }
 
-    fn region(&self, run: &str) -> Option<mpsc::Sender<Order>> {
+    fn region(&self, run: &str) -> Option<mpsc::Sender<RegionMessage>> {
         lock(&self.regions).get(run).cloned().flatten()
     }
 
@@ -182,9 +184,9 @@ impl Relay {
         if regions.contains_key(&order.run) || !self.takes_sums.load(Ordering::Relaxed) {
             return;
         }
-        let spec = RunSpec::from_json(&order.spec).ok().filter(adds_up);
+        let spec = RunSpec::from_json(&order.spec).ok().filter(allows_relay_sums);
         let opened = spec.and_then(|spec| {
-            RunHandle::of_relay(order, spec, &self.parts.config)
+            RunHandle::for_relay(order, spec, &self.parts.config)
                 .inspect_err(|error| {
                     tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
                 })
@@ -192,7 +194,7 @@ impl Relay {
         });
         let region = opened.map(|(handle, commands)| {
             let (orders, received) = mpsc::channel(1_024);
-            let region = Region::new(Arc::clone(self), &handle, order.spec.clone(), commands, received);
+            let region = RegionTask::new(Arc::clone(self), &handle, order.spec.clone(), commands, received);
             self.parts.fleet.add_run(handle);
             tokio::spawn(region.run());
             orders
@@ -203,23 +205,23 @@ impl Relay {
 
     /// Returns whether this relay sums the update. Any update that it does not expect is left to the
     /// coordinator.
-    pub(crate) async fn adds(&self, header: &UploadHeader) -> bool {
+    pub(crate) async fn sums_locally(&self, header: &UploadHeader) -> bool {
         if header.model.is_some() {
             return false;
         }
         let Some(run) = self.parts.fleet.run(&header.run) else { return false };
         let worker = header.worker.clone();
         let round = header.round;
-        let offer = run.ask(|reply| Command::Offer { worker, round, reply }).await;
-        !matches!(offer, None | Some(crate::machine::Decision::Reject(_)))
+        let offer = run.ask(|reply| ActorCommand::Offer { worker, round, reply }).await;
+        !matches!(offer, None | Some(crate::machine::UploadDecision::Reject(_)))
     }
 
     /// Streams an upload to the coordinator, and the replies back to the worker.
-    pub(crate) async fn pass_on(
+    pub(crate) async fn forward_upload(
         &self,
         header: &UploadHeader,
-        inbound: Messages<UploadRequest>,
-        replies: Replies,
+        inbound: MessageStream<UploadRequest>,
+        replies: UploadReplies,
     ) {
         let broken = CancellationToken::new();
         let rest = stream::unfold((inbound, broken.clone()), |(mut inbound, broken)| async move {
@@ -254,7 +256,7 @@ impl Relay {
             if let Ok(Some(Reply::Verdict(verdict))) = reply.as_ref().map(|reply| &reply.body)
                 && matches!(verdict.outcome(), Outcome::Applied | Outcome::Duplicate)
             {
-                self.note_passed(header).await;
+                self.record_forwarded(header).await;
             }
             if replies.send(reply).await.is_err() {
                 return;
@@ -263,16 +265,16 @@ impl Relay {
     }
 
     /// Records that the coordinator accepted an individually forwarded update.
-    async fn note_passed(&self, header: &UploadHeader) {
-        let passed = Passed { round: header.round, at: self.parts.fleet.next_session() };
+    async fn record_forwarded(&self, header: &UploadHeader) {
+        let passed = ForwardedUpdate { round: header.round, at: self.parts.fleet.next_session() };
         lock(&self.passed).insert((header.run.clone(), header.worker.clone()), passed);
         if let Some(region) = self.region(&header.run) {
-            let _ = region.send(Order::Passed { worker: header.worker.clone(), passed }).await;
+            let _ = region.send(RegionMessage::Passed { worker: header.worker.clone(), passed }).await;
         }
     }
 
     /// Returns a worker's individually forwarded update for this round, if there is one.
-    fn passed(&self, run: &str, worker: &str, round: u64) -> Option<Passed> {
+    fn forwarded_update(&self, run: &str, worker: &str, round: u64) -> Option<ForwardedUpdate> {
         let key = (run.to_owned(), worker.to_owned());
         lock(&self.passed).get(&key).copied().filter(|passed| passed.round == round)
     }

@@ -4,10 +4,10 @@
 //! updates go into another sum. If the coordinator rejects a sum, the relay discards it and ends the sessions
 //! of its workers, so that they are assigned again.
 
-use super::{Passed, Relay, members::RoundMembers, sums::send_sum};
+use super::{ForwardedUpdate, Relay, members::RoundMembers, sums::send_sum};
 use crate::{
-    machine::{Decision, Event},
-    run::{Command, Contribution, Delivery, RunHandle, Shared},
+    machine::{Event, UploadDecision},
+    run::{ActorCommand, Contribution, RunHandle, SharedRun, ValidatedUpdate},
 };
 use algorithms::{
     MODEL,
@@ -39,13 +39,13 @@ const REPORT: Duration = Duration::from_secs(5);
 
 /// A message to a region task, other than an upload.
 #[derive(Debug)]
-pub(super) enum Order {
+pub(super) enum RegionMessage {
     /// A message from the coordinator to a worker, which arrived on this session.
     Down { worker: String, session: u64, body: Box<Body> },
     /// A worker declined a round.
     Declined { worker: String, round: u64 },
     /// The coordinator accepted an individually forwarded update.
-    Passed { worker: String, passed: Passed },
+    Passed { worker: String, passed: ForwardedUpdate },
 }
 
 /// Identifies a round by number and model, because a coordinator restored from a backup may reuse a round
@@ -57,7 +57,7 @@ struct RoundKey {
 }
 
 #[derive(Debug)]
-struct Round {
+struct RegionRound {
     key: RoundKey,
     members: RoundMembers,
     accumulators: Vec<Accumulator>,
@@ -71,7 +71,7 @@ struct Round {
     sending: Option<AbortOnDropHandle<()>>,
 }
 
-impl Round {
+impl RegionRound {
     /// Returns the time at which to send the round's sum, if there is one.
     fn due(&self) -> Option<Instant> {
         let is_complete = self.expected > 0 && self.members.count() >= self.expected;
@@ -82,29 +82,29 @@ impl Round {
 }
 
 /// The coordinator's reply to a sum.
-type Answer = (RoundKey, UploadVerdict);
+type SumReply = (RoundKey, UploadVerdict);
 
-pub(super) struct Region {
+pub(super) struct RegionTask {
     relay: Arc<Relay>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedRun>,
     /// The most recently received run file.
     spec: String,
     /// The open rounds, oldest first.
-    rounds: Vec<Round>,
-    commands: mpsc::Receiver<Command>,
-    orders: mpsc::Receiver<Order>,
-    answers: (mpsc::Sender<Answer>, mpsc::Receiver<Answer>),
+    rounds: Vec<RegionRound>,
+    commands: mpsc::Receiver<ActorCommand>,
+    orders: mpsc::Receiver<RegionMessage>,
+    answers: (mpsc::Sender<SumReply>, mpsc::Receiver<SumReply>),
     /// The number of progress reports sent so far.
     reports: u64,
 }
 
-impl Region {
+impl RegionTask {
     pub(super) fn new(
         relay: Arc<Relay>,
         run: &RunHandle,
         spec: String,
-        commands: mpsc::Receiver<Command>,
-        orders: mpsc::Receiver<Order>,
+        commands: mpsc::Receiver<ActorCommand>,
+        orders: mpsc::Receiver<RegionMessage>,
     ) -> Self {
         let shared = Arc::clone(&run.shared);
         Self {
@@ -124,14 +124,14 @@ impl Region {
         let stop = self.relay.parts.stop.clone();
         let mut report = interval(REPORT);
         loop {
-            let due = self.rounds.iter().filter_map(Round::due).min();
+            let due = self.rounds.iter().filter_map(RegionRound::due).min();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
                 // Handle replies first: an assignment that follows an acceptance means that the coordinator
                 // lost the sum.
-                Some((key, verdict)) = self.answers.1.recv() => self.settle(&key, &verdict),
-                Some(order) = self.orders.recv() => self.obey(order),
+                Some((key, verdict)) = self.answers.1.recv() => self.handle_sum_reply(&key, &verdict),
+                Some(order) = self.orders.recv() => self.handle_message(order),
                 Some(command) = self.commands.recv() => self.command(command).await,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.send_due(),
                 _ = report.tick() => self.report(),
@@ -139,13 +139,13 @@ impl Region {
         }
     }
 
-    fn round(&mut self, number: u64) -> Option<&mut Round> {
+    fn round(&mut self, number: u64) -> Option<&mut RegionRound> {
         self.rounds.iter_mut().rev().find(|round| round.key.round == number)
     }
 
-    fn obey(&mut self, order: Order) {
+    fn handle_message(&mut self, order: RegionMessage) {
         match order {
-            Order::Down { worker, session, mut body } => {
+            RegionMessage::Down { worker, session, mut body } => {
                 let is_for_worker = match &*body {
                     Body::Assignment(order) => self.assign(&worker, session, order),
                     Body::Abandon(abandon) if abandon.reason() == AbandonReason::Deadline => {
@@ -154,7 +154,7 @@ impl Region {
                     }
                     Body::Abandon(abandon) => {
                         if abandon.reason() == AbandonReason::Paused {
-                            self.recall(abandon.round);
+                            self.reconnect_waiting_workers(abandon.round);
                         }
                         self.forget(abandon.round);
                         true
@@ -173,14 +173,14 @@ impl Region {
                     self.relay.parts.fleet.send(&worker, CoordinatorMessage { body: Some(*body) });
                 }
             }
-            Order::Declined { worker, round } => {
+            RegionMessage::Declined { worker, round } => {
                 if let Some(round) = self.round(round) {
                     round.members.dismiss(&worker);
                 }
             }
-            Order::Passed { worker, passed } => {
+            RegionMessage::Passed { worker, passed } => {
                 if let Some(round) = self.round(passed.round) {
-                    round.members.pass(&worker, passed.at);
+                    round.members.record_forwarded(&worker, passed.at);
                 }
             }
         }
@@ -198,7 +198,7 @@ impl Region {
         };
         let now = Instant::now();
         let at = self.rounds.iter().position(|round| round.key == key).unwrap_or_else(|| {
-            self.rounds.push(Round {
+            self.rounds.push(RegionRound {
                 key,
                 members: RoundMembers::default(),
                 accumulators: Vec::new(),
@@ -213,10 +213,10 @@ impl Region {
             self.rounds.len() - 1
         });
         let round = &mut self.rounds[at];
-        if let Some(passed) = self.relay.passed(&self.shared.id, worker, order.round)
+        if let Some(passed) = self.relay.forwarded_update(&self.shared.id, worker, order.round)
             && session < passed.at
         {
-            round.members.pass(worker, passed.at);
+            round.members.record_forwarded(worker, passed.at);
         }
         // Reserve a fifth of the remaining time for uploading the sum.
         let patience = Duration::from_millis(order.remaining_ms / 5 * 4);
@@ -231,7 +231,7 @@ impl Region {
     /// Switches to a changed run file, after an operator has extended the run.
     fn reload(&mut self, order: &Assignment) {
         let spec = RunSpec::from_json(&order.spec);
-        match spec.and_then(|spec| RunHandle::of_relay(order, spec, &self.relay.parts.config)) {
+        match spec.and_then(|spec| RunHandle::for_relay(order, spec, &self.relay.parts.config)) {
             Ok((handle, commands)) => {
                 self.shared = Arc::clone(&handle.shared);
                 self.relay.parts.fleet.add_run(handle);
@@ -244,7 +244,7 @@ impl Region {
 
     /// Ends the sessions of workers whose updates are in a sum that will be dropped. If the round was
     /// resumed, they are assigned again when they reconnect.
-    fn recall(&self, last: u64) {
+    fn reconnect_waiting_workers(&self, last: u64) {
         for round in self.rounds.iter().filter(|round| round.key.round <= last) {
             for worker in round.members.waiting() {
                 self.relay.parts.fleet.end_session(worker);
@@ -256,28 +256,28 @@ impl Region {
     fn forget(&mut self, last: u64) {
         self.rounds.retain(|round| round.key.round > last);
         if self.rounds.is_empty() {
-            self.shared.drop_parked();
+            self.shared.drop_interrupted();
             self.shared.buffers.clear();
         }
     }
 
-    async fn command(&mut self, command: Command) {
+    async fn command(&mut self, command: ActorCommand) {
         match command {
-            Command::Offer { worker, round, reply } => {
+            ActorCommand::Offer { worker, round, reply } => {
                 let _ = reply.send(self.offer(&worker, round));
             }
-            Command::Deliver { upload, reply } => {
+            ActorCommand::Deliver { upload, reply } => {
                 if let Contribution::Update(update) = *upload {
                     let _ = reply.send(self.deliver(update).await);
                 }
             }
-            Command::Refuse { event: Event::Rejected { worker, round, reason, detail }, reply } => {
-                if reason.settles() {
+            ActorCommand::Refuse { event: Event::Rejected { worker, round, reason, detail }, reply } => {
+                if reason.ends_participation() {
                     self.refuse(&worker, round, reason, &detail);
                 }
-                let _ = reply.send(Decision::reject(reason, detail));
+                let _ = reply.send(UploadDecision::reject(reason, detail));
             }
-            Command::Machine(Event::Left { worker }) => {
+            ActorCommand::Machine(Event::Left { worker }) => {
                 for round in &mut self.rounds {
                     round.members.leave(&worker);
                 }
@@ -287,32 +287,34 @@ impl Region {
         }
     }
 
-    fn offer(&mut self, worker: &str, round: u64) -> Decision {
-        let over = || Decision::reject(RejectReason::StaleRound, format!("round {round} is not open here"));
+    fn offer(&mut self, worker: &str, round: u64) -> UploadDecision {
+        let over =
+            || UploadDecision::reject(RejectReason::StaleRound, format!("round {round} is not open here"));
         self.round(round).map_or_else(over, |round| round.members.offer(worker))
     }
 
     /// Adds a validated update to its round's sum.
-    async fn deliver(&mut self, upload: Delivery) -> Decision {
-        let Delivery { worker, round, facts, fold_facts, payload } = upload;
+    async fn deliver(&mut self, upload: ValidatedUpdate) -> UploadDecision {
+        let ValidatedUpdate { worker, round, facts, fold_facts, payload } = upload;
         let decision = self.offer(&worker, round);
         let shared = Arc::clone(&self.shared);
         let own = self.round(round);
-        let Some(round) = own.filter(|_| decision == Decision::Accept) else { return decision };
+        let Some(round) = own.filter(|_| decision == UploadDecision::Accept) else { return decision };
         let mut accumulators = std::mem::take(&mut round.accumulators);
         let folded = tokio::task::spawn_blocking(move || {
             if accumulators.is_empty() {
                 accumulators = accumulators_of(shared.folds.clone(), &shared.upload);
             }
-            let folded = payload.fold(shared.spec.combiner, &mut accumulators, &shared.upload, &fold_facts);
+            let folded =
+                payload.accumulate(shared.spec.combiner, &mut accumulators, &shared.upload, &fold_facts);
             folded.expect("payloads of a relay are in memory");
-            payload.give_to(&shared.buffers);
+            payload.recycle(&shared.buffers);
             accumulators
         });
         // A panic here is a bug, and would leave a partial update in the sum.
         round.accumulators = folded.await.expect("folding does not fail");
         round.changed = Instant::now();
-        round.members.fold(SummedUpdate {
+        round.members.record_summed(SummedUpdate {
             worker,
             examples: facts.examples,
             steps: fold_facts.steps,
@@ -333,7 +335,7 @@ impl Region {
         // An older coordinator, which does not know about rejections by relays, treats this as a decline.
         let reason = DeclineReason::Training.into();
         let decline = Decline { run, round, reason, detail, rejected, ..Decline::default() };
-        self.relay.say(worker, Said::Decline(decline));
+        self.relay.send_upstream(worker, Said::Decline(decline));
     }
 
     fn send_due(&mut self) {
@@ -368,7 +370,7 @@ impl Region {
     }
 
     /// Handles the coordinator's reply to a sum.
-    fn settle(&mut self, key: &RoundKey, verdict: &UploadVerdict) {
+    fn handle_sum_reply(&mut self, key: &RoundKey, verdict: &UploadVerdict) {
         let at = self.relay.parts.fleet.next_session();
         let Some(round) = self.rounds.iter_mut().find(|round| round.key == *key) else { return };
         round.sending = None;
@@ -400,7 +402,7 @@ impl Region {
                     done: self.reports,
                     due: 0,
                 };
-                self.relay.say(worker, Said::Progress(progress));
+                self.relay.send_upstream(worker, Said::Progress(progress));
             }
         }
     }
@@ -413,7 +415,7 @@ mod tests {
     #[test]
     fn a_sum_waits_for_orders_only_while_some_may_be_missing() {
         let now = Instant::now();
-        let mut round = Round {
+        let mut round = RegionRound {
             key: RoundKey { round: 1, model: Vec::new() },
             members: RoundMembers::default(),
             accumulators: Vec::new(),
@@ -422,9 +424,9 @@ mod tests {
             until: now,
             sending: None,
         };
-        let answer = |round: &mut Round, worker: &str| {
+        let answer = |round: &mut RegionRound, worker: &str| {
             round.members.assign(worker, 0);
-            round.members.fold(SummedUpdate { worker: worker.into(), ..SummedUpdate::default() });
+            round.members.record_summed(SummedUpdate { worker: worker.into(), ..SummedUpdate::default() });
             round.due()
         };
         assert_eq!(answer(&mut round, "a"), Some(now + LINGER), "one of two orders has not come");

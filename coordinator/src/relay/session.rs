@@ -1,8 +1,8 @@
 //! The upstream session that a relay opens for each of its workers. It ends together with the worker's
 //! session.
 
-use super::{Relay, connections::Seat, lock};
-use crate::{access::of_region, fleet::Session};
+use super::{Relay, connections::SessionSlot, lock};
+use crate::{access::check_behind_relay, fleet::Session};
 use proto::{
     RELAYED, RELAYED_OFFERS, SUMS, limits,
     v1::{
@@ -24,7 +24,7 @@ use tonic::{Status, Streaming};
 
 /// The timeout for the coordinator's reply to `Hello`. It is slightly shorter than the worker's timeout for
 /// the relay.
-const GREET: Duration = Duration::from_secs(8);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The sending side of a worker's upstream session.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) struct Uplink {
 pub(crate) struct UpstreamSession {
     out: mpsc::Sender<WorkerMessage>,
     messages: Streaming<CoordinatorMessage>,
-    seat: Seat,
+    seat: SessionSlot,
     /// The id of the coordinator's history, to which its runs belong.
     pub(crate) history: u64,
 }
@@ -63,7 +63,7 @@ impl Drop for RelayedSession {
 impl Relay {
     /// Opens an upstream session on behalf of a worker that has sent `Hello` to this relay.
     pub(crate) async fn join(&self, hello: &Hello) -> Result<UpstreamSession, (ErrorCode, String)> {
-        of_region(self.name.as_str(), &hello.worker).map_err(|why| (ErrorCode::Name, why))?;
+        check_behind_relay(self.name.as_str(), &hello.worker).map_err(|why| (ErrorCode::Name, why))?;
         if hello.capabilities.iter().any(|capability| capability == RELAYED) {
             let why = format!("`{}` is a relay, and cannot be the upstream of another relay", self.name);
             return Err((ErrorCode::Forbidden, why));
@@ -86,7 +86,8 @@ impl Relay {
             let first = messages.message().await?.and_then(|message| message.body);
             Ok::<_, Status>((messages, first))
         };
-        let answered = timeout(GREET, greeting).await.map_err(|_| absent("it does not answer"))?;
+        let answered =
+            timeout(HANDSHAKE_TIMEOUT, greeting).await.map_err(|_| absent("it does not answer"))?;
         match answered.map_err(|status| absent(status.message()))? {
             (messages, Some(Body::Welcome(welcome))) => {
                 let takes_sums = welcome.capabilities.iter().any(|capability| capability == SUMS);
@@ -99,7 +100,7 @@ impl Relay {
     }
 
     /// Starts forwarding between an upstream session and the worker's accepted local session.
-    pub(crate) fn follow(
+    pub(crate) fn forward_session(
         self: &Arc<Self>,
         worker: &str,
         session: &Session,
@@ -150,7 +151,7 @@ impl Relay {
             };
             match message {
                 Ok(Some(CoordinatorMessage { body: Some(body) })) => {
-                    self.down(worker, session.number, body).await;
+                    self.handle_downstream(worker, session.number, body).await;
                 }
                 // A newer coordinator may send messages that this version does not know.
                 Ok(Some(_)) => {}

@@ -20,9 +20,9 @@ const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// Exposes an accumulator's sum as bytes.
-struct Payload(Accumulator);
+struct SumBytes(Accumulator);
 
-impl AsRef<[u8]> for Payload {
+impl AsRef<[u8]> for SumBytes {
     fn as_ref(&self) -> &[u8] {
         bytemuck::cast_slice(self.0.sum())
     }
@@ -34,7 +34,7 @@ pub(super) async fn send_sum(
     header: UploadHeader,
     accumulators: Vec<Accumulator>,
 ) -> UploadVerdict {
-    let parts: Vec<Bytes> = accumulators.into_iter().map(|one| Bytes::from_owner(Payload(one))).collect();
+    let parts: Vec<Bytes> = accumulators.into_iter().map(|one| Bytes::from_owner(SumBytes(one))).collect();
     let hashed = parts.clone();
     let digest = tokio::task::spawn_blocking(move || {
         let mut hasher = blake3::Hasher::new();

@@ -1,10 +1,10 @@
 //! Connects a relay to its coordinator and mirrors the coordinator's health. While the coordinator is
 //! unavailable, the relay reports that it is not serving.
 
-use super::{Upstream, connections::Connections};
-use crate::health::{Component, Health};
+use super::{Upstream, connections::UpstreamConnections};
+use crate::health::{Health, HealthComponent};
 use futures::future::BoxFuture;
-use proto::{health::is_serving, limits::CALL, line::PacedChannel, v1::fleet_client::FleetClient};
+use proto::{health::is_serving, limits::CALL, pacing::PacedChannel, v1::fleet_client::FleetClient};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
@@ -19,26 +19,26 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A relay's link to its upstream coordinator.
 pub(crate) struct UpstreamLink {
     /// Set once the relay has joined the coordinator.
-    connections: OnceLock<Connections>,
+    connections: OnceLock<UpstreamConnections>,
     health: Health,
 }
 
 impl UpstreamLink {
     /// Creates an unconnected link, and reports the relay as not ready.
     pub(super) fn new(health: Health) -> Self {
-        health.waits_for(Component::Upstream, "the relay has not joined the coordinator yet");
+        health.report_not_ready(HealthComponent::Upstream, "the relay has not joined the coordinator yet");
         Self { connections: OnceLock::new(), health }
     }
 
     /// Returns the connections to the coordinator.
-    pub(super) fn connections(&self) -> Result<&Connections, Status> {
+    pub(super) fn connections(&self) -> Result<&UpstreamConnections, Status> {
         let early = || Status::unavailable("the relay has not joined the coordinator yet");
         self.connections.get().ok_or_else(early)
     }
 
     /// Returns a client for uploads and downloads.
     pub(super) fn vectors(&self) -> Result<FleetClient<PacedChannel>, Status> {
-        self.connections().map(Connections::vectors)
+        self.connections().map(UpstreamConnections::vectors)
     }
 
     /// Joins the coordinator, and mirrors its health until the relay stops.
@@ -49,10 +49,10 @@ impl UpstreamLink {
     ) {
         let following = async {
             let Some(upstream) = joining.await else { return };
-            let connections = self.connections.get_or_init(|| Connections::new(upstream));
+            let connections = self.connections.get_or_init(|| UpstreamConnections::new(upstream));
             loop {
                 let why = self.listen_to_health(connections).await;
-                self.health.failed(Component::Upstream, &why);
+                self.health.report_failure(HealthComponent::Upstream, &why);
                 sleep(PAUSE).await;
             }
         };
@@ -64,7 +64,7 @@ impl UpstreamLink {
     }
 
     /// Mirrors the coordinator's health until the stream fails, and returns the reason.
-    async fn listen_to_health(&self, connections: &Connections) -> String {
+    async fn listen_to_health(&self, connections: &UpstreamConnections) -> String {
         let asked = timeout(CALL, connections.watch_health()).await;
         let mut told = match asked {
             Ok(Ok(told)) => told,
@@ -73,8 +73,12 @@ impl UpstreamLink {
         };
         loop {
             match told.message().await {
-                Ok(Some(answer)) if is_serving(&answer) => self.health.works(Component::Upstream),
-                Ok(Some(_)) => self.health.failed(Component::Upstream, "the coordinator is not serving"),
+                Ok(Some(answer)) if is_serving(&answer) => {
+                    self.health.report_healthy(HealthComponent::Upstream)
+                }
+                Ok(Some(_)) => {
+                    self.health.report_failure(HealthComponent::Upstream, "the coordinator is not serving")
+                }
                 Ok(None) => return "it has stopped".to_owned(),
                 Err(status) => return status.message().to_owned(),
             }

@@ -5,40 +5,40 @@
 //! commits and evaluation run on blocking threads.
 //!
 //! The actor's state consists of independent parts: [`EventLog`], [`Aggregator`], [`PendingMetrics`],
-//! [`RunDisplay`], [`Background`], [`CommitLock`], [`Approvals`], [`Introductions`] and [`DueReset`].
+//! [`RunDisplay`], [`BackgroundJobs`], [`CommitLock`], [`RunApprovals`], [`KeyExchange`] and [`PendingReset`].
 //! [`SecureRound`] borrows some of them. The methods here, in `joining` and in `rounds` coordinate them.
 
 use super::{
-    Command, RunContext, RunHandle, Shared,
+    ActorCommand, RunContext, RunHandle, SharedRun,
     aggregator::Aggregator,
-    agree,
-    approvals::Approvals,
-    background::Background,
+    approvals::RunApprovals,
+    assignment_counts::AssignmentCounts,
+    background::BackgroundJobs,
     commit_lock::CommitLock,
     decision_in,
     display::RunDisplay,
     event_log::EventLog,
-    introductions::Introductions,
+    key_exchange::KeyExchange,
     messages,
     metrics::PendingMetrics,
-    private::PrivacyRules,
-    reset::DueReset,
+    privacy_policy::PrivacyPolicy,
+    reset::PendingReset,
     resume::{self, ResumeError},
+    schema_negotiation,
     secure::SecureRound,
-    together::OrdersTogether,
 };
 use crate::{
-    access::{audit, audit::Note},
-    machine::{Action, Decision, End, Event, Machine, Rules, Token},
+    access::{audit, audit::AuditNote},
+    machine::{Action, Event, MachineSettings, MachineTimer, RoundMachine, RunOutcome, UploadDecision},
     memory,
-    private::{PrivateAggregator, Secret},
-    store::{BeginError, RunRecord, begin_run},
-    view,
+    private::{PrivateAggregator, RoundSecret},
+    status,
+    store::{InitialModelError, RunRecord, begin_run},
 };
 use algorithms::MODEL;
 use proto::{
     event::RunEvent,
-    model::FirstModel,
+    model::InitialModelData,
     spec::SpecError,
     v1::{self, CoordinatorMessage, RejectReason, coordinator_message::Body},
 };
@@ -49,55 +49,55 @@ use std::{
 use tokio::sync::{mpsc, oneshot};
 
 /// The task of one run.
-pub(crate) struct Actor {
+pub(crate) struct RunActor {
     pub(super) parts: RunContext,
-    pub(super) shared: Arc<Shared>,
-    pub(super) machine: Machine,
+    pub(super) shared: Arc<SharedRun>,
+    pub(super) machine: RoundMachine,
     /// The run record, including changes that are not persisted yet.
     pub(super) record: RunRecord,
     pub(super) log: EventLog,
     pub(super) aggregator: Aggregator,
-    pub(super) approvals: Approvals,
-    pub(super) introductions: Introductions,
+    pub(super) approvals: RunApprovals,
+    pub(super) introductions: KeyExchange,
     /// For each worker, the last secure round whose masking group was sent to it since it connected.
     pub(super) told: BTreeMap<String, u64>,
     pub(super) metrics: PendingMetrics,
     pub(super) display: RunDisplay,
-    pub(super) background: Background,
+    pub(super) background: BackgroundJobs,
     pub(super) commit_lock: CommitLock,
     /// The machine's pending timers, ordered by expiry time.
-    pub(super) timers: BTreeSet<(u64, Token)>,
+    pub(super) timers: BTreeSet<(u64, MachineTimer)>,
     /// The run's outcome, held back while metrics wait for their evaluation.
-    pub(super) ending: Option<End>,
+    pub(super) ending: Option<RunOutcome>,
     /// A pending reset of the client states.
-    pub(super) reset: DueReset,
-    commands: mpsc::Receiver<Command>,
+    pub(super) reset: PendingReset,
+    commands: mpsc::Receiver<ActorCommand>,
 }
 
-impl Actor {
+impl RunActor {
     /// Creates the actor and handle of a stored run. `mechanism` is present if the run is private.
     pub(crate) fn new(
         parts: RunContext,
         record: RunRecord,
         mechanism: Option<Arc<PrivateAggregator>>,
-    ) -> Result<(Self, RunHandle), BeginError> {
-        let shared = Arc::new(Shared::new(&record, PrivacyRules::new(mechanism), &parts.config)?);
-        let machine = Machine::new(Rules::from(&record.spec), record.restored());
+    ) -> Result<(Self, RunHandle), InitialModelError> {
+        let shared = Arc::new(SharedRun::new(&record, PrivacyPolicy::new(mechanism), &parts.config)?);
+        let machine = RoundMachine::new(MachineSettings::from(&record.spec), record.restored());
         let next_sequence = parts.store.next_sequence(&record.id)?;
         let (results, commands) = mpsc::channel(super::QUEUE);
         let actor = Self {
             log: EventLog::new(next_sequence, record.has_ended()),
             aggregator: Aggregator::new(&shared),
-            approvals: Approvals::new(&record),
-            introductions: Introductions::default(),
+            approvals: RunApprovals::new(&record),
+            introductions: KeyExchange::default(),
             told: BTreeMap::new(),
             metrics: PendingMetrics::default(),
             display: RunDisplay::new(&record, &machine),
-            background: Background::new(results),
+            background: BackgroundJobs::new(results),
             commit_lock: CommitLock::default(),
             timers: BTreeSet::new(),
             ending: None,
-            reset: DueReset::default(),
+            reset: PendingReset::default(),
             parts,
             shared,
             machine,
@@ -123,7 +123,7 @@ impl Actor {
     /// queries.
     pub(crate) async fn run(mut self) {
         if self.record.has_ended() {
-            self.machine.set_ended(view::end_of(&self.record.state));
+            self.machine.set_ended(status::outcome_from_state(&self.record.state));
         } else {
             self.catch_up();
             self.resume_closing().await;
@@ -137,7 +137,7 @@ impl Actor {
                 Some(command) = self.commands.recv() => self.command(command).await,
                 () = tokio::time::sleep_until(due.unwrap_or_else(tokio::time::Instant::now)), if due.is_some() => {
                     match self.timers.pop_first() {
-                        Some((_, Token::Introductions)) => self.end_introductions().await,
+                        Some((_, MachineTimer::Introductions)) => self.expire_key_exchange().await,
                         Some((_, token)) => self.handle(Event::Timer(token)).await,
                         None => {}
                     }
@@ -155,110 +155,112 @@ impl Actor {
         self.flush();
     }
 
-    async fn command(&mut self, command: Command) {
+    async fn command(&mut self, command: ActorCommand) {
         let is_hidden = self.shared.privacy.hides_cohort();
         match command {
-            Command::Machine(event) => {
+            ActorCommand::Machine(event) => {
                 if let Event::Joined { worker } = &event {
-                    self.display.note_unfit(worker, None);
+                    self.display.note_ineligible(worker, None);
                     self.approvals.reconnected(worker);
                 }
                 if matches!(event, Event::Joined { .. }) && self.choose_schema().await {
                     // `start` reports all connected workers to the new machine, including this one.
                     return Box::pin(self.start()).await;
                 }
-                self.tell_machine(event).await;
+                self.handle_session_event(event).await;
             }
-            Command::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
-            Command::Sign { signature, signed, reply } => {
+            ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
+            ActorCommand::Sign { signature, signed, reply } => {
                 let _ = reply.send(self.sign(signature, &signed).await);
             }
-            Command::Introduced { worker, said } => self.introduced(&worker, &said).await,
-            Command::Unfit { worker, why } => {
-                self.display.note_unfit(&worker, why);
+            ActorCommand::Introduced { worker, said } => self.handle_keys(&worker, &said).await,
+            ActorCommand::Unfit { worker, why } => {
+                self.display.note_ineligible(&worker, why);
                 self.flush();
             }
-            Command::Offer { worker, round, reply } => {
+            ActorCommand::Offer { worker, round, reply } => {
                 let _ = reply.send(self.machine.offer(&worker, round));
             }
-            Command::Deliver { upload, reply } => self.deliver(*upload, reply).await,
-            Command::OfferSum { workers, round, reply } => {
+            ActorCommand::Deliver { upload, reply } => self.deliver(*upload, reply).await,
+            ActorCommand::OfferSum { workers, round, reply } => {
                 let _ = reply.send(self.machine.offer_sum(workers.iter().map(String::as_str), round));
             }
-            Command::Begin { worker, model, reply } => self.begin(worker, *model, reply).await,
-            Command::Refuse { event, reply } => {
+            ActorCommand::Begin { worker, model, reply } => {
+                self.accept_initial_model(worker, *model, reply).await
+            }
+            ActorCommand::Refuse { event, reply } => {
                 let actions = self.decide(event);
                 let decision = decision_in(&actions);
-                self.act(actions).await;
+                self.perform(actions).await;
                 let _ = reply.send(decision);
             }
-            Command::Control { command, reply } => {
+            ActorCommand::Control { command, reply } => {
                 self.handle(Event::Command(command)).await;
                 self.keep_pause(command).await;
                 let _ = reply.send(self.display.summary());
             }
-            Command::Extend { rounds, reply } => {
+            ActorCommand::Extend { rounds, reply } => {
                 let extended = self.extend(rounds).await;
                 let _ = reply.send(extended.map(|()| self.display.summary()));
             }
-            Command::Revive { reply } => {
-                let revived = self.revive().await;
+            ActorCommand::Revive { reply } => {
+                let revived = self.resume_failed().await;
                 let _ = reply.send(revived.map(|()| self.display.summary()));
             }
-            Command::ResetStates { reason, is_restored } => {
-                self.reset.want(&self.shared, reason, is_restored);
+            ActorCommand::ResetStates { reason, is_restored } => {
+                self.reset.request(&self.shared, reason, is_restored);
             }
-            Command::GiveWay { to, reply } => {
-                let _ = reply.send(self.give_way(&to).await);
+            ActorCommand::GiveWay { to, reply } => {
+                let _ = reply.send(self.mark_replaced(&to).await);
             }
-            Command::Show { reply } => {
+            ActorCommand::Show { reply } => {
                 let mut detail =
                     self.display.detail(&self.record, &self.machine, &self.parts.store, is_hidden);
                 detail.approvals = self.approvals.list();
                 let _ = reply.send(detail);
             }
-            Command::Look { reply } => {
-                let _ = reply.send(self.display.look(&self.machine, self.parts.clock, is_hidden));
+            ActorCommand::Look { reply } => {
+                let _ = reply.send(self.display.round_status(&self.machine, self.parts.clock, is_hidden));
             }
-            Command::Progress { worker, progress } => {
+            ActorCommand::Progress { worker, progress } => {
                 self.display.note_progress(&worker, &progress);
                 let v1::Progress { round, phase, done, .. } = progress;
                 self.handle(Event::Progress { worker, round, mark: (phase, done) }).await;
             }
-            Command::Central { round, result } => {
+            ActorCommand::Central { round, result } => {
                 let evaluation = result.unwrap_or_else(|error| {
                     tracing::warn!(run = self.shared.id, round, error, "the model could not be evaluated");
                     None
                 });
-                self.metrics.central(round, evaluation);
-                self.go_on_with_metrics().await;
+                self.metrics.record_central(round, evaluation);
+                self.process_metrics().await;
             }
-            Command::Committed(done) => {
+            ActorCommand::Committed(done) => {
                 let (round, done) = *done;
-                self.committed(round, done).await;
+                self.handle_commit_result(round, done).await;
             }
         }
     }
 
     pub(super) async fn handle(&mut self, event: Event) {
         let actions = self.decide(event);
-        self.act(actions).await;
+        self.perform(actions).await;
     }
 
     /// Sends an event to the machine and returns its actions. First provides a secret if the machine needs
     /// one.
     pub(super) fn decide(&mut self, mut event: Event) -> Vec<Action> {
         if self.machine.needs_secret() {
-            match Secret::draw() {
-                Ok(secret) => self.machine.lend(secret),
+            match RoundSecret::draw() {
+                Ok(secret) => self.machine.provide_secret(secret),
                 Err(error) => event = Event::Failed { reason: error.to_string() },
             }
         }
         self.machine.handle(event, self.parts.clock.now())
     }
 
-    pub(super) async fn act(&mut self, actions: Vec<Action>) {
-        let orders = OrdersTogether::among(&actions);
+    pub(super) async fn perform(&mut self, actions: Vec<Action>) {
+        let orders = AssignmentCounts::from_actions(&actions);
         let mut due = VecDeque::from(actions);
         while let Some(action) = due.pop_front() {
             match action {
@@ -269,15 +271,15 @@ impl Actor {
                     let mut order =
                         messages::assignment(&self.shared, &self.record, round, committed, remaining_ms);
                     if self.parts.fleet.is_relayed(&worker) {
-                        order.together = orders.with(&worker);
+                        order.together = orders.for_worker(&worker);
                     }
                     self.send(&worker, Body::Assignment(order));
-                    self.secure_round().tell_members(&worker);
+                    self.secure_round().send_masking_group(&worker);
                 }
                 Action::AskModel { worker } => {
                     self.send(&worker, Body::Model(messages::first_request(&self.shared)));
                 }
-                Action::Agree { told } => Box::pin(self.agree(told)).await,
+                Action::Agree { told } => Box::pin(self.negotiate_schema(told)).await,
                 Action::Abandon { worker, round, reason } => {
                     let run = self.shared.id.clone();
                     self.send(&worker, Body::Abandon(v1::Abandon { run, round, reason: reason.into() }));
@@ -291,9 +293,9 @@ impl Actor {
                     self.send(&worker, Body::Evaluate(request));
                 }
                 Action::FederatedDone { round, found } => {
-                    self.metrics.federated(round, *found);
+                    self.metrics.record_federated(round, *found);
                     due.extend(self.publish_metrics());
-                    self.keep_workers_scores(round);
+                    self.store_federated_scores(round);
                 }
                 Action::Seal { round } => due.extend(self.seal(round).await),
                 Action::AskVote { worker } => self.secure_round().ask_vote(&worker),
@@ -304,10 +306,12 @@ impl Actor {
                     let unmasked = self.secure_round().unmask(round, masks).await;
                     due.extend(self.decide(unmasked));
                 }
-                Action::DropUploads => self.release(),
+                Action::DropUploads => self.release_memory(),
                 Action::Commit { .. } => self.commit(action),
                 Action::Quarantine { worker } => {
-                    self.parts.access.note(Note::own(audit::Action::Quarantined, worker.as_str()));
+                    self.parts
+                        .access
+                        .audit(AuditNote::by_coordinator(audit::AuditAction::Quarantined, worker.as_str()));
                     self.parts.fleet.set_quarantine(&worker, true).await;
                 }
                 Action::Verdict { .. } => {}
@@ -334,7 +338,7 @@ impl Actor {
             return;
         };
         match self.secure_round().restore(state).await {
-            Ok((closing, counted)) => self.machine.lend_closing(closing, &counted),
+            Ok((closing, counted)) => self.machine.provide_sealed_set(closing, &counted),
             Err(reason) => self.handle(Event::Failed { reason }).await,
         }
     }
@@ -342,12 +346,12 @@ impl Actor {
     /// Starts the machine and reports the connected workers to it.
     pub(super) async fn start(&mut self) {
         self.choose_schema().await;
-        self.display.set_unfit(self.parts.fleet.unfit(&self.shared));
-        self.machine.gather();
+        self.display.set_ineligible(self.parts.fleet.ineligible(&self.shared));
+        self.machine.hold_start();
         self.handle(Event::Start).await;
         // After a restart, masked updates may arrive before any assignment is sent, so build the masking
         // group now.
-        self.secure_round().circle();
+        self.secure_round().masking_group();
         for worker in self.parts.fleet.quarantined() {
             self.handle(Event::Quarantine { worker, on: true }).await;
         }
@@ -360,11 +364,11 @@ impl Actor {
 
     /// Replaces the record and rebuilds the machine from it. The caller must persist the record.
     pub(super) fn reload(&mut self, record: RunRecord) -> Result<(), SpecError> {
-        self.shared = Arc::new(Shared::new(&record, self.shared.privacy.clone(), &self.parts.config)?);
-        self.machine = Machine::new(Rules::from(&record.spec), record.restored());
+        self.shared = Arc::new(SharedRun::new(&record, self.shared.privacy.clone(), &self.parts.config)?);
+        self.machine = RoundMachine::new(MachineSettings::from(&record.spec), record.restored());
         self.timers.clear();
         // All workers must send their keys again.
-        self.introductions = Introductions::default();
+        self.introductions = KeyExchange::default();
         self.approvals.renew_offer();
         self.told.clear();
         self.display.forget_progress();
@@ -375,14 +379,19 @@ impl Actor {
     }
 
     /// Handles the initial model from the worker that was asked for it.
-    async fn begin(&mut self, worker: String, model: FirstModel, reply: oneshot::Sender<Decision>) {
+    async fn accept_initial_model(
+        &mut self,
+        worker: String,
+        model: InitialModelData,
+        reply: oneshot::Sender<UploadDecision>,
+    ) {
         let decision = self.machine.offer(&worker, 0);
-        if decision != Decision::Accept {
+        if decision != UploadDecision::Accept {
             return drop(reply.send(decision));
         }
-        if let Err(error) = memory::check_room(model.weights.len(), &self.shared.spec, &self.parts.config) {
+        if let Err(error) = memory::check_memory(model.weights.len(), &self.shared.spec, &self.parts.config) {
             let reason = error.to_string();
-            let _ = reply.send(Decision::reject(RejectReason::Shape, reason.as_str()));
+            let _ = reply.send(UploadDecision::reject(RejectReason::Shape, reason.as_str()));
             return self.handle(Event::Failed { reason }).await;
         }
         let store = Arc::clone(&self.parts.store);
@@ -392,7 +401,7 @@ impl Actor {
         })
         .await;
         let begun = match begun {
-            Ok(Ok(record)) => self.reload(record).map_err(BeginError::from),
+            Ok(Ok(record)) => self.reload(record).map_err(InitialModelError::from),
             Ok(Err(error)) => Err(error),
             Err(error) => {
                 return tracing::error!(run = self.shared.id, %error, "the task that stores the \
@@ -401,12 +410,12 @@ impl Actor {
         };
         match begun {
             Ok(()) => {}
-            Err(BeginError::Store(error)) => {
+            Err(InitialModelError::Store(error)) => {
                 return tracing::error!(run = self.shared.id, %error, "the first weights cannot be stored");
             }
-            Err(BeginError::Spec(error)) => {
+            Err(InitialModelError::Spec(error)) => {
                 let detail = error.to_string();
-                let _ = reply.send(Decision::reject(RejectReason::Shape, detail.as_str()));
+                let _ = reply.send(UploadDecision::reject(RejectReason::Shape, detail.as_str()));
                 // All workers have the same model, so asking another would not help.
                 return self.handle(Event::Failed { reason: detail }).await;
             }
@@ -416,7 +425,7 @@ impl Actor {
         let model_digest = self.record.vectors[MODEL];
         self.publish(RunEvent::ModelReceived { worker, parameters, model_digest });
         self.persist().await;
-        let _ = reply.send(Decision::Accept);
+        let _ = reply.send(UploadDecision::Accept);
         self.start().await;
     }
 
@@ -426,7 +435,9 @@ impl Actor {
         if !self.machine.members().is_empty() {
             return false;
         }
-        let Some(record) = agree::fresh_record(&self.parts, &self.record).await else { return false };
+        let Some(record) = schema_negotiation::fresh_record(&self.parts, &self.record).await else {
+            return false;
+        };
         let reloaded = self.reload(record);
         if let Err(error) = &reloaded {
             tracing::error!(run = self.shared.id, %error, "cannot reinitialise the run; it keeps its current model");
@@ -435,9 +446,9 @@ impl Actor {
     }
 
     /// Negotiates one schema from the workers' descriptions, and builds the model for it.
-    async fn agree(&mut self, told: BTreeMap<String, String>) {
+    async fn negotiate_schema(&mut self, told: BTreeMap<String, String>) {
         let sites: Vec<String> = told.keys().cloned().collect();
-        let (record, notes) = match agree::agreed(&self.parts, &self.record, told).await {
+        let (record, notes) = match schema_negotiation::negotiate(&self.parts, &self.record, told).await {
             Ok(agreed) => agreed,
             Err(reason) => return self.handle(Event::Failed { reason }).await,
         };
@@ -445,7 +456,7 @@ impl Actor {
         if let Err(error) = self.reload(record) {
             return self.handle(Event::Failed { reason: error.to_string() }).await;
         }
-        self.publish(agree::event(&schema, sites, notes));
+        self.publish(schema_negotiation::event(&schema, sites, notes));
         tracing::info!(run = self.shared.id, model = %self.record.vectors[MODEL], "built the model from the \
         negotiated schema");
         self.persist().await;
@@ -453,9 +464,9 @@ impl Actor {
     }
 
     /// Resumes a failed run after its last committed round.
-    async fn revive(&mut self) -> Result<(), ResumeError> {
+    async fn resume_failed(&mut self) -> Result<(), ResumeError> {
         let state = self.machine.phase().label();
-        let record = resume::revived(&self.parts.store, &self.record, state).await?;
+        let record = resume::resumed_record(&self.parts.store, &self.record, state).await?;
         let record = self.take_reset(record).await?;
         self.reload(record).map_err(|error| ResumeError::Damaged(error.to_string()))?;
         self.publish(RunEvent::Resumed { round: self.record.round });
@@ -466,7 +477,7 @@ impl Actor {
 
     /// Extends a finished run by `rounds` rounds, keeping all its state.
     async fn extend(&mut self, rounds: u64) -> Result<(), ResumeError> {
-        let record = resume::extended(&self.record, self.machine.phase().label(), rounds)?;
+        let record = resume::extended_record(&self.record, self.machine.phase().label(), rounds)?;
         let record = self.take_reset(record).await?;
         self.reload(record).map_err(|error| ResumeError::Rounds(error.to_string()))?;
         self.publish(RunEvent::Extended { rounds: self.record.spec.rounds });

@@ -4,7 +4,7 @@
 //! that have not decided. Nothing here is stored: workers keep the decisions and repeat them in every session.
 
 use crate::{
-    machine::{Millis, Phase},
+    machine::{Millis, RunPhase},
     store::RunRecord,
 };
 use proto::{
@@ -24,11 +24,11 @@ const DETAIL_CHARS: usize = 512;
 
 /// The answers of the workers that were offered a run.
 #[derive(Debug)]
-pub(super) struct Approvals {
+pub(super) struct RunApprovals {
     /// Version of the offer. Answers to earlier versions are ignored.
     version: u64,
     /// The last answer of each worker.
-    answers: BTreeMap<String, Answer>,
+    answers: BTreeMap<String, ApprovalAnswer>,
     /// Workers that have accepted in their current session.
     accepted: BTreeSet<String>,
     /// Workers whose owners have not decided. Derived from `answers`, to keep the frequent summaries cheap.
@@ -46,7 +46,7 @@ pub(super) struct Approvals {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Answer {
+struct ApprovalAnswer {
     state: ApprovalState,
     detail: String,
     /// Whether the worker has disconnected since this answer.
@@ -55,14 +55,14 @@ struct Answer {
 
 /// The effect of a worker's answer.
 #[derive(Debug, PartialEq)]
-pub(super) struct Change {
+pub(super) struct ApprovalChange {
     /// Whether the worker joins the run. If false, it must leave the run.
     pub(super) is_accepted: bool,
     /// The event to log, or `None` if the worker repeated its last answer.
     pub(super) event: Option<RunEvent>,
 }
 
-impl Approvals {
+impl RunApprovals {
     pub(super) fn new(record: &RunRecord) -> Self {
         let cohort = &record.spec.cohort;
         Self {
@@ -105,7 +105,12 @@ impl Approvals {
     }
 
     /// Records a worker's answer. Returns `None` if it is outdated or changes nothing.
-    pub(super) fn answer(&mut self, worker: &str, answer: &OfferAnswer, now: Millis) -> Option<Change> {
+    pub(super) fn answer(
+        &mut self,
+        worker: &str,
+        answer: &OfferAnswer,
+        now: Millis,
+    ) -> Option<ApprovalChange> {
         let last =
             self.answers.get_mut(worker).filter(|last| !last.is_away && answer.version == self.version)?;
         let printable = |c: char| if c.is_control() { ' ' } else { c };
@@ -118,7 +123,7 @@ impl Approvals {
             ApprovalState::Accepted => RunEvent::RunAccepted { worker: name },
             ApprovalState::Refused => RunEvent::RunRefused { worker: name, detail: detail.clone() },
         };
-        let new = Answer { state, detail, is_away: false };
+        let new = ApprovalAnswer { state, detail, is_away: false };
         let event = (std::mem::replace(last, new) != *last).then_some(event);
         let had_accepted = self.has_accepted(worker);
         self.remove_from_groups(worker);
@@ -133,7 +138,7 @@ impl Approvals {
         };
         group.insert(worker.to_owned());
         let is_accepted = state == ApprovalState::Accepted;
-        (!(is_accepted && had_accepted)).then_some(Change { is_accepted, event })
+        (!(is_accepted && had_accepted)).then_some(ApprovalChange { is_accepted, event })
     }
 
     /// Records a new session. The worker must accept again, because its configuration may have changed.
@@ -173,8 +178,8 @@ impl Approvals {
     }
 
     /// Returns a time until which the start of the run must wait, or `None` if it waits for no worker.
-    pub(super) fn awaited_until(&mut self, phase: &Phase, now: Millis) -> Option<Millis> {
-        if matches!(phase, Phase::Training | Phase::Closing | Phase::Committing) {
+    pub(super) fn awaited_until(&mut self, phase: &RunPhase, now: Millis) -> Option<Millis> {
+        if matches!(phase, RunPhase::Training | RunPhase::Closing | RunPhase::Committing) {
             self.is_starting = false;
         }
         if !self.is_starting {
@@ -205,7 +210,7 @@ impl Approvals {
 
     /// Returns the last answer of every worker.
     pub(super) fn list(&self) -> Vec<WorkerApproval> {
-        let entry = |(worker, answer): (&String, &Answer)| WorkerApproval {
+        let entry = |(worker, answer): (&String, &ApprovalAnswer)| WorkerApproval {
             worker: worker.clone(),
             state: answer.state.into(),
             detail: answer.detail.clone(),
@@ -241,7 +246,12 @@ mod tests {
     }
 
     /// Offers the run to a worker and records its answer.
-    fn ask(approvals: &mut Approvals, worker: &str, state: ApprovalState, now: Millis) -> Option<Change> {
+    fn ask(
+        approvals: &mut RunApprovals,
+        worker: &str,
+        state: ApprovalState,
+        now: Millis,
+    ) -> Option<ApprovalChange> {
         let RunOffer { run, version, .. } = approvals.offer(worker, &record(), now);
         let detail = if state == Refused { "no\u{1b}[2J" } else { "" }.to_owned();
         approvals.answer(worker, &OfferAnswer { run, version, state: state.into(), detail }, now)
@@ -249,37 +259,40 @@ mod tests {
 
     #[test]
     fn the_start_waits_for_undecided_owners_until_one_deadline() {
-        let mut approvals = Approvals::new(&record());
+        let mut approvals = RunApprovals::new(&record());
         approvals.offer("a", &record(), 0);
-        assert_eq!(approvals.awaited_until(&Phase::Waiting, 0), Some(ANSWER_MS));
+        assert_eq!(approvals.awaited_until(&RunPhase::Waiting, 0), Some(ANSWER_MS));
         ask(&mut approvals, "a", Pending, 5);
         ask(&mut approvals, "b", Pending, 50_000);
         ask(&mut approvals, "a", Refused, 60_000);
-        assert_eq!(approvals.awaited_until(&Phase::Waiting, 60_000), Some(100_005));
-        assert_eq!(approvals.awaited_until(&Phase::Waiting, 100_005), None);
+        assert_eq!(approvals.awaited_until(&RunPhase::Waiting, 60_000), Some(100_005));
+        assert_eq!(approvals.awaited_until(&RunPhase::Waiting, 100_005), None);
         assert_eq!(
             approvals.explain("too few".to_owned(), false),
             "waiting for approval by the owners of b; refused by a (no [2J); too few"
         );
         approvals.left("b", 61_000);
-        assert_eq!(approvals.awaited_until(&Phase::Waiting, 61_000), Some(81_000), "time for a restart");
-        assert_eq!(approvals.awaited_until(&Phase::Training, 61_000), None);
-        assert_eq!(approvals.awaited_until(&Phase::Waiting, 61_000), None, "later rounds do not wait");
+        assert_eq!(approvals.awaited_until(&RunPhase::Waiting, 61_000), Some(81_000), "time for a restart");
+        assert_eq!(approvals.awaited_until(&RunPhase::Training, 61_000), None);
+        assert_eq!(approvals.awaited_until(&RunPhase::Waiting, 61_000), None, "later rounds do not wait");
     }
 
     #[test]
     fn a_worker_joins_once_in_each_session_and_only_by_a_current_answer() {
-        let mut approvals = Approvals::new(&record());
+        let mut approvals = RunApprovals::new(&record());
         let accept = OfferAnswer { state: Accepted.into(), ..OfferAnswer::default() };
         assert_eq!(approvals.answer("a", &accept, 0), None, "the run was not offered");
         approvals.offer("a", &record(), 0);
         approvals.renew_offer();
         assert_eq!(approvals.answer("a", &accept, 0), None, "the offer is outdated");
         let event = Some(RunEvent::RunAccepted { worker: "a".to_owned() });
-        assert_eq!(ask(&mut approvals, "a", Accepted, 0), Some(Change { is_accepted: true, event }));
+        assert_eq!(ask(&mut approvals, "a", Accepted, 0), Some(ApprovalChange { is_accepted: true, event }));
         assert_eq!(ask(&mut approvals, "a", Accepted, 0), None);
         approvals.reconnected("a");
-        assert_eq!(ask(&mut approvals, "a", Accepted, 0), Some(Change { is_accepted: true, event: None }));
+        assert_eq!(
+            ask(&mut approvals, "a", Accepted, 0),
+            Some(ApprovalChange { is_accepted: true, event: None })
+        );
         assert!(!ask(&mut approvals, "a", Refused, 0).unwrap().is_accepted);
     }
 }

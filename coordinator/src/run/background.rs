@@ -1,9 +1,9 @@
 //! Runs a run's commits, evaluations and clean-up on blocking threads. Results return to the actor as
 //! commands.
 
-use super::{Command, Shared, aggregator::Aggregator, commit::Job, metrics::Evaluated};
+use super::{ActorCommand, SharedRun, aggregator::Aggregator, commit::CommitJob, metrics::CentralEvaluation};
 use crate::{HostError, ModelHost, store::Store};
-use algorithms::{Vector, average::Average};
+use algorithms::{Vector, average::AverageKind};
 use std::sync::Arc;
 use tokio::{
     sync::mpsc,
@@ -12,19 +12,19 @@ use tokio::{
 
 /// The running background jobs, and the queue for their results.
 #[derive(Debug)]
-pub(super) struct Background {
+pub(super) struct BackgroundJobs {
     jobs: JoinSet<()>,
-    results: mpsc::Sender<Command>,
+    results: mpsc::Sender<ActorCommand>,
 }
 
-impl Background {
+impl BackgroundJobs {
     /// Creates an empty job set that sends its results to `results`.
-    pub(super) fn new(results: mpsc::Sender<Command>) -> Self {
+    pub(super) fn new(results: mpsc::Sender<ActorCommand>) -> Self {
         Self { jobs: JoinSet::new(), results }
     }
 
     /// Returns a sender for the run's command queue.
-    pub(super) fn commands(&self) -> mpsc::Sender<Command> {
+    pub(super) fn commands(&self) -> mpsc::Sender<ActorCommand> {
         self.results.clone()
     }
 
@@ -33,8 +33,8 @@ impl Background {
         self.jobs.join_next().await
     }
 
-    /// Starts a commit. The result arrives as [`Command::Committed`], unless the coordinator stops first.
-    pub(super) fn commit(&mut self, round: u64, job: Job, aggregator: Aggregator) {
+    /// Starts a commit. The result arrives as [`ActorCommand::Committed`], unless the coordinator stops first.
+    pub(super) fn commit(&mut self, round: u64, job: CommitJob, aggregator: Aggregator) {
         let results = self.results.clone();
         self.jobs.spawn(async move {
             // A panic in the job ends this task with a JoinError, which the run's loop reports.
@@ -42,25 +42,25 @@ impl Background {
                 .await
                 .expect("the commit did not panic");
             if let Some(done) = done {
-                let _ = results.send(Command::Committed(Box::new((round, done)))).await;
+                let _ = results.send(ActorCommand::Committed(Box::new((round, done)))).await;
             }
         });
     }
 
-    /// Starts evaluating a round's model and its averages. The result arrives as [`Command::Central`].
+    /// Starts evaluating a round's model and its averages. The result arrives as [`ActorCommand::Central`].
     pub(super) fn evaluate(
         &mut self,
         host: Arc<dyn ModelHost>,
-        shared: Arc<Shared>,
+        shared: Arc<SharedRun>,
         round: u64,
         model: Vector,
-        averages: Vec<(Average, Vector)>,
+        averages: Vec<(AverageKind, Vector)>,
     ) {
         let results = self.results.clone();
         self.jobs.spawn(async move {
             let evaluate = move || {
                 let Some(found) = host.measure(&shared.spec, &model)? else { return Ok(None) };
-                let mut evaluated = Evaluated { model: found, averages: Vec::new() };
+                let mut evaluated = CentralEvaluation { model: found, averages: Vec::new() };
                 shared.reuse([model]);
                 for (which, average) in averages {
                     let found = host.measure(&shared.spec, &average)?;
@@ -73,7 +73,7 @@ impl Background {
                 Ok(evaluated) => evaluated.map_err(|error: HostError| error.to_string()),
                 Err(error) => Err(error.to_string()),
             };
-            let _ = results.send(Command::Central { round, result }).await;
+            let _ = results.send(ActorCommand::Central { round, result }).await;
         });
     }
 

@@ -5,7 +5,7 @@ use algorithms::{Vectors, combine::Combiner};
 use std::sync::Arc;
 
 /// The subdirectory of the data directory that holds the updates of open rounds.
-pub(super) const FOLDER: &str = "spool";
+pub(super) const SPOOL_DIR: &str = "spool";
 /// The name prefix of stored aggregates among a run's server vectors.
 const CENTRE: &str = "combined.";
 

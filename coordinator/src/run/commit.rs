@@ -5,29 +5,29 @@
 //! nothing is lost.
 
 use super::{
-    aggregate::BLOCK,
     aggregator::{Aggregate, Aggregator},
     context::BlockingContext,
+    numerics::BLOCK,
 };
 use crate::{
-    closing::{Closing, close_moved, close_round, close_void},
+    closing::{ClosingRound, close_applied, close_round, close_void},
     host::missing_server_step,
-    machine::Counted,
-    store::{Payment, Release, RunRecord, StoreError, StoredEvent},
+    machine::AcceptedUpdate,
+    store::{LedgerCharge, ReleaseOutcome, RunRecord, StoreError, StoredEvent},
 };
 use algorithms::{
     Algorithm, MODEL, RoundFacts, Vector, Vectors,
-    average::Average,
+    average::AverageKind,
+    custom::ServerStep,
     fold::{Accumulator, drain_into},
-    own::ServerStep,
 };
-use proto::{digest::Digest, event::Metrics};
+use proto::{digest::Digest, event::RoundMetrics};
 use rayon::prelude::*;
 use std::sync::Arc;
 
 /// The inputs of a commit, apart from the aggregator.
 #[derive(Debug)]
-pub(crate) struct Job {
+pub(crate) struct CommitJob {
     pub(crate) context: BlockingContext,
     /// The external process that computes the server step of a custom algorithm.
     pub(crate) server_step: Option<Arc<dyn ServerStep>>,
@@ -36,24 +36,24 @@ pub(crate) struct Job {
     /// The number of workers that have ever been candidates for a cohort, including this round.
     pub(crate) population: usize,
     /// The accepted updates, in name order.
-    pub(crate) counted: Vec<Counted>,
+    pub(crate) counted: Vec<AcceptedUpdate>,
     /// The privacy cost of the release, in a private run.
-    pub(crate) payment: Option<Payment>,
+    pub(crate) payment: Option<LedgerCharge>,
     /// The run record, which the commit advances to the next round.
     pub(crate) record: RunRecord,
     /// The log events to write together with the record.
     pub(crate) events: Vec<StoredEvent>,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: RoundMetrics,
 }
 
 /// The result of a successful commit.
 #[derive(Debug)]
-pub(crate) struct Done {
+pub(crate) struct CommittedRound {
     pub(crate) record: RunRecord,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: RoundMetrics,
     pub(crate) model: Vector,
     /// The running averages of the model that exist so far.
-    pub(crate) averages: Vec<(Average, Vector)>,
+    pub(crate) averages: Vec<(AverageKind, Vector)>,
     /// The finished aggregator, whose memory the next round may reuse.
     pub(crate) aggregator: Aggregator,
     /// Set if the privacy budget does not allow another round, with the reason.
@@ -62,7 +62,7 @@ pub(crate) struct Done {
 
 /// The reason why a round was not committed. The stored record is unchanged.
 #[derive(Debug)]
-pub(crate) struct Refused {
+pub(crate) struct CommitFailure {
     /// True if the round would exceed the privacy budget, and false if aggregation or the server step failed.
     pub(crate) spent: bool,
     /// The explanation for the operator.
@@ -71,10 +71,10 @@ pub(crate) struct Refused {
     pub(crate) events: Vec<StoredEvent>,
 }
 
-impl Job {
+impl CommitJob {
     /// Performs the commit. Returns `None` if the coordinator shuts down before it is durable. The round is
     /// then repeated after the restart.
-    pub(crate) fn run(mut self, mut aggregator: Aggregator) -> Option<Result<Done, Refused>> {
+    pub(crate) fn run(mut self, mut aggregator: Aggregator) -> Option<Result<CommittedRound, CommitFailure>> {
         let aggregate =
             match aggregator.finish(&self.counted, &mut self.record, &mut self.metrics, &self.context)? {
                 Ok(aggregate) => aggregate,
@@ -83,7 +83,7 @@ impl Job {
         let mut server = self.context.retry(|| self.load())?;
         match aggregate {
             Aggregate::Means(mut means) => {
-                if let Err(reason) = self.step_beside(&server, &mut means)? {
+                if let Err(reason) = self.run_external_step(&server, &mut means)? {
                     return Some(Err(self.refused(false, reason)));
                 }
                 self.close(&mut server, Some(&means))?;
@@ -91,7 +91,7 @@ impl Job {
             }
             Aggregate::Sum(sum) => {
                 let model = Arc::make_mut(server.get_mut(MODEL)?);
-                move_by_parts(self.context.shared.algorithm.as_ref(), &self.facts, sum, model)?;
+                apply_in_slices(self.context.shared.algorithm.as_ref(), &self.facts, sum, model)?;
                 self.close(&mut server, None)?;
             }
             Aggregate::Void => close_void(&mut self.record, self.metrics.round, self.population),
@@ -99,37 +99,37 @@ impl Job {
         self.metrics.model_digest = self.record.vectors[MODEL];
         let model = server.remove(MODEL).expect("a run has a model");
         let averages =
-            Average::ALL.iter().filter_map(|which| Some((*which, server.remove(&which.vector())?)));
+            AverageKind::ALL.iter().filter_map(|which| Some((*which, server.remove(&which.vector())?)));
         let averages = averages.collect();
         let last = match self.context.retry(|| self.save())? {
-            (Release::Refused(reason), _) => return Some(Err(self.refused(true, reason))),
-            (Release::Done { last, .. }, metrics) => {
+            (ReleaseOutcome::Refused(reason), _) => return Some(Err(self.refused(true, reason))),
+            (ReleaseOutcome::Done { last, .. }, metrics) => {
                 self.metrics = metrics;
                 last
             }
         };
         self.context.shared.reuse(server.into_values());
         let Self { record, metrics, .. } = self;
-        Some(Ok(Done { record, metrics, model, averages, aggregator, last }))
+        Some(Ok(CommittedRound { record, metrics, model, averages, aggregator, last }))
     }
 
     /// Runs the external server step of a custom algorithm, if it has one. Returns `None` if the coordinator
     /// shuts down first.
-    fn step_beside(&self, server: &Vectors, means: &mut Vectors) -> Option<Result<(), String>> {
+    fn run_external_step(&self, server: &Vectors, means: &mut Vectors) -> Option<Result<(), String>> {
         let Some(program) = self.context.shared.spec.algorithm.program() else { return Some(Ok(())) };
         let step = self.server_step.as_deref();
         let waits = || !self.context.stop.is_cancelled();
-        if program.is_beside() && step.is_none() {
+        if program.has_external_step() && step.is_none() {
             return Some(Err(missing_server_step(&program.name)));
         }
-        let moved = program.step_beside(step, server, means, &self.facts, &waits);
+        let moved = program.run_external_step(step, server, means, &self.facts, &waits);
         (moved.is_ok() || waits()).then_some(moved.map_err(|error| error.to_string()))
     }
 
     /// Applies `means`, or nothing if the model is already updated, then stores the new vectors and updates
     /// the record in memory. Returns `None` if the coordinator shuts down first.
     fn close(&mut self, server: &mut Vectors, means: Option<&Vectors>) -> Option<()> {
-        let closing = Closing {
+        let closing = ClosingRound {
             algorithm: self.context.shared.algorithm.as_ref(),
             round: self.metrics.round,
             facts: self.facts,
@@ -140,22 +140,22 @@ impl Job {
         let put = |server: &Vectors| context.retry(|| context.store.blobs().put_all(server)).ok_or(());
         match means {
             Some(means) => close_round(&mut self.record, server, means, &closing, put).ok(),
-            None => close_moved(&mut self.record, server, &closing, put).ok(),
+            None => close_applied(&mut self.record, server, &closing, put).ok(),
         }
     }
 
-    fn refused(self, spent: bool, reason: String) -> Refused {
-        Refused { spent, reason, events: self.events }
+    fn refused(self, spent: bool, reason: String) -> CommitFailure {
+        CommitFailure { spent, reason, events: self.events }
     }
 
     /// Writes the record, and a private run's ledger entry, in one transaction.
-    fn save(&self) -> Result<(Release, Metrics), StoreError> {
+    fn save(&self) -> Result<(ReleaseOutcome, RoundMetrics), StoreError> {
         let mut metrics = self.metrics.clone();
         let release = if let Some(payment) = &self.payment {
             self.context.store.release(&self.record, &self.events, Some(&mut metrics), payment)?
         } else {
             self.context.store.save(&self.record, &self.events, Some(&metrics))?;
-            Release::Done { epsilon: 0.0, last: None }
+            ReleaseOutcome::Done { epsilon: 0.0, last: None }
         };
         Ok((release, metrics))
     }
@@ -172,7 +172,7 @@ impl Job {
 
 /// Applies an accumulator's mean to the model in parallel slices. Returns `None` if the accumulator holds no
 /// update.
-fn move_by_parts(
+fn apply_in_slices(
     algorithm: &dyn Algorithm,
     facts: &RoundFacts,
     accumulator: &mut Accumulator,
@@ -195,7 +195,7 @@ fn move_by_parts(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use algorithms::{Params, fold::UploadFacts, make};
+    use algorithms::{Params, fold::UploadMetadata, make};
 
     #[test]
     fn a_model_that_moves_by_parts_has_the_same_bits() {
@@ -204,12 +204,12 @@ mod tests {
         let values =
             |factor: f32| (0..5 * BLOCK + 3).map(|i| (i as f32 * factor).sin()).collect::<Vec<f32>>();
         let mut accumulator = Accumulator::new(algorithm.folds()[0], values(0.1).len());
-        accumulator.accumulate(&values(0.37), &UploadFacts { examples: 3, steps: 1, lr: 0.1 });
+        accumulator.accumulate(&values(0.37), &UploadMetadata { examples: 3, steps: 1, lr: 0.1 });
         let mean = accumulator.clone().mean().unwrap();
         let mut whole = Vectors::from([(MODEL.to_owned(), Arc::new(values(0.1)))]);
         algorithm.apply(&mut whole, &Vectors::from([("delta".to_owned(), Arc::new(mean))]), &facts);
         let mut model = values(0.1);
-        move_by_parts(algorithm.as_ref(), &facts, &mut accumulator, &mut model).unwrap();
+        apply_in_slices(algorithm.as_ref(), &facts, &mut accumulator, &mut model).unwrap();
         assert!(model == *whole[MODEL], "another model");
         assert!(accumulator.sum().iter().all(|sum| *sum == 0), "the sum is empty for the next round");
     }

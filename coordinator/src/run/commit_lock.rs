@@ -1,7 +1,7 @@
 //! Defers writes and uploads while a round is being committed.
 
 use super::Contribution;
-use crate::machine::Decision;
+use crate::machine::UploadDecision;
 use tokio::sync::oneshot;
 
 /// Marks the stored record as owned by a running commit. Other writes wait until the commit ends.
@@ -17,5 +17,5 @@ pub(super) struct CommitLock {
 #[derive(Debug)]
 pub(super) struct HeldUpload {
     pub(super) upload: Contribution,
-    pub(super) reply: oneshot::Sender<Decision>,
+    pub(super) reply: oneshot::Sender<UploadDecision>,
 }

@@ -1,11 +1,11 @@
 //! The parts of a coordinator that all runs and services share, and the retry loops for a failing disk.
 
-use super::{Shared, combine::FOLDER};
+use super::{SharedRun, combine::SPOOL_DIR};
 use crate::{
     Clock, ModelHost,
-    access::Access,
+    access::AccessControl,
     fleet::Fleet,
-    health::{Component, Health},
+    health::{Health, HealthComponent},
     store::{Store, StoreError},
 };
 use algorithms::Vector;
@@ -27,7 +27,7 @@ pub(crate) struct RunContext {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) host: Arc<dyn ModelHost>,
     pub(crate) health: Health,
-    pub(crate) access: Arc<Access>,
+    pub(crate) access: Arc<AccessControl>,
     pub(crate) clock: Clock,
     pub(crate) stop: CancellationToken,
     pub(crate) config: Arc<crate::Config>,
@@ -36,7 +36,7 @@ pub(crate) struct RunContext {
 /// The handles that aggregation and commits need on a blocking thread.
 #[derive(Debug)]
 pub(crate) struct BlockingContext {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedRun>,
     pub(super) store: Arc<Store>,
     pub(super) health: Health,
     pub(super) stop: CancellationToken,
@@ -45,13 +45,13 @@ pub(crate) struct BlockingContext {
 }
 
 impl BlockingContext {
-    pub(super) fn new(parts: &RunContext, shared: &Arc<Shared>) -> Self {
+    pub(super) fn new(parts: &RunContext, shared: &Arc<SharedRun>) -> Self {
         Self {
             shared: Arc::clone(shared),
             store: Arc::clone(&parts.store),
             health: parts.health.clone(),
             stop: parts.stop.clone(),
-            spool_folder: parts.config.data_dir.join(FOLDER),
+            spool_folder: parts.config.data_dir.join(SPOOL_DIR),
         }
     }
 
@@ -80,12 +80,12 @@ impl BlockingContext {
         loop {
             match step() {
                 Ok(value) => {
-                    self.health.works(Component::Store);
+                    self.health.report_healthy(HealthComponent::Store);
                     return Some(value);
                 }
                 Err(error) => {
                     tracing::error!(run = self.shared.id, %error, "{problem}; trying again in {pause:?}");
-                    self.health.failed(Component::Store, &error.to_string());
+                    self.health.report_failure(HealthComponent::Store, &error.to_string());
                 }
             }
             std::thread::sleep(pause);

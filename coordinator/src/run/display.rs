@@ -1,11 +1,11 @@
 //! The status of a run that is shown to operators: its summary, worker progress and rejection counts.
 
-use super::{Look, approvals::Approvals};
+use super::{RoundStatus, approvals::RunApprovals};
 use crate::{
     Clock,
-    machine::{Machine, Phase},
+    machine::{RoundMachine, RunPhase},
+    status,
     store::{RunRecord, Store},
-    view,
 };
 use proto::{
     event::RunEvent,
@@ -51,9 +51,9 @@ impl OpenUpdates {
 
 impl RunDisplay {
     /// Creates the initial status of a run.
-    pub(super) fn new(record: &RunRecord, machine: &Machine) -> Self {
+    pub(super) fn new(record: &RunRecord, machine: &RoundMachine) -> Self {
         let unfit = BTreeMap::new();
-        let summary = watch::Sender::new(view::summary(record, machine, &unfit));
+        let summary = watch::Sender::new(status::summary(record, machine, &unfit));
         Self {
             summary,
             progress: BTreeMap::new(),
@@ -77,10 +77,10 @@ impl RunDisplay {
     }
 
     /// Recomputes the summary, and notifies subscribers if it has changed.
-    pub(super) fn refresh(&self, record: &RunRecord, machine: &Machine, approvals: &Approvals) {
-        let mut summary = view::summary(record, machine, &self.unfit);
+    pub(super) fn refresh(&self, record: &RunRecord, machine: &RoundMachine, approvals: &RunApprovals) {
+        let mut summary = status::summary(record, machine, &self.unfit);
         if !record.has_ended() {
-            let is_held = machine.awaits_approvals() && *machine.phase() == Phase::Waiting;
+            let is_held = machine.awaits_approvals() && *machine.phase() == RunPhase::Waiting;
             summary.reason = approvals.explain(summary.reason, is_held);
         }
         self.summary.send_if_modified(|old| {
@@ -91,7 +91,7 @@ impl RunDisplay {
     }
 
     /// Records why a connected worker cannot take part, or clears the entry if `why` is `None`.
-    pub(super) fn note_unfit(&mut self, worker: &str, why: Option<String>) {
+    pub(super) fn note_ineligible(&mut self, worker: &str, why: Option<String>) {
         match why {
             Some(why) => drop(self.unfit.insert(worker.to_owned(), why)),
             None => drop(self.unfit.remove(worker)),
@@ -99,13 +99,13 @@ impl RunDisplay {
     }
 
     /// Replaces the list of connected workers that cannot take part.
-    pub(super) fn set_unfit(&mut self, unfit: BTreeMap<String, String>) {
+    pub(super) fn set_ineligible(&mut self, unfit: BTreeMap<String, String>) {
         self.unfit = unfit;
     }
 
     /// Records a worker's progress.
     pub(super) fn note_progress(&mut self, worker: &str, progress: &Progress) {
-        self.progress.insert(worker.to_owned(), view::progress(progress));
+        self.progress.insert(worker.to_owned(), status::progress(progress));
     }
 
     /// Clears all progress reports at the end of a round.
@@ -139,7 +139,7 @@ impl RunDisplay {
     pub(super) fn detail(
         &self,
         record: &RunRecord,
-        machine: &Machine,
+        machine: &RoundMachine,
         store: &Store,
         hidden: bool,
     ) -> RunDetail {
@@ -148,7 +148,7 @@ impl RunDisplay {
             Vec::new()
         });
         let mut detail =
-            view::detail(self.summary(), record, machine, &metrics, &self.progress, &self.rejections);
+            status::detail(self.summary(), record, machine, &metrics, &self.progress, &self.rejections);
         if hidden {
             detail.cohort.clear();
         }
@@ -156,9 +156,9 @@ impl RunDisplay {
     }
 
     /// Returns the current round's status for the dashboard. If `hidden`, the cohort's names are left out.
-    pub(super) fn look(&self, machine: &Machine, clock: Clock, hidden: bool) -> Look {
-        Look {
-            cohort: view::cohort(machine, &self.progress, clock, hidden),
+    pub(super) fn round_status(&self, machine: &RoundMachine, clock: Clock, hidden: bool) -> RoundStatus {
+        RoundStatus {
+            cohort: status::cohort(machine, &self.progress, clock, hidden),
             rejections: self.rejections.clone(),
             commit_seconds: self.commit_seconds,
             void_rounds: self.void_rounds,
@@ -182,7 +182,7 @@ mod tests {
         };
         let void = RunEvent::RoundVoid { round: 3, reason: "w2 is gone".to_owned() };
         let committed =
-            RunEvent::RoundCommitted { round: 3, participants: 0, model_digest: Digest::of_vector(&[0.0]) };
+            RunEvent::RoundCommitted { round: 3, participants: 0, model_digest: Digest::hash_vector(&[0.0]) };
         let mut open = OpenUpdates::default();
         let taken =
             [applied("w1"), applied("w2"), void.clone(), committed.clone(), applied("w1"), committed, void]

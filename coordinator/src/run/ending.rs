@@ -1,8 +1,8 @@
 //! Maps a run's outcome to its stored state, its last log event and the message for workers.
 
 use crate::{
-    machine::End,
-    store::{RunRecord, Stored},
+    machine::RunOutcome,
+    store::{RunRecord, StoredRunState},
 };
 use algorithms::MODEL;
 use proto::{
@@ -12,41 +12,41 @@ use proto::{
 
 /// The stored state, log event and worker message for a run that has ended.
 #[derive(Debug)]
-pub(super) struct Ending {
+pub(super) struct RunEnding {
     /// The state to store in the run record.
-    pub(super) state: Stored,
+    pub(super) state: StoredRunState,
     /// The event to log.
     pub(super) event: RunEvent,
     /// The reason that is sent to workers.
     pub(super) reason: AbandonReason,
 }
 
-impl Ending {
+impl RunEnding {
     /// Describes a run that ends after the last round in `record`.
-    pub(super) fn new(end: End, record: &RunRecord, best: Option<BestRound>) -> Self {
+    pub(super) fn new(end: RunOutcome, record: &RunRecord, best: Option<BestRound>) -> Self {
         // Computed lazily, because a cancelled or failed run may have no model.
         let model_digest = || record.vectors[MODEL];
         let rounds = record.round;
         let finished = |reason: Option<String>| Self {
-            state: Stored::Finished { reason: reason.clone() },
+            state: StoredRunState::Finished { reason: reason.clone() },
             event: RunEvent::Finished { rounds, model_digest: model_digest(), reason, best },
             reason: AbandonReason::Finished,
         };
         match end {
-            End::Finished => finished(None),
-            End::Stopped(reason) => finished(Some(reason)),
-            End::Cancelled => Self {
-                state: Stored::Cancelled {},
+            RunOutcome::Finished => finished(None),
+            RunOutcome::Stopped(reason) => finished(Some(reason)),
+            RunOutcome::Cancelled => Self {
+                state: StoredRunState::Cancelled {},
                 event: RunEvent::Cancelled {},
                 reason: AbandonReason::Cancelled,
             },
-            End::Exhausted(reason) => Self {
-                state: Stored::Exhausted { reason: reason.clone() },
+            RunOutcome::Exhausted(reason) => Self {
+                state: StoredRunState::Exhausted { reason: reason.clone() },
                 event: RunEvent::Exhausted { rounds, reason, model_digest: model_digest() },
                 reason: AbandonReason::Finished,
             },
-            End::Failed(reason) => Self {
-                state: Stored::Failed { reason: reason.clone() },
+            RunOutcome::Failed(reason) => Self {
+                state: StoredRunState::Failed { reason: reason.clone() },
                 event: RunEvent::Failed { reason },
                 reason: AbandonReason::Failed,
             },

@@ -1,7 +1,7 @@
 //! The event log of a run: buffers events until they are written, and notifies readers of new ones.
 
 use crate::{
-    health::{Component, Health},
+    health::{Health, HealthComponent},
     store::{Store, StoredEvent},
 };
 use proto::event::RunEvent;
@@ -61,7 +61,7 @@ impl EventLog {
             Ok(()) => self.unwritten.clear(),
             Err(error) => {
                 tracing::error!(%error, "events cannot be written; they are kept in memory");
-                health.failed(Component::Store, &error.to_string());
+                health.report_failure(HealthComponent::Store, &error.to_string());
             }
         }
     }

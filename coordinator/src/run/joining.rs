@@ -1,14 +1,14 @@
 //! How a worker joins a run: first its site owner's approval, if required, and then the key exchange of a secure
 //! run. The state machine learns of the worker only after both.
 
-use super::{actor::Actor, introductions::introduction_ms};
-use crate::machine::{Event, Token};
+use super::{actor::RunActor, key_exchange::key_exchange_timeout_ms};
+use crate::machine::{Event, MachineTimer};
 use proto::v1::{self, DeclineReason, coordinator_message::Body};
 
-impl Actor {
+impl RunActor {
     /// Passes a session's event to the machine, unless the worker must first approve the run or send its
     /// keys.
-    pub(super) async fn tell_machine(&mut self, event: Event) {
+    pub(super) async fn handle_session_event(&mut self, event: Event) {
         let is_for_machine = match &event {
             Event::Joined { worker } => return self.offer_or_join(worker.clone()).await,
             Event::Left { worker } => {
@@ -58,7 +58,7 @@ impl Actor {
     pub(super) async fn await_approvals(&mut self) {
         let now = self.parts.clock.now();
         let until = self.approvals.awaited_until(self.machine.phase(), now);
-        self.timers.extend(until.map(|at| (at, Token::Approvals)));
+        self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
         // The last worker to accept a secure run must still send its keys.
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
         if on != self.machine.awaits_approvals() {
@@ -76,33 +76,33 @@ impl Actor {
         self.send(&worker, Body::Introduce(v1::Introduce { run: self.shared.id.clone() }));
         if self.introductions.ask(worker) {
             // The timeout starts with the first request, so reconnecting workers cannot extend it.
-            let at = self.parts.clock.now() + introduction_ms(self.machine.rules());
-            self.timers.insert((at, Token::Introductions));
+            let at = self.parts.clock.now() + key_exchange_timeout_ms(self.machine.rules());
+            self.timers.insert((at, MachineTimer::Introductions));
         }
     }
 
     /// Handles the key-exchange timeout: admits the workers that have answered, without the rest.
-    pub(super) async fn end_introductions(&mut self) {
-        let seconds = introduction_ms(self.machine.rules()) as f64 / 1_000.0;
+    pub(super) async fn expire_key_exchange(&mut self) {
+        let seconds = key_exchange_timeout_ms(self.machine.rules()) as f64 / 1_000.0;
         for worker in self.introductions.expire() {
             let why = format!(
                 "it was asked for its keys and has not answered for {seconds} s; it takes part as soon as it does"
             );
-            self.turn_away(&worker, why);
+            self.mark_ineligible(&worker, why);
         }
-        self.let_in().await;
+        self.admit_ready_workers().await;
     }
 
     /// Handles the keys that a worker sent on request.
-    pub(super) async fn introduced(&mut self, worker: &str, said: &v1::Introduction) {
+    pub(super) async fn handle_keys(&mut self, worker: &str, said: &v1::Introduction) {
         if !self.introductions.stop_asking(worker) {
             return;
         }
         match self.introductions.accept(worker, said, &mut self.record, &self.machine) {
-            Ok(()) => self.display.note_unfit(worker, None),
-            Err(why) => self.turn_away(worker, why),
+            Ok(()) => self.display.note_ineligible(worker, None),
+            Err(why) => self.mark_ineligible(worker, why),
         }
-        self.let_in().await;
+        self.admit_ready_workers().await;
     }
 
     /// Ends a worker's key exchange without keys, optionally with a reason. Returns whether a request was
@@ -111,19 +111,19 @@ impl Actor {
         let was_asked = self.introductions.dismiss(worker);
         if was_asked {
             if let Some(why) = why {
-                self.turn_away(worker, why);
+                self.mark_ineligible(worker, why);
             }
-            self.let_in().await;
+            self.admit_ready_workers().await;
         }
         was_asked
     }
 
     /// Admits all workers that have sent their keys, once no request is pending.
-    async fn let_in(&mut self) {
+    async fn admit_ready_workers(&mut self) {
         let Some(ready) = self.introductions.take_ready() else { return };
-        self.timers.retain(|(_, token)| *token != Token::Introductions);
+        self.timers.retain(|(_, token)| *token != MachineTimer::Introductions);
         if !ready.is_empty() {
-            self.machine.gather();
+            self.machine.hold_start();
             for worker in ready {
                 self.handle(Event::Joined { worker }).await;
             }
@@ -131,9 +131,9 @@ impl Actor {
         }
     }
 
-    fn turn_away(&mut self, worker: &str, why: String) {
+    fn mark_ineligible(&mut self, worker: &str, why: String) {
         tracing::warn!(worker, run = self.shared.id, "cannot take part: {why}");
-        self.display.note_unfit(worker, Some(why));
+        self.display.note_ineligible(worker, Some(why));
         self.flush();
     }
 }

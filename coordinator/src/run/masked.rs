@@ -1,10 +1,13 @@
 //! Sums the masked updates of a round with wrapping integer arithmetic, without keeping single updates. The
 //! encrypted shares attached to each update are kept for the helpers that unmask the sum.
 
-use super::aggregate::BLOCK;
-use algorithms::ring::Integers;
+use super::numerics::BLOCK;
+use algorithms::ring::RingVector;
 use bytemuck::Pod;
-use masks::{Circle, Masks, Objection, Receipt, Salt, Sealed, Sign, Width, Word, differing, outlier};
+use masks::{
+    MaskingGroup, Masks, ProtocolRefusal, Salt, Sign, UploadReceipt, UploadTrailer, Word, WordWidth,
+    mismatched_neighbours, outlier,
+};
 use rayon::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +17,7 @@ const HINT: &str =
     "most likely `secure.secret` is not the same; compare `starling worker fingerprint --secret` on both";
 
 /// Returns the number of 4-byte words per integer of a masked update.
-pub(crate) fn words_of(width: Width) -> usize {
+pub(crate) fn words_per_integer(width: WordWidth) -> usize {
     usize::from(width.bits()) / 32
 }
 
@@ -30,16 +33,16 @@ pub(crate) struct MaskedUpdate {
 /// The masked updates of the open round.
 #[derive(Debug, Default)]
 pub struct MaskedUploads {
-    pub(super) sum: Integers,
+    pub(super) sum: RingVector,
     /// Salts and tags, by the member's index.
-    pub(super) receipts: BTreeMap<usize, Receipt>,
+    pub(super) receipts: BTreeMap<usize, UploadReceipt>,
     /// The encrypted shares that each member attached for the helpers, by member index.
     pub(super) sealed: BTreeMap<usize, Vec<u8>>,
 }
 
 /// The reason why the masks of a set of updates do not cancel.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Misfit {
+pub struct MaskMismatch {
     /// A human-readable explanation.
     pub reason: String,
     /// The worker at fault, if it can be identified.
@@ -48,13 +51,13 @@ pub struct Misfit {
 
 /// Reason why an update is not added to the sum.
 #[derive(Debug, thiserror::Error)]
-pub enum UnfitUpdate {
+pub enum MaskedUpdateError {
     /// The worker is not in the round's masking group.
     #[error("the worker is not in this round's masking group")]
     Stranger,
     /// The attached encrypted shares are malformed.
     #[error(transparent)]
-    Sealed(#[from] Objection),
+    Sealed(#[from] ProtocolRefusal),
     /// The update's masks do not match those of these workers, which are most of its neighbours.
     #[error("it masks differently from {}: {HINT}", .0.join(", "))]
     OtherMasks(Vec<String>),
@@ -62,9 +65,13 @@ pub enum UnfitUpdate {
 
 impl MaskedUploads {
     /// Adds an update, or returns an error if its masks do not match those of most of its neighbours.
-    pub(super) fn add(&mut self, circle: &Circle, mut update: MaskedUpdate) -> Result<(), UnfitUpdate> {
+    pub(super) fn add(
+        &mut self,
+        circle: &MaskingGroup,
+        mut update: MaskedUpdate,
+    ) -> Result<(), MaskedUpdateError> {
         let width = circle.terms().width;
-        let behind = update.payload.split_off(circle.terms().length as usize * words_of(width));
+        let behind = update.payload.split_off(circle.terms().length as usize * words_per_integer(width));
         self.add_parts(circle, &update.worker, update.payload, bytemuck::cast_slice(&behind))
     }
 
@@ -77,23 +84,23 @@ impl MaskedUploads {
     /// Panics if 32-bit integers are passed in words of another size.
     pub fn add_parts<W: Pod>(
         &mut self,
-        circle: &Circle,
+        circle: &MaskingGroup,
         worker: &str,
         integers: Vec<W>,
         sealed: &[u8],
-    ) -> Result<(), UnfitUpdate> {
-        let index = circle.index(worker).ok_or(UnfitUpdate::Stranger)?;
-        let receipt = Sealed::read(circle, sealed)?.receipt();
-        let others = differing(circle, index, &receipt, &self.receipts);
+    ) -> Result<(), MaskedUpdateError> {
+        let index = circle.index(worker).ok_or(MaskedUpdateError::Stranger)?;
+        let receipt = UploadTrailer::read(circle, sealed)?.receipt();
+        let others = mismatched_neighbours(circle, index, &receipt, &self.receipts);
         let there = circle.neighbours(index).iter().filter(|other| self.receipts.contains_key(other)).count();
         if there > 1 && 2 * others.len() > there {
-            return Err(UnfitUpdate::OtherMasks(
+            return Err(MaskedUpdateError::OtherMasks(
                 others.iter().map(|other| circle.name(*other).to_owned()).collect(),
             ));
         }
         match (self.sum.is_empty(), circle.terms().width) {
             // Reuse the first update's memory as the sum.
-            (true, Width::Bits32) => self.sum = Integers::Narrow(bytemuck::cast_vec(integers)),
+            (true, WordWidth::Bits32) => self.sum = RingVector::Narrow(bytemuck::cast_vec(integers)),
             (is_first, _) => {
                 if is_first {
                     self.sum = zeros(circle);
@@ -107,34 +114,37 @@ impl MaskedUploads {
     }
 
     /// Checks a complete set for masks that do not cancel.
-    pub fn misfit(&self, circle: &Circle) -> Option<Misfit> {
+    pub fn find_mask_mismatch(&self, circle: &MaskingGroup) -> Option<MaskMismatch> {
         if let Some(index) = outlier(circle, &self.receipts) {
             let worker = circle.name(index).to_owned();
             let reason = format!(
                 "`{worker}` masks differently from the others: {HINT}; it is excluded from the next round"
             );
-            return Some(Misfit { reason, worker: Some(worker) });
+            return Some(MaskMismatch { reason, worker: Some(worker) });
         }
         self.receipts.iter().find_map(|(index, receipt)| {
-            let other = *differing(circle, *index, receipt, &self.receipts).first()?;
+            let other = *mismatched_neighbours(circle, *index, receipt, &self.receipts).first()?;
             let one = circle.name(*index);
             let other = circle.name(other);
-            Some(Misfit { reason: format!("`{one}` and `{other}` mask differently: {HINT}"), worker: None })
+            Some(MaskMismatch {
+                reason: format!("`{one}` and `{other}` mask differently: {HINT}"),
+                worker: None,
+            })
         })
     }
 
     /// Returns the names of the workers whose updates are in the sum.
-    pub(super) fn workers(&self, circle: &Circle) -> Vec<String> {
+    pub(super) fn workers(&self, circle: &MaskingGroup) -> Vec<String> {
         self.receipts.keys().map(|index| circle.name(*index).to_owned()).collect()
     }
 
     /// Returns the salts and tags, by member index.
-    pub fn receipts(&self) -> &BTreeMap<usize, Receipt> {
+    pub fn receipts(&self) -> &BTreeMap<usize, UploadReceipt> {
         &self.receipts
     }
 
     /// Returns the sum, which is still masked.
-    pub fn into_sum(self) -> Integers {
+    pub fn into_sum(self) -> RingVector {
         self.sum
     }
 
@@ -149,8 +159,8 @@ impl MaskedUploads {
     }
 
     /// Returns each update's encrypted shares, by member index.
-    pub fn parts(&self, circle: &Circle) -> BTreeMap<usize, Sealed<'_>> {
-        let read = self.sealed.iter().map(|(index, bytes)| (*index, Sealed::read(circle, bytes)));
+    pub fn parts(&self, circle: &MaskingGroup) -> BTreeMap<usize, UploadTrailer<'_>> {
+        let read = self.sealed.iter().map(|(index, bytes)| (*index, UploadTrailer::read(circle, bytes)));
         read.filter_map(|(index, sealed)| Some((index, sealed.ok()?))).collect()
     }
 
@@ -162,14 +172,14 @@ impl MaskedUploads {
     /// Restores a set from its stored sum and encrypted shares. Returns `None` if their lengths do not match
     /// the group.
     pub(super) fn restore(
-        circle: &Circle,
-        receipts: BTreeMap<usize, Receipt>,
+        circle: &MaskingGroup,
+        receipts: BTreeMap<usize, UploadReceipt>,
         sum: &[f32],
         sealed: &[f32],
     ) -> Option<Self> {
-        let length = Sealed::length(circle);
+        let length = UploadTrailer::length(circle);
         let bytes: &[u8] = bytemuck::cast_slice(sealed);
-        let is_whole = sum.len() == circle.terms().length as usize * words_of(circle.terms().width)
+        let is_whole = sum.len() == circle.terms().length as usize * words_per_integer(circle.terms().width)
             && bytes.len() == length * receipts.len()
             && receipts.keys().all(|index| *index < circle.members().len());
         let sealed = receipts.keys().copied().zip(bytes.chunks(length).map(<[u8]>::to_vec)).collect();
@@ -180,19 +190,19 @@ impl MaskedUploads {
 }
 
 /// Returns an all-zero sum.
-fn zeros(circle: &Circle) -> Integers {
+fn zeros(circle: &MaskingGroup) -> RingVector {
     let length = circle.terms().length as usize;
     match circle.terms().width {
-        Width::Bits32 => Integers::Narrow(vec![0; length]),
-        Width::Bits64 => Integers::Wide(vec![0; length]),
+        WordWidth::Bits32 => RingVector::Narrow(vec![0; length]),
+        WordWidth::Bits64 => RingVector::Wide(vec![0; length]),
     }
 }
 
 /// Adds integers in wire format to a sum of the same length.
-fn add(sum: &mut Integers, integers: &[u8]) {
+fn add(sum: &mut RingVector, integers: &[u8]) {
     match sum {
-        Integers::Narrow(sum) => add_words(sum, integers),
-        Integers::Wide(sum) => add_words(sum, integers),
+        RingVector::Narrow(sum) => add_words(sum, integers),
+        RingVector::Wide(sum) => add_words(sum, integers),
     }
 }
 
@@ -202,10 +212,10 @@ fn add_words<W: Word + Send>(sum: &mut [W], integers: &[u8]) {
 }
 
 /// Removes masks from a sum.
-pub fn unmask(sum: &mut Integers, masks: &Masks) {
+pub fn unmask(sum: &mut RingVector, masks: &Masks) {
     match sum {
-        Integers::Narrow(sum) => unmask_words(sum, masks),
-        Integers::Wide(sum) => unmask_words(sum, masks),
+        RingVector::Narrow(sum) => unmask_words(sum, masks),
+        RingVector::Wide(sum) => unmask_words(sum, masks),
     }
 }
 
@@ -214,29 +224,48 @@ fn unmask_words<W: Word + Send>(sum: &mut [W], masks: &Masks) {
     parts.for_each(|(at, part)| masks.apply((at * PART) as u64, part));
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MaskMismatch`")]
+pub type Misfit = MaskMismatch;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MaskedUpdateError`")]
+pub use self::MaskedUpdateError as UnfitUpdate;
+
+impl MaskedUploads {
+    #[doc(hidden)]
+    #[deprecated(note = "use `find_mask_mismatch`")]
+    pub fn misfit(&self, circle: &MaskingGroup) -> Option<MaskMismatch> {
+        Self::find_mask_mismatch(self, circle)
+    }
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
     use masks::{
-        FederationSecret, Identity, Introduction, MaskKey, Participant, Terms, UploadSecret, VouchingKey,
-        participant::{Action, Event, Owner, Record},
+        FederationSecret, KeyAnnouncement, MaskKey, Participant, RoundParameters, UploadSecret, WorkerKeys,
+        WorkerSigningKey,
+        participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
     };
 
     const LENGTH: u64 = 5;
 
-    fn identity(number: u8, federation: u8) -> Identity {
-        Identity {
+    fn identity(number: u8, federation: u8) -> WorkerKeys {
+        WorkerKeys {
             name: format!("w{number}"),
             mask_key: MaskKey::new([number + 1; 32]),
-            vouching_key: VouchingKey::new(&[number + 101; 32]),
+            vouching_key: WorkerSigningKey::new(&[number + 101; 32]),
             federation: FederationSecret([federation; 32]),
         }
     }
 
     /// Returns the worker `w{number}` with this federation secret.
     pub(crate) fn participant(number: u8, federation: u8) -> Participant {
-        let owner = Owner { least: 2, keys: BTreeMap::new(), is_closed: false };
-        Participant::new(identity(number, federation), owner, Record::default())
+        let owner = GroupPolicy { least: 2, keys: BTreeMap::new(), is_closed: false };
+        Participant::new(identity(number, federation), owner, ParticipantRecord::default())
     }
 
     /// Returns the secret of a worker's upload.
@@ -245,20 +274,20 @@ pub(crate) mod tests {
     }
 
     /// Returns a masking group of the workers `w0`, `w1` and so on.
-    pub(crate) fn circle(round: u64, members: u8) -> Circle {
+    pub(crate) fn circle(round: u64, members: u8) -> MaskingGroup {
         let introduce = |number| {
-            let Identity { name, mask_key, vouching_key, .. } = identity(number, 0);
-            Introduction::new("r-1", &name, &mask_key, &vouching_key)
+            let WorkerKeys { name, mask_key, vouching_key, .. } = identity(number, 0);
+            KeyAnnouncement::new("r-1", &name, &mask_key, &vouching_key)
         };
-        let terms = Terms {
+        let terms = RoundParameters {
             run: "r-1".into(),
             round,
             task: [7; 32],
-            width: Width::Bits64,
+            width: WordWidth::Bits64,
             length: LENGTH,
             min_updates: 3,
         };
-        Circle::new(terms, (0..members).map(introduce).collect()).unwrap()
+        MaskingGroup::new(terms, (0..members).map(introduce).collect()).unwrap()
     }
 
     /// Converts bytes to the form in which the store returns them.
@@ -266,11 +295,17 @@ pub(crate) mod tests {
         bytemuck::pod_collect_to_vec(bytes)
     }
 
-    pub(crate) fn update(circle: &Circle, number: u8, federation: u8, integers: &[i64]) -> MaskedUpdate {
+    pub(crate) fn update(
+        circle: &MaskingGroup,
+        number: u8,
+        federation: u8,
+        integers: &[i64],
+    ) -> MaskedUpdate {
         let mut worker = participant(number, federation);
-        worker.handle(Event::Members(Box::new(circle.clone())));
-        let mut actions = worker.handle(Event::Trained { round: 0, task: [7; 32], secret: secret(number) });
-        let Some(Action::Upload { masked, .. }) = actions.pop() else { panic!("{actions:?}") };
+        worker.handle(ParticipantEvent::Members(Box::new(circle.clone())));
+        let mut actions =
+            worker.handle(ParticipantEvent::Trained { round: 0, task: [7; 32], secret: secret(number) });
+        let Some(ParticipantAction::Upload { masked, .. }) = actions.pop() else { panic!("{actions:?}") };
         let mut integers = integers.to_vec();
         masked.masks.apply(0, &mut integers);
         let mut payload: Vec<f32> = bytemuck::cast_slice(&integers).to_vec();
@@ -285,7 +320,7 @@ pub(crate) mod tests {
         for number in [0, 1, 3] {
             uploads.add(&circle, update(&circle, number, 9, &[1, -2, 3, i64::MIN, 5])).unwrap();
         }
-        assert_eq!(uploads.misfit(&circle), None);
+        assert_eq!(uploads.find_mask_mismatch(&circle), None);
         assert_eq!(uploads.workers(&circle), ["w0", "w1", "w3"]);
         let (sum, sealed) = (stored(uploads.sum.as_ref()), stored(&uploads.all_sealed()));
         let restored = MaskedUploads::restore(&circle, uploads.receipts.clone(), &sum, &sealed).unwrap();
@@ -296,14 +331,14 @@ pub(crate) mod tests {
     #[test]
     fn a_sum_of_32_bits_is_the_same_when_it_was_stored() {
         let wide = circle(0, 3);
-        let terms = Terms { width: Width::Bits32, ..wide.terms().clone() };
-        let circle = Circle::new(terms, wide.members().to_vec()).unwrap();
+        let terms = RoundParameters { width: WordWidth::Bits32, ..wide.terms().clone() };
+        let circle = MaskingGroup::new(terms, wide.members().to_vec()).unwrap();
         let mut sum = zeros(&circle);
         for integer in [-3_i32, 5, i32::MAX, -i32::MAX, -9] {
             add(&mut sum, bytemuck::cast_slice(&[integer; LENGTH as usize]));
         }
         let restored = MaskedUploads::restore(&circle, BTreeMap::new(), &stored(sum.as_ref()), &[]).unwrap();
-        assert_eq!(restored.sum, Integers::Narrow(vec![-7; LENGTH as usize]));
+        assert_eq!(restored.sum, RingVector::Narrow(vec![-7; LENGTH as usize]));
     }
 
     #[test]
@@ -320,6 +355,6 @@ pub(crate) mod tests {
         for number in 0..3 {
             early.add(&circle, update(&circle, number, 9, &[0; 5])).unwrap();
         }
-        assert_eq!(early.misfit(&circle).unwrap().worker.as_deref(), Some("w3"));
+        assert_eq!(early.find_mask_mismatch(&circle).unwrap().worker.as_deref(), Some("w3"));
     }
 }

@@ -1,8 +1,8 @@
 //! Builds the job messages for workers, which refer to the server vectors in a run's record.
 
-use super::Shared;
+use super::SharedRun;
 use crate::store::RunRecord;
-use algorithms::{MODEL, buffered::BUFFERS};
+use algorithms::{MODEL, model_buffers::BUFFERS};
 use proto::{
     digest::Digest,
     v1::{Assignment, EvaluationRequest, FirstWeightsRequest, VectorRef},
@@ -11,7 +11,7 @@ use proto::{
 /// Builds a training assignment. `committed` is the last round that included the worker. Some algorithms also
 /// send it the server vectors from that round.
 pub(super) fn assignment(
-    shared: &Shared,
+    shared: &SharedRun,
     record: &RunRecord,
     round: u64,
     committed: Option<u64>,
@@ -40,18 +40,18 @@ pub(super) fn assignment(
         vectors: vectors.map(|(name, digest)| vector_ref(record, name, digest)).collect(),
         remaining_ms,
         clip_norm: privacy.map(|state| state.norm.get()),
-        begins_anew: record.begins_anew(committed),
+        begins_anew: record.resets_client_state(committed),
         together: Vec::new(),
     }
 }
 
 /// Builds the request for initial weights, or for a description of the worker's data.
-pub(super) fn first_request(shared: &Shared) -> FirstWeightsRequest {
+pub(super) fn first_request(shared: &SharedRun) -> FirstWeightsRequest {
     FirstWeightsRequest { run: shared.id.clone(), spec: shared.spec_json.clone() }
 }
 
 /// Builds the request to evaluate the newest model.
-pub(super) fn evaluation_request(shared: &Shared, record: &RunRecord, round: u64) -> EvaluationRequest {
+pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: u64) -> EvaluationRequest {
     // If the algorithm has a compact form of the model, workers can download that instead.
     let packed = shared.algorithm.packed();
     let packed = packed.and_then(|name| Some(vector_ref(record, name, *record.vectors.get(name)?)));

@@ -1,24 +1,24 @@
 //! Holds the records of `metrics.jsonl` until their evaluations finish, and releases them in round order.
 
-use crate::{host::Measured, machine::Findings};
-use algorithms::average::Average;
-use proto::event::Metrics;
+use crate::{host::ModelEvaluation, machine::FederatedEvaluation};
+use algorithms::average::AverageKind;
+use proto::event::RoundMetrics;
 use std::collections::BTreeMap;
 
 /// The result of a round's central evaluation.
 #[derive(Debug)]
-pub(crate) struct Evaluated {
-    pub(crate) model: Measured,
-    pub(crate) averages: Vec<(Average, Measured)>,
+pub(crate) struct CentralEvaluation {
+    pub(crate) model: ModelEvaluation,
+    pub(crate) averages: Vec<(AverageKind, ModelEvaluation)>,
 }
 
 /// The metrics of committed rounds whose evaluation is pending.
 #[derive(Debug, Default)]
-pub(crate) struct PendingMetrics(BTreeMap<u64, Line>);
+pub(crate) struct PendingMetrics(BTreeMap<u64, PendingRound>);
 
 #[derive(Debug)]
-struct Line {
-    metrics: Metrics,
+struct PendingRound {
+    metrics: RoundMetrics,
     central: bool,
     federated: bool,
     /// Whether the round has a federated evaluation, which then supplies the custom metrics.
@@ -27,16 +27,19 @@ struct Line {
 
 impl PendingMetrics {
     /// Adds the metrics of a committed round, with the evaluations that they wait for.
-    pub(crate) fn insert(&mut self, metrics: Metrics, central: bool, federated: bool) {
+    pub(crate) fn insert(&mut self, metrics: RoundMetrics, central: bool, federated: bool) {
         let told = metrics.federated_loss.is_some() || !metrics.eval_metrics.is_empty();
-        self.0.insert(metrics.round, Line { metrics, central, federated, by_workers: federated || told });
+        self.0.insert(
+            metrics.round,
+            PendingRound { metrics, central, federated, by_workers: federated || told },
+        );
     }
 
     /// Records the central evaluation, or `None` if it gave no result.
-    pub(crate) fn central(&mut self, round: u64, result: Option<Evaluated>) {
+    pub(crate) fn record_central(&mut self, round: u64, result: Option<CentralEvaluation>) {
         let Some(line) = self.0.get_mut(&round) else { return };
         line.central = false;
-        let Some(Evaluated { model, averages }) = result else { return };
+        let Some(CentralEvaluation { model, averages }) = result else { return };
         let found = model.scores();
         (line.metrics.eval_loss, line.metrics.eval_accuracy) = (found.eval_loss, found.eval_accuracy);
         if !line.by_workers {
@@ -48,19 +51,19 @@ impl PendingMetrics {
     }
 
     /// Records the federated evaluation.
-    pub(crate) fn federated(&mut self, round: u64, found: Findings) {
+    pub(crate) fn record_federated(&mut self, round: u64, found: FederatedEvaluation) {
         let Some(line) = self.0.get_mut(&round) else { return };
         line.federated = false;
-        found.tell(&mut line.metrics);
+        found.write_metrics(&mut line.metrics);
     }
 
     /// Returns the pending metrics of a round.
-    pub(crate) fn line(&self, round: u64) -> Option<&Metrics> {
+    pub(crate) fn get(&self, round: u64) -> Option<&RoundMetrics> {
         self.0.get(&round).map(|line| &line.metrics)
     }
 
     /// Takes the oldest round's metrics if they are complete.
-    pub(crate) fn pop(&mut self) -> Option<Metrics> {
+    pub(crate) fn pop(&mut self) -> Option<RoundMetrics> {
         let first = self.0.first_entry()?;
         let line = first.get();
         if line.central || line.federated {
@@ -78,11 +81,11 @@ impl PendingMetrics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Evaluation;
+    use crate::EvaluationTotals;
     use proto::{digest::Digest, event::AverageMetrics};
 
-    fn metrics(round: u64) -> Metrics {
-        Metrics { seconds: 1.0, participants: 1, ..Metrics::new(round, Digest([0; 32])) }
+    fn metrics(round: u64) -> RoundMetrics {
+        RoundMetrics { seconds: 1.0, participants: 1, ..RoundMetrics::new(round, Digest([0; 32])) }
     }
 
     #[test]
@@ -91,10 +94,13 @@ mod tests {
         pending.insert(metrics(0), true, false);
         pending.insert(metrics(1), false, false);
         assert_eq!(pending.pop(), None, "round 1 is done, round 0 is not");
-        let found = |correct| Evaluation { loss_sum: 5.0, correct, predictions: 10 };
-        pending.central(
+        let found = |correct| EvaluationTotals { loss_sum: 5.0, correct, predictions: 10 };
+        pending.record_central(
             0,
-            Some(Evaluated { model: found(9).into(), averages: vec![(Average::Swa, found(8).into())] }),
+            Some(CentralEvaluation {
+                model: found(9).into(),
+                averages: vec![(AverageKind::Swa, found(8).into())],
+            }),
         );
         let first = pending.pop().unwrap();
         assert_eq!(first.averages["swa"], AverageMetrics { eval_loss: Some(0.5), eval_accuracy: Some(0.8) });

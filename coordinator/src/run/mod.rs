@@ -1,74 +1,74 @@
 //! A run as an async task: the actor that owns its state machine, and the handle through which services reach
 //! it.
 //!
-//! An upload passes through these types: `Incoming` while it is received, `Arrived` when it is complete,
-//! `Delivery` once it is validated, and `Counted` once the state machine has accepted it.
+//! An upload passes through these types: `PartialUpload` while it is received, `ReceivedUpload` when it is complete,
+//! `ValidatedUpdate` once it is validated, and `Counted` once the state machine has accepted it.
 
 mod actor;
-pub(crate) mod aggregate;
 mod aggregator;
-mod agree;
 mod approvals;
+mod assignment_counts;
 pub(crate) mod asynchronous;
 mod background;
-mod buffers;
+mod buffer_pool;
 pub(crate) mod combine;
 mod commit;
 mod commit_lock;
 mod context;
+mod decompression;
 mod display;
-mod eligible;
+mod eligibility;
 mod ending;
 mod event_log;
-mod introductions;
 mod joining;
+mod key_exchange;
 pub(crate) mod masked;
 mod messages;
 mod metrics;
-mod packed;
+pub(crate) mod numerics;
 pub(crate) mod payload;
-mod private;
+mod privacy_policy;
 mod recovery;
+pub(crate) mod relay_sum;
 mod reset;
 mod resume;
 mod rounds;
+mod schema_negotiation;
 mod secure;
-pub(crate) mod sums;
-mod together;
 
-pub(crate) use actor::Actor;
+pub(crate) use actor::RunActor;
 pub(crate) use aggregator::Contribution;
 pub(crate) use context::RunContext;
-pub(crate) use eligible::{Unfit, check_relay, fits, trains};
-pub(crate) use private::payment;
+pub(crate) use eligibility::{Ineligibility, check_eligibility, check_model_offer, check_relay};
+pub(crate) use privacy_policy::payment;
 pub(crate) use reset::check_reset;
 
 use crate::{
     Config,
-    machine::{self, Action, Decision, Event, Facts},
-    store::{Replaced, RunRecord},
+    machine::{self, Action, Event, UpdateStats, UploadDecision},
+    store::{ReplacedRun, RunRecord},
 };
-use aggregate::Survey;
 use algorithms::{
     Algorithm, Vector,
-    compress::Packing,
-    fold::{Fold, UploadFacts},
+    compress::UploadCodec,
+    fold::{Fold, UploadMetadata},
 };
-use buffers::Buffers;
-use page::view::{BrokenTransfers, Cohort};
-use payload::{Payload, Receptacle};
-use private::PrivacyRules;
+use buffer_pool::BufferPool;
+use numerics::PayloadStats;
+use page::view::{BrokenTransfers, CohortView};
+use payload::{PayloadSink, ReceivedPayload};
+use privacy_policy::PrivacyPolicy;
 use proto::{
     chunk::ChunkError,
     digest::Digest,
     limits,
-    model::FirstModel,
+    model::InitialModelData,
     secure::{RING, width_of},
     spec::{RunSpec, SpecError},
     v1::{Chunk, Introduction, OfferAnswer, Progress, RunDetail, RunSignature, RunSummary},
 };
 use resume::ResumeError;
-use secure::NewestCircle;
+use secure::CurrentMaskingGroup;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -86,17 +86,17 @@ const QUEUE: usize = 1_024;
 
 /// A message to a run's actor.
 #[derive(Debug)]
-pub(crate) enum Command {
+pub(crate) enum ActorCommand {
     /// An event for the machine.
     Machine(Event),
     /// A connected worker cannot take part, for this reason. `None` means that it has disconnected.
     Unfit { worker: String, why: Option<String> },
     /// Asks whether a worker may upload.
-    Offer { worker: String, round: u64, reply: oneshot::Sender<Decision> },
+    Offer { worker: String, round: u64, reply: oneshot::Sender<UploadDecision> },
     /// A complete upload to aggregate.
-    Deliver { upload: Box<Contribution>, reply: oneshot::Sender<Decision> },
+    Deliver { upload: Box<Contribution>, reply: oneshot::Sender<UploadDecision> },
     /// Asks whether a relay may upload the sum of these workers' updates.
-    OfferSum { workers: Vec<String>, round: u64, reply: oneshot::Sender<Decision> },
+    OfferSum { workers: Vec<String>, round: u64, reply: oneshot::Sender<UploadDecision> },
     /// Keys of a worker in a run with secure aggregation.
     Introduced { worker: String, said: Box<Introduction> },
     /// A worker's answer to the offer of the run.
@@ -104,12 +104,12 @@ pub(crate) enum Command {
     /// A new signature and the run file that it signs. The reply is `None` if that is not this run's file.
     Sign { signature: RunSignature, signed: Box<RunSpec>, reply: oneshot::Sender<Option<RunSummary>> },
     /// A payload or header that failed validation.
-    Refuse { event: Event, reply: oneshot::Sender<Decision> },
+    Refuse { event: Event, reply: oneshot::Sender<UploadDecision> },
     /// The initial model, from the worker that was asked for it. If the store fails there is no reply, and
     /// the worker sends it again.
-    Begin { worker: String, model: Box<FirstModel>, reply: oneshot::Sender<Decision> },
+    Begin { worker: String, model: Box<InitialModelData>, reply: oneshot::Sender<UploadDecision> },
     /// An operator's command.
-    Control { command: machine::Command, reply: oneshot::Sender<RunSummary> },
+    Control { command: machine::OperatorCommand, reply: oneshot::Sender<RunSummary> },
     /// Adds rounds to a finished run.
     Extend { rounds: u64, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
     /// Resumes a failed run.
@@ -118,21 +118,21 @@ pub(crate) enum Command {
     ResetStates { reason: String, is_restored: bool },
     /// Marks this run as replaced by a retrained one. The reply is false while the run is still active or
     /// committing.
-    GiveWay { to: Successor, reply: oneshot::Sender<bool> },
+    GiveWay { to: ReplacementRun, reply: oneshot::Sender<bool> },
     /// Asks for the run's full status.
     Show { reply: oneshot::Sender<RunDetail> },
     /// Asks for the dashboard's view of the current round, and for rejection counts.
-    Look { reply: oneshot::Sender<Look> },
+    Look { reply: oneshot::Sender<RoundStatus> },
     /// Progress of a worker in its round.
     Progress { worker: String, progress: Progress },
     /// The central evaluation of a round is done.
-    Central { round: u64, result: Result<Option<metrics::Evaluated>, String> },
+    Central { round: u64, result: Result<Option<metrics::CentralEvaluation>, String> },
     /// A commit has ended.
-    Committed(Box<(u64, Result<commit::Done, commit::Refused>)>),
+    Committed(Box<(u64, Result<commit::CommittedRound, commit::CommitFailure>)>),
 }
 
 /// Returns the decision in the machine's response to an upload.
-fn decision_in(actions: &[Action]) -> Decision {
+fn decision_in(actions: &[Action]) -> UploadDecision {
     actions
         .iter()
         .find_map(|action| match action {
@@ -144,8 +144,8 @@ fn decision_in(actions: &[Action]) -> Decision {
 
 /// The part of a run's dashboard page that only its actor knows.
 #[derive(Debug)]
-pub(crate) struct Look {
-    pub(crate) cohort: Cohort,
+pub(crate) struct RoundStatus {
+    pub(crate) cohort: CohortView,
     /// The number of rejected updates by reason, since the coordinator started.
     pub(crate) rejections: BTreeMap<String, u64>,
     /// The duration of the latest commit in seconds.
@@ -156,42 +156,42 @@ pub(crate) struct Look {
 
 /// A retrained run that replaces another one in order to remove a worker.
 #[derive(Debug, Clone)]
-pub(crate) struct Successor {
+pub(crate) struct ReplacementRun {
     /// The new run's id.
     pub(crate) run: String,
     /// The hexadecimal digest of the new run's model.
     pub(crate) model_digest: String,
-    pub(crate) replaced: Replaced,
+    pub(crate) replaced: ReplacedRun,
 }
 
 /// An update that has passed validation, with its metadata.
 #[derive(Debug)]
-pub(crate) struct Delivery {
+pub(crate) struct ValidatedUpdate {
     pub(crate) worker: String,
     pub(crate) round: u64,
-    pub(crate) facts: Facts,
-    pub(crate) fold_facts: UploadFacts,
-    pub(crate) payload: Payload,
+    pub(crate) facts: UpdateStats,
+    pub(crate) fold_facts: UploadMetadata,
+    pub(crate) payload: ReceivedPayload,
 }
 
 /// An upload that is still being received.
 #[derive(Debug)]
-pub(crate) struct Incoming {
-    receptacle: Receptacle,
-    survey: Survey,
+pub(crate) struct PartialUpload {
+    receptacle: PayloadSink,
+    survey: PayloadStats,
     slot: OwnedSemaphorePermit,
 }
 
 /// An upload that is complete but not yet validated.
 #[derive(Debug)]
-pub(crate) struct Arrived {
-    pub(crate) payload: Payload,
-    pub(crate) survey: Survey,
+pub(crate) struct ReceivedUpload {
+    pub(crate) payload: ReceivedPayload,
+    pub(crate) survey: PayloadStats,
     /// The permit that limits the number of concurrent uploads.
     pub(crate) slot: OwnedSemaphorePermit,
 }
 
-impl Incoming {
+impl PartialUpload {
     /// Returns the number of bytes received, which is the offset at which to resume.
     pub(crate) fn received(&self) -> u64 {
         self.receptacle.received()
@@ -208,31 +208,31 @@ impl Incoming {
     }
 
     /// Writes buffered chunks to the spill file, if the upload has one.
-    pub(crate) async fn settle(&mut self) -> io::Result<()> {
+    pub(crate) async fn flush_to_disk(&mut self) -> io::Result<()> {
         match &mut self.receptacle {
-            Receptacle::Memory(..) => Ok(()),
-            Receptacle::File(spill) => spill.settle(&self.survey).await,
+            PayloadSink::Memory(..) => Ok(()),
+            PayloadSink::File(spill) => spill.flush(&self.survey).await,
         }
     }
 
     /// Finishes the upload, after checking its length and digest.
-    pub(crate) fn finish(self) -> Result<Arrived, ChunkError> {
+    pub(crate) fn finish(self) -> Result<ReceivedUpload, ChunkError> {
         let Self { receptacle, survey, slot } = self;
-        Ok(Arrived { payload: receptacle.finish()?, survey, slot })
+        Ok(ReceivedUpload { payload: receptacle.finish()?, survey, slot })
     }
 }
 
 /// An interrupted upload that the worker may resume.
 #[derive(Debug)]
-pub(crate) struct Parked {
+pub(crate) struct InterruptedUpload {
     round: u64,
-    incoming: Incoming,
+    incoming: PartialUpload,
 }
 
 /// The settings derived from a run's record, and the memory for its uploads. Services use both without going
 /// through the actor.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedRun {
     pub(crate) id: String,
     pub(crate) spec: RunSpec,
     /// The run file in the form that is sent to workers.
@@ -247,7 +247,7 @@ pub(crate) struct Shared {
     /// Names and lengths of the vectors in an upload, in order.
     pub(crate) upload: Vec<(&'static str, usize)>,
     /// Compression of uploads, if the run asks for it.
-    pub(crate) packing: Option<Packing>,
+    pub(crate) packing: Option<UploadCodec>,
     /// The names of the vectors on the wire, and their lengths in 4-byte words.
     pub(crate) wire: Vec<(&'static str, usize)>,
     pub(crate) folds: Vec<Fold>,
@@ -257,7 +257,7 @@ pub(crate) struct Shared {
     broken_up: AtomicU64,
     /// The number of interrupted downloads.
     pub(crate) broken_down: AtomicU64,
-    pub(crate) buffers: Buffers,
+    pub(crate) buffers: BufferPool,
     slots: Arc<Semaphore>,
     /// Limits the number of payloads held in memory.
     in_memory: Arc<Semaphore>,
@@ -267,22 +267,22 @@ pub(crate) struct Shared {
     has_failed: AtomicBool,
     /// The number of uploads that wait for a slot.
     waiting: AtomicUsize,
-    parked: Mutex<BTreeMap<String, Parked>>,
-    pub(crate) privacy: PrivacyRules,
-    pub(crate) circle: NewestCircle,
+    parked: Mutex<BTreeMap<String, InterruptedUpload>>,
+    pub(crate) privacy: PrivacyPolicy,
+    pub(crate) circle: CurrentMaskingGroup,
     /// The number of rounds whose metrics are final.
     pub(crate) told: AtomicU64,
 }
 
-impl Shared {
+impl SharedRun {
     /// Derives the settings from a run's record.
-    fn new(record: &RunRecord, privacy: PrivacyRules, config: &Config) -> Result<Self, SpecError> {
-        let algorithm = record.laid_out()?;
+    fn new(record: &RunRecord, privacy: PrivacyPolicy, config: &Config) -> Result<Self, SpecError> {
+        let algorithm = record.algorithm_with_layout()?;
         let length = record.length as usize;
         let upload = record.spec.upload(algorithm.as_ref(), length);
         let folds = record.spec.folds(algorithm.as_ref());
         let masked = record.spec.secure.map(|_| {
-            let words = masked::words_of(width_of(&record.spec));
+            let words = masked::words_per_integer(width_of(&record.spec));
             (RING, record.spec.ring_length(algorithm.as_ref(), length) * words)
         });
         let plain = || upload.iter().map(|(_, length)| *length).sum();
@@ -290,7 +290,7 @@ impl Shared {
         let packing =
             if record.has_model() { record.spec.packing(algorithm.as_ref(), &record.tensors)? } else { None };
         let slots = config.upload_slots(payload);
-        let spills = sums::adds_up(&record.spec);
+        let spills = relay_sum::allows_relay_sums(&record.spec);
         let in_memory = if spills { config.uploads_in_memory(payload) } else { slots };
         Ok(Self {
             id: record.id.clone(),
@@ -300,7 +300,7 @@ impl Shared {
             replaces: record.history.replaces.as_ref().map(|replaced| replaced.run.clone()),
             wire: match (masked, &packing) {
                 (Some(ring), _) => vec![ring],
-                (None, Some(packing)) => packing.wire(),
+                (None, Some(packing)) => packing.wire_lengths(),
                 (None, None) => upload.clone(),
             },
             packing,
@@ -312,15 +312,15 @@ impl Shared {
             bytes_down: 0.into(),
             broken_up: 0.into(),
             broken_down: 0.into(),
-            buffers: Buffers::new(slots),
+            buffers: BufferPool::new(slots),
             slots: Arc::new(Semaphore::new(slots)),
             in_memory: Arc::new(Semaphore::new(in_memory)),
-            spill_folder: spills.then(|| config.data_dir.join(combine::FOLDER)),
+            spill_folder: spills.then(|| config.data_dir.join(combine::SPOOL_DIR)),
             has_failed: false.into(),
             waiting: 0.into(),
             parked: Mutex::default(),
             privacy,
-            circle: NewestCircle::default(),
+            circle: CurrentMaskingGroup::default(),
             // The newest round's metrics may still wait for an evaluation.
             told: record.round.saturating_sub(1).into(),
         })
@@ -332,7 +332,7 @@ impl Shared {
     }
 
     /// Returns the size of an upload on the wire, in 4-byte words.
-    pub(crate) fn words(&self) -> usize {
+    pub(crate) fn wire_words(&self) -> usize {
         self.wire.iter().map(|(_, words)| words).sum()
     }
 
@@ -344,13 +344,13 @@ impl Shared {
 
     /// Returns the partial upload with this digest, or an empty one once a slot is free. If no slot is free,
     /// evicts an interrupted upload.
-    pub(crate) async fn place(
+    pub(crate) async fn begin_upload(
         &self,
         worker: &str,
         round: u64,
         digest: Digest,
-        receptacle: impl FnOnce() -> (Receptacle, Survey) + Send,
-    ) -> Incoming {
+        receptacle: impl FnOnce() -> (PayloadSink, PayloadStats) + Send,
+    ) -> PartialUpload {
         if let Some(parked) = self.parked().remove(worker)
             && parked.round == round
             && parked.incoming.receptacle.announced() == digest
@@ -363,29 +363,29 @@ impl Shared {
         }
         let slot = {
             // The guard also decrements the count if the caller is cancelled.
-            let _waits = Waits::new(&self.waiting);
+            let _waits = WaiterGuard::new(&self.waiting);
             Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed")
         };
         let (receptacle, survey) = receptacle();
-        Incoming { receptacle, survey, slot }
+        PartialUpload { receptacle, survey, slot }
     }
 
     /// Returns the minimum number of bytes that a transfer must move in `elapsed`. While other uploads wait
     /// for a slot, the rate must suffice to finish within a round.
-    pub(crate) fn pace(&self, elapsed: Duration) -> u64 {
+    pub(crate) fn min_transfer_bytes(&self, elapsed: Duration) -> u64 {
         if self.waiting.load(Ordering::Relaxed) == 0 {
             return limits::PACE_BYTES;
         }
         let round = Duration::from_secs(self.spec.cohort.deadline_s).as_secs_f64();
-        let share = self.words() as f64 * 4.0 * elapsed.as_secs_f64() / round;
+        let share = self.wire_words() as f64 * 4.0 * elapsed.as_secs_f64() / round;
         limits::PACE_BYTES.max(share as u64)
     }
 
     /// Keeps the received part of an interrupted upload.
-    pub(crate) fn park(&self, worker: &str, round: u64, incoming: Incoming) {
+    pub(crate) fn keep_interrupted(&self, worker: &str, round: u64, incoming: PartialUpload) {
         self.broken_up.fetch_add(1, Ordering::Relaxed);
         if incoming.received() > 0 {
-            self.parked().insert(worker.to_owned(), Parked { round, incoming });
+            self.parked().insert(worker.to_owned(), InterruptedUpload { round, incoming });
         }
     }
 
@@ -405,11 +405,11 @@ impl Shared {
     }
 
     /// Discards all interrupted uploads.
-    pub(crate) fn drop_parked(&self) {
+    pub(crate) fn drop_interrupted(&self) {
         self.parked().clear();
     }
 
-    fn parked(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Parked>> {
+    fn parked(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, InterruptedUpload>> {
         self.parked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -420,16 +420,16 @@ impl Shared {
 }
 
 /// Counts a caller as waiting for an upload slot until it is dropped.
-struct Waits<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waits<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(waiting: &'a AtomicUsize) -> Self {
         waiting.fetch_add(1, Ordering::Relaxed);
         Self(waiting)
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -438,9 +438,9 @@ impl Drop for Waits<'_> {
 /// The handle through which services reach a run.
 #[derive(Debug, Clone)]
 pub(crate) struct RunHandle {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedRun>,
     pub(crate) number: u64,
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<ActorCommand>,
     pub(crate) summary: watch::Receiver<RunSummary>,
     /// The sequence number after the newest event, and whether the run has ended.
     pub(crate) log: watch::Receiver<(u64, bool)>,
@@ -453,19 +453,19 @@ impl RunHandle {
     }
 
     /// Sends a command. Returns false if the run's task has exited because the coordinator is stopping.
-    pub(crate) async fn send(&self, command: Command) -> bool {
+    pub(crate) async fn send(&self, command: ActorCommand) -> bool {
         self.commands.send(command).await.is_ok()
     }
 
     /// Sends a command from a blocking thread, waiting for room so that it is not dropped under load.
-    pub(crate) fn send_blocking(&self, command: Command) {
+    pub(crate) fn send_blocking(&self, command: ActorCommand) {
         if self.commands.blocking_send(command).is_err() {
             tracing::warn!(run = self.shared.id, "dropped a command because the coordinator is stopping");
         }
     }
 
     /// Sends a command without waiting, and drops it if the queue is full.
-    pub(crate) fn try_send(&self, command: Command) {
+    pub(crate) fn try_send(&self, command: ActorCommand) {
         if let Err(error) = self.commands.try_send(command) {
             tracing::warn!(run = self.shared.id, %error, "a command was dropped");
         }
@@ -475,7 +475,7 @@ impl RunHandle {
     pub(crate) async fn ask_if_idle<T>(
         &self,
         patience: Duration,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+        command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand,
     ) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.commands.try_send(command(reply)).ok()?;
@@ -483,7 +483,7 @@ impl RunHandle {
     }
 
     /// Sends a request and waits for the reply.
-    pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+    pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;
         answer.await.ok()

@@ -6,15 +6,15 @@
 //! short-lived file rarely leaves the page cache.
 
 use super::{
-    aggregate::{BLOCK, Survey, fold_by, not_finite, place},
-    buffers::Buffers,
+    buffer_pool::BufferPool,
+    numerics::{BLOCK, PayloadStats, accumulate_scaled, find_non_finite, vector_range},
 };
 use algorithms::{
     combine::Combiner,
-    fold::{Accumulator, UploadFacts, fold_into},
+    fold::{Accumulator, UploadMetadata, fold_into},
 };
 use proto::{
-    chunk::{Assembler, ChunkError, chunk},
+    chunk::{ChunkAssembler, ChunkError, chunk},
     digest::Digest,
     v1::Chunk,
 };
@@ -27,27 +27,27 @@ const PART: usize = 16 * BLOCK;
 
 /// The values of a complete upload.
 #[derive(Debug)]
-pub(crate) enum Payload {
+pub(crate) enum ReceivedPayload {
     /// The concatenated vectors in memory, with a permit if in-memory payloads are limited.
     Memory(Vec<f32>, Option<OwnedSemaphorePermit>),
     /// The concatenated vectors in a file.
-    File(StoredPayload),
+    File(SpilledPayload),
 }
 
 /// A complete payload in a spill file.
 #[derive(Debug)]
-pub(crate) struct StoredPayload {
+pub(crate) struct SpilledPayload {
     file: Arc<File>,
     length: usize,
 }
 
-impl From<Vec<f32>> for Payload {
+impl From<Vec<f32>> for ReceivedPayload {
     fn from(values: Vec<f32>) -> Self {
         Self::Memory(values, None)
     }
 }
 
-impl Payload {
+impl ReceivedPayload {
     /// Returns the values, reading them into memory if necessary.
     ///
     /// # Errors
@@ -60,7 +60,7 @@ impl Payload {
     }
 
     /// Returns the payload's memory to the pool, and only then releases its permit.
-    pub(crate) fn give_to(self, buffers: &Buffers) {
+    pub(crate) fn recycle(self, buffers: &BufferPool) {
         if let Self::Memory(values, _place) = self {
             buffers.give(values);
         }
@@ -68,41 +68,41 @@ impl Payload {
 
     /// Returns the first non-finite value in a range, and its offset in the range. Skips parts of a file that
     /// cannot be read.
-    pub(crate) fn not_finite(&self, range: Range<usize>) -> Option<(usize, f32)> {
+    pub(crate) fn find_non_finite(&self, range: Range<usize>) -> Option<(usize, f32)> {
         match self {
-            Self::Memory(values, _) => not_finite(&values[range]),
+            Self::Memory(values, _) => find_non_finite(&values[range]),
             Self::File(stored) => range.clone().step_by(BLOCK).find_map(|start| {
-                let (at, value) = not_finite(&stored.read(start..range.end.min(start + BLOCK)).ok()?)?;
+                let (at, value) = find_non_finite(&stored.read(start..range.end.min(start + BLOCK)).ok()?)?;
                 Some((start - range.start + at, value))
             }),
         }
     }
 
-    /// Accumulates the payload like [`fold_by`]. The result has the same bits whether it is in memory or in a
+    /// Accumulates the payload like [`accumulate_scaled`]. The result has the same bits whether it is in memory or in a
     /// file.
     ///
     /// # Errors
     /// Fails if the file cannot be read. The accumulators may then hold part of the payload and must be
     /// discarded.
-    pub(crate) fn fold(
+    pub(crate) fn accumulate(
         &self,
         combiner: Option<Combiner>,
         accumulators: &mut [Accumulator],
         shapes: &[(&str, usize)],
-        facts: &UploadFacts,
+        facts: &UploadMetadata,
     ) -> io::Result<()> {
         match self {
-            Self::Memory(values, _) => fold_by(combiner, 1.0, accumulators, shapes, values, facts),
+            Self::Memory(values, _) => accumulate_scaled(combiner, 1.0, accumulators, shapes, values, facts),
             // A combiner's factor can depend on the whole vector, so read it all.
             Self::File(stored) if combiner.is_some() => {
                 let values = stored.read(0..stored.length)?;
-                fold_by(combiner, 1.0, accumulators, shapes, &values, facts);
+                accumulate_scaled(combiner, 1.0, accumulators, shapes, &values, facts);
             }
             Self::File(stored) => {
                 for accumulator in accumulators {
-                    let range = place(shapes, accumulator.fold().from);
-                    let (sum, scale) = accumulator.parts(facts);
-                    stored.fold(range.start, sum, scale)?;
+                    let range = vector_range(shapes, accumulator.fold().from);
+                    let (sum, scale) = accumulator.begin_parallel_add(facts);
+                    stored.accumulate(range.start, sum, scale)?;
                 }
             }
         }
@@ -110,7 +110,7 @@ impl Payload {
     }
 }
 
-impl StoredPayload {
+impl SpilledPayload {
     fn read(&self, range: Range<usize>) -> io::Result<Vec<f32>> {
         let mut values = vec![0.0; range.len()];
         self.fill(&mut values, range.start)?;
@@ -122,7 +122,7 @@ impl StoredPayload {
     }
 
     /// Adds the vector at element `start` to a sum, in parallel.
-    fn fold(&self, start: usize, sum: &mut [i64], scale: f64) -> io::Result<()> {
+    fn accumulate(&self, start: usize, sum: &mut [i64], scale: f64) -> io::Result<()> {
         let blocks = sum.par_chunks_mut(BLOCK).enumerate();
         blocks.try_for_each_init(
             || vec![0.0_f32; BLOCK],
@@ -138,17 +138,17 @@ impl StoredPayload {
 
 /// The destination of a payload that is being received.
 #[derive(Debug)]
-pub(crate) enum Receptacle {
+pub(crate) enum PayloadSink {
     /// A buffer in memory, with a permit if in-memory payloads are limited.
-    Memory(Assembler, Option<OwnedSemaphorePermit>),
+    Memory(ChunkAssembler, Option<OwnedSemaphorePermit>),
     /// A spill file.
-    File(Spill),
+    File(SpillFile),
 }
 
-impl Receptacle {
+impl PayloadSink {
     /// Creates a destination in memory that does not count towards the limit.
     pub(crate) fn memory(values: Vec<f32>, announced: Digest) -> Self {
-        Self::Memory(Assembler::filling(values, announced), None)
+        Self::Memory(ChunkAssembler::filling(values, announced), None)
     }
 
     /// Returns the number of bytes received, which is the offset at which to resume.
@@ -176,7 +176,7 @@ impl Receptacle {
     }
 
     /// Appends the next chunk and updates the statistics. On error, the part already received is unchanged.
-    pub(super) fn push(&mut self, chunk: &Chunk, survey: &mut Survey) -> Result<(), ChunkError> {
+    pub(super) fn push(&mut self, chunk: &Chunk, survey: &mut PayloadStats) -> Result<(), ChunkError> {
         match self {
             Self::Memory(assembler, _) => {
                 assembler.push(chunk)?;
@@ -191,17 +191,17 @@ impl Receptacle {
     }
 
     /// Returns the payload after checking its length and digest. A spill file must have been flushed first.
-    pub(super) fn finish(self) -> Result<Payload, ChunkError> {
+    pub(super) fn finish(self) -> Result<ReceivedPayload, ChunkError> {
         match self {
-            Self::Memory(assembler, place) => Ok(Payload::Memory(assembler.finish()?, place)),
-            Self::File(spill) => spill.finish().map(Payload::File),
+            Self::Memory(assembler, place) => Ok(ReceivedPayload::Memory(assembler.finish()?, place)),
+            Self::File(spill) => spill.finish().map(ReceivedPayload::File),
         }
     }
 }
 
-/// A payload that is being received into a file. Its chunks get the same checks as in an [`Assembler`].
+/// A payload that is being received into a file. Its chunks get the same checks as in an [`ChunkAssembler`].
 #[derive(Debug)]
-pub(crate) struct Spill {
+pub(crate) struct SpillFile {
     file: Arc<File>,
     /// The expected size in bytes.
     length: u64,
@@ -214,7 +214,7 @@ pub(crate) struct Spill {
     rest: Vec<f32>,
 }
 
-impl Spill {
+impl SpillFile {
     /// Creates an empty file for `length` elements, and its directory if necessary.
     ///
     /// # Errors
@@ -257,7 +257,7 @@ impl Spill {
         Ok(())
     }
 
-    fn finish(self) -> Result<StoredPayload, ChunkError> {
+    fn finish(self) -> Result<SpilledPayload, ChunkError> {
         if self.received != self.length {
             return Err(ChunkError::TooShort { got: self.received, expected: self.length });
         }
@@ -265,7 +265,7 @@ impl Spill {
         if got != self.announced {
             return Err(ChunkError::Digest { got, announced: self.announced });
         }
-        Ok(StoredPayload { file: self.file, length: self.start })
+        Ok(SpilledPayload { file: self.file, length: self.start })
     }
 
     /// Returns the complete values that are not yet written to the file.
@@ -277,7 +277,7 @@ impl Spill {
     ///
     /// # Errors
     /// Fails if the write fails. The payload is then lost.
-    pub(super) async fn settle(&mut self, survey: &Survey) -> io::Result<()> {
+    pub(super) async fn flush(&mut self, survey: &PayloadStats) -> io::Result<()> {
         let ready = survey.seen() - self.start;
         if ready < PART && self.received < self.length {
             return Ok(());
@@ -299,7 +299,7 @@ mod tests {
     use super::*;
     use crate::{
         Config,
-        run::{Incoming, Shared, private::PrivacyRules},
+        run::{PartialUpload, SharedRun, privacy_policy::PrivacyPolicy},
         store::RunRecord,
     };
     use algorithms::fold::{Fold, Scale, Weighting};
@@ -308,39 +308,39 @@ mod tests {
         spec::RunSpec,
     };
 
-    const FACTS: UploadFacts = UploadFacts { examples: 3, steps: 2, lr: 0.1 };
+    const FACTS: UploadMetadata = UploadMetadata { examples: 3, steps: 2, lr: 0.1 };
     const SHAPES: [(&str, usize); 2] = [("delta", 3 * PART + 5), ("steps", 7)];
 
     /// Returns a run with 100 parameters, configured so that every payload counts as large.
-    fn run(folder: &Path) -> Shared {
+    fn run(folder: &Path) -> SharedRun {
         let text = "name='r'\nrounds=9\n[model]\nkind='flat'\nparameters=100\n[data]\nname='d'\n\
                     [algorithm]\nkind='fedavg'\n[local]\nsteps=1\n";
         let spec = RunSpec::from_toml(text).unwrap();
         let record = RunRecord { length: 100, ..RunRecord::accepted(1, spec) };
         let config = Config { data_dir: folder.to_owned(), upload_memory_mib: 0, ..Config::default() };
-        Shared::new(&record, PrivacyRules::new(None), &config).unwrap()
+        SharedRun::new(&record, PrivacyPolicy::new(None), &config).unwrap()
     }
 
-    async fn offered(run: &Shared, worker: &str) -> Incoming {
-        let digest = Digest::of(worker.as_bytes());
-        run.place(worker, 0, digest, || run.receptacle(digest)).await
+    async fn offered(run: &SharedRun, worker: &str) -> PartialUpload {
+        let digest = Digest::hash(worker.as_bytes());
+        run.begin_upload(worker, 0, digest, || run.allocate_upload(digest)).await
     }
 
-    fn is_in_memory(incoming: &Incoming) -> bool {
-        matches!(incoming.receptacle, Receptacle::Memory(..))
+    fn is_in_memory(incoming: &PartialUpload) -> bool {
+        matches!(incoming.receptacle, PayloadSink::Memory(..))
     }
 
     /// Receives a payload into a file, in chunks that are not aligned to elements or blocks.
-    async fn stored(folder: &Path, values: &Arc<Vec<f32>>) -> Payload {
-        let mut survey = Survey::new(SHAPES.iter().map(|(_, length)| *length));
-        let digest = Digest::of_vector(values);
-        let mut receptacle = Receptacle::File(Spill::create(folder, values.len(), digest).unwrap());
+    async fn stored(folder: &Path, values: &Arc<Vec<f32>>) -> ReceivedPayload {
+        let mut survey = PayloadStats::new(SHAPES.iter().map(|(_, length)| *length));
+        let digest = Digest::hash_vector(values);
+        let mut receptacle = PayloadSink::File(SpillFile::create(folder, values.len(), digest).unwrap());
         let bytes = bytes_of(values);
         for start in (0..bytes.len()).step_by(77_777) {
             let part = bytes.slice(start..bytes.len().min(start + 77_777));
             receptacle.push(&chunk(start as u64, part), &mut survey).unwrap();
-            let Receptacle::File(spill) = &mut receptacle else { unreachable!("it was made as a file") };
-            spill.settle(&survey).await.unwrap();
+            let PayloadSink::File(spill) = &mut receptacle else { unreachable!("it was made as a file") };
+            spill.flush(&survey).await.unwrap();
             assert!(spill.rest.len() < PART + BLOCK + 77_777, "little of it is in memory");
         }
         receptacle.finish().unwrap()
@@ -352,13 +352,13 @@ mod tests {
         let length = SHAPES.iter().map(|(_, length)| length).sum();
         let values: Arc<Vec<f32>> = Arc::new((0..length).map(|i: usize| (i as f32 * 0.37).sin()).collect());
         let file = stored(&folder.path().join("new"), &values).await;
-        let memory = Payload::from(values.to_vec());
+        let memory = ReceivedPayload::from(values.to_vec());
         let fold = Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One };
         let steps = Fold { into: "steps", from: "steps", ..fold };
         for combiner in [None, Some(Combiner::NormBounded { bound: 0.5 })] {
-            let sum = |payload: &Payload| {
+            let sum = |payload: &ReceivedPayload| {
                 let mut sums = [Accumulator::new(fold, SHAPES[0].1), Accumulator::new(steps, SHAPES[1].1)];
-                payload.fold(combiner, &mut sums, &SHAPES, &FACTS).unwrap();
+                payload.accumulate(combiner, &mut sums, &SHAPES, &FACTS).unwrap();
                 sums
             };
             assert!(sum(&file) == sum(&memory), "{combiner:?}");
@@ -373,8 +373,8 @@ mod tests {
         let mut values = vec![0.5; length];
         values[SHAPES[0].1 + 4] = f32::INFINITY;
         let file = stored(folder.path(), &Arc::new(values)).await;
-        assert_eq!(file.not_finite(place(&SHAPES, "delta")), None);
-        assert_eq!(file.not_finite(place(&SHAPES, "steps")), Some((4, f32::INFINITY)));
+        assert_eq!(file.find_non_finite(vector_range(&SHAPES, "delta")), None);
+        assert_eq!(file.find_non_finite(vector_range(&SHAPES, "steps")), Some((4, f32::INFINITY)));
     }
 
     #[tokio::test]

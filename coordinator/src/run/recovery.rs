@@ -2,10 +2,10 @@
 //! models that still need evaluation, so that the best round is the same as in an uninterrupted run.
 
 use crate::store::{RunRecord, Store, StoreError};
-use algorithms::{Vector, average::Average};
+use algorithms::{Vector, average::AverageKind};
 use proto::{
     digest::Digest,
-    event::{Metrics, RunEvent},
+    event::{RoundMetrics, RunEvent},
 };
 use std::ops::RangeInclusive;
 
@@ -14,22 +14,22 @@ const RECENT: usize = 4_096;
 
 /// What the store holds about the last committed rounds.
 #[derive(Debug)]
-pub(super) struct Announced {
+pub(super) struct RecoveredRounds {
     /// The event of the last commit, if the log lacks it.
     pub(super) missing_commit: Option<RunEvent>,
     /// The stored metrics, in round order.
-    pub(super) lines: Vec<Metrics>,
+    pub(super) lines: Vec<RoundMetrics>,
     /// The newest round whose metrics are in the event log.
     pub(super) newest: Option<u64>,
 }
 
 /// Reads the stored metrics and events of `rounds`, which must end with the last committed round.
-pub(super) fn announced(
+pub(super) fn read_recent_rounds(
     store: &Store,
     run: &str,
     rounds: RangeInclusive<u64>,
     next_sequence: u64,
-) -> Announced {
+) -> RecoveredRounds {
     let first = *rounds.start();
     let last = *rounds.end();
     let lines = store.metrics_from(run, first, (last - first) as usize + 1).unwrap_or_default();
@@ -49,19 +49,19 @@ pub(super) fn announced(
     });
     // Metrics are logged in order, so all earlier rounds were logged too.
     let newest = shown.max();
-    Announced { missing_commit, lines, newest }
+    RecoveredRounds { missing_commit, lines, newest }
 }
 
 /// Reads a round's model, and also its averages if it is the last committed round.
-pub(super) fn models(
+pub(super) fn read_models(
     store: &Store,
     record: &RunRecord,
     round: u64,
     model: Digest,
-) -> Result<(Vector, Vec<(Average, Vector)>), StoreError> {
+) -> Result<(Vector, Vec<(AverageKind, Vector)>), StoreError> {
     let read = |digest| store.blobs().get(digest, Vec::new);
     let has_averages = round + 1 == record.round;
-    let averages = Average::ALL.iter().filter(|_| has_averages).filter_map(|which| {
+    let averages = AverageKind::ALL.iter().filter(|_| has_averages).filter_map(|which| {
         let digest = record.vectors.get(&which.vector())?;
         Some(read(*digest).map(|average| (*which, average)))
     });

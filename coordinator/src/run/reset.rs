@@ -5,9 +5,9 @@
 //! example, SCAFFOLD's `c` remains the mean of all `c_i`, as in a new run. The reset happens while no worker
 //! is training, so that no update based on an old state is accepted.
 
-use super::{Shared, resume::ResumeError};
+use super::{SharedRun, resume::ResumeError};
 use crate::{
-    machine::{Machine, Member, Phase},
+    machine::{MemberState, RoundMachine, RunPhase},
     store::{RunRecord, Store},
 };
 use algorithms::Vectors;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// A requested reset of the client states.
 #[derive(Debug, Default)]
-pub(super) struct DueReset {
+pub(super) struct PendingReset {
     /// The reason for the reset, while it is pending.
     reason: Option<String>,
     /// Whether the run was paused for the reset and resumes automatically afterwards.
@@ -26,7 +26,7 @@ pub(super) struct DueReset {
     is_done: bool,
 }
 
-impl DueReset {
+impl PendingReset {
     /// Returns whether the run is paused only for the reset, and not by an operator.
     pub(super) fn holds_run(&self) -> bool {
         self.resumes
@@ -49,7 +49,7 @@ impl DueReset {
 
     /// Requests a reset for when no worker is training. `is_restored` means that a worker knows more rounds
     /// than the coordinator, which needs only one reset per startup.
-    pub(super) fn want(&mut self, run: &Shared, reason: String, is_restored: bool) {
+    pub(super) fn request(&mut self, run: &SharedRun, reason: String, is_restored: bool) {
         if check_reset(run).is_ok() && !(is_restored && self.is_done) {
             self.reason = Some(reason);
         }
@@ -71,7 +71,7 @@ impl DueReset {
 
 /// Rejects a reset if the run has no client state, or if it is private and its guarantee depends on past
 /// participation.
-pub(crate) fn check_reset(run: &Shared) -> Result<(), ResumeError> {
+pub(crate) fn check_reset(run: &SharedRun) -> Result<(), ResumeError> {
     if !run.spec.has_client_state(run.algorithm.as_ref()) {
         return Err(ResumeError::NoStates);
     }
@@ -83,7 +83,7 @@ async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<Run
     let store = Arc::clone(store);
     let mut record = record.clone();
     let reset = move || -> Result<RunRecord, String> {
-        let algorithm = record.laid_out().map_err(|error| error.to_string())?;
+        let algorithm = record.algorithm_with_layout().map_err(|error| error.to_string())?;
         let length = record.length as usize;
         let empty = |name: &&'static str| {
             let values = vec![algorithm.initial(name); algorithm.length_of(name, length)];
@@ -93,7 +93,7 @@ async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<Run
             let anew: Vectors = algorithm.mirrored().iter().map(empty).collect();
             record.vectors.extend(store.blobs().put_all(&anew).map_err(|error| error.to_string())?);
         }
-        record.void_client_states();
+        record.invalidate_client_states();
         Ok(record)
     };
     let reset = tokio::task::spawn_blocking(reset).await.map_err(|error| error.to_string());
@@ -101,16 +101,17 @@ async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<Run
 }
 
 /// Returns whether no worker is computing an update.
-pub(super) fn is_quiet(machine: &Machine) -> bool {
+pub(super) fn is_idle(machine: &RoundMachine) -> bool {
     if machine.rules().secure && machine.opening().is_some() {
         // A worker masks only one update per round, so an open secure round must finish first.
         return false;
     }
-    let trains =
-        |(worker, member): (&String, &Member)| *member == Member::Training && machine.is_connected(worker);
+    let trains = |(worker, member): (&String, &MemberState)| {
+        *member == MemberState::Training && machine.is_connected(worker)
+    };
     match machine.phase() {
-        Phase::Waiting | Phase::Paused => true,
-        Phase::Training => !machine.cohort().iter().any(trains),
+        RunPhase::Waiting | RunPhase::Paused => true,
+        RunPhase::Training => !machine.cohort().iter().any(trains),
         _ => false,
     }
 }
@@ -118,7 +119,7 @@ pub(super) fn is_quiet(machine: &Machine) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::{Event, Opening, Restored, Rules};
+    use crate::machine::{Event, MachineSettings, RestoredState, RoundOpening};
     use proto::spec::RunSpec;
 
     #[test]
@@ -127,11 +128,11 @@ mod tests {
             let text = "name='r'\nrounds=3\n[model]\nkind='flat'\nparameters=4\n[data]\nname='none'\n";
             let spec = RunSpec::from_toml(&format!("{text}{rest}")).unwrap();
             let cohort = ["a", "b", "c"].map(str::to_owned).to_vec();
-            let opening = Some(Opening { round: 0, cohort, secret: None });
-            let restored = Restored { paused: true, opening, ..Restored::default() };
-            let mut machine = Machine::new(Rules::from(&spec), restored);
+            let opening = Some(RoundOpening { round: 0, cohort, secret: None });
+            let restored = RestoredState { paused: true, opening, ..RestoredState::default() };
+            let mut machine = RoundMachine::new(MachineSettings::from(&spec), restored);
             machine.handle(Event::Start, 0);
-            is_quiet(&machine)
+            is_idle(&machine)
         };
         assert_eq!(["", "[secure]\n"].map(is_quiet_with), [true, false]);
     }

@@ -1,6 +1,6 @@
 //! Resumes a failed run or extends a finished one at an operator's request.
 
-use crate::store::{RunRecord, Store, Stored, is_damage, verify_vectors};
+use crate::store::{RunRecord, Store, StoredRunState, is_damage, verify_vectors};
 use std::sync::Arc;
 
 /// The reason why a run cannot continue. The message is printed after the run's name.
@@ -54,18 +54,18 @@ pub(crate) enum ResumeError {
 
 /// Returns the record with which a failed run resumes after its last committed round. `state` names the run's
 /// state for error messages.
-pub(super) async fn revived(
+pub(super) async fn resumed_record(
     store: &Arc<Store>,
     record: &RunRecord,
     state: &'static str,
 ) -> Result<RunRecord, ResumeError> {
-    let Stored::Failed { reason } = &record.state else {
+    let StoredRunState::Failed { reason } = &record.state else {
         return Err(ResumeError::NotFailed { state });
     };
     if record.spec.privacy.is_some() && !is_damage(reason) {
         return Err(ResumeError::PaidAndFailed { run: record.id.clone() });
     }
-    let mut record = RunRecord { state: Stored::Active {}, ..record.clone() };
+    let mut record = RunRecord { state: StoredRunState::Active {}, ..record.clone() };
     // This has not happened yet if the run failed at startup because of a missing file.
     record.end_secure_run();
     let store = Arc::clone(store);
@@ -78,12 +78,12 @@ pub(super) async fn revived(
 
 /// Returns the record with which a finished run continues for `rounds` more rounds. `state` names the run's
 /// state for error messages.
-pub(super) fn extended(
+pub(super) fn extended_record(
     record: &RunRecord,
     state: &'static str,
     rounds: u64,
 ) -> Result<RunRecord, ResumeError> {
-    if !matches!(record.state, Stored::Finished { .. }) {
+    if !matches!(record.state, StoredRunState::Finished { .. }) {
         return Err(ResumeError::NotFinished { state });
     }
     if record.spec.privacy.is_some() {
@@ -92,7 +92,7 @@ pub(super) fn extended(
     if rounds == 0 {
         return Err(ResumeError::Rounds("expected at least one more round".to_owned()));
     }
-    let mut record = RunRecord { state: Stored::Active {}, ..record.clone() };
+    let mut record = RunRecord { state: StoredRunState::Active {}, ..record.clone() };
     record.spec.rounds = record.round.saturating_add(rounds);
     record.spec.check().map_err(|error| ResumeError::Rounds(error.to_string()))?;
     Ok(record)

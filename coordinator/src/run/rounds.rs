@@ -2,34 +2,34 @@
 //! state resets and the end of the run.
 
 use super::{
-    RunContext, Successor,
-    actor::Actor,
+    ReplacementRun, RunContext,
+    actor::RunActor,
     aggregator::{AddOutcome, Aggregator, Contribution},
     approvals::can_sign,
     asynchronous::asynchrony,
-    commit::{Done, Job, Refused},
+    commit::{CommitFailure, CommitJob, CommittedRound},
     commit_lock::HeldUpload,
     context::{BlockingContext, RETRY_FIRST, RETRY_MAX},
     decision_in,
-    ending::Ending,
-    private::forget_secrets,
-    recovery::{self, Announced},
-    reset::is_quiet,
+    ending::RunEnding,
+    privacy_policy::forget_secrets,
+    recovery::{self, RecoveredRounds},
+    reset::is_idle,
     resume::ResumeError,
     secure::SealedSet,
 };
 use crate::{
     Clock,
-    access::{audit, audit::Note},
-    closing::{Effort, round_metrics},
-    health::Component,
-    machine::{Action, Command, Decision, End, Event, Phase, Refusal},
-    store::{Replaced, RunRecord, Stored, StoredEvent},
-    view,
+    access::{audit, audit::AuditNote},
+    closing::{RoundStats, round_metrics},
+    health::HealthComponent,
+    machine::{Action, Event, OperatorCommand, RunOutcome, RunPhase, UpdateRejection, UploadDecision},
+    status,
+    store::{ReplacedRun, RunRecord, StoredEvent, StoredRunState},
 };
 use algorithms::{RoundFacts, evaluation::is_due};
 use proto::{
-    event::{Metrics, RunEvent},
+    event::{RoundMetrics, RunEvent},
     spec::RunSpec,
     v1::{self, RejectReason, RunSummary, coordinator_message::Body},
 };
@@ -39,10 +39,10 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-impl Actor {
+impl RunActor {
     /// Aggregates an upload if the state machine accepts it, and replies with the machine's decision.
-    pub(super) async fn deliver(&mut self, upload: Contribution, reply: oneshot::Sender<Decision>) {
-        if self.machine.holds_back() {
+    pub(super) async fn deliver(&mut self, upload: Contribution, reply: oneshot::Sender<UploadDecision>) {
+        if self.machine.defers_uploads() {
             return self.commit_lock.held.push(HeldUpload { upload, reply });
         }
         // The machine's decision on the event is final, so the upload must be aggregated before the event is sent.
@@ -51,15 +51,15 @@ impl Actor {
             (Err(reason), _) => return self.handle(Event::Failed { reason }).await,
             (Ok(Some(AddOutcome::Dropped)), _) => return,
             (Ok(Some(AddOutcome::Stored(digest))), Event::Stored { kept, .. }) => {
-                self.parts.fleet.keep_also(&self.shared.id, digest);
+                self.parts.fleet.retain_vector(&self.shared.id, digest);
                 kept.digest = digest;
             }
             (
-                Ok(Some(AddOutcome::Rejected(Refusal { reason, detail }))),
+                Ok(Some(AddOutcome::Rejected(UpdateRejection { reason, detail }))),
                 Event::Update { worker, round, .. },
             ) => {
                 if reason == RejectReason::Masks {
-                    self.display.note_unfit(worker, Some(detail.clone()));
+                    self.display.note_ineligible(worker, Some(detail.clone()));
                 }
                 event = Event::Rejected { worker: worker.clone(), round: *round, reason, detail };
             }
@@ -70,11 +70,11 @@ impl Actor {
         let actions = self.decide(event);
         let decision = decision_in(&actions);
         if persists_first {
-            self.act(actions).await;
+            self.perform(actions).await;
             let _ = reply.send(decision);
         } else {
             let _ = reply.send(decision);
-            self.act(actions).await;
+            self.perform(actions).await;
         }
     }
 
@@ -90,9 +90,9 @@ impl Actor {
             }
             Contribution::Masked(update) => (machine.offer(&update.worker, update.round), 1),
         };
-        if decision != Decision::Accept {
+        if decision != UploadDecision::Accept {
             if let Contribution::Update(update) = upload {
-                update.payload.give_to(&self.shared.buffers);
+                update.payload.recycle(&self.shared.buffers);
             }
             return Ok(None);
         }
@@ -122,7 +122,7 @@ impl Actor {
             // The record may not have been written.
             return Vec::new();
         }
-        self.machine.lend_closing(closing, &counted);
+        self.machine.provide_sealed_set(closing, &counted);
         self.decide(Event::Sealed { round })
     }
 
@@ -133,7 +133,7 @@ impl Actor {
             return;
         };
         if !self.aggregator.accepts_stale_updates() {
-            self.shared.drop_parked();
+            self.shared.drop_interrupted();
         }
         // Write the pending events first, because later events are written while the commit runs.
         self.flush();
@@ -146,21 +146,21 @@ impl Actor {
         let is_void = aggregator.is_void(&counted);
         let (bytes_down, bytes_up) = self.shared.take_bytes();
         let seconds = self.parts.clock.now().saturating_sub(opened_at) as f64 / 1_000.0;
-        let effort = Effort { seconds, rejected, bytes_down, bytes_up };
-        let mut metrics = Metrics {
+        let effort = RoundStats { seconds, rejected, bytes_down, bytes_up };
+        let mut metrics = RoundMetrics {
             asynchronous: async_state
                 .map(|async_state| asynchrony(&async_state.buffer, async_state.tasks.len(), seconds)),
             ..round_metrics(round, self.record.vectors[algorithms::MODEL], &counted, effort)
         };
         privacy.redact_metrics(&mut metrics);
         let facts = RoundFacts { included: counted.len(), population, population_before };
-        let job = Job {
+        let job = CommitJob {
             context: BlockingContext::new(&self.parts, &self.shared),
             server_step: self.parts.host.server_step(spec),
-            facts: privacy.round_facts(facts),
+            facts: privacy.round_metadata(facts),
             population,
             counted,
-            payment: privacy.payment(&spec.data.name, round, is_void && !self.record.may_be_opened()),
+            payment: privacy.payment(&spec.data.name, round, is_void && !self.record.may_be_unmasked()),
             record,
             events: self.log.take_unwritten(),
             metrics,
@@ -173,16 +173,20 @@ impl Actor {
     /// Returns the record from which a commit starts, updated with the machine's current state.
     fn record_to_close(&self) -> RunRecord {
         let mut record = self.record.clone();
-        record.follow(&self.machine, true);
+        record.sync_from_machine(&self.machine, true);
         record
     }
 
     /// Handles the result of a commit, and continues the work that waited for it.
-    pub(super) async fn committed(&mut self, round: u64, done: Result<Done, Refused>) {
+    pub(super) async fn handle_commit_result(
+        &mut self,
+        round: u64,
+        done: Result<CommittedRound, CommitFailure>,
+    ) {
         self.commit_lock.is_taken = false;
-        let Done { record, metrics, model, averages, aggregator, last } = match done {
+        let CommittedRound { record, metrics, model, averages, aggregator, last } = match done {
             Ok(done) => done,
-            Err(Refused { spent, reason, events }) => {
+            Err(CommitFailure { spent, reason, events }) => {
                 self.log.put_back(events);
                 let event = if spent { Event::Spent { round, reason } } else { Event::Failed { reason } };
                 self.handle(event).await;
@@ -191,7 +195,7 @@ impl Actor {
         };
         self.display.end_commit(self.parts.clock.now());
         let digest = metrics.model_digest;
-        self.timers.retain(|(_, token)| !token.is_over(round) && !self.machine.is_void(token));
+        self.timers.retain(|(_, token)| !token.is_over(round) && !self.machine.is_timer_obsolete(token));
         // An operator may have paused, cancelled or signed the run meanwhile.
         let before = std::mem::replace(&mut self.record, record);
         (self.record.state, self.record.signature) = (before.state, before.signature);
@@ -212,7 +216,7 @@ impl Actor {
         } else {
             self.shared.reuse(averages.into_iter().map(|(_, average)| average).chain([model]));
         }
-        self.go_on_with_metrics().await;
+        self.process_metrics().await;
         self.parts.fleet.collect_vectors(&self.shared.id, self.record.digests());
         if let Some(reason) = last {
             self.handle(Event::Spent { round: round + 1, reason }).await;
@@ -222,7 +226,7 @@ impl Actor {
         self.deliver_held().await;
         if self.machine.cohort().is_empty() {
             // No upload is expected soon, so free the memory.
-            self.release();
+            self.release_memory();
         }
         if std::mem::take(&mut self.commit_lock.persist_due) {
             self.persist().await;
@@ -236,17 +240,17 @@ impl Actor {
     }
 
     /// Discards all uploads, and frees their memory and the store's spare files.
-    pub(super) fn release(&mut self) {
+    pub(super) fn release_memory(&mut self) {
         self.aggregator = Aggregator::new(&self.shared);
-        self.shared.drop_parked();
+        self.shared.drop_interrupted();
         self.shared.buffers.clear();
         self.background.remove_spare_files(Arc::clone(&self.parts.store));
     }
 
     /// Publishes the complete metrics and performs the resulting actions.
-    pub(super) async fn go_on_with_metrics(&mut self) {
+    pub(super) async fn process_metrics(&mut self) {
         let actions = self.publish_metrics();
-        self.act(actions).await;
+        self.perform(actions).await;
         // A cancelled run ends without waiting for its evaluations, so their results must be persisted now.
         let stored = &self.record.selected.selection;
         if self.record.has_ended() && self.machine.selection().is_some_and(|known| known != stored) {
@@ -258,10 +262,10 @@ impl Actor {
     pub(super) fn publish_metrics(&mut self) -> Vec<Action> {
         let mut due = Vec::new();
         while let Some(mut metrics) = self.metrics.pop() {
-            due.extend(self.judge(&mut metrics));
+            due.extend(self.score_round(&mut metrics));
             if let Err(error) = self.parts.store.append(&self.shared.id, &[], Some(&metrics)) {
                 tracing::error!(%error, "metrics cannot be written");
-                self.parts.health.failed(Component::Store, &error.to_string());
+                self.parts.health.report_failure(HealthComponent::Store, &error.to_string());
             }
             self.shared.told.store(metrics.round + 1, Ordering::Relaxed);
             self.publish(RunEvent::RoundMetrics { metrics: Box::new(metrics) });
@@ -270,14 +274,14 @@ impl Actor {
     }
 
     /// Reports a round's score to the machine, and writes the best round so far into its metrics.
-    fn judge(&mut self, line: &mut Metrics) -> Vec<Action> {
+    fn score_round(&mut self, line: &mut RoundMetrics) -> Vec<Action> {
         if self.machine.selection().is_none() {
             return Vec::new();
         }
-        if let Some(missing) = line.missing(&self.shared.spec.evaluation) {
+        if let Some(missing) = line.missing_metric_event(&self.shared.spec.evaluation) {
             self.publish(missing);
         }
-        let value = line.judged_by(&self.shared.spec.evaluation);
+        let value = line.selection_metric(&self.shared.spec.evaluation);
         let actions = self.decide(Event::Judged { round: line.round, value });
         line.best = self.machine.best();
         actions
@@ -285,8 +289,8 @@ impl Actor {
 
     /// Stores a round's federated scores while its central evaluation is pending, so that a restart need not
     /// ask the workers again.
-    pub(super) fn keep_workers_scores(&mut self, round: u64) {
-        let Some(line) = self.metrics.line(round) else { return };
+    pub(super) fn store_federated_scores(&mut self, round: u64) {
+        let Some(line) = self.metrics.get(round) else { return };
         if let Err(error) = self.parts.store.append(&self.shared.id, &[], Some(line)) {
             tracing::error!(%error, "metrics cannot be written");
         }
@@ -299,15 +303,15 @@ impl Actor {
         let first = self.machine.selection().map_or(last, |selection| selection.next().min(last));
         let store = &self.parts.store;
         let next_sequence = self.log.next_sequence();
-        let Announced { missing_commit, lines, newest } =
-            recovery::announced(store, &self.shared.id, first..=last, next_sequence);
+        let RecoveredRounds { missing_commit, lines, newest } =
+            recovery::read_recent_rounds(store, &self.shared.id, first..=last, next_sequence);
         if let Some(event) = missing_commit {
             self.publish(event);
         }
         for mut line in lines {
             if newest.is_some_and(|newest| line.round <= newest) {
                 // The machine has not started, so this produces no actions.
-                self.judge(&mut line);
+                self.score_round(&mut line);
             } else {
                 self.evaluate_again(line, last);
             }
@@ -316,7 +320,7 @@ impl Actor {
     }
 
     /// Evaluates a round whose metrics were incomplete.
-    fn evaluate_again(&mut self, line: Metrics, last: u64) {
+    fn evaluate_again(&mut self, line: RoundMetrics, last: u64) {
         let evaluation = &self.shared.spec.evaluation;
         let due = is_due(evaluation.every, line.round, self.shared.spec.rounds);
         let told = line.federated_loss.is_some()
@@ -334,7 +338,7 @@ impl Actor {
         if !central {
             return;
         }
-        match recovery::models(&self.parts.store, &self.record, round, digest) {
+        match recovery::read_models(&self.parts.store, &self.record, round, digest) {
             Ok((model, averages)) => {
                 let host = Arc::clone(&self.parts.host);
                 let shared = Arc::clone(&self.shared);
@@ -342,7 +346,7 @@ impl Actor {
             }
             Err(error) => {
                 tracing::warn!(round, %error, "a round cannot be evaluated again");
-                self.metrics.central(round, None);
+                self.metrics.record_central(round, None);
             }
         }
     }
@@ -350,9 +354,9 @@ impl Actor {
     /// Adds an event to the log, after redacting it for a private run.
     pub(super) fn publish(&mut self, event: RunEvent) {
         let Some(event) = self.shared.privacy.redact_event(event) else { return };
-        view::log_event(&self.shared.id, &event);
+        status::log_event(&self.shared.id, &event);
         let void = self.display.count(&event);
-        self.parts.fleet.take_back(&void);
+        self.parts.fleet.uncount_updates(&void);
         self.parts.fleet.count_event(&event);
         self.log.push(event, Clock::unix_ms());
     }
@@ -361,15 +365,15 @@ impl Actor {
     pub(super) async fn persist(&mut self) {
         if !self.record.has_ended() {
             let is_paused = self.machine.is_paused() && !self.reset.holds_run();
-            self.record.state = if is_paused { Stored::Paused {} } else { Stored::Active {} };
+            self.record.state = if is_paused { StoredRunState::Paused {} } else { StoredRunState::Active {} };
         }
         if self.commit_lock.is_taken {
             self.commit_lock.persist_due = true;
             return;
         }
         self.record.opening = self.machine.opening();
-        self.record.draw_circle();
-        self.record.follow(&self.machine, false);
+        self.record.fix_masking_group();
+        self.record.sync_from_machine(&self.machine, false);
         let events = self.log.take_unwritten();
         save(&self.parts, &self.record, &events, None).await;
         self.announce();
@@ -403,18 +407,18 @@ impl Actor {
 
     /// Marks this run as replaced, and deletes the vectors that the removed worker influenced. Returns false
     /// if the run has not ended or is still committing.
-    pub(super) async fn give_way(&mut self, to: &Successor) -> bool {
+    pub(super) async fn mark_replaced(&mut self, to: &ReplacementRun) -> bool {
         if !self.record.has_ended() || self.commit_lock.is_taken {
             return false;
         }
-        let Successor { run, model_digest, replaced: Replaced { worker, from, keep, .. } } = to;
+        let ReplacementRun { run, model_digest, replaced: ReplacedRun { worker, from, keep, .. } } = to;
         if self.record.history.replaced_by.is_none() {
             let mut stale = BTreeSet::new();
             if !keep {
                 stale = self.record.vectors_since(*from);
                 self.record.drop_models();
-                self.record.state = Stored::Cancelled {};
-                self.machine.set_ended(End::Cancelled);
+                self.record.state = StoredRunState::Cancelled {};
+                self.machine.set_ended(RunOutcome::Cancelled);
             }
             self.record.history.replaced_by = Some(run.clone());
             let by = run.clone();
@@ -425,7 +429,8 @@ impl Actor {
             let outcome = format!("ok: {run} has model {model_digest}; deleted: {deleted}");
             self.publish(RunEvent::Replaced { by, worker, deleted: stale.len() });
             let events = self.log.take_unwritten();
-            let note = Note::own(audit::Action::Retrained, subject).with_outcome(outcome);
+            let note =
+                AuditNote::by_coordinator(audit::AuditAction::Retrained, subject).with_outcome(outcome);
             save(&self.parts, &self.record, &events, Some(&note)).await;
             self.announce();
         }
@@ -434,18 +439,21 @@ impl Actor {
             for _ in 0..2 {
                 self.parts.fleet.collect_vectors(&self.shared.id, self.record.digests());
             }
-            self.release();
+            self.release_memory();
         }
         true
     }
 
     /// Ends the run if an outcome is pending. A run that completed normally first waits for all its metrics.
     pub(super) async fn finish_if_due(&mut self) {
-        let complete = matches!(self.ending, Some(End::Finished | End::Exhausted(_) | End::Stopped(_)));
+        let complete = matches!(
+            self.ending,
+            Some(RunOutcome::Finished | RunOutcome::Exhausted(_) | RunOutcome::Stopped(_))
+        );
         let waits = complete && !self.metrics.is_empty();
         let Some(end) = self.ending.take_if(|_| !waits) else { return };
-        let Ending { state, event, reason } = Ending::new(end, &self.record, self.machine.best());
-        self.release();
+        let RunEnding { state, event, reason } = RunEnding::new(end, &self.record, self.machine.best());
+        self.release_memory();
         forget_secrets(&mut self.record);
         self.record.end_secure_run();
         self.record.state = state;
@@ -464,29 +472,29 @@ impl Actor {
     async fn pause_for_reset(&mut self) {
         if self.reset.is_due() && !self.machine.is_paused() {
             self.reset.hold_run();
-            self.handle(Event::Command(Command::Pause)).await;
+            self.handle(Event::Command(OperatorCommand::Pause)).await;
         }
     }
 
     /// Keeps the run paused after the reset if an operator pauses it meanwhile.
-    pub(super) async fn keep_pause(&mut self, command: Command) {
-        if command == Command::Pause && self.reset.release_run() {
+    pub(super) async fn keep_pause(&mut self, command: OperatorCommand) {
+        if command == OperatorCommand::Pause && self.reset.release_run() {
             self.persist().await;
         }
     }
 
     /// Performs a pending reset of the client states once no worker is training.
     pub(super) async fn reset_if_due(&mut self) {
-        if !self.reset.is_due() || !is_quiet(&self.machine) {
+        if !self.reset.is_due() || !is_idle(&self.machine) {
             return;
         }
-        if *self.machine.phase() == Phase::Training {
+        if *self.machine.phase() == RunPhase::Training {
             // Without a pause, relays would not forward a repeated assignment to workers whose updates they
             // already hold.
             self.pause_for_reset().await;
         }
         // Scores may have arrived since the record was last written.
-        self.record.follow(&self.machine, false);
+        self.record.sync_from_machine(&self.machine, false);
         let record = match self.take_reset(self.record.clone()).await {
             Ok(record) => record,
             Err(error) => {
@@ -495,11 +503,11 @@ impl Actor {
         };
         let resumes = self.reset.release_run();
         let is_paused = self.machine.is_paused() && !resumes;
-        let state = if is_paused { Stored::Paused {} } else { Stored::Active {} };
+        let state = if is_paused { StoredRunState::Paused {} } else { StoredRunState::Active {} };
         if resumes {
             self.publish(RunEvent::Resumed { round: self.record.round });
         }
-        self.release();
+        self.release_memory();
         if let Err(error) = self.reload(RunRecord { state, ..record }) {
             return self.handle(Event::Failed { reason: error.to_string() }).await;
         }
@@ -519,7 +527,7 @@ impl Actor {
 
 /// Writes a record with its events and an optional audit entry. Retries until the store works or the
 /// coordinator stops.
-async fn save(parts: &RunContext, record: &RunRecord, events: &[StoredEvent], note: Option<&Note>) {
+async fn save(parts: &RunContext, record: &RunRecord, events: &[StoredEvent], note: Option<&AuditNote>) {
     let mut pause = RETRY_FIRST;
     loop {
         let store = Arc::clone(&parts.store);
@@ -528,17 +536,17 @@ async fn save(parts: &RunContext, record: &RunRecord, events: &[StoredEvent], no
         let note = note.cloned();
         let now = Clock::unix_ms();
         let write = move || match note {
-            Some(note) => store.save_noted(&copy, &batch, note, now),
+            Some(note) => store.save_with_audit(&copy, &batch, note, now),
             None => store.save(&copy, &batch, None),
         };
         let saved = tokio::task::spawn_blocking(write).await;
         let error = match saved {
-            Ok(Ok(())) => return parts.health.works(Component::Store),
+            Ok(Ok(())) => return parts.health.report_healthy(HealthComponent::Store),
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
         tracing::error!(run = record.id, error, "the store failed; trying again in {pause:?}");
-        parts.health.failed(Component::Store, &error);
+        parts.health.report_failure(HealthComponent::Store, &error);
         tokio::select! {
             biased;
             () = parts.stop.cancelled() => return,

@@ -4,18 +4,20 @@
 //! The set is on disk before any worker is asked to vote for it, and a round never has a second set.
 
 use super::{
-    RunContext, Shared,
+    RunContext, SharedRun,
     aggregator::{Aggregator, MaskedSum},
     context::BlockingContext,
     display::RunDisplay,
-    masked::{self, MaskedUploads, words_of},
+    masked::{self, MaskedUploads, words_per_integer},
     messages,
 };
 use crate::{
     machine::Event,
-    store::{ClosingState, RunRecord, StoreError},
+    store::{RunRecord, StoreError, StoredMaskedSet},
 };
-use masks::{Circle, Closing, Masks, Objection, Opening, Signature, Terms, bundle};
+use masks::{
+    MaskingGroup, Masks, ProtocolRefusal, RoundParameters, ShareRequest, Signature, UnmaskingPhase, bundle,
+};
 use proto::{
     digest::Digest,
     secure::width_of,
@@ -28,16 +30,16 @@ use std::{
 
 /// The masking group of the newest round, shared with the upload service.
 #[derive(Debug, Default)]
-pub(crate) struct NewestCircle(Mutex<Option<Arc<Circle>>>);
+pub(crate) struct CurrentMaskingGroup(Mutex<Option<Arc<MaskingGroup>>>);
 
-impl NewestCircle {
+impl CurrentMaskingGroup {
     /// Returns the masking group of this round, if it has been formed.
-    pub(crate) fn of(&self, round: u64) -> Option<Arc<Circle>> {
+    pub(crate) fn for_round(&self, round: u64) -> Option<Arc<MaskingGroup>> {
         let circle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         circle.clone().filter(|circle| circle.terms().round == round)
     }
 
-    pub(super) fn set(&self, circle: Arc<Circle>) {
+    pub(super) fn set(&self, circle: Arc<MaskingGroup>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(circle);
     }
 }
@@ -45,8 +47,8 @@ impl NewestCircle {
 /// A set of masked updates whose sum is on disk.
 pub(super) struct SealedSet {
     /// The set's entry in the run record.
-    pub(super) state: ClosingState,
-    pub(super) closing: Closing,
+    pub(super) state: StoredMaskedSet,
+    pub(super) closing: UnmaskingPhase,
     /// The workers whose updates are in the set.
     pub(super) counted: Vec<String>,
 }
@@ -55,7 +57,7 @@ pub(super) struct SealedSet {
 pub(super) struct SecureRound<'a> {
     pub(super) round: u64,
     pub(super) parts: &'a RunContext,
-    pub(super) shared: &'a Arc<Shared>,
+    pub(super) shared: &'a Arc<SharedRun>,
     pub(super) record: &'a RunRecord,
     pub(super) aggregator: &'a mut Aggregator,
     pub(super) display: &'a mut RunDisplay,
@@ -64,7 +66,7 @@ pub(super) struct SecureRound<'a> {
 }
 
 impl SecureRound<'_> {
-    /// Returns the round's masked updates. Call this only if [`Self::circle`] has returned a masking group.
+    /// Returns the round's masked updates. Call this only if [`Self::masking_group`] has returned a masking group.
     fn uploads(&mut self) -> &mut MaskedUploads {
         let Aggregator::Masked(sum) = self.aggregator else {
             unreachable!("only a secure run has a masking group")
@@ -74,26 +76,26 @@ impl SecureRound<'_> {
 
     /// Returns the open round's masking group. It depends only on state that was persisted before the first
     /// assignment.
-    pub(super) fn circle(&self) -> Option<Arc<Circle>> {
+    pub(super) fn masking_group(&self) -> Option<Arc<MaskingGroup>> {
         let members = &self.record.secure.as_ref()?.members;
         let round = self.round;
         if members.is_empty() {
             return None;
         }
-        if let Some(circle) = self.shared.circle.of(round) {
+        if let Some(circle) = self.shared.circle.for_round(round) {
             return Some(circle);
         }
         let order = messages::assignment(self.shared, self.record, round, None, 0);
         let width = width_of(&self.shared.spec);
-        let terms = Terms {
+        let terms = RoundParameters {
             run: self.shared.id.clone(),
             round,
-            task: proto::secure::task(&order).ok()?,
+            task: proto::secure::assignment_digest(&order).ok()?,
             width,
-            length: (self.shared.words() / words_of(width)) as u64,
-            min_updates: self.shared.spec.least_updates(),
+            length: (self.shared.wire_words() / words_per_integer(width)) as u64,
+            min_updates: self.shared.spec.required_updates(),
         };
-        match Circle::new(terms, members.clone()) {
+        match MaskingGroup::new(terms, members.clone()) {
             Ok(circle) => {
                 let circle = Arc::new(circle);
                 self.shared.circle.set(Arc::clone(&circle));
@@ -107,10 +109,10 @@ impl SecureRound<'_> {
     }
 
     /// Sends a worker the masking group, after its assignment.
-    pub(super) fn tell_members(&mut self, worker: &str) {
-        if let Some(circle) = self.circle() {
+    pub(super) fn send_masking_group(&mut self, worker: &str) {
+        if let Some(circle) = self.masking_group() {
             self.told.insert(worker.to_owned(), circle.terms().round);
-            self.send(worker, Body::Mask(proto::secure::mask(&circle)));
+            self.send(worker, Body::Mask(proto::secure::mask_message(&circle)));
         }
     }
 
@@ -120,12 +122,12 @@ impl SecureRound<'_> {
     /// Returns the event that tells the machine why the set cannot be sealed.
     pub(super) async fn seal(&mut self, round: u64) -> Result<Option<SealedSet>, Event> {
         let spoilt = |reason: String, worker| Event::Spoilt { round, reason, worker };
-        let Some(circle) = self.circle() else {
+        let Some(circle) = self.masking_group() else {
             return Err(spoilt("the round has no masking group".to_owned(), None));
         };
-        if let Some(misfit) = self.uploads().misfit(&circle) {
+        if let Some(misfit) = self.uploads().find_mask_mismatch(&circle) {
             if let Some(worker) = &misfit.worker {
-                self.display.note_unfit(worker, Some(misfit.reason.clone()));
+                self.display.note_ineligible(worker, Some(misfit.reason.clone()));
             }
             // If the faulty worker is unknown, notify all of them.
             let told = misfit.worker.clone().map_or_else(|| self.uploads().workers(&circle), |one| vec![one]);
@@ -136,17 +138,17 @@ impl SecureRound<'_> {
             return Err(spoilt(misfit.reason, misfit.worker));
         }
         let receipts = self.uploads().receipts.clone();
-        let closing = match Closing::new(Circle::clone(&circle), receipts.clone()) {
+        let closing = match UnmaskingPhase::new(MaskingGroup::clone(&circle), receipts.clone()) {
             Ok(closing) => closing,
-            Err(objection @ Objection::CutOff { .. }) => {
+            Err(objection @ ProtocolRefusal::CutOff { .. }) => {
                 tracing::info!(run = self.shared.id, round, "waits for more updates: {objection}");
                 return Err(Event::Short { round });
             }
             Err(objection) => return Err(spoilt(objection.to_string(), None)),
         };
-        let kept = self.keep_masked().await.map_err(|reason| Event::Failed { reason })?;
+        let kept = self.store_masked_sum().await.map_err(|reason| Event::Failed { reason })?;
         Ok(kept.map(|[sum, sealed]| SealedSet {
-            state: ClosingState { sum, sealed, receipts },
+            state: StoredMaskedSet { sum, sealed, receipts },
             closing,
             counted: self.uploads().workers(&circle),
         }))
@@ -154,14 +156,14 @@ impl SecureRound<'_> {
 
     /// Writes the masked sum and the encrypted shares to disk. Returns `None` if the coordinator shuts down
     /// first.
-    async fn keep_masked(&mut self) -> Result<Option<[Digest; 2]>, String> {
+    async fn store_masked_sum(&mut self) -> Result<Option<[Digest; 2]>, String> {
         let context = BlockingContext::new(self.parts, self.shared);
         let fleet = Arc::clone(&self.parts.fleet);
         let masked = std::mem::take(self.uploads());
         let written = tokio::task::spawn_blocking(move || {
             let put = |bytes: &[u8]| {
                 let digest = context.retry_write(|| context.store.blobs().put_bytes(bytes))?;
-                fleet.keep_also(&context.shared.id, digest);
+                fleet.retain_vector(&context.shared.id, digest);
                 Some(digest)
             };
             let digests = [put(masked.sum.as_ref())?, put(&masked.all_sealed())?];
@@ -179,11 +181,15 @@ impl SecureRound<'_> {
     /// # Errors
     /// Returns the reason why the run must fail. Collecting another set is not an option, because the
     /// difference between the two could reveal an update.
-    pub(super) async fn restore(&mut self, state: ClosingState) -> Result<(Closing, Vec<String>), String> {
-        let ClosingState { sum, sealed, receipts } = state;
+    pub(super) async fn restore(
+        &mut self,
+        state: StoredMaskedSet,
+    ) -> Result<(UnmaskingPhase, Vec<String>), String> {
+        let StoredMaskedSet { sum, sealed, receipts } = state;
         let round = self.round;
-        let circle =
-            self.circle().ok_or_else(|| format!("the masked sum of round {round} has no masking group"))?;
+        let circle = self
+            .masking_group()
+            .ok_or_else(|| format!("the masked sum of round {round} has no masking group"))?;
         let store = Arc::clone(&self.parts.store);
         let members = Arc::clone(&circle);
         let read = tokio::task::spawn_blocking(move || {
@@ -195,7 +201,7 @@ impl SecureRound<'_> {
         let read = read.and_then(|read| read.map_err(|error| error.to_string()));
         let whole = read.and_then(|masked| masked.ok_or_else(|| "it has the wrong length".to_owned()));
         let begun = whole.and_then(|masked| {
-            let closing = Closing::new(Circle::clone(&circle), masked.receipts.clone());
+            let closing = UnmaskingPhase::new(MaskingGroup::clone(&circle), masked.receipts.clone());
             Ok((closing.map_err(|error| error.to_string())?, masked))
         });
         let (closing, masked) =
@@ -207,34 +213,34 @@ impl SecureRound<'_> {
 
     /// Asks a worker to vote for the set.
     pub(super) fn ask_vote(&mut self, worker: &str) {
-        let Some(circle) = self.circle() else { return };
-        self.remind(worker, &circle);
+        let Some(circle) = self.masking_group() else { return };
+        self.ensure_group_sent(worker, &circle);
         let salts = self.uploads().salts();
-        self.send(worker, Body::Close(proto::secure::close(&circle, &salts)));
+        self.send(worker, Body::Close(proto::secure::close_message(&circle, &salts)));
     }
 
     /// Asks a helper for its shares, and sends it the other helpers' votes.
     pub(super) fn ask_shares(&mut self, worker: &str, helper: usize, votes: BTreeMap<usize, Signature>) {
-        let Some(circle) = self.circle() else { return };
-        self.remind(worker, &circle);
+        let Some(circle) = self.masking_group() else { return };
+        self.ensure_group_sent(worker, &circle);
         let masked = self.uploads();
         let sealed = bundle(&circle, helper, &masked.parts(&circle));
-        let opening = Opening { set: masked.set(), votes, sealed };
-        for piece in proto::secure::pieces(proto::secure::open(&circle, &opening)) {
+        let opening = ShareRequest { set: masked.set(), votes, sealed };
+        for piece in proto::secure::split_open(proto::secure::open_message(&circle, &opening)) {
             self.send(worker, Body::Open(piece));
         }
     }
 
     /// Sends the masking group to a worker that has not received it since it connected.
-    fn remind(&mut self, worker: &str, circle: &Circle) {
+    fn ensure_group_sent(&mut self, worker: &str, circle: &MaskingGroup) {
         if self.told.get(worker) != Some(&circle.terms().round) {
-            self.tell_members(worker);
+            self.send_masking_group(worker);
         }
     }
 
     /// Unmasks and decodes the sum. Returns the event that reports the result to the machine.
     pub(super) async fn unmask(&mut self, round: u64, masks: Masks) -> Event {
-        let Some(circle) = self.circle() else {
+        let Some(circle) = self.masking_group() else {
             return Event::Unmasked { round, fault: Some("the round has no masking group".to_owned()) };
         };
         let masked = std::mem::take(self.uploads());

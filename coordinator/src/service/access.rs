@@ -1,7 +1,7 @@
 //! The `starling.v1.Access` service: certificates, join tokens, revocation and the audit log.
 
-use super::{Service, draining, peer_of};
-use crate::access::{Access, audit};
+use super::{CoordinatorService, draining, peer_of};
+use crate::access::{AccessControl, audit};
 use futures::Stream;
 use proto::v1::{self, ErrorCode, access_server::Access as AccessService};
 use std::{pin::Pin, sync::Arc};
@@ -13,25 +13,25 @@ use tonic::{Request, Response, Status};
 const PAGE: usize = 256;
 
 #[tonic::async_trait]
-impl AccessService for Service {
+impl AccessService for CoordinatorService {
     type ReadAuditStream = Pin<Box<dyn Stream<Item = Result<v1::AuditEntry, Status>> + Send>>;
 
     async fn enrol(&self, request: Request<v1::EnrolRequest>) -> Result<Response<v1::Certificate>, Status> {
         if self.parts.stop.is_cancelled() {
             return Err(draining());
         }
-        decide(&self.parts.access, request, Access::enrol).await
+        decide(&self.parts.access, request, AccessControl::enrol).await
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::Certificate>, Status> {
-        decide(&self.parts.access, request, Access::renew).await
+        decide(&self.parts.access, request, AccessControl::renew).await
     }
 
     async fn create_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::JoinToken>, Status> {
-        decide(&self.parts.access, request, Access::create_token).await
+        decide(&self.parts.access, request, AccessControl::create_token).await
     }
 
     async fn list_identities(
@@ -45,7 +45,7 @@ impl AccessService for Service {
         &self,
         request: Request<v1::RevokeIdentityRequest>,
     ) -> Result<Response<v1::IdentitySummary>, Status> {
-        decide(&self.parts.access, request, Access::revoke).await
+        decide(&self.parts.access, request, AccessControl::revoke).await
     }
 
     async fn read_audit(
@@ -80,9 +80,9 @@ impl AccessService for Service {
 
 /// Runs an access operation on a blocking thread, because each one writes to disk.
 async fn decide<Q: Send + 'static, A: Send + 'static>(
-    access: &Arc<Access>,
+    access: &Arc<AccessControl>,
     request: Request<Q>,
-    decide: impl FnOnce(&Access, &crate::transport::Peer, &Q) -> Result<A, Status> + Send + 'static,
+    decide: impl FnOnce(&AccessControl, &crate::transport::RemotePeer, &Q) -> Result<A, Status> + Send + 'static,
 ) -> Result<Response<A>, Status> {
     let peer = peer_of(&request)?;
     let access = Arc::clone(access);

@@ -3,10 +3,10 @@
 
 use crate::{
     Clock,
-    access::{audit::Action, noted},
+    access::{audit::AuditAction, audit_note},
     run::RunContext,
-    store::{COPIES, DATABASE, Snapshot, Store, StoreError},
-    transport::Peer,
+    store::{COPIES, DATABASE, Store, StoreError, StoreSnapshot},
+    transport::RemotePeer,
 };
 use proto::{
     digest::Digest,
@@ -29,13 +29,13 @@ const QUEUE: usize = 4;
 /// Sends a copy of the data directory.
 pub(super) fn back_up(
     parts: &RunContext,
-    peer: &Peer,
+    peer: &RemotePeer,
     request: &v1::BackupRequest,
 ) -> Result<ReceiverStream<Result<BackupPart, Status>>, Status> {
     let known =
         request.vectors.iter().map(|digest| Digest::from_bytes(digest)).collect::<Result<BTreeSet<_>, _>>();
     let known = known.map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
-    parts.access.note(noted(peer, Action::BackedUp, ""));
+    parts.access.audit(audit_note(peer, AuditAction::BackedUp, ""));
     let (sender, queue) = mpsc::channel(QUEUE);
     let fleet = Arc::clone(&parts.fleet);
     let store = Arc::clone(&parts.store);
@@ -71,7 +71,7 @@ impl From<io::Error> for BackupError {
 
 fn send(
     store: &Store,
-    snapshot: &Snapshot,
+    snapshot: &StoreSnapshot,
     known: &BTreeSet<Digest>,
     now_ms: u64,
     sender: &Sender<Result<BackupPart, Status>>,

@@ -1,11 +1,11 @@
 //! Decodes a worker's evaluation report. The state machine checks whether its values are plausible.
 
-use crate::machine::{Evaluated, Federated};
-use algorithms::evaluation::{Cell, ConfidenceBin, Details, ScorePart};
+use crate::machine::{PredictionTotals, WorkerReport};
+use algorithms::evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin};
 use proto::v1::{self, CalibrationPart, ConfusionCell, EvaluationReport, PersonalScores};
 
 /// Converts a protobuf report to the state machine's type.
-pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
+pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerReport {
     let EvaluationReport {
         round,
         predictions,
@@ -23,12 +23,16 @@ pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
     if let Some(error) = fault {
         tracing::warn!(worker, round, %error, "a metric is left out");
     }
-    let personal = personal.map(|PersonalScores { predictions, correct, loss_sum }| Federated {
+    let personal = personal.map(|PersonalScores { predictions, correct, loss_sum }| PredictionTotals {
         predictions,
         correct,
         loss_sum,
     });
-    let cell = |ConfusionCell { label, prediction, count }: ConfusionCell| Cell { label, prediction, count };
+    let cell = |ConfusionCell { label, prediction, count }: ConfusionCell| ConfusionCell {
+        label,
+        prediction,
+        count,
+    };
     let part = |told: CalibrationPart| ConfidenceBin {
         part: told.part,
         count: told.count,
@@ -37,7 +41,7 @@ pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
         spread: told.spread,
         spread_squares: told.spread_squares,
     };
-    let score = |v1::ScorePart { class, part, positive, negative }: v1::ScorePart| ScorePart {
+    let score = |v1::ScorePart { class, part, positive, negative }: v1::ScorePart| ScoreBin {
         class,
         part,
         positive,
@@ -47,7 +51,13 @@ pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
     let details = told.then(|| {
         let confusion = confusion.into_iter().map(cell).collect();
         let parts = calibration.into_iter().map(part).collect();
-        Box::new(Details { confusion, parts, scores: scores.into_iter().map(score).collect() })
+        Box::new(EvaluationDetails { confusion, parts, scores: scores.into_iter().map(score).collect() })
     });
-    Evaluated { shared: Federated { predictions, correct, loss_sum }, metrics, personal, details, by_name }
+    WorkerReport {
+        shared: PredictionTotals { predictions, correct, loss_sum },
+        metrics,
+        personal,
+        details,
+        by_name,
+    }
 }

@@ -2,17 +2,17 @@
 //! its file.
 
 use super::{
-    best::after_best,
-    download::{self, Sending},
+    best_round::record_at_best_round,
+    download::{self, VectorDownload},
     find_run,
 };
 use crate::{
-    access::{audit::Action, noted},
+    access::{audit::AuditAction, audit_note},
     run::RunContext,
     store::RunRecord,
-    transport::Peer,
+    transport::RemotePeer,
 };
-use algorithms::average::Averages;
+use algorithms::average::AveragingConfig;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use proto::{
     digest::Digest,
@@ -25,11 +25,11 @@ use tonic::Status;
 /// Streams the header and chunks of the vector that an operator requests.
 pub(super) async fn export(
     parts: &RunContext,
-    peer: &Peer,
+    peer: &RemotePeer,
     request: v1::ExportRequest,
 ) -> Result<impl Stream<Item = Result<ExportMessage, Status>> + Send + 'static, Status> {
     let run = find_run(&parts.fleet, &request.run)?;
-    parts.access.note(noted(peer, Action::Exported, run.shared.id.as_str()));
+    parts.access.audit(audit_note(peer, AuditAction::Exported, run.shared.id.as_str()));
     let store = Arc::clone(&parts.store);
     let id = run.shared.id.clone();
     let record = tokio::task::spawn_blocking(move || {
@@ -39,9 +39,9 @@ pub(super) async fn export(
     .map_err(|error| ErrorCode::Store.status(error.to_string()))?
     .map_err(|error| ErrorCode::Store.status(error.to_string()))?
     .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
-    let best = request.best.then(|| after_best(&run, &record)).transpose()?;
+    let best = request.best.then(|| record_at_best_round(&run, &record)).transpose()?;
     let (record, best) = best.map_or((record, None), |(record, best)| (record, Some(best)));
-    let sent = exported(&record, &request)?;
+    let sent = select_vector(&record, &request)?;
     let digest = Digest::from_bytes(&sent.digest).expect("it was made of one");
     let reader = parts
         .store
@@ -52,7 +52,7 @@ pub(super) async fn export(
     let offset = if request.digest == sent.digest { request.offset } else { 0 };
     let header = ExportHeader { best, ..export_header(&record, sent, request.average) };
     let header = stream::iter([Ok(Body::Header(header))]);
-    let chunks = download::chunks(digest, Sending::new(reader, offset, None)).map_ok(Body::Chunk);
+    let chunks = download::chunks(digest, VectorDownload::new(reader, offset, None)).map_ok(Body::Chunk);
     Ok(header.chain(chunks).map_ok(|body| ExportMessage { body: Some(body) }))
 }
 
@@ -65,7 +65,7 @@ fn reference(name: &str, digest: Digest, length: u64) -> VectorRef {
 }
 
 /// Returns references to the model's buffers and constants, where it has them.
-fn others(record: &RunRecord) -> [Option<VectorRef>; 2] {
+fn buffers_and_constants(record: &RunRecord) -> [Option<VectorRef>; 2] {
     let buffers = record.vectors.get(BUFFERS);
     let constants = record.file.as_ref().and_then(|file| {
         let bytes = file.parts.constants.iter().filter_map(|constant| constant.bytes().ok()).sum::<usize>();
@@ -75,9 +75,9 @@ fn others(record: &RunRecord) -> [Option<VectorRef>; 2] {
 }
 
 /// Selects the vector that the request asks for.
-fn exported(record: &RunRecord, request: &v1::ExportRequest) -> Result<VectorRef, Status> {
+fn select_vector(record: &RunRecord, request: &v1::ExportRequest) -> Result<VectorRef, Status> {
     if !request.vector.is_empty() {
-        let mut others = others(record).into_iter().flatten();
+        let mut others = buffers_and_constants(record).into_iter().flatten();
         return others.find(|vector| vector.digest == request.vector).ok_or_else(newer);
     }
     let model = |digest: &Digest| reference(algorithms::MODEL, *digest, record.length);
@@ -87,7 +87,7 @@ fn exported(record: &RunRecord, request: &v1::ExportRequest) -> Result<VectorRef
     if request.average.is_empty() {
         return Ok(model(&record.vectors[algorithms::MODEL]));
     }
-    let kept = || record.spec.average.iter().flat_map(Averages::kept);
+    let kept = || record.spec.average.iter().flat_map(AveragingConfig::enabled);
     let Some((which, start)) = kept().find(|(which, _)| which.name() == request.average) else {
         let short: String = request.average.chars().take(80).collect();
         let names: Vec<&str> = kept().map(|(which, _)| which.name()).collect();
@@ -116,8 +116,8 @@ fn export_header(record: &RunRecord, model: VectorRef, average: String) -> Expor
         frozen: model.frozen.clone(),
         file: record.file.as_ref().map(|file| file.parts.clone()).unwrap_or_default(),
     });
-    let [buffers, constants] = others(record);
-    let mut notes = record.spec.notes();
+    let [buffers, constants] = buffers_and_constants(record);
+    let mut notes = record.spec.model_metadata();
     ExportHeader {
         run: record.id.clone(),
         name: record.spec.name.clone(),

@@ -1,15 +1,15 @@
 //! Serves the privacy ledgers to operators, and checks that a submitted run fits the budget.
 
-use super::Service;
+use super::CoordinatorService;
 use crate::{
-    access::{audit::Action, noted},
+    access::{audit::AuditAction, audit_note},
     fleet::Fleet,
-    private::{Active, PrivacyState, PrivateAggregator},
+    private::{ActiveRun, PrivacyState, PrivateAggregator},
     run::{RunContext, RunHandle, payment},
-    store::{Release, RunRecord, Store, StoreError, StoredEvent},
-    transport::Peer,
+    store::{ReleaseOutcome, RunRecord, Store, StoreError, StoredEvent},
+    transport::RemotePeer,
 };
-use privacy::Journal;
+use privacy::PrivacyJournal;
 use proto::{
     spec::RunSpec,
     v1::{self, ErrorCode},
@@ -24,13 +24,13 @@ fn store_error(error: &StoreError) -> Status {
     ErrorCode::Store.status(error.to_string())
 }
 
-fn ledger(journal: &Journal) -> v1::Ledger {
+fn ledger(journal: &PrivacyJournal) -> v1::Ledger {
     v1::Ledger { dataset: journal.dataset().to_owned(), journal: journal.export() }
 }
 
 /// Checks that all rounds of a private run fit the budget, and returns its initial privacy state. Call on a
 /// blocking thread.
-pub(super) fn promise(
+pub(super) fn admit_private_run(
     parts: &RunContext,
     aggregator: &PrivateAggregator,
     spec: &RunSpec,
@@ -39,18 +39,18 @@ pub(super) fn promise(
     let privacy = aggregator.spec();
     // List the runs before reading the ledger, so that a concurrent charge is counted twice instead of
     // missed.
-    let runs: Vec<_> = paying_from(&parts.fleet, &spec.data.name).collect();
+    let runs: Vec<_> = active_private_runs(&parts.fleet, &spec.data.name).collect();
     let known = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
     if let Some(journal) = &known
         && (journal.ledger().unit(), journal.ledger().adjacency()) != (privacy.unit(), privacy.adjacency())
     {
-        return Err(refuse(journal.other_promise()));
+        return Err(refuse(journal.guarantee_mismatch_message()));
     }
-    let journal =
-        known.unwrap_or_else(|| Journal::open(&spec.data.name, privacy.unit(), privacy.adjacency()).into());
+    let journal = known
+        .unwrap_or_else(|| PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency()).into());
     let active = runs.iter().filter_map(|run| {
-        let aggregator = run.shared.privacy.aggregator()?;
-        Some(Active { run: &run.shared.id, aggregator, rounds: run.shared.spec.rounds })
+        let aggregator = run.shared.privacy.mechanism()?;
+        Some(ActiveRun { run: &run.shared.id, aggregator, rounds: run.shared.spec.rounds })
     });
     aggregator
         .admit(&journal, spec.rounds, &active.collect::<Vec<_>>())
@@ -59,7 +59,7 @@ pub(super) fn promise(
 }
 
 /// Writes a run's first record, together with the privacy cost that is charged in advance.
-pub(super) fn save_first(
+pub(super) fn save_new_run(
     store: &Store,
     record: &RunRecord,
     events: &[StoredEvent],
@@ -73,15 +73,15 @@ pub(super) fn save_first(
         }
     };
     match saved.map_err(|error| store_error(&error))? {
-        Some(Release::Refused(reason)) => Err(ErrorCode::Spec.status(format!("privacy: {reason}"))),
+        Some(ReleaseOutcome::Refused(reason)) => Err(ErrorCode::Spec.status(format!("privacy: {reason}"))),
         _ => Ok(()),
     }
 }
 
 /// Returns the active private runs on a dataset.
-fn paying_from(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = RunHandle> {
+fn active_private_runs(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = RunHandle> {
     fleet.runs().into_iter().filter(move |run| {
-        run.shared.privacy.aggregator().is_some() && run.shared.spec.data.name == dataset && !run.has_ended()
+        run.shared.privacy.mechanism().is_some() && run.shared.spec.data.name == dataset && !run.has_ended()
     })
 }
 
@@ -93,18 +93,19 @@ pub(super) async fn ledgers(
     let journals = tokio::task::spawn_blocking(move || store.journals());
     let journals = journals.await.map_err(|error| ErrorCode::Store.status(error.to_string()))?;
     let journals = journals.map_err(|error| store_error(&error))?;
-    let wanted = |journal: &&Journal| request.dataset.is_empty() || journal.dataset() == request.dataset;
+    let wanted =
+        |journal: &&PrivacyJournal| request.dataset.is_empty() || journal.dataset() == request.dataset;
     let ledgers: Vec<v1::Ledger> = journals.iter().filter(wanted).map(ledger).collect();
     if ledgers.is_empty() && !request.dataset.is_empty() {
-        let known: Vec<&str> = journals.iter().map(Journal::dataset).collect();
+        let known: Vec<&str> = journals.iter().map(PrivacyJournal::dataset).collect();
         return Err(no_ledger(&request.dataset, &known));
     }
     Ok(v1::LedgerList { ledgers })
 }
 
 pub(super) async fn reset(
-    service: &Service,
-    peer: &Peer,
+    service: &CoordinatorService,
+    peer: &RemotePeer,
     request: v1::ResetLedgerRequest,
 ) -> Result<v1::Ledger, Status> {
     let v1::ResetLedgerRequest { dataset, reason } = request;
@@ -116,7 +117,7 @@ pub(super) async fn reset(
     }
     // Block submissions during the reset.
     let _one_at_a_time = service.submission.lock().await;
-    if let Some(run) = paying_from(service.fleet(), &dataset).next() {
+    if let Some(run) = active_private_runs(service.fleet(), &dataset).next() {
         let id = &run.shared.id;
         return Err(ErrorCode::State.status(format!("run `{id}` is charged to this ledger; cancel it first")));
     }
@@ -131,10 +132,10 @@ pub(super) async fn reset(
     let (known, journals) = reset.map_err(|error: StoreError| store_error(&error))?;
     let journal = journals.iter().find(|journal| journal.dataset() == dataset);
     let (Some(_), Some(journal)) = (known, journal) else {
-        let known: Vec<&str> = journals.iter().map(Journal::dataset).collect();
+        let known: Vec<&str> = journals.iter().map(PrivacyJournal::dataset).collect();
         return Err(no_ledger(&dataset, &known));
     };
-    service.parts.access.note(noted(peer, Action::LedgerReset, format!("{dataset}: {reason}")));
+    service.parts.access.audit(audit_note(peer, AuditAction::LedgerReset, format!("{dataset}: {reason}")));
     Ok(ledger(journal))
 }
 

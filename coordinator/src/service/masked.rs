@@ -1,19 +1,19 @@
 //! Receives a masked update. Its values look random, so only its lengths, digest and tags can be validated.
 
-use super::upload::{Received, Replies, receive, refuse};
+use super::upload::{ReceiveOutcome, UploadReplies, receive, reject};
 use crate::{
-    machine::{Decision, Refusal},
+    machine::{UpdateRejection, UploadDecision},
     run::{
-        Arrived, Command, Contribution, RunHandle,
-        aggregate::Survey,
-        masked::{MaskedUpdate, words_of},
-        payload::Receptacle,
+        ActorCommand, Contribution, ReceivedUpload, RunHandle,
+        masked::{MaskedUpdate, words_per_integer},
+        numerics::PayloadStats,
+        payload::PayloadSink,
     },
 };
-use masks::{Circle, Sealed};
+use masks::{MaskingGroup, UploadTrailer};
 use proto::{
     digest::Digest,
-    messages::Messages,
+    messages::MessageStream,
     secure::{RING, SEALED, element},
     v1::{
         ElementType, RejectReason, UploadHeader, UploadReady, UploadReply, UploadRequest,
@@ -22,48 +22,49 @@ use proto::{
 };
 
 /// Receives a masked update that the run expects. Returns the decision, or `None` if the stream broke first.
-pub(super) async fn take(
+pub(super) async fn receive_masked(
     run: &RunHandle,
     header: &UploadHeader,
-    inbound: &mut Messages<UploadRequest>,
-    replies: &Replies,
-) -> Option<Decision> {
+    inbound: &mut MessageStream<UploadRequest>,
+    replies: &UploadReplies,
+) -> Option<UploadDecision> {
     let worker = header.worker.clone();
     let round = header.round;
     // The masking group is formed before the round's first assignment.
-    let circle = run.shared.circle.of(round)?;
-    let digest = match vet(header, &circle, run.shared.spec.lr(round)) {
+    let circle = run.shared.circle.for_round(round)?;
+    let digest = match validate_header(header, &circle, run.shared.spec.lr(round)) {
         Ok(digest) => digest,
-        Err(refusal) => return refuse(run, header, refusal).await,
+        Err(refusal) => return reject(run, header, refusal).await,
     };
     let [(_, integers, _), (_, sealed, _)] = shapes(&circle);
-    let words = integers * words_of(circle.terms().width) + sealed;
-    let receptacle = || (Receptacle::memory(vec![0.0; words], digest), Survey::new(std::iter::empty()));
-    let incoming = run.shared.place(&worker, round, digest, receptacle).await;
+    let words = integers * words_per_integer(circle.terms().width) + sealed;
+    let receptacle =
+        || (PayloadSink::memory(vec![0.0; words], digest), PayloadStats::new(std::iter::empty()));
+    let incoming = run.shared.begin_upload(&worker, round, digest, receptacle).await;
     let ready = UploadReady { offset: incoming.received() };
     replies.send(Ok(UploadReply { body: Some(Reply::Ready(ready)) })).await.ok()?;
     let (payload, slot) = match receive(run, header, inbound, replies, incoming).await {
-        Received::Broken => return None,
-        Received::Refused(refusal) => return refuse(run, header, refusal).await,
-        Received::Decided(decision) => return Some(decision),
-        Received::Whole(Arrived { payload, slot, .. }) => (payload.into_values().ok()?, slot),
+        ReceiveOutcome::Broken => return None,
+        ReceiveOutcome::Refused(refusal) => return reject(run, header, refusal).await,
+        ReceiveOutcome::Decided(decision) => return Some(decision),
+        ReceiveOutcome::Whole(ReceivedUpload { payload, slot, .. }) => (payload.into_values().ok()?, slot),
     };
     let upload = Box::new(Contribution::Masked(MaskedUpdate { worker, round, payload }));
-    let decision = run.ask(|reply| Command::Deliver { upload, reply }).await;
+    let decision = run.ask(|reply| ActorCommand::Deliver { upload, reply }).await;
     drop(slot);
     decision
 }
 
 /// Returns the names, lengths and element types of the vectors in a masked update.
-fn shapes(circle: &Circle) -> [(&'static str, usize, ElementType); 2] {
+fn shapes(circle: &MaskingGroup) -> [(&'static str, usize, ElementType); 2] {
     [
         (RING, circle.terms().length as usize, element(circle.terms().width)),
-        (SEALED, Sealed::length(circle) / 4, ElementType::Packed),
+        (SEALED, UploadTrailer::length(circle) / 4, ElementType::Packed),
     ]
 }
 
 /// Validates the header and checks that it reveals nothing about the update. Returns the payload's digest.
-fn vet(header: &UploadHeader, circle: &Circle, lr: f32) -> Result<Digest, Refusal> {
+fn validate_header(header: &UploadHeader, circle: &MaskingGroup, lr: f32) -> Result<Digest, UpdateRejection> {
     let expected = shapes(circle);
     let is_same = header.vectors.len() == expected.len()
         && header.vectors.iter().zip(&expected).all(|(vector, (name, length, element))| {
@@ -71,30 +72,32 @@ fn vet(header: &UploadHeader, circle: &Circle, lr: f32) -> Result<Digest, Refusa
         });
     if !is_same {
         let detail = format!("not a masked update of this round, which has {expected:?}");
-        return Err(Refusal::new(RejectReason::Shape, detail));
+        return Err(UpdateRejection::new(RejectReason::Shape, detail));
     }
     let told = (header.examples, header.steps, header.train_loss, header.seconds);
     if told != (1, 1, 0.0, 0.0) || header.lr != lr {
         let detail = "a masked update must report 1 example, 1 step, no loss, no training time and \
             the round's learning rate";
-        return Err(Refusal::new(RejectReason::Facts, detail));
+        return Err(UpdateRejection::new(RejectReason::Facts, detail));
     }
-    Digest::from_bytes(&header.digest).map_err(|error| Refusal::new(RejectReason::Digest, error.to_string()))
+    Digest::from_bytes(&header.digest)
+        .map_err(|error| UpdateRejection::new(RejectReason::Digest, error.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use masks::{Introduction, MaskKey, Terms, VouchingKey, Width};
+    use masks::{KeyAnnouncement, MaskKey, RoundParameters, WordWidth, WorkerSigningKey};
     use proto::v1::VectorShape;
 
-    fn circle() -> Circle {
+    fn circle() -> MaskingGroup {
         let member = |name: &str, seed: u8| {
-            Introduction::new("r-1", name, &MaskKey::new([seed; 32]), &VouchingKey::new(&[seed; 32]))
+            KeyAnnouncement::new("r-1", name, &MaskKey::new([seed; 32]), &WorkerSigningKey::new(&[seed; 32]))
         };
         let (run, task) = ("r-1".to_owned(), [0; 32]);
-        let terms = Terms { run, round: 0, task, width: Width::Bits64, length: 10, min_updates: 3 };
-        Circle::new(terms, vec![member("a", 1), member("b", 2), member("c", 3)]).unwrap()
+        let terms =
+            RoundParameters { run, round: 0, task, width: WordWidth::Bits64, length: 10, min_updates: 3 };
+        MaskingGroup::new(terms, vec![member("a", 1), member("b", 2), member("c", 3)]).unwrap()
     }
 
     fn header() -> UploadHeader {
@@ -115,11 +118,11 @@ mod tests {
 
     #[test]
     fn a_header_that_tells_something_of_the_update_is_refused() {
-        assert_eq!(vet(&header(), &circle(), 0.5).unwrap(), Digest([5; 32]));
+        assert_eq!(validate_header(&header(), &circle(), 0.5).unwrap(), Digest([5; 32]));
         let reason = |change: fn(&mut UploadHeader)| {
             let mut header = header();
             change(&mut header);
-            vet(&header, &circle(), 0.5).unwrap_err().reason
+            validate_header(&header, &circle(), 0.5).unwrap_err().reason
         };
         assert_eq!(reason(|h| h.examples = 20), RejectReason::Facts);
         assert_eq!(reason(|h| h.train_loss = 0.3), RejectReason::Facts);

@@ -2,29 +2,29 @@
 
 mod access;
 mod backup;
-mod best;
+mod best_round;
 mod download;
 mod evaluation;
 mod export;
-mod first;
-mod fleet;
-mod forget;
+mod initial_model;
 mod ledger;
-mod lost;
 mod masked;
 mod operator;
+mod relay_sum;
+mod rollback;
 mod routes;
 mod server_step;
+mod sessions;
 mod signature;
 mod submit;
-mod sum;
+mod unlearning;
 mod upload;
 mod weights;
 
 pub(crate) use routes::FleetRoutes;
 pub(crate) use submit::restart_run;
-pub(crate) use upload::Replies;
-pub(crate) use weights::Arrivals;
+pub(crate) use upload::UploadReplies;
+pub(crate) use weights::InitialModelUploads;
 
 use crate::{
     fleet::Fleet,
@@ -42,21 +42,21 @@ use tonic::Status;
 
 /// The state behind all gRPC services of one coordinator.
 #[derive(Clone)]
-pub(crate) struct Service {
+pub(crate) struct CoordinatorService {
     pub(crate) parts: RunContext,
     /// The tasks of sessions, transfers and runs. The coordinator waits for them on shutdown.
     pub(crate) tasks: TaskTracker,
     /// Serialises submissions, so that run numbers are assigned in order.
     pub(crate) submission: Arc<Mutex<()>>,
     /// Uploaded initial models that wait for their runs.
-    pub(crate) arrivals: Arc<Arrivals>,
+    pub(crate) arrivals: Arc<InitialModelUploads>,
     /// For each run, the round up to which workers' claims have been checked for a rollback.
     pub(crate) compared: Arc<std::sync::Mutex<BTreeMap<String, u64>>>,
     /// Present if this process is a relay for an upstream coordinator.
     pub(crate) relay: Option<Arc<Relay>>,
 }
 
-impl Service {
+impl CoordinatorService {
     pub(crate) fn fleet(&self) -> &Arc<Fleet> {
         &self.parts.fleet
     }
@@ -72,7 +72,8 @@ fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
     fleet.run(id).ok_or_else(|| {
         let short: String = id.chars().take(80).collect();
         let runs = fleet.runs();
-        let named: Vec<String> = runs.iter().filter(|run| run.shared.spec.name == id).map(in_words).collect();
+        let named: Vec<String> =
+            runs.iter().filter(|run| run.shared.spec.name == id).map(id_and_state).collect();
         if !named.is_empty() {
             let text = format!(
                 "{} runs are called `{short}`; name one by its id: {}",
@@ -88,13 +89,13 @@ fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
 }
 
 /// Formats a run's id and state, for an error about an ambiguous name.
-fn in_words(run: &RunHandle) -> String {
+fn id_and_state(run: &RunHandle) -> String {
     let summary = run.summary.borrow();
     format!("{} ({})", summary.id, page::describe::state(summary.state))
 }
 
 /// Returns the caller of a request.
-fn peer_of<T>(request: &tonic::Request<T>) -> Result<crate::transport::Peer, Status> {
+fn peer_of<T>(request: &tonic::Request<T>) -> Result<crate::transport::RemotePeer, Status> {
     let peer = request.extensions().get().cloned();
     peer.ok_or_else(|| Status::internal("the connection has no peer information"))
 }

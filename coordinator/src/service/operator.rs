@@ -1,23 +1,23 @@
 //! The `starling.v1.Operator` service: submits, watches and controls runs.
 
 use super::{
-    Service,
+    CoordinatorService,
     backup::back_up,
     draining,
     export::export,
     find_run,
-    first::First,
-    forget::forget,
+    initial_model::InitialWeights,
     ledger::{ledgers, reset},
     peer_of,
     signature::sign,
-    submit::{extend, revive, submit},
-    weights::take_offer,
+    submit::{extend, resume_failed, submit},
+    unlearning::forget,
+    weights::receive_from_operator,
 };
 use crate::{
-    access::{audit::Action, noted},
+    access::{audit::AuditAction, audit_note},
     machine,
-    run::{Command, RunHandle, check_reset},
+    run::{ActorCommand, RunHandle, check_reset},
     store::Store,
 };
 use futures::Stream;
@@ -30,21 +30,21 @@ use tonic::{Request, Response, Status, Streaming};
 /// The number of events read from the store at a time.
 const PAGE: usize = 256;
 
-type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type OperatorStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl Operator for Service {
-    type WatchRunStream = Outgoing<Event>;
-    type BackupStream = Outgoing<v1::BackupPart>;
-    type ExportRunStream = Outgoing<ExportMessage>;
-    type OfferWeightsStream = Outgoing<v1::UploadReply>;
+impl Operator for CoordinatorService {
+    type WatchRunStream = OperatorStream<Event>;
+    type BackupStream = OperatorStream<v1::BackupPart>;
+    type ExportRunStream = OperatorStream<ExportMessage>;
+    type OfferWeightsStream = OperatorStream<v1::UploadReply>;
 
     async fn submit_run(
         &self,
         request: Request<v1::SubmitRunRequest>,
     ) -> Result<Response<RunSummary>, Status> {
         let peer = peer_of(&request)?;
-        submit(self, &peer, &request.into_inner().spec, First::Own, None).await.map(Response::new)
+        submit(self, &peer, &request.into_inner().spec, InitialWeights::Own, None).await.map(Response::new)
     }
 
     async fn submit_run_from(
@@ -54,7 +54,7 @@ impl Operator for Service {
         let peer = peer_of(&request)?;
         let v1::SubmitRunFromRequest { spec, first } = request.into_inner();
         let first = first.ok_or_else(|| ErrorCode::Malformed.status("expected weights or a run"))?;
-        submit(self, &peer, &spec, First::read(first)?, None).await.map(Response::new)
+        submit(self, &peer, &spec, InitialWeights::read(first)?, None).await.map(Response::new)
     }
 
     async fn submit_signed_run(
@@ -66,7 +66,7 @@ impl Operator for Service {
         else {
             return Err(ErrorCode::Malformed.status("expected a run file and a signature"));
         };
-        let first = run.first.map_or(Ok(First::Own), First::read)?;
+        let first = run.first.map_or(Ok(InitialWeights::Own), InitialWeights::read)?;
         submit(self, &peer, &run.spec, first, Some(signature)).await.map(Response::new)
     }
 
@@ -87,7 +87,7 @@ impl Operator for Service {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = take_offer(&service, inbound, sender) => {}
+                () = receive_from_operator(&service, inbound, sender) => {}
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
@@ -100,7 +100,7 @@ impl Operator for Service {
 
     async fn show_run(&self, request: Request<v1::RunRequest>) -> Result<Response<v1::RunDetail>, Status> {
         let run = find_run(self.fleet(), &request.into_inner().run)?;
-        let detail = run.ask(|reply| Command::Show { reply }).await.ok_or_else(draining)?;
+        let detail = run.ask(|reply| ActorCommand::Show { reply }).await.ok_or_else(draining)?;
         Ok(Response::new(detail))
     }
 
@@ -131,11 +131,11 @@ impl Operator for Service {
         let request = request.into_inner();
         let run = find_run(self.fleet(), &request.run)?;
         let (command, action) = match request.command() {
-            v1::RunCommand::Pause => (machine::Command::Pause, Action::Paused),
+            v1::RunCommand::Pause => (machine::OperatorCommand::Pause, AuditAction::Paused),
             v1::RunCommand::Resume | v1::RunCommand::ResumeAnew => {
-                (machine::Command::Resume, Action::Resumed)
+                (machine::OperatorCommand::Resume, AuditAction::Resumed)
             }
-            v1::RunCommand::Cancel => (machine::Command::Cancel, Action::Cancelled),
+            v1::RunCommand::Cancel => (machine::OperatorCommand::Cancel, AuditAction::Cancelled),
             v1::RunCommand::Unspecified => {
                 return Err(ErrorCode::Malformed.status("expected pause, resume or cancel"));
             }
@@ -144,16 +144,16 @@ impl Operator for Service {
         if request.command() == v1::RunCommand::ResumeAnew {
             reset_states(&run, state).await?;
         }
-        if state == RunState::Failed && command == machine::Command::Resume {
-            return revive(self, &peer, &run).await.map(Response::new);
+        if state == RunState::Failed && command == machine::OperatorCommand::Resume {
+            return resume_failed(self, &peer, &run).await.map(Response::new);
         }
         if matches!(state, RunState::Finished | RunState::Cancelled | RunState::Failed | RunState::Exhausted)
         {
             let label = state.as_str_name().trim_start_matches("RUN_STATE_").to_lowercase();
             return Err(ErrorCode::State.status(format!("run `{}` is {label}", run.shared.id)));
         }
-        let summary = run.ask(|reply| Command::Control { command, reply }).await.ok_or_else(draining)?;
-        self.parts.access.note(noted(&peer, action, summary.id.as_str()));
+        let summary = run.ask(|reply| ActorCommand::Control { command, reply }).await.ok_or_else(draining)?;
+        self.parts.access.audit(audit_note(&peer, action, summary.id.as_str()));
         Ok(Response::new(summary))
     }
 
@@ -219,7 +219,11 @@ impl Operator for Service {
     ) -> Result<Response<v1::WorkerSummary>, Status> {
         let peer = peer_of(&request)?;
         let worker = request.into_inner().worker;
-        self.parts.access.note(noted(&peer, Action::Released, worker.chars().take(80).collect::<String>()));
+        self.parts.access.audit(audit_note(
+            &peer,
+            AuditAction::Released,
+            worker.chars().take(80).collect::<String>(),
+        ));
         self.fleet().set_quarantine(&worker, false).await;
         let known = self.fleet().workers().into_iter().find(|known| known.name == worker);
         known.map(Response::new).ok_or_else(|| {
@@ -239,7 +243,7 @@ async fn reset_states(run: &RunHandle, state: RunState) -> Result<(), Status> {
         return Err(ErrorCode::State.status(text));
     }
     let reason = "an operator has asked for it".to_owned();
-    run.send(Command::ResetStates { reason, is_restored: false }).await;
+    run.send(ActorCommand::ResetStates { reason, is_restored: false }).await;
     Ok(())
 }
 

@@ -1,14 +1,14 @@
 //! The HTTP/2 routes of `starling.v1.Fleet`. Sessions use tonic's codec. Uploads and downloads use
 //! `proto::messages` instead, to avoid its copies.
 
-use super::{Service, draining, fleet, upload};
-use crate::transport::Peer;
+use super::{CoordinatorService, draining, sessions, upload};
+use crate::transport::RemotePeer;
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use proto::{
     limits::MESSAGE_BYTES,
-    messages::{Messages, data},
+    messages::{MessageStream, data},
     v1::{Chunk, CoordinatorMessage, FetchRequest, UploadRequest, WorkerMessage, fleet_server},
 };
 use std::{
@@ -29,7 +29,7 @@ use tonic_prost::ProstCodec;
 
 /// Routes `Fleet` calls to the coordinator's service.
 #[derive(Clone)]
-pub(crate) struct FleetRoutes(pub(crate) Service);
+pub(crate) struct FleetRoutes(pub(crate) CoordinatorService);
 
 impl NamedService for FleetRoutes {
     const NAME: &'static str = fleet_server::SERVICE_NAME;
@@ -59,14 +59,14 @@ impl tower::Service<http::Request<Body>> for FleetRoutes {
     }
 }
 
-async fn session(service: Service, request: http::Request<Body>) -> http::Response<Body> {
+async fn session(service: CoordinatorService, request: http::Request<Body>) -> http::Response<Body> {
     let codec = ProstCodec::<CoordinatorMessage, WorkerMessage>::default();
     let mut grpc =
         Grpc::new(codec).max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES);
     grpc.streaming(Sessions(service), request).await
 }
 
-struct Sessions(Service);
+struct Sessions(CoordinatorService);
 
 impl StreamingService<WorkerMessage> for Sessions {
     type Response = CoordinatorMessage;
@@ -75,13 +75,16 @@ impl StreamingService<WorkerMessage> for Sessions {
 
     fn call(&mut self, request: Request<Streaming<WorkerMessage>>) -> Self::Future {
         let service = self.0.clone();
-        Box::pin(async move { fleet::session(&service, request) })
+        Box::pin(async move { sessions::session(&service, request) })
     }
 }
 
-async fn fetch(service: &Service, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+async fn fetch(
+    service: &CoordinatorService,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Status> {
     let speed = caller(&request)?.speed;
-    let mut asked = Messages::<FetchRequest>::of_request(request.into_body(), MESSAGE_BYTES);
+    let mut asked = MessageStream::<FetchRequest>::from_request(request.into_body(), MESSAGE_BYTES);
     let asked =
         asked.message().await?.ok_or_else(|| Status::invalid_argument("a request without its message"))?;
     if let Some(relay) = &service.relay
@@ -89,16 +92,19 @@ async fn fetch(service: &Service, request: http::Request<Body>) -> Result<http::
     {
         return Ok(response(speed.carry(chunks_body(chunks))));
     }
-    Ok(response(speed.carry(chunks_body(fleet::fetch(&service.parts, &asked)?))))
+    Ok(response(speed.carry(chunks_body(sessions::fetch(&service.parts, &asked)?))))
 }
 
-fn upload(service: &Service, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+fn upload(
+    service: &CoordinatorService,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Status> {
     if service.parts.stop.is_cancelled() {
         return Err(draining());
     }
     let peer = caller(&request)?;
     let (replies, stream) = mpsc::channel(2);
-    let inbound = Messages::<UploadRequest>::of_request(request.into_body(), MESSAGE_BYTES);
+    let inbound = MessageStream::<UploadRequest>::from_request(request.into_body(), MESSAGE_BYTES);
     let serving = service.clone();
     service.tasks.spawn(async move { upload::serve(&serving, &peer, inbound, replies).await });
     let encoder = ProstCodec::<_, UploadRequest>::default().encoder();
@@ -107,8 +113,8 @@ fn upload(service: &Service, request: http::Request<Body>) -> Result<http::Respo
     Ok(response(Body::new(EncodeBody::new_server(encoder, stream, None, plain, None))))
 }
 
-fn caller(request: &http::Request<Body>) -> Result<Peer, Status> {
-    let peer = request.extensions().get::<Peer>().cloned();
+fn caller(request: &http::Request<Body>) -> Result<RemotePeer, Status> {
+    let peer = request.extensions().get::<RemotePeer>().cloned();
     peer.ok_or_else(|| Status::internal("the connection has no peer information"))
 }
 

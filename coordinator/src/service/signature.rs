@@ -1,11 +1,11 @@
 //! Signatures of run files. Workers decide whose signature they trust; the coordinator only checks that a signature
 //! belongs to its run, so that a mistake is reported to the submitter at once.
 
-use super::{Service, draining, find_run, submit::wrong};
+use super::{CoordinatorService, draining, find_run, submit::invalid_spec};
 use crate::{
-    access::{audit::Action, noted},
-    run::Command,
-    transport::Peer,
+    access::{audit::AuditAction, audit_note},
+    run::ActorCommand,
+    transport::RemotePeer,
 };
 use identity::SubmitterKey;
 use proto::{
@@ -26,8 +26,8 @@ pub(super) fn check_submission(signature: &RunSignature, run_file: &RunSpec) -> 
 
 /// Adds a signature to a run, or replaces its signature.
 pub(super) async fn sign(
-    service: &Service,
-    peer: &Peer,
+    service: &CoordinatorService,
+    peer: &RemotePeer,
     request: SignRunRequest,
 ) -> Result<RunSummary, Status> {
     let run = find_run(service.fleet(), &request.run)?;
@@ -35,13 +35,14 @@ pub(super) async fn sign(
     let signed = Box::new(signed_spec(&signature)?);
     let id = &run.shared.id;
     let subject = format!("{id}: signature of {}", signature.key);
-    let summary = run.ask(|reply| Command::Sign { signature, signed, reply }).await.ok_or_else(draining)?;
+    let summary =
+        run.ask(|reply| ActorCommand::Sign { signature, signed, reply }).await.ok_or_else(draining)?;
     let summary = summary.ok_or_else(|| {
         ErrorCode::Spec.status(format!(
             "the signed file is not the run file of `{id}`; `starling run show {id} --json` prints that as `spec`"
         ))
     })?;
-    service.parts.access.note(noted(peer, Action::Submitted, subject));
+    service.parts.access.audit(audit_note(peer, AuditAction::Submitted, subject));
     Ok(summary)
 }
 
@@ -60,5 +61,5 @@ fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
     if !key.verifies(spec, signature) {
         return Err(ErrorCode::Malformed.status(format!("the signature was not made with the key {key}")));
     }
-    RunSpec::from_json(spec).map_err(wrong)
+    RunSpec::from_json(spec).map_err(invalid_spec)
 }

@@ -2,23 +2,23 @@
 //! its first record.
 
 use super::{
-    Service, best, draining, find_run,
-    first::{First, first_model},
-    forget::{check_place, take_place},
-    ledger::{promise, save_first},
+    CoordinatorService, best_round, draining, find_run,
+    initial_model::{InitialWeights, initial_model},
+    ledger::{admit_private_run, save_new_run},
     server_step,
     signature::check_submission,
+    unlearning::{check_not_replaced, retire_replaced_run},
 };
 use crate::{
     Clock,
-    access::{audit::Action, noted},
+    access::{audit::AuditAction, audit_note},
     disk,
-    health::Component,
+    health::HealthComponent,
     memory,
     private::PrivateAggregator,
-    run::{Actor, Command, RunContext, RunHandle},
-    store::{BeginError, RunRecord, StoreError, StoredEvent, begin_run},
-    transport::Peer,
+    run::{ActorCommand, RunActor, RunContext, RunHandle},
+    store::{InitialModelError, RunRecord, StoreError, StoredEvent, begin_run},
+    transport::RemotePeer,
 };
 use proto::{
     event::RunEvent,
@@ -32,10 +32,10 @@ use tonic::Status;
 const NO_ROOM: [&str; 3] = ["os error 28)", "os error 27)", "os error 122)"];
 
 /// A run that is ready to be stored, and its privacy mechanism if it has one.
-pub(super) type Prepared = (RunRecord, Option<Arc<PrivateAggregator>>);
+pub(super) type PreparedRun = (RunRecord, Option<Arc<PrivateAggregator>>);
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
-pub(super) fn wrong(error: SpecError) -> Status {
+pub(super) fn invalid_spec(error: SpecError) -> Status {
     ErrorCode::Spec.status(error.to_string())
 }
 
@@ -46,23 +46,23 @@ pub(super) fn store_failed(error: StoreError) -> Status {
 
 /// Validates a run file and starts the run.
 pub(super) async fn submit(
-    service: &Service,
-    peer: &Peer,
+    service: &CoordinatorService,
+    peer: &RemotePeer,
     spec: &str,
-    first: First,
+    first: InitialWeights,
     signature: Option<v1::RunSignature>,
 ) -> Result<RunSummary, Status> {
     if service.parts.stop.is_cancelled() {
         return Err(draining());
     }
-    let spec = RunSpec::from_toml(spec).and_then(RunSpec::for_coordinator).map_err(wrong)?;
+    let spec = RunSpec::from_toml(spec).and_then(RunSpec::for_coordinator).map_err(invalid_spec)?;
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
-    service.fleet().check_model(&spec).map_err(wrong)?;
-    service.fleet().check_relays(&spec).map_err(wrong)?;
+    service.fleet().check_model(&spec).map_err(invalid_spec)?;
+    service.fleet().check_relays(&spec).map_err(invalid_spec)?;
     let _one_at_a_time = service.submission.lock().await;
-    check_room(&service.parts)?;
+    check_run_limit(&service.parts)?;
     let preparing = service.clone();
     let (record, aggregator) = tokio::task::spawn_blocking(move || prepare(&preparing, spec, first))
         .await
@@ -71,64 +71,76 @@ pub(super) async fn submit(
     let record = RunRecord { signature, ..record };
     let event = RunEvent::Submitted { name: record.spec.name.clone() };
     let submitted = StoredEvent { sequence: 0, time_ms: Clock::unix_ms(), event };
-    save_first(&service.parts.store, &record, &[submitted], aggregator.as_deref())
+    save_new_run(&service.parts.store, &record, &[submitted], aggregator.as_deref())
         .inspect_err(|status| note_full_disk(service, status))?;
-    service.parts.health.works(Component::Store);
-    let advice =
-        [record.spec.few_workers(), record.spec.masks_alone()].into_iter().flatten().map(str::to_owned);
+    service.parts.health.report_healthy(HealthComponent::Store);
+    let advice = [record.spec.few_workers_warning(), record.spec.masks_without_noise_warning()]
+        .into_iter()
+        .flatten()
+        .map(str::to_owned);
     let advice = advice.chain(record.spec.measured_schema_warning());
-    let notes = best::unjudged(&record.spec, service.parts.host.as_ref()).into_iter().chain(advice).collect();
+    let notes = best_round::no_evaluation_warning(&record.spec, service.parts.host.as_ref())
+        .into_iter()
+        .chain(advice)
+        .collect();
     let summary = start_run(service, record, aggregator)?;
-    service.parts.access.note(noted(peer, Action::Submitted, summary.id.as_str()));
+    service.parts.access.audit(audit_note(peer, AuditAction::Submitted, summary.id.as_str()));
     Ok(RunSummary { notes, ..summary })
 }
 
 /// Resumes a failed run after its last committed round.
-pub(super) async fn revive(service: &Service, peer: &Peer, run: &RunHandle) -> Result<RunSummary, Status> {
+pub(super) async fn resume_failed(
+    service: &CoordinatorService,
+    peer: &RemotePeer,
+    run: &RunHandle,
+) -> Result<RunSummary, Status> {
     let _one_at_a_time = service.submission.lock().await;
-    check_place(service.fleet(), run)?;
-    check_room(&service.parts)?;
-    let revived = run.ask(|reply| Command::Revive { reply }).await.ok_or_else(draining)?;
+    check_not_replaced(service.fleet(), run)?;
+    check_run_limit(&service.parts)?;
+    let revived = run.ask(|reply| ActorCommand::Revive { reply }).await.ok_or_else(draining)?;
     let summary = revived.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
-    service.parts.access.note(noted(peer, Action::Resumed, summary.id.as_str()));
+    service.parts.access.audit(audit_note(peer, AuditAction::Resumed, summary.id.as_str()));
     Ok(summary)
 }
 
 /// Adds rounds to a finished run.
 pub(super) async fn extend(
-    service: &Service,
-    peer: &Peer,
+    service: &CoordinatorService,
+    peer: &RemotePeer,
     request: &v1::ExtendRunRequest,
 ) -> Result<RunSummary, Status> {
     let run = find_run(service.fleet(), &request.run)?;
     let rounds = request.rounds;
     let _one_at_a_time = service.submission.lock().await;
-    check_place(service.fleet(), &run)?;
-    check_room(&service.parts)?;
-    let extended = run.ask(|reply| Command::Extend { rounds, reply }).await.ok_or_else(draining)?;
+    check_not_replaced(service.fleet(), &run)?;
+    check_run_limit(&service.parts)?;
+    let extended = run.ask(|reply| ActorCommand::Extend { rounds, reply }).await.ok_or_else(draining)?;
     let summary =
         extended.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
     let unit = if rounds == 1 { "round" } else { "rounds" };
     let subject = format!("{}: {rounds} more {unit}", summary.id);
-    service.parts.access.note(noted(peer, Action::Extended, subject));
+    service.parts.access.audit(audit_note(peer, AuditAction::Extended, subject));
     Ok(summary)
 }
 
 /// If the error indicates a full disk, reports the store as unhealthy until more space is free.
-pub(super) fn note_full_disk(service: &Service, status: &Status) {
+pub(super) fn note_full_disk(service: &CoordinatorService, status: &Status) {
     let health = &service.parts.health;
     let is_full = NO_ROOM.iter().any(|error| status.message().contains(error));
-    if !is_full || !health.is_working(Component::Store) {
+    if !is_full || !health.is_working(HealthComponent::Store) {
         return;
     }
-    health.failed(Component::Store, status.message());
-    let waiting =
-        disk::wait_for_room(Arc::clone(&service.parts.store), health.clone(), service.parts.stop.clone());
+    health.report_failure(HealthComponent::Store, status.message());
+    let waiting = disk::wait_for_free_space(
+        Arc::clone(&service.parts.store),
+        health.clone(),
+        service.parts.stop.clone(),
+    );
     service.tasks.spawn(waiting);
 }
 
 /// Rejects another active run if `runs_max` is reached.
-pub(super) fn check_room(parts: &RunContext) -> Result<(), Status> {
+pub(super) fn check_run_limit(parts: &RunContext) -> Result<(), Status> {
     let active = parts.fleet.runs().iter().filter(|run| !run.has_ended()).count();
     if active < parts.config.runs_max {
         return Ok(());
@@ -138,65 +150,71 @@ pub(super) fn check_room(parts: &RunContext) -> Result<(), Status> {
 }
 
 /// Builds a new run's record and stores its initial model. Call on a blocking thread.
-pub(super) fn prepare(service: &Service, mut spec: RunSpec, first: First) -> Result<Prepared, Status> {
-    if let First::Run(run) = &first
+pub(super) fn prepare(
+    service: &CoordinatorService,
+    mut spec: RunSpec,
+    first: InitialWeights,
+) -> Result<PreparedRun, Status> {
+    if let InitialWeights::Run(run) = &first
         && spec.asks_for_schema()
     {
         // Reuse the source run's schema, so that the model's inputs keep their meaning.
         spec.data.schema.clone_from(&find_run(service.fleet(), run)?.shared.spec.data.schema);
     }
-    best::check(&spec, service.parts.host.as_ref())?;
+    best_round::check(&spec, service.parts.host.as_ref())?;
     server_step::check(&spec, service.parts.host.as_ref())?;
-    let is_given = !matches!(first, First::Own);
-    let origin = if let First::Run(run) = &first {
+    let is_given = !matches!(first, InitialWeights::Own);
+    let origin = if let InitialWeights::Run(run) = &first {
         Some(find_run(service.fleet(), run)?.shared.id.clone())
     } else {
         None
     };
-    let first = first_model(service, &spec, first)?;
-    let algorithm = spec.algorithm.make().map_err(wrong)?;
+    let first = initial_model(service, &spec, first)?;
+    let algorithm = spec.algorithm.make().map_err(invalid_spec)?;
     let length = first.as_ref().map_or(0, |first| first.weights.len());
-    memory::check_room(length, &spec, &service.parts.config)
+    memory::check_memory(length, &spec, &service.parts.config)
         .map_err(|error| ErrorCode::Limit.status(error.to_string()))?;
-    let aggregator = PrivateAggregator::of(&spec, algorithm.as_ref(), length).map_err(wrong)?;
-    let privacy =
-        aggregator.as_ref().map(|aggregator| promise(&service.parts, aggregator, &spec)).transpose()?;
+    let aggregator = PrivateAggregator::from_spec(&spec, algorithm.as_ref(), length).map_err(invalid_spec)?;
+    let privacy = aggregator
+        .as_ref()
+        .map(|aggregator| admit_private_run(&service.parts, aggregator, &spec))
+        .transpose()?;
     let number = service.parts.store.next_number().map_err(store_failed)?;
     let mut record = RunRecord { privacy, is_given, ..RunRecord::accepted(number, spec) };
     record.history.origin = origin;
     if let Some(first) = first {
         begin_run(service.parts.store.blobs(), &mut record, first).map_err(|error| match error {
-            BeginError::Spec(error) => wrong(error),
-            BeginError::Store(error) => store_failed(error),
+            InitialModelError::Spec(error) => invalid_spec(error),
+            InitialModelError::Store(error) => store_failed(error),
         })?;
     }
     Ok((record, aggregator.map(Arc::new)))
 }
 
 /// Starts the actor of a stored run.
-pub(crate) fn restart_run(service: &Service, record: RunRecord) -> Result<RunSummary, Status> {
-    let algorithm = record.spec.make_algorithm().map_err(wrong)?;
-    let aggregator =
-        PrivateAggregator::of(&record.spec, algorithm.as_ref(), record.length as usize).map_err(wrong)?;
+pub(crate) fn restart_run(service: &CoordinatorService, record: RunRecord) -> Result<RunSummary, Status> {
+    let algorithm = record.spec.make_algorithm().map_err(invalid_spec)?;
+    let aggregator = PrivateAggregator::from_spec(&record.spec, algorithm.as_ref(), record.length as usize)
+        .map_err(invalid_spec)?;
     start_run(service, record, aggregator.map(Arc::new))
 }
 
 pub(super) fn start_run(
-    service: &Service,
+    service: &CoordinatorService,
     record: RunRecord,
     aggregator: Option<Arc<PrivateAggregator>>,
 ) -> Result<RunSummary, Status> {
     let id = record.id.clone();
     let vectors = record.digests();
     let replaced = record.history.replaces.clone();
-    let (actor, handle) = Actor::new(service.parts.clone(), record, aggregator)
+    let (actor, handle) = RunActor::new(service.parts.clone(), record, aggregator)
         .map_err(|error| ErrorCode::Spec.status(error.to_string()))?;
     let summary = handle.summary.borrow().clone();
     service.fleet().add_run(handle.clone());
     service.fleet().keep_vectors(&id, vectors);
     service.tasks.spawn(actor.run());
     if let Some(replaced) = replaced {
-        service.tasks.spawn(take_place(service.parts.clone(), handle, replaced));
+        service.tasks.spawn(retire_replaced_run(service.parts.clone(), handle, replaced));
     }
     Ok(summary)
 }

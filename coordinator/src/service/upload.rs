@@ -2,23 +2,23 @@
 //! values, passes them to the run and replies with the verdict. Each step can reject the update with a
 //! specific reason.
 
-use super::{Service, masked, sum, weights::take_first};
+use super::{CoordinatorService, masked, relay_sum, weights::receive_from_worker};
 use crate::{
-    access::speaks_for,
-    machine::{Decision, Event, Facts, Refusal},
+    access::check_acts_for,
+    machine::{Event, UpdateRejection, UpdateStats, UploadDecision},
     run::{
-        Arrived, Command, Contribution, Delivery, Incoming, RunHandle,
-        aggregate::{Form, vet_header, vet_values},
-        payload::Payload,
+        ActorCommand, Contribution, PartialUpload, ReceivedUpload, RunHandle, ValidatedUpdate,
+        numerics::{UploadRequirements, validate_header, validate_values},
+        payload::ReceivedPayload,
     },
-    transport::Peer,
+    transport::RemotePeer,
 };
-use algorithms::fold::UploadFacts;
+use algorithms::fold::UploadMetadata;
 use identity::Role;
 use proto::{
     digest::Digest,
     limits,
-    messages::Messages,
+    messages::MessageStream,
     v1::{
         ErrorCode, Outcome, RejectReason, UploadHeader, UploadReady, UploadReply, UploadRequest,
         UploadVerdict, upload_reply::Body as Reply, upload_request::Body as Sent,
@@ -40,24 +40,24 @@ use tonic::Status;
 /// How long it takes for a call that the worker cancelled to appear closed on this side.
 const CLOSING: Duration = Duration::from_millis(100);
 
-pub(crate) type Replies = mpsc::Sender<Result<UploadReply, Status>>;
+pub(crate) type UploadReplies = mpsc::Sender<Result<UploadReply, Status>>;
 
 /// Outcome of receiving a payload.
-pub(super) enum Received {
-    Whole(Arrived),
-    Refused(Refusal),
+pub(super) enum ReceiveOutcome {
+    Whole(ReceivedUpload),
+    Refused(UpdateRejection),
     /// The round closed, or the update was otherwise decided, during the transfer.
-    Decided(Decision),
+    Decided(UploadDecision),
     /// The stream broke and the partial upload is kept, or the disk failed and it is lost.
     Broken,
 }
 
 /// Serves one upload stream until its verdict is sent.
 pub(super) async fn serve(
-    service: &Service,
-    peer: &Peer,
-    inbound: Messages<UploadRequest>,
-    replies: Replies,
+    service: &CoordinatorService,
+    peer: &RemotePeer,
+    inbound: MessageStream<UploadRequest>,
+    replies: UploadReplies,
 ) {
     let frames = Arc::<AtomicU64>::default();
     let mut inbound = inbound.counting(Arc::clone(&frames));
@@ -85,30 +85,35 @@ pub(super) async fn serve(
     }
     tokio::select! {
         biased;
-        () = answer(service, &header, inbound, replies) => {}
-        () = listen(service, &workers, &frames) => {}
+        () = handle_upload(service, &header, inbound, replies) => {}
+        () = record_activity(service, &workers, &frames) => {}
     }
 }
 
 /// Checks that the caller may send these workers' updates. Only a relay may send a sum, because it alone has
 /// validated the single updates.
-fn may_send(service: &Service, peer: &Peer, header: &UploadHeader, workers: &[&str]) -> Result<(), String> {
+fn may_send(
+    service: &CoordinatorService,
+    peer: &RemotePeer,
+    header: &UploadHeader,
+    workers: &[&str],
+) -> Result<(), String> {
     let is_relay = peer.identity.as_ref().is_none_or(|identity| identity.role == Role::Relay);
     if !header.summed.is_empty() && (!is_relay || service.relay.is_some()) {
         return Err("only a relay may send a sum of updates, and only to a coordinator".to_owned());
     }
-    workers.iter().try_for_each(|worker| speaks_for(peer, worker))
+    workers.iter().try_for_each(|worker| check_acts_for(peer, worker))
 }
 
 /// Treats arriving frames as heartbeats of these workers, whose real heartbeats queue behind the upload on a
 /// slow connection. Never returns.
-async fn listen(service: &Service, workers: &[&str], frames: &AtomicU64) {
+async fn record_activity(service: &CoordinatorService, workers: &[&str], frames: &AtomicU64) {
     let mut seen = 0;
     loop {
         let now = frames.load(Ordering::Relaxed);
         if std::mem::replace(&mut seen, now) != now {
             for worker in workers {
-                service.fleet().heard(worker);
+                service.fleet().record_activity(worker);
             }
         }
         tokio::time::sleep(limits::HEARTBEAT / 4).await;
@@ -116,22 +121,22 @@ async fn listen(service: &Service, workers: &[&str], frames: &AtomicU64) {
 }
 
 /// Receives an upload after its header, and sends the verdict.
-async fn answer(
-    service: &Service,
+async fn handle_upload(
+    service: &CoordinatorService,
     header: &UploadHeader,
-    mut inbound: Messages<UploadRequest>,
-    replies: Replies,
+    mut inbound: MessageStream<UploadRequest>,
+    replies: UploadReplies,
 ) {
     if let Some(relay) = &service.relay
-        && !relay.adds(header).await
+        && !relay.sums_locally(header).await
     {
-        return relay.pass_on(header, inbound, replies).await;
+        return relay.forward_upload(header, inbound, replies).await;
     }
     if header.model.is_some() {
-        return take_first(service, header, inbound, replies).await;
+        return receive_from_worker(service, header, inbound, replies).await;
     }
     let decision = match service.fleet().run(&header.run) {
-        None => Some(Decision::reject(RejectReason::UnknownRun, "no such run on this coordinator")),
+        None => Some(UploadDecision::reject(RejectReason::UnknownRun, "no such run on this coordinator")),
         Some(run) => {
             let stop = service.parts.stop.clone();
             tokio::select! {
@@ -139,9 +144,9 @@ async fn answer(
                 () = stop.cancelled() => None,
                 decision = async {
                     if header.summed.is_empty() {
-                        take(&run, header, &mut inbound, &replies).await
+                        receive_update(&run, header, &mut inbound, &replies).await
                     } else {
-                        sum::take(&run, header, &mut inbound, &replies).await
+                        relay_sum::receive_sum(&run, header, &mut inbound, &replies).await
                     }
                 } => decision,
             }
@@ -154,57 +159,57 @@ async fn answer(
 }
 
 /// Receives an update for a known run and returns the decision, or `None` if the stream broke first.
-async fn take(
+async fn receive_update(
     run: &RunHandle,
     header: &UploadHeader,
-    inbound: &mut Messages<UploadRequest>,
-    replies: &Replies,
-) -> Option<Decision> {
+    inbound: &mut MessageStream<UploadRequest>,
+    replies: &UploadReplies,
+) -> Option<UploadDecision> {
     let worker = header.worker.clone();
     let round = header.round;
-    let offer = run.ask(|reply| Command::Offer { worker: worker.clone(), round, reply }).await?;
-    if offer != Decision::Accept {
-        if let Decision::Reject(refusal) = offer {
-            return refuse(run, header, refusal).await;
+    let offer = run.ask(|reply| ActorCommand::Offer { worker: worker.clone(), round, reply }).await?;
+    if offer != UploadDecision::Accept {
+        if let UploadDecision::Reject(refusal) = offer {
+            return reject(run, header, refusal).await;
         }
         return Some(offer);
     }
     let shared = &run.shared;
     if shared.spec.secure.is_some() {
-        return masked::take(run, header, inbound, replies).await;
+        return masked::receive_masked(run, header, inbound, replies).await;
     }
-    let form = Form {
+    let form = UploadRequirements {
         shapes: &shared.upload,
         folds: &shared.folds,
         max_norm: shared.spec.vetting.max_norm,
         lr: shared.spec.lr(round),
         element: shared.element(),
     };
-    let facts = match vet_header(header, &Form { shapes: &shared.wire, ..form }) {
-        Ok(facts) => shared.spec.fold_facts(facts),
-        Err(refusal) => return refuse(run, header, refusal).await,
+    let facts = match validate_header(header, &UploadRequirements { shapes: &shared.wire, ..form }) {
+        Ok(facts) => shared.spec.aggregation_metadata(facts),
+        Err(refusal) => return reject(run, header, refusal).await,
     };
     let digest = match Digest::from_bytes(&header.digest) {
         Ok(digest) => digest,
         Err(error) => {
-            return refuse(run, header, Refusal::new(RejectReason::Digest, error.to_string())).await;
+            return reject(run, header, UpdateRejection::new(RejectReason::Digest, error.to_string())).await;
         }
     };
-    let incoming = shared.place(&worker, round, digest, || shared.receptacle(digest)).await;
+    let incoming = shared.begin_upload(&worker, round, digest, || shared.allocate_upload(digest)).await;
     let ready = UploadReady { offset: incoming.received() };
     replies.send(Ok(UploadReply { body: Some(Reply::Ready(ready)) })).await.ok()?;
     match receive(run, header, inbound, replies, incoming).await {
-        Received::Broken => None,
-        Received::Refused(refusal) => refuse(run, header, refusal).await,
-        Received::Decided(decision) => Some(decision),
-        Received::Whole(Arrived { payload, survey, slot }) => {
-            let read = shared.read(payload, survey).await.and_then(|(payload, survey)| {
-                vet_values(&survey, &form, &facts, |range| payload.not_finite(range))?;
+        ReceiveOutcome::Broken => None,
+        ReceiveOutcome::Refused(refusal) => reject(run, header, refusal).await,
+        ReceiveOutcome::Decided(decision) => Some(decision),
+        ReceiveOutcome::Whole(ReceivedUpload { payload, survey, slot }) => {
+            let read = shared.decompress(payload, survey).await.and_then(|(payload, survey)| {
+                validate_values(&survey, &form, &facts, |range| payload.find_non_finite(range))?;
                 Ok(payload)
             });
             match read {
                 Ok(payload) => deliver(run, header, facts, payload, slot).await,
-                Err(refusal) => refuse(run, header, refusal).await,
+                Err(refusal) => reject(run, header, refusal).await,
             }
         }
     }
@@ -213,78 +218,81 @@ async fn take(
 pub(super) async fn receive(
     run: &RunHandle,
     header: &UploadHeader,
-    inbound: &mut Messages<UploadRequest>,
-    replies: &Replies,
-    mut incoming: Incoming,
-) -> Received {
-    let mut pace = Pace { since: Instant::now(), from: incoming.received() };
+    inbound: &mut MessageStream<UploadRequest>,
+    replies: &UploadReplies,
+    mut incoming: PartialUpload,
+) -> ReceiveOutcome {
+    let mut pace = TransferRateCheck { since: Instant::now(), from: incoming.received() };
     while !incoming.is_complete() {
         let message = tokio::time::timeout(limits::STALL, inbound.message()).await;
         let chunk = match message {
             Ok(Ok(Some(UploadRequest { body: Some(Sent::Chunk(chunk)) }))) => chunk,
             Ok(Ok(Some(_))) => {
-                return Received::Refused(Refusal::new(RejectReason::Chunk, "expected a chunk"));
+                return ReceiveOutcome::Refused(UpdateRejection::new(
+                    RejectReason::Chunk,
+                    "expected a chunk",
+                ));
             }
             // A cancelled call ends like a finished one, except that the reply channel closes.
             Ok(Ok(None)) if tokio::time::timeout(CLOSING, replies.closed()).await.is_err() => break,
             // Do not keep a partial upload after the run has ended, because nothing would free it.
-            Ok(Ok(None) | Err(_)) | Err(_) if run.has_ended() => return Received::Broken,
+            Ok(Ok(None) | Err(_)) | Err(_) if run.has_ended() => return ReceiveOutcome::Broken,
             Ok(Ok(None) | Err(_)) | Err(_) => {
-                run.shared.park(&header.worker, header.round, incoming);
-                return Received::Broken;
+                run.shared.keep_interrupted(&header.worker, header.round, incoming);
+                return ReceiveOutcome::Broken;
             }
         };
         run.shared.bytes_up.fetch_add(chunk.data.len() as u64, Ordering::Relaxed);
         if let Err(error) = incoming.push(&chunk) {
-            return Received::Refused(Refusal::new(error.reason(), error.to_string()));
+            return ReceiveOutcome::Refused(UpdateRejection::new(error.reason(), error.to_string()));
         }
-        if let Err(error) = incoming.settle().await {
+        if let Err(error) = incoming.flush_to_disk().await {
             // The worker uploads it again.
             run.shared.note_failure(&error);
-            return Received::Broken;
+            return ReceiveOutcome::Broken;
         }
-        if let Some(ended) = pace.look(run, header, &incoming).await {
+        if let Some(ended) = pace.check(run, header, &incoming).await {
             return ended;
         }
     }
     match incoming.finish() {
-        Ok(arrived) => Received::Whole(arrived),
-        Err(error) => Received::Refused(Refusal::new(error.reason(), error.to_string())),
+        Ok(arrived) => ReceiveOutcome::Whole(arrived),
+        Err(error) => ReceiveOutcome::Refused(UpdateRejection::new(error.reason(), error.to_string())),
     }
 }
 
 /// Measures a transfer's progress in the current window of [`limits::STALL`].
-struct Pace {
+struct TransferRateCheck {
     since: Instant,
     from: u64,
 }
 
-impl Pace {
+impl TransferRateCheck {
     /// At the end of each window, aborts a transfer that is too slow or no longer wanted.
-    async fn look(
+    async fn check(
         &mut self,
         run: &RunHandle,
         header: &UploadHeader,
-        incoming: &Incoming,
-    ) -> Option<Received> {
+        incoming: &PartialUpload,
+    ) -> Option<ReceiveOutcome> {
         let elapsed = self.since.elapsed();
         if elapsed < limits::STALL || incoming.is_complete() {
             return None;
         }
         let received = incoming.received();
         let moved = received - self.from;
-        let due = run.shared.pace(elapsed);
+        let due = run.shared.min_transfer_bytes(elapsed);
         if moved < due {
             let detail = format!("{moved} bytes in {} s, expected at least {due}", elapsed.as_secs());
-            return Some(Received::Refused(Refusal::new(RejectReason::TooSlow, detail)));
+            return Some(ReceiveOutcome::Refused(UpdateRejection::new(RejectReason::TooSlow, detail)));
         }
         *self = Self { since: Instant::now(), from: received };
         let worker = header.worker.clone();
         let round = header.round;
-        match run.ask(|reply| Command::Offer { worker, round, reply }).await {
-            Some(Decision::Accept) => None,
-            Some(decision) => Some(Received::Decided(decision)),
-            None => Some(Received::Broken),
+        match run.ask(|reply| ActorCommand::Offer { worker, round, reply }).await {
+            Some(UploadDecision::Accept) => None,
+            Some(decision) => Some(ReceiveOutcome::Decided(decision)),
+            None => Some(ReceiveOutcome::Broken),
         }
     }
 }
@@ -292,37 +300,44 @@ impl Pace {
 async fn deliver(
     run: &RunHandle,
     header: &UploadHeader,
-    fold_facts: UploadFacts,
-    payload: Payload,
+    fold_facts: UploadMetadata,
+    payload: ReceivedPayload,
     slot: OwnedSemaphorePermit,
-) -> Option<Decision> {
-    let facts = Facts {
+) -> Option<UploadDecision> {
+    let facts = UpdateStats {
         examples: header.examples,
         train_loss: Some(header.train_loss).filter(|loss| loss.is_finite()),
         seconds: header.seconds,
     };
     let worker = header.worker.clone();
     let round = header.round;
-    let upload = Box::new(Contribution::Update(Delivery { worker, round, facts, fold_facts, payload }));
-    let decision = run.ask(|reply| Command::Deliver { upload, reply }).await;
+    let upload =
+        Box::new(Contribution::Update(ValidatedUpdate { worker, round, facts, fold_facts, payload }));
+    let decision = run.ask(|reply| ActorCommand::Deliver { upload, reply }).await;
     // Hold the slot until the payload is aggregated, so that the limit on concurrent uploads bounds memory.
     drop(slot);
     decision
 }
 
-pub(super) async fn refuse(run: &RunHandle, header: &UploadHeader, refusal: Refusal) -> Option<Decision> {
-    let Refusal { reason, detail } = refusal;
+pub(super) async fn reject(
+    run: &RunHandle,
+    header: &UploadHeader,
+    refusal: UpdateRejection,
+) -> Option<UploadDecision> {
+    let UpdateRejection { reason, detail } = refusal;
     let event = Event::Rejected { worker: header.worker.clone(), round: header.round, reason, detail };
-    run.ask(|reply| Command::Refuse { event, reply }).await
+    run.ask(|reply| ActorCommand::Refuse { event, reply }).await
 }
 
-fn verdict(decision: Decision) -> UploadVerdict {
+fn verdict(decision: UploadDecision) -> UploadVerdict {
     match decision {
-        Decision::Accept => UploadVerdict { outcome: Outcome::Applied.into(), ..UploadVerdict::default() },
-        Decision::Duplicate => {
+        UploadDecision::Accept => {
+            UploadVerdict { outcome: Outcome::Applied.into(), ..UploadVerdict::default() }
+        }
+        UploadDecision::Duplicate => {
             UploadVerdict { outcome: Outcome::Duplicate.into(), ..UploadVerdict::default() }
         }
-        Decision::Reject(Refusal { reason, detail }) => {
+        UploadDecision::Reject(UpdateRejection { reason, detail }) => {
             UploadVerdict { outcome: Outcome::Rejected.into(), reason: reason.into(), detail }
         }
     }

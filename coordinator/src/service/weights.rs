@@ -1,18 +1,18 @@
 //! Receives a run's initial model: a header that lists its tensors, then the values. An interrupted transfer
 //! can be resumed. Operators upload a model before they submit a run, and workers upload one on request.
 
-use super::Service;
+use super::CoordinatorService;
 use crate::{
-    machine::{Decision, Refusal},
-    run::Command,
+    machine::{UpdateRejection, UploadDecision},
+    run::ActorCommand,
 };
 use futures::{Stream, StreamExt, stream};
 use proto::{
-    chunk::Assembler,
+    chunk::ChunkAssembler,
     digest::Digest,
     limits,
-    messages::Messages,
-    model::{FirstModel, announced},
+    messages::MessageStream,
+    model::{InitialModelData, announced_layout},
     v1::{
         ErrorCode, Outcome, RejectReason, UploadHeader, UploadReady, UploadReply, UploadRequest,
         UploadVerdict, upload_reply::Body as Reply, upload_request::Body as Sent,
@@ -30,41 +30,41 @@ use tokio::{
 use tonic::Status;
 
 /// The number of models that may be received concurrently. Each can take a large part of the memory.
-const PLACES: usize = 2;
+const MAX_CONCURRENT_MODELS: usize = 2;
 /// How long unclaimed weights and partial uploads are kept.
-const KEPT: Duration = Duration::from_mins(10);
+const RETENTION: Duration = Duration::from_mins(10);
 
 pub(super) type Replies = mpsc::Sender<Result<UploadReply, Status>>;
 
 /// Uploaded models that wait for their run, and partial uploads of models.
 #[derive(Debug)]
-pub(crate) struct Arrivals {
+pub(crate) struct InitialModelUploads {
     places: Semaphore,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<UploadedModels>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    whole: Vec<(Instant, Digest, FirstModel)>,
-    broken: Vec<(Instant, Assembler)>,
+struct UploadedModels {
+    whole: Vec<(Instant, Digest, InitialModelData)>,
+    broken: Vec<(Instant, ChunkAssembler)>,
 }
 
-impl Default for Arrivals {
+impl Default for InitialModelUploads {
     fn default() -> Self {
-        Self { places: Semaphore::new(PLACES), waiting: Mutex::default() }
+        Self { places: Semaphore::new(MAX_CONCURRENT_MODELS), waiting: Mutex::default() }
     }
 }
 
-impl Arrivals {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+impl InitialModelUploads {
+    fn waiting(&self) -> MutexGuard<'_, UploadedModels> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        waiting.whole.retain(|(since, ..)| since.elapsed() < KEPT);
-        waiting.broken.retain(|(since, _)| since.elapsed() < KEPT);
+        waiting.whole.retain(|(since, ..)| since.elapsed() < RETENTION);
+        waiting.broken.retain(|(since, _)| since.elapsed() < RETENTION);
         waiting
     }
 
     /// Removes and returns the uploaded model with this digest.
-    pub(super) fn take(&self, digest: Digest) -> Option<FirstModel> {
+    pub(super) fn take(&self, digest: Digest) -> Option<InitialModelData> {
         let whole = &mut self.waiting().whole;
         let at = whole.iter().position(|(_, held, _)| *held == digest)?;
         Some(whole.swap_remove(at).2)
@@ -74,27 +74,27 @@ impl Arrivals {
         self.waiting().whole.iter().any(|(_, held, _)| *held == digest)
     }
 
-    fn keep(&self, digest: Digest, model: FirstModel) {
+    fn keep(&self, digest: Digest, model: InitialModelData) {
         let whole = &mut self.waiting().whole;
         whole.push((Instant::now(), digest, model));
-        if whole.len() > PLACES {
+        if whole.len() > MAX_CONCURRENT_MODELS {
             whole.remove(0);
         }
     }
 
-    fn park(&self, assembler: Assembler) {
+    fn park(&self, assembler: ChunkAssembler) {
         let broken = &mut self.waiting().broken;
         broken.push((Instant::now(), assembler));
-        if broken.len() > PLACES {
+        if broken.len() > MAX_CONCURRENT_MODELS {
             broken.remove(0);
         }
     }
 
     /// Returns the partial upload with this digest, or an empty buffer of `length` elements.
-    fn begun(&self, digest: Digest, length: usize) -> Assembler {
+    fn resume_or_start(&self, digest: Digest, length: usize) -> ChunkAssembler {
         let broken = &mut self.waiting().broken;
         let at = broken.iter().position(|(_, part)| part.announced() == digest);
-        at.map_or_else(|| Assembler::growing(length, digest), |at| broken.swap_remove(at).1)
+        at.map_or_else(|| ChunkAssembler::growing(length, digest), |at| broken.swap_remove(at).1)
     }
 
     /// Receives a model after its header. Returns `None` if the stream broke, in which case the upload can be
@@ -104,13 +104,13 @@ impl Arrivals {
         header: &UploadHeader,
         inbound: &mut (impl Stream<Item = Result<UploadRequest, Status>> + Unpin),
         replies: &Replies,
-    ) -> Result<Option<FirstModel>, Refusal> {
-        let shape = |detail: String| Refusal::new(RejectReason::Shape, detail);
-        let (parts, length) = announced(header).map_err(|error| shape(error.to_string()))?;
+    ) -> Result<Option<InitialModelData>, UpdateRejection> {
+        let shape = |detail: String| UpdateRejection::new(RejectReason::Shape, detail);
+        let (parts, length) = announced_layout(header).map_err(|error| shape(error.to_string()))?;
         let digest = Digest::from_bytes(&header.digest)
-            .map_err(|error| Refusal::new(RejectReason::Digest, error.to_string()))?;
+            .map_err(|error| UpdateRejection::new(RejectReason::Digest, error.to_string()))?;
         let _place = self.places.acquire().await.expect("the semaphore is never closed");
-        let mut assembler = self.begun(digest, length);
+        let mut assembler = self.resume_or_start(digest, length);
         let ready = UploadReply { body: Some(Reply::Ready(UploadReady { offset: assembler.received() })) };
         if replies.send(Ok(ready)).await.is_err() {
             self.park(assembler);
@@ -125,30 +125,33 @@ impl Arrivals {
                 self.park(assembler);
                 return Ok(None);
             };
-            assembler.push(&chunk).map_err(|error| Refusal::new(error.reason(), error.to_string()))?;
+            assembler
+                .push(&chunk)
+                .map_err(|error| UpdateRejection::new(error.reason(), error.to_string()))?;
             if since.elapsed() >= limits::STALL {
                 let moved = assembler.received() - from;
                 if moved < limits::PACE_BYTES {
                     let detail = format!("{moved} bytes in {} s", since.elapsed().as_secs());
-                    return Err(Refusal::new(RejectReason::TooSlow, detail));
+                    return Err(UpdateRejection::new(RejectReason::TooSlow, detail));
                 }
                 (since, from) = (Instant::now(), assembler.received());
             }
         }
         let read = tokio::task::spawn_blocking(move || {
-            let values =
-                assembler.finish().map_err(|error| Refusal::new(error.reason(), error.to_string()))?;
-            let model = FirstModel::read(parts, values).map_err(|error| shape(error.to_string()))?;
+            let values = assembler
+                .finish()
+                .map_err(|error| UpdateRejection::new(error.reason(), error.to_string()))?;
+            let model = InitialModelData::read(parts, values).map_err(|error| shape(error.to_string()))?;
             check_finite(&model)?;
             Ok(model)
         });
         read.await
-            .unwrap_or_else(|error| Err(Refusal::new(RejectReason::Unspecified, error.to_string())))
+            .unwrap_or_else(|error| Err(UpdateRejection::new(RejectReason::Unspecified, error.to_string())))
             .map(Some)
     }
 }
 
-fn check_finite(model: &FirstModel) -> Result<(), Refusal> {
+fn check_finite(model: &InitialModelData) -> Result<(), UpdateRejection> {
     let parts = [(&model.parts.tensors, &model.weights), (&model.parts.buffers, &model.buffers)];
     for (tensors, values) in parts {
         let mut rest = values.as_slice();
@@ -156,7 +159,7 @@ fn check_finite(model: &FirstModel) -> Result<(), Refusal> {
             let (tensor, after) = rest.split_at(shape.iter().product());
             if !tensor.iter().all(|value| value.is_finite()) {
                 let detail = format!("tensor `{name}` has a value that is infinite or not a number");
-                return Err(Refusal::new(RejectReason::NotFinite, detail));
+                return Err(UpdateRejection::new(RejectReason::NotFinite, detail));
             }
             rest = after;
         }
@@ -165,10 +168,10 @@ fn check_finite(model: &FirstModel) -> Result<(), Refusal> {
 }
 
 /// Builds the final reply of an upload.
-pub(super) fn verdict(outcome: Result<Outcome, Refusal>) -> UploadReply {
+pub(super) fn verdict(outcome: Result<Outcome, UpdateRejection>) -> UploadReply {
     let verdict = match outcome {
         Ok(outcome) => UploadVerdict { outcome: outcome.into(), ..UploadVerdict::default() },
-        Err(Refusal { reason, detail }) => {
+        Err(UpdateRejection { reason, detail }) => {
             UploadVerdict { outcome: Outcome::Rejected.into(), reason: reason.into(), detail }
         }
     };
@@ -176,8 +179,8 @@ pub(super) fn verdict(outcome: Result<Outcome, Refusal>) -> UploadReply {
 }
 
 /// Serves an operator's upload of initial weights.
-pub(super) async fn take_offer(
-    service: &Service,
+pub(super) async fn receive_from_operator(
+    service: &CoordinatorService,
     mut inbound: impl Stream<Item = Result<UploadRequest, Status>> + Unpin,
     replies: Replies,
 ) {
@@ -207,13 +210,13 @@ pub(super) async fn take_offer(
 }
 
 /// Serves the upload of a worker that was asked for a run's initial model.
-pub(super) async fn take_first(
-    service: &Service,
+pub(super) async fn receive_from_worker(
+    service: &CoordinatorService,
     header: &UploadHeader,
-    inbound: Messages<UploadRequest>,
+    inbound: MessageStream<UploadRequest>,
     replies: Replies,
 ) {
-    let next = async |mut inbound: Messages<UploadRequest>| {
+    let next = async |mut inbound: MessageStream<UploadRequest>| {
         let message = inbound.message().await.transpose()?;
         Some((message, inbound))
     };
@@ -222,7 +225,7 @@ pub(super) async fn take_first(
     let outcome = tokio::select! {
         biased;
         () = stop.cancelled() => None,
-        outcome = first_of(service, header, &mut inbound, &replies) => outcome,
+        outcome = receive_initial_model(service, header, &mut inbound, &replies) => outcome,
     };
     if let Some(outcome) = outcome {
         let _ = replies.send(Ok(verdict(outcome))).await;
@@ -231,21 +234,21 @@ pub(super) async fn take_first(
 
 /// Receives a worker's initial model. Returns `None` if the stream or the store failed, and the worker then
 /// retries.
-async fn first_of(
-    service: &Service,
+async fn receive_initial_model(
+    service: &CoordinatorService,
     header: &UploadHeader,
     inbound: &mut (impl Stream<Item = Result<UploadRequest, Status>> + Unpin),
     replies: &Replies,
-) -> Option<Result<Outcome, Refusal>> {
+) -> Option<Result<Outcome, UpdateRejection>> {
     let Some(run) = service.fleet().run(&header.run) else {
-        return Some(Err(Refusal::new(RejectReason::UnknownRun, "no such run on this coordinator")));
+        return Some(Err(UpdateRejection::new(RejectReason::UnknownRun, "no such run on this coordinator")));
     };
     if run.shared.has_model() {
         return Some(Ok(Outcome::Duplicate));
     }
     let worker = header.worker.clone();
-    let asked = run.ask(|reply| Command::Offer { worker, round: 0, reply }).await?;
-    if let Decision::Reject(refusal) = asked {
+    let asked = run.ask(|reply| ActorCommand::Offer { worker, round: 0, reply }).await?;
+    if let UploadDecision::Reject(refusal) = asked {
         return Some(Err(refusal));
     }
     let model = match service.arrivals.receive(header, inbound, replies).await {
@@ -253,22 +256,22 @@ async fn first_of(
         Err(refusal) => return Some(Err(refusal)),
     };
     let worker = header.worker.clone();
-    match run.ask(|reply| Command::Begin { worker, model, reply }).await? {
-        Decision::Accept => Some(Ok(Outcome::Applied)),
-        Decision::Duplicate => Some(Ok(Outcome::Duplicate)),
-        Decision::Reject(refusal) => Some(Err(refusal)),
+    match run.ask(|reply| ActorCommand::Begin { worker, model, reply }).await? {
+        UploadDecision::Accept => Some(Ok(Outcome::Applied)),
+        UploadDecision::Duplicate => Some(Ok(Outcome::Duplicate)),
+        UploadDecision::Reject(refusal) => Some(Err(refusal)),
     }
 }
 
 /// Schedules the removal of expired uploads.
-fn drop_later(service: &Service) {
+fn drop_later(service: &CoordinatorService) {
     let stop = service.parts.stop.clone();
     let arrivals = Arc::clone(&service.arrivals);
     service.tasks.spawn(async move {
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            () = tokio::time::sleep(KEPT) => drop(arrivals.waiting()),
+            () = tokio::time::sleep(RETENTION) => drop(arrivals.waiting()),
         }
     });
 }

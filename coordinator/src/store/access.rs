@@ -1,9 +1,9 @@
 //! Persists access control: join tokens, certificate subjects, revocations and the audit log. One transaction
 //! can change all of them.
 
-use super::{StoreError, backup::Copying, decode, encode, handle::Handle};
-use crate::access::audit::{self, Entry, Note};
-use identity::{Role, Serial};
+use super::{StoreError, backup::TableCopier, decode, encode, handle::DatabaseHandle};
+use crate::access::audit::{self, AuditNote, AuditRecord};
+use identity::{Role, SerialNumberHex};
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
 
 /// The subject of a certificate: a role and a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Holder {
+pub struct CertificateSubject {
     /// Role in the federation.
     pub role: Role,
     /// Name, unique within the role.
@@ -82,11 +82,11 @@ impl TokenRecord {
 
 /// The stored state of a certificate subject.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HolderRecord {
+pub struct SubjectRecord {
     /// Digest of the newest key.
     pub key: String,
     /// Serial number of the newest certificate.
-    pub serial: Serial,
+    pub serial: SerialNumberHex,
     /// Time at which the newest certificate was issued, in seconds since 1970.
     pub issued: u64,
     /// The expiry time of the newest certificate, in seconds since 1970.
@@ -107,15 +107,15 @@ impl std::fmt::Debug for AccessTables<'_> {
     }
 }
 
-fn key(holder: &Holder) -> String {
+fn key(holder: &CertificateSubject) -> String {
     format!("{}/{}", holder.role, holder.name)
 }
 
-fn holder(key: &str) -> Result<Holder, StoreError> {
+fn holder(key: &str) -> Result<CertificateSubject, StoreError> {
     let damaged = |detail: String| StoreError::Record { what: format!("holder {key}"), detail };
     let (role, name) = key.split_once('/').ok_or_else(|| damaged("expected ROLE/NAME".into()))?;
     let role = role.parse::<Role>().map_err(|error| damaged(error.to_string()))?;
-    Ok(Holder { role, name: name.to_owned() })
+    Ok(CertificateSubject { role, name: name.to_owned() })
 }
 
 impl AccessTables<'_> {
@@ -146,22 +146,26 @@ impl AccessTables<'_> {
     }
 
     /// Looks up a certificate subject.
-    pub fn holder(&self, holder: &Holder) -> Result<Option<HolderRecord>, StoreError> {
+    pub fn holder(&self, holder: &CertificateSubject) -> Result<Option<SubjectRecord>, StoreError> {
         let key = key(holder);
         self.holders.get(key.as_str())?.map(|bytes| decode(&key, bytes.value())).transpose()
     }
 
     /// Adds or replaces a certificate subject.
-    pub fn put_holder(&mut self, holder: &Holder, record: &HolderRecord) -> Result<(), StoreError> {
+    pub fn put_holder(
+        &mut self,
+        holder: &CertificateSubject,
+        record: &SubjectRecord,
+    ) -> Result<(), StoreError> {
         self.holders.insert(key(holder).as_str(), encode(record).as_slice())?;
         Ok(())
     }
 
     /// Revokes all certificates issued to a subject up to `until`. Also removes the unused tokens for this
     /// subject or created by it, and returns their number.
-    pub fn revoke(&mut self, holder: &Holder, until: u64) -> Result<usize, StoreError> {
+    pub fn revoke(&mut self, holder: &CertificateSubject, until: u64) -> Result<usize, StoreError> {
         self.revoked.insert(key(holder).as_str(), until)?;
-        let Holder { role, name } = holder;
+        let CertificateSubject { role, name } = holder;
         let maker = format!("{role} {name}");
         let mut voided = 0;
         self.tokens.retain(|id, bytes| {
@@ -176,7 +180,7 @@ impl AccessTables<'_> {
     }
 
     /// Appends to the audit log.
-    pub fn note(&mut self, note: Note, time_ms: u64) -> Result<(), StoreError> {
+    pub fn note(&mut self, note: AuditNote, time_ms: u64) -> Result<(), StoreError> {
         let (sequence, previous) = match self.audit.last()? {
             Some((sequence, body)) => {
                 let body = std::str::from_utf8(body.value()).map_err(|error| StoreError::Record {
@@ -187,7 +191,7 @@ impl AccessTables<'_> {
             }
             None => (0, String::new()),
         };
-        let entry: Entry = note.entry(time_ms, previous);
+        let entry: AuditRecord = note.entry(time_ms, previous);
         self.audit.insert(sequence, encode(&entry).as_slice())?;
         Ok(())
     }
@@ -198,7 +202,7 @@ pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> 
     tables(transaction).map(drop)
 }
 
-pub(super) fn copy(copying: &Copying<'_>) -> Result<(), StoreError> {
+pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
     copying.table(TOKENS)?;
     copying.table(HOLDERS)?;
     copying.table(REVOKED)?;
@@ -218,7 +222,7 @@ pub(super) fn tables(transaction: &WriteTransaction) -> Result<AccessTables<'_>,
 /// The part of the store that holds access control and the audit log.
 #[derive(Debug)]
 pub struct AccessStore<'a> {
-    pub(super) database: &'a Handle,
+    pub(super) database: &'a DatabaseHandle,
 }
 
 impl AccessStore<'_> {
@@ -234,12 +238,12 @@ impl AccessStore<'_> {
     }
 
     /// Appends one entry to the audit log.
-    pub fn note(&self, note: Note, time_ms: u64) -> Result<(), StoreError> {
+    pub fn note(&self, note: AuditNote, time_ms: u64) -> Result<(), StoreError> {
         self.change(|tables| tables.note(note, time_ms))
     }
 
     /// Returns the revoked subjects, each with the issue time up to which its certificates are rejected.
-    pub fn revoked(&self) -> Result<BTreeMap<Holder, u64>, StoreError> {
+    pub fn revoked(&self) -> Result<BTreeMap<CertificateSubject, u64>, StoreError> {
         let table = self.database.begin_read()?.open_table(REVOKED)?;
         table
             .iter()?
@@ -251,7 +255,7 @@ impl AccessStore<'_> {
     }
 
     /// Returns all certificate subjects.
-    pub fn holders(&self) -> Result<BTreeMap<Holder, HolderRecord>, StoreError> {
+    pub fn holders(&self) -> Result<BTreeMap<CertificateSubject, SubjectRecord>, StoreError> {
         let table = self.database.begin_read()?.open_table(HOLDERS)?;
         table
             .iter()?
@@ -289,13 +293,23 @@ impl AccessStore<'_> {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CertificateSubject`")]
+pub type Holder = CertificateSubject;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SubjectRecord`")]
+pub type HolderRecord = SubjectRecord;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{access::audit::Action, store::Store};
+    use crate::{access::audit::AuditAction, store::Store};
 
-    fn worker(name: &str) -> Holder {
-        Holder { role: Role::Worker, name: name.to_owned() }
+    fn worker(name: &str) -> CertificateSubject {
+        CertificateSubject { role: Role::Worker, name: name.to_owned() }
     }
 
     #[test]
@@ -311,7 +325,8 @@ mod tests {
             uses: 1,
             keys: BTreeMap::new(),
         };
-        let record = HolderRecord { key: "k".into(), serial: Serial("01".into()), issued: 5, not_after: 99 };
+        let record =
+            SubjectRecord { key: "k".into(), serial: SerialNumberHex("01".into()), issued: 5, not_after: 99 };
         {
             let store = Store::open(folder.path()).unwrap();
             let failed: Result<(), StoreError> = store.access().change(|tables| {
@@ -324,7 +339,7 @@ mod tests {
                 tables.put_token("t1", &token)?;
                 tables.put_holder(&worker("w"), &record)?;
                 tables.revoke(&worker("v"), 7)?;
-                tables.note(Note::own(Action::Revoked, "v"), 1)
+                tables.note(AuditNote::by_coordinator(AuditAction::Revoked, "v"), 1)
             });
             changed.unwrap();
         }
@@ -354,10 +369,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
         for (time, subject) in [(5, "a"), (6, "b"), (7, "c")] {
-            store.access().note(Note::own(Action::Released, subject).with_outcome("ok"), time).unwrap();
+            store
+                .access()
+                .note(AuditNote::by_coordinator(AuditAction::Released, subject).with_outcome("ok"), time)
+                .unwrap();
         }
         let lines = store.access().audit(0, 10).unwrap();
-        let entries: Vec<Entry> = lines.iter().map(|(_, body)| serde_json::from_str(body).unwrap()).collect();
+        let entries: Vec<AuditRecord> =
+            lines.iter().map(|(_, body)| serde_json::from_str(body).unwrap()).collect();
         assert_eq!(lines.iter().map(|(sequence, _)| *sequence).collect::<Vec<_>>(), [0, 1, 2]);
         assert_eq!(entries[0].previous, "");
         for (before, after) in lines.iter().zip(&entries[1..]) {

@@ -2,7 +2,7 @@
 
 use super::{
     EVENTS, META, METRICS, QUARANTINE, RUNS, RunRecord, Store, StoreError, access, decode,
-    handle::CACHE_BYTES, ledger, lost, seen,
+    handle::CACHE_BYTES, last_seen, ledger, rollback,
 };
 use proto::digest::Digest;
 use redb::{Key, ReadTransaction, ReadableTable, TableDefinition, TableError, Value, WriteTransaction};
@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, path::Path};
 const COPIED: &str = "copied";
 
 /// A consistent view of the store at one moment.
-pub struct Snapshot {
+pub struct StoreSnapshot {
     transaction: ReadTransaction,
     /// The vectors that the snapshot's runs refer to.
     pub vectors: BTreeSet<Digest>,
@@ -20,7 +20,7 @@ pub struct Snapshot {
     pub runs: usize,
 }
 
-impl std::fmt::Debug for Snapshot {
+impl std::fmt::Debug for StoreSnapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Snapshot").field("runs", &self.runs).finish_non_exhaustive()
     }
@@ -30,19 +30,19 @@ impl std::fmt::Debug for Snapshot {
 ///
 /// # Errors
 /// Fails if the database does.
-pub fn take_copied(store: &Store) -> Result<Option<u64>, StoreError> {
+pub fn take_backup_time(store: &Store) -> Result<Option<u64>, StoreError> {
     let transaction = store.database.begin_write()?;
     let copied = transaction.open_table(META)?.remove(COPIED)?.map(|at| at.value());
     transaction.commit()?;
     Ok(copied)
 }
 
-impl Snapshot {
+impl StoreSnapshot {
     /// Takes a snapshot of the store.
     ///
     /// # Errors
     /// Fails if the database does.
-    pub fn of(store: &Store) -> Result<Self, StoreError> {
+    pub fn new(store: &Store) -> Result<Self, StoreError> {
         let transaction = store.database.begin_read()?;
         let mut vectors = BTreeSet::new();
         let mut runs = 0;
@@ -62,7 +62,7 @@ impl Snapshot {
         let target =
             redb::Database::builder().set_cache_size(CACHE_BYTES).create(file).map_err(redb::Error::from)?;
         let transaction = target.begin_write()?;
-        let copying = Copying { from: &self.transaction, to: &transaction };
+        let copying = TableCopier { from: &self.transaction, to: &transaction };
         copying.table(RUNS)?;
         copying.table(EVENTS)?;
         copying.table(METRICS)?;
@@ -70,8 +70,8 @@ impl Snapshot {
         copying.table(QUARANTINE)?;
         access::copy(&copying)?;
         ledger::copy(&copying)?;
-        seen::copy(&copying)?;
-        lost::copy(&copying)?;
+        last_seen::copy(&copying)?;
+        rollback::copy(&copying)?;
         transaction.open_table(META)?.insert(COPIED, now_ms)?;
         transaction.commit()?;
         Ok(())
@@ -79,12 +79,12 @@ impl Snapshot {
 }
 
 /// The source and target transactions of a backup.
-pub(super) struct Copying<'a> {
+pub(super) struct TableCopier<'a> {
     from: &'a ReadTransaction,
     to: &'a WriteTransaction,
 }
 
-impl Copying<'_> {
+impl TableCopier<'_> {
     /// Copies a table if it exists.
     pub(super) fn table<K: Key + 'static, V: Value + 'static>(
         &self,
@@ -103,10 +103,30 @@ impl Copying<'_> {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `StoreSnapshot`")]
+pub type Snapshot = StoreSnapshot;
+
+#[doc(hidden)]
+#[deprecated(note = "use `take_backup_time`")]
+pub fn take_copied(store: &Store) -> Result<Option<u64>, StoreError> {
+    take_backup_time(store)
+}
+
+impl StoreSnapshot {
+    #[doc(hidden)]
+    #[deprecated(note = "use `new`")]
+    pub fn of(store: &Store) -> Result<Self, StoreError> {
+        Self::new(store)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::audit::{Action, Note};
+    use crate::access::audit::{AuditAction, AuditNote};
 
     #[test]
     fn a_copy_opens_and_says_once_that_it_is_one() {
@@ -115,14 +135,14 @@ mod tests {
         std::fs::create_dir(&copy).unwrap();
         let store = Store::open(&source).unwrap();
         store.set_quarantine("w", true).unwrap();
-        store.access().note(Note::own(Action::Released, "x"), 5).unwrap();
-        let snapshot = Snapshot::of(&store).unwrap();
+        store.access().note(AuditNote::by_coordinator(AuditAction::Released, "x"), 5).unwrap();
+        let snapshot = StoreSnapshot::new(&store).unwrap();
         store.set_quarantine("later", true).unwrap();
         snapshot.write(&copy.join("starling.redb"), 7).unwrap();
         let copied = Store::open(&copy).unwrap();
         assert_eq!(copied.quarantined().unwrap(), BTreeSet::from(["w".to_owned()]));
         assert_eq!(copied.access().audit(0, 9).unwrap(), store.access().audit(0, 9).unwrap());
-        assert_eq!([take_copied(&copied).unwrap(), take_copied(&copied).unwrap()], [Some(7), None]);
-        assert_eq!(take_copied(&store).unwrap(), None);
+        assert_eq!([take_backup_time(&copied).unwrap(), take_backup_time(&copied).unwrap()], [Some(7), None]);
+        assert_eq!(take_backup_time(&store).unwrap(), None);
     }
 }

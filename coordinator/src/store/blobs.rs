@@ -6,8 +6,8 @@
 
 use super::{
     StoreError,
-    passes::{hash, read, read_cached, survey, write},
-    pool::Pool,
+    chunk_pool::ChunkPool,
+    vector_io::{digest_and_checksums, hash, read, read_cached, write},
 };
 use algorithms::Vectors;
 use bytes::Bytes;
@@ -39,22 +39,22 @@ const SPARE_FILES: usize = 2;
 
 /// A directory of vector files, each named by its digest.
 #[derive(Debug)]
-pub struct Blobs {
+pub struct BlobStore {
     dir: PathBuf,
     recent: Mutex<Vec<(Digest, Arc<Vec<f32>>)>>,
     /// The chunk checksums of the newest vectors, computed once for all downloads.
     checksums: Mutex<Vec<(Digest, Arc<[u32]>)>>,
-    pool: Arc<Pool>,
+    pool: Arc<ChunkPool>,
     /// Vectors that were written but that no run refers to yet, which another run's commit must not delete.
     /// They are reference-counted, because two runs may write the same vector.
     unnamed: Mutex<BTreeMap<Digest, usize>>,
-    files: Mutex<Files>,
+    files: Mutex<BlobFiles>,
     partials: AtomicU64,
 }
 
 /// The open and spare files. Locked whenever a file is opened, renamed or deleted.
 #[derive(Debug, Default)]
-struct Files {
+struct BlobFiles {
     /// Files that are being read, and so must not be reused.
     open: BTreeMap<Digest, Weak<File>>,
     /// Large unused files that are kept for reuse, with their lengths.
@@ -63,20 +63,20 @@ struct Files {
 
 /// Reads a stored vector in chunks for a download.
 #[derive(Debug)]
-pub struct Reader {
-    source: Source,
+pub struct BlobReader {
+    source: BlobSource,
     length: u64,
     checksums: Option<Arc<[u32]>>,
-    pool: Arc<Pool>,
+    pool: Arc<ChunkPool>,
 }
 
 #[derive(Debug)]
-enum Source {
+enum BlobSource {
     Memory(Bytes),
     File(Arc<File>),
 }
 
-impl Blobs {
+impl BlobStore {
     /// Opens or creates the directory, and removes partial files left by a crash.
     pub fn open(dir: PathBuf) -> Result<Self, StoreError> {
         let fail =
@@ -108,7 +108,7 @@ impl Blobs {
         self.dir.join(format!("{number}.partial"))
     }
 
-    fn files(&self) -> MutexGuard<'_, Files> {
+    fn files(&self) -> MutexGuard<'_, BlobFiles> {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -150,7 +150,7 @@ impl Blobs {
 
     /// Ends the protection of newly written vectors. From now on, they survive only if they are passed to
     /// [`Self::retain`].
-    pub fn named(&self, digests: &BTreeSet<Digest>) {
+    pub fn mark_referenced(&self, digests: &BTreeSet<Digest>) {
         let mut unnamed = self.unnamed();
         for digest in digests {
             if let Some(count) = unnamed.get_mut(digest) {
@@ -163,7 +163,7 @@ impl Blobs {
     }
 
     /// Writes a vector durably and returns its digest. [`Self::retain`] does not delete it before
-    /// [`Self::named`] is called.
+    /// [`Self::mark_referenced`] is called.
     pub fn put(&self, vector: &Arc<Vec<f32>>) -> Result<Digest, StoreError> {
         let digest = self.put_bytes(bytemuck::cast_slice(vector))?;
         if size_of_val(&vector[..]) <= CACHED_BYTES {
@@ -176,7 +176,8 @@ impl Blobs {
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Digest, StoreError> {
         let partial = self.spare(bytes.len() as u64).unwrap_or_else(|| self.partial());
         // Hash while writing: the disk is slower, and only the final name needs the digest.
-        let (written, (digest, sums)) = rayon::join(|| write(&partial, bytes), || survey(bytes));
+        let (written, (digest, sums)) =
+            rayon::join(|| write(&partial, bytes), || digest_and_checksums(bytes));
         *self.unnamed().entry(digest).or_default() += 1;
         let place = || {
             written?;
@@ -187,7 +188,7 @@ impl Blobs {
             // Best effort: the next startup also removes the file.
             let _ = fs::remove_file(&partial);
             // Undo the reference, which counts only successful writes.
-            self.named(&BTreeSet::from([digest]));
+            self.mark_referenced(&BTreeSet::from([digest]));
             StoreError::Blob { digest, detail: format!("cannot be written: {error}") }
         })?;
         remember(&self.checksums, digest, sums);
@@ -200,7 +201,7 @@ impl Blobs {
         for (name, vector) in vectors {
             let digest = self.put(vector)?;
             if digests.values().any(|known| *known == digest) {
-                self.named(&BTreeSet::from([digest]));
+                self.mark_referenced(&BTreeSet::from([digest]));
             }
             digests.insert(name.clone(), digest);
         }
@@ -267,25 +268,25 @@ impl Blobs {
     }
 
     /// Opens a vector for a download. Returns `None` if it is not stored.
-    pub fn reader(&self, digest: Digest) -> Result<Option<Reader>, StoreError> {
+    pub fn reader(&self, digest: Digest) -> Result<Option<BlobReader>, StoreError> {
         if let Some(vector) = self.cached(digest) {
             let bytes = bytes_of(&vector);
-            return Ok(Some(self.reading(digest, bytes.len() as u64, Source::Memory(bytes))));
+            return Ok(Some(self.reading(digest, bytes.len() as u64, BlobSource::Memory(bytes))));
         }
         let fail = |error: std::io::Error| StoreError::Blob { digest, detail: error.to_string() };
         match self.file(digest) {
             Ok(file) => {
                 let length = file.metadata().map_err(fail)?.len();
-                Ok(Some(self.reading(digest, length, Source::File(file))))
+                Ok(Some(self.reading(digest, length, BlobSource::File(file))))
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(fail(error)),
         }
     }
 
-    fn reading(&self, digest: Digest, length: u64, source: Source) -> Reader {
+    fn reading(&self, digest: Digest, length: u64, source: BlobSource) -> BlobReader {
         let checksums = recall(&self.checksums, digest);
-        Reader { source, length, checksums, pool: Arc::clone(&self.pool) }
+        BlobReader { source, length, checksums, pool: Arc::clone(&self.pool) }
     }
 
     /// Deletes every vector that is not in `keep`, except newly written ones that are still protected.
@@ -322,10 +323,10 @@ impl Blobs {
     }
 }
 
-impl Reader {
+impl BlobReader {
     /// Reads like [`Self::chunk`], but returns `None` if that would wait for the disk.
-    pub fn chunk_at_hand(&self, offset: u64) -> Option<Chunk> {
-        let Source::File(file) = &self.source else { return self.chunk(offset).ok()? };
+    pub fn cached_chunk(&self, offset: u64) -> Option<Chunk> {
+        let BlobSource::File(file) = &self.source else { return self.chunk(offset).ok()? };
         let whole = |buffer: &mut [u8]| (read_cached(file, buffer, offset)? == buffer.len()).then_some(());
         let data = self.pool.fill(self.size_at(offset), |buffer| whole(buffer).ok_or(())).ok()?;
         Some(self.summed(offset, data))
@@ -347,8 +348,8 @@ impl Reader {
             return Ok(None);
         }
         let data = match &self.source {
-            Source::Memory(bytes) => bytes.slice(offset as usize..offset as usize + size),
-            Source::File(file) => self.pool.fill(size, |buffer| {
+            BlobSource::Memory(bytes) => bytes.slice(offset as usize..offset as usize + size),
+            BlobSource::File(file) => self.pool.fill(size, |buffer| {
                 let mut done = 0;
                 while done < size {
                     match pread(file, &mut buffer[done..], offset + done as u64)? {
@@ -383,4 +384,30 @@ fn remember<T>(kept: &Mutex<Vec<(Digest, T)>>, digest: Digest, value: T) {
 fn recall<T: Clone>(kept: &Mutex<Vec<(Digest, T)>>, digest: Digest) -> Option<T> {
     let kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
     kept.iter().find(|(held, _)| *held == digest).map(|(_, value)| value.clone())
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `BlobStore`")]
+pub type Blobs = BlobStore;
+
+#[doc(hidden)]
+#[deprecated(note = "use `BlobReader`")]
+pub type Reader = BlobReader;
+
+impl BlobStore {
+    #[doc(hidden)]
+    #[deprecated(note = "use `mark_referenced`")]
+    pub fn named(&self, digests: &BTreeSet<Digest>) {
+        Self::mark_referenced(self, digests);
+    }
+}
+
+impl BlobReader {
+    #[doc(hidden)]
+    #[deprecated(note = "use `cached_chunk`")]
+    pub fn chunk_at_hand(&self, offset: u64) -> Option<Chunk> {
+        Self::cached_chunk(self, offset)
+    }
 }

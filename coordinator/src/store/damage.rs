@@ -1,6 +1,6 @@
 //! Fails the runs whose vector files are missing or damaged, so that all other runs can continue.
 
-use super::{Blobs, RunRecord, Store, StoreError, Stored, StoredEvent};
+use super::{BlobStore, RunRecord, Store, StoreError, StoredEvent, StoredRunState};
 use proto::event::RunEvent;
 
 /// The prefix of the failure reason for a missing or damaged file. Such a run has released nothing since, so
@@ -16,7 +16,7 @@ pub(crate) fn is_damage(reason: &str) -> bool {
 ///
 /// # Errors
 /// Names the first vector that is not.
-pub(crate) fn verify_vectors(blobs: &Blobs, run: &RunRecord) -> Result<(), StoreError> {
+pub(crate) fn verify_vectors(blobs: &BlobStore, run: &RunRecord) -> Result<(), StoreError> {
     run.digests().into_iter().try_for_each(|digest| blobs.verify(digest))
 }
 
@@ -25,10 +25,10 @@ pub(crate) fn verify_vectors(blobs: &Blobs, run: &RunRecord) -> Result<(), Store
 ///
 /// # Errors
 /// Fails if the database does.
-pub(crate) fn sound_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, StoreError> {
+pub(crate) fn load_verified_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, StoreError> {
     let mut runs = store.runs()?;
     for run in &mut runs {
-        if !matches!(run.state, Stored::Active {} | Stored::Paused {}) {
+        if !matches!(run.state, StoredRunState::Active {} | StoredRunState::Paused {}) {
             continue;
         }
         let Err(error) = verify_vectors(store.blobs(), run) else { continue };
@@ -37,7 +37,7 @@ pub(crate) fn sound_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, S
             run.id
         );
         tracing::error!(run = run.id, reason, "the run has failed");
-        run.state = Stored::Failed { reason: reason.clone() };
+        run.state = StoredRunState::Failed { reason: reason.clone() };
         let sequence = store.next_sequence(&run.id)?;
         let failed = StoredEvent { sequence, time_ms: now_ms, event: RunEvent::Failed { reason } };
         store.save(run, &[failed], None)?;

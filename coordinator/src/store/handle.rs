@@ -7,7 +7,7 @@
 //! file writes every page again.
 
 use super::{StoredEvent, write_events, write_metrics};
-use proto::event::Metrics;
+use proto::event::RoundMetrics;
 use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageError, TransactionError,
     WriteTransaction,
@@ -38,28 +38,28 @@ const PART: usize = 1 << 20;
 
 /// Unsynced rows. A crash may lose them, but an I/O error must not.
 #[derive(Debug)]
-struct Rows {
+struct UnsyncedRows {
     number: u64,
     run: String,
     events: Vec<StoredEvent>,
-    metrics: Option<Metrics>,
+    metrics: Option<RoundMetrics>,
 }
 
 #[derive(Debug, Default)]
-struct Owed {
+struct UnsyncedQueue {
     next: u64,
-    rows: Vec<Rows>,
+    rows: Vec<UnsyncedRows>,
 }
 
 /// The database of a store. `database` is `None` if the last attempt to reopen it failed.
 #[derive(Debug)]
-pub(super) struct Handle {
+pub(super) struct DatabaseHandle {
     file: PathBuf,
     database: RwLock<Option<Database>>,
-    owed: Mutex<Owed>,
+    owed: Mutex<UnsyncedQueue>,
 }
 
-impl Handle {
+impl DatabaseHandle {
     /// Opens or creates the file and checks every page that is in use.
     pub(super) fn open(file: &Path) -> Result<Self, DatabaseError> {
         let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create(file))?;
@@ -74,7 +74,7 @@ impl Handle {
         self.database.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn owed(&self) -> MutexGuard<'_, Owed> {
+    fn owed(&self) -> MutexGuard<'_, UnsyncedQueue> {
         self.owed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -96,11 +96,16 @@ impl Handle {
     }
 
     /// Remembers rows that were written without a sync, or could not be written.
-    pub(super) fn owe(&self, run: &str, events: &[StoredEvent], metrics: Option<&Metrics>) {
+    pub(super) fn remember_unsynced(
+        &self,
+        run: &str,
+        events: &[StoredEvent],
+        metrics: Option<&RoundMetrics>,
+    ) {
         let mut owed = self.owed();
         let number = owed.next;
         owed.next += 1;
-        owed.rows.push(Rows {
+        owed.rows.push(UnsyncedRows {
             number,
             run: run.to_owned(),
             events: events.to_vec(),
@@ -115,7 +120,7 @@ impl Handle {
     }
 
     /// Forgets the unsynced rows numbered below `mark`, which are now durable.
-    pub(super) fn settle(&self, mark: u64) {
+    pub(super) fn forget_synced(&self, mark: u64) {
         self.owed().rows.retain(|rows| rows.number >= mark);
     }
 
@@ -144,7 +149,7 @@ impl Handle {
     fn rewrite(&self, database: &Database) -> Result<(), super::StoreError> {
         let mut owed = self.owed();
         let transaction = database.begin_write()?;
-        for Rows { run, events, metrics, .. } in &owed.rows {
+        for UnsyncedRows { run, events, metrics, .. } in &owed.rows {
             write_events(&transaction, run, events)?;
             write_metrics(&transaction, run, metrics.as_ref())?;
         }
@@ -174,7 +179,7 @@ pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
 /// Replaces a database file with a copy of itself, and opens the copy.
 fn renewed(file: &Path) -> Result<Database, DatabaseError> {
     let copy = file.with_extension(COPY);
-    write_anew(file, &copy).map_err(StorageError::Io)?;
+    copy_bytes(file, &copy).map_err(StorageError::Io)?;
     // Open and thereby lock the copy before another process can find it under the real name.
     let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).open(&copy))?;
     let place = || {
@@ -186,7 +191,7 @@ fn renewed(file: &Path) -> Result<Database, DatabaseError> {
 }
 
 /// Copies a file byte by byte, because `fs::copy` may share disk blocks instead.
-fn write_anew(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_bytes(from: &Path, to: &Path) -> io::Result<()> {
     let mut from = File::open(from)?;
     let mut to = File::create(to)?;
     let mut part = vec![0; PART];

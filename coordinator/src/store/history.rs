@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The history that is needed to retrain a run without one of its workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct History {
+pub struct RunHistory {
     /// For each worker, the first round that included its update.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub first: BTreeMap<String, u64>,
@@ -32,7 +32,7 @@ pub struct History {
     pub awaited: BTreeSet<String>,
     /// The run that this run replaces.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub replaces: Option<Replaced>,
+    pub replaces: Option<ReplacedRun>,
     /// The run that has replaced this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<String>,
@@ -50,7 +50,7 @@ pub struct ServerState {
 
 /// A reference to the run that a retrained run replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replaced {
+pub struct ReplacedRun {
     /// The id of the replaced run.
     pub run: String,
     /// The worker that is removed.
@@ -63,7 +63,7 @@ pub struct Replaced {
     pub keep: bool,
 }
 
-impl History {
+impl RunHistory {
     /// Returns whether the history is empty.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -85,20 +85,20 @@ impl RunRecord {
 
     /// Returns whether a worker may have influenced the run's models. For a private run this includes every
     /// candidate, because actual participation may be secret.
-    pub(crate) fn has_counted(&self, worker: &str) -> bool {
+    pub(crate) fn may_include_worker(&self, worker: &str) -> bool {
         let is_member = || self.spec.privacy.is_some() && self.members.contains(worker);
         self.has_model() && (self.first_counted(worker).is_some() || is_member())
     }
 
     /// Records a worker's first round. Call before adding the round to `committed`.
-    pub(crate) fn note_first(&mut self, worker: &str, round: u64) {
+    pub(crate) fn record_first_round(&mut self, worker: &str, round: u64) {
         // In an asynchronous run, a worker is already in `committed` when its update enters the buffer.
         let known = if self.spec.asynchronous.is_some() { None } else { self.first_counted(worker) };
         self.history.first.entry(worker.to_owned()).or_insert(known.unwrap_or(round));
     }
 
     /// Adds a checkpoint if the run file asks for one after this number of rounds.
-    pub(crate) fn keep_state(&mut self) {
+    pub(crate) fn checkpoint_if_due(&mut self) {
         if self.spec.keeps_state_after(self.round) {
             let state = ServerState { vectors: self.vectors.clone(), lengths: self.lengths.clone() };
             self.history.kept.insert(self.round, state);
@@ -106,7 +106,7 @@ impl RunRecord {
     }
 
     /// Checkpoints the initial weights if they cannot be derived from the run file.
-    pub(super) fn keep_first_weights(&mut self) {
+    pub(super) fn checkpoint_initial_weights(&mut self) {
         if self.is_given || self.spec.external().is_some() {
             let named = |name: &str| Some((name.to_owned(), *self.vectors.get(name)?));
             let vectors = [MODEL, BUFFERS].into_iter().filter_map(named).collect();
@@ -141,3 +141,13 @@ impl RunRecord {
         (self.async_state, self.file, self.opening) = (None, None, None);
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunHistory`")]
+pub type History = RunHistory;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ReplacedRun`")]
+pub type Replaced = ReplacedRun;

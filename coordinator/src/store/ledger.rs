@@ -1,9 +1,9 @@
 //! The privacy ledgers: one append-only journal per dataset, with one row per entry. A round's entry is
 //! written in the transaction that commits the round, so a model is never released without being charged.
 
-use super::{RunRecord, Store, StoreError, StoredEvent, backup::Copying};
-use privacy::{Adjacency, Event, Gate, Journal, Unit};
-use proto::event::Metrics;
+use super::{RunRecord, Store, StoreError, StoredEvent, backup::TableCopier};
+use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
+use proto::event::RoundMetrics;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use std::{
     collections::BTreeMap,
@@ -14,30 +14,30 @@ const LEDGER: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("ledger
 
 /// The cached journals, by dataset. The lock is held while a journal is extended. Readers share a journal
 /// without copying it.
-pub(super) type Ledgers = Mutex<BTreeMap<String, Arc<Journal>>>;
+pub(super) type JournalCache = Mutex<BTreeMap<String, Arc<PrivacyJournal>>>;
 
 /// The privacy cost of a release, and the ledger to charge.
 #[derive(Debug, Clone)]
-pub struct Payment {
+pub struct LedgerCharge {
     /// The dataset whose ledger is charged.
     pub dataset: String,
     /// Unit whose privacy is protected.
-    pub unit: Unit,
+    pub unit: PrivacyUnit,
     /// The adjacency relation of the guarantee.
     pub adjacency: Adjacency,
     /// The round, counted from 1, or 0 for the cost charged in advance.
     pub round: u64,
     /// The privacy event to charge. `None` if the release costs nothing more.
-    pub event: Option<Event>,
+    pub event: Option<PrivacyEvent>,
     /// The budget check, if the run has a budget.
-    pub gate: Option<Gate>,
+    pub gate: Option<BudgetGate>,
     /// The δ at which ε is reported.
     pub delta: f64,
 }
 
 /// Outcome of a release.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Release {
+pub enum ReleaseOutcome {
     /// The release is durable and charged to the ledger.
     Done {
         /// The total ε of all releases from the dataset.
@@ -49,7 +49,7 @@ pub enum Release {
     Refused(String),
 }
 
-pub(super) fn copy(copying: &Copying<'_>) -> Result<(), StoreError> {
+pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
     copying.table(LEDGER)
 }
 
@@ -59,7 +59,7 @@ pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> 
 }
 
 impl Store {
-    pub(super) fn ledgers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Journal>>> {
+    pub(super) fn ledgers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<PrivacyJournal>>> {
         self.ledgers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -67,7 +67,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if a journal cannot be read.
-    pub fn journals(&self) -> Result<Vec<Journal>, StoreError> {
+    pub fn journals(&self) -> Result<Vec<PrivacyJournal>, StoreError> {
         let mut lines: BTreeMap<String, String> = BTreeMap::new();
         let table = self.database.begin_read()?.open_table(LEDGER)?;
         for row in table.iter()? {
@@ -82,7 +82,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the journal cannot be read.
-    pub fn journal(&self, dataset: &str) -> Result<Option<Arc<Journal>>, StoreError> {
+    pub fn journal(&self, dataset: &str) -> Result<Option<Arc<PrivacyJournal>>, StoreError> {
         if let Some(journal) = self.ledgers().get(dataset) {
             return Ok(Some(Arc::clone(journal)));
         }
@@ -103,25 +103,25 @@ impl Store {
         &self,
         record: &RunRecord,
         events: &[StoredEvent],
-        metrics: Option<&mut Metrics>,
-        payment: &Payment,
-    ) -> Result<Release, StoreError> {
-        let Payment { dataset, round, event, gate, delta, .. } = payment;
+        metrics: Option<&mut RoundMetrics>,
+        payment: &LedgerCharge,
+    ) -> Result<ReleaseOutcome, StoreError> {
+        let LedgerCharge { dataset, round, event, gate, delta, .. } = payment;
         let known = self.journal(dataset)?;
         let mut ledgers = self.ledgers();
         let known = ledgers.get(dataset).cloned().or(known);
         let (mut journal, mut lines) = match open(known, payment) {
             Ok(opened) => opened,
-            Err(refusal) => return Ok(Release::Refused(refusal)),
+            Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
         };
-        if let Some(event) = event.as_ref().filter(|_| !journal.paid(&record.id, *round)) {
+        if let Some(event) = event.as_ref().filter(|_| !journal.is_charged(&record.id, *round)) {
             if let Some(Err(error)) = gate.as_ref().map(|gate| gate.admit(journal.ledger(), event)) {
-                return Ok(Release::Refused(error.to_string()));
+                return Ok(ReleaseOutcome::Refused(error.to_string()));
             }
             let sequence = journal.entries().len() as u64;
             match journal.release(&record.id, *round, event.clone()) {
                 Ok(line) => lines.push((sequence, line)),
-                Err(error) => return Ok(Release::Refused(error.to_string())),
+                Err(error) => return Ok(ReleaseOutcome::Refused(error.to_string())),
             }
         }
         let epsilon = match gate {
@@ -136,7 +136,7 @@ impl Store {
         let next = gate.as_ref().zip(event.as_ref());
         let last = next.and_then(|(gate, event)| gate.admit(journal.ledger(), event).err());
         ledgers.insert(dataset.clone(), Arc::new(journal));
-        Ok(Release::Done { epsilon, last: last.map(|error| error.to_string()) })
+        Ok(ReleaseOutcome::Done { epsilon, last: last.map(|error| error.to_string()) })
     }
 
     /// Resets a ledger's total at an operator's request, and keeps the earlier entries. Returns the number of
@@ -163,16 +163,16 @@ impl Store {
 /// Returns the journal to charge, with the header row if it is new. Fails if the existing journal has a
 /// different privacy unit or adjacency.
 pub(super) fn open(
-    known: Option<Arc<Journal>>,
-    Payment { dataset, unit, adjacency, .. }: &Payment,
-) -> Result<(Journal, Vec<(u64, String)>), String> {
+    known: Option<Arc<PrivacyJournal>>,
+    LedgerCharge { dataset, unit, adjacency, .. }: &LedgerCharge,
+) -> Result<(PrivacyJournal, Vec<(u64, String)>), String> {
     let Some(journal) = known.map(Arc::unwrap_or_clone) else {
-        let journal = Journal::open(dataset, *unit, *adjacency);
+        let journal = PrivacyJournal::open(dataset, *unit, *adjacency);
         let first = journal.export();
         return Ok((journal, vec![(0, first)]));
     };
     let is_same = (journal.ledger().unit(), journal.ledger().adjacency()) == (*unit, *adjacency);
-    if is_same { Ok((journal, Vec::new())) } else { Err(journal.other_promise()) }
+    if is_same { Ok((journal, Vec::new())) } else { Err(journal.guarantee_mismatch_message()) }
 }
 
 pub(super) fn append(
@@ -187,10 +187,20 @@ pub(super) fn append(
     Ok(())
 }
 
-fn parse(dataset: &str, text: &str) -> Result<Journal, StoreError> {
+fn parse(dataset: &str, text: &str) -> Result<PrivacyJournal, StoreError> {
     let damaged = |error: privacy::JournalError| StoreError::Record {
         what: format!("privacy ledger of {dataset}"),
         detail: error.to_string(),
     };
-    Journal::parse(text).map_err(damaged)
+    PrivacyJournal::parse(text).map_err(damaged)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LedgerCharge`")]
+pub type Payment = LedgerCharge;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ReleaseOutcome`")]
+pub use self::ReleaseOutcome as Release;

@@ -1,5 +1,5 @@
 //! The coordinator's crash-safe storage. Runs, event logs and metrics are in one embedded database (redb),
-//! and vectors are files next to it ([`Blobs`]).
+//! and vectors are files next to it ([`BlobStore`]).
 //!
 //! A commit first writes and syncs the new vectors under their digests, and then replaces the run's record in
 //! one transaction. A crash therefore leaves either the old round or the new one. Events between commits are
@@ -8,36 +8,36 @@
 
 mod access;
 mod backup;
-mod begin;
+mod best_round;
 mod blobs;
+mod chunk_pool;
 mod damage;
 mod handle;
 mod history;
+mod initial_model;
+mod last_seen;
 mod ledger;
-mod lost;
-mod passes;
-mod pool;
 mod record;
+mod rollback;
 mod secure;
-mod seen;
-mod selected;
+mod vector_io;
 
-pub use access::{AccessStore, AccessTables, Holder, HolderRecord, TokenRecord};
-pub use backup::{Snapshot, take_copied};
-pub use begin::{BeginError, begin_run, newest_model};
-pub use blobs::{Blobs, Reader};
-pub(crate) use damage::{is_damage, sound_runs, verify_vectors};
-pub use history::{History, Replaced, ServerState};
-pub use ledger::{Payment, Release};
-pub use lost::{Heard, Lost, find_lost, missing, pay_missing};
-pub use record::{ModelFile, RunRecord, Stored, StoredEvent};
-pub use secure::{ClosingState, SecureState};
-pub use seen::{last_seen, set_last_seen};
-pub use selected::Selected;
+pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, TokenRecord};
+pub use backup::{StoreSnapshot, take_backup_time};
+pub use best_round::BestRoundModels;
+pub use blobs::{BlobReader, BlobStore};
+pub(crate) use damage::{is_damage, load_verified_runs, verify_vectors};
+pub use history::{ReplacedRun, RunHistory, ServerState};
+pub use initial_model::{InitialModelError, begin_run, newest_model};
+pub use last_seen::{last_seen, set_last_seen};
+pub use ledger::{LedgerCharge, ReleaseOutcome};
+pub use record::{ModelFile, RunRecord, StoredEvent, StoredRunState};
+pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
+pub use secure::{SecureState, StoredMaskedSet};
 
-use crate::access::audit::Note;
-use handle::Handle;
-use proto::{digest::Digest, event::Metrics};
+use crate::access::audit::AuditNote;
+use handle::DatabaseHandle;
+use proto::{digest::Digest, event::RoundMetrics};
 use redb::{Durability, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
@@ -114,9 +114,9 @@ from_redb!(TransactionError, TableError, StorageError, CommitError, SetDurabilit
 #[derive(Debug)]
 pub struct Store {
     folder: PathBuf,
-    database: Handle,
-    blobs: Blobs,
-    ledgers: ledger::Ledgers,
+    database: DatabaseHandle,
+    blobs: BlobStore,
+    ledgers: ledger::JournalCache,
     history: u64,
     /// The number of rounds of each run when the store was opened.
     begun: BTreeMap<String, u64>,
@@ -139,7 +139,7 @@ impl Store {
             handle::empty_if_unfinished(&file)
                 .map_err(|error| fail(format!("starling.redb cannot be opened: {error}")))?;
         }
-        let database = Handle::open(&file).map_err(|error| match error {
+        let database = DatabaseHandle::open(&file).map_err(|error| match error {
             redb::DatabaseError::DatabaseAlreadyOpen => {
                 let holder = std::fs::read_to_string(dir.join(HOLDER)).unwrap_or_default();
                 let holder: String = holder.chars().take(80).collect();
@@ -156,7 +156,7 @@ impl Store {
             }
         }
         let transaction = database.begin_write()?;
-        let history = lost::prepare(&transaction)?;
+        let history = rollback::prepare(&transaction)?;
         {
             transaction.open_table(RUNS)?;
             transaction.open_table(EVENTS)?;
@@ -164,7 +164,7 @@ impl Store {
             transaction.open_table(QUARANTINE)?;
             access::prepare(&transaction)?;
             ledger::prepare(&transaction)?;
-            seen::prepare(&transaction)?;
+            last_seen::prepare(&transaction)?;
             let mut meta = transaction.open_table(META)?;
             let format = meta.get("format")?.map(|format| format.value());
             match format {
@@ -175,14 +175,14 @@ impl Store {
                 }
             }
         }
-        let begun = lost::begun(&transaction)?;
+        let begun = rollback::rounds_at_startup(&transaction)?;
         transaction.commit()?;
-        let blobs = Blobs::open(dir.join("vectors"))?;
+        let blobs = BlobStore::open(dir.join("vectors"))?;
         Ok(Self {
             folder: dir.to_owned(),
             database,
             blobs,
-            ledgers: ledger::Ledgers::default(),
+            ledgers: ledger::JournalCache::default(),
             history,
             begun,
         })
@@ -199,7 +199,7 @@ impl Store {
     }
 
     /// Returns the vector store.
-    pub fn blobs(&self) -> &Blobs {
+    pub fn blobs(&self) -> &BlobStore {
         &self.blobs
     }
 
@@ -238,7 +238,7 @@ impl Store {
         &self,
         record: &RunRecord,
         events: &[StoredEvent],
-        metrics: Option<&Metrics>,
+        metrics: Option<&RoundMetrics>,
     ) -> Result<(), StoreError> {
         self.save_with(record, events, metrics, |_| Ok(()))
     }
@@ -247,11 +247,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the store does. Nothing is written then.
-    pub(crate) fn save_noted(
+    pub(crate) fn save_with_audit(
         &self,
         record: &RunRecord,
         events: &[StoredEvent],
-        note: Note,
+        note: AuditNote,
         time_ms: u64,
     ) -> Result<(), StoreError> {
         self.save_with(record, events, None, |transaction| access::tables(transaction)?.note(note, time_ms))
@@ -262,7 +262,7 @@ impl Store {
         &self,
         record: &RunRecord,
         events: &[StoredEvent],
-        metrics: Option<&Metrics>,
+        metrics: Option<&RoundMetrics>,
         more: impl FnOnce(&WriteTransaction) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let transaction = self.database.begin_write()?;
@@ -272,7 +272,7 @@ impl Store {
         write_metrics(&transaction, &record.id, metrics)?;
         more(&transaction)?;
         transaction.commit()?;
-        self.database.settle(mark);
+        self.database.forget_synced(mark);
         Ok(())
     }
 
@@ -282,7 +282,7 @@ impl Store {
         &self,
         run: &str,
         events: &[StoredEvent],
-        metrics: Option<&Metrics>,
+        metrics: Option<&RoundMetrics>,
     ) -> Result<(), StoreError> {
         let write = || -> Result<(), StoreError> {
             let mut transaction = self.database.begin_write()?;
@@ -292,7 +292,7 @@ impl Store {
             Ok(transaction.commit()?)
         };
         let written = write();
-        self.database.owe(run, if written.is_ok() { events } else { &[] }, metrics);
+        self.database.remember_unsynced(run, if written.is_ok() { events } else { &[] }, metrics);
         written
     }
 
@@ -317,7 +317,7 @@ impl Store {
     }
 
     /// Returns all metrics of a run, in round order.
-    pub fn metrics(&self, run: &str) -> Result<Vec<Metrics>, StoreError> {
+    pub fn metrics(&self, run: &str) -> Result<Vec<RoundMetrics>, StoreError> {
         let table = self.database.begin_read()?.open_table(METRICS)?;
         table
             .range((run, 0)..=(run, u64::MAX))?
@@ -332,7 +332,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if they cannot be read.
-    pub fn metrics_from(&self, run: &str, round: u64, limit: usize) -> Result<Vec<Metrics>, StoreError> {
+    pub fn metrics_from(&self, run: &str, round: u64, limit: usize) -> Result<Vec<RoundMetrics>, StoreError> {
         let table = self.database.begin_read()?.open_table(METRICS)?;
         let rows = table.range((run, round)..=(run, u64::MAX))?.take(limit);
         rows.map(|row| decode(run, row?.1.value())).collect()
@@ -342,7 +342,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if they cannot be read.
-    pub fn last_metrics(&self, run: &str, limit: usize) -> Result<Vec<Metrics>, StoreError> {
+    pub fn last_metrics(&self, run: &str, limit: usize) -> Result<Vec<RoundMetrics>, StoreError> {
         let table = self.database.begin_read()?.open_table(METRICS)?;
         let rows = table.range((run, 0)..=(run, u64::MAX))?.rev().take(limit);
         let mut lines =
@@ -410,7 +410,7 @@ fn write_events(transaction: &WriteTransaction, run: &str, events: &[StoredEvent
 fn write_metrics(
     transaction: &WriteTransaction,
     run: &str,
-    metrics: Option<&Metrics>,
+    metrics: Option<&RoundMetrics>,
 ) -> Result<(), StoreError> {
     if let Some(metrics) = metrics {
         transaction.open_table(METRICS)?.insert((run, metrics.round), encode(metrics).as_slice())?;
@@ -426,6 +426,38 @@ fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, StoreError
     serde_json::from_slice(bytes)
         .map_err(|error| StoreError::Record { what: what.to_owned(), detail: error.to_string() })
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use access::{Holder, HolderRecord};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use backup::{Snapshot, take_copied};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use initial_model::BeginError;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use blobs::{Blobs, Reader};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use history::{History, Replaced};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use ledger::{Payment, Release};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use rollback::{Heard, Lost, find_lost, pay_missing};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use record::Stored;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use secure::ClosingState;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use best_round::Selected;
 
 #[cfg(test)]
 mod tests;

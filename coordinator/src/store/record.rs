@@ -1,11 +1,13 @@
 //! The stored form of a run: its record, which each commit replaces, and the events of its log.
 
-use super::{History, SecureState, Selected};
+use super::{BestRoundModels, RunHistory, SecureState};
 use crate::{
-    machine::{AsyncState, Counted, Machine, Opening, Profile, Restored, needs_profiles},
+    machine::{
+        AcceptedUpdate, AsyncState, RestoredState, RoundMachine, RoundOpening, WorkerProfile, needs_profiles,
+    },
     private::PrivacyState,
 };
-use algorithms::{Algorithm, MODEL, Vector, Vectors, evaluation::Selection};
+use algorithms::{Algorithm, MODEL, Vector, Vectors, evaluation::ModelSelection};
 use proto::{
     digest::Digest,
     event::RunEvent,
@@ -22,7 +24,7 @@ use std::{
 /// The lifecycle state of a stored run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
-pub enum Stored {
+pub enum StoredRunState {
     /// The run is active and resumes when the coordinator restarts.
     Active {},
     /// An operator paused the run.
@@ -57,7 +59,7 @@ pub struct RunRecord {
     /// The run file.
     pub spec: RunSpec,
     /// The run's lifecycle state.
-    pub state: Stored,
+    pub state: StoredRunState,
     /// Names and shapes of the model's tensors.
     pub tensors: Vec<(String, Vec<usize>)>,
     /// The digests of the server vectors after the last committed round, by name.
@@ -70,7 +72,7 @@ pub struct RunRecord {
     /// The number of committed rounds.
     pub round: u64,
     /// The open round.
-    pub opening: Option<Opening>,
+    pub opening: Option<RoundOpening>,
     /// Every worker that has ever been a candidate for a cohort.
     pub members: BTreeSet<String>,
     /// Number of members when the last round was committed.
@@ -86,7 +88,7 @@ pub struct RunRecord {
     pub privacy: Option<PrivacyState>,
     /// Each worker's example count and loss, if the sampler uses them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub profiles: BTreeMap<String, Profile>,
+    pub profiles: BTreeMap<String, WorkerProfile>,
     /// For each worker, the number of rounds that included its update. Stored only if participation is
     /// limited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -104,15 +106,15 @@ pub struct RunRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_given: bool,
     /// The best-round selection and its candidate models, if the run selects a best round.
-    #[serde(default, skip_serializing_if = "Selected::is_empty")]
-    pub selected: Selected,
+    #[serde(default, skip_serializing_if = "BestRoundModels::is_empty")]
+    pub selected: BestRoundModels,
     /// Whether client states were reset. If so, the state of any worker without an accepted update since then
     /// is invalid.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_reset_states: bool,
     /// The history needed to retrain the run without a worker.
-    #[serde(default, skip_serializing_if = "History::is_empty")]
-    pub history: History,
+    #[serde(default, skip_serializing_if = "RunHistory::is_empty")]
+    pub history: RunHistory,
     /// Keys and masked updates, in a run with secure aggregation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secure: Option<SecureState>,
@@ -142,7 +144,7 @@ impl RunRecord {
             id: format!("{}-{number}", spec.name),
             number,
             spec,
-            state: Stored::Active {},
+            state: StoredRunState::Active {},
             tensors: Vec::new(),
             vectors: BTreeMap::new(),
             length: 0,
@@ -160,9 +162,9 @@ impl RunRecord {
             profiles: BTreeMap::new(),
             file: None,
             is_given: false,
-            selected: Selected::default(),
+            selected: BestRoundModels::default(),
             has_reset_states: false,
-            history: History::default(),
+            history: RunHistory::default(),
             secure: None,
             signature: None,
         }
@@ -174,7 +176,7 @@ impl RunRecord {
     }
 
     /// Creates the run's algorithm and gives it the model's tensor shapes.
-    pub(crate) fn laid_out(&self) -> Result<Arc<dyn Algorithm>, SpecError> {
+    pub(crate) fn algorithm_with_layout(&self) -> Result<Arc<dyn Algorithm>, SpecError> {
         let tensors: Vec<Vec<usize>> = self.tensors.iter().map(|(_, shape)| shape.clone()).collect();
         let mut algorithm = self.spec.make_algorithm()?;
         algorithm.lay_out(&tensors);
@@ -182,7 +184,7 @@ impl RunRecord {
     }
 
     /// Sets the digests and lengths of the server vectors.
-    pub fn name(&mut self, server: &Vectors, digests: BTreeMap<String, Digest>) {
+    pub fn set_vectors(&mut self, server: &Vectors, digests: BTreeMap<String, Digest>) {
         let length = |vector: &Vector| vector.len() as u64;
         let others = server.iter().filter(|(_, vector)| length(vector) != self.length);
         self.lengths = others.map(|(name, vector)| (name.clone(), length(vector))).collect();
@@ -196,7 +198,7 @@ impl RunRecord {
 
     /// Keeps the vectors of the newly committed round that `algorithm` later sends to returning workers.
     /// Drops those of rounds that are no longer any worker's last.
-    pub fn recall(&mut self, round: u64, algorithm: &dyn Algorithm) {
+    pub fn retain_recalled_vectors(&mut self, round: u64, algorithm: &dyn Algorithm) {
         let kept = |(name, _): &(&str, &str)| Some(((*name).to_owned(), *self.vectors.get(*name)?));
         let kept: BTreeMap<String, Digest> = algorithm.recalled().iter().filter_map(kept).collect();
         if !kept.is_empty() {
@@ -207,9 +209,9 @@ impl RunRecord {
     }
 
     /// Records the workers whose updates a round included, and their statistics.
-    pub(crate) fn count(&mut self, round: u64, counted: &[Counted]) {
+    pub(crate) fn record_participants(&mut self, round: u64, counted: &[AcceptedUpdate]) {
         for counted in counted {
-            self.note_first(&counted.worker, round);
+            self.record_first_round(&counted.worker, round);
         }
         // In an asynchronous run, the machine tracks the version that each worker contributed to.
         if self.spec.asynchronous.is_none() {
@@ -224,18 +226,18 @@ impl RunRecord {
     }
 
     /// Updates the workers' profiles from their accepted updates, if the sampler uses profiles.
-    pub fn profile(&mut self, counted: &[Counted]) {
+    pub fn profile(&mut self, counted: &[AcceptedUpdate]) {
         if self.spec.cohort.sampler.is_some_and(needs_profiles) {
-            let of = |counted: &Counted| {
+            let of = |counted: &AcceptedUpdate| {
                 let facts = counted.facts;
-                (counted.worker.clone(), Profile { examples: facts.examples, loss: facts.train_loss })
+                (counted.worker.clone(), WorkerProfile { examples: facts.examples, loss: facts.train_loss })
             };
             self.profiles.extend(counted.iter().map(of));
         }
     }
 
     /// Keeps the newly committed model until its evaluation shows whether it is the best.
-    pub fn keep_for_judgement(&mut self, round: u64) {
+    pub fn retain_for_evaluation(&mut self, round: u64) {
         if self.spec.evaluation.best.is_some() {
             let kept = [MODEL, BUFFERS].into_iter();
             let kept = kept.filter_map(|name| Some((name.to_owned(), *self.vectors.get(name)?)));
@@ -244,7 +246,7 @@ impl RunRecord {
     }
 
     /// Copies the machine's best-round selection, and drops the models that can no longer be the best.
-    pub fn judge_by(&mut self, selection: Option<&Selection>) {
+    pub fn update_selection(&mut self, selection: Option<&ModelSelection>) {
         let Some(selection) = selection else { return };
         self.selected.selection.clone_from(selection);
         self.selected.models.retain(|round, _| selection.needs(*round));
@@ -252,7 +254,7 @@ impl RunRecord {
 
     /// Returns the record as if `round` were the last committed one, or `None` if that round's model was not
     /// kept.
-    pub(crate) fn after(&self, round: u64) -> Option<Self> {
+    pub(crate) fn as_of_round(&self, round: u64) -> Option<Self> {
         let kept = self.selected.models.get(&round)?.clone();
         let mut record = Self { round: round + 1, ..self.clone() };
         record.vectors.extend(kept);
@@ -261,9 +263,9 @@ impl RunRecord {
 
     /// Copies the state that `machine` needs after a restart. Pass `committed` to leave out an asynchronous
     /// run's buffer, which the commit consumes.
-    pub fn follow(&mut self, machine: &Machine, committed: bool) {
+    pub fn sync_from_machine(&mut self, machine: &RoundMachine, committed: bool) {
         self.members.clone_from(machine.members());
-        self.judge_by(machine.selection());
+        self.update_selection(machine.selection());
         let Some(async_state) = machine.async_state() else { return };
         let mut async_state = async_state.clone();
         if committed {
@@ -307,10 +309,10 @@ impl RunRecord {
     }
 
     /// Invalidates all client states. The record of past participation is kept, because unlearning needs it.
-    pub(crate) fn void_client_states(&mut self) {
+    pub(crate) fn invalidate_client_states(&mut self) {
         // In older records, `committed` is the only evidence of participation.
         for worker in self.committed.keys().cloned().collect::<Vec<_>>() {
-            self.note_first(&worker, 0);
+            self.record_first_round(&worker, 0);
         }
         self.committed.clear();
         self.recalled.clear();
@@ -320,20 +322,20 @@ impl RunRecord {
 
     /// Returns whether a worker must start from an empty client state. `committed` is the last round that
     /// included it.
-    pub fn begins_anew(&self, committed: Option<u64>) -> bool {
+    pub fn resets_client_state(&self, committed: Option<u64>) -> bool {
         self.has_reset_states && committed.is_none()
     }
 
     /// Fixes the masking group of a secure run's open round from its members' current keys.
-    pub(crate) fn draw_circle(&mut self) {
+    pub(crate) fn fix_masking_group(&mut self) {
         if let Some(secure) = &mut self.secure {
-            secure.draw_circle(self.opening.as_ref());
+            secure.fix_masking_group(self.opening.as_ref());
         }
     }
 
     /// Returns whether helpers may have unmasked the open round's sum. If so, the round is charged even if it
     /// is void.
-    pub(crate) fn may_be_opened(&self) -> bool {
+    pub(crate) fn may_be_unmasked(&self) -> bool {
         self.secure.as_ref().is_some_and(|secure| secure.is_spent || secure.closing.is_some())
     }
 
@@ -357,12 +359,12 @@ impl RunRecord {
 
     /// Returns whether the run has ended. An operator may still resume a failed run or extend a finished one.
     pub fn has_ended(&self) -> bool {
-        !matches!(self.state, Stored::Active {} | Stored::Paused {})
+        !matches!(self.state, StoredRunState::Active {} | StoredRunState::Paused {})
     }
 
     /// Returns the state from which the state machine starts.
-    pub fn restored(&self) -> Restored {
-        Restored {
+    pub fn restored(&self) -> RestoredState {
+        RestoredState {
             round: self.round,
             opening: self.opening.clone().filter(|opening| opening.round == self.round),
             members: self.members.clone(),
@@ -370,7 +372,7 @@ impl RunRecord {
             committed: self.committed.clone(),
             participations: self.participations.clone(),
             profiles: self.profiles.clone(),
-            paused: self.state == Stored::Paused {},
+            paused: self.state == StoredRunState::Paused {},
             needs_model: !self.has_model() && self.spec.external().is_some(),
             needs_schema: !self.has_model() && self.spec.external().is_none(),
             async_state: self.async_state.clone().unwrap_or_default(),
@@ -395,4 +397,48 @@ pub struct StoredEvent {
     pub time_ms: u64,
     /// The event itself.
     pub event: RunEvent,
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `StoredRunState`")]
+pub use self::StoredRunState as Stored;
+
+impl RunRecord {
+    #[doc(hidden)]
+    #[deprecated(note = "use `set_vectors`")]
+    pub fn name(&mut self, server: &Vectors, digests: BTreeMap<String, Digest>) {
+        Self::set_vectors(self, server, digests);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `retain_recalled_vectors`")]
+    pub fn recall(&mut self, round: u64, algorithm: &dyn Algorithm) {
+        Self::retain_recalled_vectors(self, round, algorithm);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `retain_for_evaluation`")]
+    pub fn keep_for_judgement(&mut self, round: u64) {
+        Self::retain_for_evaluation(self, round);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `update_selection`")]
+    pub fn judge_by(&mut self, selection: Option<&ModelSelection>) {
+        Self::update_selection(self, selection);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `sync_from_machine`")]
+    pub fn follow(&mut self, machine: &RoundMachine, committed: bool) {
+        Self::sync_from_machine(self, machine, committed);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `resets_client_state`")]
+    pub fn begins_anew(&self, committed: Option<u64>) -> bool {
+        Self::resets_client_state(self, committed)
+    }
 }

@@ -1,10 +1,10 @@
 //! Tests of the store on a real directory.
 
 use super::*;
-use crate::machine::Opening;
+use crate::machine::RoundOpening;
 use proto::{
     event::RunEvent,
-    model::{Constant, FileParts, FirstModel, ModelParts},
+    model::{ConstantTensor, FileParts, InitialModelData, ModelParts},
     spec::RunSpec,
 };
 use std::{fs, sync::Arc};
@@ -18,13 +18,13 @@ pub(super) fn record(id: &str, number: u64) -> RunRecord {
         id: id.to_owned(),
         number,
         spec,
-        state: Stored::Active {},
+        state: StoredRunState::Active {},
         tensors: vec![("flat".into(), vec![4])],
         vectors: BTreeMap::new(),
         length: 4,
         lengths: BTreeMap::new(),
         round: 1,
-        opening: Some(Opening { round: 1, cohort: vec!["a".into()], secret: None }),
+        opening: Some(RoundOpening { round: 1, cohort: vec!["a".into()], secret: None }),
         members: BTreeSet::from(["a".to_owned()]),
         population_before: 1,
         committed: BTreeMap::from([("a".to_owned(), 0)]),
@@ -33,11 +33,11 @@ pub(super) fn record(id: &str, number: u64) -> RunRecord {
         participations: BTreeMap::new(),
         async_state: None,
         versions: BTreeMap::new(),
-        selected: Selected::default(),
+        selected: BestRoundModels::default(),
         has_reset_states: false,
         secure: None,
         signature: None,
-        history: History::default(),
+        history: RunHistory::default(),
         profiles: BTreeMap::new(),
         file: None,
         is_given: false,
@@ -83,40 +83,40 @@ fn one_process_at_a_time_and_no_foreign_directory() {
 #[test]
 fn vectors_are_named_by_what_they_hold() {
     let dir = tempfile::tempdir().unwrap();
-    let blobs = Blobs::open(dir.path().join("v")).unwrap();
+    let blobs = BlobStore::open(dir.path().join("v")).unwrap();
     let small = Arc::new(vec![1.0_f32, 2.0]);
     let large = Arc::new((0..3_000_000).map(|i| i as f32).collect::<Vec<_>>());
     for vector in [&small, &large] {
         let digest = blobs.put(vector).unwrap();
-        assert_eq!(digest, Digest::of_vector(vector));
+        assert_eq!(digest, Digest::hash_vector(vector));
         assert_eq!(blobs.get(digest, Vec::new).unwrap(), *vector);
         let reader = blobs.reader(digest).unwrap().unwrap();
-        let mut assembler = proto::chunk::Assembler::new(vector.len(), digest);
+        let mut assembler = proto::chunk::ChunkAssembler::new(vector.len(), digest);
         while let Some(chunk) = reader.chunk(assembler.received()).unwrap() {
             assembler.push(&chunk).unwrap();
         }
         assert_eq!(assembler.finish().unwrap(), **vector);
     }
     assert!(blobs.reader(Digest([0; 32])).unwrap().is_none());
-    let keep = BTreeSet::from([Digest::of_vector(&large)]);
+    let keep = BTreeSet::from([Digest::hash_vector(&large)]);
     blobs.retain(&keep).unwrap();
     assert_eq!(fs::read_dir(dir.path().join("v")).unwrap().count(), 2, "nobody has named them yet");
-    blobs.named(&BTreeSet::from([Digest::of_vector(&small), Digest::of_vector(&large)]));
+    blobs.mark_referenced(&BTreeSet::from([Digest::hash_vector(&small), Digest::hash_vector(&large)]));
     blobs.retain(&keep).unwrap();
-    assert!(blobs.get(Digest::of_vector(&large), Vec::new).is_ok());
+    assert!(blobs.get(Digest::hash_vector(&large), Vec::new).is_ok());
     assert_eq!(fs::read_dir(dir.path().join("v")).unwrap().count(), 1);
 }
 
 #[test]
 fn a_damaged_vector_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let blobs = Blobs::open(dir.path().to_owned()).unwrap();
+    let blobs = BlobStore::open(dir.path().to_owned()).unwrap();
     let digest = blobs.put(&Arc::new(vec![1.0_f32; 100])).unwrap();
     let path = dir.path().join(digest.to_string());
     let mut bytes = fs::read(&path).unwrap();
     bytes[17] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let fresh = Blobs::open(dir.path().to_owned()).unwrap();
+    let fresh = BlobStore::open(dir.path().to_owned()).unwrap();
     assert!(fresh.get(digest, Vec::new).unwrap_err().to_string().contains("damaged"));
     let large = blobs.put(&Arc::new(vec![0.5_f32; 400_000])).unwrap();
     let path = dir.path().join(large.to_string());
@@ -138,17 +138,17 @@ fn a_damaged_vector_is_refused() {
     fs::write(&path, bytes).unwrap();
     assert_eq!(*blobs.get(large, Vec::new).unwrap(), vec![0.5; 400_000]);
     fs::write(dir.path().join("x.partial"), b"half").unwrap();
-    Blobs::open(dir.path().to_owned()).unwrap();
+    BlobStore::open(dir.path().to_owned()).unwrap();
     assert!(!dir.path().join("x.partial").exists());
 }
 
 #[test]
 fn a_large_file_is_written_again_but_not_while_somebody_reads_it() {
     let dir = tempfile::tempdir().unwrap();
-    let blobs = Blobs::open(dir.path().to_owned()).unwrap();
+    let blobs = BlobStore::open(dir.path().to_owned()).unwrap();
     let put = |value: f32| {
         let digest = blobs.put(&Arc::new(vec![value; 300_000])).unwrap();
-        blobs.named(&BTreeSet::from([digest]));
+        blobs.mark_referenced(&BTreeSet::from([digest]));
         digest
     };
     let inode = |digest: Digest| {
@@ -175,12 +175,12 @@ fn a_large_file_is_written_again_but_not_while_somebody_reads_it() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-fn payment(round: u64, epsilon: f64) -> Payment {
+fn payment(round: u64, epsilon: f64) -> LedgerCharge {
     let event = r#"{"mechanism":{"kind":"gaussian","noise_multiplier":2.0},"sampling":{"kind":"everyone"},"count":1}"#;
     let gate = format!(r#"{{"budget":{{"epsilon":{epsilon},"delta":1e-5}},"rule":{{"kind":"schedule"}}}}"#);
-    Payment {
+    LedgerCharge {
         dataset: "d".into(),
-        unit: privacy::Unit::Client,
+        unit: privacy::PrivacyUnit::Client,
         adjacency: privacy::Adjacency::ZeroOut,
         round,
         event: Some(serde_json::from_str(event).unwrap()),
@@ -189,7 +189,7 @@ fn payment(round: u64, epsilon: f64) -> Payment {
     }
 }
 
-fn released(store: &Store, record: &RunRecord, round: u64) -> Release {
+fn released(store: &Store, record: &RunRecord, round: u64) -> ReleaseOutcome {
     store.release(record, &[], None, &payment(round, 5.0)).unwrap()
 }
 
@@ -198,37 +198,39 @@ fn a_release_is_paid_for_once_and_only_if_it_fits() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let record = record("x-1", 1);
-    let Release::Done { epsilon, last: None } = released(&store, &record, 1) else { panic!("refused") };
+    let ReleaseOutcome::Done { epsilon, last: None } = released(&store, &record, 1) else {
+        panic!("refused")
+    };
     // A retry costs nothing.
-    assert_eq!(released(&store, &record, 1), Release::Done { epsilon, last: None });
+    assert_eq!(released(&store, &record, 1), ReleaseOutcome::Done { epsilon, last: None });
     drop(store);
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(released(&store, &record, 1), Release::Done { epsilon, last: None });
+    assert_eq!(released(&store, &record, 1), ReleaseOutcome::Done { epsilon, last: None });
     assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len(), 1);
     let mut rounds = 1;
     let last = loop {
         rounds += 1;
         match released(&store, &record, rounds) {
-            Release::Done { last: None, .. } => {}
-            Release::Done { last: Some(why), epsilon } => break (why, epsilon),
-            Release::Refused(why) => panic!("round {rounds}: {why}"),
+            ReleaseOutcome::Done { last: None, .. } => {}
+            ReleaseOutcome::Done { last: Some(why), epsilon } => break (why, epsilon),
+            ReleaseOutcome::Refused(why) => panic!("round {rounds}: {why}"),
         }
     };
     assert!(last.0.contains("above the budget of 5") && last.1 <= 5.0, "{last:?}");
     // A refused release writes nothing, not even the record.
     let mut next = record.clone();
     next.round = 99;
-    assert!(matches!(released(&store, &next, rounds + 1), Release::Refused(_)));
+    assert!(matches!(released(&store, &next, rounds + 1), ReleaseOutcome::Refused(_)));
     assert_eq!(store.runs().unwrap()[0].round, record.round);
     assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len() as u64, rounds);
     // A release with a different adjacency cannot be added to the same ledger.
-    let other = Payment { adjacency: privacy::Adjacency::AddRemove, ..payment(rounds + 1, 50.0) };
+    let other = LedgerCharge { adjacency: privacy::Adjacency::AddRemove, ..payment(rounds + 1, 50.0) };
     let refused = store.release(&next, &[], None, &other).unwrap();
-    assert!(matches!(refused, Release::Refused(why) if why.contains("state the same")));
+    assert!(matches!(refused, ReleaseOutcome::Refused(why) if why.contains("state the same")));
     // The budget stays spent until an operator resets the ledger.
     assert_eq!(store.reset_ledger("d", "the data was replaced").unwrap(), Some(1));
     assert_eq!(store.reset_ledger("e", "x").unwrap(), None);
-    assert!(matches!(released(&store, &next, rounds + 1), Release::Done { .. }));
+    assert!(matches!(released(&store, &next, rounds + 1), ReleaseOutcome::Done { .. }));
     drop(store);
     let journals = Store::open(dir.path()).unwrap().journals().unwrap();
     assert_eq!((journals.len(), journals[0].resets(), journals[0].ledger().events().len()), (1, 1, 1));
@@ -243,13 +245,17 @@ fn a_run_begins_with_a_model_and_gives_it_on() {
             "name='x'\nrounds=3\n[model]\nkind='external'\nname='cnn'\n[algorithm]\nkind='scaffold'\n";
         RunSpec::from_toml(&[model, rest].concat()).unwrap()
     };
-    let first = FirstModel {
+    let first = InitialModelData {
         parts: ModelParts {
             tensors: vec![("fc".into(), vec![2, 2])],
             buffers: vec![("mean".into(), vec![1])],
             frozen: vec![("base".into(), "0a".into())],
             file: FileParts {
-                constants: vec![Constant { name: "count".into(), shape: vec![], element: "I32".into() }],
+                constants: vec![ConstantTensor {
+                    name: "count".into(),
+                    shape: vec![],
+                    element: "I32".into(),
+                }],
                 tied: vec![("head".into(), "fc".into())],
             },
         },
@@ -268,7 +274,7 @@ fn a_run_begins_with_a_model_and_gives_it_on() {
     drop(store);
     let store = Store::open(dir.path()).unwrap();
     assert_eq!(store.runs().unwrap(), [record.clone()]);
-    store.blobs().named(&record.digests());
+    store.blobs().mark_referenced(&record.digests());
     store.blobs().retain(&record.digests()).unwrap();
     assert_eq!(newest_model(store.blobs(), &record).unwrap(), Some(first.clone()));
     let mut wrong = RunRecord::accepted(2, spec("[personal]\ntensors=['bn*']\n"));
@@ -290,16 +296,19 @@ fn a_run_without_rounds_notes_the_first_version_that_counts_a_worker() {
     let mut run = record("x-1", 1);
     run.spec.asynchronous = Some(serde_json::from_str(r#"{"kind":"fedbuff"}"#).unwrap());
     assert!(run.committed.contains_key("a"), "its update was in the buffer before");
-    run.note_first("a", 3);
-    run.note_first("a", 5);
+    run.record_first_round("a", 3);
+    run.record_first_round("a", 5);
     assert_eq!(run.first_counted("a"), Some(3));
 }
 
 #[test]
 fn a_run_can_forget_a_worker_that_was_counted_before_client_states_began_anew() {
     let mut run = record("x-1", 1);
-    run.void_client_states();
-    assert_eq!((run.first_counted("a"), run.begins_anew(None), run.committed.len()), (Some(0), true, 0));
+    run.invalidate_client_states();
+    assert_eq!(
+        (run.first_counted("a"), run.resets_client_state(None), run.committed.len()),
+        (Some(0), true, 0)
+    );
 }
 
 /// Uses the record of a finished run as release 0cf2663 wrote it.
@@ -320,13 +329,13 @@ fn records_of_the_released_program_are_read_and_written_as_they_were() {
     );
     let finished = format!(r#"{{"event":"finished","rounds":3,"model_digest":"{digest}"}}"#);
     let read: RunRecord = decode("x-1", record.as_bytes()).unwrap();
-    assert_eq!((&read.state, read.selected.is_empty()), (&Stored::Finished { reason: None }, true));
+    assert_eq!((&read.state, read.selected.is_empty()), (&StoredRunState::Finished { reason: None }, true));
     let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
     let mut written = value(&String::from_utf8(encode(&read)).unwrap());
     // Keys that the run file omits are written with their defaults.
     written["spec"] = value(spec);
     assert_eq!(written, value(&record));
-    let read: Metrics = decode("a line", line.as_bytes()).unwrap();
+    let read: RoundMetrics = decode("a line", line.as_bytes()).unwrap();
     assert_eq!(value(&String::from_utf8(encode(&read)).unwrap()), value(&line));
     let read: RunEvent = decode("an event", finished.as_bytes()).unwrap();
     assert_eq!(value(&String::from_utf8(encode(&read)).unwrap()), value(&finished));

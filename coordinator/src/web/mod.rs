@@ -4,12 +4,13 @@
 //! a second across all viewers. A busy run is shown with its previous status, and store reads do not block
 //! writers.
 
-mod door;
-mod known;
-mod look;
+mod access;
+mod dashboard_data;
 mod privacy_cost;
+mod run_cache;
 
-use crate::{Config, ServeError, service::Service};
+use crate::{Config, ServeError, service::CoordinatorService};
+use access::DashboardAccess;
 use axum::{
     Router,
     body::Body,
@@ -17,10 +18,9 @@ use axum::{
     http::{Response, StatusCode, Uri},
     routing::get,
 };
-use door::ForReaders;
-use known::Known;
-use look::Looks;
+use dashboard_data::DashboardData;
 use page::{html, http, json, metrics};
+use run_cache::CachedRun;
 use serde_json::json;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -47,9 +47,9 @@ pub async fn bind_page(config: &Config) -> Result<Option<TcpListener>, ServeErro
 }
 
 /// Serves the dashboard until `stop` is cancelled.
-pub(crate) async fn serve(service: Service, listener: TcpListener, stop: CancellationToken) {
+pub(crate) async fn serve(service: CoordinatorService, listener: TcpListener, stop: CancellationToken) {
     let secure = service.parts.config.page.as_ref().is_some_and(|page| page.tls);
-    let door = ForReaders::new(Arc::clone(&service.parts.access), secure);
+    let door = DashboardAccess::new(Arc::clone(&service.parts.access), secure);
     if let Ok(address) = listener.local_addr() {
         let scheme = if secure { "https" } else { "http" };
         tracing::info!("the page is at {scheme}://{address}/");
@@ -57,10 +57,10 @@ pub(crate) async fn serve(service: Service, listener: TcpListener, stop: Cancell
     http::serve(listener, router(service), door, stop).await;
 }
 
-type Answer = Response<Body>;
-type Site = State<Arc<Looks>>;
+type HttpResponse = Response<Body>;
+type DashboardState = State<Arc<DashboardData>>;
 
-fn router(service: Service) -> Router {
+fn router(service: CoordinatorService) -> Router {
     Router::new()
         .route("/", get(overview))
         .route("/runs.json", get(runs_json))
@@ -72,29 +72,29 @@ fn router(service: Service) -> Router {
         .route("/metrics", get(prometheus))
         .route("/health.json", get(health))
         .fallback(http::not_found)
-        .with_state(Arc::new(Looks::new(service)))
+        .with_state(Arc::new(DashboardData::new(service)))
 }
 
 fn part(uri: &Uri) -> usize {
     http::number(uri, "page").and_then(|page| usize::try_from(page).ok()).unwrap_or(1)
 }
 
-async fn overview(State(looks): Site, uri: Uri) -> Answer {
-    let runs = looks.part(part(&uri), RUNS).await;
+async fn overview(State(looks): DashboardState, uri: Uri) -> HttpResponse {
+    let runs = looks.runs_page(part(&uri), RUNS).await;
     http::html(html::overview(&looks.site(), &runs))
 }
 
-async fn runs_json(State(looks): Site, uri: Uri) -> Answer {
-    http::json(&json::runs(&looks.part(part(&uri), RUNS).await))
+async fn runs_json(State(looks): DashboardState, uri: Uri) -> HttpResponse {
+    http::json(&json::runs(&looks.runs_page(part(&uri), RUNS).await))
 }
 
-fn no_run(id: &str) -> Answer {
+fn no_run(id: &str) -> HttpResponse {
     let short: String = id.chars().take(80).collect();
     http::failure(StatusCode::NOT_FOUND, &format!("no run `{short}`"))
 }
 
 /// Serves `/runs/ID` and `/runs/ID.json`.
-async fn run(State(looks): Site, Path(name): Path<String>) -> Answer {
+async fn run(State(looks): DashboardState, Path(name): Path<String>) -> HttpResponse {
     // A run's name may contain a dot, and may even end in `.json`.
     let (id, is_json) = match name.strip_suffix(".json") {
         Some(id) if looks.find(&name).is_none() => (id, true),
@@ -108,7 +108,7 @@ async fn run(State(looks): Site, Path(name): Path<String>) -> Answer {
     }
 }
 
-async fn log(State(looks): Site, Path(id): Path<String>, uri: Uri) -> Answer {
+async fn log(State(looks): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
     match looks.log(&id, http::number(&uri, "from"), EVENTS).await {
         None => no_run(&id),
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
@@ -117,7 +117,7 @@ async fn log(State(looks): Site, Path(id): Path<String>, uri: Uri) -> Answer {
 }
 
 /// Serves a JSON object with `run`, `events` (the total number), `from` and `log`.
-async fn log_json(State(looks): Site, Path(id): Path<String>, uri: Uri) -> Answer {
+async fn log_json(State(looks): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
     match looks.log(&id, http::number(&uri, "from"), EVENTS).await {
         None => no_run(&id),
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
@@ -128,21 +128,21 @@ async fn log_json(State(looks): Site, Path(id): Path<String>, uri: Uri) -> Answe
     }
 }
 
-async fn workers(State(looks): Site, uri: Uri) -> Answer {
+async fn workers(State(looks): DashboardState, uri: Uri) -> HttpResponse {
     http::html(html::workers(&looks.workers(part(&uri), WORKERS)))
 }
 
-async fn workers_json(State(looks): Site, uri: Uri) -> Answer {
+async fn workers_json(State(looks): DashboardState, uri: Uri) -> HttpResponse {
     http::json(&json::workers(&looks.workers(part(&uri), WORKERS)))
 }
 
-async fn prometheus(State(looks): Site) -> Answer {
+async fn prometheus(State(looks): DashboardState) -> HttpResponse {
     let runs = looks.for_metrics().await;
-    http::metrics(metrics::of_site(&looks.site(), &looks.operation().await, &runs))
+    http::metrics(metrics::encode_coordinator(&looks.site(), &looks.operation().await, &runs))
 }
 
 /// Serves a JSON object with `serving` and `trouble`. The status is 503 while the coordinator is not serving.
-async fn health(State(looks): Site) -> Answer {
+async fn health(State(looks): DashboardState) -> HttpResponse {
     let site = looks.site();
     let mut answer = http::json(&json!({"serving": site.serving, "trouble": site.trouble}));
     if !site.serving {

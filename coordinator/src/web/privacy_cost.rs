@@ -2,18 +2,22 @@
 //! the run's δ, unless the run file names another accountant.
 
 use crate::private::PrivateAggregator;
-use page::view::Privacy;
-use privacy::{Journal, accountants::report};
+use page::view::PrivacyView;
+use privacy::{PrivacyJournal, accountants::report};
 
 /// Builds the summary from a run's privacy mechanism and its dataset's ledger.
-pub(super) fn of(aggregator: &PrivateAggregator, dataset: &str, journal: Option<&Journal>) -> Privacy {
+pub(super) fn summarise(
+    aggregator: &PrivateAggregator,
+    dataset: &str,
+    journal: Option<&PrivacyJournal>,
+) -> PrivacyView {
     let spec = aggregator.spec();
     let plan = aggregator.plan();
     let empty;
     let journal = if let Some(journal) = journal {
         journal
     } else {
-        empty = Journal::open(dataset, spec.unit(), spec.adjacency());
+        empty = PrivacyJournal::open(dataset, spec.unit(), spec.adjacency());
         &empty
     };
     let ledger = journal.ledger();
@@ -22,7 +26,7 @@ pub(super) fn of(aggregator: &PrivateAggregator, dataset: &str, journal: Option<
         None => report::epsilon(ledger, spec.delta(), 1),
     };
     let word = serde_json::to_value(spec.mechanism()).unwrap_or_default();
-    Privacy {
+    PrivacyView {
         dataset: dataset.to_owned(),
         unit: ledger.unit(),
         adjacency: ledger.adjacency(),

@@ -39,21 +39,21 @@ pub enum AverageError {
 /// Running averages of the global model to maintain during a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Averages {
+pub struct AveragingConfig {
     /// Exponential moving average of the model `w`: `a ← decay · a + (1 − decay) · w` (Polyak and Juditsky
     /// 1992, in the form of Tarvainen and Valpola 2017).
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ema: Option<Ema>,
+    pub ema: Option<EmaConfig>,
     /// Stochastic weight averaging, which weights all included rounds equally (Izmailov et al. 2018,
     /// arXiv:1803.05407).
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub swa: Option<Swa>,
+    pub swa: Option<SwaConfig>,
 }
 
 /// Settings of the exponential moving average. The average is initialised with the model of round `start`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Ema {
+pub struct EmaConfig {
     /// Weight of the previous average, at least 0 and below 1. With 0, the average equals the latest model.
     pub decay: f64,
     /// First round whose model is included in the average. Default: 0.
@@ -65,7 +65,7 @@ pub struct Ema {
 /// so on.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Swa {
+pub struct SwaConfig {
     /// First round whose model is included in the average.
     pub start: u64,
     /// Interval between included models, in rounds. At least 1. Default: 1.
@@ -79,14 +79,14 @@ fn one() -> u64 {
 
 /// A kind of running model average.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Average {
-    /// The exponential moving average, [`Averages::ema`].
+pub enum AverageKind {
+    /// The exponential moving average, [`AveragingConfig::ema`].
     Ema,
-    /// The stochastic weight average, [`Averages::swa`].
+    /// The stochastic weight average, [`AveragingConfig::swa`].
     Swa,
 }
 
-impl Average {
+impl AverageKind {
     /// Every kind of average.
     pub const ALL: [Self; 2] = [Self::Ema, Self::Swa];
 
@@ -104,11 +104,11 @@ impl Average {
     }
 }
 
-impl Averages {
+impl AveragingConfig {
     /// Returns the enabled averages, each with the first round after which it has a value.
-    pub fn kept(&self) -> impl Iterator<Item = (Average, u64)> {
-        let ema = self.ema.map(|ema| (Average::Ema, ema.start));
-        ema.into_iter().chain(self.swa.map(|swa| (Average::Swa, swa.start)))
+    pub fn enabled(&self) -> impl Iterator<Item = (AverageKind, u64)> {
+        let ema = self.ema.map(|ema| (AverageKind::Ema, ema.start));
+        ema.into_iter().chain(self.swa.map(|swa| (AverageKind::Swa, swa.start)))
     }
 
     /// Validates the settings for a run of `rounds` rounds.
@@ -116,31 +116,31 @@ impl Averages {
     /// # Errors
     /// Returns an error that names the invalid key, its value and the expected range.
     pub fn validate(&self, rounds: u64) -> Result<(), AverageError> {
-        if self.kept().next().is_none() {
+        if self.enabled().next().is_none() {
             return Err(AverageError::Nothing);
         }
-        if let Some((which, start)) = self.kept().find(|(_, start)| *start >= rounds) {
+        if let Some((which, start)) = self.enabled().find(|(_, start)| *start >= rounds) {
             return Err(AverageError::Start { name: which.name(), start, rounds });
         }
-        if let Some(Ema { decay, .. }) = self.ema
+        if let Some(EmaConfig { decay, .. }) = self.ema
             && !(0.0..1.0).contains(&decay)
         {
             return Err(AverageError::Decay(decay));
         }
         match self.swa {
-            Some(Swa { every: 0, .. }) => Err(AverageError::Every),
+            Some(SwaConfig { every: 0, .. }) => Err(AverageError::Every),
             _ => Ok(()),
         }
     }
 
     /// Updates the averages in `server` with the model committed in `round`. Call it once per round, in
     /// order. The arithmetic uses `f64` and the averages are stored as `f32`.
-    pub fn take(&self, server: &mut Vectors, round: u64) {
-        for (which, start) in self.kept() {
+    pub fn update(&self, server: &mut Vectors, round: u64) {
+        for (which, start) in self.enabled() {
             let Some(passed) = round.checked_sub(start) else { continue };
             let share = match (which, self.ema, self.swa) {
-                (Average::Ema, Some(ema), _) => 1.0 - ema.decay,
-                (Average::Swa, _, Some(swa)) if passed.is_multiple_of(swa.every) => {
+                (AverageKind::Ema, Some(ema), _) => 1.0 - ema.decay,
+                (AverageKind::Swa, _, Some(swa)) if passed.is_multiple_of(swa.every) => {
                     1.0 / (passed / swa.every + 1) as f64
                 }
                 _ => continue,
@@ -166,22 +166,54 @@ fn mix(mut average: Vector, model: &[f32], share: f64) -> Vector {
     average
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `AveragingConfig`")]
+pub type Averages = AveragingConfig;
+
+#[doc(hidden)]
+#[deprecated(note = "use `EmaConfig`")]
+pub type Ema = EmaConfig;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SwaConfig`")]
+pub type Swa = SwaConfig;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AverageKind`")]
+pub use self::AverageKind as Average;
+
+impl AveragingConfig {
+    #[doc(hidden)]
+    #[deprecated(note = "use `enabled`")]
+    pub fn kept(&self) -> impl Iterator<Item = (AverageKind, u64)> {
+        Self::enabled(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `update`")]
+    pub fn take(&self, server: &mut Vectors, round: u64) {
+        Self::update(self, server, round);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn models(rounds: usize) -> Vec<Vec<f32>> {
         let word = |round: usize, i: usize| crate::seed::mix((round * 7 + i) as u64);
-        let value = |round, i| (crate::seed::unit(word(round, i)) - 0.5) as f32;
+        let value = |round, i| (crate::seed::unit_interval(word(round, i)) - 0.5) as f32;
         (0..rounds).map(|round| (0..5).map(|i| value(round, i)).collect()).collect()
     }
 
     /// Returns the value of the average after each round.
-    fn averaged(averages: Averages, which: Average, models: &[Vec<f32>]) -> Vec<Option<Vector>> {
+    fn averaged(averages: AveragingConfig, which: AverageKind, models: &[Vec<f32>]) -> Vec<Option<Vector>> {
         let mut server = Vectors::new();
         let each = |(round, model): (usize, &Vec<f32>)| {
             server.insert(MODEL.to_owned(), Arc::new(model.clone()));
-            averages.take(&mut server, round as u64);
+            averages.update(&mut server, round as u64);
             server.get(&which.vector()).cloned()
         };
         models.iter().enumerate().map(each).collect()
@@ -196,8 +228,8 @@ mod tests {
     #[test]
     fn an_exponential_average_by_its_closed_form() {
         let models = models(9);
-        let averages = Averages { ema: Some(Ema { decay: 0.8, start: 2 }), swa: None };
-        let got = averaged(averages, Average::Ema, &models);
+        let averages = AveragingConfig { ema: Some(EmaConfig { decay: 0.8, start: 2 }), swa: None };
+        let got = averaged(averages, AverageKind::Ema, &models);
         assert!(got[..2].iter().all(Option::is_none));
         assert_eq!(**got[2].as_ref().unwrap(), models[2]);
         let last = got[8].as_ref().unwrap();
@@ -210,8 +242,8 @@ mod tests {
     #[test]
     fn a_stochastic_weight_average_is_a_mean() {
         let models = models(9);
-        let averages = Averages { ema: None, swa: Some(Swa { start: 1, every: 3 }) };
-        let got = averaged(averages, Average::Swa, &models);
+        let averages = AveragingConfig { ema: None, swa: Some(SwaConfig { start: 1, every: 3 }) };
+        let got = averaged(averages, AverageKind::Swa, &models);
         assert!(got[0].is_none());
         assert_eq!(got[2], got[1], "between models that count nothing moves");
         near(got[8].as_ref().unwrap(), |i| {
@@ -222,26 +254,28 @@ mod tests {
     #[test]
     fn degenerate_averages_are_exact() {
         let models = models(6);
-        let ema = Averages { ema: Some(Ema { decay: 0.0, start: 0 }), swa: None };
-        for (got, want) in averaged(ema, Average::Ema, &models).iter().zip(&models) {
+        let ema = AveragingConfig { ema: Some(EmaConfig { decay: 0.0, start: 0 }), swa: None };
+        for (got, want) in averaged(ema, AverageKind::Ema, &models).iter().zip(&models) {
             assert_eq!(**got.as_ref().unwrap(), *want);
         }
         // The cases are a single included model and a model that never changes.
-        let swa = Averages { ema: None, swa: Some(Swa { start: 5, every: 1 }) };
-        assert_eq!(**averaged(swa, Average::Swa, &models)[5].as_ref().unwrap(), models[5]);
+        let swa = AveragingConfig { ema: None, swa: Some(SwaConfig { start: 5, every: 1 }) };
+        assert_eq!(**averaged(swa, AverageKind::Swa, &models)[5].as_ref().unwrap(), models[5]);
         let still = vec![models[0].clone(); 6];
-        let both =
-            Averages { ema: Some(Ema { decay: 0.9, start: 0 }), swa: Some(Swa { start: 0, every: 1 }) };
-        for which in Average::ALL {
+        let both = AveragingConfig {
+            ema: Some(EmaConfig { decay: 0.9, start: 0 }),
+            swa: Some(SwaConfig { start: 0, every: 1 }),
+        };
+        for which in AverageKind::ALL {
             assert_eq!(**averaged(both, which, &still)[5].as_ref().unwrap(), still[0]);
         }
     }
 
     #[test]
     fn a_mean_of_many_rounds_stays_one() {
-        let averages = Averages { ema: None, swa: Some(Swa { start: 0, every: 1 }) };
+        let averages = AveragingConfig { ema: None, swa: Some(SwaConfig { start: 0, every: 1 }) };
         let models = models(20_000);
-        let got = averaged(averages, Average::Swa, &models);
+        let got = averaged(averages, AverageKind::Swa, &models);
         near(got.last().unwrap().as_ref().unwrap(), |i| {
             models.iter().map(|w| f64::from(w[i])).sum::<f64>() / 20_000.0
         });
@@ -249,10 +283,10 @@ mod tests {
 
     #[test]
     fn mistakes_are_named() {
-        let ema = |decay, start| Averages { ema: Some(Ema { decay, start }), swa: None };
-        let swa = |start, every| Averages { ema: None, swa: Some(Swa { start, every }) };
+        let ema = |decay, start| AveragingConfig { ema: Some(EmaConfig { decay, start }), swa: None };
+        let swa = |start, every| AveragingConfig { ema: None, swa: Some(SwaConfig { start, every }) };
         for (averages, want) in [
-            (Averages::default(), "`ema`, `swa` or both"),
+            (AveragingConfig::default(), "`ema`, `swa` or both"),
             (ema(1.0, 0), "`ema.decay` is 1,"),
             (ema(f64::NAN, 0), "`ema.decay`"),
             (ema(0.5, 9), "`ema.start` is 9"),

@@ -11,14 +11,14 @@
 //! worker repeats the same queries. The only bias of ĝ comes from the finite step c. Its variance is `‖g‖² (d
 //! − 1) E[Δ²] E[1/Δ²]`, which grows with the number of parameters and is smallest for random signs.
 
-use crate::{personal::Ranges, scalar::Scalar, seed};
+use crate::{personal::IndexRanges, scalar::Scalar, seed};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// The distribution of each element of a perturbation direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Law {
+pub enum PerturbationDistribution {
     /// −1 or +1 with equal probability (Rademacher).
     #[default]
     Signs,
@@ -28,42 +28,42 @@ pub enum Law {
 
 /// Settings of the SPSA gradient estimator.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Estimator {
+pub struct SpsaEstimator {
     /// Number of directions to average.
     pub draws: u32,
     /// Perturbation size c along each direction.
     pub reach: f64,
     /// Distribution of the directions.
-    pub law: Law,
+    pub law: PerturbationDistribution,
 }
 
 /// The source of the perturbation directions for one estimate.
 #[derive(Debug, Clone, Copy)]
-pub struct Directions<'a> {
-    /// Key from which the directions are derived. See [`key`].
+pub struct PerturbationDirections<'a> {
+    /// Key from which the directions are derived. See [`direction_key`].
     pub key: u64,
     /// Number of earlier estimates with this key. Each estimate uses different directions.
     pub before: u32,
     /// Frozen parameter ranges, which are not perturbed and get a zero gradient.
-    pub frozen: Option<&'a Ranges>,
+    pub frozen: Option<&'a IndexRanges>,
 }
 
 /// Derives the key for the directions of one local step of one worker.
-pub fn key(seed: u64, round: u64, worker: u64, step: u32) -> u64 {
+pub fn direction_key(seed: u64, round: u64, worker: u64, step: u32) -> u64 {
     seed::derive(seed, "spsa", &[round, worker, step.into()])
 }
 
 /// Returns element `index` of the direction with the seed `draw`.
-pub fn element(draw: u64, index: usize, law: Law) -> f64 {
+pub fn direction_element(draw: u64, index: usize, law: PerturbationDistribution) -> f64 {
     let word = seed::mix(draw ^ index as u64);
     let sign = if word & 1 == 1 { 1.0 } else { -1.0 };
     match law {
-        Law::Signs => sign,
-        Law::Segmented => sign * (0.5 + seed::unit(word) / 2.0),
+        PerturbationDistribution::Signs => sign,
+        PerturbationDistribution::Segmented => sign * (0.5 + seed::unit_interval(word) / 2.0),
     }
 }
 
-impl Estimator {
+impl SpsaEstimator {
     /// Overwrites `grad` with an estimate of the gradient at `w` and returns the mean of the observed losses.
     /// `losses` evaluates one mini-batch at two points.
     ///
@@ -72,18 +72,18 @@ impl Estimator {
     pub fn gradient<S: Scalar, E>(
         &self,
         w: &[S],
-        directions: Directions<'_>,
+        directions: PerturbationDirections<'_>,
         grad: &mut [S],
         mut losses: impl FnMut([&[S]; 2]) -> Result<[f64; 2], E>,
     ) -> Result<f64, E> {
-        let Directions { key, before, frozen } = directions;
+        let PerturbationDirections { key, before, frozen } = directions;
         let mut sum = vec![0.0; w.len()];
         let mut seen = 0.0;
         let mut sides = [w.to_vec(), w.to_vec()];
         for draw in 0..self.draws {
             let draw = seed::mix(key ^ u64::from(before * self.draws + draw));
             for (index, at) in w.iter().enumerate() {
-                let away = self.reach * element(draw, index, self.law);
+                let away = self.reach * direction_element(draw, index, self.law);
                 sides[0][index] = S::of(at.wide() + away);
                 sides[1][index] = S::of(at.wide() - away);
             }
@@ -95,7 +95,7 @@ impl Estimator {
             let [up, down] = losses([&sides[0], &sides[1]])?;
             let slope = (up - down) / (2.0 * self.reach);
             for (index, sum) in sum.iter_mut().enumerate() {
-                *sum += slope / element(draw, index, self.law);
+                *sum += slope / direction_element(draw, index, self.law);
             }
             seen += up + down;
         }
@@ -106,4 +106,30 @@ impl Estimator {
         }
         Ok(seen / (2.0 * draws))
     }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PerturbationDistribution`")]
+pub use self::PerturbationDistribution as Law;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SpsaEstimator`")]
+pub type Estimator = SpsaEstimator;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PerturbationDirections`")]
+pub type Directions<'a> = PerturbationDirections<'a>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `direction_key`")]
+pub fn key(seed: u64, round: u64, worker: u64, step: u32) -> u64 {
+    direction_key(seed, round, worker, step)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `direction_element`")]
+pub fn element(draw: u64, index: usize, law: PerturbationDistribution) -> f64 {
+    direction_element(draw, index, law)
 }

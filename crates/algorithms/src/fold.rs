@@ -74,7 +74,7 @@ pub struct Fold {
 
 /// The metadata of an upload that determines its weight and scale.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct UploadFacts {
+pub struct UploadMetadata {
     /// Number of training examples on the worker.
     pub examples: u64,
     /// Number of local steps taken.
@@ -85,7 +85,7 @@ pub struct UploadFacts {
 
 impl Fold {
     /// Returns the weight of one upload, which is at least 1.
-    pub fn weight(&self, facts: &UploadFacts) -> u64 {
+    pub fn weight(&self, facts: &UploadMetadata) -> u64 {
         match self.weighting {
             Weighting::Examples => facts.examples.clamp(1, WEIGHT_MAX),
             Weighting::Uniform => 1,
@@ -93,17 +93,17 @@ impl Fold {
     }
 
     /// Returns the scale factor of one upload.
-    pub fn factor(&self, facts: &UploadFacts) -> f64 {
+    pub fn factor(&self, facts: &UploadMetadata) -> f64 {
         self.scale.factor(facts.steps, f64::from(facts.lr))
     }
 
     /// Returns the fixed-point amount that an element of 1.0 in this upload adds to the sum.
-    fn quanta(&self, facts: &UploadFacts) -> f64 {
-        self.quanta_of(facts, self.fraction_bits())
+    fn quanta(&self, facts: &UploadMetadata) -> f64 {
+        self.quanta_with_bits(facts, self.fraction_bits())
     }
 
     /// Like `quanta`, for a sum with `fraction_bits` fractional bits.
-    pub(crate) fn quanta_of(&self, facts: &UploadFacts, fraction_bits: i32) -> f64 {
+    pub(crate) fn quanta_with_bits(&self, facts: &UploadMetadata, fraction_bits: i32) -> f64 {
         self.factor(facts) * self.weight(facts) as f64 * 2.0_f64.powi(fraction_bits)
     }
 
@@ -171,19 +171,19 @@ impl Accumulator {
 
     /// Adds one upload. It must already be validated: every element is finite and at most [`ELEMENT_MAX`]
     /// after scaling.
-    pub fn accumulate(&mut self, x: &[f32], facts: &UploadFacts) {
+    pub fn accumulate(&mut self, x: &[f32], facts: &UploadMetadata) {
         let scale = self.begin(facts);
         fold_into(&mut self.sum, x, scale);
     }
 
     /// Registers an upload for a caller that accumulates slices in parallel. Returns the sum and the scale to
     /// pass to [`fold_into`], which the caller must apply to every element exactly once.
-    pub fn parts(&mut self, facts: &UploadFacts) -> (&mut [i64], f64) {
+    pub fn begin_parallel_add(&mut self, facts: &UploadMetadata) -> (&mut [i64], f64) {
         let scale = self.begin(facts);
         (&mut self.sum, scale)
     }
 
-    fn begin(&mut self, facts: &UploadFacts) -> f64 {
+    fn begin(&mut self, facts: &UploadMetadata) -> f64 {
         assert!(self.count < UPLOADS_MAX, "a cohort is at most {UPLOADS_MAX}");
         self.weight += self.fold.weight(facts);
         self.count += 1;
@@ -200,7 +200,7 @@ impl Accumulator {
     ///
     /// # Panics
     /// If the lengths differ.
-    pub fn merge(&mut self, sum: &[i64], uploads: &[UploadFacts]) {
+    pub fn merge(&mut self, sum: &[i64], uploads: &[UploadMetadata]) {
         assert_eq!(self.sum.len(), sum.len(), "merge: lengths differ");
         for facts in uploads {
             self.begin(facts);
@@ -236,7 +236,7 @@ pub(crate) fn unit(weight: u64, fraction_bits: i32) -> f64 {
 }
 
 /// Returns the index of the first element that is too large to be a sum of `uploads` validated uploads.
-pub fn impossible(sum: &[i64], uploads: usize) -> Option<usize> {
+pub fn find_out_of_range(sum: &[i64], uploads: usize) -> Option<usize> {
     let most = (uploads as i64) << CONTRIBUTION_BITS;
     // This range check is branch-free: if neither term is negative, the element's magnitude is at most
     // `most`.
@@ -283,12 +283,32 @@ pub(crate) fn quantise(x: f32, scale: f64) -> i64 {
     (shifted.to_bits() as i64).wrapping_sub(MAGIC.to_bits() as i64)
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `UploadMetadata`")]
+pub type UploadFacts = UploadMetadata;
+
+#[doc(hidden)]
+#[deprecated(note = "use `find_out_of_range`")]
+pub fn impossible(sum: &[i64], uploads: usize) -> Option<usize> {
+    find_out_of_range(sum, uploads)
+}
+
+impl Accumulator {
+    #[doc(hidden)]
+    #[deprecated(note = "use `begin_parallel_add`")]
+    pub fn parts(&mut self, facts: &UploadMetadata) -> (&mut [i64], f64) {
+        Self::begin_parallel_add(self, facts)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const FACTS: UploadFacts = UploadFacts { examples: 10, steps: 3, lr: 0.1 };
+    const FACTS: UploadMetadata = UploadMetadata { examples: 10, steps: 3, lr: 0.1 };
 
     fn fold(weighting: Weighting, scale: Scale) -> Fold {
         Fold { into: "delta", from: "delta", weighting, scale }
@@ -334,7 +354,7 @@ mod tests {
     #[test]
     fn the_largest_round_does_not_overflow() {
         let mut acc = Accumulator::new(fold(Weighting::Examples, Scale::One), 1);
-        let facts = UploadFacts { examples: WEIGHT_MAX, ..FACTS };
+        let facts = UploadMetadata { examples: WEIGHT_MAX, ..FACTS };
         for _ in 0..UPLOADS_MAX {
             acc.accumulate(&[-128.0], &facts);
         }
@@ -344,11 +364,11 @@ mod tests {
     #[test]
     fn a_sum_is_as_large_as_its_uploads_can_make_it() {
         let mut acc = Accumulator::new(fold(Weighting::Examples, Scale::One), 2);
-        let facts = UploadFacts { examples: WEIGHT_MAX, ..FACTS };
+        let facts = UploadMetadata { examples: WEIGHT_MAX, ..FACTS };
         acc.accumulate(&[0.0, -128.0], &facts);
         acc.accumulate(&[0.0, -128.0], &facts);
-        assert_eq!([2, 1].map(|uploads| impossible(acc.sum(), uploads)), [None, Some(1)]);
-        assert_eq!(impossible(&[i64::MIN], UPLOADS_MAX), Some(0));
+        assert_eq!([2, 1].map(|uploads| find_out_of_range(acc.sum(), uploads)), [None, Some(1)]);
+        assert_eq!(find_out_of_range(&[i64::MIN], UPLOADS_MAX), Some(0));
     }
 
     proptest! {
@@ -358,7 +378,7 @@ mod tests {
             relays in 1_usize..4,
         ) {
             let fold = fold(Weighting::Examples, Scale::InverseSteps);
-            let facts = |examples: u64| UploadFacts { examples, steps: 1 + examples as u32 % 5, lr: 0.1 };
+            let facts = |examples: u64| UploadMetadata { examples, steps: 1 + examples as u32 % 5, lr: 0.1 };
             let mut flat = Accumulator::new(fold, 7);
             for (x, examples) in &uploads {
                 flat.accumulate(x, &facts(*examples));
@@ -370,7 +390,7 @@ mod tests {
                 for (x, examples) in &mine {
                     region.accumulate(x, &facts(*examples));
                 }
-                let all: Vec<UploadFacts> = mine.iter().map(|(_, examples)| facts(*examples)).collect();
+                let all: Vec<UploadMetadata> = mine.iter().map(|(_, examples)| facts(*examples)).collect();
                 root.merge(region.sum(), &all);
             }
             prop_assert_eq!(root, flat);
@@ -384,7 +404,7 @@ mod tests {
             let run = |uploads: &[(Vec<f32>, u64)]| {
                 let mut acc = Accumulator::new(fold(Weighting::Examples, Scale::One), 7);
                 for (x, examples) in uploads {
-                    acc.accumulate(x, &UploadFacts { examples: *examples, ..FACTS });
+                    acc.accumulate(x, &UploadMetadata { examples: *examples, ..FACTS });
                 }
                 acc
             };

@@ -9,15 +9,15 @@
 //! (aggregation) and [`cohort`] (client sampling).
 
 pub mod average;
-pub mod buffered;
 pub mod cohort;
 pub mod combine;
 pub mod compress;
+pub mod custom;
 pub mod estimate;
 pub mod evaluation;
 pub mod fold;
 pub mod local;
-pub mod own;
+pub mod model_buffers;
 mod parts;
 pub mod personal;
 mod renamed;
@@ -32,8 +32,24 @@ pub mod subspace;
 mod vectors;
 
 pub use rule::{
-    Algorithm, Finished, LocalRun, ParamError, Params, RoundFacts, Rule, fresh_server, make, make_as,
+    Algorithm, Finished, LocalRun, ParamError, Params, RoundFacts, Rule, initial_server_state, make, make_as,
     params_of,
 };
 pub use scalar::Scalar;
-pub use vectors::{MODEL, Vector, Vectors, axpy, end_to_end, is_finite, scale, squares_and_largest, zeros};
+pub use vectors::{MODEL, Vector, Vectors, axpy, concatenate, is_finite, scale, squares_and_largest, zeros};
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `model_buffers`")]
+pub use self::model_buffers as buffered;
+
+#[doc(hidden)]
+#[deprecated(note = "use `custom`")]
+pub use self::custom as own;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use rule::fresh_server;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use vectors::end_to_end;

@@ -1,12 +1,12 @@
 //! Personalisation. A worker can train a whole personal model ([`PersonalPlan`]) or keep personal layers of
-//! the shared model ([`Own`]). Neither ever leaves the worker.
+//! the shared model ([`PersonalLayers`]). Neither ever leaves the worker.
 //!
 //! Personal layers are selected by tensor name, which algorithms know nothing about. They are inserted before
 //! the algorithm sees the model and reset before it sees the result, so any algorithm works with any
 //! selection: the change in those layers is zero. The same name patterns select personal buffers (see
 //! `buffered`), which are stored separately.
 
-use crate::{LocalRun, Vector, Vectors, buffered::BUFFERS, local::LocalPlan, scalar::Scalar};
+use crate::{LocalRun, Vector, Vectors, local::LocalPlan, model_buffers::BUFFERS, scalar::Scalar};
 use std::{ops::Range, sync::Arc};
 
 /// Name of a personal model in the client state.
@@ -27,7 +27,7 @@ pub struct PersonalPlan<S = f32> {
 
 /// The length and learning rate of personal training. Absent values default to those of the shared training.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Effort {
+pub struct PersonalTraining {
     /// Number of passes over the worker's data.
     pub epochs: Option<u32>,
     /// Exact number of steps.
@@ -37,17 +37,17 @@ pub struct Effort {
 }
 
 /// Index ranges into a flat vector.
-pub type Ranges = Arc<[Range<usize>]>;
+pub type IndexRanges = Arc<[Range<usize>]>;
 
 /// The layers and buffers of a model that each worker keeps personal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::struct_field_names, reason = "own and shared are the words for it")]
-pub struct Own {
-    own: Ranges,
-    shared: Ranges,
+pub struct PersonalLayers {
+    own: IndexRanges,
+    shared: IndexRanges,
     length: usize,
     /// Ranges of the personal buffers within the buffer vector.
-    buffers: Ranges,
+    buffers: IndexRanges,
     buffers_length: usize,
 }
 
@@ -61,7 +61,7 @@ pub struct NoSuchTensor {
     pub known: String,
 }
 
-impl Own {
+impl PersonalLayers {
     /// Selects the tensors whose names match any pattern, where `*` matches any characters. `tensors` lists
     /// the names and lengths in model order. Returns `None` if there are no patterns.
     ///
@@ -88,8 +88,8 @@ impl Own {
         if patterns.is_empty() {
             return Ok(None);
         }
-        let (own, shared, length) = divide(patterns, tensors);
-        let (buffers, _, buffers_length) = divide(patterns, buffers);
+        let (own, shared, length) = partition_tensors(patterns, tensors);
+        let (buffers, _, buffers_length) = partition_tensors(patterns, buffers);
         Ok(Some(Self { own, shared, length, buffers, buffers_length }))
     }
 
@@ -99,12 +99,12 @@ impl Own {
     }
 
     /// Returns the ranges of the personal parameters.
-    pub fn own(&self) -> &Ranges {
+    pub fn personal(&self) -> &IndexRanges {
         &self.own
     }
 
     /// Returns the ranges of the shared parameters.
-    pub fn shared(&self) -> &Ranges {
+    pub fn shared(&self) -> &IndexRanges {
         &self.shared
     }
 
@@ -116,7 +116,7 @@ impl Own {
     /// Expands concatenated shared values to a model-sized vector, with zeros in the personal ranges.
     pub fn spread<S: Scalar>(&self, parts: &[S]) -> Vec<S> {
         let mut vector = vec![S::ZERO; self.length];
-        put(&self.shared, parts, &mut vector);
+        scatter(&self.shared, parts, &mut vector);
         vector
     }
 
@@ -125,7 +125,7 @@ impl Own {
         let Some(parts) = state.get(OWN) else { return Arc::clone(model) };
         assert_eq!(model.len(), self.length, "personal parts: the model has another length");
         let mut merged = model.as_ref().clone();
-        put(&self.own, parts, &mut merged);
+        scatter(&self.own, parts, &mut merged);
         Arc::new(merged)
     }
 
@@ -154,7 +154,7 @@ impl Own {
             return received.cloned();
         };
         let mut merged = received.map_or_else(|| vec![S::ZERO; self.buffers_length], |all| all.to_vec());
-        put(&self.buffers, parts, &mut merged);
+        scatter(&self.buffers, parts, &mut merged);
         Some(Arc::new(merged))
     }
 
@@ -185,7 +185,7 @@ impl Own {
     }
 
     /// Zeroes the personal ranges of every model-sized vector in an upload.
-    pub fn blank<S: Scalar>(&self, upload: &mut Vectors<S>) {
+    pub fn zero_personal<S: Scalar>(&self, upload: &mut Vectors<S>) {
         for (_, vector) in upload.iter_mut().filter(|(name, vector)| self.is_of_model(name, vector)) {
             if self.own.iter().any(|range| vector[range.clone()].iter().any(|x| *x != S::ZERO)) {
                 clear(&self.own, vector);
@@ -195,7 +195,7 @@ impl Own {
 }
 
 /// Returns the ranges of the matching tensors, the ranges of the other tensors, and the total length.
-fn divide(patterns: &[String], tensors: &[(String, usize)]) -> (Ranges, Ranges, usize) {
+fn partition_tensors(patterns: &[String], tensors: &[(String, usize)]) -> (IndexRanges, IndexRanges, usize) {
     let mut own = Vec::new();
     let mut shared = Vec::new();
     let mut length = 0;
@@ -209,7 +209,7 @@ fn divide(patterns: &[String], tensors: &[(String, usize)]) -> (Ranges, Ranges, 
 }
 
 /// Scatters the concatenated values `parts` into `ranges` of `vector`.
-fn put<S: Scalar>(ranges: &Ranges, parts: &[S], vector: &mut [S]) {
+fn scatter<S: Scalar>(ranges: &IndexRanges, parts: &[S], vector: &mut [S]) {
     let mut rest = parts;
     for range in ranges.iter() {
         let (part, tail) = rest.split_at(range.len());
@@ -218,7 +218,7 @@ fn put<S: Scalar>(ranges: &Ranges, parts: &[S], vector: &mut [S]) {
     }
 }
 
-fn clear<S: Scalar>(ranges: &Ranges, vector: &mut Vector<S>) {
+fn clear<S: Scalar>(ranges: &IndexRanges, vector: &mut Vector<S>) {
     let vector: &mut Vec<S> = Arc::make_mut(vector);
     ranges.iter().for_each(|range| vector[range.clone()].fill(S::ZERO));
 }
@@ -237,6 +237,34 @@ fn matches(pattern: &str, name: &str) -> bool {
     rest.char_indices().map(|(at, _)| at).chain([rest.len()]).any(|at| matches(tail, &rest[at..]))
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PersonalTraining`")]
+pub type Effort = PersonalTraining;
+
+#[doc(hidden)]
+#[deprecated(note = "use `IndexRanges`")]
+pub type Ranges = IndexRanges;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PersonalLayers`")]
+pub type Own = PersonalLayers;
+
+impl PersonalLayers {
+    #[doc(hidden)]
+    #[deprecated(note = "use `personal`")]
+    pub fn own(&self) -> &IndexRanges {
+        Self::personal(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `zero_personal`")]
+    pub fn blank<S: Scalar>(&self, upload: &mut Vectors<S>) {
+        Self::zero_personal::<S>(self, upload);
+    }
+}
+
 #[cfg(test)]
 #[expect(clippy::single_range_in_vec_init, reason = "one range of tensors is what is meant")]
 mod tests {
@@ -248,18 +276,18 @@ mod tests {
             .into()
     }
 
-    fn own(patterns: &[&str]) -> Result<Option<Own>, NoSuchTensor> {
+    fn own(patterns: &[&str]) -> Result<Option<PersonalLayers>, NoSuchTensor> {
         let patterns: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
-        Own::new(&patterns, &tensors())
+        PersonalLayers::new(&patterns, &tensors())
     }
 
     #[test]
     fn tensors_are_found_by_name() {
         let found = own(&["*norm*"]).unwrap().unwrap();
-        assert_eq!((found.own().as_ref(), found.shared().as_ref()), (&[0..4, 7..8][..], &[4..7][..]));
+        assert_eq!((found.personal().as_ref(), found.shared().as_ref()), (&[0..4, 7..8][..], &[4..7][..]));
         assert_eq!(own(&[]).unwrap(), None);
         assert_eq!(own(&["*"]).unwrap().unwrap().shared().len(), 0);
-        assert_eq!(own(&["a.*.weight"]).unwrap().unwrap().own().as_ref(), [2..4]);
+        assert_eq!(own(&["a.*.weight"]).unwrap().unwrap().personal().as_ref(), [2..4]);
         let error = own(&["a*", "norm*"]).unwrap_err().to_string();
         assert!(error.contains("`norm*`") && error.contains("z.norm.bias"), "{error}");
         for (pattern, name, want) in [
@@ -294,7 +322,7 @@ mod tests {
         assert_eq!(own.merge(&model, &state).as_slice(), [0.0, 1.0, 2.0, 3.0, 0.1, 0.1, 0.1, 7.0]);
         let mut upload =
             Vectors::from([("x".to_owned(), Arc::new(end)), ("n".to_owned(), Arc::new(vec![3.0]))]);
-        own.blank(&mut upload);
+        own.zero_personal(&mut upload);
         assert_eq!(upload["x"].as_slice(), [0.0, 0.0, 0.0, 0.0, 4.0, 5.0, 6.0, 0.0]);
         assert_eq!(upload["n"].as_slice(), [3.0]);
     }
@@ -304,10 +332,10 @@ mod tests {
         let named = |names: [&str; 2]| names.map(|name| (name.to_owned(), 2));
         let weights = named(["a.weight", "z.weight"]);
         let buffers = named(["a.mean", "z.mean"]);
-        let own = |pattern: &str| Own::with_buffers(&[pattern.to_owned()], &weights, &buffers);
+        let own = |pattern: &str| PersonalLayers::with_buffers(&[pattern.to_owned()], &weights, &buffers);
         let found = own("z.mean").unwrap().unwrap();
         assert!(
-            found.own().is_empty()
+            found.personal().is_empty()
                 && !found.has_all_buffers()
                 && own("*mean").unwrap().unwrap().has_all_buffers()
         );

@@ -1,20 +1,20 @@
 //! Deprecated names and signatures, kept for compatibility with existing callers.
 
 use crate::{
-    average::Averages,
-    compress::{CompressError, Compressor, Packing},
-    evaluation::{Assessment, assess_logits},
+    average::AveragingConfig,
+    compress::{CompressError, Compressor, UploadCodec},
+    evaluation::{PredictionSummary, assess_logits},
     local::LocalSteps,
     rule::{ParamError, in_range},
-    schedule::{Growth, Schedule},
+    schedule::{BatchGrowth, LearningRateSchedule},
 };
 
-impl Packing {
-    /// Calls [`Packing::for_uploads`], taking the compressor and the feedback flag as a pair.
+impl UploadCodec {
+    /// Calls [`UploadCodec::for_uploads`], taking the compressor and the feedback flag as a pair.
     ///
     /// # Errors
-    /// As for [`Packing::for_uploads`].
-    #[deprecated(note = "use `Packing::for_uploads`")]
+    /// As for [`UploadCodec::for_uploads`].
+    #[deprecated(note = "use `UploadCodec::for_uploads`")]
     pub fn new(
         how: (Compressor, bool),
         shapes: Vec<(&'static str, usize)>,
@@ -26,7 +26,7 @@ impl Packing {
 
 /// Calls [`assess_logits`], taking `classes` and `top` as a pair.
 #[deprecated(note = "use `assess_logits`")]
-pub fn read(logits: &[f32], labels: &[u32], sizes: (usize, usize)) -> Assessment {
+pub fn read(logits: &[f32], labels: &[u32], sizes: (usize, usize)) -> PredictionSummary {
     assess_logits(logits, labels, sizes.0, sizes.1)
 }
 
@@ -48,34 +48,34 @@ pub fn within(
 #[deprecated(note = "use `LocalSteps`")]
 pub type Walk<S = f32, M = Vec<S>> = LocalSteps<S, M>;
 
-impl Averages {
-    /// [`Averages::validate`] with the error as text.
+impl AveragingConfig {
+    /// [`AveragingConfig::validate`] with the error as text.
     ///
     /// # Errors
-    /// Fails as [`Averages::validate`] does.
-    #[deprecated(note = "use `Averages::validate`")]
+    /// Fails as [`AveragingConfig::validate`] does.
+    #[deprecated(note = "use `AveragingConfig::validate`")]
     pub fn check(&self, rounds: u64) -> Result<(), String> {
         self.validate(rounds).map_err(|error| error.to_string())
     }
 }
 
-impl Schedule {
-    /// [`Schedule::validate`] with the error as text.
+impl LearningRateSchedule {
+    /// [`LearningRateSchedule::validate`] with the error as text.
     ///
     /// # Errors
-    /// Fails as [`Schedule::validate`] does.
-    #[deprecated(note = "use `Schedule::validate`")]
+    /// Fails as [`LearningRateSchedule::validate`] does.
+    #[deprecated(note = "use `LearningRateSchedule::validate`")]
     pub fn check(&self) -> Result<(), String> {
         self.validate().map_err(|error| error.to_string())
     }
 }
 
-impl Growth {
-    /// [`Growth::validate`] with the error as text.
+impl BatchGrowth {
+    /// [`BatchGrowth::validate`] with the error as text.
     ///
     /// # Errors
-    /// Fails as [`Growth::validate`] does.
-    #[deprecated(note = "use `Growth::validate`")]
+    /// Fails as [`BatchGrowth::validate`] does.
+    #[deprecated(note = "use `BatchGrowth::validate`")]
     pub fn check(&self, first: usize) -> Result<(), String> {
         self.validate(first).map_err(|error| error.to_string())
     }

@@ -10,12 +10,12 @@
 //! bit-identical to that of an [`Accumulator`](crate::fold::Accumulator) that saw each update, and so are the
 //! resulting means and model.
 //!
-//! Large models can use 32-bit sums ([`Bounds`]). This halves the traffic and reduces the precision just
+//! Large models can use 32-bit sums ([`NarrowBounds`]). This halves the traffic and reduces the precision just
 //! enough that no sum wraps around. An update that does not fit is rejected, not clipped.
 
 use crate::{
     Vectors,
-    fold::{ELEMENT_MAX, Fold, UploadFacts, WEIGHT_MAX, Weighting, impossible, quantise, unit},
+    fold::{ELEMENT_MAX, Fold, UploadMetadata, WEIGHT_MAX, Weighting, find_out_of_range, quantise, unit},
 };
 use std::sync::Arc;
 
@@ -30,20 +30,20 @@ const NARROW_SUM_BITS: i32 = 30;
 
 /// An encoded update or a sum of encoded updates, as wrapping integers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Integers {
+pub enum RingVector {
     /// 32-bit integers.
     Narrow(Vec<i32>),
     /// 64-bit integers.
     Wide(Vec<i64>),
 }
 
-impl Default for Integers {
+impl Default for RingVector {
     fn default() -> Self {
         Self::Wide(Vec::new())
     }
 }
 
-impl AsRef<[u8]> for Integers {
+impl AsRef<[u8]> for RingVector {
     /// Returns the bytes that are sent.
     fn as_ref(&self) -> &[u8] {
         match self {
@@ -53,7 +53,7 @@ impl AsRef<[u8]> for Integers {
     }
 }
 
-impl Integers {
+impl RingVector {
     /// Returns the number of integers.
     pub fn len(&self) -> usize {
         match self {
@@ -132,7 +132,7 @@ pub enum RingError {
 ///
 /// # Panics
 /// If a mean reads a vector that is not in `shapes`.
-pub fn length(folds: &[Fold], shapes: &[(&'static str, usize)]) -> usize {
+pub fn encoded_length(folds: &[Fold], shapes: &[(&'static str, usize)]) -> usize {
     folds.iter().map(|fold| length_of(fold, shapes)).sum::<usize>() + SCALARS
 }
 
@@ -143,11 +143,11 @@ fn length_of(fold: &Fold, shapes: &[(&'static str, usize)]) -> usize {
 
 /// The integer encoding of updates. All members of a round must use the same one.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Ring {
+pub enum IntegerEncoding {
     /// 64-bit integers, in the format of [`crate::fold`].
     Wide,
     /// 32-bit integers, with as many fractional bits as the bounds allow.
-    Narrow(Bounds),
+    Narrow(NarrowBounds),
 }
 
 /// Limits that guarantee that the sum of a round's updates fits in 32 bits.
@@ -156,7 +156,7 @@ pub enum Ring {
 /// Rounding adds at most ½ to each, or 2¹¹ for [`UPLOADS_MAX`](crate::fold::UPLOADS_MAX) contributions, so no
 /// sum reaches 2³¹.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Bounds {
+pub struct NarrowBounds {
     /// Number of members in the round, which bounds the number of updates.
     pub members: usize,
     /// Maximum magnitude of an element after scaling, at most [`ELEMENT_MAX`].
@@ -165,7 +165,7 @@ pub struct Bounds {
     pub weight: u64,
 }
 
-impl Bounds {
+impl NarrowBounds {
     /// Returns the number of fractional bits at which `members` values of up to `magnitude` sum to at most
     /// 2³⁰.
     fn fraction_bits(&self, magnitude: f64) -> i32 {
@@ -178,7 +178,7 @@ impl Bounds {
     }
 }
 
-impl Ring {
+impl IntegerEncoding {
     /// Encodes an update. `values` is the concatenation of the vectors listed in `shapes`, and `loss` is the
     /// mean training loss.
     ///
@@ -192,35 +192,39 @@ impl Ring {
         folds: &[Fold],
         shapes: &[(&'static str, usize)],
         values: &[f32],
-        facts: &UploadFacts,
+        facts: &UploadMetadata,
         loss: Option<f64>,
-    ) -> Result<Integers, RingError> {
-        let facts = UploadFacts { examples: facts.examples.clamp(1, self.weight_max()), ..*facts };
+    ) -> Result<RingVector, RingError> {
+        let facts = UploadMetadata { examples: facts.examples.clamp(1, self.weight_max()), ..*facts };
         let scalars = self.scalars(facts.examples, loss);
         Ok(match self {
-            Self::Wide => Integers::Wide(self.words(folds, shapes, values, &facts, scalars, |word| word)?),
+            Self::Wide => {
+                RingVector::Wide(self.encode_integers(folds, shapes, values, &facts, scalars, |word| word)?)
+            }
             // The cast to `i32` is safe because `words` checks the bounds.
             Self::Narrow(_) => {
-                Integers::Narrow(self.words(folds, shapes, values, &facts, scalars, |word| word as i32)?)
+                RingVector::Narrow(
+                    self.encode_integers(folds, shapes, values, &facts, scalars, |word| word as i32)?,
+                )
             }
         })
     }
 
-    fn words<W>(
+    fn encode_integers<W>(
         &self,
         folds: &[Fold],
         shapes: &[(&'static str, usize)],
         values: &[f32],
-        facts: &UploadFacts,
+        facts: &UploadMetadata,
         scalars: [i64; SCALARS],
         word: impl Fn(i64) -> W,
     ) -> Result<Vec<W>, RingError> {
-        let mut words = Vec::with_capacity(length(folds, shapes));
+        let mut words = Vec::with_capacity(encoded_length(folds, shapes));
         for fold in folds {
             let before = shapes.iter().take_while(|(name, _)| *name != fold.from);
             let start: usize = before.map(|(_, length)| length).sum();
             let source = &values[start..start + length_of(fold, shapes)];
-            let quanta = fold.quanta_of(facts, self.fraction_bits(fold));
+            let quanta = fold.quanta_with_bits(facts, self.fraction_bits(fold));
             let mut largest = 0;
             for block in source.chunks(BLOCK) {
                 largest = largest.max(magnitude(block));
@@ -251,7 +255,7 @@ impl Ring {
         let magnitude = f64::from(largest) * factor;
         match self {
             _ if magnitude > ELEMENT_MAX => Err(RingError::Range { name: name.into(), magnitude }),
-            Self::Narrow(Bounds { range, .. }) if magnitude > *range => {
+            Self::Narrow(NarrowBounds { range, .. }) if magnitude > *range => {
                 // Rounding up to a power of two reveals less about the update.
                 let enough = 2.0_f64.powi(magnitude.log2().ceil() as i32);
                 Err(RingError::Bound { name: name.into(), range: *range, enough })
@@ -300,18 +304,18 @@ impl Ring {
     /// If valid updates cannot produce this sum.
     ///
     /// # Panics
-    /// If the sum's length differs from [`length`].
+    /// If the sum's length differs from [`encoded_length`].
     pub fn decode(
         &self,
         folds: &[Fold],
         shapes: &[(&'static str, usize)],
-        sum: Integers,
+        sum: RingVector,
         uploads: usize,
-    ) -> Result<(Vectors, Totals), RingError> {
-        assert_eq!(sum.len(), length(folds, shapes), "decode: another length");
+    ) -> Result<(Vectors, DecodedTotals), RingError> {
+        assert_eq!(sum.len(), encoded_length(folds, shapes), "decode: another length");
         let end = sum.len() - SCALARS;
         let wrong = |at: usize| RingError::Sum { uploads, at, value: sum.get(at) };
-        if let Some(at) = self.impossible(&sum, uploads) {
+        if let Some(at) = self.find_out_of_range(&sum, uploads) {
             return Err(wrong(at));
         }
         let [examples, told, losses] = [end, end + 1, end + 2].map(|at| sum.get(at));
@@ -326,17 +330,17 @@ impl Ring {
             Weighting::Uniform => unit(uploads as u64, self.fraction_bits(fold)),
         };
         let means = match sum {
-            Integers::Narrow(words) => means(folds, shapes, words, f64::from, unit_of),
-            Integers::Wide(words) => means(folds, shapes, words, |word| word as f64, unit_of),
+            RingVector::Narrow(words) => means(folds, shapes, words, f64::from, unit_of),
+            RingVector::Wide(words) => means(folds, shapes, words, |word| word as f64, unit_of),
         };
         let train_loss = (told > 0).then(|| losses as f64 / (self.loss_unit() * told as f64));
-        Ok((means, Totals { examples: examples as u64, train_loss }))
+        Ok((means, DecodedTotals { examples: examples as u64, train_loss }))
     }
 
     /// Returns the index of an integer that is too large to be a sum of `uploads` valid updates.
-    fn impossible(&self, sum: &Integers, uploads: usize) -> Option<usize> {
+    fn find_out_of_range(&self, sum: &RingVector, uploads: usize) -> Option<usize> {
         match (self, sum) {
-            (Self::Narrow(bounds), Integers::Narrow(sum)) => {
+            (Self::Narrow(bounds), RingVector::Narrow(sum)) => {
                 // Add 1 for the rounding of a contribution and 1 for the integer division.
                 let most = uploads as i64 * ((1 << NARROW_SUM_BITS) / bounds.members as i64 + 2);
                 let exceeds = |word: &i32| word.unsigned_abs() > u32::try_from(most).unwrap_or(u32::MAX);
@@ -344,7 +348,7 @@ impl Ring {
                 let is_suspect = sum.iter().fold(false, |found, word| found | exceeds(word));
                 is_suspect.then(|| sum.iter().position(exceeds))?
             }
-            (Self::Wide, Integers::Wide(sum)) => impossible(sum, uploads),
+            (Self::Wide, RingVector::Wide(sum)) => find_out_of_range(sum, uploads),
             _ => Some(0),
         }
     }
@@ -360,7 +364,7 @@ fn means<W>(
     unit_of: impl Fn(&Fold) -> f64,
 ) -> Vectors {
     words.truncate(words.len() - SCALARS);
-    let sums = divide(words, folds.iter().map(|fold| length_of(fold, shapes)));
+    let sums = split_by_lengths(words, folds.iter().map(|fold| length_of(fold, shapes)));
     let mean = |(fold, sum): (&Fold, Vec<W>)| {
         let unit = unit_of(fold);
         let mean = sum.into_iter().map(|word| (value(word) * unit) as f32).collect();
@@ -378,7 +382,7 @@ fn magnitude(block: &[f32]) -> u32 {
 
 /// The scalar totals decoded from a sum.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Totals {
+pub struct DecodedTotals {
     /// Total number of training examples over all updates.
     pub examples: u64,
     /// Mean training loss per example, if any worker reported a loss.
@@ -386,7 +390,7 @@ pub struct Totals {
 }
 
 /// Splits `words` into vectors of the given lengths. The first vector reuses the allocation.
-fn divide<W>(mut words: Vec<W>, lengths: impl DoubleEndedIterator<Item = usize>) -> Vec<Vec<W>> {
+fn split_by_lengths<W>(mut words: Vec<W>, lengths: impl DoubleEndedIterator<Item = usize>) -> Vec<Vec<W>> {
     let mut parts = Vec::new();
     for length in lengths.rev() {
         let start = words.len() - length;
@@ -396,6 +400,30 @@ fn divide<W>(mut words: Vec<W>, lengths: impl DoubleEndedIterator<Item = usize>)
     parts.reverse();
     parts
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RingVector`")]
+pub use self::RingVector as Integers;
+
+#[doc(hidden)]
+#[deprecated(note = "use `encoded_length`")]
+pub fn length(folds: &[Fold], shapes: &[(&'static str, usize)]) -> usize {
+    encoded_length(folds, shapes)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `IntegerEncoding`")]
+pub use self::IntegerEncoding as Ring;
+
+#[doc(hidden)]
+#[deprecated(note = "use `NarrowBounds`")]
+pub type Bounds = NarrowBounds;
+
+#[doc(hidden)]
+#[deprecated(note = "use `DecodedTotals`")]
+pub type Totals = DecodedTotals;
 
 #[cfg(test)]
 mod tests {
@@ -412,8 +440,8 @@ mod tests {
         ]
     }
 
-    fn facts(examples: u64) -> UploadFacts {
-        UploadFacts { examples, steps: 1 + examples as u32 % 3, lr: 0.1 }
+    fn facts(examples: u64) -> UploadMetadata {
+        UploadMetadata { examples, steps: 1 + examples as u32 % 3, lr: 0.1 }
     }
 
     fn means_of(accumulators: Vec<Accumulator>) -> Vectors {
@@ -425,23 +453,25 @@ mod tests {
     fn a_sum_of_words_has_the_bits_of_accumulators_that_saw_each_update() {
         let updates = [([0.3, -1.5, 7e-4, 2.0], 5, Some(2.0)), ([-0.1, 9.0, 3.3, 1.0], 20, None)];
         let mut seen = accumulators_of(folds(), &SHAPES);
-        let mut sum = vec![0_i64; length(&folds(), &SHAPES)];
+        let mut sum = vec![0_i64; encoded_length(&folds(), &SHAPES)];
         for (values, examples, loss) in updates {
             seen[0].accumulate(&values[..3], &facts(examples));
             seen[1].accumulate(&values[3..], &facts(examples));
-            let words = Ring::Wide.encode(&folds(), &SHAPES, &values, &facts(examples), loss).unwrap();
+            let words =
+                IntegerEncoding::Wide.encode(&folds(), &SHAPES, &values, &facts(examples), loss).unwrap();
             sum.iter_mut().zip(words.widened()).for_each(|(sum, word)| *sum += word);
         }
-        let (means, totals) = Ring::Wide.decode(&folds(), &SHAPES, Integers::Wide(sum), 2).unwrap();
+        let (means, totals) =
+            IntegerEncoding::Wide.decode(&folds(), &SHAPES, RingVector::Wide(sum), 2).unwrap();
         assert_eq!(means, means_of(seen));
-        assert_eq!(totals, Totals { examples: 25, train_loss: Some(2.0) });
+        assert_eq!(totals, DecodedTotals { examples: 25, train_loss: Some(2.0) });
     }
 
     #[test]
     fn what_cannot_be_summed_up_is_named_before_masks_hide_it() {
         let refusal = |value: f32| {
             let values = [0.0, value, 0.0, 1.0];
-            Ring::Wide.encode(&folds(), &SHAPES, &values, &facts(3), None).unwrap_err().to_string()
+            IntegerEncoding::Wide.encode(&folds(), &SHAPES, &values, &facts(3), None).unwrap_err().to_string()
         };
         assert_eq!(refusal(f32::NAN), "`delta`[1] is NaN, expected a finite number");
         assert_eq!(refusal(f32::INFINITY), "`delta`[1] is inf, expected a finite number");
@@ -451,37 +481,38 @@ mod tests {
     #[test]
     fn a_loss_that_does_not_fit_is_not_told() {
         for loss in [None, Some(f64::NAN), Some(1e9)] {
-            let words = Ring::Wide.encode(&folds(), &SHAPES, &[0.0; 4], &facts(3), loss).unwrap();
-            assert_eq!(Ring::Wide.decode(&folds(), &SHAPES, words, 1).unwrap().1.train_loss, None);
+            let words = IntegerEncoding::Wide.encode(&folds(), &SHAPES, &[0.0; 4], &facts(3), loss).unwrap();
+            assert_eq!(IntegerEncoding::Wide.decode(&folds(), &SHAPES, words, 1).unwrap().1.train_loss, None);
         }
     }
 
     #[test]
     fn a_sum_that_is_still_masked_is_found() {
         let found = |at: usize, word: i64| {
-            let words = Ring::Wide.encode(&folds(), &SHAPES, &[0.0; 4], &facts(3), Some(1.0)).unwrap();
+            let words =
+                IntegerEncoding::Wide.encode(&folds(), &SHAPES, &[0.0; 4], &facts(3), Some(1.0)).unwrap();
             let mut words = words.widened();
             words[at] = word;
-            Ring::Wide.decode(&folds(), &SHAPES, Integers::Wide(words), 1).unwrap_err()
+            IntegerEncoding::Wide.decode(&folds(), &SHAPES, RingVector::Wide(words), 1).unwrap_err()
         };
         assert!(matches!(found(2, i64::MIN / 3), RingError::Sum { at: 2, .. }));
         assert!(matches!(found(4, 0), RingError::Sum { at: 4, .. }));
     }
 
-    fn narrow(members: usize, range: f64, weight: u64) -> Ring {
-        Ring::Narrow(Bounds { members, range, weight })
+    fn narrow(members: usize, range: f64, weight: u64) -> IntegerEncoding {
+        IntegerEncoding::Narrow(NarrowBounds { members, range, weight })
     }
 
     /// Encodes and sums the updates, and returns the decoded means and totals.
-    fn summed(ring: Ring, updates: &[([f32; 4], u64)]) -> (Vectors, Totals) {
-        let mut sum = vec![0_i32; length(&folds(), &SHAPES)];
+    fn summed(ring: IntegerEncoding, updates: &[([f32; 4], u64)]) -> (Vectors, DecodedTotals) {
+        let mut sum = vec![0_i32; encoded_length(&folds(), &SHAPES)];
         for (values, examples) in updates {
             let words = ring.encode(&folds(), &SHAPES, values, &facts(*examples), Some(1.5)).unwrap();
-            let Integers::Narrow(words) = words else { panic!("{words:?}") };
+            let RingVector::Narrow(words) = words else { panic!("{words:?}") };
             // Use `checked_add` so that an overflow fails the test.
             sum.iter_mut().zip(words).for_each(|(sum, word)| *sum = sum.checked_add(word).unwrap());
         }
-        ring.decode(&folds(), &SHAPES, Integers::Narrow(sum), updates.len()).unwrap()
+        ring.decode(&folds(), &SHAPES, RingVector::Narrow(sum), updates.len()).unwrap()
     }
 
     #[test]
@@ -514,13 +545,13 @@ mod tests {
         let (means, totals) = summed(narrow(3, 1.0, 20), &updates);
         // Uniform weights normally use 43 fractional bits. These values are exact with fewer.
         assert_eq!(means, means_of(seen));
-        assert_eq!(totals, Totals { examples: 25, train_loss: Some(1.5) });
+        assert_eq!(totals, DecodedTotals { examples: 25, train_loss: Some(1.5) });
     }
 
     #[test]
     fn a_sum_of_32_bits_that_is_still_masked_is_found() {
         for word in [i32::MIN, i32::MAX, 1 << 29] {
-            let masked = Integers::Narrow(vec![0, 0, word, 0, 3, 0, 0]);
+            let masked = RingVector::Narrow(vec![0, 0, word, 0, 3, 0, 0]);
             let found = narrow(3, 1.0, 5).decode(&folds(), &SHAPES, masked, 1).unwrap_err();
             assert!(matches!(found, RingError::Sum { at: 2, .. }), "{word}");
         }

@@ -8,14 +8,13 @@
 pub use crate::renamed::within;
 
 use crate::{
-    MODEL, Vector, Vectors,
+    MODEL, Vector, Vectors, custom,
     fold::Fold,
     local::LocalPlan,
-    own,
     parts::mean::upload_delta,
-    personal::{Effort, PersonalPlan},
+    personal::{PersonalPlan, PersonalTraining},
     rules::RULES,
-    scalar::{Maker, Scalar},
+    scalar::{AlgorithmConstructor, Scalar},
 };
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::Arc;
@@ -31,9 +30,9 @@ pub struct Rule {
     /// Citation of the algorithm's paper.
     pub citation: &'static str,
     /// Builds the algorithm, or returns an error that names the invalid key.
-    pub make: Maker<f32>,
+    pub make: AlgorithmConstructor<f32>,
     /// Builds the algorithm in `f64`.
-    pub make_f64: Maker<f64>,
+    pub make_f64: AlgorithmConstructor<f64>,
     /// Returns the default hyperparameters, in run file form.
     pub defaults: fn() -> Params,
 }
@@ -108,12 +107,12 @@ pub fn make(name: &str, params: &Params) -> Result<Box<dyn Algorithm>, ParamErro
 
 /// Builds the algorithm called `name` for the scalar type `S`.
 pub fn make_as<S: Scalar>(name: &str, params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError> {
-    if name == own::NAME {
-        return own::build(params);
+    if name == custom::NAME {
+        return custom::build(params);
     }
     RULES.iter().find(|rule| rule.name == name).map_or_else(
         || {
-            let names = RULES.iter().map(|rule| rule.name).chain([own::NAME]);
+            let names = RULES.iter().map(|rule| rule.name).chain([custom::NAME]);
             let known = names.collect::<Vec<_>>().join(", ");
             Err(ParamError::Unknown { name: name.to_owned(), known })
         },
@@ -128,7 +127,7 @@ pub(crate) fn make_base<S: Scalar>(
     base: &str,
     params: &Params,
 ) -> Result<Box<dyn Algorithm<S>>, ParamError> {
-    if base == own::NAME {
+    if base == custom::NAME {
         let expected = "a built-in algorithm";
         return Err(ParamError::Range { rule: wrapper, key: "base", value: base.to_owned(), expected });
     }
@@ -326,7 +325,7 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
         self.base()?.personal(down, state)
     }
     /// Returns the length and learning rate of personal training, or `None` if the algorithm has none.
-    fn effort(&self) -> Option<Effort> {
+    fn effort(&self) -> Option<PersonalTraining> {
         self.base()?.effort()
     }
     /// Builds a worker's personal model from the shared model and its client state. Returns `None` if the
@@ -393,11 +392,19 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
 }
 
 /// Creates the server vectors for the first round from the initial model.
-pub fn fresh_server<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vector<S>) -> Vectors<S> {
+pub fn initial_server_state<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vector<S>) -> Vectors<S> {
     let d = model.len();
     let fill = |name: &&'static str| {
         ((*name).to_owned(), Arc::new(vec![algorithm.initial(name); algorithm.length_of(name, d)]))
     };
     let vectors = algorithm.server_vectors().iter().map(fill);
     vectors.chain([(MODEL.to_owned(), model)]).collect()
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `initial_server_state`")]
+pub fn fresh_server<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vector<S>) -> Vectors<S> {
+    initial_server_state::<S>(algorithm, model)
 }

@@ -1,7 +1,7 @@
 //! The element type of vectors. Runs use `f32`. Tests run the same code in `f64` and compare it with the
 //! reference to 1e-9, because `f32` rounding would hide small errors in a formula.
 
-use crate::local::{LocalPlan, StepSize, step_of};
+use crate::local::{LocalPlan, StepSettings, generic_step};
 use crate::rule::{Algorithm, ParamError, Params, Rule};
 use std::{
     fmt::Debug,
@@ -9,7 +9,7 @@ use std::{
 };
 
 /// A function that builds an algorithm from a run file's parameters.
-pub type Maker<S> = fn(&Params) -> Result<Box<dyn Algorithm<S>>, ParamError>;
+pub type AlgorithmConstructor<S> = fn(&Params) -> Result<Box<dyn Algorithm<S>>, ParamError>;
 
 /// A floating-point element type: `f32` or `f64`.
 pub trait Scalar:
@@ -42,10 +42,16 @@ pub trait Scalar:
     #[must_use]
     fn sqrt(self) -> Self;
     /// Returns the registry entry's constructor for this scalar type.
-    fn maker(rule: &Rule) -> Maker<Self>;
+    fn maker(rule: &Rule) -> AlgorithmConstructor<Self>;
     /// Calls [`crate::local::step`] through a non-generic function, so that it is compiled in this crate.
     /// Generic code is compiled in the calling crate, which may not vectorise it.
-    fn step(w: &mut [Self], grad: &mut [Self], start: &[Self], plan: &LocalPlan<Self>, size: &StepSize<Self>);
+    fn step(
+        w: &mut [Self],
+        grad: &mut [Self],
+        start: &[Self],
+        plan: &LocalPlan<Self>,
+        size: &StepSettings<Self>,
+    );
 }
 
 impl Scalar for f32 {
@@ -66,7 +72,7 @@ impl Scalar for f32 {
         self.sqrt()
     }
 
-    fn maker(rule: &Rule) -> Maker<Self> {
+    fn maker(rule: &Rule) -> AlgorithmConstructor<Self> {
         rule.make
     }
 
@@ -75,9 +81,9 @@ impl Scalar for f32 {
         grad: &mut [Self],
         start: &[Self],
         plan: &LocalPlan<Self>,
-        size: &StepSize<Self>,
+        size: &StepSettings<Self>,
     ) {
-        step_of(w, grad, start, plan, size);
+        generic_step(w, grad, start, plan, size);
     }
 }
 
@@ -99,7 +105,7 @@ impl Scalar for f64 {
         self.sqrt()
     }
 
-    fn maker(rule: &Rule) -> Maker<Self> {
+    fn maker(rule: &Rule) -> AlgorithmConstructor<Self> {
         rule.make_f64
     }
 
@@ -108,8 +114,14 @@ impl Scalar for f64 {
         grad: &mut [Self],
         start: &[Self],
         plan: &LocalPlan<Self>,
-        size: &StepSize<Self>,
+        size: &StepSettings<Self>,
     ) {
-        step_of(w, grad, start, plan, size);
+        generic_step(w, grad, start, plan, size);
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `AlgorithmConstructor`")]
+pub type Maker<S> = AlgorithmConstructor<S>;

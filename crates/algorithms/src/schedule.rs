@@ -29,7 +29,7 @@ pub enum ScheduleError {
 /// A learning rate schedule: the factor on the initial learning rate in round t.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Schedule {
+pub enum LearningRateSchedule {
     /// A constant learning rate.
     Constant {},
     /// Multiplies the learning rate by `decay^t`.
@@ -66,7 +66,7 @@ pub enum Schedule {
     },
 }
 
-impl Default for Schedule {
+impl Default for LearningRateSchedule {
     fn default() -> Self {
         Self::Constant {}
     }
@@ -75,14 +75,14 @@ impl Default for Schedule {
 /// A learning rate schedule with a linear warm-up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct LearningRate {
+pub struct WarmupSchedule {
     /// Schedule after the warm-up.
-    pub schedule: Schedule,
+    pub schedule: LearningRateSchedule,
     /// Number of rounds over which the learning rate rises linearly to its initial value. Default: 0.
     pub warmup: u64,
 }
 
-impl LearningRate {
+impl WarmupSchedule {
     /// Returns the non-negative learning rate factor for round `t` of `rounds`.
     pub fn factor(&self, t: u64, rounds: u64) -> f64 {
         if t < self.warmup {
@@ -94,7 +94,7 @@ impl LearningRate {
     }
 }
 
-impl Schedule {
+impl LearningRateSchedule {
     /// Validates the range of every setting.
     ///
     /// # Errors
@@ -138,7 +138,7 @@ impl Schedule {
 /// does, but with fewer steps (Smith et al. 2018, arXiv:1711.00489).
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Growth {
+pub enum BatchGrowth {
     /// The batch size in round t is `batch · factor^⌊t / every⌋`, rounded down.
     Step {
         /// Rounds between increases, at least 1.
@@ -164,7 +164,7 @@ fn one() -> u64 {
     1
 }
 
-impl Growth {
+impl BatchGrowth {
     /// Returns the maximum batch size.
     pub fn max(&self) -> usize {
         let (Self::Step { max, .. } | Self::Linear { max, .. }) = self;
@@ -209,31 +209,45 @@ impl Growth {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LearningRateSchedule`")]
+pub use self::LearningRateSchedule as Schedule;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WarmupSchedule`")]
+pub type LearningRate = WarmupSchedule;
+
+#[doc(hidden)]
+#[deprecated(note = "use `BatchGrowth`")]
+pub use self::BatchGrowth as Growth;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn batches_grow_by_hand() {
-        let doubling = Growth::Step { every: 3, factor: 2.0, max: 150 };
+        let doubling = BatchGrowth::Step { every: 3, factor: 2.0, max: 150 };
         let batches: Vec<usize> = (0..12).map(|t| doubling.batch(20, t)).collect();
         assert_eq!(batches, [20, 20, 20, 40, 40, 40, 80, 80, 80, 150, 150, 150]);
         assert_eq!(doubling.batch(20, u64::MAX), 150);
-        let adding = Growth::Linear { every: 2, add: 7, max: 30 };
+        let adding = BatchGrowth::Linear { every: 2, add: 7, max: 30 };
         assert_eq!((0..7).map(|t| adding.batch(10, t)).collect::<Vec<_>>(), [10, 10, 17, 17, 24, 24, 30]);
         assert_eq!(adding.batch(10, u64::MAX), 30);
         for still in [
-            Growth::Step { every: 1, factor: 1.0, max: 10 },
-            Growth::Linear { every: 1, add: 0, max: 99 },
-            Growth::Linear { every: 1, add: 5, max: 10 },
+            BatchGrowth::Step { every: 1, factor: 1.0, max: 10 },
+            BatchGrowth::Linear { every: 1, add: 0, max: 99 },
+            BatchGrowth::Linear { every: 1, add: 5, max: 10 },
         ] {
             assert!(still.validate(10).is_ok() && (0..99).all(|t| still.batch(10, t) == 10), "{still:?}");
         }
         for (wrong, want) in [
-            (Growth::Step { every: 0, factor: 2.0, max: 50 }, "`every` is 0"),
-            (Growth::Step { every: 1, factor: 0.5, max: 50 }, "`factor` is 0.5"),
-            (Growth::Step { every: 1, factor: f64::NAN, max: 50 }, "`factor` is NaN"),
-            (Growth::Linear { every: 1, add: 1, max: 9 }, "`max` is 9"),
+            (BatchGrowth::Step { every: 0, factor: 2.0, max: 50 }, "`every` is 0"),
+            (BatchGrowth::Step { every: 1, factor: 0.5, max: 50 }, "`factor` is 0.5"),
+            (BatchGrowth::Step { every: 1, factor: f64::NAN, max: 50 }, "`factor` is NaN"),
+            (BatchGrowth::Linear { every: 1, add: 1, max: 9 }, "`max` is 9"),
         ] {
             assert!(wrong.validate(10).unwrap_err().to_string().contains(want), "{wrong:?}");
         }
@@ -242,15 +256,15 @@ mod tests {
     #[test]
     fn values_by_hand() {
         for (schedule, t, want) in [
-            (Schedule::Constant {}, 9, 1.0),
-            (Schedule::Exponential { decay: 0.998 }, 2, 0.998 * 0.998),
-            (Schedule::Step { every: 3, factor: 0.1 }, 5, 0.1),
-            (Schedule::Inverse { rate: 1.0 }, 3, 0.25),
-            (Schedule::InverseRoot {}, 3, 0.5),
-            (Schedule::Polynomial { power: 2.0 }, 5, 0.25),
-            (Schedule::Cosine { floor: 0.2 }, 5, 0.6),
-            (Schedule::Cosine { floor: 0.2 }, 10, 0.2),
-            (Schedule::Cosine { floor: 0.2 }, 99, 0.2),
+            (LearningRateSchedule::Constant {}, 9, 1.0),
+            (LearningRateSchedule::Exponential { decay: 0.998 }, 2, 0.998 * 0.998),
+            (LearningRateSchedule::Step { every: 3, factor: 0.1 }, 5, 0.1),
+            (LearningRateSchedule::Inverse { rate: 1.0 }, 3, 0.25),
+            (LearningRateSchedule::InverseRoot {}, 3, 0.5),
+            (LearningRateSchedule::Polynomial { power: 2.0 }, 5, 0.25),
+            (LearningRateSchedule::Cosine { floor: 0.2 }, 5, 0.6),
+            (LearningRateSchedule::Cosine { floor: 0.2 }, 10, 0.2),
+            (LearningRateSchedule::Cosine { floor: 0.2 }, 99, 0.2),
         ] {
             assert!((schedule.factor(t, 10) - want).abs() < 1e-12, "{schedule:?}");
         }
@@ -259,13 +273,13 @@ mod tests {
     #[test]
     fn every_schedule_starts_at_1_and_never_grows() {
         for schedule in [
-            Schedule::Constant {},
-            Schedule::Exponential { decay: 0.9 },
-            Schedule::Step { every: 2, factor: 0.5 },
-            Schedule::Inverse { rate: 0.1 },
-            Schedule::InverseRoot {},
-            Schedule::Polynomial { power: 1.0 },
-            Schedule::Cosine { floor: 0.0 },
+            LearningRateSchedule::Constant {},
+            LearningRateSchedule::Exponential { decay: 0.9 },
+            LearningRateSchedule::Step { every: 2, factor: 0.5 },
+            LearningRateSchedule::Inverse { rate: 0.1 },
+            LearningRateSchedule::InverseRoot {},
+            LearningRateSchedule::Polynomial { power: 1.0 },
+            LearningRateSchedule::Cosine { floor: 0.0 },
         ] {
             let factors: Vec<f64> = (0..20).map(|t| schedule.factor(t, 20)).collect();
             assert_eq!(factors[0], 1.0, "{schedule:?}");
@@ -275,9 +289,9 @@ mod tests {
 
     #[test]
     fn a_warm_start_grows_in_equal_steps() {
-        let rate = LearningRate { schedule: Schedule::Polynomial { power: 1.0 }, warmup: 3 };
+        let rate = WarmupSchedule { schedule: LearningRateSchedule::Polynomial { power: 1.0 }, warmup: 3 };
         let factors: Vec<f64> = (0..5).map(|t| rate.factor(t, 5)).collect();
         assert_eq!(factors, [0.25, 0.5, 0.75, 1.0, 0.5]);
-        assert_eq!(LearningRate::default().factor(7, 9), 1.0);
+        assert_eq!(WarmupSchedule::default().factor(7, 9), 1.0);
     }
 }

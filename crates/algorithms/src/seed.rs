@@ -6,11 +6,11 @@
 
 /// Derives a seed for `purpose` that is distinct for each sequence of `parts`.
 pub fn derive(seed: u64, purpose: &str, parts: &[u64]) -> u64 {
-    parts.iter().fold(mix(seed ^ word(purpose)), |state, part| mix(state ^ mix(*part)))
+    parts.iter().fold(mix(seed ^ hash_name(purpose)), |state, part| mix(state ^ mix(*part)))
 }
 
 /// Hashes a name with FNV-1a. The result is the same on every machine.
-pub fn word(name: &str) -> u64 {
+pub fn hash_name(name: &str) -> u64 {
     name.bytes().fold(0xCBF2_9CE4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3)
     })
@@ -25,8 +25,22 @@ pub fn mix(value: u64) -> u64 {
 }
 
 /// Converts the upper 53 bits of `word` to a number in `[0, 1)`.
-pub fn unit(word: u64) -> f64 {
+pub fn unit_interval(word: u64) -> f64 {
     (word >> 11) as f64 / (1_u64 << 53) as f64
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `hash_name`")]
+pub fn word(name: &str) -> u64 {
+    hash_name(name)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `unit_interval`")]
+pub fn unit(word: u64) -> f64 {
+    unit_interval(word)
 }
 
 #[cfg(test)]
@@ -59,7 +73,7 @@ mod tests {
 
     #[test]
     fn unit_stays_below_one() {
-        assert!(unit(u64::MAX) < 1.0);
-        assert_eq!(unit(0), 0.0);
+        assert!(unit_interval(u64::MAX) < 1.0);
+        assert_eq!(unit_interval(0), 0.0);
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// increases with age.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Staleness {
+pub enum StalenessWeight {
     /// Every update has weight 1.
     Constant {},
     /// The weight is `(1 + τ)^−exponent`. FedBuff and FedAsync both use an exponent of 1/2.
@@ -30,7 +30,7 @@ pub enum Staleness {
     },
 }
 
-impl Default for Staleness {
+impl Default for StalenessWeight {
     fn default() -> Self {
         Self::Polynomial { exponent: half() }
     }
@@ -40,7 +40,7 @@ fn half() -> f64 {
     0.5
 }
 
-impl Staleness {
+impl StalenessWeight {
     /// Returns the weight `s(τ)` for an update with this staleness.
     pub fn weight(&self, staleness: u64) -> f64 {
         let tau = staleness as f64;
@@ -73,11 +73,23 @@ impl Staleness {
 ///
 /// # Panics
 /// If the lengths differ.
-pub fn mix<S: Scalar>(change: &mut [S], base: &[S], w: &[S], share: S) {
+pub fn fedasync_change<S: Scalar>(change: &mut [S], base: &[S], w: &[S], share: S) {
     assert_eq!((change.len(), base.len()), (w.len(), w.len()), "mix: lengths differ");
     for ((change, base), w) in change.iter_mut().zip(base).zip(w) {
         *change = share * (*change + (*base - *w));
     }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `StalenessWeight`")]
+pub use self::StalenessWeight as Staleness;
+
+#[doc(hidden)]
+#[deprecated(note = "use `fedasync_change`")]
+pub fn mix<S: Scalar>(change: &mut [S], base: &[S], w: &[S], share: S) {
+    fedasync_change::<S>(change, base, w, share);
 }
 
 #[cfg(test)]
@@ -86,16 +98,20 @@ mod tests {
 
     #[test]
     fn values_by_hand() {
-        assert_eq!(Staleness::Constant {}.weight(9), 1.0);
-        assert!((Staleness::default().weight(3) - 0.5).abs() < 1e-12);
-        let hinge = Staleness::Hinge { a: 10.0, b: 4 };
+        assert_eq!(StalenessWeight::Constant {}.weight(9), 1.0);
+        assert!((StalenessWeight::default().weight(3) - 0.5).abs() < 1e-12);
+        let hinge = StalenessWeight::Hinge { a: 10.0, b: 4 };
         assert_eq!([0, 4, 5].map(|tau| hinge.weight(tau)), [1.0, 1.0, 1.0 / 11.0]);
-        assert_eq!(Staleness::Polynomial { exponent: 1.0 }.weight(3), 0.25);
+        assert_eq!(StalenessWeight::Polynomial { exponent: 1.0 }.weight(3), 0.25);
     }
 
     #[test]
     fn older_updates_never_count_more() {
-        for staleness in [Staleness::Constant {}, Staleness::default(), Staleness::Hinge { a: 0.5, b: 2 }] {
+        for staleness in [
+            StalenessWeight::Constant {},
+            StalenessWeight::default(),
+            StalenessWeight::Hinge { a: 0.5, b: 2 },
+        ] {
             let weights: Vec<f64> = (0..50).map(|tau| staleness.weight(tau)).collect();
             assert_eq!(weights[0], 1.0);
             assert!(weights.is_sorted_by(|a, b| a >= b && *b > 0.0), "{staleness:?}");
@@ -107,7 +123,7 @@ mod tests {
         let (base, w) = ([1.0_f64, -2.0, 0.5], [1.5, -1.0, 0.25]);
         let mut change = [0.5, 0.25, -1.0];
         let local: Vec<f64> = change.iter().zip(&base).map(|(change, base)| base + change).collect();
-        mix(&mut change, &base, &w, 0.25);
+        fedasync_change(&mut change, &base, &w, 0.25);
         for ((change, w), local) in change.iter().zip(&w).zip(&local) {
             assert!((w + change - (0.75 * w + 0.25 * local)).abs() < 1e-12);
         }
@@ -118,7 +134,7 @@ mod tests {
         let base: Vec<f32> = (0..999).map(|k| (k as f32 * 0.37).sin() * 1e3).collect();
         let change: Vec<f32> = (0..999).map(|k| (k as f32 * 1.37).cos() * 1e-5).collect();
         let mut mixed = change.clone();
-        mix(&mut mixed, &base, &base, 1.0);
+        fedasync_change(&mut mixed, &base, &base, 1.0);
         assert_eq!(mixed, change);
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! The method removes a pattern that is unique to the client, but not what the model has learnt from natural
 //! data, so it is only for experiments. The paper sends the inputs multiplied by a random factor, which
-//! reveals the records. This code needs only the sums in [`Gram`].
+//! reveals the records. This code needs only the sums in [`GramMatrix`].
 
 use nalgebra::{DMatrix, SymmetricEigen};
 use std::ops::Range;
@@ -18,7 +18,7 @@ pub const WIDTH_MAX: usize = 4_096;
 
 /// Settings of gradient ascent.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Climb {
+pub struct GradientAscent {
     /// Number of steps.
     pub steps: u32,
     /// Learning rate.
@@ -27,7 +27,7 @@ pub struct Climb {
     pub clip: f64,
 }
 
-impl Climb {
+impl GradientAscent {
     /// Runs gradient ascent from `start` and returns the change in the weights. `gradient(weights, step)`
     /// returns the gradient of the loss.
     ///
@@ -52,7 +52,7 @@ impl Climb {
 /// The location of a fully connected layer in a flat vector. The layer computes `y = W x + b`, followed by a
 /// ReLU unless it is the last layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Layer {
+pub struct DenseLayer {
     /// Index range of `W`, in row-major order.
     pub weight: Range<usize>,
     /// Index range of `b`.
@@ -63,9 +63,9 @@ pub struct Layer {
 
 /// The Gram matrix of a layer: the sum of `x xᵀ` over its inputs.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Gram(DMatrix<f64>);
+pub struct GramMatrix(DMatrix<f64>);
 
-impl Gram {
+impl GramMatrix {
     /// Creates a zero matrix for inputs of length `width`.
     pub fn new(width: usize) -> Self {
         Self(DMatrix::zeros(width, width))
@@ -79,7 +79,7 @@ impl Gram {
     }
 
     /// Returns the fewest principal directions that capture the fraction `energy` of the inputs' energy.
-    pub fn directions(&self, energy: f64) -> Directions {
+    pub fn directions(&self, energy: f64) -> InputSubspace {
         let SymmetricEigen { eigenvalues, eigenvectors } = SymmetricEigen::new(self.0.clone());
         // Rounding can make an eigenvalue slightly negative.
         let value = |at: usize| eigenvalues[at].max(0.0);
@@ -92,22 +92,22 @@ impl Gram {
             held < energy * total
         });
         let count = (before.count() + 1).min(order.len());
-        Directions(eigenvectors.select_columns(&order[..count]))
+        InputSubspace(eigenvectors.select_columns(&order[..count]))
     }
 }
 
 /// An orthonormal basis of the input subspace that unlearning must not affect.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Directions(DMatrix<f64>);
+pub struct InputSubspace(DMatrix<f64>);
 
-impl Directions {
+impl InputSubspace {
     /// Returns the number of directions.
     pub fn count(&self) -> usize {
         self.0.ncols()
     }
 
     /// Removes from each row of a layer's change its component in this subspace.
-    pub fn leave_alone(&self, change: &mut [f64]) {
+    pub fn project_out(&self, change: &mut [f64]) {
         for row in change.chunks_exact_mut(self.0.nrows().max(1)) {
             let shares: Vec<f64> =
                 self.0.column_iter().map(|b| b.iter().zip(&*row).map(|(b, d)| b * d).sum()).collect();
@@ -122,7 +122,7 @@ impl Directions {
 ///
 /// # Panics
 /// If the lengths do not match.
-pub fn observe(layers: &[Layer], w: &[f64], example: &[f64], sums: &mut [Gram]) {
+pub fn accumulate_inputs(layers: &[DenseLayer], w: &[f64], example: &[f64], sums: &mut [GramMatrix]) {
     let mut x = example.to_vec();
     for (layer, sum) in layers.iter().zip(sums) {
         sum.add(&x);
@@ -135,19 +135,19 @@ pub fn observe(layers: &[Layer], w: &[f64], example: &[f64], sums: &mut [Gram]) 
 }
 
 /// Returns the part of `change` that is orthogonal to the subspaces `kept`. The change to biases is zero.
-pub fn across(layers: &[Layer], change: &[f64], kept: &[Directions]) -> Vec<f64> {
+pub fn orthogonal_component(layers: &[DenseLayer], change: &[f64], kept: &[InputSubspace]) -> Vec<f64> {
     let mut part = vec![0.0; change.len()];
     for (layer, directions) in layers.iter().zip(kept) {
         let weight = &mut part[layer.weight.clone()];
         weight.copy_from_slice(&change[layer.weight.clone()]);
-        directions.leave_alone(weight);
+        directions.project_out(weight);
     }
     part
 }
 
 /// Returns the layers of a fully connected network whose layers are named `NAME1`, `NAME2` and so on.
 /// `tensors` lists names and shapes in flat vector order. Returns `None` for any other kind of network.
-pub fn layers_of(tensors: &[(String, Vec<usize>)]) -> Option<Vec<Layer>> {
+pub fn dense_layers(tensors: &[(String, Vec<usize>)]) -> Option<Vec<DenseLayer>> {
     let mut end = 0;
     let mut places = Vec::new();
     for (name, shape) in tensors {
@@ -165,19 +165,69 @@ pub fn layers_of(tensors: &[(String, Vec<usize>)]) -> Option<Vec<Layer>> {
             (Some(layer), [_, inputs]) => {
                 let number = layer.trim_start_matches(|c: char| !c.is_ascii_digit()).parse().unwrap_or(0_u32);
                 let bias = bias_of(layer)?;
-                layers.push((number, Layer { weight: place.clone(), bias, inputs: *inputs }));
+                layers.push((number, DenseLayer { weight: place.clone(), bias, inputs: *inputs }));
             }
             _ if name.rsplit('.').next() == Some("bias") => {}
             _ => return None,
         }
     }
     layers.sort_by_key(|(number, _)| *number);
-    let is_chain = |pair: &[(u32, Layer)]| pair[0].1.bias.len() == pair[1].1.inputs;
+    let is_chain = |pair: &[(u32, DenseLayer)]| pair[0].1.bias.len() == pair[1].1.inputs;
     let layers = Some(layers).filter(|layers| !layers.is_empty() && layers.windows(2).all(is_chain))?;
     Some(layers.into_iter().map(|(_, layer)| layer).collect())
 }
 
 /// Returns the input width of the widest layer.
-pub fn widest(layers: &[Layer]) -> usize {
+pub fn max_width(layers: &[DenseLayer]) -> usize {
     layers.iter().map(|layer| layer.inputs).max().unwrap_or(0)
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GradientAscent`")]
+pub type Climb = GradientAscent;
+
+#[doc(hidden)]
+#[deprecated(note = "use `DenseLayer`")]
+pub type Layer = DenseLayer;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GramMatrix`")]
+pub use self::GramMatrix as Gram;
+
+#[doc(hidden)]
+#[deprecated(note = "use `InputSubspace`")]
+pub use self::InputSubspace as Directions;
+
+#[doc(hidden)]
+#[deprecated(note = "use `accumulate_inputs`")]
+pub fn observe(layers: &[DenseLayer], w: &[f64], example: &[f64], sums: &mut [GramMatrix]) {
+    accumulate_inputs(layers, w, example, sums);
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `orthogonal_component`")]
+pub fn across(layers: &[DenseLayer], change: &[f64], kept: &[InputSubspace]) -> Vec<f64> {
+    orthogonal_component(layers, change, kept)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `dense_layers`")]
+pub fn layers_of(tensors: &[(String, Vec<usize>)]) -> Option<Vec<DenseLayer>> {
+    dense_layers(tensors)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `max_width`")]
+pub fn widest(layers: &[DenseLayer]) -> usize {
+    max_width(layers)
+}
+
+impl InputSubspace {
+    #[doc(hidden)]
+    #[deprecated(note = "use `project_out`")]
+    pub fn leave_alone(&self, change: &mut [f64]) {
+        Self::project_out(self, change);
+    }
 }

@@ -19,7 +19,7 @@ pub type Vectors<S = f32> = BTreeMap<String, Vector<S>>;
 pub const MODEL: &str = "w";
 
 /// Concatenates the vectors in name order. A single vector is borrowed, not copied.
-pub fn end_to_end(vectors: &Vectors) -> Cow<'_, [f32]> {
+pub fn concatenate(vectors: &Vectors) -> Cow<'_, [f32]> {
     let mut all = vectors.values();
     match (all.next(), all.next()) {
         (Some(only), None) => Cow::Borrowed(only),
@@ -104,6 +104,14 @@ pub fn is_finite(values: &[f32]) -> bool {
 /// Returns the vector called `name`, or `d` zeros if it is absent. Missing client state counts as zero.
 pub fn zeros<S: Scalar>(vectors: &Vectors<S>, name: &str, d: usize) -> Vector<S> {
     vectors.get(name).cloned().unwrap_or_else(|| Arc::new(vec![S::ZERO; d]))
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `concatenate`")]
+pub fn end_to_end(vectors: &Vectors) -> Cow<'_, [f32]> {
+    concatenate(vectors)
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 //! The coordinator's fixed-point accumulation is timed against a baseline pass that moves the same bytes but
 //! only adds integers. The two run alternately in this process, on all cores.
 
-use crate::{BenchmarkError, FailureKind, Size, process};
+use crate::{BenchmarkError, FailureKind, ModelSize, process};
 use algorithms::{
-    fold::{Accumulator, Fold, Scale, UploadFacts, Weighting},
+    fold::{Accumulator, Fold, Scale, UploadMetadata, Weighting},
     seed,
 };
 use page::table;
@@ -13,7 +13,7 @@ use rayon::prelude::*;
 use std::{hint::black_box, time::Instant};
 
 const FOLD: Fold = Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One };
-const FACTS: UploadFacts = UploadFacts { examples: 600, steps: 12, lr: 0.05 };
+const FACTS: UploadMetadata = UploadMetadata { examples: 600, steps: 12, lr: 0.05 };
 /// Elements per block, as in the coordinator's accumulator. A block fits in 256 KiB for the sum and the
 /// update together.
 const BLOCK: usize = 16 * 1024;
@@ -24,7 +24,7 @@ pub struct AggregateOptions {
     /// Number of updates per round.
     pub updates: u16,
     /// Number of parameters per update.
-    pub parameters: Size,
+    pub parameters: ModelSize,
     /// Number of timed repetitions.
     pub repeats: u16,
 }
@@ -57,7 +57,7 @@ pub fn measure(options: &AggregateOptions) -> Result<AggregateReport, BenchmarkE
     for _ in 0..=options.repeats {
         let began = Instant::now();
         for turn in 0..usize::from(options.updates) {
-            coordinator::fold(&mut accumulators, &[("delta", size)], &updates[turn % 2], &FACTS);
+            coordinator::accumulate(&mut accumulators, &[("delta", size)], &updates[turn % 2], &FACTS);
         }
         fold.push(began.elapsed().as_secs_f64());
         let began = Instant::now();
@@ -74,7 +74,9 @@ pub fn measure(options: &AggregateOptions) -> Result<AggregateReport, BenchmarkE
 }
 
 fn noise(size: usize, update: u64) -> Vec<f32> {
-    (0..size as u64).map(|i| (seed::unit(seed::mix(i ^ (update << 40))) as f32 - 0.5) * 0.01).collect()
+    (0..size as u64)
+        .map(|i| (seed::unit_interval(seed::mix(i ^ (update << 40))) as f32 - 0.5) * 0.01)
+        .collect()
 }
 
 /// Runs the baseline pass, which adds the raw bits of the update to the sums as integers.

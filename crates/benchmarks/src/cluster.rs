@@ -1,8 +1,8 @@
 //! The interface through which benchmarks control a coordinator and its workers, which run as child processes.
 
 use crate::BenchmarkError;
-use data::Source;
-use proto::event::Metrics;
+use data::DataSource;
+use proto::event::RoundMetrics;
 use std::path::PathBuf;
 
 /// Processes to start for a benchmark.
@@ -14,7 +14,7 @@ pub struct ClusterPlan {
     /// Number of worker processes.
     pub workers: usize,
     /// Name and source of the data set.
-    pub data: (String, Source),
+    pub data: (String, DataSource),
     /// Enables mutual TLS.
     pub tls: bool,
 }
@@ -55,7 +55,7 @@ pub trait Cluster: Sized {
     async fn follow(
         &mut self,
         run: &str,
-        on_round: impl FnMut(&Metrics) -> Result<(), BenchmarkError>,
+        on_round: impl FnMut(&RoundMetrics) -> Result<(), BenchmarkError>,
     ) -> Result<(), BenchmarkError>;
 
     /// Stops all processes. Fails if a process does not exit cleanly.

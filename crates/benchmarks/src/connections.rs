@@ -2,8 +2,8 @@
 //! the duration of rounds with all workers.
 
 use super::{
-    crowd::Crowd,
-    rounds::{self, Rounds},
+    in_process_workers::InProcessWorkers,
+    round_measurements::{self, RoundMeasurements},
 };
 use crate::{BenchmarkError, Cluster, FailureKind, process};
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ pub struct ConnectionOptions {
 
 /// Measurements of the coordinator.
 #[derive(Debug, Default)]
-pub struct Measured {
+pub struct ConnectionReport {
     /// Seconds until all workers were connected.
     pub connect: f64,
     /// Resident bytes before any worker connected.
@@ -43,7 +43,7 @@ pub struct Measured {
     /// Length of the idle period, in seconds.
     pub idle_seconds: f64,
     /// The training rounds.
-    pub rounds: Rounds,
+    pub rounds: RoundMeasurements,
     /// Resident bytes after the rounds.
     pub after: u64,
     /// Peak resident bytes.
@@ -53,14 +53,14 @@ pub struct Measured {
 }
 
 /// Connects the workers, leaves them idle, and then trains with all of them.
-pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<Measured, BenchmarkError> {
-    rounds::check_files::<C>(options.workers)?;
-    let folder = rounds::folder()?;
-    let plan = rounds::plan(&folder, options.tls);
+pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<ConnectionReport, BenchmarkError> {
+    round_measurements::check_file_limit::<C>(options.workers)?;
+    let folder = round_measurements::temporary_folder()?;
+    let plan = round_measurements::plan(&folder, options.tls);
     let mut fleet = C::interruptible(C::start(&plan)).await?;
-    let mut crowd = Crowd::new(&plan, fleet.url())?;
-    let measured = C::interruptible(one(options, &mut fleet, &mut crowd)).await;
-    let left = crowd.leave().await;
+    let mut crowd = InProcessWorkers::new(&plan, fleet.url())?;
+    let measured = C::interruptible(measure_cluster(options, &mut fleet, &mut crowd)).await;
+    let left = crowd.shut_down().await;
     let stopped = fleet.stop().await;
     let measured = measured?;
     left?;
@@ -68,11 +68,11 @@ pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<Measured
     Ok(measured)
 }
 
-async fn one(
+async fn measure_cluster(
     options: &ConnectionOptions,
     fleet: &mut impl Cluster,
-    crowd: &mut Crowd,
-) -> Result<Measured, BenchmarkError> {
+    crowd: &mut InProcessWorkers,
+) -> Result<ConnectionReport, BenchmarkError> {
     let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
     let resident =
         || process::resident_memory(id).ok_or_else(|| BenchmarkError::internal("cannot read /proc"));
@@ -80,7 +80,7 @@ async fn one(
     // The baseline includes the operator's connection.
     fleet.connected_workers().await?;
     sleep(SETTLE).await;
-    let mut measured = Measured { base: resident()?, ..Measured::default() };
+    let mut measured = ConnectionReport { base: resident()?, ..ConnectionReport::default() };
     let began = Instant::now();
     for number in 0..options.workers {
         crowd.add(&format!("w{number}"))?;
@@ -88,7 +88,7 @@ async fn one(
     let connected = all_connected(fleet, options.workers as usize);
     tokio::select! {
         biased;
-        dead = crowd.died() => return Err(dead),
+        dead = crowd.wait_for_failure() => return Err(dead),
         connected = connected => connected?,
     }
     measured.connect = began.elapsed().as_secs_f64();
@@ -99,8 +99,8 @@ async fn one(
     sleep(Duration::from_secs(u64::from(options.idle_s))).await;
     measured.idle_cpu = cpu()? - before;
     measured.idle_seconds = began.elapsed().as_secs_f64();
-    let spec = rounds::spec("connections", options.workers, options.parameters, options.rounds);
-    measured.rounds = Rounds::train(fleet, crowd, spec).await?;
+    let spec = round_measurements::spec("connections", options.workers, options.parameters, options.rounds);
+    measured.rounds = RoundMeasurements::train(fleet, crowd, spec).await?;
     sleep(SETTLE).await;
     measured.after = resident()?;
     measured.peak = process::peak_memory(id).unwrap_or(0);

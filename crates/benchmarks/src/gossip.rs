@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 /// Number of warm-up rounds, which are not measured.
-const WARM: u64 = 2;
+const WARM_UP_ROUNDS: u64 = 2;
 
 /// Federation that the gossip benchmark runs.
 #[derive(Debug, Clone)]
@@ -36,14 +36,14 @@ pub struct PeerMeasurements {
 
 /// Measures one model size and returns the result as a JSON object. `run_peers` receives a working folder and the text of
 /// a run file, and runs the peer processes to the end.
-pub async fn one(
+pub async fn measure(
     options: &GossipOptions,
     parameters: u64,
     run_peers: impl AsyncFnOnce(&Path, String) -> Result<PeerMeasurements, BenchmarkError>,
 ) -> Result<Value, BenchmarkError> {
     let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
     let peers = usize::from(options.peers);
-    let rounds = options.rounds + WARM;
+    let rounds = options.rounds + WARM_UP_ROUNDS;
     // Set the retry interval high enough that a share is not resent while it is in transit or being stored.
     // In the first round, this is also the wait for peers that were not yet listening.
     let retry = (parameters / 500).clamp(500 * u64::from(options.peers), 600_000);
@@ -58,7 +58,7 @@ pub async fn one(
     let PeerMeasurements { cpu_seconds: spent, peak_bytes: peak, metrics: lines } =
         run_peers(folder.path(), run).await?;
     let sorted = |key: &str| {
-        let counted = lines.iter().filter(|line| line["round"].as_u64() >= Some(WARM));
+        let counted = lines.iter().filter(|line| line["round"].as_u64() >= Some(WARM_UP_ROUNDS));
         let mut values: Vec<f64> = counted.filter_map(|line| line[key].as_f64()).collect();
         values.sort_by(f64::total_cmp);
         values

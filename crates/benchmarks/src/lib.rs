@@ -6,18 +6,18 @@
 pub mod aggregate;
 mod cluster;
 pub mod connections;
-mod crowd;
+pub mod custom_algorithm;
 mod error;
 pub mod gossip;
+mod in_process_workers;
 pub mod kernels;
-mod limit;
+mod lower_bound;
 pub mod mixing;
 pub mod privacy;
 mod process;
 pub mod relay;
 pub mod round;
-mod rounds;
-pub mod rule;
+mod round_measurements;
 pub mod secure;
 pub mod simulate;
 mod size;
@@ -26,8 +26,8 @@ pub mod train;
 
 pub use cluster::{Cluster, ClusterPlan};
 pub use error::{BenchmarkError, FailureKind};
-pub use rounds::Rounds;
-pub use size::{Size, small_size};
+pub use round_measurements::RoundMeasurements;
+pub use size::{ModelSize, parse_small_size};
 
 /// Callback that receives each result as soon as it is available. An error stops the benchmark.
 pub type OnResult<'a, T> = &'a mut dyn FnMut(T) -> Result<(), BenchmarkError>;

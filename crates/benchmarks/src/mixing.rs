@@ -4,23 +4,23 @@
 //! compared with plain copies of the vectors that are sent. Mixing costs at least three such copies: each
 //! share is read and written twice, and its source and destination vectors are read and written too.
 
-use crate::{BenchmarkError, Size};
+use crate::{BenchmarkError, ModelSize};
 use gossip::{
     kernel::Slices,
-    machine::{Action, Envelope, Event, Machine, Member, Membership},
+    machine::{Envelope, Member, Membership, PeerAction, PeerEvent, PeerMachine},
 };
-use proto::spec::{Mixing, RunSpec};
+use proto::spec::{MixingSpec, RunSpec};
 use serde_json::{Value, json};
 use std::{collections::VecDeque, hint::black_box, time::Instant};
 
 /// Number of warm-up rounds, which are not measured.
-const WARM: u64 = 2;
+const WARM_UP_ROUNDS: u64 = 2;
 
 /// Federation that the mixing benchmark simulates.
 #[derive(Debug, Clone)]
 pub struct MixingOptions {
     /// Number of model parameters.
-    pub parameters: Size,
+    pub parameters: ModelSize,
     /// Name of the communication topology.
     pub topology: String,
     /// Name of the gossip algorithm.
@@ -30,11 +30,11 @@ pub struct MixingOptions {
 }
 
 /// Measures one number of peers and returns the result as a JSON object.
-pub fn one(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError> {
+pub fn measure(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError> {
     let run = format!(
         "name='bench'\nmode='decentralised'\nrounds={}\n[model]\nkind='flat'\nparameters={}\n[data]\nname='none'\n\
          [algorithm]\nkind='{}'\n[topology]\nkind='{}'\nnodes={peers}\n",
-        options.rounds + WARM,
+        options.rounds + WARM_UP_ROUNDS,
         options.parameters.get(),
         options.algorithm,
         options.topology
@@ -50,9 +50,9 @@ pub fn one(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError>
     let mut network = Network::new(&mixing, length)?;
     let mut seconds = Vec::new();
     let mut sent = 0;
-    for round in 0..options.rounds + WARM {
+    for round in 0..options.rounds + WARM_UP_ROUNDS {
         let (spent, bytes) = network.round(round)?;
-        if round >= WARM {
+        if round >= WARM_UP_ROUNDS {
             seconds.push(spent);
             sent = bytes;
         }
@@ -61,7 +61,7 @@ pub fn one(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError>
     let median = seconds[seconds.len() / 2];
     drop(network);
     let times = (sent / (4 * length as u64)).max(1);
-    let (copy, kernel) = loops(times, length);
+    let (copy, kernel) = time_loops(times, length);
     Ok(json!({
         "peers": peers, "parameters": length, "topology": options.topology, "algorithm": options.algorithm,
         "rounds": options.rounds, "seconds": median, "seconds_each": median / f64::from(peers),
@@ -72,17 +72,17 @@ pub fn one(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError>
 
 /// All peers and the messages in transit between them.
 struct Network {
-    nodes: Vec<Machine<f32>>,
+    nodes: Vec<PeerMachine<f32>>,
     mail: VecDeque<Envelope<f32>>,
     sent: u64,
 }
 
 impl Network {
-    fn new(mixing: &Mixing, length: usize) -> Result<Self, BenchmarkError> {
+    fn new(mixing: &MixingSpec, length: usize) -> Result<Self, BenchmarkError> {
         let members = Membership::new((0..mixing.nodes as u64).map(|id| Member { id, incarnation: 0 }));
         let node = |member: Member| {
             let model: Vec<f32> = (0..length).map(|k| ((k as u64 + member.id) % 113) as f32 * 0.01).collect();
-            Machine::begin(mixing.config.clone(), member, members.clone(), 0, model)
+            PeerMachine::begin(mixing.config.clone(), member, members.clone(), 0, model)
         };
         let nodes: Result<Vec<_>, _> = members.live().into_iter().map(node).collect();
         Ok(Self { nodes: nodes.map_err(BenchmarkError::internal)?, mail: VecDeque::new(), sent: 0 })
@@ -95,10 +95,11 @@ impl Network {
         for id in 0..self.nodes.len() {
             let Some(request) = self.nodes[id].train_request() else { continue };
             let change = vec![1e-3; request.model.len()];
-            spent += self.handle(id, Event::Trained { round, done: request.answer(change, 0.1, 1, None) });
+            spent +=
+                self.handle(id, PeerEvent::Trained { round, done: request.answer(change, 0.1, 1, None) });
         }
         while let Some(envelope) = self.mail.pop_front() {
-            spent += self.handle(envelope.to.id as usize, Event::Received(envelope));
+            spent += self.handle(envelope.to.id as usize, PeerEvent::Received(envelope));
         }
         if self.nodes.iter().all(|node| node.round() == round + 1) {
             Ok((spent, self.sent))
@@ -107,12 +108,12 @@ impl Network {
         }
     }
 
-    fn handle(&mut self, id: usize, event: Event<f32>) -> f64 {
+    fn handle(&mut self, id: usize, event: PeerEvent<f32>) -> f64 {
         let began = Instant::now();
         let actions = self.nodes[id].handle(event, 0);
         let spent = began.elapsed().as_secs_f64();
         for action in actions {
-            if let Action::Send(envelope) = action {
+            if let PeerAction::Send(envelope) = action {
                 let (_, payload) = proto::peers::write(&envelope);
                 self.sent += payload.map_or(0, |payload| 4 * payload.len() as u64);
                 self.mail.push_back(envelope);
@@ -129,7 +130,7 @@ const BEYOND: u64 = 256 << 20;
 ///
 /// The two are timed alternately over the same memory, which is too large for the cache. Each result is the
 /// best of three.
-fn loops(times: u64, length: usize) -> (f64, f64) {
+fn time_loops(times: u64, length: usize) -> (f64, f64) {
     let pairs = (BEYOND / (4 * length as u64)).clamp(2, times.max(2)) as usize;
     let mut x = vec![vec![1.0_f32; length]; pairs];
     let mut shares: Vec<[(f32, Vec<f32>); 1]> = (0..pairs).map(|_| [(0.5, vec![0.0; length])]).collect();

@@ -1,19 +1,19 @@
 //! Measures the time cost of differential privacy: a DP-SGD step compared with a plain step on the same
 //! records, and the noise that the coordinator adds to a sum.
 
-use crate::{BenchmarkError, FailureKind, Size, process};
-use data::{Source, Split};
+use crate::{BenchmarkError, FailureKind, ModelSize, process};
+use data::{DataSource, Split};
 use engine::Model;
 use page::table;
 use privacy::{
-    ClipNorm, Grid, NoiseMultiplier,
-    sampler::{Key, Kind, ReleaseKey, SHARD, Sampler, Short, short::DRAWS},
+    ClipNorm, NoiseMultiplier, QuantisationGrid,
+    sampler::{GaussianKind, GaussianSampler, GaussianSampler32, NoiseKey, ReleaseKey, SHARD, short::DRAWS},
 };
 use proto::spec::RunSpec;
 use rand_chacha::rand_core::Rng;
 use rayon::prelude::*;
 use std::{hint::black_box, num::NonZeroU64, sync::Arc, time::Instant};
-use training::{LocalNoise, NoisySteps, PrivacyPlan, draw_key};
+use training::{LocalNoise, NoisySteps, PrivacyPlan, generate_key};
 
 /// Size of the differential privacy benchmark.
 #[derive(Debug, Clone)]
@@ -23,14 +23,14 @@ pub struct PrivacyOptions {
     /// Measurement time for each kind of step, in seconds.
     pub seconds: f64,
     /// Elements of the sum that gets central noise.
-    pub parameters: Size,
+    pub parameters: ModelSize,
 }
 
 /// Number of timed blocks per kind of step. The kinds alternate.
 const BLOCKS: usize = 5;
 
 #[derive(Debug)]
-struct Times {
+struct CallTimings {
     /// Elapsed seconds of each call.
     wall: Vec<f64>,
     /// Total CPU seconds of all calls, on all threads.
@@ -39,30 +39,35 @@ struct Times {
 
 /// Timings of a plain step, a DP-SGD step, and the noise sampling alone, in that order.
 #[derive(Debug)]
-pub struct Step {
+pub struct PrivateStepReport {
     /// Number of parameters of the model.
     pub parameters: usize,
-    times: [Times; 3],
+    times: [CallTimings; 3],
     counts: [usize; 3],
 }
 
-impl Step {
+impl PrivateStepReport {
     /// Returns the median elapsed time of each kind of step, in milliseconds.
-    pub fn wall(&self) -> [f64; 3] {
+    pub fn wall_ms(&self) -> [f64; 3] {
         self.times.each_ref().map(|times| 1e3 * median(&mut times.wall.clone()))
     }
 
     /// Returns the mean CPU time of each kind of step, in milliseconds.
-    pub fn processor(&self) -> [f64; 3] {
+    pub fn cpu_ms(&self) -> [f64; 3] {
         let mut counts = self.counts.iter();
-        let mean =
-            |times: &Times| 1e3 * times.processor / (BLOCKS * counts.next().copied().unwrap_or(1)) as f64;
+        let mean = |times: &CallTimings| {
+            1e3 * times.processor / (BLOCKS * counts.next().copied().unwrap_or(1)) as f64
+        };
         self.times.each_ref().map(mean)
     }
 }
 
 /// Times plain steps and DP-SGD steps of the model called `name`, alternately.
-pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, BenchmarkError> {
+pub fn measure_step(
+    name: &str,
+    batch: usize,
+    options: &PrivacyOptions,
+) -> Result<PrivateStepReport, BenchmarkError> {
     let text = format!(
         "name='bench'\nrounds=1\nmodel={{kind='{name}'}}\ndata={{name='digits'}}\nlocal={{steps=1}}\n[privacy]\n\
          unit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\nnoise_multiplier=1.0\ndelta=1e-5\n\
@@ -71,28 +76,28 @@ pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, 
     let unknown = |_| BenchmarkError::usage(format!("--models {name}: expected linear, mlp, lenet or cnn"));
     let spec = RunSpec::from_toml(&text).map_err(unknown)?;
     let algorithm = spec.make_algorithm().map_err(BenchmarkError::usage)?;
-    let data = Source::Digits { train: batch.max(10), test: 10, seed: 0 };
+    let data = DataSource::Digits { train: batch.max(10), test: 10, seed: 0 };
     let data = data.load(Split::Train, 80).map_err(BenchmarkError::internal)?;
     let data = data.subset(&(0..batch).collect::<Vec<_>>());
     let model = Model::new(&spec.model, data.info()).map_err(BenchmarkError::usage)?;
     let model = model.with_threads(options.threads.into());
     let plan =
-        PrivacyPlan::of(&spec, algorithm.as_ref(), model.parameters()).map_err(BenchmarkError::usage)?;
+        PrivacyPlan::for_run(&spec, algorithm.as_ref(), model.parameters()).map_err(BenchmarkError::usage)?;
     let plan =
         plan.map(Arc::new).ok_or_else(|| BenchmarkError::internal("the run has no privacy guarantee"))?;
-    let w = model.initial(0);
+    let w = model.initial_weights(0);
     let mut grad = vec![0.0; model.parameters()];
     let mut plain_grad = grad.clone();
     let parameters = grad.len();
     let all: Vec<usize> = (0..batch).collect();
-    let secret = LocalNoise::new(Arc::clone(&plan), draw_key().map_err(BenchmarkError::internal)?);
+    let secret = LocalNoise::new(Arc::clone(&plan), generate_key().map_err(BenchmarkError::internal)?);
     let mut steps = NoisySteps::new(&secret, &model, &data).map_err(BenchmarkError::internal)?;
     let numbers = plan.numbers();
     let variance = numbers.grid.variance(numbers.update_noise).map_err(BenchmarkError::internal)?;
-    let sampler = Short::new(variance).ok_or_else(|| {
+    let sampler = GaussianSampler32::new(variance).ok_or_else(|| {
         BenchmarkError::internal("the noise variance is not supported by the DP-SGD sampler")
     })?;
-    let key = draw_key().map_err(BenchmarkError::internal)?;
+    let key = generate_key().map_err(BenchmarkError::internal)?;
     let mut number = 0;
     let mut kinds: [&mut dyn FnMut() -> Result<(), BenchmarkError>; 3] = [
         &mut || {
@@ -106,7 +111,7 @@ pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, 
             Ok(())
         },
     ];
-    let mut times = [const { Times { wall: Vec::new(), processor: 0.0 } }; 3];
+    let mut times = [const { CallTimings { wall: Vec::new(), processor: 0.0 } }; 3];
     for (kind, times) in kinds.iter_mut().zip(&mut times) {
         // The first call warms up caches and allocators. The second estimates how many calls fit in a block.
         kind()?;
@@ -127,7 +132,7 @@ pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, 
             times.processor += processor() - before;
         }
     }
-    Ok(Step { parameters, times, counts })
+    Ok(PrivateStepReport { parameters, times, counts })
 }
 
 /// Returns the CPU time that this process has used on all threads, in seconds.
@@ -136,7 +141,7 @@ fn processor() -> f64 {
 }
 
 /// Samples the noise for one step.
-fn draw(sampler: &Short, release: &ReleaseKey, parameters: usize) {
+fn draw(sampler: &GaussianSampler32, release: &ReleaseKey, parameters: usize) {
     for first in (0..parameters).step_by(SHARD) {
         let mut draws = sampler.draws_of(release, 0, (first / SHARD) as u32);
         for _ in 0..(parameters - first).min(SHARD).div_ceil(DRAWS) {
@@ -145,7 +150,7 @@ fn draw(sampler: &Short, release: &ReleaseKey, parameters: usize) {
     }
 }
 
-fn add(sampler: &Sampler, release: &ReleaseKey, sum: &mut [i64]) {
+fn add(sampler: &GaussianSampler, release: &ReleaseKey, sum: &mut [i64]) {
     let shards = sum.par_chunks_mut(SHARD).enumerate();
     shards.for_each(|(shard, sum)| release.noise_shard(sampler, 0, shard as u32, sum, 1));
 }
@@ -168,7 +173,7 @@ pub struct NoiseReport {
 }
 
 /// Times the noise that a coordinator adds to a sum.
-pub fn noise(options: &PrivacyOptions) -> Result<NoiseReport, BenchmarkError> {
+pub fn measure_noise(options: &PrivacyOptions) -> Result<NoiseReport, BenchmarkError> {
     let size = options.parameters.get() as usize;
     let needed = size as u64 * 8;
     if process::available_memory().is_some_and(|available| needed > available / 10 * 9) {
@@ -177,11 +182,11 @@ pub fn noise(options: &PrivacyOptions) -> Result<NoiseReport, BenchmarkError> {
     }
     let length = NonZeroU64::new(size as u64).ok_or_else(|| BenchmarkError::usage("no parameters"))?;
     let norm = ClipNorm::new(1.0).map_err(BenchmarkError::internal)?;
-    let grid = Grid::new(norm, length).map_err(BenchmarkError::internal)?;
+    let grid = QuantisationGrid::new(norm, length).map_err(BenchmarkError::internal)?;
     let variance =
         NoiseMultiplier::new(1.0).and_then(|z| grid.variance(z)).map_err(BenchmarkError::internal)?;
-    let sampler = Sampler::new(Kind::Rounded, variance).map_err(BenchmarkError::internal)?;
-    let key: Key = draw_key().map_err(BenchmarkError::internal)?;
+    let sampler = GaussianSampler::new(GaussianKind::Rounded, variance).map_err(BenchmarkError::internal)?;
+    let key: NoiseKey = generate_key().map_err(BenchmarkError::internal)?;
     let mut sum = vec![1_i64; size];
     let pass = timed(|| sum.par_chunks_mut(SHARD).for_each(|sum| sum.iter_mut().for_each(|x| *x += 1))).0;
     let seconds = timed(|| add(&sampler, &key.release(0), &mut sum)).0;

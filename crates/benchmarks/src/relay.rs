@@ -4,8 +4,8 @@
 //! produce the same models.
 
 use super::{
-    crowd::Crowd,
-    rounds::{self, Rounds},
+    in_process_workers::InProcessWorkers,
+    round_measurements::{self, RoundMeasurements},
 };
 use crate::{BenchmarkError, Cluster};
 
@@ -26,18 +26,19 @@ pub struct RelayOptions {
 #[derive(Debug)]
 pub struct RelayReport {
     /// Rounds with all workers connected directly to the coordinator.
-    pub flat: Rounds,
+    pub flat: RoundMeasurements,
     /// Rounds with one relay for each region.
-    pub relayed: Rounds,
+    pub relayed: RoundMeasurements,
 }
 
 /// Trains the same run with and without relays. Fails if the models differ.
 pub async fn measure<C: Cluster>(options: &RelayOptions) -> Result<RelayReport, BenchmarkError> {
-    rounds::check_files::<C>(options.regions * options.workers)?;
+    round_measurements::check_file_limit::<C>(options.regions * options.workers)?;
     let flat = Box::pin(C::interruptible(federation::<C>(options, false))).await?;
     let relayed = Box::pin(C::interruptible(federation::<C>(options, true))).await?;
-    let digests =
-        |rounds: &Rounds| -> Vec<_> { rounds.metrics.iter().map(|round| round.model_digest).collect() };
+    let digests = |rounds: &RoundMeasurements| -> Vec<_> {
+        rounds.metrics.iter().map(|round| round.model_digest).collect()
+    };
     if digests(&flat) != digests(&relayed) {
         return Err(BenchmarkError::internal(
             "the models with and without relays differ: please report this bug",
@@ -47,11 +48,14 @@ pub async fn measure<C: Cluster>(options: &RelayOptions) -> Result<RelayReport, 
 }
 
 /// Trains a run with all workers, which connect through relays if `is_relayed` is true.
-async fn federation<C: Cluster>(options: &RelayOptions, is_relayed: bool) -> Result<Rounds, BenchmarkError> {
-    let folder = rounds::folder()?;
-    let plan = rounds::plan(&folder, false);
+async fn federation<C: Cluster>(
+    options: &RelayOptions,
+    is_relayed: bool,
+) -> Result<RoundMeasurements, BenchmarkError> {
+    let folder = round_measurements::temporary_folder()?;
+    let plan = round_measurements::plan(&folder, false);
     let mut fleet = C::start(&plan).await?;
-    let mut crowd = Crowd::new(&plan, fleet.url())?;
+    let mut crowd = InProcessWorkers::new(&plan, fleet.url())?;
     for region in 0..options.regions {
         let name = format!("region-{region}");
         let url = if is_relayed { fleet.start_relay(&name).await? } else { fleet.url().to_owned() };
@@ -59,9 +63,14 @@ async fn federation<C: Cluster>(options: &RelayOptions, is_relayed: bool) -> Res
             crowd.add_to(&format!("{name}.{worker}"), &url)?;
         }
     }
-    let spec = rounds::spec("relay", options.regions * options.workers, options.parameters, options.rounds);
-    let rounds = Rounds::train(&mut fleet, &mut crowd, spec).await?;
-    crowd.leave().await?;
+    let spec = round_measurements::spec(
+        "relay",
+        options.regions * options.workers,
+        options.parameters,
+        options.rounds,
+    );
+    let rounds = RoundMeasurements::train(&mut fleet, &mut crowd, spec).await?;
+    crowd.shut_down().await?;
     fleet.stop().await?;
     Ok(rounds)
 }

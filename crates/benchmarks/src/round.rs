@@ -4,22 +4,22 @@
 //! open connections and fetch the initial model. A round is timed from one commit to the next, including disk
 //! time. The machine's lower bound is measured before and after, while the processes are not running.
 
-use super::limit::Limit;
+use super::lower_bound::RoundLowerBound;
 use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
-use data::Source;
+use data::DataSource;
 use page::table;
-use proto::event::Metrics;
+use proto::event::RoundMetrics;
 use serde_json::json;
 use std::{path::Path, time::Instant};
 
 /// Measurements for one combination of worker count and model size.
 #[derive(Debug)]
-pub struct Measured {
+pub struct RoundReport {
     workers: u16,
     parameters: u64,
     /// Duration of each measured round in seconds, sorted.
     seconds: Vec<f64>,
-    limit: Limit,
+    limit: RoundLowerBound,
     /// CPU seconds per round, for the coordinator and for all workers together.
     cpu: (f64, f64),
     coordinator_peak: Option<u64>,
@@ -39,7 +39,7 @@ fn memory(workers: u16, parameters: u64) -> u64 {
 }
 
 /// Fails if the processes would need more than 90 % of the `available` bytes of memory.
-pub fn fits(workers: u16, parameters: u64, available: u64) -> Result<(), BenchmarkError> {
+pub fn check_memory(workers: u16, parameters: u64, available: u64) -> Result<(), BenchmarkError> {
     let needed = memory(workers, parameters);
     if needed <= available / 10 * 9 {
         return Ok(());
@@ -65,15 +65,15 @@ fn spec(workers: u16, parameters: u64, rounds: u64) -> String {
 }
 
 /// Measures one combination of workers and model size. `on_round` is called after each round, including the first.
-pub async fn one<C: Cluster>(
+pub async fn measure<C: Cluster>(
     workers: u16,
     parameters: u64,
     rounds: u64,
     tls: bool,
     on_round: &dyn Fn(),
-) -> Result<Measured, BenchmarkError> {
-    let folder = super::rounds::folder()?;
-    let source = Source::Digits { train: usize::from(workers) * 10, test: 10, seed: 0 };
+) -> Result<RoundReport, BenchmarkError> {
+    let folder = super::round_measurements::temporary_folder()?;
+    let source = DataSource::Digits { train: usize::from(workers) * 10, test: 10, seed: 0 };
     let plan = ClusterPlan {
         folder: folder.path().to_owned(),
         workers: usize::from(workers),
@@ -83,12 +83,12 @@ pub async fn one<C: Cluster>(
     let before = measure_limit(workers, parameters, folder.path()).await?;
     let mut fleet = C::interruptible(C::start(&plan)).await?;
     let (coordinator_id, worker_ids) = fleet.ids();
-    let mut metrics: Vec<Metrics> = Vec::new();
+    let mut metrics: Vec<RoundMetrics> = Vec::new();
     let mut cpu = Vec::new();
     let mut ends = Vec::new();
     let work = async {
         let run = fleet.submit(spec(workers, parameters, rounds)).await?;
-        let each = |line: &Metrics| {
+        let each = |line: &RoundMetrics| {
             metrics.push(line.clone());
             ends.push(Instant::now());
             cpu.push(cpu_seconds(coordinator_id, &worker_ids));
@@ -102,14 +102,14 @@ pub async fn one<C: Cluster>(
     let stopped = fleet.stop().await;
     done?;
     stopped?;
-    let limit = before.or_better(measure_limit(workers, parameters, folder.path()).await?);
+    let limit = before.component_min(measure_limit(workers, parameters, folder.path()).await?);
     let mut seconds: Vec<f64> = ends.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64()).collect();
     seconds.sort_by(f64::total_cmp);
     let last = metrics.last().ok_or_else(|| BenchmarkError::internal("the run ended without metrics"))?;
     let bytes_down = last.bytes_down;
     let bytes_up = last.bytes_up;
-    let cpu = a_round(&cpu);
-    Ok(Measured {
+    let cpu = mean_per_round(&cpu);
+    Ok(RoundReport {
         workers,
         parameters,
         seconds,
@@ -122,9 +122,14 @@ pub async fn one<C: Cluster>(
     })
 }
 
-async fn measure_limit(workers: u16, parameters: u64, folder: &Path) -> Result<Limit, BenchmarkError> {
+async fn measure_limit(
+    workers: u16,
+    parameters: u64,
+    folder: &Path,
+) -> Result<RoundLowerBound, BenchmarkError> {
     let folder = folder.to_owned();
-    let measured = tokio::task::spawn_blocking(move || Limit::measure(workers, parameters, &folder)).await;
+    let measured =
+        tokio::task::spawn_blocking(move || RoundLowerBound::measure(workers, parameters, &folder)).await;
     measured.map_err(BenchmarkError::internal)?.map_err(|error| {
         BenchmarkError::new(
             FailureKind::Failed,
@@ -140,13 +145,13 @@ fn cpu_seconds(coordinator: Option<u32>, workers: &[u32]) -> (f64, f64) {
 }
 
 /// Returns the mean increase per round of cumulative CPU times, excluding the first round.
-fn a_round(so_far: &[(f64, f64)]) -> (f64, f64) {
+fn mean_per_round(so_far: &[(f64, f64)]) -> (f64, f64) {
     let (Some(first), Some(last)) = (so_far.first(), so_far.last()) else { return (f64::NAN, f64::NAN) };
     let rounds = (so_far.len() - 1) as f64;
     ((last.0 - first.0) / rounds, (last.1 - first.1) / rounds)
 }
 
-impl Measured {
+impl RoundReport {
     fn median(&self) -> f64 {
         let middle = self.seconds.len() / 2;
         match self.seconds.len() {
@@ -178,7 +183,7 @@ impl Measured {
 }
 
 /// Formats the measurements as a table.
-pub fn listing(all: &[Measured]) -> String {
+pub fn format_table(all: &[RoundReport]) -> String {
     let rows: Vec<Vec<String>> = all
         .iter()
         .map(|one| {
@@ -224,8 +229,8 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_refused_with_numbers() {
-        fits(10, 1_000_000, 8 << 30).unwrap();
-        let failure = fits(10, 100_000_000, 8 << 30).unwrap_err();
+        check_memory(10, 1_000_000, 8 << 30).unwrap();
+        let failure = check_memory(10, 100_000_000, 8 << 30).unwrap_err();
         assert!(failure.message.contains("10 workers") && failure.message.contains("15.4 GB"), "{failure}");
     }
 
@@ -234,11 +239,11 @@ mod tests {
         let with = |seconds: &[f64]| {
             let (coordinator_peak, worker_peak) = (Some(1_000), None);
             let seconds = seconds.to_vec();
-            Measured {
+            RoundReport {
                 workers: 2,
                 parameters: 5,
                 seconds,
-                limit: Limit { loopback: 0.0, passes: 0.0, disk: 0.75 },
+                limit: RoundLowerBound { loopback: 0.0, passes: 0.0, disk: 0.75 },
                 cpu: (1.0, 2.0),
                 coordinator_peak,
                 worker_peak,
@@ -248,8 +253,8 @@ mod tests {
         };
         assert_eq!(with(&[1.0, 2.0, 9.0]).median(), 2.0);
         assert_eq!(with(&[1.0, 2.0]).median(), 1.5);
-        let listing = listing(&[with(&[1.5])]);
+        let listing = format_table(&[with(&[1.5])]);
         assert!(listing.contains("1.0 kB") && listing.contains("2.00 ×"), "{listing}");
-        assert_eq!(a_round(&[(5.0, 1.0), (6.0, 3.0), (9.0, 5.0)]), (2.0, 2.0));
+        assert_eq!(mean_per_round(&[(5.0, 1.0), (6.0, 3.0), (9.0, 5.0)]), (2.0, 2.0));
     }
 }

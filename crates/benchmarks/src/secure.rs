@@ -3,18 +3,18 @@
 //! Simulated workers mask, vote and reveal shares using the production code. The workers and the coordinator
 //! all run on one thread of this process.
 
-use crate::{BenchmarkError, FailureKind, OnResult, Size, process};
+use crate::{BenchmarkError, FailureKind, ModelSize, OnResult, process};
 use algorithms::{
     Vectors,
-    fold::{Accumulator, Fold, Scale, UploadFacts, Weighting, accumulators_of, drain_into},
-    ring::{self, Bounds, Integers, Ring},
+    fold::{Accumulator, Fold, Scale, UploadMetadata, Weighting, accumulators_of, drain_into},
+    ring::{self, IntegerEncoding, NarrowBounds, RingVector},
 };
 use coordinator::MaskedUploads;
 use masks::{
-    Circle, Closing, FederationSecret, Identity, Introduction, MaskKey, Masks, Opening, Participant, Sign,
-    Terms, UploadSecret, VouchingKey, Width, Word, bundle,
-    closing::{Action as Step, Event as News},
-    participant::{Action, Event, Owner, Record},
+    FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, Masks, Participant, RoundParameters,
+    ShareRequest, Sign, UnmaskingPhase, UploadSecret, Word, WordWidth, WorkerKeys, WorkerSigningKey, bundle,
+    closing::{UnmaskingAction as Step, UnmaskingEvent as News},
+    participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use page::table;
 use rustix::time::{ClockId, clock_gettime};
@@ -36,7 +36,7 @@ pub struct SecureOptions {
     /// Number of workers in the round.
     pub workers: u16,
     /// Number of model parameters.
-    pub parameters: Size,
+    pub parameters: ModelSize,
     /// Width of the summed integers, like `secure.bits` in a run file.
     pub bits: IntegerWidth,
     /// Percentages of workers that drop out. Each value is measured separately.
@@ -62,13 +62,13 @@ pub fn measure(options: &SecureOptions, on_result: OnResult<'_, Value>) -> Resul
         return Err(BenchmarkError::new(FailureKind::Failed, message));
     }
     let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().map_err(BenchmarkError::internal)?;
-    options.lost.iter().try_for_each(|lost| on_result(pool.install(|| one(options, *lost))?))
+    options.lost.iter().try_for_each(|lost| on_result(pool.install(|| measure_round(options, *lost))?))
 }
 
-fn one(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkError> {
+fn measure_round(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkError> {
     let workers = usize::from(options.workers);
     let lost = (workers * usize::from(lost)).div_ceil(100);
-    let round = Round::new(workers, lost, options.parameters.get() as usize, options.bits)?;
+    let round = SimulatedRound::new(workers, lost, options.parameters.get() as usize, options.bits)?;
     let (plain, seen) = measured(|| Ok(round.plain()))?;
     let expected = match options.bits {
         IntegerWidth::Narrow => round.narrow_mean()?,
@@ -93,7 +93,7 @@ fn one(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkError> {
 
 /// Cost of a round. Client and helper figures are per worker, in seconds and bytes.
 #[derive(Debug, Default)]
-struct Cost {
+struct RoundCost {
     client: f64,
     helper: f64,
     coordinator: f64,
@@ -103,14 +103,14 @@ struct Cost {
 }
 
 /// Digest of the mean update of a round.
-type Mean = blake3::Hash;
+type MeanDigest = blake3::Hash;
 
 fn measured(
-    round: impl FnOnce() -> Result<(Cost, Mean), BenchmarkError>,
-) -> Result<(Cost, Mean), BenchmarkError> {
-    process::forget_peak();
+    round: impl FnOnce() -> Result<(RoundCost, MeanDigest), BenchmarkError>,
+) -> Result<(RoundCost, MeanDigest), BenchmarkError> {
+    process::reset_peak_memory();
     let (cost, sum) = round()?;
-    Ok((Cost { peak: process::peak_memory(std::process::id()), ..cost }, sum))
+    Ok((RoundCost { peak: process::peak_memory(std::process::id()), ..cost }, sum))
 }
 
 /// Runs `work` and adds its CPU seconds to `spent`.
@@ -126,43 +126,44 @@ fn timed<T>(spent: &mut f64, work: impl FnOnce() -> T) -> T {
 }
 
 /// A simulated round in which some workers drop out before uploading.
-struct Round {
-    circle: Circle,
+struct SimulatedRound {
+    circle: MaskingGroup,
     /// CPU seconds that a worker needs to verify the members of the masking group.
     checking: f64,
     present: Vec<usize>,
     shapes: [(&'static str, usize); 1],
-    ring: Ring,
+    ring: IntegerEncoding,
     /// The update that every worker sends. Only the example counts differ between workers.
     update: Vec<f32>,
 }
 
-impl Round {
+impl SimulatedRound {
     fn new(workers: usize, lost: usize, size: usize, bits: IntegerWidth) -> Result<Self, BenchmarkError> {
         let weight = facts(workers).examples;
         let (width, ring) = match bits {
-            IntegerWidth::Narrow => {
-                (Width::Bits32, Ring::Narrow(Bounds { members: workers, range: LARGEST, weight }))
-            }
-            IntegerWidth::Wide => (Width::Bits64, Ring::Wide),
+            IntegerWidth::Narrow => (
+                WordWidth::Bits32,
+                IntegerEncoding::Narrow(NarrowBounds { members: workers, range: LARGEST, weight }),
+            ),
+            IntegerWidth::Wide => (WordWidth::Bits64, IntegerEncoding::Wide),
         };
         let shapes = [("delta", size)];
-        let terms = Terms {
+        let terms = RoundParameters {
             run: RUN.to_owned(),
             round: 0,
             task: [0; 32],
             width,
-            length: ring::length(&FOLDS, &shapes) as u64,
+            length: ring::encoded_length(&FOLDS, &shapes) as u64,
             min_updates: 2,
         };
         let introduce = |index: usize| {
-            let Identity { name, mask_key, vouching_key, .. } = identity(index);
-            Introduction::new(RUN, &name, &mask_key, &vouching_key)
+            let WorkerKeys { name, mask_key, vouching_key, .. } = identity(index);
+            KeyAnnouncement::new(RUN, &name, &mask_key, &vouching_key)
         };
         let members = (0..workers).map(introduce).collect();
         let mut checking = 0.0;
         let circle =
-            timed(&mut checking, || Circle::new(terms, members)).map_err(BenchmarkError::internal)?;
+            timed(&mut checking, || MaskingGroup::new(terms, members)).map_err(BenchmarkError::internal)?;
         let silent: BTreeSet<usize> = (0..lost).map(|at| at * workers / lost).collect();
         let present = (0..workers).filter(|index| !silent.contains(index)).collect();
         let update = (0..size).map(|at| (at % 1_013) as f32 * 1e-4 - 0.05).collect();
@@ -170,36 +171,36 @@ impl Round {
     }
 
     /// Aggregates the updates without masks.
-    fn plain(&self) -> (Cost, Mean) {
-        let mut cost = Cost { client_bytes: size_of_val(&self.update[..]), ..Cost::default() };
+    fn plain(&self) -> (RoundCost, MeanDigest) {
+        let mut cost = RoundCost { client_bytes: size_of_val(&self.update[..]), ..RoundCost::default() };
         let mut accumulators = accumulators_of(FOLDS.to_vec(), &self.shapes);
         timed(&mut cost.client, || black_box(blake3::hash(bytemuck::cast_slice(&self.update))));
         for index in &self.present {
             timed(&mut cost.coordinator, || {
-                coordinator::fold(&mut accumulators, &self.shapes, &self.update, &facts(*index));
+                coordinator::accumulate(&mut accumulators, &self.shapes, &self.update, &facts(*index));
             });
         }
         (cost, digest_by_parts(&mut accumulators[0]))
     }
 
     /// Computes the unmasked mean with the coarser 32-bit encoding.
-    fn narrow_mean(&self) -> Result<Mean, BenchmarkError> {
-        let mut sum = vec![0_i32; ring::length(&FOLDS, &self.shapes)];
+    fn narrow_mean(&self) -> Result<MeanDigest, BenchmarkError> {
+        let mut sum = vec![0_i32; ring::encoded_length(&FOLDS, &self.shapes)];
         for index in &self.present {
             i32::combine(&mut sum, self.integers(*index)?.as_ref(), Sign::Plus);
         }
-        let decoded = self.ring.decode(&FOLDS, &self.shapes, Integers::Narrow(sum), self.present.len());
+        let decoded = self.ring.decode(&FOLDS, &self.shapes, RingVector::Narrow(sum), self.present.len());
         Ok(digest(&decoded.map_err(BenchmarkError::internal)?.0))
     }
 
-    fn integers(&self, index: usize) -> Result<Integers, BenchmarkError> {
+    fn integers(&self, index: usize) -> Result<RingVector, BenchmarkError> {
         let words = self.ring.encode(&FOLDS, &self.shapes, &self.update, &facts(index), Some(0.5));
         words.map_err(BenchmarkError::internal)
     }
 
     /// Masks the updates, sums them and unmasks the sum.
-    fn masked(mut self) -> Result<(Cost, Mean), BenchmarkError> {
-        let mut cost = Cost::default();
+    fn masked(mut self) -> Result<(RoundCost, MeanDigest), BenchmarkError> {
+        let mut cost = RoundCost::default();
         let mut uploads = MaskedUploads::default();
         let mut records = BTreeMap::new();
         for index in &self.present {
@@ -209,8 +210,8 @@ impl Round {
             records.insert(*index, record);
             let name = self.circle.name(*index);
             let added = timed(&mut cost.coordinator, || match words {
-                Integers::Narrow(words) => uploads.add_parts(&self.circle, name, words, &sealed),
-                Integers::Wide(words) => uploads.add_parts(&self.circle, name, words, &sealed),
+                RingVector::Narrow(words) => uploads.add_parts(&self.circle, name, words, &sealed),
+                RingVector::Wide(words) => uploads.add_parts(&self.circle, name, words, &sealed),
             });
             added.map_err(BenchmarkError::internal)?;
         }
@@ -228,14 +229,15 @@ impl Round {
 
     /// Builds a worker's upload. Returns the masked integers, the encrypted shares that follow them, and the
     /// worker's persistent record.
-    fn upload(&self, index: usize) -> Result<(Integers, Vec<u8>, Record), BenchmarkError> {
+    fn upload(&self, index: usize) -> Result<(RingVector, Vec<u8>, ParticipantRecord), BenchmarkError> {
         let mut words = self.integers(index)?;
         // A real worker computes this hash to recognise the update after a restart.
         black_box(blake3::hash(words.as_ref()));
-        let mut worker = self.participant(index, Record::default());
+        let mut worker = self.participant(index, ParticipantRecord::default());
         let secret = UploadSecret(key(index, 3));
-        let masked = match worker.handle(Event::Trained { round: 0, task: [0; 32], secret }).pop() {
-            Some(Action::Upload { masked, .. }) => *masked,
+        let masked = match worker.handle(ParticipantEvent::Trained { round: 0, task: [0; 32], secret }).pop()
+        {
+            Some(ParticipantAction::Upload { masked, .. }) => *masked,
             other => {
                 return Err(BenchmarkError::internal(format!(
                     "expected an upload from the worker, got: {other:?}"
@@ -243,18 +245,18 @@ impl Round {
             }
         };
         match &mut words {
-            Integers::Narrow(words) => masked.masks.apply(0, words),
-            Integers::Wide(words) => masked.masks.apply(0, words),
+            RingVector::Narrow(words) => masked.masks.apply(0, words),
+            RingVector::Wide(words) => masked.masks.apply(0, words),
         }
         black_box(blake3::Hasher::new().update(words.as_ref()).update(&masked.sealed).finalize());
         Ok((words, masked.sealed, worker.record().clone()))
     }
 
     /// Creates a worker that has accepted the masking group, as it would after a restart.
-    fn participant(&self, index: usize, record: Record) -> Participant {
-        let owner = Owner { least: 3, keys: BTreeMap::new(), is_closed: false };
+    fn participant(&self, index: usize, record: ParticipantRecord) -> Participant {
+        let owner = GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false };
         let mut worker = Participant::new(identity(index), owner, record);
-        worker.handle(Event::Members(Box::new(self.circle.clone())));
+        worker.handle(ParticipantEvent::Members(Box::new(self.circle.clone())));
         worker
     }
 
@@ -263,18 +265,18 @@ impl Round {
     fn open(
         &self,
         uploads: &MaskedUploads,
-        mut records: BTreeMap<usize, Record>,
-        cost: &mut Cost,
+        mut records: BTreeMap<usize, ParticipantRecord>,
+        cost: &mut RoundCost,
     ) -> Result<Masks, BenchmarkError> {
         let salts = uploads.salts();
         let parts = uploads.parts(&self.circle);
-        let begin = || Closing::new(self.circle.clone(), uploads.receipts().clone()).map_err(too_few);
+        let begin = || UnmaskingPhase::new(self.circle.clone(), uploads.receipts().clone()).map_err(too_few);
         let closing = timed(&mut cost.coordinator, || {
-            let misfit = uploads.misfit(&self.circle);
+            let misfit = uploads.find_mask_mismatch(&self.circle);
             misfit.map_or_else(begin, |misfit| Err(BenchmarkError::internal(misfit.reason)))
         });
         let mut closing = closing?;
-        let helping = self.circle.helping();
+        let helping = self.circle.helper_indices();
         let there = (0..helping.len()).filter(|helper| records.contains_key(&helping[*helper]));
         let mut steps: VecDeque<Step> =
             there.clone().flat_map(|helper| closing.handle(News::Joined(helper))).collect();
@@ -282,12 +284,15 @@ impl Round {
         let mut helped = 0.0;
         while let Some(step) = steps.pop_front() {
             let (helper, event) = match step {
-                Step::AskVote(helper) => (helper, Event::Close { round: 0, salts: salts.clone() }),
+                Step::AskVote(helper) => (helper, ParticipantEvent::Close { round: 0, salts: salts.clone() }),
                 Step::AskShares { helper, votes } => {
                     let sealed = timed(&mut cost.coordinator, || bundle(&self.circle, helper, &parts));
                     cost.helper_bytes = sealed.len();
                     let set = salts.keys().copied().collect();
-                    (helper, Event::Open { round: 0, opening: Opening { set, votes, sealed } })
+                    (
+                        helper,
+                        ParticipantEvent::Open { round: 0, opening: ShareRequest { set, votes, sealed } },
+                    )
                 }
                 Step::Unmask(masks) => {
                     cost.helper = helped / helpers as f64;
@@ -305,8 +310,8 @@ impl Round {
                 answer
             });
             let news = match answer {
-                Some(Action::Vote { signature, .. }) => News::Voted { helper, signature },
-                Some(Action::Reveal { shares, .. }) => {
+                Some(ParticipantAction::Vote { signature, .. }) => News::Voted { helper, signature },
+                Some(ParticipantAction::Reveal { shares, .. }) => {
                     cost.helper_bytes += shares.len();
                     News::Revealed { helper, shares }
                 }
@@ -336,26 +341,26 @@ fn key(index: usize, purpose: u8) -> [u8; 32] {
     key
 }
 
-fn identity(index: usize) -> Identity {
-    Identity {
+fn identity(index: usize) -> WorkerKeys {
+    WorkerKeys {
         name: format!("w{index:04}"),
         mask_key: MaskKey::new(key(index, 1)),
-        vouching_key: VouchingKey::new(&key(index, 2)),
+        vouching_key: WorkerSigningKey::new(&key(index, 2)),
         federation: FederationSecret([9; 32]),
     }
 }
 
-fn facts(index: usize) -> UploadFacts {
-    UploadFacts { examples: 100 + index as u64, steps: 1, lr: 0.1 }
+fn facts(index: usize) -> UploadMetadata {
+    UploadMetadata { examples: 100 + index as u64, steps: 1, lr: 0.1 }
 }
 
-fn digest(means: &Vectors) -> Mean {
+fn digest(means: &Vectors) -> MeanDigest {
     blake3::hash(bytemuck::cast_slice(&means[FOLDS[0].into]))
 }
 
 /// Computes the digest of the mean block by block, without holding the whole mean in memory. The coordinator
 /// updates its model in the same way.
-fn digest_by_parts(accumulator: &mut Accumulator) -> Mean {
+fn digest_by_parts(accumulator: &mut Accumulator) -> MeanDigest {
     let mut hasher = blake3::Hasher::new();
     let (sum, unit) = accumulator.drain().unwrap_or_default();
     for sum in sum.chunks_mut(1 << 16) {

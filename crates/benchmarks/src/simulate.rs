@@ -9,8 +9,8 @@ use engine::Model;
 use proto::spec::RunSpec;
 use serde_json::{Value, json};
 use simulation::{
-    parallel::in_order,
-    training::{self, LocalWork, Notice, Setup, Shares, Stop, bare},
+    parallel::parallel_map,
+    training::{self, ClientShards, LocalWork, SimulationEvent, SimulationSetup, StopSignal, train_locally},
 };
 use std::{
     path::PathBuf,
@@ -46,7 +46,7 @@ pub struct SimulationOptions {
 pub const DIGITS: u32 = 60_000;
 
 /// Elapsed seconds and CPU seconds.
-type Cost = (f64, f64);
+type WallAndCpuSeconds = (f64, f64);
 
 impl SimulationOptions {
     /// Returns the run that is measured.
@@ -74,11 +74,13 @@ pub fn measure(options: &SimulationOptions, train: &Dataset) -> Result<Value, Be
         let (cost, members) = simulated(options, &spec, train, threads)?;
         whole.push(cost);
         cohort = members.first().map_or(0, Vec::len);
-        bare.push(alone(options, &spec, train, &members, threads)?);
+        bare.push(time_baseline(options, &spec, train, &members, threads)?);
     }
     let memory =
         options.memory.iter().map(|clients| peak(options, *clients)).collect::<Result<Vec<_>, _>>()?;
-    let least = |costs: &[Cost], part: fn(&Cost) -> f64| costs.iter().map(part).fold(f64::INFINITY, f64::min);
+    let least = |costs: &[WallAndCpuSeconds], part: fn(&WallAndCpuSeconds) -> f64| {
+        costs.iter().map(part).fold(f64::INFINITY, f64::min)
+    };
     let bare_s = least(&bare, |c| c.0);
     let whole_s = least(&whole, |c| c.0);
     let bare_cpu = least(&bare, |c| c.1);
@@ -100,9 +102,9 @@ fn simulated(
     spec: &RunSpec,
     train: &Dataset,
     threads: usize,
-) -> Result<(Cost, Vec<Vec<String>>), BenchmarkError> {
+) -> Result<(WallAndCpuSeconds, Vec<Vec<String>>), BenchmarkError> {
     let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
-    let setup = Setup {
+    let setup = SimulationSetup {
         spec: spec.clone(),
         clients: options.clients as usize,
         train: train.clone(),
@@ -113,7 +115,7 @@ fn simulated(
         checkpoint: Duration::from_secs(5),
         memory: 1 << 30,
         reproducible_noise: false,
-        stop: Stop::default(),
+        stop: StopSignal::default(),
         own: None,
         answers: None,
     };
@@ -122,11 +124,11 @@ fn simulated(
     let mut cohorts = Vec::new();
     training::run(&setup, &mut |notice| match notice {
         // Start timing at the first round, to exclude setup.
-        Notice::Event(proto::event::RunEvent::RoundOpened { cohort, .. }) => {
+        SimulationEvent::Event(proto::event::RunEvent::RoundOpened { cohort, .. }) => {
             began.get_or_insert_with(now);
             cohorts.push(cohort.clone());
         }
-        Notice::Event(proto::event::RunEvent::RoundCommitted { .. }) => ended = Some(now()),
+        SimulationEvent::Event(proto::event::RunEvent::RoundCommitted { .. }) => ended = Some(now()),
         _ => {}
     })
     .map_err(BenchmarkError::internal)?;
@@ -145,27 +147,27 @@ fn now() -> (Duration, f64) {
 ///
 /// Each round starts from the weights of the previous round's first client. Reusing the initial weights would
 /// bias the result: they produce more zeros after ReLU than trained weights, which makes steps cheaper.
-fn alone(
+fn time_baseline(
     options: &SimulationOptions,
     spec: &RunSpec,
     train: &Dataset,
     cohorts: &[Vec<String>],
     threads: usize,
-) -> Result<Cost, BenchmarkError> {
+) -> Result<WallAndCpuSeconds, BenchmarkError> {
     let division = spec.data.partition.clone().unwrap_or(proto::spec::PartitionSpec::Iid {});
-    let shares = Shares::divide(train, &division, options.clients as usize, spec.seed)
+    let shares = ClientShards::divide(train, &division, options.clients as usize, spec.seed)
         .map_err(BenchmarkError::internal)?;
     let model = Model::new(&spec.model, train.info()).map_err(BenchmarkError::internal)?;
     let spec = Arc::new(spec.clone());
-    let mut w = Arc::new(model.initial(spec.seed));
+    let mut w = Arc::new(model.initial_weights(spec.seed));
     let number = |name: &String| name.strip_prefix(training::CLIENT)?.parse::<usize>().ok()?.checked_sub(1);
     let began = now();
     for (round, cohort) in cohorts.iter().enumerate() {
         let clients: Vec<usize> = cohort.iter().filter_map(number).collect();
-        let runs = in_order(threads, clients.len(), |at| {
-            let examples = shares.of(clients[at]);
+        let runs = parallel_map(threads, clients.len(), |at| {
+            let examples = shares.shard(clients[at]);
             let work = LocalWork { spec: &spec, model: &model, examples: &examples, w: &w };
-            bare(&work, clients[at], round as u64).map(|result| (at == 0).then_some(result.run.end))
+            train_locally(&work, clients[at], round as u64).map(|result| (at == 0).then_some(result.run.end))
         });
         let ends: Vec<_> = runs.into_iter().collect::<Result<_, _>>().map_err(BenchmarkError::internal)?;
         w = ends.into_iter().flatten().next().map_or(w, Arc::new);

@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 /// A number of model parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Size(u64);
+pub struct ModelSize(u64);
 
-impl Size {
+impl ModelSize {
     /// Returns the number of parameters.
     pub fn get(self) -> u64 {
         self.0
@@ -16,14 +16,14 @@ impl Size {
 
 /// Parses a model size of at least `LEAST` parameters that is small enough for hundreds of workers in one
 /// process.
-pub fn small_size<const LEAST: u32>(text: &str) -> Result<u32, String> {
+pub fn parse_small_size<const LEAST: u32>(text: &str) -> Result<u32, String> {
     const MOST: u32 = 10_000_000;
-    let size = text.parse::<Size>()?.get();
+    let size = text.parse::<ModelSize>()?.get();
     let fitting = u32::try_from(size).ok().filter(|size| (LEAST..=MOST).contains(size));
     fitting.ok_or_else(|| format!("{size} is out of range, expected {LEAST} to {MOST}"))
 }
 
-impl FromStr for Size {
+impl FromStr for ModelSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -57,17 +57,20 @@ mod tests {
         for (text, want) in
             [("7", 7), ("100k", 100_000), ("0.1M", 100_000), ("10M", 10_000_000), ("1G", 1_000_000_000)]
         {
-            assert_eq!(text.parse::<Size>(), Ok(Size(want)));
+            assert_eq!(text.parse::<ModelSize>(), Ok(ModelSize(want)));
         }
         for wrong in ["", "k", "1m", "0", "-1", "0.5", "1.M", "99999999999999999999", "99G"] {
-            assert!(wrong.parse::<Size>().is_err(), "{wrong}");
+            assert!(wrong.parse::<ModelSize>().is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn small_sizes_have_units_and_bounds() {
-        assert_eq!(small_size::<1>("0.1M"), Ok(100_000));
-        assert_eq!(small_size::<1000>("999").unwrap_err(), "999 is out of range, expected 1000 to 10000000");
-        assert!(small_size::<1>("11M").is_err());
+        assert_eq!(parse_small_size::<1>("0.1M"), Ok(100_000));
+        assert_eq!(
+            parse_small_size::<1000>("999").unwrap_err(),
+            "999 is out of range, expected 1000 to 10000000"
+        );
+        assert!(parse_small_size::<1>("11M").is_err());
     }
 }

@@ -1,10 +1,10 @@
 //! Soak test: a long run in which workers leave, are killed, join and rejoin. The coordinator's memory, open
 //! files and disk use must not grow beyond what the run needs.
 
-use super::crowd::Crowd;
+use super::in_process_workers::InProcessWorkers;
 use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
-use data::Source;
-use proto::event::Metrics;
+use data::DataSource;
+use proto::event::RoundMetrics;
 use std::{
     collections::VecDeque,
     path::{Path, PathBuf},
@@ -30,7 +30,7 @@ pub struct SoakOptions {
 
 /// The coordinator's resource use after one round.
 #[derive(Debug, Clone, Copy)]
-pub struct Sample {
+pub struct ResourceSample {
     round: u64,
     /// Resident memory, in bytes.
     pub resident: u64,
@@ -42,9 +42,9 @@ pub struct Sample {
 
 /// Observations of a soak test.
 #[derive(Debug, Default)]
-pub struct Measured {
+pub struct SoakReport {
     /// Resource samples, in the order of rounds.
-    pub samples: Vec<Sample>,
+    pub samples: Vec<ResourceSample>,
     /// Number of workers started.
     pub joined: u32,
     /// Number of rounds with an incomplete cohort.
@@ -57,18 +57,18 @@ pub struct Measured {
 pub async fn measure<C: Cluster>(
     options: &SoakOptions,
     on_round: &dyn Fn(u64),
-) -> Result<Measured, BenchmarkError> {
+) -> Result<SoakReport, BenchmarkError> {
     C::raise_file_limit();
     let folder = tempfile::Builder::new().prefix("starling-soak-").tempdir();
     let folder = folder
         .map_err(|error| BenchmarkError::new(FailureKind::Create, format!("temporary folder: {error}")))?;
-    let data = ("bench".to_owned(), Source::Digits { train: 10, test: 10, seed: 0 });
+    let data = ("bench".to_owned(), DataSource::Digits { train: 10, test: 10, seed: 0 });
     let plan = ClusterPlan { folder: folder.path().to_owned(), workers: 0, data, tls: options.tls };
     let mut fleet = C::interruptible(C::start(&plan)).await?;
-    let mut crowd = Crowd::new(&plan, fleet.url())?;
+    let mut crowd = InProcessWorkers::new(&plan, fleet.url())?;
     let store = plan.folder.join("coordinator");
-    let measured = C::interruptible(one(options, &mut fleet, &mut crowd, &store, on_round)).await;
-    let left = crowd.leave().await;
+    let measured = C::interruptible(measure_cluster(options, &mut fleet, &mut crowd, &store, on_round)).await;
+    let left = crowd.shut_down().await;
     let stopped = fleet.stop().await;
     let measured = measured?;
     left?;
@@ -77,27 +77,27 @@ pub async fn measure<C: Cluster>(
 }
 
 /// Queues of connected and disconnected workers. Workers rejoin in the order in which they left.
-struct Shift {
+struct WorkerRotation {
     here: VecDeque<String>,
     away: VecDeque<String>,
     turns: u32,
 }
 
-impl Shift {
+impl WorkerRotation {
     fn new(workers: u32) -> Self {
         let names = |range: std::ops::Range<u32>| range.map(|number| format!("w{number}")).collect();
         Self { here: names(0..workers), away: names(workers..2 * workers), turns: 0 }
     }
 
     /// Replaces the longest-connected worker with the longest-disconnected worker.
-    fn turn(&mut self, crowd: &mut Crowd) -> Result<(), BenchmarkError> {
+    fn turn(&mut self, crowd: &mut InProcessWorkers) -> Result<(), BenchmarkError> {
         let (Some(leaves), Some(comes)) = (self.here.pop_front(), self.away.pop_front()) else {
             return Ok(());
         };
         if self.turns.is_multiple_of(2) {
             crowd.kill(&leaves);
         } else {
-            crowd.ask_to_leave(&leaves);
+            crowd.request_shutdown(&leaves);
         }
         crowd.add(&comes)?;
         self.turns += 1;
@@ -107,28 +107,28 @@ impl Shift {
     }
 }
 
-async fn one(
+async fn measure_cluster(
     options: &SoakOptions,
     fleet: &mut impl Cluster,
-    crowd: &mut Crowd,
+    crowd: &mut InProcessWorkers,
     store: &Path,
     on_round: &dyn Fn(u64),
-) -> Result<Measured, BenchmarkError> {
+) -> Result<SoakReport, BenchmarkError> {
     let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
-    let mut shift = Shift::new(options.workers);
+    let mut shift = WorkerRotation::new(options.workers);
     shift.here.iter().try_for_each(|name| crowd.add(name))?;
     let submitted = fleet.submit(spec(options)).await?;
     let every = u64::from((options.rounds / SAMPLES).max(1));
-    let mut measured = Measured { joined: options.workers, ..Measured::default() };
+    let mut measured = SoakReport { joined: options.workers, ..SoakReport::default() };
     let began = std::time::Instant::now();
-    let each = |metrics: &Metrics| {
+    let each = |metrics: &RoundMetrics| {
         on_round(metrics.round + 1);
         measured.short += u64::from(metrics.participants < cohort(options) as usize);
         if metrics.round.is_multiple_of(every) {
             let resident = process::resident_memory(id).unwrap_or(0);
             let files = process::open_files(id).unwrap_or(0);
             let disk = disk_usage(store).unwrap_or(0);
-            measured.samples.push(Sample { round: metrics.round, resident, files, disk });
+            measured.samples.push(ResourceSample { round: metrics.round, resident, files, disk });
         }
         measured.joined += 1;
         shift.turn(crowd)
@@ -171,16 +171,19 @@ fn disk_usage(folder: &Path) -> std::io::Result<u64> {
 
 /// Returns the mean of the last third of the samples minus the mean of the first third. Ignores the first
 /// sample.
-fn growth(samples: &[Sample], of: impl Fn(&Sample) -> f64) -> f64 {
+fn growth(samples: &[ResourceSample], of: impl Fn(&ResourceSample) -> f64) -> f64 {
     let samples = &samples[samples.len().min(1)..];
     let third = (samples.len() / 3).max(1);
-    let mean = |part: &[Sample]| part.iter().map(&of).sum::<f64>() / part.len().max(1) as f64;
+    let mean = |part: &[ResourceSample]| part.iter().map(&of).sum::<f64>() / part.len().max(1) as f64;
     mean(&samples[samples.len().saturating_sub(third)..]) - mean(&samples[..third.min(samples.len())])
 }
 
 /// Returns the names of resources that grew too much, followed by the growth of memory, open files and disk
 /// use per round.
-pub fn grown(options: &SoakOptions, samples: &[Sample]) -> (Vec<&'static str>, f64, f64, f64) {
+pub fn resource_growth(
+    options: &SoakOptions,
+    samples: &[ResourceSample],
+) -> (Vec<&'static str>, f64, f64, f64) {
     let memory = growth(samples, |sample| sample.resident as f64);
     let files = growth(samples, |sample| sample.files as f64);
     let span = growth(samples, |sample| sample.round as f64).max(1.0);
@@ -207,8 +210,8 @@ mod tests {
     #[test]
     fn what_grows_is_named() {
         let options = SoakOptions { rounds: 100, workers: 8, parameters: 10_000, tls: false };
-        let run = |memory: u64, files: usize, disk: u64| -> Vec<Sample> {
-            let of = |n: u64| Sample {
+        let run = |memory: u64, files: usize, disk: u64| -> Vec<ResourceSample> {
+            let of = |n: u64| ResourceSample {
                 round: n * 10,
                 resident: 30_000_000 + n * memory,
                 files: 20 + n as usize * files,
@@ -216,10 +219,10 @@ mod tests {
             };
             (0..10).map(of).collect()
         };
-        assert!(grown(&options, &run(10_000, 0, 20_000)).0.is_empty());
-        assert_eq!(grown(&options, &run(3_000_000, 0, 0)).0, ["memory"]);
-        assert_eq!(grown(&options, &run(0, 3, 0)).0, ["open files"]);
+        assert!(resource_growth(&options, &run(10_000, 0, 20_000)).0.is_empty());
+        assert_eq!(resource_growth(&options, &run(3_000_000, 0, 0)).0, ["memory"]);
+        assert_eq!(resource_growth(&options, &run(0, 3, 0)).0, ["open files"]);
         // Simulates leaking a 40 kB vector in each round.
-        assert_eq!(grown(&options, &run(0, 0, 400_000)).0, ["disk"]);
+        assert_eq!(resource_growth(&options, &run(0, 0, 400_000)).0, ["disk"]);
     }
 }

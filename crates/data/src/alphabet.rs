@@ -1,14 +1,14 @@
 //! Character frequencies of a text, and the mapping from characters to token ids.
 
-use spec::schema::{ALPHABET_MAX, LEAST, TextSchema};
+use spec::schema::{ALPHABET_MAX, MIN_REPORTED_ROWS, TextSchema};
 
 /// Counts of the characters in a text, by code point up to the largest one.
 #[derive(Debug)]
-pub(crate) struct Characters(Vec<u32>);
+pub(crate) struct CharacterCounts(Vec<u32>);
 
-impl Characters {
+impl CharacterCounts {
     /// Counts the characters of a text of less than 4 GiB. Carriage returns are left out, since CRLF is read as LF.
-    pub(crate) fn of(text: &str) -> Self {
+    pub(crate) fn from_text(text: &str) -> Self {
         let mut counts = vec![0; 128];
         for character in text.chars() {
             let code = character as usize;
@@ -33,18 +33,18 @@ impl Characters {
     }
 
     /// Returns whether the schema's alphabet covers at least 99 % of the characters.
-    pub(crate) fn suit(&self, schema: &TextSchema) -> bool {
+    pub(crate) fn is_covered_by(&self, schema: &TextSchema) -> bool {
         100 * self.unknown(schema) <= self.total()
     }
 
-    /// Returns the characters that occur at least [`LEAST`] times, sorted by code point. If there are too
+    /// Returns the characters that occur at least [`MIN_REPORTED_ROWS`] times, sorted by code point. If there are too
     /// many for an alphabet, the most frequent are kept.
     pub(crate) fn frequent(&self) -> String {
         let occurs = |code: u32| {
             let character =
                 char::from_u32(code).filter(|character| *character != char::REPLACEMENT_CHARACTER)?;
             let count = self.0[code as usize];
-            (u64::from(count) >= LEAST).then_some((character, count))
+            (u64::from(count) >= MIN_REPORTED_ROWS).then_some((character, count))
         };
         let mut found: Vec<(char, u32)> = (0..self.0.len() as u32).filter_map(occurs).collect();
         // The sort is stable, so ties stay in code point order.
@@ -58,13 +58,13 @@ impl Characters {
 
 /// The token id of each character of an alphabet, indexed by code point.
 #[derive(Debug)]
-pub(crate) struct Numbers {
+pub(crate) struct TokenIds {
     known: Vec<u16>,
     /// The token id shared by all characters outside the alphabet.
     other: u16,
 }
 
-impl Numbers {
+impl TokenIds {
     pub(crate) fn new(schema: &TextSchema) -> Self {
         let other = (schema.vocabulary() - 1) as u16;
         let codes = schema.alphabet.chars().max().map_or(0, |last| last as usize + 1);
@@ -76,7 +76,7 @@ impl Numbers {
     }
 
     /// Returns the token id of a character.
-    pub(crate) fn of(&self, character: char) -> u16 {
+    pub(crate) fn token_id(&self, character: char) -> u16 {
         self.known.get(character as usize).copied().unwrap_or(self.other)
     }
 }
@@ -87,18 +87,19 @@ mod tests {
 
     #[test]
     fn the_plain_alphabet_has_97_numbers() {
-        let numbers = Numbers::new(&TextSchema::plain());
-        let mut all: Vec<u16> = (0..=255u8).map(|byte| numbers.of(char::from(byte))).collect();
+        let numbers = TokenIds::new(&TextSchema::plain());
+        let mut all: Vec<u16> = (0..=255u8).map(|byte| numbers.token_id(char::from(byte))).collect();
         all.sort_unstable();
         all.dedup();
         assert!(all.into_iter().eq(0..97));
-        assert_eq!([' ', '~', 'é', '語'].map(|character| numbers.of(character)), [1, 95, 96, 96]);
+        assert_eq!([' ', '~', 'é', '語'].map(|character| numbers.token_id(character)), [1, 95, 96, 96]);
     }
 
     #[test]
     fn rare_characters_are_not_told() {
-        let characters =
-            Characters::of(&("ab\r\n".repeat(5) + "cccc\u{fffd}\u{fffd}\u{fffd}\u{fffd}\u{fffd}"));
+        let characters = CharacterCounts::from_text(
+            &("ab\r\n".repeat(5) + "cccc\u{fffd}\u{fffd}\u{fffd}\u{fffd}\u{fffd}"),
+        );
         assert_eq!(characters.frequent(), "\nab");
         assert_eq!((characters.total(), characters.unknown(&TextSchema::plain())), (24, 5));
     }

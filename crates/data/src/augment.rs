@@ -5,21 +5,21 @@
 //! is 4 pixels, or 8 for images of 64 rows or more.
 
 use super::dataset::Normalisation;
-use super::random::{Rng, below, uniform};
+use super::random::{Rng, uniform, uniform_below};
 
 /// The augmentations that preserve an image's class.
 ///
 /// A mirrored 3 or 7 is no longer that digit. Greyscale sources (IDX, digits, greyscale Parquet and folders)
 /// mostly hold glyphs, so they are only cropped. Colour sources hold photographs and are flipped and cropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Augment {
+pub struct Augmentation {
     /// Whether to apply random horizontal flips.
     pub flip: bool,
     /// Whether to apply random crops after zero padding.
     pub crop: bool,
 }
 
-impl Augment {
+impl Augmentation {
     pub(crate) const NONE: Self = Self { flip: false, crop: false };
 
     pub(crate) fn for_channels(channels: usize) -> Self {
@@ -29,7 +29,7 @@ impl Augment {
 
 /// Shape of one stored image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pixels {
+pub struct ImageShape {
     /// Number of colour channels.
     pub channels: usize,
     /// Height in pixels.
@@ -38,7 +38,7 @@ pub struct Pixels {
     pub width: usize,
 }
 
-impl std::fmt::Display for Pixels {
+impl std::fmt::Display for ImageShape {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}×{}×{} (channels × rows × columns)", self.channels, self.height, self.width)
     }
@@ -46,24 +46,24 @@ impl std::fmt::Display for Pixels {
 
 /// The random flip and shift that augmentation applies to one image.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Pose {
+pub struct ImageTransform {
     /// Whether the image is flipped horizontally.
     pub mirrored: bool,
     /// Rows and columns by which the source is shifted.
     pub shift: (isize, isize),
 }
 
-impl Pose {
-    fn draw(augment: Augment, padding: usize, rng: &mut Rng) -> Self {
+impl ImageTransform {
+    fn sample(augment: Augmentation, padding: usize, rng: &mut Rng) -> Self {
         let mirrored = augment.flip && uniform(rng) < 0.5;
-        let mut offset = || below(rng, 2 * padding + 1) as isize - padding as isize;
+        let mut offset = || uniform_below(rng, 2 * padding + 1) as isize - padding as isize;
         let shift = (offset(), offset());
         let cropped = augment.crop && uniform(rng) < 0.5;
         Self { mirrored, shift: if cropped { shift } else { (0, 0) } }
     }
 }
 
-impl Pixels {
+impl ImageShape {
     pub(crate) fn len(self) -> usize {
         self.channels * self.height * self.width
     }
@@ -74,34 +74,38 @@ impl Pixels {
         pixels: &[u8],
         rows: &[usize],
         normalisation: &Normalisation,
-        augment: Option<(&mut Rng, Augment)>,
+        augment: Option<(&mut Rng, Augmentation)>,
     ) -> Vec<f32> {
-        let tables = tables(normalisation);
-        let poses = self.poses(rows.len(), augment);
+        let tables = normalisation_tables(normalisation);
+        let poses = self.sample_transforms(rows.len(), augment);
         let mut dense = vec![0.0; rows.len() * self.len()];
         // Gather the images first: cache misses overlap during a copy, but not during table lookups.
         let images: Vec<&[u8]> = rows.iter().map(|row| &pixels[row * self.len()..][..self.len()]).collect();
         let images = images.concat();
         let images = images.chunks_exact(self.len()).zip(poses);
         for ((image, pose), out) in images.zip(dense.chunks_exact_mut(self.len())) {
-            self.place(image, &tables, pose, out);
+            self.write_transformed(image, &tables, pose, out);
         }
         dense
     }
 
     /// Samples a flip and shift for each of `count` images. Without a generator, the images are left
     /// unchanged.
-    pub(crate) fn poses(self, count: usize, augment: Option<(&mut Rng, Augment)>) -> Vec<Pose> {
+    pub(crate) fn sample_transforms(
+        self,
+        count: usize,
+        augment: Option<(&mut Rng, Augmentation)>,
+    ) -> Vec<ImageTransform> {
         let padding = if self.height >= 64 { 8 } else { 4 };
-        let mut poses = vec![Pose::default(); count];
+        let mut poses = vec![ImageTransform::default(); count];
         if let Some((rng, augment)) = augment {
-            poses.fill_with(|| Pose::draw(augment, padding, rng));
+            poses.fill_with(|| ImageTransform::sample(augment, padding, rng));
         }
         poses
     }
 
     /// Writes one normalised, augmented image. Pixels shifted in from outside the image stay zero.
-    fn place(self, image: &[u8], tables: &[[f32; 256]], pose: Pose, out: &mut [f32]) {
+    fn write_transformed(self, image: &[u8], tables: &[[f32; 256]], pose: ImageTransform, out: &mut [f32]) {
         let plane = self.height * self.width;
         let planes = image.chunks_exact(plane).zip(out.chunks_exact_mut(plane)).zip(tables);
         for ((source, target), table) in planes {
@@ -128,9 +132,29 @@ fn shifted(position: usize, shift: isize, len: usize) -> Option<usize> {
 }
 
 /// Returns a lookup table for each channel that maps the 256 pixel values to normalised values.
-pub fn tables(normalisation: &Normalisation) -> Vec<[f32; 256]> {
+pub fn normalisation_tables(normalisation: &Normalisation) -> Vec<[f32; 256]> {
     let channels = normalisation.mean.iter().zip(&normalisation.std);
     channels.map(|(mean, std)| std::array::from_fn(|v| (v as f32 / 255.0 - mean) / std)).collect()
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `Augmentation`")]
+pub type Augment = Augmentation;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ImageShape`")]
+pub type Pixels = ImageShape;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ImageTransform`")]
+pub type Pose = ImageTransform;
+
+#[doc(hidden)]
+#[deprecated(note = "use `normalisation_tables`")]
+pub fn tables(normalisation: &Normalisation) -> Vec<[f32; 256]> {
+    normalisation_tables(normalisation)
 }
 
 #[cfg(test)]
@@ -138,7 +162,7 @@ mod tests {
     use super::*;
     use crate::random::stream;
 
-    const SHAPE: Pixels = Pixels { channels: 3, height: 6, width: 5 };
+    const SHAPE: ImageShape = ImageShape { channels: 3, height: 6, width: 5 };
 
     fn unit() -> Normalisation {
         Normalisation { mean: vec![0.0; 3], std: vec![1.0 / 255.0; 3] }
@@ -165,7 +189,12 @@ mod tests {
         for mirrored in [false, true] {
             for (dy, dx) in [(0, 0), (4, -4), (-3, 2), (1, 4)] {
                 let mut out = vec![0.0; 90];
-                SHAPE.place(&image(), &tables(&unit()), Pose { mirrored, shift: (dy, dx) }, &mut out);
+                SHAPE.write_transformed(
+                    &image(),
+                    &normalisation_tables(&unit()),
+                    ImageTransform { mirrored, shift: (dy, dx) },
+                    &mut out,
+                );
                 let expected = reference(mirrored, dy, dx);
                 assert!(out.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 1e-3), "{dy} {dx}");
             }
@@ -175,15 +204,16 @@ mod tests {
     #[test]
     fn draws_flip_half_and_crop_half_of_the_images() {
         let mut rng = stream("test", &[]);
-        let both = Augment { flip: true, crop: true };
-        let poses: Vec<Pose> = (0..4000).map(|_| Pose::draw(both, 4, &mut rng)).collect();
+        let both = Augmentation { flip: true, crop: true };
+        let poses: Vec<ImageTransform> =
+            (0..4000).map(|_| ImageTransform::sample(both, 4, &mut rng)).collect();
         let flips = poses.iter().filter(|p| p.mirrored).count();
         let moved = poses.iter().filter(|p| p.shift != (0, 0)).count();
         assert!((1850..2150).contains(&flips), "{flips}");
         // Half of the images are cropped, and one shift in 81 is zero.
         assert!((1820..2130).contains(&moved), "{moved}");
         assert!(poses.iter().any(|p| p.shift == (4, -4)) && poses.iter().all(|p| p.shift.0.abs() <= 4));
-        let crop = Augment::for_channels(1);
-        assert!((0..1000).all(|_| !Pose::draw(crop, 4, &mut rng).mirrored));
+        let crop = Augmentation::for_channels(1);
+        assert!((0..1000).all(|_| !ImageTransform::sample(crop, 4, &mut rng).mirrored));
     }
 }

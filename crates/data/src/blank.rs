@@ -10,7 +10,7 @@ pub(crate) const BLANK: u32 = u32::MAX;
 
 /// How a reader treats a record that it cannot use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Tolerance {
+pub(crate) enum ReadTolerance {
     /// The record is an error, or is left out.
     #[default]
     Strict,
@@ -18,7 +18,7 @@ pub(crate) enum Tolerance {
     Tolerant,
 }
 
-impl Tolerance {
+impl ReadTolerance {
     /// Returns the class if it is known. Otherwise returns [`BLANK`] or the error.
     pub(crate) fn class<E>(self, class: Option<u32>, error: impl FnOnce() -> E) -> Result<u32, E> {
         class.or((self == Self::Tolerant).then_some(BLANK)).ok_or_else(error)

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use spec::schema::Schema;
 
-use super::augment::{Augment, Pixels, Pose};
+use super::augment::{Augmentation, ImageShape, ImageTransform};
 use super::blank::BLANK;
 use super::random::Rng;
-use super::{Batch, DataInfo, FeatureNoise, Inputs, quantity};
+use super::{Batch, BatchInputs, DataInfo, FeatureNoise, encode_target};
 
 /// Number of values converted to bytes at a time while hashing.
 const CHUNK: usize = 1 << 14;
@@ -30,11 +30,11 @@ pub struct Normalisation {
 
 /// The in-memory representation of the examples' inputs.
 #[derive(Debug)]
-pub enum Store {
+pub enum InputStore {
     /// Images, stored as examples × `shape`.
     Pixels {
         /// Size of an image.
-        shape: Pixels,
+        shape: ImageShape,
         /// Pixels, one byte for each value.
         bytes: Vec<u8>,
     },
@@ -109,7 +109,7 @@ pub struct DatasetParts {
     /// Shape of an input and number of classes.
     pub info: DataInfo,
     /// Inputs of the examples.
-    pub store: Store,
+    pub store: InputStore,
     /// Labels, one per example; empty for text.
     pub labels: Vec<u32>,
     /// The natural client of each example, if the data identifies clients.
@@ -117,12 +117,12 @@ pub struct DatasetParts {
     /// Input normalisation. Empty for text.
     pub normalisation: Normalisation,
     /// The augmentations applied to training images.
-    pub augment: Augment,
+    pub augment: Augmentation,
 }
 
 /// The natural clients of a data set's examples, as returned by `Dataset::keys`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Keys<'a> {
+pub struct ClientKeys<'a> {
     /// All client names of the full data set, including those with no example in this subset.
     pub names: &'a [String],
     /// For each example, the index of its client in `names`.
@@ -168,7 +168,7 @@ impl Dataset {
         Self { blanks: Some(blanks), ..Self::new(parts) }
     }
 
-    /// Whether an example is a placeholder for a record that [`Source::load_tolerant`](crate::Source::load_tolerant)
+    /// Whether an example is a placeholder for a record that [`DataSource::load_tolerant`](crate::DataSource::load_tolerant)
     /// could not read. Its inputs and label mean nothing, and it must not contribute to a gradient.
     ///
     /// # Panics
@@ -187,11 +187,11 @@ impl Dataset {
         self.subset(&(0..self.len()).filter(|index| !self.is_blank(*index)).collect::<Vec<_>>())
     }
 
-    pub(crate) fn read_as(self, line: String) -> Self {
+    pub(crate) fn with_summary(self, line: String) -> Self {
         Self { line: Some(line.into()), ..self }
     }
 
-    pub(crate) fn read_by(self, schema: Option<Schema>) -> Self {
+    pub(crate) fn with_schema(self, schema: Option<Schema>) -> Self {
         Self { schema: schema.map(Arc::new), ..self }
     }
 
@@ -202,31 +202,31 @@ impl Dataset {
 
     /// Returns a one-line summary of what was read. It is meant for the data owner, because it may name
     /// columns and classes.
-    pub fn line(&self) -> Option<&str> {
+    pub fn summary(&self) -> Option<&str> {
         self.line.as_deref()
     }
 
     /// Creates a data set of random examples, for testing and benchmarking engines.
-    pub fn of_noise(info: &DataInfo, examples: usize) -> Self {
+    pub fn random(info: &DataInfo, examples: usize) -> Self {
         let draw = |n: usize, key: u64| (0..n as u64).map(move |i| algorithms::seed::mix(i ^ (key << 40)));
         let byte = |x: u64| (x >> 56) as u8;
         let labels = |classes: usize| draw(examples, 1).map(|x| (x % classes as u64) as u32).collect();
         let of = |n: usize| Normalisation { mean: vec![0.4; n], std: vec![0.3; n] };
         let (store, labels, normalisation) = match *info {
             DataInfo::Images { channels, height, width, classes } => {
-                let shape = Pixels { channels, height, width };
+                let shape = ImageShape { channels, height, width };
                 let bytes = draw(examples * shape.len(), 2).map(byte).collect();
-                (Store::Pixels { shape, bytes }, labels(classes), of(channels))
+                (InputStore::Pixels { shape, bytes }, labels(classes), of(channels))
             }
             DataInfo::Features { dimension, classes } => {
                 let values = draw(examples * dimension, 2).map(|x| byte(x).into()).map(|x: f32| x / 255.0);
-                (Store::Features { dimension, values: values.collect() }, labels(classes), of(dimension))
+                (InputStore::Features { dimension, values: values.collect() }, labels(classes), of(dimension))
             }
             DataInfo::Quantity { dimension } => {
                 let value = |x: u64| f32::from(byte(x)) / 255.0;
                 let values = draw(examples * dimension, 2).map(value).collect();
-                let labels = draw(examples, 1).map(|x| quantity(2.0 * value(x) - 1.0)).collect();
-                (Store::Features { dimension, values }, labels, of(dimension))
+                let labels = draw(examples, 1).map(|x| encode_target(2.0 * value(x) - 1.0)).collect();
+                (InputStore::Features { dimension, values }, labels, of(dimension))
             }
             DataInfo::Text { vocabulary, sequence } => {
                 let tokens = draw(examples * 3 + sequence + 1, 2).map(|x| x % vocabulary as u64);
@@ -236,10 +236,10 @@ impl Dataset {
                     Tokens::Wide(tokens.map(|token| token as u16).collect())
                 };
                 let starts = (0..examples as u32).map(|i| 3 * i).collect();
-                (Store::Windows { sequence, tokens, starts }, Vec::new(), of(0))
+                (InputStore::Windows { sequence, tokens, starts }, Vec::new(), of(0))
             }
         };
-        let augment = Augment { flip: true, crop: true };
+        let augment = Augmentation { flip: true, crop: true };
         Self::new(DatasetParts { info: info.clone(), store, labels, keys: None, normalisation, augment })
     }
 
@@ -248,7 +248,7 @@ impl Dataset {
     ///
     /// # Panics
     /// If the numbers of vectors, owners and labels differ.
-    pub fn of_features(
+    pub fn from_features(
         dimension: usize,
         classes: usize,
         values: Vec<f32>,
@@ -259,24 +259,24 @@ impl Dataset {
         let most = owners.iter().max().map_or(0, |most| most + 1);
         Self::new(DatasetParts {
             info: DataInfo::Features { dimension, classes },
-            store: Store::Features { dimension, values },
+            store: InputStore::Features { dimension, values },
             labels,
             keys: Some(KeyColumn { names: (0..most).map(|owner| owner.to_string()).collect(), of: owners }),
             normalisation: Normalisation { mean: vec![0.0; dimension], std: vec![1.0; dimension] },
-            augment: Augment::NONE,
+            augment: Augmentation::NONE,
         })
     }
 
     /// Creates a data set with labels but no inputs, so that externally stored examples can be partitioned.
-    pub fn of_labels(labels: Vec<u32>) -> Self {
+    pub fn from_labels(labels: Vec<u32>) -> Self {
         let classes = labels.iter().max().map_or(1, |most| *most as usize + 1);
         Self::new(DatasetParts {
             info: DataInfo::Features { dimension: 0, classes },
-            store: Store::Features { dimension: 0, values: Vec::new() },
+            store: InputStore::Features { dimension: 0, values: Vec::new() },
             labels,
             keys: None,
             normalisation: Normalisation { mean: Vec::new(), std: Vec::new() },
-            augment: Augment::NONE,
+            augment: Augmentation::NONE,
         })
     }
 
@@ -302,15 +302,15 @@ impl Dataset {
             hash.update(&part.iter().flat_map(|label| label.to_le_bytes()).collect::<Vec<u8>>());
         }
         match &self.parts.store {
-            Store::Features { values, .. } => {
+            InputStore::Features { values, .. } => {
                 for part in values.chunks(CHUNK) {
                     hash.update(&part.iter().flat_map(|x| x.to_le_bytes()).collect::<Vec<u8>>());
                 }
             }
-            Store::Pixels { bytes, .. } | Store::Windows { tokens: Tokens::Narrow(bytes), .. } => {
+            InputStore::Pixels { bytes, .. } | InputStore::Windows { tokens: Tokens::Narrow(bytes), .. } => {
                 hash.update_rayon(bytes);
             }
-            Store::Windows { tokens: Tokens::Wide(tokens), .. } => {
+            InputStore::Windows { tokens: Tokens::Wide(tokens), .. } => {
                 for part in tokens.chunks(CHUNK) {
                     hash.update(&part.iter().flat_map(|token| token.to_le_bytes()).collect::<Vec<u8>>());
                 }
@@ -340,7 +340,7 @@ impl Dataset {
         match &self.view {
             Some(view) => view.len(),
             None => match &self.parts.store {
-                Store::Windows { starts, .. } => starts.len(),
+                InputStore::Windows { starts, .. } => starts.len(),
                 _ => self.parts.labels.len(),
             },
         }
@@ -372,10 +372,10 @@ impl Dataset {
     }
 
     /// Returns the natural client of each example, if the data identifies clients.
-    pub fn keys(&self) -> Option<Keys<'_>> {
+    pub fn keys(&self) -> Option<ClientKeys<'_>> {
         let column = self.parts.keys.as_ref()?;
         let of = (0..self.len()).map(|i| column.of[self.row(i)]).collect();
-        Some(Keys { names: &column.names, of })
+        Some(ClientKeys { names: &column.names, of })
     }
 
     /// Returns a view of the examples at `indices`, in that order. Indices may repeat.
@@ -414,7 +414,7 @@ impl Dataset {
 
     /// Returns the examples at `indices` as one normalised mini-batch, augmented if a generator is given.
     ///
-    /// Augmentation applies only to images and depends on the `Source`.
+    /// Augmentation applies only to images and depends on the `DataSource`.
     ///
     /// # Panics
     /// If an index is not below `len`.
@@ -422,8 +422,8 @@ impl Dataset {
         let rows: Vec<usize> = indices.iter().map(|&i| self.row(i)).collect();
         let parts = &*self.parts;
         match &parts.store {
-            Store::Windows { sequence, tokens, starts } => text_batch(tokens, starts, *sequence, &rows),
-            Store::Features { dimension, values } => {
+            InputStore::Windows { sequence, tokens, starts } => text_batch(tokens, starts, *sequence, &rows),
+            InputStore::Features { dimension, values } => {
                 let mut dense = Vec::with_capacity(rows.len() * dimension);
                 for &row in &rows {
                     let features = &values[row * dimension..][..*dimension];
@@ -432,7 +432,7 @@ impl Dataset {
                 }
                 self.labelled(&rows, dense)
             }
-            Store::Pixels { shape, bytes } => {
+            InputStore::Pixels { shape, bytes } => {
                 let augment = augment.map(|rng| (rng, parts.augment));
                 self.labelled(&rows, shape.batch(bytes, &rows, &parts.normalisation, augment))
             }
@@ -446,15 +446,15 @@ impl Dataset {
 
     /// Returns the storage index, label (0 for text) and augmentation of each example of a batch. Consumes
     /// the same random numbers as [`Self::batch`].
-    pub fn records(&self, indices: &[usize], augment: Option<&mut Rng>) -> Vec<(usize, u32, Pose)> {
+    pub fn records(&self, indices: &[usize], augment: Option<&mut Rng>) -> Vec<(usize, u32, ImageTransform)> {
         let poses = match &self.parts.store {
-            Store::Pixels { shape, .. } => {
-                shape.poses(indices.len(), augment.map(|rng| (rng, self.parts.augment)))
+            InputStore::Pixels { shape, .. } => {
+                shape.sample_transforms(indices.len(), augment.map(|rng| (rng, self.parts.augment)))
             }
-            _ => vec![Pose::default(); indices.len()],
+            _ => vec![ImageTransform::default(); indices.len()],
         };
         let has_labels = !self.parts.labels.is_empty();
-        let record = |(&index, pose): (&usize, Pose)| {
+        let record = |(&index, pose): (&usize, ImageTransform)| {
             let row = self.row(index);
             (row, if has_labels { self.label(row) } else { 0 }, pose)
         };
@@ -464,7 +464,7 @@ impl Dataset {
     fn labelled(&self, rows: &[usize], mut dense: Vec<f32>) -> Batch {
         if let Some(noise) = &self.noise {
             // Table columns are already standardised, so their noise needs no rescaling.
-            let pixels = matches!(self.parts.store, Store::Pixels { .. });
+            let pixels = matches!(self.parts.store, InputStore::Pixels { .. });
             let scales = if pixels { self.parts.normalisation.std.as_slice() } else { &[1.0] };
             let each = dense.len() / rows.len().max(1);
             for (row, inputs) in rows.iter().zip(dense.chunks_mut(each.max(1))) {
@@ -472,7 +472,7 @@ impl Dataset {
             }
         }
         let labels = rows.iter().map(|&row| self.label(row)).collect();
-        Batch { size: rows.len(), inputs: Inputs::Dense(dense), labels }
+        Batch { size: rows.len(), inputs: BatchInputs::Dense(dense), labels }
     }
 
     /// Maps an index in this subset to an index in the store.
@@ -494,5 +494,47 @@ fn text_batch(tokens: &Tokens, starts: &[u32], sequence: usize, rows: &[usize]) 
         }
         numbers
     };
-    Batch { size: rows.len(), inputs: Inputs::Tokens(windows(0)), labels: windows(1) }
+    Batch { size: rows.len(), inputs: BatchInputs::Tokens(windows(0)), labels: windows(1) }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `InputStore`")]
+pub use self::InputStore as Store;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ClientKeys`")]
+pub type Keys<'a> = ClientKeys<'a>;
+
+impl Dataset {
+    #[doc(hidden)]
+    #[deprecated(note = "use `summary`")]
+    pub fn line(&self) -> Option<&str> {
+        Self::summary(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `random`")]
+    pub fn of_noise(info: &DataInfo, examples: usize) -> Self {
+        Self::random(info, examples)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_features`")]
+    pub fn of_features(
+        dimension: usize,
+        classes: usize,
+        values: Vec<f32>,
+        labels: Vec<u32>,
+        owners: Vec<u32>,
+    ) -> Self {
+        Self::from_features(dimension, classes, values, labels, owners)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_labels`")]
+    pub fn of_labels(labels: Vec<u32>) -> Self {
+        Self::from_labels(labels)
+    }
 }

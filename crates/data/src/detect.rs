@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::formats::FORMATS;
-use super::table::{self, SplitTables, TableKeys, TableSource, stem};
-use super::{DataError, FolderKey, Source, Split, TextKey, folder, leaf, text};
+use super::table::{self, SplitTables, TableOptions, TableSource, stem};
+use super::{DataError, DataSource, FolderKey, Split, TextKey, folder, leaf, text};
 
 /// The supported layouts other than [`FORMATS`], for error messages.
 const OTHERS: &str = "exactly one .txt file, tables (.csv, .tsv, .xlsx, .parquet and others), folders of .png or .jpg images \
@@ -22,7 +22,7 @@ const ABOUT_IMAGES: [&str; 7] =
 /// MNIST files are named `mnist`, and CIFAR files `cifar10` or `cifar100`. The same applies to Parquet files
 /// whose classes or folder identify them as such. A text or table is named after its file, and anything else
 /// after its folder. Several tables in one folder form one data set with one client per table.
-pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
+pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
     let unknown = || {
         let files: Vec<&str> = FORMATS.iter().map(|format| format.files).chain([OTHERS]).collect();
         DataError::Unknown { path: path.to_owned(), looked_for: files.join(", ") }
@@ -41,7 +41,7 @@ pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
         |path: &Path| ABOUT_IMAGES.contains(&stem(path).to_lowercase().as_str()) || table::is_parquet(path);
     let may_tell = texts.iter().any(|text| is_about(text)) || tables.iter().any(|table| is_about(table));
     // Do not search subfolders next to other data, because they may be unrelated.
-    if may_tell && folder::is_set(path)? {
+    if may_tell && folder::is_image_dataset(path)? {
         texts.retain(|text| !is_about(text));
         tables.retain(|table| !is_about(table));
     }
@@ -51,8 +51,8 @@ pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
         (_, [_, _, ..]) => return Ok((folder_name(path), tables_source(path, &tables))),
         _ => {}
     }
-    if !leaf::names_images(path) && folder::is_set(path)? {
-        let source = Source::Folder {
+    if !leaf::has_image_files(path) && folder::is_image_dataset(path)? {
+        let source = DataSource::Folder {
             path: path.to_owned(),
             key: FolderKey::default(),
             size: None,
@@ -73,8 +73,8 @@ pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
     if !folders.is_empty() {
         return Ok((folder_name(path), tables_source(path, &folders)));
     }
-    if leaf::is_there(path) {
-        return Ok((folder_name(path), Source::Leaf { path: path.to_owned() }));
+    if leaf::is_leaf_dataset(path) {
+        return Ok((folder_name(path), DataSource::Leaf { path: path.to_owned() }));
     }
     Err(unknown())
 }
@@ -84,56 +84,65 @@ fn ends(path: &Path, extension: &str) -> bool {
 }
 
 /// Detects a data set that consists of a single file.
-fn file_source(path: &Path) -> Option<Result<(String, Source), DataError>> {
+fn file_source(path: &Path) -> Option<Result<(String, DataSource), DataError>> {
     if ends(path, "txt") {
         return Some(text_source(path));
     }
-    if leaf::is_there(path) {
-        return Some(Ok((stem(path), Source::Leaf { path: path.to_owned() })));
+    if leaf::is_leaf_dataset(path) {
+        return Some(Ok((stem(path), DataSource::Leaf { path: path.to_owned() })));
     }
     let is_table = table::ENDINGS.iter().any(|ending| ends(path, ending));
     is_table.then(|| Ok(table_source(path)))
 }
 
-fn table_source(path: &Path) -> (String, Source) {
-    let source = TableSource { path: path.to_owned(), test: None, keys: TableKeys::default() };
+fn table_source(path: &Path) -> (String, DataSource) {
+    let source = TableSource { path: path.to_owned(), test: None, keys: TableOptions::default() };
     // `ward.csv.gz` is named `ward`.
-    (stem(Path::new(&stem(path))), Source::Table(source))
+    (stem(Path::new(&stem(path))), DataSource::Table(source))
 }
 
 /// Builds the source for several tables or folders of tables, which are either splits or one per client.
-fn tables_source(path: &Path, parts: &[PathBuf]) -> Source {
-    let splits = SplitTables::of(parts);
+fn tables_source(path: &Path, parts: &[PathBuf]) -> DataSource {
+    let splits = SplitTables::from_paths(parts);
     let find = |split| splits.as_ref()?.find(split).map(|(_, parts)| parts);
     let (train, test) = match (find(Split::Train), find(Split::Test)) {
         (Some([train]), Some([test])) if parts.len() == 2 => (train.as_path(), test.as_path()),
         (Some(_), Some(_)) => (path, path),
         _ => return table_source(path).1,
     };
-    Source::Table(TableSource {
+    DataSource::Table(TableSource {
         path: train.to_owned(),
         test: Some(test.to_owned()),
-        keys: TableKeys::default(),
+        keys: TableOptions::default(),
     })
 }
 
 /// Describes a numeric CSV file for a model trained without a schema. Features are matched by position and
 /// the label column by name.
-pub fn detect_plain(path: &Path) -> Result<Source, DataError> {
+pub fn detect_plain(path: &Path) -> Result<DataSource, DataError> {
     let columns = table::csv_header(path)?;
     let named = LABELS.iter().find_map(|label| columns.iter().find(|name| name.eq_ignore_ascii_case(label)));
     let label = named.or(columns.last()).cloned().unwrap_or_default();
     let path = path.to_owned();
-    Ok(Source::Csv { path, test: None, label, key: None, header: true, classes: None, mean: None, std: None })
+    Ok(DataSource::Csv {
+        path,
+        test: None,
+        label,
+        key: None,
+        header: true,
+        classes: None,
+        mean: None,
+        std: None,
+    })
 }
 
 /// Detects whether a `.txt` file is prose or a table exported from a spreadsheet.
-fn text_source(path: &Path) -> Result<(String, Source), DataError> {
+fn text_source(path: &Path) -> Result<(String, DataSource), DataError> {
     if table::is_table(path).map_err(DataError::read(path))? {
         return Ok(table_source(path));
     }
     let key = if text::has_speakers(path)? { TextKey::Speaker } else { TextKey::None };
-    Ok((stem(path), Source::Text { path: path.to_owned(), key, encoding: None }))
+    Ok((stem(path), DataSource::Text { path: path.to_owned(), key, encoding: None }))
 }
 
 /// Returns the folder's name, which is the default name of a data set.

@@ -3,7 +3,7 @@
 //! Every message names the file, what was found and what was expected, because only the owner can inspect the
 //! file. Only the text of [`DataError::without_cells`] may leave the site.
 
-use super::table::Refusal;
+use super::table::TableReadError;
 use std::path::{Path, PathBuf};
 
 /// An error from loading, detecting or partitioning data.
@@ -56,11 +56,11 @@ pub enum DataError {
         /// The file.
         path: PathBuf,
         /// The reason, and the configuration key that it concerns.
-        refusal: Refusal,
+        refusal: TableReadError,
     },
     /// A run's schema uses a column that the site's owner has excluded.
     #[error("{0}")]
-    Excluded(Refusal),
+    Excluded(TableReadError),
     /// A key of the data configuration has an invalid value.
     #[error("data configuration: {key} is {value}; expected {expected}")]
     Config {
@@ -127,7 +127,7 @@ impl DataError {
         Self::Missing { path: path.to_owned(), wanted: wanted.into() }
     }
 
-    pub(crate) fn table(path: &Path) -> impl FnOnce(Refusal) -> Self + '_ {
+    pub(crate) fn table(path: &Path) -> impl FnOnce(TableReadError) -> Self + '_ {
         move |refusal| Self::Table { path: path.to_owned(), refusal }
     }
 

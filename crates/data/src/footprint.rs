@@ -6,16 +6,16 @@
 //! does not otherwise depend on the content of any cell or image.
 
 use crate::{
-    DataError, DataInfo, Inventory, Sheet, Source, TableKeys, folder,
+    DataError, DataInfo, DataSource, FileInventory, ParsedTable, TableOptions, folder,
+    gzip::LimitedGzipReader,
+    image_decoding::{self, DecodeFormat, EncodedImages},
     inventory::has_extension,
-    limit,
-    parquet_file::CheckedFile,
-    picture::{self, Encoded, Frame},
-    unpack::Unpacked,
+    parquet_file::ValidatedParquetFile,
+    size_limits,
 };
 use spec::{
-    DataSpec, Fit, RunSpec,
-    schema::{Content, Schema},
+    DataSpec, ImageFit, RunSpec,
+    schema::{Schema, SchemaContent},
 };
 use std::{
     borrow::Cow,
@@ -59,7 +59,7 @@ const BINARY_TABLES: [&[u8]; 3] = [PARQUET, b"PK\x03\x04", b"\xd0\xcf\x11\xe0"];
 
 /// Estimated memory of both splits of a source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Footprint {
+pub struct MemoryFootprint {
     /// Upper bound on the number of records; 0 if the format does not reveal it before it is loaded.
     pub records: u64,
     /// Bytes that the loaded data occupy.
@@ -68,21 +68,21 @@ pub struct Footprint {
     pub loading: u64,
 }
 
-impl Footprint {
+impl MemoryFootprint {
     /// Estimates the memory that `source` needs for the run `spec`. `inventory` lists its files. An
     /// unreadable file counts as empty, because loading reports that error later.
-    pub fn new(source: &Source, inventory: &Inventory, spec: &RunSpec) -> Self {
+    pub fn new(source: &DataSource, inventory: &FileInventory, spec: &RunSpec) -> Self {
         let run = &spec.data;
         let files = inventory.files.as_slice();
         match source {
-            Source::Table(table) => tables(source, files, &table.keys, spec),
-            Source::Csv { .. } => tables(source, files, &TableKeys::default(), spec),
-            Source::Text { .. } => {
+            DataSource::Table(table) => tables(source, files, &table.keys, spec),
+            DataSource::Csv { .. } => tables(source, files, &TableOptions::default(), spec),
+            DataSource::Text { .. } => {
                 let bytes = total_size(files);
                 let records = bytes / run.sequence.max(1) as u64;
                 Self { records, stored: 2 * bytes + records * RECORD, loading: 4 * bytes }
             }
-            Source::Folder { size, .. } => {
+            DataSource::Folder { size, .. } => {
                 let paths = files.iter().map(|(path, _)| path.as_path());
                 let paths: Vec<&Path> = paths.filter(|path| has_extension(path, &folder::ENDINGS)).collect();
                 let run = DataSpec { size: run.size.or(*size), ..run.clone() };
@@ -93,9 +93,9 @@ impl Footprint {
                     &run,
                 )
             }
-            Source::Parquet(_) => parquet_images(source, files, run),
-            Source::Leaf { .. } => leaf(files, run),
-            Source::Digits { train, test, .. } => {
+            DataSource::Parquet(_) => parquet_images(source, files, run),
+            DataSource::Leaf { .. } => leaf(files, run),
+            DataSource::Digits { train, test, .. } => {
                 let records = (*train as u64).saturating_add(*test as u64);
                 Self { records, stored: records.saturating_mul(28 * 28 + RECORD), loading: 0 }
             }
@@ -123,7 +123,7 @@ fn open(path: &Path) -> Option<(Box<dyn BufRead>, bool)> {
     // Reading a pipe would consume it.
     let mut file = BufReader::with_capacity(BLOCK, File::open(path.is_file().then_some(path)?).ok()?);
     if file.fill_buf().ok()?.starts_with(GZIP) {
-        return Some((Box::new(BufReader::with_capacity(BLOCK, Unpacked::in_parts(file))), true));
+        return Some((Box::new(BufReader::with_capacity(BLOCK, LimitedGzipReader::streaming(file))), true));
     }
     Some((Box::new(file), false))
 }
@@ -138,7 +138,7 @@ fn unpacked_size(path: &Path, size: u64) -> u64 {
 /// Rows and columns of a Parquet file, from its footer.
 fn parquet_shape(path: &Path) -> Option<(u64, u64)> {
     let file = File::open(path).ok()?;
-    let file = picture::guarded(|| CheckedFile::open(file))?.ok()?;
+    let file = image_decoding::catch_decoder_panic(|| ValidatedParquetFile::open(file))?.ok()?;
     Some((file.rows(), file.metadata().file_metadata().schema_descr().num_columns() as u64))
 }
 
@@ -156,7 +156,7 @@ struct TableSize {
 }
 
 impl TableSize {
-    fn read(path: &Path, size: u64, keys: &TableKeys) -> Option<Self> {
+    fn read(path: &Path, size: u64, keys: &TableOptions) -> Option<Self> {
         let (mut content, is_compressed) = open(path)?;
         let head = content.fill_buf().ok()?;
         if head.starts_with(PARQUET) && !is_compressed {
@@ -165,7 +165,7 @@ impl TableSize {
             return Some(Self { rows, text, words: rows, is_read_whole: true });
         }
         if BINARY_TABLES.iter().any(|magic| head.starts_with(magic)) {
-            let rows = Sheet::open(path, keys).ok()?.len() as u64;
+            let rows = ParsedTable::open(path, keys).ok()?.len() as u64;
             return Some(Self { rows, text: size * WORKBOOK_RATIO, words: rows, is_read_whole: true });
         }
         let mut table = Self::default();
@@ -206,7 +206,12 @@ fn is_utf8(block: &[u8]) -> bool {
     std::str::from_utf8(&block[cut..]).err().is_none_or(|error| error.error_len().is_none())
 }
 
-fn tables(source: &Source, files: &[(PathBuf, u64)], keys: &TableKeys, spec: &RunSpec) -> Footprint {
+fn tables(
+    source: &DataSource,
+    files: &[(PathBuf, u64)],
+    keys: &TableOptions,
+    spec: &RunSpec,
+) -> MemoryFootprint {
     let is_tolerant = spec.charges_workers();
     let sizes: Vec<TableSize> =
         files.iter().filter_map(|(path, size)| TableSize::read(path, *size, keys)).collect();
@@ -226,15 +231,15 @@ fn tables(source: &Source, files: &[(PathBuf, u64)], keys: &TableKeys, spec: &Ru
     // Cells are held as 64-bit numbers until they are compressed.
     let parsed = cells.saturating_add(4 * text.min(TEXT_IN_FLIGHT * rayon::current_num_threads() as u64));
     let inputs = match (spec.data.schema.as_ref().map(Schema::content), source) {
-        (Some(Content::Table(schema)), _) => records.saturating_mul(4 * schema.dimension() as u64),
+        (Some(SchemaContent::Table(schema)), _) => records.saturating_mul(4 * schema.dimension() as u64),
         // A cell has at least two characters and becomes four bytes.
-        (None, Source::Csv { .. }) => text.saturating_mul(2),
+        (None, DataSource::Csv { .. }) => text.saturating_mul(2),
         // Without a schema, a table is only described.
         _ => 0,
     };
     // The inputs of several parts, or tolerantly read rows, are appended to a vector that grows by doubling.
     let appended = if is_tolerant || source.paths().iter().any(|path| path.is_dir()) { inputs } else { 0 };
-    Footprint {
+    MemoryFootprint {
         records,
         stored: inputs.saturating_add(records.saturating_mul(RECORD)),
         loading: parsed.saturating_add(records.saturating_mul(PARSED_ROW)).saturating_add(appended),
@@ -244,16 +249,16 @@ fn tables(source: &Source, files: &[(PathBuf, u64)], keys: &TableKeys, spec: &Ru
 /// One image file, for reading its size.
 struct ImageFile<'a>(&'a Path);
 
-impl Encoded for ImageFile<'_> {
+impl EncodedImages for ImageFile<'_> {
     fn len(&self) -> usize {
         1
     }
 
     fn bytes(&self, _index: usize) -> Result<Cow<'_, [u8]>, DataError> {
-        limit::read_whole(self.0, limit::IMAGE).map(Cow::Owned)
+        size_limits::read_whole(self.0, size_limits::IMAGE).map(Cow::Owned)
     }
 
-    fn blame(&self, _index: usize, problem: String, expected: String) -> DataError {
+    fn error_at(&self, _index: usize, problem: String, expected: String) -> DataError {
         DataError::malformed(self.0, problem, expected)
     }
 }
@@ -261,7 +266,9 @@ impl Encoded for ImageFile<'_> {
 /// Returns the maximum channels, height and width over a small sample of the images.
 fn sampled_shape(paths: &[&Path]) -> [u64; 3] {
     let sampled = paths.iter().step_by(paths.len().div_ceil(SAMPLED_IMAGES).max(1));
-    let frames = sampled.filter_map(|path| Frame::of(&ImageFile(path), None, Fit::default(), Some(8)).ok());
+    let frames = sampled.filter_map(|path| {
+        DecodeFormat::from_images(&ImageFile(path), None, ImageFit::default(), Some(8)).ok()
+    });
     frames.fold([1; 3], |most, frame| {
         let shape = [frame.shape.channels, frame.shape.height, frame.shape.width];
         std::array::from_fn(|axis| most[axis].max(shape[axis] as u64))
@@ -270,8 +277,8 @@ fn sampled_shape(paths: &[&Path]) -> [u64; 3] {
 
 /// Returns the channels, height, width and resize mode that a run requests, or `None` if images keep their
 /// size.
-fn requested_shape(run: &DataSpec) -> Option<([u64; 3], Fit)> {
-    if let Some(Content::Images(schema)) = run.schema.as_ref().map(Schema::content) {
+fn requested_shape(run: &DataSpec) -> Option<([u64; 3], ImageFit)> {
+    if let Some(SchemaContent::Images(schema)) = run.schema.as_ref().map(Schema::content) {
         return Some((
             [schema.channels, schema.height, schema.width].map(|extent| extent as u64),
             schema.fit,
@@ -283,14 +290,14 @@ fn requested_shape(run: &DataSpec) -> Option<([u64; 3], Fit)> {
 }
 
 /// Estimates the memory for `count` encoded images whose channels, height and width are `original`.
-fn images(count: u64, original: [u64; 3], run: &DataSpec) -> Footprint {
+fn images(count: u64, original: [u64; 3], run: &DataSpec) -> MemoryFootprint {
     let records = round_up(count);
-    let (shape, fit) = requested_shape(run).unwrap_or((original, Fit::default()));
+    let (shape, fit) = requested_shape(run).unwrap_or((original, ImageFit::default()));
     let [_, height, width] = shape.map(|extent| extent as f64);
     let [_, original_height, original_width] = original.map(|extent| round_up(extent) as f64);
     // Cropping first scales an image to cover the target. For a narrow target, the scaled image is far larger
     // than the result.
-    let (scaled_height, scaled_width) = if fit == Fit::Crop {
+    let (scaled_height, scaled_width) = if fit == ImageFit::Crop {
         let scale = (height / original_height).max(width / original_width) * 1.125;
         (original_height * scale, original_width * scale)
     } else {
@@ -302,7 +309,7 @@ fn images(count: u64, original: [u64; 3], run: &DataSpec) -> Footprint {
         + 6.0 * scaled_height * scaled_width
         + 12.0 * height * width;
     let at_once = records.min(rayon::current_num_threads() as u64);
-    Footprint {
+    MemoryFootprint {
         records,
         stored: records.saturating_mul(
             shape.iter().fold(1, |all, extent| extent.saturating_mul(all)).saturating_add(RECORD),
@@ -313,7 +320,7 @@ fn images(count: u64, original: [u64; 3], run: &DataSpec) -> Footprint {
     }
 }
 
-fn parquet_images(source: &Source, files: &[(PathBuf, u64)], run: &DataSpec) -> Footprint {
+fn parquet_images(source: &DataSource, files: &[(PathBuf, u64)], run: &DataSpec) -> MemoryFootprint {
     let rows = files.iter().filter_map(|(path, _)| parquet_shape(path)).map(|(rows, _)| rows);
     let own_shape = || match source.info(run.sequence) {
         Ok(DataInfo::Images { channels, height, width, .. }) => {
@@ -325,19 +332,19 @@ fn parquet_images(source: &Source, files: &[(PathBuf, u64)], run: &DataSpec) -> 
     let decoded = images(rows.fold(0, u64::saturating_add), original, run);
     // The encoded images are held while they are decoded, and a split may be copied out of all decoded ones.
     let loading = decoded.loading.saturating_add(total_size(files)).saturating_add(decoded.stored);
-    Footprint { loading, ..decoded }
+    MemoryFootprint { loading, ..decoded }
 }
 
-fn leaf(files: &[(PathBuf, u64)], run: &DataSpec) -> Footprint {
+fn leaf(files: &[(PathBuf, u64)], run: &DataSpec) -> MemoryFootprint {
     let json: Vec<_> =
         files.iter().filter(|(path, _)| !has_extension(path, &folder::ENDINGS)).cloned().collect();
     let bytes = total_size(&json);
     let pictures = images(json.iter().filter_map(|(path, _)| count_image_names(path)).sum(), CELEBA, run);
     // A greyscale pixel takes at least four characters in JSON and one byte in memory. Other values take at
     // most their JSON length.
-    let is_images = matches!(run.schema.as_ref().map(Schema::content), Some(Content::Images(_)));
+    let is_images = matches!(run.schema.as_ref().map(Schema::content), Some(SchemaContent::Images(_)));
     let inline = if is_images { bytes / 4 } else { bytes };
-    Footprint {
+    MemoryFootprint {
         records: pictures.records,
         stored: pictures.stored.saturating_add(inline),
         loading: pictures.loading.saturating_add(2 * inline),

@@ -1,19 +1,19 @@
 //! Logic shared by all image sources: class count, shape check and normalisation constants.
 //!
-//! A source only reads pixels and labels, by implementing `Reader`. This module determines everything that
+//! A source only reads pixels and labels, by implementing `ImageSourceReader`. This module determines everything that
 //! must be the same for the training and test splits.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use spec::schema::{Content, ImageSchema, Schema};
-use spec::{DataSpec, Fit, Size};
+use spec::schema::{ImageSchema, Schema, SchemaContent};
+use spec::{DataSpec, ImageFit, ImageSize};
 
-use super::augment::{Augment, Pixels};
-use super::blank::{BLANK, Tolerance};
-use super::dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store};
-use super::picture::Frame;
-use super::{DataError, DataInfo, Source, Split};
+use super::augment::{Augmentation, ImageShape};
+use super::blank::{BLANK, ReadTolerance};
+use super::dataset::{Dataset, DatasetParts, InputStore, KeyColumn, Normalisation};
+use super::image_decoding::DecodeFormat;
+use super::{DataError, DataInfo, DataSource, Split};
 
 /// Maximum number of classes. A larger label is assumed to be corrupt.
 pub(crate) const MAX_CLASSES: usize = 1 << 16;
@@ -21,7 +21,7 @@ pub(crate) const MAX_CLASSES: usize = 1 << 16;
 /// The pixels and labels of one split, before validation and normalisation.
 #[derive(Debug)]
 pub(crate) struct RawImages {
-    pub(crate) shape: Pixels,
+    pub(crate) shape: ImageShape,
     /// Images × channels × rows × columns.
     pub(crate) pixels: Vec<u8>,
     pub(crate) labels: Vec<u32>,
@@ -32,7 +32,7 @@ pub(crate) struct RawImages {
 
 impl RawImages {
     /// Creates a split without client keys or a summary.
-    pub(crate) fn new(shape: Pixels, pixels: Vec<u8>, labels: Vec<u32>) -> Self {
+    pub(crate) fn new(shape: ImageShape, pixels: Vec<u8>, labels: Vec<u32>) -> Self {
         Self { shape, pixels, labels, keys: None, line: None }
     }
 
@@ -51,7 +51,7 @@ impl RawImages {
     }
 
     /// Adds a summary with the image count, shape and number of classes.
-    pub(crate) fn summed_up(self) -> Self {
+    pub(crate) fn with_summary(self) -> Self {
         let classes: BTreeSet<&u32> = self.labels.iter().collect();
         let line = format!("{} images of {} in {} classes", self.labels.len(), self.shape, classes.len());
         Self { line: Some(line), ..self }
@@ -59,18 +59,18 @@ impl RawImages {
 }
 
 /// The name and source of a detected data set, or `None` if the data is in another format.
-pub(crate) type Detected = Option<Result<(String, Source), DataError>>;
+pub(crate) type DetectionResult = Option<Result<(String, DataSource), DataError>>;
 
 /// An image data set format and its detection function.
-pub(crate) struct Format {
+pub(crate) struct ImageDatasetFormat {
     /// The file names that identify the format, for error messages.
     pub(crate) files: &'static str,
     /// Detects the format from a path and, for a folder, its entries.
-    pub(crate) detect: fn(&Path, &[PathBuf]) -> Detected,
+    pub(crate) detect: fn(&Path, &[PathBuf]) -> DetectionResult,
 }
 
 /// A source of images.
-pub(crate) trait Reader {
+pub(crate) trait ImageSourceReader {
     /// Returns the location of the data, for messages.
     fn path(&self) -> &Path;
 
@@ -82,7 +82,7 @@ pub(crate) trait Reader {
     }
 
     /// Returns the shape of the training images. Override it if that is cheaper than reading them.
-    fn shape(&self) -> Result<Pixels, DataError> {
+    fn shape(&self) -> Result<ImageShape, DataError> {
         Ok(self.images(Split::Train)?.shape)
     }
 
@@ -92,7 +92,7 @@ pub(crate) trait Reader {
     }
 
     /// Returns published normalisation constants, if the shape and class count identify a known data set.
-    fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
+    fn constants(&self, shape: ImageShape, classes: usize) -> Option<Normalisation> {
         cifar_constants(shape, classes)
     }
 
@@ -102,23 +102,23 @@ pub(crate) trait Reader {
     }
 
     /// Returns the configured values that override those derived from the data.
-    fn overrides(&self) -> Overrides<'_> {
-        NONE
+    fn overrides(&self) -> SourceOverrides<'_> {
+        NO_OVERRIDES
     }
 }
 
 /// A source of encoded images of any size, with named classes. Sites negotiate a schema for such sources.
-pub(crate) trait NamedImages: Reader {
+pub(crate) trait NamedClassReader: ImageSourceReader {
     /// Returns the class names, in index order.
     fn classes(&self) -> Result<Vec<String>, DataError>;
 
     /// Returns the format that all images are converted to. It comes from the run, or else from the training
     /// images.
-    fn frame(&self) -> Result<Frame, DataError>;
+    fn frame(&self) -> Result<DecodeFormat, DataError>;
 
     /// Returns the schema needed to read other images in the same way.
-    fn schema_of(&self, normalisation: &Normalisation) -> Result<ImageSchema, DataError> {
-        let Frame { shape: Pixels { channels, height, width }, fit, bits } = self.frame()?;
+    fn image_schema(&self, normalisation: &Normalisation) -> Result<ImageSchema, DataError> {
+        let DecodeFormat { shape: ImageShape { channels, height, width }, fit, bits } = self.frame()?;
         let wide = |numbers: &[f32]| numbers.iter().map(|x| f64::from(*x)).collect();
         let mean = wide(&normalisation.mean);
         let std = wide(&normalisation.std);
@@ -128,7 +128,7 @@ pub(crate) trait NamedImages: Reader {
 
 /// The purpose for which images are read. It decides the split when the data has no held-out folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reading {
+pub(crate) enum ReadPurpose {
     /// One split, for a worker or coordinator. All of `train` is used for training.
     Split,
     /// Both splits. If there are no test images, every tenth image of `train` is held out.
@@ -137,20 +137,20 @@ pub(crate) enum Reading {
     Untrained,
 }
 
-/// A run's requirements for reading [`NamedImages`].
+/// A run's requirements for reading [`NamedClassReader`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Form<'a> {
-    pub(crate) size: Option<Size>,
-    pub(crate) fit: Fit,
+pub(crate) struct ImageReadOptions<'a> {
+    pub(crate) size: Option<ImageSize>,
+    pub(crate) fit: ImageFit,
     pub(crate) schema: Option<&'a ImageSchema>,
-    pub(crate) reading: Reading,
-    pub(crate) tolerance: Tolerance,
+    pub(crate) reading: ReadPurpose,
+    pub(crate) tolerance: ReadTolerance,
 }
 
-impl<'a> Form<'a> {
-    pub(crate) fn of(run: &'a DataSpec, reading: Reading) -> Self {
+impl<'a> ImageReadOptions<'a> {
+    pub(crate) fn new(run: &'a DataSpec, reading: ReadPurpose) -> Self {
         let schema = match run.schema.as_ref().map(Schema::content) {
-            Some(Content::Images(images)) => Some(images),
+            Some(SchemaContent::Images(images)) => Some(images),
             _ => None,
         };
         Self {
@@ -158,29 +158,29 @@ impl<'a> Form<'a> {
             fit: run.fit.unwrap_or_default(),
             schema,
             reading,
-            tolerance: Tolerance::Strict,
+            tolerance: ReadTolerance::Strict,
         }
     }
 
     /// Returns the normalisation from the run's schema, or else published constants.
-    pub(crate) fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
-        self.schema.map(scale_of).or_else(|| cifar_constants(shape, classes))
+    pub(crate) fn constants(&self, shape: ImageShape, classes: usize) -> Option<Normalisation> {
+        self.schema.map(schema_normalisation).or_else(|| cifar_constants(shape, classes))
     }
 }
 
 /// Mean and deviation of a schema's channels.
-pub(crate) fn scale_of(schema: &ImageSchema) -> Normalisation {
+pub(crate) fn schema_normalisation(schema: &ImageSchema) -> Normalisation {
     let narrow = |numbers: &[f64]| numbers.iter().map(|x| *x as f32).collect();
     Normalisation { mean: narrow(&schema.mean), std: narrow(&schema.std) }
 }
 
 /// Returns whether the image at `index` belongs to `split` when every tenth image is held out.
-pub(crate) fn is_of_split(index: usize, split: Split) -> bool {
+pub(crate) fn belongs_to_split(index: usize, split: Split) -> bool {
     (index % 10 == 9) == (split == Split::Test)
 }
 
 /// Formats the start of a data set's summary: the image shape and the number of images per class.
-pub(crate) fn counted(frame: Frame, classes: &[String], labels: &[u32]) -> String {
+pub(crate) fn class_count_summary(frame: DecodeFormat, classes: &[String], labels: &[u32]) -> String {
     let mut counts = vec![0; classes.len()];
     // Out-of-range labels are rejected later.
     for label in labels.iter().filter(|label| (**label as usize) < classes.len()) {
@@ -194,16 +194,16 @@ pub(crate) fn counted(frame: Frame, classes: &[String], labels: &[u32]) -> Strin
 
 /// Configured values that override those derived from the training split.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Overrides<'a> {
+pub(crate) struct SourceOverrides<'a> {
     pub(crate) classes: Option<usize>,
     pub(crate) mean: Option<&'a [f32]>,
     pub(crate) std: Option<&'a [f32]>,
 }
 
 /// No overrides.
-pub(crate) const NONE: Overrides<'_> = Overrides { classes: None, mean: None, std: None };
+pub(crate) const NO_OVERRIDES: SourceOverrides<'_> = SourceOverrides { classes: None, mean: None, std: None };
 
-impl Overrides<'_> {
+impl SourceOverrides<'_> {
     /// The number of classes: as configured, or one more than the largest training label.
     pub(crate) fn classes(
         &self,
@@ -252,8 +252,11 @@ impl Overrides<'_> {
 }
 
 /// Returns the input shape and number of classes, reading as little as the source allows.
-pub(crate) fn info(reader: &dyn Reader, overrides: Overrides<'_>) -> Result<DataInfo, DataError> {
-    let Pixels { channels, height, width } = reader.shape()?;
+pub(crate) fn info(
+    reader: &dyn ImageSourceReader,
+    overrides: SourceOverrides<'_>,
+) -> Result<DataInfo, DataError> {
+    let ImageShape { channels, height, width } = reader.shape()?;
     let classes = match reader.fixed_classes()? {
         Some(classes) => classes,
         None => overrides.classes(reader.path(), || reader.labels(Split::Train))?,
@@ -263,19 +266,19 @@ pub(crate) fn info(reader: &dyn Reader, overrides: Overrides<'_>) -> Result<Data
 
 /// Loads a split, with the class count and normalisation of the training split.
 pub(crate) fn load(
-    reader: &dyn Reader,
-    overrides: Overrides<'_>,
+    reader: &dyn ImageSourceReader,
+    overrides: SourceOverrides<'_>,
     split: Split,
 ) -> Result<Dataset, DataError> {
-    load_with(reader, overrides, split, Tolerance::Strict)
+    load_with(reader, overrides, split, ReadTolerance::Strict)
 }
 
 /// Like [`load`], but in tolerant mode an image with an invalid label becomes a blank record.
 pub(crate) fn load_with(
-    reader: &dyn Reader,
-    overrides: Overrides<'_>,
+    reader: &dyn ImageSourceReader,
+    overrides: SourceOverrides<'_>,
     split: Split,
-    tolerance: Tolerance,
+    tolerance: ReadTolerance,
 ) -> Result<Dataset, DataError> {
     let mut raw = reader.images(split)?;
     let path = reader.path();
@@ -288,8 +291,8 @@ pub(crate) fn load_with(
         (None, Split::Test) => overrides.classes(path, || reader.labels(Split::Train))?,
     };
     match tolerance {
-        Tolerance::Strict => check_labels(path, &raw.labels, classes)?,
-        Tolerance::Tolerant => raw.blank_unknown_classes(classes),
+        ReadTolerance::Strict => check_labels(path, &raw.labels, classes)?,
+        ReadTolerance::Tolerant => raw.blank_unknown_classes(classes),
     }
     let known = match overrides.normalisation(raw.shape.channels)? {
         Some(configured) => Some(configured),
@@ -297,28 +300,28 @@ pub(crate) fn load_with(
     };
     let normalisation = match (known, split) {
         (Some(known), _) => known,
-        (None, Split::Train) => measure(&raw),
-        (None, Split::Test) => measure(&reader.images(Split::Train)?),
+        (None, Split::Train) => measure_normalisation(&raw),
+        (None, Split::Test) => measure_normalisation(&reader.images(Split::Train)?),
     };
-    let Pixels { channels, height, width } = raw.shape;
+    let ImageShape { channels, height, width } = raw.shape;
     let line = raw.line;
     let dataset = Dataset::with_blanks(DatasetParts {
         info: DataInfo::Images { channels, height, width, classes },
-        store: Store::Pixels { shape: raw.shape, bytes: raw.pixels },
+        store: InputStore::Pixels { shape: raw.shape, bytes: raw.pixels },
         labels: raw.labels,
         keys: raw.keys,
         normalisation,
-        augment: Augment::for_channels(channels),
+        augment: Augmentation::for_channels(channels),
     });
     Ok(match line {
-        Some(line) => dataset.read_as(line),
+        Some(line) => dataset.with_summary(line),
         None => dataset,
     })
 }
 
 /// Checks that the test images have the shape of the training images. Passes if there is no training split,
 /// as is usual on a coordinator.
-fn check_shape(reader: &dyn Reader, test: Pixels) -> Result<(), DataError> {
+fn check_shape(reader: &dyn ImageSourceReader, test: ImageShape) -> Result<(), DataError> {
     match reader.shape() {
         Err(DataError::Missing { .. }) => Ok(()),
         Err(other) => Err(other),
@@ -341,7 +344,7 @@ pub(crate) fn check_labels(path: &Path, labels: &[u32], classes: usize) -> Resul
 }
 
 /// Sum and sum of squares of each channel.
-pub(crate) fn sums(shape: Pixels, pixels: &[u8]) -> Vec<(u64, u64)> {
+pub(crate) fn channel_sums(shape: ImageShape, pixels: &[u8]) -> Vec<(u64, u64)> {
     let plane = shape.height * shape.width;
     let mut sums = vec![(0u64, 0u64); shape.channels];
     for image in pixels.chunks_exact(shape.len()) {
@@ -354,9 +357,9 @@ pub(crate) fn sums(shape: Pixels, pixels: &[u8]) -> Vec<(u64, u64)> {
 }
 
 /// Mean and standard deviation of each channel, from exact integer sums.
-pub(crate) fn measure(raw: &RawImages) -> Normalisation {
+pub(crate) fn measure_normalisation(raw: &RawImages) -> Normalisation {
     let plane = raw.shape.height * raw.shape.width;
-    let sums = sums(raw.shape, &raw.pixels);
+    let sums = channel_sums(raw.shape, &raw.pixels);
     let count = (raw.labels.len() * plane) as f64;
     let moments = sums.into_iter().map(|(sum, squares)| {
         let mean = sum as f64 / count;
@@ -370,7 +373,7 @@ pub(crate) fn measure(raw: &RawImages) -> Normalisation {
 }
 
 /// CIFAR's published constants for 32×32 colour images with 10 or 100 classes (FL-Simulator).
-pub(crate) fn cifar_constants(shape: Pixels, classes: usize) -> Option<Normalisation> {
+pub(crate) fn cifar_constants(shape: ImageShape, classes: usize) -> Option<Normalisation> {
     let (mean, std) = match (shape.channels, shape.height, shape.width, classes) {
         (3, 32, 32, 10) => ([0.491, 0.482, 0.447], [0.247, 0.243, 0.262]),
         (3, 32, 32, 100) => ([0.5071, 0.4867, 0.4408], [0.2675, 0.2565, 0.2761]),

@@ -1,6 +1,6 @@
 //! Lists a source's files and fingerprints their metadata, to detect when a loaded copy is out of date.
 
-use crate::{Source, folder, table};
+use crate::{DataSource, folder, table};
 use std::{
     collections::BTreeSet,
     fs::{self, Metadata},
@@ -14,11 +14,11 @@ const TABLE_DEPTH: usize = 2;
 /// Hash of the names and metadata of a source's files. It changes when a file is added, removed, replaced or written
 /// to, even if the file keeps its size and its modification time is restored: the inode's change time cannot be set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fingerprint([u8; 32]);
+pub struct SourceFingerprint([u8; 32]);
 
 /// A snapshot of the files that a source may read. Building it does not open any file.
 #[derive(Debug)]
-pub struct Inventory {
+pub struct FileInventory {
     /// Path and size of each file.
     pub(crate) files: Vec<(PathBuf, u64)>,
     hasher: blake3::Hasher,
@@ -26,14 +26,17 @@ pub struct Inventory {
     visited: BTreeSet<(u64, u64)>,
 }
 
-impl Inventory {
+impl FileInventory {
     /// Lists the files of a source, following links. Files that are missing or cannot be listed are left out: loading
     /// the source reports them.
-    pub fn new(source: &Source) -> Self {
+    pub fn new(source: &DataSource) -> Self {
         let mut inventory =
             Self { files: Vec::new(), hasher: blake3::Hasher::new(), visited: BTreeSet::new() };
-        let depth =
-            if matches!(source, Source::Table(_) | Source::Csv { .. }) { TABLE_DEPTH } else { usize::MAX };
+        let depth = if matches!(source, DataSource::Table(_) | DataSource::Csv { .. }) {
+            TABLE_DEPTH
+        } else {
+            usize::MAX
+        };
         for path in source.paths().into_iter().collect::<BTreeSet<_>>() {
             match fs::metadata(path) {
                 Ok(metadata) if metadata.is_dir() => inventory.add_folder(source, path, &metadata, depth),
@@ -50,11 +53,11 @@ impl Inventory {
     }
 
     /// Fingerprint of the files as they were listed.
-    pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint(*self.hasher.finalize().as_bytes())
+    pub fn fingerprint(&self) -> SourceFingerprint {
+        SourceFingerprint(*self.hasher.finalize().as_bytes())
     }
 
-    fn add_folder(&mut self, source: &Source, folder: &Path, metadata: &Metadata, depth: usize) {
+    fn add_folder(&mut self, source: &DataSource, folder: &Path, metadata: &Metadata, depth: usize) {
         if depth == 0 || !self.visited.insert((metadata.dev(), metadata.ino())) {
             return;
         }
@@ -85,15 +88,15 @@ impl Inventory {
 }
 
 /// Returns whether a file in a source's folder may be part of the data, as opposed to a log or a note.
-fn may_read(source: &Source, path: &Path) -> bool {
+fn may_read(source: &DataSource, path: &Path) -> bool {
     match source {
-        Source::Table(_) | Source::Csv { .. } => has_extension(path, &table::ENDINGS),
+        DataSource::Table(_) | DataSource::Csv { .. } => has_extension(path, &table::ENDINGS),
         // `metadata.csv` and `metadata.jsonl` may hold the labels.
-        Source::Folder { .. } => {
+        DataSource::Folder { .. } => {
             has_extension(path, &folder::ENDINGS) || has_extension(path, &["csv", "jsonl"])
         }
-        Source::Leaf { .. } => has_extension(path, &folder::ENDINGS) || has_extension(path, &["json"]),
-        Source::Parquet(_) => table::is_parquet(path),
+        DataSource::Leaf { .. } => has_extension(path, &folder::ENDINGS) || has_extension(path, &["json"]),
+        DataSource::Parquet(_) => table::is_parquet(path),
         _ => true,
     }
 }

@@ -1,6 +1,6 @@
 //! Loads, partitions and batches local data. The data never leaves this process.
 //!
-//! A `Source` is one data entry in a configuration file. It loads a `Split` as a `Dataset`, which produces
+//! A `DataSource` is one data entry in a configuration file. It loads a `Split` as a `Dataset`, which produces
 //! `Batch`es. `partition` distributes a data set among the clients of a simulation.
 
 pub mod formats;
@@ -15,47 +15,48 @@ mod disclosure;
 mod error;
 mod folder;
 mod footprint;
+mod gzip;
+mod image_decoding;
 mod images;
+mod inference;
 mod inventory;
 mod leaf;
-mod limit;
 mod noise;
 mod parquet_file;
 mod partition;
-mod picture;
 mod random;
+mod size_limits;
 mod source;
 mod table;
 mod text;
 mod tolerant;
-mod unpack;
-mod unscored;
 
 use spec::DataSpec;
-use spec::schema::{Content, ImageSchema, Schema};
+use spec::schema::{ImageSchema, Schema, SchemaContent};
 
-pub use dataset::{Dataset, Keys, Normalisation};
+pub use dataset::{ClientKeys, Dataset, Normalisation};
 pub use detect::{detect, detect_plain};
 pub use disclosure::{DescriptionHistory, describe_site};
 pub use error::DataError;
-pub use footprint::Footprint;
-pub use inventory::{Fingerprint, Inventory};
+pub use footprint::MemoryFootprint;
+pub use inference::{InferenceData, InferenceImages, InferenceLines};
+pub use inventory::{FileInventory, SourceFingerprint};
 pub use noise::FeatureNoise;
 pub use partition::{
-    Division, divide, division_digest, matched, named_clients, partition, partition_held_out,
+    ClientPartition, named_clients, partition, partition_file_digest, partition_held_out,
+    partition_with_names, sample_matching_labels,
 };
 pub use random::{Rng, epoch_order, stream};
-pub use source::{Both, FolderKey, Source, TextKey};
+pub use source::{DataSource, FolderKey, TextKey, TrainTestSplit};
 pub use table::{
-    DateOrder, Described, Judged, NewRows, Predicts, Refusal, Scored, Sheet, TableKeys, TableSource, guard,
-    unguard,
+    DateOrder, InferenceTable, ParsedTable, PredictionCell, PredictionTarget, TableDescriptions,
+    TableOptions, TableReadError, TableSource, TypedTable, escape_formula, unescape_formula,
 };
-pub use unscored::{NewImages, NewLines, Unscored};
 
 /// The storage types behind a data set, for backends that keep a copy in GPU memory.
 pub mod resident {
-    pub use crate::augment::{Augment, Pixels, Pose, tables};
-    pub use crate::dataset::{DatasetParts, KeyColumn, Store, Tokens};
+    pub use crate::augment::{Augmentation, ImageShape, ImageTransform, normalisation_tables};
+    pub use crate::dataset::{DatasetParts, InputStore, KeyColumn, Tokens};
 }
 
 /// The training or test part of a data set.
@@ -106,18 +107,18 @@ pub enum DataInfo {
 impl DataInfo {
     /// Derives the input shape and number of classes from a schema. A schema has no sequence length, so text
     /// gets the default one.
-    pub fn of(schema: &Schema) -> Self {
+    pub fn from_schema(schema: &Schema) -> Self {
         let classes = schema.classes().len();
         match schema.content() {
-            Content::Table(table) if table.quantity().is_some() => {
+            SchemaContent::Table(table) if table.quantity().is_some() => {
                 Self::Quantity { dimension: table.dimension() }
             }
-            Content::Table(table) => Self::Features { dimension: table.dimension(), classes },
-            Content::Images(images) => {
+            SchemaContent::Table(table) => Self::Features { dimension: table.dimension(), classes },
+            SchemaContent::Images(images) => {
                 let ImageSchema { channels, height, width, .. } = *images;
                 Self::Images { channels, height, width, classes }
             }
-            Content::Text(text) => {
+            SchemaContent::Text(text) => {
                 Self::Text { vocabulary: text.vocabulary(), sequence: DataSpec::default().sequence }
             }
         }
@@ -126,7 +127,7 @@ impl DataInfo {
 
 /// The inputs of one mini-batch. The first dimension is the batch size.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Inputs {
+pub enum BatchInputs {
     /// Row-major `size × (product of the input shape)`, already normalised.
     Dense(Vec<f32>),
     /// Row-major `size × sequence` character indices.
@@ -139,19 +140,60 @@ pub struct Batch {
     /// Number of examples (sequences, for text).
     pub size: usize,
     /// The inputs.
-    pub inputs: Inputs,
+    pub inputs: BatchInputs,
     /// One label per example, or `size × sequence` next characters for text. Regression targets are encoded
-    /// with [`quantity`].
+    /// with [`encode_target`].
     pub labels: Vec<u32>,
 }
 
 /// Encodes a regression target as a label by storing its bits. The target must already be standardised with
 /// the schema's mean and standard deviation.
-pub fn quantity(standardised: f32) -> u32 {
+pub fn encode_target(standardised: f32) -> u32 {
     standardised.to_bits()
 }
 
-/// Decodes a label made by [`quantity`] to the standardised regression target.
-pub fn of_quantity(label: u32) -> f32 {
+/// Decodes a label made by [`encode_target`] to the standardised regression target.
+pub fn decode_target(label: u32) -> f32 {
     f32::from_bits(label)
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `BatchInputs`")]
+pub use self::BatchInputs as Inputs;
+
+#[doc(hidden)]
+#[deprecated(note = "use `encode_target`")]
+pub fn quantity(standardised: f32) -> u32 {
+    encode_target(standardised)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `decode_target`")]
+pub fn of_quantity(label: u32) -> f32 {
+    decode_target(label)
+}
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use dataset::Keys;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use partition::{Division, divide, division_digest, matched};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use source::{Both, Source};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use table::{Described, Judged, NewRows, Predicts, Refusal, Scored, Sheet, TableKeys, guard, unguard};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use inference::{NewImages, NewLines, Unscored};
+
+impl DataInfo {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_schema`")]
+    pub fn of(schema: &Schema) -> Self {
+        Self::from_schema(schema)
+    }
 }

@@ -40,15 +40,15 @@ impl FeatureNoise {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DataInfo, Dataset, Inputs};
+    use crate::{BatchInputs, DataInfo, Dataset};
 
     #[test]
     fn each_client_has_its_own_variance_and_each_example_one_draw() {
         let info = DataInfo::Images { channels: 1, height: 20, width: 20, classes: 2 };
-        let clean = Dataset::of_noise(&info, 50);
+        let clean = Dataset::random(&info, 50);
         let values = |data: &Dataset, rows: &[usize]| match data.batch(rows, None).inputs {
-            Inputs::Dense(values) => values,
-            Inputs::Tokens(_) => panic!("images are dense"),
+            BatchInputs::Dense(values) => values,
+            BatchInputs::Tokens(_) => panic!("images are dense"),
         };
         let all: Vec<usize> = (0..50).collect();
         for (client, variance) in [(0, 0.02), (4, 0.1)] {

@@ -38,14 +38,14 @@ pub(crate) fn uniform(rng: &mut Rng) -> f64 {
 }
 
 /// Samples uniformly from `0..bound`. The bias of the widening multiplication is below `bound / 2^64`.
-pub(crate) fn below(rng: &mut Rng, bound: usize) -> usize {
+pub(crate) fn uniform_below(rng: &mut Rng, bound: usize) -> usize {
     ((u128::from(rng.next_u64()) * bound as u128) >> 64) as usize
 }
 
 /// Shuffles in place (Fisher–Yates).
 pub(crate) fn shuffle<T>(items: &mut [T], rng: &mut Rng) {
     for last in (1..items.len()).rev() {
-        items.swap(last, below(rng, last + 1));
+        items.swap(last, uniform_below(rng, last + 1));
     }
 }
 

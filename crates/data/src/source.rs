@@ -4,18 +4,25 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::blank::Tolerance;
+use super::blank::ReadTolerance;
 use super::dataset::{Dataset, Normalisation};
 use super::disclosure::{self, Disclosure};
-use super::formats::parquet::Shards;
-use super::images::{self, Form, NONE, NamedImages, Overrides, Reader, Reading};
-use super::leaf::Leaf;
-use super::table::{Described, NumericCsv, Predicts, Rows, TableKeys, TableSource, Tables, check_names};
-use super::text::{Cut, Text};
+use super::formats::parquet::ParquetImageReader;
+use super::images::{
+    self, ImageReadOptions, ImageSourceReader, NO_OVERRIDES, NamedClassReader, ReadPurpose, SourceOverrides,
+};
+use super::leaf::LeafDataset;
+use super::table::{
+    NumericCsv, PredictionTarget, RowSelection, SourceTables, TableDescriptions, TableOptions, TableSource,
+    check_names,
+};
+use super::text::{TextCorpus, WindowSelection};
 use super::{DataError, DataInfo, Split};
 use super::{digits, folder, tolerant};
 use spec::DataSpec;
-use spec::schema::{Agreed, Content, ImageSite, Schema, Site, Size, TextSchema};
+use spec::schema::{
+    ImageDescription, ImageSize, NegotiatedSchema, Schema, SchemaContent, SiteDescription, TextSchema,
+};
 
 /// A data set in the configuration of a worker or coordinator.
 ///
@@ -29,13 +36,13 @@ use spec::schema::{Agreed, Content, ImageSite, Schema, Site, Size, TextSchema};
 /// Features and text are never augmented.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Source {
+pub enum DataSource {
     /// CIFAR-10 or CIFAR-100 in the binary version.
     CifarBinary(crate::formats::cifar_binary::CifarBinary),
     /// IDX files, such as MNIST, Fashion-MNIST and EMNIST.
-    Idx(crate::formats::idx::Idx),
+    Idx(crate::formats::idx::IdxSource),
     /// Images in Parquet files, in the Hugging Face layout.
-    Parquet(crate::formats::parquet::Parquet),
+    Parquet(crate::formats::parquet::ParquetSource),
     /// A comma-separated file of numbers with one integer label column.
     Csv {
         /// The CSV file with the training rows.
@@ -91,7 +98,7 @@ pub enum Source {
         /// Size in pixels to scale the images to, as one side length or as height and width. Default: no
         /// scaling, and all images must have the same size.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        size: Option<Size>,
+        size: Option<ImageSize>,
         /// Mean of each colour channel, for normalisation. Set it together with `std`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mean: Option<Vec<f32>>,
@@ -161,7 +168,7 @@ fn default_test() -> usize {
     2_000
 }
 
-impl Default for Source {
+impl Default for DataSource {
     /// Returns the synthetic digits, the only source that needs no files.
     fn default() -> Self {
         Self::Digits { train: default_train(), test: default_test(), seed: 0 }
@@ -170,7 +177,7 @@ impl Default for Source {
 
 /// Training and test split of a data set.
 #[derive(Debug, Clone)]
-pub struct Both {
+pub struct TrainTestSplit {
     /// The training examples, with the schema needed to read other files in the same way.
     pub train: Dataset,
     /// Held-out examples.
@@ -179,9 +186,9 @@ pub struct Both {
     pub notes: Vec<String>,
 }
 
-impl Source {
+impl DataSource {
     /// Returns the reader if the source has one of the formats in [`crate::formats`].
-    fn format(&self) -> Option<&dyn Reader> {
+    fn format(&self) -> Option<&dyn ImageSourceReader> {
         match self {
             Self::CifarBinary(format) => Some(format),
             Self::Idx(format) => Some(format),
@@ -193,7 +200,7 @@ impl Source {
     /// Applies the data owner's read options: all of them to a table, `encoding` to a text, and `key` to an
     /// image folder.
     #[must_use]
-    pub fn with_keys(self, keys: &TableKeys) -> Self {
+    pub fn with_keys(self, keys: &TableOptions) -> Self {
         match self {
             Self::Table(table) => Self::Table(TableSource { keys: keys.clone(), ..table }),
             Self::Text { path, key, encoding } => {
@@ -226,22 +233,22 @@ impl Source {
         let content = run.schema.as_ref().map(Schema::content);
         match (self, content) {
             (Self::Table(source), _) => Self::load_table(source, run, split),
-            (Self::Leaf { path }, _) => Leaf::read(path)?.split(run, split, path),
+            (Self::Leaf { path }, _) => LeafDataset::read(path)?.split(run, split, path),
             (Self::Csv { .. }, Some(_)) => self.as_table().load_as(run, split),
             (Self::Csv { path, test, label, key, header, .. }, None) => {
  let csv = NumericCsv { path, test: test.as_deref(), label, key: key.as_deref(), header: *header };
  csv.load(self.overrides(), split) }
-            (Self::Folder { .. } | Self::Parquet(_), Some(Content::Images(_))) => {
+            (Self::Folder { .. } | Self::Parquet(_), Some(SchemaContent::Images(_))) => {
                 // The schema's normalisation takes precedence over the configured one.
-                self.with_reader(run, Tolerance::Strict, |reader| images::load(reader, NONE, split))
+                self.with_reader(run, ReadTolerance::Strict, |reader| images::load(reader, NO_OVERRIDES, split))
             }
             (Self::Text { path, key, encoding }, None) => {
-                let cut = Cut { key: *key, split, sequence: run.sequence };
-                Text::read(path, encoding.as_deref())?.dataset(&TextSchema::plain(), cut)
+                let cut = WindowSelection { key: *key, split, sequence: run.sequence };
+                TextCorpus::read(path, encoding.as_deref())?.dataset(&TextSchema::plain(), cut)
             }
-            (Self::Text { path, key, encoding }, Some(Content::Text(schema))) => {
-                let cut = Cut { key: *key, split, sequence: run.sequence };
-                Text::read_for(schema, path, encoding.as_deref())?.dataset(schema, cut)
+            (Self::Text { path, key, encoding }, Some(SchemaContent::Text(schema))) => {
+                let cut = WindowSelection { key: *key, split, sequence: run.sequence };
+                TextCorpus::read_for(schema, path, encoding.as_deref())?.dataset(schema, cut)
             }
             (_, Some(_)) => Err(DataError::Config {
                 key: "schema",
@@ -250,23 +257,24 @@ impl Source {
                            else"
                     .into(),
             }),
-            (_, None) => self.with_reader(run, Tolerance::Strict, |reader| images::load(reader, self.overrides(), split)),
+            (_, None) => self.with_reader(run, ReadTolerance::Strict, |reader| images::load(reader, self.overrides(), split)),
         }
     }
 
     fn load_table(source: &TableSource, run: &DataSpec, split: Split) -> Result<Dataset, DataError> {
-        let source = &source.read_for(run);
-        let held_out = if split == Split::Test { Tables::open_held_out(source)? } else { None };
+        let source = &source.for_run(run);
+        let held_out = if split == Split::Test { SourceTables::open_held_out(source)? } else { None };
         let (tables, schema) = match (held_out, &run.schema) {
             (Some(held_out), Some(schema)) => (held_out, schema.clone()),
-            (Some(held_out), None) => (held_out, Tables::open(source)?.agree()?.schema),
+            (Some(held_out), None) => (held_out, SourceTables::open(source)?.derive_schema()?.schema),
             (None, schema) => {
-                let tables = Tables::open(source)?;
-                let schema = schema.clone().map_or_else(|| Ok(tables.agree()?.schema), Ok::<_, DataError>)?;
+                let tables = SourceTables::open(source)?;
+                let schema =
+                    schema.clone().map_or_else(|| Ok(tables.derive_schema()?.schema), Ok::<_, DataError>)?;
                 (tables, schema)
             }
         };
-        let rows = if source.test.is_some() { Rows::All } else { Rows::Of(split) };
+        let rows = if source.test.is_some() { RowSelection::All } else { RowSelection::Of(split) };
         tables.into_dataset(&schema, rows)
     }
 
@@ -298,7 +306,7 @@ impl Source {
     /// Names the first excluded column and the key that excludes it.
     pub fn check_columns(&self, spec: &DataSpec) -> Result<(), DataError> {
         match (self.as_table(), spec.schema.as_ref().map(Schema::content)) {
-            (Self::Table(source), Some(Content::Table(schema))) => {
+            (Self::Table(source), Some(SchemaContent::Table(schema))) => {
                 check_names(&source.keys, schema).map_err(DataError::Excluded)
             }
             _ => Ok(()),
@@ -310,7 +318,7 @@ impl Source {
     /// For tables, and for images with a schema, no single cell, label or image affects whether loading
     /// succeeds. Nor does it affect the number or order of records, the held-out split, or the values of
     /// another record. An unusable record keeps its position and is marked blank ([`Dataset::is_blank`]).
-    /// [`Dataset::line`] has the details, which must not leave the site. In the other image formats and in
+    /// [`Dataset::summary`] has the details, which must not leave the site. In the other image formats and in
     /// LEAF files, a record with an unknown class is blank.
     ///
     /// # Errors
@@ -321,58 +329,67 @@ impl Source {
     }
 
     /// Loads the training and test splits together, so that the files are read only once where possible.
-    pub fn load_both(&self, run: &DataSpec) -> Result<Both, DataError> {
+    pub fn load_both(&self, run: &DataSpec) -> Result<TrainTestSplit, DataError> {
         if let Self::Leaf { path } = self {
-            let mut all = Leaf::read(path)?;
+            let mut all = LeafDataset::read(path)?;
             let schema = run.schema.clone().map_or_else(|| all.schema(run, path), Ok)?;
             let run = DataSpec { schema: Some(schema), ..run.clone() };
             let train = all.split(&run, Split::Train, path)?;
             let test = all.split(&run, Split::Test, path)?;
-            return Ok(Both { train, test, notes: Vec::new() });
+            return Ok(TrainTestSplit { train, test, notes: Vec::new() });
         }
         let Self::Table(source) = self else {
             let own = match (self, &run.schema) {
-                (Self::Text { path, encoding, .. }, None) => Text::read(path, encoding.as_deref())?.schema(),
+                (Self::Text { path, encoding, .. }, None) => {
+                    TextCorpus::read(path, encoding.as_deref())?.schema()
+                }
                 _ => None,
             };
             let run = &DataSpec { schema: run.schema.clone().or(own), ..run.clone() };
             let has_form =
-                matches!(run.schema.as_ref().map(Schema::content), None | Some(Content::Images(_)));
-            if let Some(folder) = self.named_images(run, Reading::Both).filter(|_| has_form) {
-                let overrides = if run.schema.is_some() { NONE } else { self.overrides() };
+                matches!(run.schema.as_ref().map(Schema::content), None | Some(SchemaContent::Images(_)));
+            if let Some(folder) = self.named_images(run, ReadPurpose::Both).filter(|_| has_form) {
+                let overrides = if run.schema.is_some() { NO_OVERRIDES } else { self.overrides() };
                 let train = images::load(&*folder, overrides, Split::Train)?;
                 // Reuse the training normalisation instead of measuring it again.
                 let Normalisation { mean, std } = train.normalisation().clone();
-                let overrides = Overrides { mean: Some(&mean), std: Some(&std), ..overrides };
+                let overrides = SourceOverrides { mean: Some(&mean), std: Some(&std), ..overrides };
                 let test = images::load(&*folder, overrides, Split::Test)?;
-                let own = || Ok(folder.schema_of(train.normalisation())?.into());
+                let own = || Ok(folder.image_schema(train.normalisation())?.into());
                 let schema = run.schema.clone().map_or_else(own, Ok::<_, DataError>)?;
-                return Ok(Both { train: train.read_by(Some(schema)), test, notes: Vec::new() });
+                return Ok(TrainTestSplit {
+                    train: train.with_schema(Some(schema)),
+                    test,
+                    notes: Vec::new(),
+                });
             }
             let train = self.load_as(run, Split::Train)?;
             let test = self.load_as(run, Split::Test)?;
             let schema = run.schema.clone();
-            return Ok(Both { train: train.read_by(schema), test, notes: Vec::new() });
+            return Ok(TrainTestSplit { train: train.with_schema(schema), test, notes: Vec::new() });
         };
-        let source = &source.read_for(run);
-        let tables = Tables::open(source)?;
-        let given = run.schema.clone().map(|schema| Agreed { schema, notes: Vec::new() });
-        let Agreed { schema, notes } = given.map_or_else(|| tables.agree(), Ok)?;
-        let [train, test] = match Tables::open_held_out(source)? {
-            Some(held_out) => {
-                [tables.into_dataset(&schema, Rows::All)?, held_out.into_dataset(&schema, Rows::All)?]
-            }
-            None => tables.into_datasets(&schema, [Split::Train, Split::Test].map(Rows::Of))?,
+        let source = &source.for_run(run);
+        let tables = SourceTables::open(source)?;
+        let given = run.schema.clone().map(|schema| NegotiatedSchema { schema, notes: Vec::new() });
+        let NegotiatedSchema { schema, notes } = given.map_or_else(|| tables.derive_schema(), Ok)?;
+        let [train, test] = match SourceTables::open_held_out(source)? {
+            Some(held_out) => [
+                tables.into_dataset(&schema, RowSelection::All)?,
+                held_out.into_dataset(&schema, RowSelection::All)?,
+            ],
+            None => tables.into_datasets(&schema, [Split::Train, Split::Test].map(RowSelection::Of))?,
         };
-        Ok(Both { train: train.read_by(Some(schema)), test, notes })
+        Ok(TrainTestSplit { train: train.with_schema(Some(schema)), test, notes })
     }
 
     /// Loads data that the model was not trained on. With a schema, all rows or images are used. Without one,
     /// only the test split is.
     pub fn load_new(&self, run: &DataSpec) -> Result<Dataset, DataError> {
-        match (self, &run.schema, self.named_images(run, Reading::Untrained)) {
-            (Self::Table(source), Some(schema), _) => Tables::open(source)?.into_dataset(schema, Rows::All),
-            (_, Some(_), Some(folder)) => images::load(&*folder, NONE, Split::Test),
+        match (self, &run.schema, self.named_images(run, ReadPurpose::Untrained)) {
+            (Self::Table(source), Some(schema), _) => {
+                SourceTables::open(source)?.into_dataset(schema, RowSelection::All)
+            }
+            (_, Some(_), Some(folder)) => images::load(&*folder, NO_OVERRIDES, Split::Test),
             _ => self.load_as(run, Split::Test),
         }
     }
@@ -383,18 +400,18 @@ impl Source {
     /// table, its held-out rows are used. Otherwise all examples are used, as in [`Self::load_new`].
     pub fn load_unseen(&self, run: &DataSpec) -> Result<Dataset, DataError> {
         let (Self::Table(source), Some(schema)) = (self, &run.schema) else { return self.load_new(run) };
-        if let Some(held_out) = Tables::open_held_out(source)? {
-            return held_out.into_dataset(schema, Rows::All);
+        if let Some(held_out) = SourceTables::open_held_out(source)? {
+            return held_out.into_dataset(schema, RowSelection::All);
         }
-        let tables = Tables::open(source)?;
-        if !tables.gave_scale_of(schema)? {
-            return tables.into_dataset(schema, Rows::All);
+        let tables = SourceTables::open(source)?;
+        if !tables.matches_schema_statistics(schema)? {
+            return tables.into_dataset(schema, RowSelection::All);
         }
-        let data = tables.into_dataset(schema, Rows::Of(Split::Test))?;
-        let line = data.line().unwrap_or_default();
+        let data = tables.into_dataset(schema, RowSelection::Of(Split::Test))?;
+        let line = data.summary().unwrap_or_default();
         let note =
             "the model was trained on this table: evaluated on every tenth row, which training left out";
-        Ok(data.clone().read_as(format!("{line}; {note}")))
+        Ok(data.clone().with_summary(format!("{line}; {note}")))
     }
 
     /// Returns the files and folders that must exist for the source to load.
@@ -404,29 +421,29 @@ impl Source {
                 std::iter::once(path).chain(test).map(PathBuf::as_path).collect()
             }
             Self::Text { path, .. } | Self::Folder { path, .. } | Self::Leaf { path, .. } => vec![path],
-            _ => self.format().map(Reader::path).into_iter().collect(),
+            _ => self.format().map(ImageSourceReader::path).into_iter().collect(),
         }
     }
 
     /// Returns whether the source should be read with a schema, because its columns, classes, scaling or
     /// alphabet would otherwise come from local files. A text needs one only if it goes beyond the default
     /// alphabet, so it is read to find out.
-    pub fn wants_schema(&self) -> bool {
+    pub fn needs_schema(&self) -> bool {
         match self {
             Self::Text { path, encoding, .. } => {
-                Text::read(path, encoding.as_deref()).is_ok_and(|text| text.schema().is_some())
+                TextCorpus::read(path, encoding.as_deref()).is_ok_and(|text| text.schema().is_some())
             }
-            _ => self.can_tell(),
+            _ => self.negotiates_schema(),
         }
     }
 
     /// Returns whether the source can take part in schema negotiation. A `csv` or Parquet source opts out by
     /// setting `classes`, `mean` or `std`.
-    pub fn can_tell(&self) -> bool {
+    pub fn negotiates_schema(&self) -> bool {
         match self {
             Self::Table(_) | Self::Folder { .. } | Self::Text { .. } | Self::Leaf { .. } => true,
             Self::Csv { classes, mean, std, .. } => classes.is_none() && mean.is_none() && std.is_none(),
-            Self::Parquet(files) => files.can_tell(),
+            Self::Parquet(files) => files.negotiates_schema(),
             _ => false,
         }
     }
@@ -437,27 +454,27 @@ impl Source {
     /// Rare values and sums that could reveal a cell are withheld. A worker uses
     /// [`DescriptionHistory`](crate::DescriptionHistory), which also protects the differences between its
     /// descriptions.
-    pub fn tell(&self, run: &DataSpec, site: &str) -> Result<Vec<Site>, DataError> {
+    pub fn describe_for_schema(&self, run: &DataSpec, site: &str) -> Result<Vec<SiteDescription>, DataError> {
         Ok(disclosure::describe_site(self, run, site)?.0)
     }
 
-    /// Describes each of these tables as [`Self::tell`] does; `None` for other sources.
-    pub fn describe(&self) -> Result<Option<Described>, DataError> {
+    /// Describes each of these tables as [`Self::describe_for_schema`] does; `None` for other sources.
+    pub fn describe(&self) -> Result<Option<TableDescriptions>, DataError> {
         let Self::Table(source) = self else { return Ok(None) };
-        let mut described = Described { sites: Vec::new(), notes: Vec::new() };
-        for Disclosure { site, notes, .. } in Tables::open(source)?.disclose()? {
+        let mut described = TableDescriptions { sites: Vec::new(), notes: Vec::new() };
+        for Disclosure { site, notes, .. } in SourceTables::open(source)?.disclose()? {
             described.notes.extend(notes);
-            if let Site::Table(table) = site {
+            if let SiteDescription::Table(table) = site {
                 described.sites.push(table);
             }
         }
         Ok(Some(described))
     }
 
-    /// Describes a site's folder or Parquet files of images as [`Self::tell`] does; `None` for other sources.
-    pub fn describe_images(&self, run: &DataSpec, site: &str) -> Result<Option<ImageSite>, DataError> {
+    /// Describes a site's folder or Parquet files of images as [`Self::describe_for_schema`] does; `None` for other sources.
+    pub fn describe_images(&self, run: &DataSpec, site: &str) -> Result<Option<ImageDescription>, DataError> {
         match disclosure::disclose_images(self, run, site)? {
-            Some(Disclosure { site: Site::Images(images), .. }) => Ok(Some(images)),
+            Some(Disclosure { site: SiteDescription::Images(images), .. }) => Ok(Some(images)),
             _ => Ok(None),
         }
     }
@@ -468,7 +485,7 @@ impl Source {
             Self::Csv { .. } | Self::Table(_) | Self::Text { .. } | Self::Leaf { .. } => {
                 Ok(self.load(Split::Train, sequence)?.info().clone())
             }
-            _ => self.with_reader(&DataSpec::default(), Tolerance::Strict, |reader| {
+            _ => self.with_reader(&DataSpec::default(), ReadTolerance::Strict, |reader| {
                 images::info(reader, self.overrides())
             }),
         }
@@ -476,24 +493,28 @@ impl Source {
 
     /// Returns whether the normalisation may have to be measured on the data, because `mean` or `std` is not
     /// configured.
-    pub fn measures(&self) -> bool {
+    pub fn measures_normalisation(&self) -> bool {
         let given = self.overrides();
         let others = matches!(self, Self::Csv { .. } | Self::Table(_) | Self::Folder { .. });
-        self.format().map_or(others, Reader::may_measure) && (given.mean.is_none() || given.std.is_none())
+        self.format().map_or(others, ImageSourceReader::may_measure)
+            && (given.mean.is_none() || given.std.is_none())
     }
 
     /// Calls `read` with the reader of an image source.
     pub(crate) fn with_reader<T>(
         &self,
         run: &DataSpec,
-        tolerance: Tolerance,
-        read: impl FnOnce(&dyn Reader) -> T,
+        tolerance: ReadTolerance,
+        read: impl FnOnce(&dyn ImageSourceReader) -> T,
     ) -> T {
         match self {
             Self::Digits { train, test, seed } => {
-                read(&digits::Digits { train: *train, test: *test, seed: *seed })
+                read(&digits::SyntheticDigits { train: *train, test: *test, seed: *seed })
             }
-            _ => match self.named_images_with(Form { tolerance, ..Form::of(run, Reading::Split) }) {
+            _ => match self.named_images_with(ImageReadOptions {
+                tolerance,
+                ..ImageReadOptions::new(run, ReadPurpose::Split)
+            }) {
                 Some(images) => read(&*images),
                 None => read(self.format().expect("tables and texts hold no images")),
             },
@@ -505,18 +526,20 @@ impl Source {
     pub(crate) fn named_images<'a>(
         &'a self,
         run: &'a DataSpec,
-        reading: Reading,
-    ) -> Option<Box<dyn NamedImages + 'a>> {
-        self.named_images_with(Form::of(run, reading))
+        reading: ReadPurpose,
+    ) -> Option<Box<dyn NamedClassReader + 'a>> {
+        self.named_images_with(ImageReadOptions::new(run, reading))
     }
 
-    fn named_images_with<'a>(&'a self, form: Form<'a>) -> Option<Box<dyn NamedImages + 'a>> {
+    fn named_images_with<'a>(&'a self, form: ImageReadOptions<'a>) -> Option<Box<dyn NamedClassReader + 'a>> {
         match self {
-            Self::Folder { path, key, size, .. } => {
-                Some(Box::new(folder::Folder::new(path, *key, Form { size: form.size.or(*size), ..form })))
-            }
+            Self::Folder { path, key, size, .. } => Some(Box::new(folder::FolderReader::new(
+                path,
+                *key,
+                ImageReadOptions { size: form.size.or(*size), ..form },
+            ))),
             Self::Parquet(files) if form.schema.is_some() || files.cifar().is_none() => {
-                Some(Box::new(Shards::new(files, form)))
+                Some(Box::new(ParquetImageReader::new(files, form)))
             }
             _ => None,
         }
@@ -526,26 +549,62 @@ impl Source {
     /// and scaled as the schema specifies. Other sources are returned unchanged.
     pub(crate) fn as_table(&self) -> Self {
         let Self::Csv { path, test, label, key, header, .. } = self else { return self.clone() };
-        let keys = TableKeys {
+        let keys = TableOptions {
             label: Some(label.clone()),
             key: key.clone(),
             header: Some(*header),
             // A `csv` source always has class labels, never regression targets.
-            predicts: Some(Predicts::Classes),
-            ..TableKeys::default()
+            predicts: Some(PredictionTarget::Classes),
+            ..TableOptions::default()
         };
         Self::Table(TableSource { path: path.clone(), test: test.clone(), keys })
     }
 
-    pub(crate) fn overrides(&self) -> Overrides<'_> {
+    pub(crate) fn overrides(&self) -> SourceOverrides<'_> {
         match self {
             Self::Csv { classes, mean, std, .. } => {
-                Overrides { classes: *classes, mean: mean.as_deref(), std: std.as_deref() }
+                SourceOverrides { classes: *classes, mean: mean.as_deref(), std: std.as_deref() }
             }
             Self::Folder { mean, std, .. } => {
-                Overrides { mean: mean.as_deref(), std: std.as_deref(), ..NONE }
+                SourceOverrides { mean: mean.as_deref(), std: std.as_deref(), ..NO_OVERRIDES }
             }
-            _ => self.format().map_or(NONE, Reader::overrides),
+            _ => self.format().map_or(NO_OVERRIDES, ImageSourceReader::overrides),
         }
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `DataSource`")]
+pub use self::DataSource as Source;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TrainTestSplit`")]
+pub type Both = TrainTestSplit;
+
+impl DataSource {
+    #[doc(hidden)]
+    #[deprecated(note = "use `needs_schema`")]
+    pub fn wants_schema(&self) -> bool {
+        Self::needs_schema(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `negotiates_schema`")]
+    pub fn can_tell(&self) -> bool {
+        Self::negotiates_schema(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `describe_for_schema`")]
+    pub fn tell(&self, run: &DataSpec, site: &str) -> Result<Vec<SiteDescription>, DataError> {
+        Self::describe_for_schema(self, run, site)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `measures_normalisation`")]
+    pub fn measures(&self) -> bool {
+        Self::measures_normalisation(self)
     }
 }

@@ -7,11 +7,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use spec::schema::{ALPHABET_MAX, Content, Schema, TextSchema, TextSite, agree_on_text, composed};
+use spec::schema::{
+    ALPHABET_MAX, Schema, SchemaContent, TextDescription, TextSchema, negotiate_text_schema, to_nfc,
+};
 
-use super::alphabet::{Characters, Numbers};
-use super::augment::Augment;
-use super::dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store, Tokens};
+use super::alphabet::{CharacterCounts, TokenIds};
+use super::augment::Augmentation;
+use super::dataset::{Dataset, DatasetParts, InputStore, KeyColumn, Normalisation, Tokens};
 use super::table::decode;
 use super::{DataError, DataInfo, Split, TextKey};
 
@@ -26,10 +28,10 @@ const MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// A decoded text file and its character counts.
 #[derive(Debug)]
-pub(crate) struct Text {
+pub(crate) struct TextCorpus {
     path: PathBuf,
     content: String,
-    characters: Characters,
+    characters: CharacterCounts,
     /// A note on the encoding, if it was guessed.
     remark: Option<String>,
     /// Whether the text was decoded lossily, so that non-ASCII letters may have been lost.
@@ -38,7 +40,7 @@ pub(crate) struct Text {
 
 /// Specifies how a text is cut into windows, and which of them to use.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Cut {
+pub(crate) struct WindowSelection {
     /// How the text is split into natural clients.
     pub(crate) key: TextKey,
     /// The split to select. The last tenth of each speaker's windows, and at least one, is the test split.
@@ -47,7 +49,7 @@ pub(crate) struct Cut {
     pub(crate) sequence: usize,
 }
 
-impl Text {
+impl TextCorpus {
     /// Reads a file in UTF-8, UTF-16 or Windows-1252, or in the configured `encoding`.
     ///
     /// If the plain alphabet covers at least 99 % of the text, no encoding is detected and invalid UTF-8
@@ -56,8 +58,8 @@ impl Text {
         let bytes = read_bytes(path)?;
         if encoding.is_none() {
             let text = with_line_feeds(String::from_utf8_lossy(bytes.strip_prefix(MARK).unwrap_or(&bytes)));
-            let characters = Characters::of(&text);
-            if characters.suit(&TextSchema::plain()) {
+            let characters = CharacterCounts::from_text(&text);
+            if characters.is_covered_by(&TextSchema::plain()) {
                 let path = path.to_owned();
                 let content = text.into_owned();
                 let is_coarse = !bytes.is_ascii();
@@ -93,8 +95,8 @@ impl Text {
 
     fn decode(path: &Path, bytes: Vec<u8>, encoding: Option<&str>) -> Result<Self, DataError> {
         let (text, remark) = decode(bytes, encoding).map_err(DataError::table(path))?;
-        let content = composed(with_line_feeds(text.into()).into_owned());
-        let characters = Characters::of(&content);
+        let content = to_nfc(with_line_feeds(text.into()).into_owned());
+        let characters = CharacterCounts::from_text(&content);
         Ok(Self { path: path.to_owned(), content, characters, remark, is_coarse: false })
     }
 
@@ -104,18 +106,18 @@ impl Text {
     }
 
     /// Describes the text for schema negotiation.
-    pub(crate) fn describe(&self, site: &str) -> TextSite {
-        TextSite { site: site.to_owned(), characters: self.characters.frequent() }
+    pub(crate) fn describe(&self, site: &str) -> TextDescription {
+        TextDescription { site: site.to_owned(), characters: self.characters.frequent() }
     }
 
     /// Derives a schema from the text. Returns `None` if the plain alphabet is sufficient.
     pub(crate) fn schema(&self) -> Option<Schema> {
         let plain = TextSchema::plain();
-        if self.characters.suit(&plain) {
+        if self.characters.is_covered_by(&plain) {
             return None;
         }
-        let schema = agree_on_text(&[self.describe("")]).schema;
-        (*schema.content() != Content::Text(plain)).then_some(schema)
+        let schema = negotiate_text_schema(&[self.describe("")]).schema;
+        (*schema.content() != SchemaContent::Text(plain)).then_some(schema)
     }
 
     /// Builds the data set of one split. Each window has `sequence` input characters, and each target is the
@@ -123,26 +125,30 @@ impl Text {
     ///
     /// Windows do not overlap. Speakers with fewer than two windows are skipped, because they cannot appear
     /// in both splits.
-    pub(crate) fn dataset(&self, schema: &TextSchema, cut: Cut) -> Result<Dataset, DataError> {
-        let numbers = Numbers::new(schema);
+    pub(crate) fn dataset(&self, schema: &TextSchema, cut: WindowSelection) -> Result<Dataset, DataError> {
+        let numbers = TokenIds::new(schema);
         let vocabulary = schema.vocabulary();
         let data = if vocabulary <= Tokens::NARROW {
-            let windows = self.windows(cut, |character| numbers.of(character) as u8)?;
+            let windows = self.windows(cut, |character| numbers.token_id(character) as u8)?;
             windows.into_dataset(vocabulary, cut, Tokens::Narrow)
         } else {
-            let windows = self.windows(cut, |character| numbers.of(character))?;
+            let windows = self.windows(cut, |character| numbers.token_id(character))?;
             windows.into_dataset(vocabulary, cut, Tokens::Wide)
         };
-        Ok(data.read_as(self.line(schema)))
+        Ok(data.with_summary(self.summary(schema)))
     }
 
-    fn windows<T: Copy>(&self, cut: Cut, number: impl Fn(char) -> T) -> Result<Windows<T>, DataError> {
-        let Cut { key, split, sequence } = cut;
+    fn windows<T: Copy>(
+        &self,
+        cut: WindowSelection,
+        number: impl Fn(char) -> T,
+    ) -> Result<TokenWindows<T>, DataError> {
+        let WindowSelection { key, split, sequence } = cut;
         if sequence == 0 || sequence > LONGEST_TEXT {
             let expected = "at least 1 character".to_owned();
             return Err(DataError::Config { key: "sequence", value: sequence.to_string(), expected });
         }
-        let mut windows = Windows::new(sequence, split);
+        let mut windows = TokenWindows::new(sequence, split);
         match key {
             TextKey::None => {
                 let characters = self.content.chars().filter(|character| *character != '\r');
@@ -168,12 +174,12 @@ impl Text {
     }
 
     /// Formats a summary of the text, with a warning if more than 1 % of it is outside the alphabet.
-    pub(crate) fn line(&self, schema: &TextSchema) -> String {
+    pub(crate) fn summary(&self, schema: &TextSchema) -> String {
         let total = self.characters.total();
         let known = schema.vocabulary() - 1;
         let mut said = vec![format!("{total} characters, alphabet of {known}")];
         said.extend(self.remark.clone());
-        if !self.characters.suit(schema) {
+        if !self.characters.is_covered_by(schema) {
             let share = 100.0 * self.characters.unknown(schema) as f64 / total as f64;
             let is_missing = |character: char| !schema.alphabet.contains(character);
             let can_grow = known < ALPHABET_MAX && self.characters.frequent().chars().any(is_missing);
@@ -200,7 +206,7 @@ fn with_line_feeds(text: Cow<'_, str>) -> Cow<'_, str> {
 /// Returns whether the text is a dialogue. At least two speakers must have two speeches each, and speeches
 /// must make up half of the text. A report with a `Summary:` line does not qualify.
 pub(crate) fn has_speakers(path: &Path) -> Result<bool, DataError> {
-    let text = match Text::read(path, None) {
+    let text = match TextCorpus::read(path, None) {
         Ok(read) => read.content,
         // The encoding may be configured later. Line ends and colons are the same in most encodings.
         Err(DataError::Table { .. }) => String::from_utf8_lossy(&read_bytes(path)?).into_owned(),
@@ -226,7 +232,7 @@ fn speaker(line: &str) -> Option<&str> {
 }
 
 /// The windows of a text, as token ids of type `T`.
-struct Windows<T> {
+struct TokenWindows<T> {
     sequence: usize,
     split: Split,
     tokens: Vec<T>,
@@ -235,7 +241,7 @@ struct Windows<T> {
     of: Vec<u32>,
 }
 
-impl<T: Copy> Windows<T> {
+impl<T: Copy> TokenWindows<T> {
     fn new(sequence: usize, split: Split) -> Self {
         let (tokens, starts, names, of) = Default::default();
         Self { sequence, split, tokens, starts, names, of }
@@ -264,15 +270,15 @@ impl<T: Copy> Windows<T> {
         self.names.push(name.to_owned());
     }
 
-    fn into_dataset(self, vocabulary: usize, cut: Cut, store: fn(Vec<T>) -> Tokens) -> Dataset {
+    fn into_dataset(self, vocabulary: usize, cut: WindowSelection, store: fn(Vec<T>) -> Tokens) -> Dataset {
         let Self { sequence, tokens, starts, names, of, .. } = self;
         Dataset::new(DatasetParts {
             info: DataInfo::Text { vocabulary, sequence },
-            store: Store::Windows { sequence, tokens: store(tokens), starts },
+            store: InputStore::Windows { sequence, tokens: store(tokens), starts },
             labels: Vec::new(),
             keys: (cut.key == TextKey::Speaker).then_some(KeyColumn { names, of }),
             normalisation: Normalisation { mean: Vec::new(), std: Vec::new() },
-            augment: Augment::NONE,
+            augment: Augmentation::NONE,
         })
     }
 }
@@ -319,7 +325,7 @@ mod tests {
             let stream: Vec<u8> = (0..length).map(|i| (i % 97) as u8).collect();
             let mut inputs = Vec::new();
             for split in [Split::Train, Split::Test] {
-                let mut windows = Windows::new(sequence, split);
+                let mut windows = TokenWindows::new(sequence, split);
                 windows.add("x", &stream);
                 for &start in &windows.starts {
                     let start = start as usize;

@@ -1,35 +1,35 @@
 //! Chooses the tolerant reader of a source, for runs in which the worker adds differential privacy noise.
 
 use crate::{
-    DataError, Dataset, Source, Split,
-    blank::Tolerance,
-    images::{self, NONE},
-    leaf::Leaf,
+    DataError, DataSource, Dataset, Split,
+    blank::ReadTolerance,
+    images::{self, NO_OVERRIDES},
+    leaf::LeafDataset,
     table::{self, TableSource},
 };
 use spec::{
     DataSpec,
-    schema::{Content, Schema},
+    schema::{Schema, SchemaContent},
 };
 
-/// Implements [`Source::load_tolerant`].
-pub(crate) fn load(source: &Source, run: &DataSpec, split: Split) -> Result<Dataset, DataError> {
+/// Implements [`DataSource::load_tolerant`].
+pub(crate) fn load(source: &DataSource, run: &DataSpec, split: Split) -> Result<Dataset, DataError> {
     source.check_columns(run)?;
     let content = run.schema.as_ref().map(Schema::content);
-    if let Source::Table(table) = source.as_table() {
+    if let DataSource::Table(table) = source.as_table() {
         return load_table(source, table, run, split);
     }
     match (source, content) {
         // Without a schema, a text has the plain alphabet.
-        (Source::Text { .. }, _) => source.load_as(run, split),
-        (_, None) if source.can_tell() => Err(missing_schema("")),
-        (Source::Leaf { path }, _) => {
-            Leaf::read(path)?.with_tolerance(Tolerance::Tolerant).split(run, split, path)
+        (DataSource::Text { .. }, _) => source.load_as(run, split),
+        (_, None) if source.negotiates_schema() => Err(missing_schema("")),
+        (DataSource::Leaf { path }, _) => {
+            LeafDataset::read(path)?.with_tolerance(ReadTolerance::Tolerant).split(run, split, path)
         }
-        (Source::Folder { .. } | Source::Parquet(_), Some(Content::Images(_))) | (_, None) => {
-            let overrides = if content.is_some() { NONE } else { source.overrides() };
-            source.with_reader(run, Tolerance::Tolerant, |reader| {
-                images::load_with(reader, overrides, split, Tolerance::Tolerant)
+        (DataSource::Folder { .. } | DataSource::Parquet(_), Some(SchemaContent::Images(_))) | (_, None) => {
+            let overrides = if content.is_some() { NO_OVERRIDES } else { source.overrides() };
+            source.with_reader(run, ReadTolerance::Tolerant, |reader| {
+                images::load_with(reader, overrides, split, ReadTolerance::Tolerant)
             })
         }
         // The schema is for another kind of data, which the strict reader reports without opening a file.
@@ -38,12 +38,12 @@ pub(crate) fn load(source: &Source, run: &DataSpec, split: Split) -> Result<Data
 }
 
 fn load_table(
-    source: &Source,
+    source: &DataSource,
     mut table: TableSource,
     run: &DataSpec,
     split: Split,
 ) -> Result<Dataset, DataError> {
-    let is_csv = matches!(source, Source::Csv { .. });
+    let is_csv = matches!(source, DataSource::Csv { .. });
     if is_csv && table.keys.header == Some(false) {
         table.keys.separator = Some(',');
     }
@@ -51,7 +51,7 @@ fn load_table(
         return table::load_tolerant(&table, schema, split);
     }
     let overrides = source.overrides();
-    if overrides.classes.is_none() || source.measures() {
+    if overrides.classes.is_none() || source.measures_normalisation() {
         let alternative = ", or `classes`, `mean` and `std` in the worker's configuration";
         return Err(missing_schema(if is_csv { alternative } else { "" }));
     }
@@ -60,7 +60,7 @@ fn load_table(
         let scale = overrides.normalisation(columns)?.into_iter();
         Ok(scale.flat_map(|scale| scale.mean.into_iter().zip(scale.std)).collect())
     })?;
-    Ok(table::load_tolerant(&table, &schema, split)?.read_by(None))
+    Ok(table::load_tolerant(&table, &schema, split)?.with_schema(None))
 }
 
 fn missing_schema(alternative: &str) -> DataError {

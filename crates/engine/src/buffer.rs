@@ -22,11 +22,11 @@ const SLACK: usize = 8;
 pub(super) const LINE: usize = 16;
 
 /// The pool of free buffers, sorted by capacity.
-static STORE: Mutex<Vec<Vec<f32>>> = Mutex::new(Vec::new());
+static BUFFER_POOL: Mutex<Vec<Vec<f32>>> = Mutex::new(Vec::new());
 
 /// A contiguous `f32` buffer that is either owned and pooled, or borrowed.
 #[derive(Debug, Default)]
-pub(super) struct Buffer {
+pub(super) struct PooledBuffer {
     own: Vec<f32>,
     /// Number of elements skipped at the start of `own` for alignment.
     skipped: usize,
@@ -36,11 +36,11 @@ pub(super) struct Buffer {
     lent: Option<lent::LentSlice>,
 }
 
-impl Buffer {
+impl PooledBuffer {
     /// Returns a buffer of `length` elements with unspecified values, for results that overwrite all of it.
-    pub(super) fn any(length: usize) -> Self {
+    pub(super) fn uninitialised(length: usize) -> Self {
         let room = length + LINE - 1;
-        let mut own = waiting(room).unwrap_or_else(|| vec![0.0; room]);
+        let mut own = take_from_pool(room).unwrap_or_else(|| vec![0.0; room]);
         let skipped = own.as_ptr().addr().wrapping_neg() / size_of::<f32>() % LINE;
         own.resize(skipped + length, 0.0);
         Self { own, skipped, is_reused: room >= SMALL, lent: None }
@@ -48,43 +48,43 @@ impl Buffer {
 
     /// Returns a buffer of `length` zeros.
     pub(super) fn zeros(length: usize) -> Self {
-        let mut buffer = Self::any(length);
+        let mut buffer = Self::uninitialised(length);
         buffer.fill(0.0);
         buffer
     }
 
     /// A copy of `values`.
     pub(super) fn copy(values: &[f32]) -> Self {
-        let mut buffer = Self::any(values.len());
+        let mut buffer = Self::uninitialised(values.len());
         buffer.copy_from_slice(values);
         buffer
     }
 
     /// Frees all pooled buffers.
-    pub(super) fn forget_all() {
-        let waiting = std::mem::take(&mut *STORE.lock().unwrap_or_else(PoisonError::into_inner));
+    pub(super) fn clear_pool() {
+        let waiting = std::mem::take(&mut *BUFFER_POOL.lock().unwrap_or_else(PoisonError::into_inner));
         drop(waiting);
     }
 }
 
 /// Takes a vector with capacity for `room` elements from the pool, if one fits.
-fn waiting(room: usize) -> Option<Vec<f32>> {
+fn take_from_pool(room: usize) -> Option<Vec<f32>> {
     if room < SMALL {
         return None;
     }
-    let mut store = STORE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut store = BUFFER_POOL.lock().unwrap_or_else(PoisonError::into_inner);
     let at = store.partition_point(|buffer| buffer.capacity() < room);
     let fits = store.get(at).is_some_and(|buffer| buffer.capacity() - room <= room / SLACK);
     fits.then(|| store.remove(at))
 }
 
-impl From<Vec<f32>> for Buffer {
+impl From<Vec<f32>> for PooledBuffer {
     fn from(own: Vec<f32>) -> Self {
         Self { own, skipped: 0, is_reused: false, lent: None }
     }
 }
 
-impl Deref for Buffer {
+impl Deref for PooledBuffer {
     type Target = [f32];
 
     fn deref(&self) -> &[f32] {
@@ -95,7 +95,7 @@ impl Deref for Buffer {
     }
 }
 
-impl DerefMut for Buffer {
+impl DerefMut for PooledBuffer {
     /// Copies borrowed values before allowing a write.
     fn deref_mut(&mut self) -> &mut [f32] {
         if self.lent.is_some() {
@@ -105,29 +105,29 @@ impl DerefMut for Buffer {
     }
 }
 
-impl Drop for Buffer {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
         if self.is_reused {
             let values = std::mem::take(&mut self.own);
-            let mut store = STORE.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut store = BUFFER_POOL.lock().unwrap_or_else(PoisonError::into_inner);
             let at = store.partition_point(|other| other.capacity() < values.capacity());
             store.insert(at, values);
         }
     }
 }
 
-pub(super) use lent::{Lender, lend};
+pub(super) use lent::{SliceLender, lend};
 
 /// Lets tensors read borrowed memory in place. In a small-batch step the weights are the largest data, and
 /// would otherwise be copied every time.
 #[allow(unsafe_code, reason = "tensors have no lifetime: that they are gone is checked when a loan ends")]
 mod lent {
-    use super::{Arc, Buffer};
+    use super::{Arc, PooledBuffer};
     use std::{ops::Range, ptr::NonNull};
 
     /// Creates buffers that borrow parts of a slice.
     #[derive(Debug)]
-    pub(in super::super) struct Lender<'a> {
+    pub(in super::super) struct SliceLender<'a> {
         values: &'a [f32],
         lease: Arc<()>,
     }
@@ -153,25 +153,25 @@ mod lent {
         }
     }
 
-    impl Lender<'_> {
+    impl SliceLender<'_> {
         /// Returns the whole slice.
         pub(in super::super) fn values(&self) -> &[f32] {
             self.values
         }
 
         /// Returns a buffer that reads `range` in place.
-        pub(in super::super) fn part(&self, range: Range<usize>) -> Buffer {
+        pub(in super::super) fn part(&self, range: Range<usize>) -> PooledBuffer {
             let values = &self.values[range];
             let part = LentSlice {
                 start: NonNull::from(values).cast(),
                 length: values.len(),
                 _lease: self.lease.clone(),
             };
-            Buffer { own: Vec::new(), skipped: 0, is_reused: false, lent: Some(part) }
+            PooledBuffer { own: Vec::new(), skipped: 0, is_reused: false, lent: Some(part) }
         }
     }
 
-    impl Drop for Lender<'_> {
+    impl Drop for SliceLender<'_> {
         fn drop(&mut self) {
             if Arc::get_mut(&mut self.lease).is_none() {
                 // A buffer still holds the lease, so continuing could read freed memory.
@@ -180,10 +180,10 @@ mod lent {
         }
     }
 
-    /// Calls `f` with a `Lender` for `values`. The process aborts if a borrowed buffer is still alive when
+    /// Calls `f` with a `SliceLender` for `values`. The process aborts if a borrowed buffer is still alive when
     /// `f` returns or panics.
-    pub(in super::super) fn lend<R>(values: &[f32], f: impl FnOnce(&Lender<'_>) -> R) -> R {
-        f(&Lender { values, lease: Arc::default() })
+    pub(in super::super) fn lend<R>(values: &[f32], f: impl FnOnce(&SliceLender<'_>) -> R) -> R {
+        f(&SliceLender { values, lease: Arc::default() })
     }
 }
 
@@ -194,28 +194,28 @@ mod tests {
     #[test]
     fn lengths_and_contents_hold() {
         for length in [0, 1, SMALL - 1, SMALL, 5_000, 5_300, 40_000] {
-            let mut buffer = Buffer::zeros(length);
+            let mut buffer = PooledBuffer::zeros(length);
             assert!(buffer.len() == length && buffer.iter().all(|v| *v == 0.0));
             buffer.fill(3.0);
             drop(buffer);
-            assert_eq!(Buffer::any(length).len(), length);
-            assert!(Buffer::zeros(length).iter().all(|v| *v == 0.0));
+            assert_eq!(PooledBuffer::uninitialised(length).len(), length);
+            assert!(PooledBuffer::zeros(length).iter().all(|v| *v == 0.0));
         }
-        assert_eq!(*Buffer::copy(&[1.0, 2.0]), [1.0, 2.0]);
+        assert_eq!(*PooledBuffer::copy(&[1.0, 2.0]), [1.0, 2.0]);
     }
 
     #[test]
     fn a_buffer_begins_with_a_line_of_the_cache() {
         for length in [1, 17, SMALL, 5_300, 5_000, 40_000] {
-            assert_eq!(Buffer::any(length).as_ptr().addr() % 64, 0, "{length}");
+            assert_eq!(PooledBuffer::uninitialised(length).as_ptr().addr() % 64, 0, "{length}");
         }
     }
 
     #[test]
     fn a_vector_that_somebody_else_made_is_not_kept() {
         const RARE: usize = 123_457;
-        drop(Buffer::from(vec![0.0; RARE]));
-        assert!(STORE.lock().unwrap().iter().all(|waiting| waiting.capacity() != RARE));
+        drop(PooledBuffer::from(vec![0.0; RARE]));
+        assert!(BUFFER_POOL.lock().unwrap().iter().all(|waiting| waiting.capacity() != RARE));
     }
 
     #[test]

@@ -6,25 +6,25 @@
 //! An example's norm also shows whether its gradient is finite, because a finite sum of squares has only
 //! finite terms.
 
-use super::buffer::Buffer;
-use super::layout::{Layout, Params};
+use super::buffer::PooledBuffer;
+use super::layout::{ParameterLayout, Params};
 use super::models::Network;
-use super::ops::loss::{Loss, Tally};
-use super::shards::Shard;
-use super::tape::{Gradients, Tape, factor};
+use super::ops::loss::{Loss, LossTotals};
+use super::shards::BatchShard;
+use super::tape::{Gradients, Tape, clip_factor};
 use super::tensor::Tensor;
-use super::{EngineError, Outcome, add};
+use super::{BatchMetrics, EngineError, add};
 
 /// Bound on the norm of one example's gradient.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Clip {
+pub enum GradientClip {
     /// Clips the whole gradient to this L2 norm.
     Flat(f64),
     /// Clips each layer's gradient ([`crate::Model::layers`]) to this L2 norm.
     PerLayer(f64),
 }
 
-impl Clip {
+impl GradientClip {
     /// Returns the clipping norm.
     pub(super) fn norm(self) -> f64 {
         let (Self::Flat(norm) | Self::PerLayer(norm)) = self;
@@ -32,7 +32,7 @@ impl Clip {
     }
 }
 
-impl From<f64> for Clip {
+impl From<f64> for GradientClip {
     fn from(norm: f64) -> Self {
         Self::Flat(norm)
     }
@@ -40,19 +40,19 @@ impl From<f64> for Clip {
 
 /// The statistics returned by [`crate::Model::clipped_gradient`].
 #[derive(Debug, Clone, PartialEq)]
-pub struct Clipped {
+pub struct ClippingStats {
     /// The batch's loss and number of correct predictions.
-    pub outcome: Outcome,
+    pub outcome: BatchMetrics,
     /// L2 norm of each example's gradient before clipping, in order.
     pub norms: Vec<f64>,
 }
 
 /// A shard's loss and accuracy totals, the sum of its clipped gradients, and the per-example norms.
-type ShardGradient = (Tally, Gradients, Vec<f64>);
+type ShardGradient = (LossTotals, Gradients, Vec<f64>);
 
 /// A network with its parameters and loss function.
 #[derive(Clone, Copy)]
-pub(super) struct Trained<'a> {
+pub(super) struct TrainingContext<'a> {
     pub(super) network: &'a dyn Network,
     pub(super) loss: Loss,
     /// The class weights of the loss.
@@ -61,16 +61,16 @@ pub(super) struct Trained<'a> {
 }
 
 pub(super) fn shard_gradient(
-    trained: Trained<'_>,
-    layout: &Layout,
-    shard: Shard<'_>,
-    clip: Clip,
+    trained: TrainingContext<'_>,
+    layout: &ParameterLayout,
+    shard: BatchShard<'_>,
+    clip: GradientClip,
 ) -> Result<ShardGradient, EngineError> {
     let (tally, tape, logits, slope) = forward(trained, shard)?;
     if let Some((grads, norms)) = tape.clipped(&logits, slope, shard.size, clip)? {
         return Ok((tally, grads, norms));
     }
-    let mut tally = Tally::default();
+    let mut tally = LossTotals::default();
     let mut sum = Gradients::default();
     let mut norms = Vec::new();
     for one in shard.examples() {
@@ -78,11 +78,11 @@ pub(super) fn shard_gradient(
         let grads = tape.gradients(&logits, slope)?;
         let norm = grads.square().sqrt();
         let parts = match clip {
-            Clip::Flat(_) => vec![grads],
-            Clip::PerLayer(_) => trained.params.by_layer(layout, grads),
+            GradientClip::Flat(_) => vec![grads],
+            GradientClip::PerLayer(_) => trained.params.by_layer(layout, grads),
         };
         for part in parts {
-            let factor = factor(part.square().sqrt(), clip.norm());
+            let factor = clip_factor(part.square().sqrt(), clip.norm());
             sum.add_scaled(part, factor)?;
         }
         add(&mut tally, loss);
@@ -94,14 +94,24 @@ pub(super) fn shard_gradient(
 /// Runs and records a forward pass. Also returns the gradient of each example's own loss with respect to its
 /// logits.
 fn forward(
-    Trained { network, loss, weights, params }: Trained<'_>,
-    shard: Shard<'_>,
-) -> Result<(Tally, Tape, Tensor, Tensor), EngineError> {
+    TrainingContext { network, loss, weights, params }: TrainingContext<'_>,
+    shard: BatchShard<'_>,
+) -> Result<(LossTotals, Tape, Tensor, Tensor), EngineError> {
     let (logits, tape) = Tape::record(|| network.forward(params, &shard));
     let logits = logits?;
-    let mut slope = Buffer::any(logits.len());
+    let mut slope = PooledBuffer::uninitialised(logits.len());
     let scale = shard.size as f32 / shard.labels.len() as f32;
     let tally = loss.tally(logits.values(), shard.labels, weights, Some((&mut slope, scale)));
     let slope = Tensor::new(slope, logits.shape());
     Ok((tally, tape, logits, slope))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GradientClip`")]
+pub use self::GradientClip as Clip;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ClippingStats`")]
+pub type Clipped = ClippingStats;

@@ -52,7 +52,7 @@ pub enum EngineError {
     Clip(f64),
     /// A query to a black-box model returned no scores.
     #[error(transparent)]
-    Unanswered(#[from] super::Unanswered),
+    Unanswered(#[from] super::QueryError),
     /// The GPU failed or cannot be used.
     #[error("GPU: {0}")]
     Device(String),

@@ -40,7 +40,7 @@ pub fn save_safetensors(
 ///
 /// # Errors
 /// [`EngineError::File`] if this is not a safetensors file.
-pub fn read_notes(bytes: &[u8]) -> Result<BTreeMap<String, String>, EngineError> {
+pub fn read_safetensors_metadata(bytes: &[u8]) -> Result<BTreeMap<String, String>, EngineError> {
     let (_, header) = SafeTensors::read_metadata(bytes).map_err(|e| file(&e))?;
     Ok(header.metadata().iter().flatten().map(|(key, text)| (key.clone(), text.clone())).collect())
 }
@@ -80,4 +80,12 @@ pub fn load_safetensors(model: &Model, bytes: &[u8]) -> Result<Vec<f32>, EngineE
 
 fn file(error: &safetensors::SafeTensorError) -> EngineError {
     EngineError::File(error.to_string())
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `read_safetensors_metadata`")]
+pub fn read_notes(bytes: &[u8]) -> Result<BTreeMap<String, String>, EngineError> {
+    read_safetensors_metadata(bytes)
 }

@@ -1,27 +1,32 @@
 //! Layers with PyTorch's parameter names. Each registers its tensors in the layout and applies its operation.
 
-use super::layout::{Init, Layout, Params, Slot};
-use super::ops::patches::Window;
+use super::layout::{Initialiser, ParameterLayout, Params, TensorId};
+use super::ops::patches::SlidingWindow;
 use super::ops::{conv, linear, norm};
 use super::tensor::{Result, Tensor};
 
 /// `nn.Linear`.
 #[derive(Debug)]
 pub(super) struct Linear {
-    weight: Slot,
-    bias: Option<Slot>,
+    weight: TensorId,
+    bias: Option<TensorId>,
 }
 
 impl Linear {
     /// Registers `{name}.weight` `[outputs, inputs]` and `{name}.bias` `[outputs]`.
-    pub(super) fn new(layout: &mut Layout, name: &str, inputs: usize, outputs: usize) -> Self {
+    pub(super) fn new(layout: &mut ParameterLayout, name: &str, inputs: usize, outputs: usize) -> Self {
         let init = kaiming(inputs);
         let bias = Some(layout.tensor(format!("{name}.bias"), &[outputs], init));
         Self { bias, ..Self::without_bias(layout, name, inputs, outputs) }
     }
 
     /// Registers a layer with `bias=False`.
-    pub(super) fn without_bias(layout: &mut Layout, name: &str, inputs: usize, outputs: usize) -> Self {
+    pub(super) fn without_bias(
+        layout: &mut ParameterLayout,
+        name: &str,
+        inputs: usize,
+        outputs: usize,
+    ) -> Self {
         let weight = layout.tensor(format!("{name}.weight"), &[outputs, inputs], kaiming(inputs));
         Self { weight, bias: None }
     }
@@ -39,19 +44,19 @@ impl Linear {
 /// `nn.Conv2d` with a square window.
 #[derive(Debug)]
 pub(super) struct Conv {
-    weight: Slot,
-    bias: Option<Slot>,
-    window: Window,
+    weight: TensorId,
+    bias: Option<TensorId>,
+    window: SlidingWindow,
 }
 
 impl Conv {
     /// Registers `{name}.weight` `[outputs, inputs, side, side]` and `{name}.bias` `[outputs]`.
     pub(super) fn new(
-        layout: &mut Layout,
+        layout: &mut ParameterLayout,
         name: &str,
         inputs: usize,
         outputs: usize,
-        window: Window,
+        window: SlidingWindow,
     ) -> Self {
         let init = kaiming(inputs * window.side * window.side);
         let bias = Some(layout.tensor(format!("{name}.bias"), &[outputs], init));
@@ -60,11 +65,11 @@ impl Conv {
 
     /// Registers a layer with `bias=False`.
     pub(super) fn without_bias(
-        layout: &mut Layout,
+        layout: &mut ParameterLayout,
         name: &str,
         inputs: usize,
         outputs: usize,
-        window: Window,
+        window: SlidingWindow,
     ) -> Self {
         let shape = [outputs, inputs, window.side, window.side];
         let init = kaiming(inputs * window.side * window.side);
@@ -76,7 +81,7 @@ impl Conv {
     }
 
     /// Applies the convolution followed by a ReLU and max pooling.
-    pub(super) fn forward_relu_pooled(&self, p: &Params, x: &Tensor, pool: Window) -> Result<Tensor> {
+    pub(super) fn forward_relu_pooled(&self, p: &Params, x: &Tensor, pool: SlidingWindow) -> Result<Tensor> {
         conv::conv_pooled(x, p.get(self.weight), self.bias.map(|b| p.get(b)), self.window, pool)
     }
 }
@@ -84,16 +89,16 @@ impl Conv {
 /// `nn.GroupNorm` or `nn.LayerNorm`.
 #[derive(Debug)]
 pub(super) struct Norm {
-    weight: Slot,
-    bias: Slot,
+    weight: TensorId,
+    bias: TensorId,
 }
 
 impl Norm {
     /// Registers `{name}.weight` and `{name}.bias`, both `[channels]`.
-    pub(super) fn new(layout: &mut Layout, name: &str, channels: usize) -> Self {
+    pub(super) fn new(layout: &mut ParameterLayout, name: &str, channels: usize) -> Self {
         Self {
-            weight: layout.tensor(format!("{name}.weight"), &[channels], Init::Constant(1.0)),
-            bias: layout.tensor(format!("{name}.bias"), &[channels], Init::Constant(0.0)),
+            weight: layout.tensor(format!("{name}.weight"), &[channels], Initialiser::Constant(1.0)),
+            bias: layout.tensor(format!("{name}.bias"), &[channels], Initialiser::Constant(0.0)),
         }
     }
 
@@ -110,6 +115,6 @@ impl Norm {
 
 /// PyTorch's default for linear and convolutional layers, weight and bias:
 /// `kaiming_uniform_(a=sqrt(5))`, that is ± 1/√fan-in.
-fn kaiming(inputs: usize) -> Init {
-    Init::Uniform(1.0 / (inputs as f32).sqrt())
+fn kaiming(inputs: usize) -> Initialiser {
+    Initialiser::Uniform(1.0 / (inputs as f32).sqrt())
 }

@@ -1,8 +1,8 @@
 //! The position of each tensor in the flat parameter vector, and its initialisation.
 
-use super::buffer::{Buffer, Lender};
-use super::cuda::Array;
-use super::shards::Runner;
+use super::buffer::{PooledBuffer, SliceLender};
+use super::cuda::DeviceArray;
+use super::shards::ShardRunner;
 use super::tape::Gradients;
 use super::tensor::{self, Tensor};
 use rand_chacha::ChaCha8Rng;
@@ -20,7 +20,7 @@ pub struct TensorSpec {
 
 /// The distribution of a tensor's initial values.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Init {
+pub(super) enum Initialiser {
     /// Uniform on ± the bound.
     Uniform(f32),
     /// Normal with mean 0 and this deviation.
@@ -31,24 +31,24 @@ pub(super) enum Init {
 
 /// A handle to a tensor: its index in registration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Slot(usize);
+pub(super) struct TensorId(usize);
 
 #[derive(Debug)]
-struct Entry {
+struct LayoutEntry {
     spec: TensorSpec,
-    init: Init,
+    init: Initialiser,
     offset: usize,
 }
 
-impl Entry {
+impl LayoutEntry {
     fn len(&self) -> usize {
         self.spec.shape.iter().product()
     }
 
     /// Returns the filter dimensions if this is a convolution's weight.
-    fn filters(&self) -> Option<Filters> {
+    fn filters(&self) -> Option<FilterShape> {
         let [count, channels, rows, columns] = self.spec.shape[..] else { return None };
-        Some(Filters { count, channels, taps: rows * columns })
+        Some(FilterShape { count, channels, taps: rows * columns })
     }
 
     /// Returns the tensor's shape in the layout that the kernels use.
@@ -62,23 +62,23 @@ impl Entry {
 
 /// The names, shapes and offsets of a model's tensors.
 #[derive(Debug, Default)]
-pub(super) struct Layout {
-    entries: Vec<Entry>,
+pub(super) struct ParameterLayout {
+    entries: Vec<LayoutEntry>,
     sorted: Vec<TensorSpec>,
     parameters: usize,
 }
 
-impl Layout {
+impl ParameterLayout {
     /// Registers a tensor.
-    pub(super) fn tensor(&mut self, name: impl Into<String>, shape: &[usize], init: Init) -> Slot {
+    pub(super) fn tensor(&mut self, name: impl Into<String>, shape: &[usize], init: Initialiser) -> TensorId {
         let spec = TensorSpec { name: name.into(), shape: shape.to_vec() };
-        self.entries.push(Entry { spec, init, offset: 0 });
-        Slot(self.entries.len() - 1)
+        self.entries.push(LayoutEntry { spec, init, offset: 0 });
+        TensorId(self.entries.len() - 1)
     }
 
     /// Assigns the tensors their offsets in name order. No tensor may be registered afterwards.
     pub(super) fn seal(&mut self) {
-        let mut order: Vec<&mut Entry> = self.entries.iter_mut().collect();
+        let mut order: Vec<&mut LayoutEntry> = self.entries.iter_mut().collect();
         order.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
         for entry in order {
             entry.offset = self.parameters;
@@ -88,11 +88,15 @@ impl Layout {
     }
 
     /// Creates the layout of an externally trained model, keeping the tensors in the given order.
-    pub(super) fn of(tensors: &[(String, Vec<usize>)]) -> Self {
+    pub(super) fn from_tensors(tensors: &[(String, Vec<usize>)]) -> Self {
         let mut layout = Self::default();
         for (name, shape) in tensors {
             let spec = TensorSpec { name: name.clone(), shape: shape.clone() };
-            let entry = Entry { spec: spec.clone(), init: Init::Constant(0.0), offset: layout.parameters };
+            let entry = LayoutEntry {
+                spec: spec.clone(),
+                init: Initialiser::Constant(0.0),
+                offset: layout.parameters,
+            };
             layout.parameters += entry.len();
             layout.sorted.push(spec);
             layout.entries.push(entry);
@@ -125,9 +129,11 @@ impl Layout {
             let mut stream = ChaCha8Rng::from_seed(*hasher.finalize().as_bytes());
             let values = &mut w[entry.offset..entry.offset + entry.len()];
             match entry.init {
-                Init::Constant(value) => values.fill(value),
-                Init::Uniform(bound) => values.iter_mut().for_each(|v| *v = bound * symmetric(&mut stream)),
-                Init::Normal(deviation) => values.chunks_mut(2).for_each(|pair| {
+                Initialiser::Constant(value) => values.fill(value),
+                Initialiser::Uniform(bound) => {
+                    values.iter_mut().for_each(|v| *v = bound * symmetric(&mut stream))
+                }
+                Initialiser::Normal(deviation) => values.chunks_mut(2).for_each(|pair| {
                     let (a, b) = normal_pair(&mut stream);
                     pair.iter_mut().zip([a, b]).for_each(|(v, x)| *v = deviation * x);
                 }),
@@ -166,25 +172,25 @@ pub(super) struct Params(Vec<Tensor>);
 
 impl Params {
     /// Loads the weights as tensors that require gradients.
-    pub(super) fn tracked(layout: &Layout, w: &Lender<'_>) -> Self {
+    pub(super) fn tracked(layout: &ParameterLayout, w: &SliceLender<'_>) -> Self {
         Self::load(layout, w, Tensor::leaf)
     }
 
     /// Loads the weights as constants, for a forward pass only.
-    pub(super) fn constant(layout: &Layout, w: &Lender<'_>) -> Self {
+    pub(super) fn constant(layout: &ParameterLayout, w: &SliceLender<'_>) -> Self {
         Self::load(layout, w, Tensor::new)
     }
 
     /// Creates views of weights on a GPU, which are stored in the flat vector's order. If `gradient` is
     /// given, each tensor's gradient goes to the matching slice. `narrow` holds the same weights in bfloat16.
     pub(super) fn on_device(
-        layout: &Layout,
-        w: &Array,
-        gradient: Option<&Array>,
-        narrow: Option<&Array>,
+        layout: &ParameterLayout,
+        w: &DeviceArray,
+        gradient: Option<&DeviceArray>,
+        narrow: Option<&DeviceArray>,
     ) -> Self {
-        let tensor = |entry: &Entry| {
-            let part = |of: &Array| of.part(entry.offset, entry.len());
+        let tensor = |entry: &LayoutEntry| {
+            let part = |of: &DeviceArray| of.part(entry.offset, entry.len());
             let array = part(w).with_leaf(gradient.map(part), narrow.map(part));
             Tensor::device(array, &entry.kernel_shape())
         };
@@ -195,14 +201,18 @@ impl Params {
     pub(super) fn each_without(
         &self,
         grads: &Gradients,
-        mut f: impl FnMut(&Array) -> tensor::Result<()>,
+        mut f: impl FnMut(&DeviceArray) -> tensor::Result<()>,
     ) -> tensor::Result<()> {
         let mut without = self.0.iter().filter(|tensor| grads.get(tensor).is_none());
         without.try_for_each(|tensor| tensor.array()?.gradient().map_or(Ok(()), &mut f))
     }
 
-    fn load(layout: &Layout, w: &Lender<'_>, make: impl Fn(Buffer, &[usize]) -> Tensor) -> Self {
-        let tensor = |entry: &Entry| {
+    fn load(
+        layout: &ParameterLayout,
+        w: &SliceLender<'_>,
+        make: impl Fn(PooledBuffer, &[usize]) -> Tensor,
+    ) -> Self {
+        let tensor = |entry: &LayoutEntry| {
             let flat = entry.offset..entry.offset + entry.len();
             let values = match entry.filters() {
                 Some(filters) => filters.load(&w.values()[flat]),
@@ -213,21 +223,27 @@ impl Params {
         Self(layout.entries.iter().map(tensor).collect())
     }
 
-    pub(super) fn get(&self, slot: Slot) -> &Tensor {
+    pub(super) fn get(&self, slot: TensorId) -> &Tensor {
         &self.0[slot.0]
     }
 
     /// Groups the gradients by layer.
-    pub(super) fn by_layer(&self, layout: &Layout, mut grads: Gradients) -> Vec<Gradients> {
+    pub(super) fn by_layer(&self, layout: &ParameterLayout, mut grads: Gradients) -> Vec<Gradients> {
         let mut layers: BTreeMap<&str, Vec<(Tensor, Tensor)>> = BTreeMap::new();
         for (tensor, entry) in self.0.iter().zip(&layout.entries) {
             layers.entry(layer(&entry.spec.name)).or_default().extend(grads.split_off(tensor));
         }
-        layers.into_values().map(Gradients::of).collect()
+        layers.into_values().map(Gradients::from_leaves).collect()
     }
 
     /// Writes the gradients into the flat vector, with zeros for parameters that have none.
-    pub(super) fn store(&self, layout: &Layout, grads: &Gradients, flat: &mut [f32], runner: &Runner) {
+    pub(super) fn store(
+        &self,
+        layout: &ParameterLayout,
+        grads: &Gradients,
+        flat: &mut [f32],
+        runner: &ShardRunner,
+    ) {
         for (tensor, entry) in self.0.iter().zip(&layout.entries) {
             let flat = &mut flat[entry.offset..entry.offset + entry.len()];
             match (grads.get(tensor), entry.filters()) {
@@ -245,7 +261,7 @@ impl Params {
 /// Converts a convolution's filters between the flat vector's layout, `[count, channels, taps]`, and the
 /// kernels' layout, `[taps, channels, count]`.
 #[derive(Debug, Clone, Copy)]
-struct Filters {
+struct FilterShape {
     count: usize,
     channels: usize,
     taps: usize,
@@ -254,7 +270,7 @@ struct Filters {
 /// Tile size for transposing filters in a cache-friendly order.
 const SQUARE: usize = 16;
 
-impl Filters {
+impl FilterShape {
     /// Calls `f` with the range of filters and the range of elements in each tile.
     fn squares(self, mut f: impl FnMut(std::ops::Range<usize>, std::ops::Range<usize>)) {
         let size = self.channels * self.taps;
@@ -270,9 +286,9 @@ impl Filters {
         (at % self.taps) * self.channels + at / self.taps
     }
 
-    fn load(self, flat: &[f32]) -> Buffer {
+    fn load(self, flat: &[f32]) -> PooledBuffer {
         let size = self.channels * self.taps;
-        let mut out = Buffer::any(flat.len());
+        let mut out = PooledBuffer::uninitialised(flat.len());
         self.squares(|filters, elements| {
             for at in elements {
                 let row = &mut out[self.row(at) * self.count..][filters.clone()];

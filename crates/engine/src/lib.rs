@@ -10,40 +10,40 @@
 //! The engine has its own tensors, autodiff tape (`tape.rs`) and kernels (`ops`), down to the matrix product.
 //! With custom operations and a custom tape, a tensor library would only provide allocation.
 
-mod answers;
 mod buffer;
 mod clipped;
 pub mod cuda;
+mod deferred_gradient;
 mod error;
 mod export;
-mod late;
 mod layers;
 mod layout;
 mod models;
 mod ops;
+mod score_provider;
 mod shards;
 mod tape;
 mod tensor;
 #[cfg(test)]
 mod tests;
 
-pub use answers::{Answers, Frozen, Question, Unanswered};
-pub use clipped::{Clip, Clipped};
+pub use clipped::{ClippingStats, GradientClip};
 pub use error::EngineError;
-pub use export::{load_safetensors, read_notes, save_safetensors};
+pub use export::{load_safetensors, read_safetensors_metadata, save_safetensors};
 pub use layout::TensorSpec;
-pub use models::footprint::{ModelFootprint, Passes};
-pub use ops::gemm::instructions;
+pub use models::footprint::{ModelFootprint, WorkloadShape};
+pub use ops::gemm::gemm_instruction_set;
+pub use score_provider::{FrozenModel, QueryError, ScoreProvider, ScoreQuery};
 
-use algorithms::local::{StepTask, Threads};
-use buffer::{Buffer, lend};
-use clipped::{Trained, shard_gradient};
-use cuda::{Device, Lanes, Placement};
+use algorithms::local::{StepExecutor, StepTask};
+use buffer::{PooledBuffer, lend};
+use clipped::{TrainingContext, shard_gradient};
+use cuda::{CudaDevice, Placement, SessionPool};
 use data::{Batch, DataInfo};
-use layout::{Layout, Params};
-use models::Fitted;
-use ops::loss::{Loss, Tally};
-use shards::{Runner, Shard};
+use layout::{ParameterLayout, Params};
+use models::NetworkWithSpec;
+use ops::loss::{Loss, LossTotals};
+use shards::{BatchShard, ShardRunner};
 use spec::ModelSpec;
 use std::sync::Arc;
 use tape::{Gradients, Tape};
@@ -51,7 +51,7 @@ use tensor::Tensor;
 
 /// The loss and accuracy of a mini-batch.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Outcome {
+pub struct BatchMetrics {
     /// The mean cross-entropy in nats, or the mean squared error for regression. It is 0 if there are no
     /// predictions.
     pub loss: f64,
@@ -64,14 +64,14 @@ pub struct Outcome {
 /// A network, the shapes of its tensors and the threads that it may use. Holds no weights.
 #[derive(Debug)]
 pub struct Model {
-    layout: Layout,
+    layout: ParameterLayout,
     /// `None` for a bare parameter vector that training does not change, or for an externally trained model.
-    network: Option<Fitted>,
-    runner: Runner,
+    network: Option<NetworkWithSpec>,
+    runner: ShardRunner,
     /// Shape of the data.
     info: DataInfo,
     /// The GPU sessions, or `None` on the CPU.
-    gpu: Option<Lanes>,
+    gpu: Option<SessionPool>,
     /// The class weights of the training loss. Empty if all are 1.
     class_weights: Vec<f32>,
 }
@@ -84,20 +84,20 @@ impl Model {
     pub fn new(spec: &ModelSpec, info: &DataInfo) -> Result<Self, EngineError> {
         if let ModelSpec::External(model) = spec {
             // The network runs in the user's own process, so only tensor names and shapes are needed here.
-            let layout = Layout::of(&model.tensors);
+            let layout = ParameterLayout::from_tensors(&model.tensors);
             return Ok(Self {
                 layout,
                 network: None,
-                runner: Runner::new(1),
+                runner: ShardRunner::new(1),
                 info: info.clone(),
                 gpu: None,
                 class_weights: Vec::new(),
             });
         }
-        let mut layout = Layout::default();
+        let mut layout = ParameterLayout::default();
         let network = models::build(spec, info, &mut layout)?;
         layout.seal();
-        let runner = Runner::new(1);
+        let runner = ShardRunner::new(1);
         Ok(Self { layout, network, runner, info: info.clone(), gpu: None, class_weights: Vec::new() })
     }
 
@@ -114,17 +114,17 @@ impl Model {
     /// Per-example clipping stays on the CPU. So do regression models, models with class weights and models
     /// without a network.
     #[must_use]
-    pub fn placed(mut self, placement: &Placement) -> Self {
+    pub fn with_placement(mut self, placement: &Placement) -> Self {
         let computes = self.network.as_ref().is_some_and(|(network, _)| network.is_computed());
         if computes && !self.predicts_numbers() && self.class_weights.is_empty() {
-            self.gpu = Lanes::new(placement);
+            self.gpu = SessionPool::new(placement);
         }
         self
     }
 
     /// Sets the provider that a black-box model queries.
     #[must_use]
-    pub fn answered_by(mut self, answers: Arc<dyn Answers>) -> Self {
+    pub fn with_provider(mut self, answers: Arc<dyn ScoreProvider>) -> Self {
         if let Some((network, _)) = &mut self.network {
             network.ask(answers);
         }
@@ -132,13 +132,13 @@ impl Model {
     }
 
     /// Returns the provider of a black-box model, or `None` for other models.
-    pub fn answers(&self) -> Option<&dyn Answers> {
+    pub fn provider(&self) -> Option<&dyn ScoreProvider> {
         self.network.as_ref().and_then(|(network, _)| network.answers())
     }
 
     /// Returns the GPU that the model trains on, if any.
-    pub fn device(&self) -> Option<&Arc<Device>> {
-        self.gpu.as_ref().map(Lanes::device)
+    pub fn device(&self) -> Option<&Arc<CudaDevice>> {
+        self.gpu.as_ref().map(SessionPool::device)
     }
 
     /// Returns whether this is a regression model.
@@ -154,7 +154,7 @@ impl Model {
     /// Sets the number of threads that a call may use, at least 1. Results do not depend on it.
     #[must_use]
     pub fn with_threads(mut self, threads: usize) -> Self {
-        self.runner = Runner::new(threads);
+        self.runner = ShardRunner::new(threads);
         self
     }
 
@@ -192,7 +192,7 @@ impl Model {
 
     /// Samples initial weights from PyTorch's default distributions. Each tensor's values depend only on
     /// `seed` and its name.
-    pub fn initial(&self, seed: u64) -> Vec<f32> {
+    pub fn initial_weights(&self, seed: u64) -> Vec<f32> {
         self.layout.initial(seed)
     }
 
@@ -200,7 +200,7 @@ impl Model {
     ///
     /// # Errors
     /// If a vector has the wrong length, or the batch does not match the model (see [`EngineError`]).
-    pub fn gradient(&self, w: &[f32], batch: &Batch, grad: &mut [f32]) -> Result<Outcome, EngineError> {
+    pub fn gradient(&self, w: &[f32], batch: &Batch, grad: &mut [f32]) -> Result<BatchMetrics, EngineError> {
         self.check_length("weights", w.len())?;
         self.check_length("gradient", grad.len())?;
         let Some((network, task)) = &self.network else {
@@ -212,14 +212,14 @@ impl Model {
             return gpu.gradient(self, w, batch, grad);
         }
         let scale = (1.0 / predictions as f64) as f32;
-        let mut total = Tally::default();
+        let mut total = LossTotals::default();
         lend(w, |w| {
             let params = Params::tracked(&self.layout, w);
             let mut sum = Gradients::default();
-            let step = |shard: Shard<'_>| {
+            let step = |shard: BatchShard<'_>| {
                 let (logits, tape) = Tape::record(|| network.forward(&params, &shard));
                 let logits = logits?;
-                let mut slope = Buffer::any(logits.len());
+                let mut slope = PooledBuffer::uninitialised(logits.len());
                 let tally = {
                     let gradient = Some((&mut slope[..], scale));
                     task.loss.tally(logits.values(), shard.labels, &self.class_weights, gradient)
@@ -249,9 +249,9 @@ impl Model {
         &self,
         w: &[f32],
         batch: &Batch,
-        clip: impl Into<Clip>,
+        clip: impl Into<GradientClip>,
         sum: &mut [f32],
-    ) -> Result<Clipped, EngineError> {
+    ) -> Result<ClippingStats, EngineError> {
         let clip = clip.into();
         self.check_length("weights", w.len())?;
         self.check_length("gradient", sum.len())?;
@@ -260,16 +260,16 @@ impl Model {
         }
         let Some((network, task)) = &self.network else {
             sum.fill(0.0);
-            return Ok(Clipped { outcome: NOTHING, norms: vec![0.0; batch.size] });
+            return Ok(ClippingStats { outcome: NOTHING, norms: vec![0.0; batch.size] });
         };
         let predictions = task.check(batch)?;
-        let mut total = Tally::default();
+        let mut total = LossTotals::default();
         let mut norms = Vec::with_capacity(batch.size);
         lend(w, |w| {
             let params = Params::tracked(&self.layout, w);
             let mut all = Gradients::default();
-            let step = |shard: Shard<'_>| {
-                let network = Trained {
+            let step = |shard: BatchShard<'_>| {
+                let network = TrainingContext {
                     network: &**network,
                     loss: task.loss,
                     weights: &self.class_weights,
@@ -285,14 +285,14 @@ impl Model {
             params.store(&self.layout, &all, sum, &self.runner);
             Ok::<_, EngineError>(())
         })?;
-        Ok(Clipped { outcome: outcome(total, predictions), norms })
+        Ok(ClippingStats { outcome: outcome(total, predictions), norms })
     }
 
     /// Computes the loss and accuracy at `w` with a forward pass.
     ///
     /// # Errors
     /// The same as [`Model::gradient`].
-    pub fn evaluate(&self, w: &[f32], batch: &Batch) -> Result<Outcome, EngineError> {
+    pub fn evaluate(&self, w: &[f32], batch: &Batch) -> Result<BatchMetrics, EngineError> {
         self.forward(w, batch, &[])
     }
 
@@ -304,17 +304,17 @@ impl Model {
         Ok(self.forward(w, batch, &self.class_weights)?.loss)
     }
 
-    fn forward(&self, w: &[f32], batch: &Batch, class_weights: &[f32]) -> Result<Outcome, EngineError> {
+    fn forward(&self, w: &[f32], batch: &Batch, class_weights: &[f32]) -> Result<BatchMetrics, EngineError> {
         self.check_length("weights", w.len())?;
         let Some((network, task)) = &self.network else { return Ok(NOTHING) };
         let predictions = task.check(batch)?;
         if let Some(gpu) = &self.gpu {
             return gpu.evaluate(self, w, batch);
         }
-        let mut total = Tally::default();
+        let mut total = LossTotals::default();
         lend(w, |w| {
             let params = Params::constant(&self.layout, w);
-            let step = |shard: Shard<'_>| {
+            let step = |shard: BatchShard<'_>| {
                 let logits = network.forward(&params, &shard)?;
                 Ok(task.loss.tally(logits.values(), shard.labels, class_weights, None))
             };
@@ -341,7 +341,7 @@ impl Model {
         let mut all = Vec::new();
         lend(w, |w| {
             let params = Params::constant(&self.layout, w);
-            let step = |shard: Shard<'_>| Ok(network.forward(&params, &shard)?.values().to_vec());
+            let step = |shard: BatchShard<'_>| Ok(network.forward(&params, &shard)?.values().to_vec());
             self.runner.run(task.shards(batch), step, |logits| {
                 all.extend(logits);
                 Ok(())
@@ -356,7 +356,7 @@ impl Model {
     }
 }
 
-impl Threads for Model {
+impl StepExecutor for Model {
     fn run(&self, tasks: Vec<StepTask<'_>>) {
         self.runner.each(tasks);
     }
@@ -364,17 +364,67 @@ impl Threads for Model {
 
 impl Drop for Model {
     fn drop(&mut self) {
-        Buffer::forget_all();
+        PooledBuffer::clear_pool();
     }
 }
 
-const NOTHING: Outcome = Outcome { loss: 0.0, correct: 0, predictions: 0 };
+const NOTHING: BatchMetrics = BatchMetrics { loss: 0.0, correct: 0, predictions: 0 };
 
-fn add(total: &mut Tally, shard: Tally) {
+fn add(total: &mut LossTotals, shard: LossTotals) {
     total.loss += shard.loss;
     total.correct += shard.correct;
 }
 
-fn outcome(total: Tally, predictions: usize) -> Outcome {
-    Outcome { loss: total.loss / predictions as f64, correct: total.correct, predictions: predictions as u64 }
+fn outcome(total: LossTotals, predictions: usize) -> BatchMetrics {
+    BatchMetrics {
+        loss: total.loss / predictions as f64,
+        correct: total.correct,
+        predictions: predictions as u64,
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `BatchMetrics`")]
+pub type Outcome = BatchMetrics;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use score_provider::{Answers, Frozen, Question, Unanswered};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use clipped::{Clip, Clipped};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use export::read_notes;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use ops::gemm::instructions;
+
+impl Model {
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_placement`")]
+    #[must_use]
+    pub fn placed(self, placement: &Placement) -> Self {
+        Self::with_placement(self, placement)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_provider`")]
+    #[must_use]
+    pub fn answered_by(self, answers: Arc<dyn ScoreProvider>) -> Self {
+        Self::with_provider(self, answers)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `provider`")]
+    pub fn answers(&self) -> Option<&dyn ScoreProvider> {
+        Self::provider(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `initial_weights`")]
+    pub fn initial(&self, seed: u64) -> Vec<f32> {
+        Self::initial_weights(self, seed)
+    }
 }

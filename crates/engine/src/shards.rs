@@ -5,10 +5,10 @@
 //! never the result.
 
 use super::EngineError;
-use super::buffer::Buffer;
-use super::cuda::{Array, Feed};
+use super::buffer::PooledBuffer;
+use super::cuda::{DeviceArray, DeviceBatch};
 use super::tensor::Tensor;
-use algorithms::local::{OneThread, StepTask, Threads};
+use algorithms::local::{OneThread, StepExecutor, StepTask};
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +21,7 @@ const WORTH: usize = 1_024 * 1_024;
 
 /// A run of consecutive examples of a batch.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Shard<'a> {
+pub(super) struct BatchShard<'a> {
     /// Number of examples.
     pub(super) size: usize,
     /// The examples' dense inputs. Empty for text.
@@ -31,35 +31,35 @@ pub(super) struct Shard<'a> {
     /// One label per prediction.
     pub(super) labels: &'a [u32],
     /// The batch in GPU memory, if any. The slices are then empty.
-    pub(super) device: Option<&'a Feed>,
+    pub(super) device: Option<&'a DeviceBatch>,
 }
 
 /// Token ids in host or GPU memory.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Characters<'a> {
+pub(super) enum TokenInput<'a> {
     Host(&'a [u32]),
-    Device(&'a Array),
+    Device(&'a DeviceArray),
 }
 
-impl<'a> Shard<'a> {
+impl<'a> BatchShard<'a> {
     /// Returns the inputs as a matrix with rows of `width`.
     pub(super) fn rows(&self, width: usize) -> Result<Tensor, EngineError> {
         match self.device {
             Some(feed) => feed.rows(self.size, width),
-            None => Ok(Tensor::new(Buffer::copy(self.dense), &[self.size, width])),
+            None => Ok(Tensor::new(PooledBuffer::copy(self.dense), &[self.size, width])),
         }
     }
 
     /// Returns the token ids of a text shard.
-    pub(super) fn characters(&self) -> Characters<'a> {
+    pub(super) fn characters(&self) -> TokenInput<'a> {
         match self.device {
-            Some(feed) => Characters::Device(feed.inputs()),
-            None => Characters::Host(self.tokens),
+            Some(feed) => TokenInput::Device(feed.inputs()),
+            None => TokenInput::Host(self.tokens),
         }
     }
 
     /// Splits the shard into its examples.
-    pub(super) fn examples(self) -> impl Iterator<Item = Shard<'a>> {
+    pub(super) fn examples(self) -> impl Iterator<Item = BatchShard<'a>> {
         let part = move |length: usize, i: usize| length / self.size * i..length / self.size * (i + 1);
         (0..self.size).map(move |i| Self {
             size: 1,
@@ -79,20 +79,20 @@ pub(super) fn sizes(batch: usize, largest: usize) -> impl Iterator<Item = usize>
 
 /// The thread pool of one model.
 #[derive(Debug)]
-pub(super) struct Runner {
+pub(super) struct ShardRunner {
     /// `None` means that all work runs on the caller's thread.
     pool: Option<ThreadPool>,
 }
 
 /// Buffers out-of-order shard results, so that they are consumed in order.
-struct Fold<T, F> {
+struct OrderedAccumulator<T, F> {
     next: usize,
     waiting: BTreeMap<usize, T>,
     consume: F,
     failed: Option<EngineError>,
 }
 
-impl<T, F: FnMut(T) -> Result<(), EngineError>> Fold<T, F> {
+impl<T, F: FnMut(T) -> Result<(), EngineError>> OrderedAccumulator<T, F> {
     fn arrive(&mut self, index: usize, result: Result<T, EngineError>) {
         match result {
             Ok(value) => {
@@ -108,7 +108,7 @@ impl<T, F: FnMut(T) -> Result<(), EngineError>> Fold<T, F> {
     }
 }
 
-impl Runner {
+impl ShardRunner {
     /// Creates a runner with `threads` threads, treating 0 as 1. If threads cannot be spawned, it uses the
     /// caller's thread, which is slower but gives the same results.
     pub(super) fn new(threads: usize) -> Self {
@@ -160,14 +160,15 @@ impl Runner {
     /// Computes `step` for every shard and passes the results to `fold` in shard order.
     pub(super) fn run<T: Send>(
         &self,
-        shards: Vec<Shard<'_>>,
-        step: impl Fn(Shard<'_>) -> Result<T, EngineError> + Sync,
+        shards: Vec<BatchShard<'_>>,
+        step: impl Fn(BatchShard<'_>) -> Result<T, EngineError> + Sync,
         mut fold: impl FnMut(T) -> Result<(), EngineError> + Send,
     ) -> Result<(), EngineError> {
         let Some(pool) = self.pool.as_ref().filter(|_| shards.len() > 1) else {
             return shards.into_iter().try_for_each(|shard| fold(step(shard)?));
         };
-        let state = Mutex::new(Fold { next: 0, waiting: BTreeMap::new(), consume: fold, failed: None });
+        let state =
+            Mutex::new(OrderedAccumulator { next: 0, waiting: BTreeMap::new(), consume: fold, failed: None });
         let taken = AtomicUsize::new(0);
         let lock = || state.lock().unwrap_or_else(PoisonError::into_inner);
         pool.scope(|scope| {

@@ -3,7 +3,7 @@
 //! Operations are recorded in a thread-local, so networks can be written as plain expressions and a tape
 //! stays on one thread. Gradients are moved where possible instead of being added to zeros.
 
-use super::clipped::Clip;
+use super::clipped::GradientClip;
 use super::cuda;
 use super::ops;
 use super::tensor::{Result, Tensor, bail};
@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::fmt::Debug;
 
 thread_local! {
-    static RECORDING: RefCell<Option<Vec<Step>>> = const { RefCell::new(None) };
+    static RECORDING: RefCell<Option<Vec<TapeEntry>>> = const { RefCell::new(None) };
 }
 
 /// A differentiable function of tensors.
@@ -29,32 +29,38 @@ pub(super) trait Operation: Debug {
 
     /// Like `backward`, but keeps the parameter gradients separate for each example. The data's first
     /// dimension is `examples`. Returns `None` if the operation does not support this.
-    fn split(&self, _: &[Tensor], _: &Tensor, _: &Tensor, _examples: usize) -> Result<Option<Split>> {
+    fn split(
+        &self,
+        _: &[Tensor],
+        _: &Tensor,
+        _: &Tensor,
+        _examples: usize,
+    ) -> Result<Option<PerExampleBackward>> {
         Ok(None)
     }
 }
 
 /// The per-example backward pass of one operation, before the clipping factors are known.
-pub(super) struct Split {
+pub(super) struct PerExampleBackward {
     /// The gradient of the first input, if it is tracked. The other inputs are parameters.
     pub(super) input: Option<Tensor>,
     /// Squared norm of each example's gradient of the parameters.
     pub(super) squares: Vec<f64>,
     /// Computes the parameter gradients, scaling each example's contribution by its clipping factor.
-    pub(super) weighted: Weighted,
+    pub(super) weighted: WeightedGradientFn,
 }
 
 /// Computes parameter gradients from the examples' clipping factors.
-pub(super) type Weighted = Box<dyn FnOnce(&[f32]) -> Vec<Tensor>>;
+pub(super) type WeightedGradientFn = Box<dyn FnOnce(&[f32]) -> Vec<Tensor>>;
 
-struct Step {
+struct TapeEntry {
     operation: Box<dyn Operation>,
     inputs: Vec<Tensor>,
     result: Tensor,
 }
 
 /// Operations of one forward pass, in order.
-pub(super) struct Tape(Vec<Step>);
+pub(super) struct Tape(Vec<TapeEntry>);
 
 /// The gradients of the leaf tensors.
 #[derive(Debug, Default)]
@@ -80,7 +86,7 @@ pub(super) fn apply_as(mut operation: Box<dyn Operation>, inputs: &[&Tensor]) ->
         RECORDING.with_borrow_mut(|steps| {
             if let Some(steps) = steps {
                 let inputs = inputs.iter().map(|&input| input.clone()).collect();
-                steps.push(Step { operation, inputs, result: result.clone() });
+                steps.push(TapeEntry { operation, inputs, result: result.clone() });
             }
         });
     }
@@ -106,7 +112,7 @@ impl Tape {
     /// Gradients of the leaves, given the gradient `seed` of the recorded `result`.
     pub(super) fn gradients(self, result: &Tensor, seed: Tensor) -> Result<Gradients> {
         let mut found = Gradients(vec![(result.clone(), seed)]);
-        for Step { operation, inputs, result } in self.0.into_iter().rev() {
+        for TapeEntry { operation, inputs, result } in self.0.into_iter().rev() {
             let Some(gradient) = found.take(&result) else { continue };
             let gradients = operation.backward(&inputs, &result, gradient)?;
             for (input, gradient) in inputs.iter().zip(gradients) {
@@ -128,12 +134,12 @@ impl Tape {
         result: &Tensor,
         seed: Tensor,
         examples: usize,
-        clip: Clip,
+        clip: GradientClip,
     ) -> Result<Option<(Gradients, Vec<f64>)>> {
         let mut found = Gradients(vec![(result.clone(), seed)]);
         let mut squares = vec![0.0; examples];
         let mut late = Vec::new();
-        for Step { operation, inputs, result } in self.0.into_iter().rev() {
+        for TapeEntry { operation, inputs, result } in self.0.into_iter().rev() {
             let Some(gradient) = found.take(&result) else { continue };
             if !inputs.iter().any(Tensor::is_leaf) {
                 let gradients = operation.backward(&inputs, &result, gradient)?;
@@ -148,13 +154,13 @@ impl Tape {
             late.push((inputs, split.weighted, split.squares));
         }
         let norms: Vec<f64> = squares.into_iter().map(f64::sqrt).collect();
-        let factors: Vec<f32> = norms.iter().map(|norm| factor(*norm, clip.norm())).collect();
+        let factors: Vec<f32> = norms.iter().map(|norm| clip_factor(*norm, clip.norm())).collect();
         for (inputs, weighted, squares) in late {
             let own: Vec<f32>;
             let factors = match clip {
-                Clip::Flat(_) => &factors,
-                Clip::PerLayer(norm) => {
-                    own = squares.into_iter().map(|square| factor(square.sqrt(), norm)).collect();
+                GradientClip::Flat(_) => &factors,
+                GradientClip::PerLayer(norm) => {
+                    own = squares.into_iter().map(|square| clip_factor(square.sqrt(), norm)).collect();
                     &own
                 }
             };
@@ -172,7 +178,7 @@ impl Tape {
 }
 
 /// `min(1, clip / norm)`
-pub(super) fn factor(norm: f64, clip: f64) -> f32 {
+pub(super) fn clip_factor(norm: f64, clip: f64) -> f32 {
     if norm > clip { (clip / norm) as f32 } else { 1.0 }
 }
 
@@ -183,13 +189,13 @@ impl Gradients {
     }
 
     /// Collects leaves and their gradients.
-    pub(super) fn of(leaves: Vec<(Tensor, Tensor)>) -> Self {
+    pub(super) fn from_leaves(leaves: Vec<(Tensor, Tensor)>) -> Self {
         Self(leaves)
     }
 
     /// Sum of the squares of all elements.
     pub(super) fn square(&self) -> f64 {
-        self.0.iter().map(|(_, gradient)| ops::square(gradient.values())).sum()
+        self.0.iter().map(|(_, gradient)| ops::sum_of_squares(gradient.values())).sum()
     }
 
     /// Adds the gradients of `other`, or moves them if `self` is empty.
@@ -234,7 +240,7 @@ impl Gradients {
             Some(before) => {
                 let late = before.late().zip(gradient.late());
                 if let Some(sum) = late.and_then(|(first, second)| first.plus(second)) {
-                    Tensor::of_late(sum, tensor.shape())
+                    Tensor::from_deferred(sum, tensor.shape())
                 } else {
                     let mut sum = before.into_buffer();
                     ops::add(&mut sum, gradient.values());

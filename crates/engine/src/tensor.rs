@@ -1,9 +1,9 @@
 //! Tensors: shared, immutable `f32` values with a shape, in host or GPU memory.
 
 use super::EngineError;
-use super::buffer::Buffer;
-use super::cuda::Array;
-use super::late::Late;
+use super::buffer::PooledBuffer;
+use super::cuda::DeviceArray;
+use super::deferred_gradient::DeferredGradient;
 use std::sync::Arc;
 
 pub(super) type Result<T> = std::result::Result<T, EngineError>;
@@ -16,16 +16,16 @@ pub(super) use bail;
 
 /// A tensor of row-major values. Clones share the same data and identity.
 #[derive(Debug, Clone)]
-pub(super) struct Tensor(Arc<Inner>);
+pub(super) struct Tensor(Arc<TensorData>);
 
 #[derive(Debug)]
-enum Storage {
-    Host(Buffer),
-    Device(Array),
-    Late(Late),
+enum TensorStorage {
+    Host(PooledBuffer),
+    Device(DeviceArray),
+    Late(DeferredGradient),
 }
 
-impl Storage {
+impl TensorStorage {
     fn len(&self) -> usize {
         match self {
             Self::Host(values) => values.len(),
@@ -36,8 +36,8 @@ impl Storage {
 }
 
 #[derive(Debug)]
-struct Inner {
-    values: Storage,
+struct TensorData {
+    values: TensorStorage,
     shape: Vec<usize>,
     tracked: bool,
     leaf: bool,
@@ -45,29 +45,29 @@ struct Inner {
 
 impl Tensor {
     /// Creates a constant tensor. Panics if the number of values does not match the shape.
-    pub(super) fn new(values: impl Into<Buffer>, shape: &[usize]) -> Self {
-        Self::make(Storage::Host(values.into()), shape, false, false)
+    pub(super) fn new(values: impl Into<PooledBuffer>, shape: &[usize]) -> Self {
+        Self::make(TensorStorage::Host(values.into()), shape, false, false)
     }
 
     /// Wraps an array in GPU memory. The tensor is a parameter if the array has a gradient buffer.
-    pub(super) fn device(values: Array, shape: &[usize]) -> Self {
+    pub(super) fn device(values: DeviceArray, shape: &[usize]) -> Self {
         let leaf = values.is_parameter();
-        Self::make(Storage::Device(values), shape, leaf, leaf)
+        Self::make(TensorStorage::Device(values), shape, leaf, leaf)
     }
 
     /// Creates a tensor whose values are computed on first access.
-    pub(super) fn of_late(late: Late, shape: &[usize]) -> Self {
-        Self::make(Storage::Late(late), shape, false, false)
+    pub(super) fn from_deferred(late: DeferredGradient, shape: &[usize]) -> Self {
+        Self::make(TensorStorage::Late(late), shape, false, false)
     }
 
     /// Creates a leaf tensor that requires a gradient.
-    pub(super) fn leaf(values: impl Into<Buffer>, shape: &[usize]) -> Self {
-        Self::make(Storage::Host(values.into()), shape, true, true)
+    pub(super) fn leaf(values: impl Into<PooledBuffer>, shape: &[usize]) -> Self {
+        Self::make(TensorStorage::Host(values.into()), shape, true, true)
     }
 
-    fn make(values: Storage, shape: &[usize], tracked: bool, leaf: bool) -> Self {
+    fn make(values: TensorStorage, shape: &[usize], tracked: bool, leaf: bool) -> Self {
         assert_eq!(values.len(), shape.iter().product::<usize>(), "values do not fill {shape:?}");
-        Self(Arc::new(Inner { values, shape: shape.to_vec(), tracked, leaf }))
+        Self(Arc::new(TensorData { values, shape: shape.to_vec(), tracked, leaf }))
     }
 
     /// Sets whether the tensor is tracked. The result of an operation is tracked if any operand is.
@@ -76,9 +76,9 @@ impl Tensor {
         if inner.tracked != tracked {
             let Some(own) = Arc::get_mut(&mut inner) else {
                 let values = match &inner.values {
-                    Storage::Host(values) => Storage::Host(Buffer::copy(values)),
-                    Storage::Device(array) => Storage::Device(array.clone()),
-                    Storage::Late(late) => Storage::Host(Buffer::copy(late.values())),
+                    TensorStorage::Host(values) => TensorStorage::Host(PooledBuffer::copy(values)),
+                    TensorStorage::Device(array) => TensorStorage::Device(array.clone()),
+                    TensorStorage::Late(late) => TensorStorage::Host(PooledBuffer::copy(late.values())),
                 };
                 return Self::make(values, &inner.shape, tracked, false);
             };
@@ -108,40 +108,40 @@ impl Tensor {
     /// If the tensor is on a GPU. `apply` passes such tensors only to GPU operations.
     pub(super) fn values(&self) -> &[f32] {
         match &self.0.values {
-            Storage::Host(values) => values,
-            Storage::Late(late) => late.values(),
-            Storage::Device(_) => panic!("values on a device, read in memory"),
+            TensorStorage::Host(values) => values,
+            TensorStorage::Late(late) => late.values(),
+            TensorStorage::Device(_) => panic!("values on a device, read in memory"),
         }
     }
 
     /// Returns whether the tensor is in GPU memory.
     pub(super) fn is_on_device(&self) -> bool {
-        matches!(self.0.values, Storage::Device(_))
+        matches!(self.0.values, TensorStorage::Device(_))
     }
 
     /// Returns the GPU array, or an error if the tensor is in host memory.
-    pub(super) fn array(&self) -> Result<&Array> {
+    pub(super) fn array(&self) -> Result<&DeviceArray> {
         match &self.0.values {
-            Storage::Device(array) => Ok(array),
-            Storage::Host(_) | Storage::Late(_) => bail!("an operand is not on the device"),
+            TensorStorage::Device(array) => Ok(array),
+            TensorStorage::Host(_) | TensorStorage::Late(_) => bail!("an operand is not on the device"),
         }
     }
 
     /// Returns the deferred product, if the tensor is stored as one.
-    pub(super) fn late(&self) -> Option<&Late> {
+    pub(super) fn late(&self) -> Option<&DeferredGradient> {
         match &self.0.values {
-            Storage::Late(late) => Some(late),
-            Storage::Host(_) | Storage::Device(_) => None,
+            TensorStorage::Late(late) => Some(late),
+            TensorStorage::Host(_) | TensorStorage::Device(_) => None,
         }
     }
 
     /// Returns the values as a mutable buffer, copying them only if the tensor is shared.
-    pub(super) fn into_buffer(self) -> Buffer {
+    pub(super) fn into_buffer(self) -> PooledBuffer {
         match Arc::try_unwrap(self.0) {
-            Ok(Inner { values: Storage::Host(values), .. }) => values,
-            Ok(Inner { values: Storage::Late(late), .. }) => late.into_buffer(),
-            Ok(inner) => Buffer::copy(Self(Arc::new(inner)).values()),
-            Err(shared) => Buffer::copy(Self(shared).values()),
+            Ok(TensorData { values: TensorStorage::Host(values), .. }) => values,
+            Ok(TensorData { values: TensorStorage::Late(late), .. }) => late.into_buffer(),
+            Ok(inner) => PooledBuffer::copy(Self(Arc::new(inner)).values()),
+            Err(shared) => PooledBuffer::copy(Self(shared).values()),
         }
     }
 

@@ -7,9 +7,9 @@
 pub mod audit;
 pub mod by_class;
 pub mod compare;
+pub mod custom_algorithm;
 mod error;
 pub mod release;
-pub mod rule;
 mod storage;
 pub mod sweep;
 mod trial_files;

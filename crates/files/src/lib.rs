@@ -26,7 +26,7 @@ pub const SHARED: u32 = 0o666;
 pub const SECRET: u32 = 0o600;
 
 /// Prefix of temporary file names.
-const NEIGHBOUR: &str = ".starling-";
+const TEMPORARY_PREFIX: &str = ".starling-";
 /// Extension of a folder that is being removed.
 const REMOVED: &str = "removed";
 const BUFFER_BYTES: usize = 1 << 20;
@@ -41,7 +41,7 @@ pub fn replace_file(
     mode: u32,
     write: impl FnOnce(&mut BufWriter<&File>) -> io::Result<()>,
 ) -> io::Result<()> {
-    neighbour(path, mode, write)?.persist(path).map_err(|error| error.error)?;
+    write_temporary(path, mode, write)?.persist(path).map_err(|error| error.error)?;
     sync_folder(folder_of(path))
 }
 
@@ -54,7 +54,7 @@ pub fn create_file(
     mode: u32,
     write: impl FnOnce(&mut BufWriter<&File>) -> io::Result<()>,
 ) -> io::Result<()> {
-    neighbour(path, mode, write)?.persist_noclobber(path).map_err(|error| error.error)?;
+    write_temporary(path, mode, write)?.persist_noclobber(path).map_err(|error| error.error)?;
     sync_folder(folder_of(path))
 }
 
@@ -91,7 +91,7 @@ pub fn remove_partial(folder: &Path) -> io::Result<()> {
 
 /// Returns whether `name` is a temporary file, either still being written or left by a crash.
 pub fn is_partial(name: &OsStr) -> bool {
-    name.as_encoded_bytes().starts_with(NEIGHBOUR.as_bytes())
+    name.as_encoded_bytes().starts_with(TEMPORARY_PREFIX.as_bytes())
 }
 
 /// Removes a folder atomically by renaming it first. After a crash, it is either intact or gone, and the next
@@ -115,13 +115,13 @@ fn folder_of(path: &Path) -> &Path {
 }
 
 /// Writes and syncs a temporary file next to `path`. The file is removed when the result is dropped.
-fn neighbour(
+fn write_temporary(
     path: &Path,
     mode: u32,
     write: impl FnOnce(&mut BufWriter<&File>) -> io::Result<()>,
 ) -> io::Result<NamedTempFile> {
     let open = |path: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    let neighbour = tempfile::Builder::new().prefix(NEIGHBOUR).make_in(folder_of(path), open)?;
+    let neighbour = tempfile::Builder::new().prefix(TEMPORARY_PREFIX).make_in(folder_of(path), open)?;
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, neighbour.as_file());
     write(&mut out)?;
     out.flush()?;

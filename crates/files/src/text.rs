@@ -7,7 +7,7 @@ use std::{
 };
 
 /// Maximum size of a settings file, in bytes.
-const SETTINGS: u64 = 64 << 20;
+const SETTINGS_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads a settings file like [`read_text`], after checking its size.
 ///
@@ -24,10 +24,10 @@ pub fn read_settings(path: &Path) -> io::Result<String> {
 /// Fails if the file is too large or its metadata cannot be read.
 pub fn refuse_large(path: &Path) -> io::Result<()> {
     let size = fs::metadata(path)?.len();
-    if size <= SETTINGS {
+    if size <= SETTINGS_BYTES_MAX {
         return Ok(());
     }
-    let said = format!("{size} bytes, expected at most {SETTINGS}: is it another file?");
+    let said = format!("{size} bytes, expected at most {SETTINGS_BYTES_MAX}: is it another file?");
     Err(io::Error::new(ErrorKind::FileTooLarge, said))
 }
 

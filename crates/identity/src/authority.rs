@@ -4,7 +4,7 @@ use crate::{
     bundle::{self, BundleError},
     name::{Identity, Role},
     random,
-    revocation::Revocations,
+    revocation::RevocationList,
     token::Fingerprint,
 };
 use rcgen::{
@@ -50,14 +50,14 @@ pub enum AuthorityError {
 
 /// The validity period of a certificate, in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Validity {
+pub struct ValidityPeriod {
     /// Time of issue.
     pub from: u64,
     /// Time of expiry.
     pub until: u64,
 }
 
-impl Validity {
+impl ValidityPeriod {
     /// Returns the period that starts at `now` and lasts for `seconds`.
     pub fn lasting(now: u64, seconds: u64) -> Self {
         Self { from: now, until: now.saturating_add(seconds) }
@@ -65,30 +65,30 @@ impl Validity {
 }
 
 /// A certificate authority.
-pub struct Authority {
+pub struct CertificateAuthority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
     since: u64,
     until: u64,
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Authority({})", self.fingerprint())
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a self-signed authority with a new key.
     ///
     /// # Errors
     /// Fails if key generation or signing fails.
-    pub fn create(name: &str, validity: Validity) -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(make)?;
+    pub fn create(name: &str, validity: ValidityPeriod) -> Result<Self, AuthorityError> {
+        let key = KeyPair::generate().map_err(creation_error)?;
         let mut params = params(name, validity);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(make)?.der().clone();
+        let certificate = params.self_signed(&key).map_err(creation_error)?.der().clone();
         Self::new(certificate, key).map_err(AuthorityError::Make)
     }
 
@@ -139,12 +139,12 @@ impl Authority {
 
     /// Returns the authority's public certificate in PEM.
     pub fn certificate_pem(&self) -> String {
-        bundle::pem_of(&self.certificate)
+        bundle::certificate_to_pem(&self.certificate)
     }
 
     /// Returns the authority's fingerprint, which is included in join tokens.
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.certificate)
+        Fingerprint::from_certificate(&self.certificate)
     }
 
     /// Returns the start of the authority's validity, in seconds since 1970. A clock that shows an earlier
@@ -168,7 +168,7 @@ impl Authority {
         request: &[u8],
         role: Role,
         name: &str,
-        validity: Validity,
+        validity: ValidityPeriod,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&request.into())
             .map_err(|error| AuthorityError::Request(error.to_string()))?;
@@ -182,13 +182,13 @@ impl Authority {
     /// Fails if signing fails.
     pub fn revoke(
         &self,
-        list: &Revocations,
+        list: &RevocationList,
         role: Role,
         name: &str,
         until: u64,
-    ) -> Result<Revocations, AuthorityError> {
+    ) -> Result<RevocationList, AuthorityError> {
         let next = list.with(role, name, until);
-        let signature = self.issuer.key().sign(next.body().as_bytes()).map_err(make)?;
+        let signature = self.issuer.key().sign(next.body().as_bytes()).map_err(creation_error)?;
         Ok(next.signed(&signature))
     }
 
@@ -199,14 +199,14 @@ impl Authority {
         role: Role,
         name: &str,
         hosts: &[String],
-        validity: Validity,
+        validity: ValidityPeriod,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
         if self.until <= validity.from {
             return Err(AuthorityError::Expired(self.until));
         }
         let until = validity.until.min(self.until);
-        let mut params = params(name, Validity { until, ..validity });
-        let uri = Identity::uri(role, name).try_into().map_err(make)?;
+        let mut params = params(name, ValidityPeriod { until, ..validity });
+        let uri = Identity::uri(role, name).try_into().map_err(creation_error)?;
         params.subject_alt_names.push(SanType::URI(uri));
         if role == Role::Peer {
             params.subject_alt_names.push(host_name(PEER_HOST)?);
@@ -223,14 +223,14 @@ impl Authority {
             Role::Peer => vec![serves, calls],
         };
         params.use_authority_key_identifier_extension = true;
-        Ok(params.signed_by(key, &self.issuer).map_err(make)?.der().clone())
+        Ok(params.signed_by(key, &self.issuer).map_err(creation_error)?.der().clone())
     }
 }
 
 /// Returns the public key of a signing request, so that a repeated request can be recognised.
 ///
 /// # Errors
-/// As for [`Authority::sign`].
+/// As for [`CertificateAuthority::sign`].
 pub fn request_key(request: &[u8]) -> Result<Vec<u8>, AuthorityError> {
     let request = CertificateSigningRequestParams::from_der(&request.into())
         .map_err(|error| AuthorityError::Request(error.to_string()))?;
@@ -238,7 +238,7 @@ pub fn request_key(request: &[u8]) -> Result<Vec<u8>, AuthorityError> {
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
-fn make(error: rcgen::Error) -> AuthorityError {
+fn creation_error(error: rcgen::Error) -> AuthorityError {
     AuthorityError::Make(error.to_string())
 }
 
@@ -251,7 +251,7 @@ fn host_name(host: &str) -> Result<SanType, AuthorityError> {
     host.try_into().map(SanType::DnsName).map_err(|error: rcgen::Error| wrong(error.to_string()))
 }
 
-fn params(name: &str, validity: Validity) -> CertificateParams {
+fn params(name: &str, validity: ValidityPeriod) -> CertificateParams {
     let instant = |seconds: u64| {
         let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
         OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(rcgen::date_time_ymd(9999, 1, 1))
@@ -268,3 +268,13 @@ fn params(name: &str, validity: Validity) -> CertificateParams {
     params.distinguished_name = distinguished_name;
     params
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ValidityPeriod`")]
+pub type Validity = ValidityPeriod;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CertificateAuthority`")]
+pub type Authority = CertificateAuthority;

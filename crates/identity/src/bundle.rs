@@ -2,8 +2,8 @@
 //! file so that the key and certificate are always replaced together.
 
 use crate::{
-    authority::{Authority, AuthorityError, Validity},
-    error::{IdentityError, library},
+    authority::{AuthorityError, CertificateAuthority, ValidityPeriod},
+    error::{IdentityError, library_error},
     name::{Identity, Role},
     private_key,
     token::Fingerprint,
@@ -59,31 +59,31 @@ pub enum BundleError {
 }
 
 /// A private key, its certificate and the authority's certificate.
-pub struct Bundle {
+pub struct IdentityBundle {
     key: String,
     certificate: CertificateDer<'static>,
     authority: CertificateDer<'static>,
     identity: Identity,
 }
 
-impl std::fmt::Debug for Bundle {
+impl std::fmt::Debug for IdentityBundle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Bundle({})", self.identity)
     }
 }
 
-impl Bundle {
+impl IdentityBundle {
     /// Generates a key and certifies it in one step, on the machine that holds the authority. This is used
     /// for the coordinator and the first operator.
     ///
     /// # Errors
     /// Fails if the authority cannot issue the certificate.
     pub fn issue(
-        authority: &Authority,
+        authority: &CertificateAuthority,
         role: Role,
         name: &str,
         hosts: &[String],
-        validity: Validity,
+        validity: ValidityPeriod,
     ) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(|error| AuthorityError::Make(error.to_string()))?;
         let certificate = authority.issue(&key, role, name, hosts, validity)?;
@@ -96,7 +96,7 @@ impl Bundle {
         certificate: CertificateDer<'static>,
         authority: CertificateDer<'static>,
     ) -> Result<Self, IdentityError> {
-        let identity = Identity::of(&certificate)?;
+        let identity = Identity::from_certificate(&certificate)?;
         let bundle = Self { key, certificate, authority, identity };
         bundle.certified()?;
         Ok(bundle)
@@ -122,7 +122,9 @@ impl Bundle {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, file: &Path) -> Result<(), BundleError> {
-        let text = [&self.key, &*pem_of(&self.certificate), &*pem_of(&self.authority)].concat();
+        let text =
+            [&self.key, &*certificate_to_pem(&self.certificate), &*certificate_to_pem(&self.authority)]
+                .concat();
         replace(file, &text)
     }
 
@@ -142,8 +144,8 @@ impl Bundle {
     /// # Errors
     /// Fails if the key does not match the certificate.
     pub fn certified(&self) -> Result<Arc<CertifiedKey>, IdentityError> {
-        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).map_err(library)?;
-        let signer = ring::sign::any_supported_type(&key).map_err(library)?;
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).map_err(library_error)?;
+        let signer = ring::sign::any_supported_type(&key).map_err(library_error)?;
         let certified = CertifiedKey::new(vec![self.certificate.clone(), self.authority.clone()], signer);
         certified.keys_match().map_err(|_| IdentityError::Key)?;
         Ok(Arc::new(certified))
@@ -192,7 +194,7 @@ impl SigningRequest {
     /// Fails if signing fails.
     pub fn der(&self) -> Result<Vec<u8>, IdentityError> {
         let request = CertificateParams::default().serialize_request(&self.key);
-        Ok(request.map_err(library)?.der().to_vec())
+        Ok(request.map_err(library_error)?.der().to_vec())
     }
 
     /// Durably stores the issued certificate with its key, and deletes the pending request. `trusted` is the
@@ -206,14 +208,14 @@ impl SigningRequest {
         certificate: Vec<u8>,
         authority: Vec<u8>,
         trusted: Fingerprint,
-    ) -> Result<Bundle, BundleError> {
+    ) -> Result<IdentityBundle, BundleError> {
         let wrong = |detail: String| BundleError::Content { file: self.file.clone(), detail };
         let authority = CertificateDer::from(authority);
-        let got = Fingerprint::of(&authority);
+        let got = Fingerprint::from_certificate(&authority);
         if got != trusted {
             return Err(wrong(format!("the answer is from authority {got}, expected {trusted}")));
         }
-        let bundle = Bundle::new(self.key.serialize_pem(), certificate.into(), authority)
+        let bundle = IdentityBundle::new(self.key.serialize_pem(), certificate.into(), authority)
             .map_err(|error| wrong(error.to_string()))?;
         bundle.save(&self.file)?;
         let pending = self.file.with_extension("pending");
@@ -227,12 +229,12 @@ fn file_error(file: &Path, error: &std::io::Error) -> BundleError {
 }
 
 /// Encodes a certificate as PEM.
-pub(crate) fn pem_of(certificate: &CertificateDer<'_>) -> String {
-    pem_text("CERTIFICATE", certificate)
+pub(crate) fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
+    encode_pem("CERTIFICATE", certificate)
 }
 
 /// Encodes bytes as PEM with the given label.
-pub(crate) fn pem_text(label: &str, bytes: &[u8]) -> String {
+pub(crate) fn encode_pem(label: &str, bytes: &[u8]) -> String {
     use base64::Engine;
     let text = base64::engine::general_purpose::STANDARD.encode(bytes);
     let lines: Vec<&str> =
@@ -253,7 +255,7 @@ pub(crate) fn read(file: &Path) -> Result<(String, Vec<CertificateDer<'static>>)
     }
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let chain = chain.map_err(|error| wrong(error.to_string()))?;
-    let key = private_key::framed(&text).ok_or_else(|| wrong("no private key".into()))?;
+    let key = private_key::to_pkcs8_pem(&text).ok_or_else(|| wrong("no private key".into()))?;
     Ok((key, chain))
 }
 
@@ -293,6 +295,12 @@ fn replace(file: &Path, text: &str) -> Result<(), BundleError> {
     written.map_err(|error| file_error(file, &error))
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `IdentityBundle`")]
+pub type Bundle = IdentityBundle;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -321,9 +329,13 @@ mod tests {
     fn a_key_that_its_group_may_read_is_used() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("authority.pem");
-        Authority::create("test", Validity::lasting(0, 1000)).unwrap().save(&file).unwrap();
+        CertificateAuthority::create("test", ValidityPeriod::lasting(0, 1000)).unwrap().save(&file).unwrap();
         std::os::unix::fs::chown(&file, None, Some(getegid().as_raw())).unwrap();
         fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o440)).unwrap();
-        assert_eq!(Authority::load(&file).is_ok(), geteuid().is_root(), "one's own key is for nobody else");
+        assert_eq!(
+            CertificateAuthority::load(&file).is_ok(),
+            geteuid().is_root(),
+            "one's own key is for nobody else"
+        );
     }
 }

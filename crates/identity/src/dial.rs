@@ -6,7 +6,7 @@
 
 use crate::{
     name::{Identity, Role},
-    revocation::Revoked,
+    revocation::SharedRevocations,
 };
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use hyper_util::rt::TokioIo;
@@ -28,7 +28,7 @@ use tonic::codegen::http::Uri;
 use tower::Service;
 
 /// Delay before the next address is tried concurrently (RFC 8305, section 5).
-const NEXT: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// A bidirectional byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -43,9 +43,9 @@ pub trait Dial: Send + Sync + fmt::Debug {
 
 /// Opens operating system TCP sockets with Nagle's algorithm disabled.
 #[derive(Debug, Clone, Copy)]
-pub struct Tcp;
+pub struct TcpDialer;
 
-impl Dial for Tcp {
+impl Dial for TcpDialer {
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
         Box::pin(async move { Ok(Box::new(connect(&host, port).await?) as Box<dyn Socket>) })
     }
@@ -53,13 +53,13 @@ impl Dial for Tcp {
 
 /// Connects to whichever address of a host answers first.
 pub(crate) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let stream = first_of(in_turn(lookup_host((host, port)).await?)).await?;
+    let stream = connect_to_first(interleave_families(lookup_host((host, port)).await?)).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
 /// Interleaves IPv4 and IPv6 addresses, starting with the preferred family (RFC 8305, section 4).
-fn in_turn(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_families(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut seen = [0; 2];
     let mut numbered: Vec<(usize, SocketAddr)> = addresses
         .map(|address| {
@@ -74,7 +74,7 @@ fn in_turn(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
 
 /// Returns the first connection to succeed. Each attempt starts after a short delay, or as soon as an earlier
 /// one fails.
-async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+async fn connect_to_first(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut left = addresses.into_iter();
     let mut tries = FuturesUnordered::new();
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
@@ -86,7 +86,7 @@ async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
                 Ok(stream) => return Ok(stream),
                 Err(error) => failure = error,
             },
-            () = sleep(NEXT), if left.len() > 0 => {}
+            () = sleep(ATTEMPT_DELAY), if left.len() > 0 => {}
             else => return Err(failure),
         }
     }
@@ -101,30 +101,30 @@ pub struct Connector {
     host: Option<&'static str>,
     /// Role and name required in the server's certificate. `None` accepts any identity.
     holder: Option<(Role, Arc<str>)>,
-    revoked: Revoked,
+    revoked: SharedRevocations,
 }
 
 impl Connector {
     /// Creates a connector. If `tls` is `None`, connections are unencrypted.
     pub fn new(dial: Arc<dyn Dial>, tls: Option<Arc<ClientConfig>>) -> Self {
-        Self { dial, tls, host: None, holder: None, revoked: Revoked::default() }
+        Self { dial, tls, host: None, holder: None, revoked: SharedRevocations::default() }
     }
 
     /// Verifies the server's certificate against `host` instead of the dialled address.
     #[must_use]
-    pub fn named(self, host: &'static str) -> Self {
+    pub fn with_server_name(self, host: &'static str) -> Self {
         Self { host: Some(host), ..self }
     }
 
     /// Rejects servers with revoked certificates, and closes open connections on revocation.
     #[must_use]
-    pub fn except(self, revoked: Revoked) -> Self {
+    pub fn with_revocations(self, revoked: SharedRevocations) -> Self {
         Self { revoked, ..self }
     }
 
     /// Accepts only a server with this role and name.
     #[must_use]
-    pub fn to(self, role: Role, name: &str) -> Self {
+    pub fn with_expected_identity(self, role: Role, name: &str) -> Self {
         Self { holder: Some((role, name.into())), ..self }
     }
 }
@@ -151,7 +151,7 @@ impl Service<Uri> for Connector {
             let name = ServerName::try_from(host).map_err(|error| wrong(&error.to_string()))?;
             let stream = TlsConnector::from(tls).connect(name, socket).await?;
             let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let who = shown.and_then(|certificate| Identity::of(certificate).ok());
+            let who = shown.and_then(|certificate| Identity::from_certificate(certificate).ok());
             if let Some((role, name)) = holder
                 && who.as_ref().is_none_or(|who| who.role != role || who.name != *name)
             {
@@ -162,6 +162,35 @@ impl Service<Uri> for Connector {
             revoked.check(&who).map_err(|why| wrong(&why.to_string()))?;
             Ok(TokioIo::new(Box::new(revoked.guard(stream, who)) as Box<dyn Socket>))
         })
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TcpDialer`")]
+pub use self::TcpDialer as Tcp;
+
+impl Connector {
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_server_name`")]
+    #[must_use]
+    pub fn named(self, host: &'static str) -> Self {
+        Self::with_server_name(self, host)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_revocations`")]
+    #[must_use]
+    pub fn except(self, revoked: SharedRevocations) -> Self {
+        Self::with_revocations(self, revoked)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_expected_identity`")]
+    #[must_use]
+    pub fn to(self, role: Role, name: &str) -> Self {
+        Self::with_expected_identity(self, role, name)
     }
 }
 
@@ -194,24 +223,26 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let second = listener.local_addr().unwrap();
         let began = Instant::now();
-        let stream = timeout(PATIENCE, first_of(vec![first, second])).await.expect("the second answers");
+        let stream =
+            timeout(PATIENCE, connect_to_first(vec![first, second])).await.expect("the second answers");
         assert_eq!(stream.unwrap().peer_addr().unwrap(), second);
-        assert!(began.elapsed() >= NEXT, "the first has its time");
+        assert!(began.elapsed() >= ATTEMPT_DELAY, "the first has its time");
     }
 
     #[tokio::test]
     async fn an_address_that_refuses_is_not_waited_for() {
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let refused = timeout(PATIENCE, first_of(vec![gone, gone])).await.expect("both refuse");
+        let refused = timeout(PATIENCE, connect_to_first(vec![gone, gone])).await.expect("both refuse");
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
-        let nowhere = first_of(Vec::new()).await.unwrap_err();
+        let nowhere = connect_to_first(Vec::new()).await.unwrap_err();
         assert_eq!(nowhere.to_string(), "the host has no address");
     }
 
     #[test]
     fn families_take_turns() {
         let addresses = ["[::1]:1", "[::1]:2", "[::1]:3", "192.0.2.1:4"].map(|text| text.parse().unwrap());
-        let ports: Vec<u16> = in_turn(addresses.into_iter()).iter().map(SocketAddr::port).collect();
+        let ports: Vec<u16> =
+            interleave_families(addresses.into_iter()).iter().map(SocketAddr::port).collect();
         assert_eq!(ports, [1, 4, 2, 3]);
     }
 }

@@ -45,6 +45,6 @@ pub enum IdentityError {
 
 /// Wraps an error from the certificate or TLS library.
 #[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
-pub(crate) fn library(error: impl std::fmt::Display) -> IdentityError {
+pub(crate) fn library_error(error: impl std::fmt::Display) -> IdentityError {
     IdentityError::Library(error.to_string())
 }

@@ -7,8 +7,8 @@
 
 mod authority;
 mod bundle;
+mod clock_skew;
 mod dial;
-mod early;
 mod error;
 mod listen;
 mod name;
@@ -19,16 +19,16 @@ mod submitter;
 mod tls;
 mod token;
 
-pub use authority::{Authority, AuthorityError, PEER_HOST, Validity, request_key};
-pub use bundle::{Bundle, BundleError, SigningRequest};
-pub use dial::{Connector, Dial, Socket, Tcp};
+pub use authority::{AuthorityError, CertificateAuthority, PEER_HOST, ValidityPeriod, request_key};
+pub use bundle::{BundleError, IdentityBundle, SigningRequest};
+pub use dial::{Connector, Dial, Socket, TcpDialer};
 pub use error::IdentityError;
-pub use listen::{AnyListener, Handshakes, Listen, accept, secure};
-pub use name::{Identity, Role, Serial};
-pub use proxy::Outward;
-pub use revocation::{Guarded, Revocations, Revoked};
+pub use listen::{AnyListener, HandshakeLimits, Listen, accept, accept_tls};
+pub use name::{Identity, Role, SerialNumberHex};
+pub use proxy::ProxyDialer;
+pub use revocation::{RevocableStream, RevocationList, SharedRevocations};
 pub use submitter::{SigningKey, SigningKeyError, SubmitterKey, SubmitterKeyError};
-pub use tls::{Current, client, enrolling, server};
+pub use tls::{CurrentCertificate, client, enrolment_client, server};
 pub use token::{Fingerprint, Token, TokenError};
 
 /// Returns random bytes from the operating system.
@@ -40,3 +40,29 @@ pub fn random<const N: usize>() -> [u8; N] {
     getrandom::fill(&mut bytes).expect("the operating system has entropy");
     bytes
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use authority::{Authority, Validity};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use bundle::Bundle;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use dial::Tcp;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use listen::{Handshakes, secure};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use name::Serial;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use proxy::Outward;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use revocation::{Guarded, Revocations, Revoked};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use tls::{Current, enrolling};

@@ -3,7 +3,7 @@
 
 use crate::{
     Identity, Socket,
-    error::{IdentityError, library},
+    error::{IdentityError, library_error},
 };
 use rustls::ServerConfig;
 use std::{fmt::Display, io, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
@@ -78,7 +78,7 @@ impl Listen for AnyListener {
 
 /// Limits on connection handshakes.
 #[derive(Debug, Clone, Copy)]
-pub struct Handshakes {
+pub struct HandshakeLimits {
     /// Maximum number of concurrent handshakes.
     pub at_once: usize,
     /// Timeout for each handshake.
@@ -89,7 +89,7 @@ pub struct Handshakes {
 /// reported through `complain`.
 pub async fn accept<L: Listen, C: Send + 'static, E: Display + Send + 'static, O>(
     mut listener: L,
-    handshakes: Handshakes,
+    handshakes: HandshakeLimits,
     open: impl Fn(L::Io, SocketAddr) -> O,
     complain: impl Fn(&str) + Clone + Send + 'static,
     ready: mpsc::Sender<io::Result<C>>,
@@ -126,13 +126,13 @@ pub async fn accept<L: Listen, C: Send + 'static, E: Display + Send + 'static, O
 ///
 /// # Errors
 /// Fails if the handshake fails or the client's certificate has no Starling identity.
-pub async fn secure(
+pub async fn accept_tls(
     io: impl Socket,
     tls: Arc<ServerConfig>,
 ) -> Result<(Pin<Box<dyn Socket>>, Option<Identity>), IdentityError> {
-    let stream = TlsAcceptor::from(tls).accept(io).await.map_err(library)?;
+    let stream = TlsAcceptor::from(tls).accept(io).await.map_err(library_error)?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let identity = certificate.map(Identity::of).transpose()?;
+    let identity = certificate.map(Identity::from_certificate).transpose()?;
     Ok((Box::pin(stream), identity))
 }
 
@@ -176,4 +176,19 @@ macro_rules! writes_to {
             }
         }
     };
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `HandshakeLimits`")]
+pub type Handshakes = HandshakeLimits;
+
+#[doc(hidden)]
+#[deprecated(note = "use `accept_tls`")]
+pub async fn secure(
+    io: impl Socket,
+    tls: Arc<ServerConfig>,
+) -> Result<(Pin<Box<dyn Socket>>, Option<Identity>), IdentityError> {
+    accept_tls(io, tls).await
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     authority::SKEW_S,
-    error::{IdentityError, library},
+    error::{IdentityError, library_error},
 };
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -66,9 +66,9 @@ impl FromStr for Role {
 
 /// A certificate's serial number, in lower-case hexadecimal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Serial(pub String);
+pub struct SerialNumberHex(pub String);
 
-impl fmt::Display for Serial {
+impl fmt::Display for SerialNumberHex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -82,7 +82,7 @@ pub struct Identity {
     /// Name, unique among live certificates of its role.
     pub name: String,
     /// Serial number of the certificate.
-    pub serial: Serial,
+    pub serial: SerialNumberHex,
     /// Seconds since 1970 at which the certificate was issued.
     pub issued: u64,
     /// Expiry time in seconds since 1970.
@@ -101,9 +101,9 @@ impl Identity {
     ///
     /// # Errors
     /// Fails if the certificate is malformed or has no Starling identity.
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
-        let (_, parsed) = X509Certificate::from_der(certificate).map_err(library)?;
-        let names = parsed.subject_alternative_name().map_err(library)?;
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
+        let (_, parsed) = X509Certificate::from_der(certificate).map_err(library_error)?;
+        let names = parsed.subject_alternative_name().map_err(library_error)?;
         let uri = names
             .iter()
             .flat_map(|names| &names.value.general_names)
@@ -117,7 +117,7 @@ impl Identity {
         Ok(Self {
             role: role.parse()?,
             name: name.to_owned(),
-            serial: Serial(hex(parsed.raw_serial())),
+            serial: SerialNumberHex(hex(parsed.raw_serial())),
             issued: seconds(parsed.validity().not_before) + SKEW_S,
             not_after: seconds(parsed.validity().not_after),
         })
@@ -136,4 +136,18 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
         let _ = write!(text, "{byte:02x}");
         text
     })
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SerialNumberHex`")]
+pub use self::SerialNumberHex as Serial;
+
+impl Identity {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_certificate`")]
+    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
+        Self::from_certificate(certificate)
+    }
 }

@@ -18,7 +18,7 @@ const OCTETS: u8 = 0x04;
 const SEQUENCE: u8 = 0x30;
 
 /// Returns the first private key in `text` as PKCS#8 PEM, or `None` if there is no key in a supported format.
-pub(crate) fn framed(text: &str) -> Option<String> {
+pub(crate) fn to_pkcs8_pem(text: &str) -> Option<String> {
     let (algorithm, key) = match PrivateKeyDer::from_pem_slice(text.as_bytes()).ok()? {
         PrivateKeyDer::Pkcs8(key) => return Some(pem(key.secret_pkcs8_der())),
         PrivateKeyDer::Pkcs1(key) => ([RSA, NULL].concat(), key.secret_pkcs1_der().to_vec()),
@@ -29,12 +29,12 @@ pub(crate) fn framed(text: &str) -> Option<String> {
         }
         _ => return None,
     };
-    let parts = [value(INTEGER, &[0]), value(SEQUENCE, &algorithm), value(OCTETS, &key)];
-    Some(pem(&value(SEQUENCE, &parts.concat())))
+    let parts = [der_value(INTEGER, &[0]), der_value(SEQUENCE, &algorithm), der_value(OCTETS, &key)];
+    Some(pem(&der_value(SEQUENCE, &parts.concat())))
 }
 
 /// Encodes a DER tag, length and value.
-fn value(tag: u8, content: &[u8]) -> Vec<u8> {
+fn der_value(tag: u8, content: &[u8]) -> Vec<u8> {
     let length = content.len().to_be_bytes();
     let length = &length[length.iter().position(|byte| *byte != 0).unwrap_or(length.len() - 1)..];
     // Lengths of 128 or more use the long form, which starts with the number of length bytes.
@@ -44,5 +44,5 @@ fn value(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 fn pem(key: &[u8]) -> String {
-    crate::bundle::pem_text("PRIVATE KEY", key)
+    crate::bundle::encode_pem("PRIVATE KEY", key)
 }

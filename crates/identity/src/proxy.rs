@@ -20,21 +20,21 @@ const EXPECTED: &str = "expected http://HOST:PORT or http://USER:PASSWORD@HOST:P
 
 /// Opens TCP sockets, through a proxy if one is configured for the host.
 #[derive(Clone, Default)]
-pub struct Outward {
+pub struct ProxyDialer {
     /// Address of the proxy, or empty if there is none.
     proxy: String,
     /// Comma-separated hosts that bypass the proxy.
     direct: String,
 }
 
-impl fmt::Debug for Outward {
+impl fmt::Debug for ProxyDialer {
     /// Omits the fields, because the address may contain a password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Outward")
     }
 }
 
-impl Outward {
+impl ProxyDialer {
     /// Reads `https_proxy` and `no_proxy`, or the same in capitals.
     pub fn from_environment() -> Self {
         let read = |name: &str| {
@@ -61,21 +61,21 @@ impl Outward {
             || address.is_some_and(|address| address.is_loopback())
             || self.direct.split([',', ' ']).any(|entry| match address {
                 _ if entry == "*" => true,
-                Some(address) => is_within(address, entry),
-                None => is_below(&host, entry),
+                Some(address) => is_in_network(address, entry),
+                None => is_in_domain(&host, entry),
             })
     }
 }
 
 /// Returns whether `host` is `domain` or one of its subdomains.
-fn is_below(host: &str, domain: &str) -> bool {
+fn is_in_domain(host: &str, domain: &str) -> bool {
     let domain = domain.trim_start_matches('*').trim_start_matches('.');
     let rest = host.strip_suffix(domain).filter(|_| !domain.is_empty());
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 /// Returns whether `address` matches `network`, which is a single address or ADDRESS/BITS.
-fn is_within(address: IpAddr, network: &str) -> bool {
+fn is_in_network(address: IpAddr, network: &str) -> bool {
     let (network, bits) = network.split_once('/').unwrap_or((network, "128"));
     let (Ok(network), Ok(bits)) = (network.trim_matches(['[', ']']).parse(), bits.parse::<u32>()) else {
         return false;
@@ -88,7 +88,7 @@ fn is_within(address: IpAddr, network: &str) -> bool {
     differing.leading_zeros() >= bits
 }
 
-impl Dial for Outward {
+impl Dial for ProxyDialer {
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
         let proxy = (!self.is_direct(&host)).then(|| Proxy::read(&self.proxy));
         Box::pin(async move {
@@ -135,7 +135,7 @@ impl Proxy {
     async fn tunnel(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         let opened = async {
             let mut stream = connect(&self.host, self.port).await?;
-            self.ask(&mut stream, host, port).await?;
+            self.request_tunnel(&mut stream, host, port).await?;
             Ok(stream)
         };
         let told = |error: io::Error| {
@@ -144,7 +144,7 @@ impl Proxy {
         opened.await.map_err(told)
     }
 
-    async fn ask(&self, stream: &mut TcpStream, host: &str, port: u16) -> io::Result<()> {
+    async fn request_tunnel(&self, stream: &mut TcpStream, host: &str, port: u16) -> io::Result<()> {
         let to = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let login = self.credentials.as_ref();
         let login = login.map_or_else(String::new, |login| format!("Proxy-Authorization: Basic {login}\r\n"));
@@ -169,14 +169,22 @@ impl Proxy {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ProxyDialer`")]
+pub type Outward = ProxyDialer;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_hosts_that_are_listed_and_this_machine_are_reached_without_the_proxy() {
-        let listed =
-            Outward::through("proxy:3128", "intern.example, .lab.example,10.0.0.0/8,192.0.2.7,2001:db8::/32");
+        let listed = ProxyDialer::through(
+            "proxy:3128",
+            "intern.example, .lab.example,10.0.0.0/8,192.0.2.7,2001:db8::/32",
+        );
         for (host, direct) in [
             ("localhost", true),
             ("127.0.0.1", true),
@@ -195,8 +203,8 @@ mod tests {
         ] {
             assert_eq!(listed.is_direct(host), direct, "{host}");
         }
-        assert!(Outward::through("proxy:3128", "*").is_direct("example.org"));
-        assert!(Outward::through("", "").is_direct("example.org"), "no proxy is named");
+        assert!(ProxyDialer::through("proxy:3128", "*").is_direct("example.org"));
+        assert!(ProxyDialer::through("", "").is_direct("example.org"), "no proxy is named");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! coordinator to consult and gossip the list to each other.
 
 use crate::{
-    error::{IdentityError, library},
+    error::{IdentityError, library_error},
     name::{Identity, Role, hex},
 };
 use rustls::{crypto::ring, pki_types::CertificateDer};
@@ -26,13 +26,13 @@ const SIGNATURE: &str = "signature ";
 
 /// A revocation list. For each listed identity, it revokes all certificates issued up to a given time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Revocations {
+pub struct RevocationList {
     number: u64,
     until: BTreeMap<(Role, String), u64>,
     text: String,
 }
 
-impl Revocations {
+impl RevocationList {
     /// Parses a list and verifies the authority's signature.
     ///
     /// # Errors
@@ -109,7 +109,7 @@ impl Revocations {
 }
 
 fn signed_by(authority: &CertificateDer<'_>, body: &[u8], signature: &[u8]) -> Result<bool, IdentityError> {
-    let (_, parsed) = X509Certificate::from_der(authority).map_err(library)?;
+    let (_, parsed) = X509Certificate::from_der(authority).map_err(library_error)?;
     let key = &parsed.public_key().subject_public_key.data;
     let known = ring::default_provider().signature_verification_algorithms.all;
     Ok(known.iter().any(|algorithm| algorithm.verify_signature(key, body, signature).is_ok()))
@@ -123,22 +123,22 @@ fn unhex(text: &str) -> Option<Vec<u8>> {
 
 /// The newest list that this process knows, shared by all connections.
 #[derive(Debug, Clone)]
-pub struct Revoked(watch::Sender<Arc<Revocations>>);
+pub struct SharedRevocations(watch::Sender<Arc<RevocationList>>);
 
-impl Default for Revoked {
+impl Default for SharedRevocations {
     fn default() -> Self {
         Self(watch::Sender::new(Arc::default()))
     }
 }
 
-impl Revoked {
+impl SharedRevocations {
     /// Returns the current list.
-    pub fn list(&self) -> Arc<Revocations> {
+    pub fn list(&self) -> Arc<RevocationList> {
         Arc::clone(&self.0.borrow())
     }
 
     /// Installs `list` if it is newer than the current one. Returns whether it was installed.
-    pub fn take(&self, list: Revocations) -> bool {
+    pub fn take(&self, list: RevocationList) -> bool {
         self.0.send_if_modified(|known| {
             let newer = list.number > known.number;
             if newer {
@@ -157,7 +157,7 @@ impl Revoked {
     }
 
     /// Wraps a connection so that it fails once the remote certificate is revoked.
-    pub fn guard<S>(&self, io: S, who: Identity) -> Guarded<S> {
+    pub fn guard<S>(&self, io: S, who: Identity) -> RevocableStream<S> {
         let mut changes = self.0.subscribe();
         let cut = async move {
             if changes.wait_for(|list| list.refuses(&who)).await.is_err() {
@@ -165,24 +165,24 @@ impl Revoked {
                 std::future::pending::<()>().await;
             }
         };
-        Guarded { io, cut: Some(Box::pin(cut)) }
+        RevocableStream { io, cut: Some(Box::pin(cut)) }
     }
 }
 
-/// A connection that fails when the remote certificate is revoked. See [`Revoked::guard`].
-pub struct Guarded<S> {
+/// A connection that fails when the remote certificate is revoked. See [`SharedRevocations::guard`].
+pub struct RevocableStream<S> {
     io: S,
     /// Completes on revocation. `None` once the connection has been cut.
     cut: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-impl<S> fmt::Debug for Guarded<S> {
+impl<S> fmt::Debug for RevocableStream<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Guarded")
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for RevocableStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -196,7 +196,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RevocableStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }
@@ -221,3 +221,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
         Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RevocationList`")]
+pub type Revocations = RevocationList;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SharedRevocations`")]
+pub use self::SharedRevocations as Revoked;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RevocableStream`")]
+pub type Guarded<S> = RevocableStream<S>;

@@ -72,7 +72,7 @@ impl SigningKey {
     /// Generates a key and writes it to a new file (PKCS#8 in PEM) that only its owner can read.
     pub fn create(file: &Path) -> Result<Self, SigningKeyError> {
         let der = [PKCS8_PREFIX.as_slice(), &random::<32>()].concat();
-        bundle::create(file, &bundle::pem_text("PRIVATE KEY", &der)).map_err(SigningKeyError::File)?;
+        bundle::create(file, &bundle::encode_pem("PRIVATE KEY", &der)).map_err(SigningKeyError::File)?;
         Self::from_pkcs8(&der, file)
     }
 

@@ -4,9 +4,9 @@
 
 use crate::{
     Identity,
-    bundle::Bundle,
-    early::{Early, judged_at, signatures},
-    error::{IdentityError, library},
+    bundle::IdentityBundle,
+    clock_skew::{SkewTolerantVerifier, signatures, verification_time},
+    error::{IdentityError, library_error},
     token::Fingerprint,
 };
 use rustls::{
@@ -30,14 +30,14 @@ const HTTP_2: &[u8] = b"h2";
 
 /// The certificate presented in new handshakes. It can be replaced while connections are open.
 #[derive(Debug)]
-pub struct Current(RwLock<Arc<CertifiedKey>>);
+pub struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl Current {
+impl CurrentCertificate {
     /// Presents the certificate of `bundle`.
     ///
     /// # Errors
     /// Fails if the key does not match the certificate.
-    pub fn new(bundle: &Bundle) -> Result<Arc<Self>, IdentityError> {
+    pub fn new(bundle: &IdentityBundle) -> Result<Arc<Self>, IdentityError> {
         Ok(Arc::new(Self(RwLock::new(bundle.certified()?))))
     }
 
@@ -45,14 +45,14 @@ impl Current {
     ///
     /// # Errors
     /// Fails if the key does not match the certificate.
-    pub fn replace(&self, bundle: &Bundle) -> Result<(), IdentityError> {
+    pub fn replace(&self, bundle: &IdentityBundle) -> Result<(), IdentityError> {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = bundle.certified()?;
         Ok(())
     }
 
     /// Returns the identity and expiry time in the current certificate, or `None` if it has no identity.
     pub fn identity(&self) -> Option<Identity> {
-        Identity::of(self.get().cert.first()?).ok()
+        Identity::from_certificate(self.get().cert.first()?).ok()
     }
 
     fn get(&self) -> Arc<CertifiedKey> {
@@ -60,13 +60,13 @@ impl Current {
     }
 }
 
-impl ResolvesServerCert for Current {
+impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.get())
     }
 }
 
-impl ResolvesClientCert for Current {
+impl ResolvesClientCert for CurrentCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.get())
     }
@@ -92,18 +92,18 @@ fn roots(authority: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, Error> {
 /// # Errors
 /// Fails if the authority's certificate is not a valid trust root.
 pub fn server(
-    current: Arc<Current>,
+    current: Arc<CurrentCertificate>,
     authority: &CertificateDer<'_>,
 ) -> Result<Arc<ServerConfig>, IdentityError> {
     let verifier: Arc<dyn ClientCertVerifier> =
-        WebPkiClientVerifier::builder_with_provider(roots(authority).map_err(library)?, provider())
+        WebPkiClientVerifier::builder_with_provider(roots(authority).map_err(library_error)?, provider())
             .allow_unauthenticated()
             .build()
-            .map_err(library)?;
+            .map_err(library_error)?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
-        .map_err(library)?
-        .with_client_cert_verifier(Arc::new(Early(verifier)))
+        .map_err(library_error)?
+        .with_client_cert_verifier(Arc::new(SkewTolerantVerifier(verifier)))
         .with_cert_resolver(current);
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -116,16 +116,17 @@ pub fn server(
 /// # Errors
 /// Fails if the authority's certificate is not a valid trust root.
 pub fn client(
-    current: Arc<Current>,
+    current: Arc<CurrentCertificate>,
     authority: &CertificateDer<'_>,
 ) -> Result<Arc<ClientConfig>, IdentityError> {
-    let roots = roots(authority).map_err(library)?;
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(library)?;
+    let roots = roots(authority).map_err(library_error)?;
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(library_error)?;
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
-        .map_err(library)?
+        .map_err(library_error)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Early(verifier)))
+        .with_custom_certificate_verifier(Arc::new(SkewTolerantVerifier(verifier)))
         .with_client_cert_resolver(current);
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
@@ -136,12 +137,12 @@ pub fn client(
 ///
 /// # Errors
 /// Fails if rustls rejects the settings.
-pub fn enrolling(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
+pub fn enrolment_client(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
-        .map_err(library)?
+        .map_err(library_error)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned { authority }))
+        .with_custom_certificate_verifier(Arc::new(PinnedAuthorityVerifier { authority }))
         .with_no_client_auth();
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
@@ -151,11 +152,11 @@ pub fn enrolling(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityEr
 /// Accepts certificates issued by the authority with the pinned fingerprint. The server sends the authority's
 /// certificate in its chain.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedAuthorityVerifier {
     authority: Fingerprint,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedAuthorityVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -166,7 +167,7 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, Error> {
         let authority = intermediates
             .iter()
-            .find(|certificate| Fingerprint::of(certificate) == self.authority)
+            .find(|certificate| Fingerprint::from_certificate(certificate) == self.authority)
             .ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
         WebPkiServerVerifier::builder_with_provider(roots(authority)?, provider())
             .build()
@@ -176,9 +177,21 @@ impl ServerCertVerifier for Pinned {
                 intermediates,
                 server_name,
                 ocsp_response,
-                judged_at(end_entity, now),
+                verification_time(end_entity, now),
             )
     }
 
     signatures!();
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CurrentCertificate`")]
+pub use self::CurrentCertificate as Current;
+
+#[doc(hidden)]
+#[deprecated(note = "use `enrolment_client`")]
+pub fn enrolling(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
+    enrolment_client(authority)
 }

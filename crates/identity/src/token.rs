@@ -15,7 +15,7 @@ pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
     /// Computes the fingerprint of a DER certificate.
-    pub fn of(certificate: &[u8]) -> Self {
+    pub fn from_certificate(certificate: &[u8]) -> Self {
         Self(*blake3::hash(certificate).as_bytes())
     }
 }
@@ -117,6 +117,16 @@ fn bytes<const N: usize>(text: &str) -> Result<[u8; N], TokenError> {
     Ok(out)
 }
 
+// Deprecated aliases for names of earlier releases.
+
+impl Fingerprint {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_certificate`")]
+    pub fn of(certificate: &[u8]) -> Self {
+        Self::from_certificate(certificate)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -124,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_token_survives_its_text_and_hides_its_secret() {
-        let token = Token::create(Fingerprint::of(b"authority"));
+        let token = Token::create(Fingerprint::from_certificate(b"authority"));
         assert_eq!(token.text().parse(), Ok(token.clone()));
         assert_eq!(format!(" {}\n", token.text()).parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains(&hex(token.secret())));
@@ -133,7 +143,7 @@ mod tests {
 
     #[test]
     fn damage_is_named() {
-        let text = Token::create(Fingerprint::of(b"a")).text();
+        let text = Token::create(Fingerprint::from_certificate(b"a")).text();
         for (bad, want) in [
             (&text[..text.len() - 1], "cut off"),
             ("", "four parts"),

@@ -33,13 +33,13 @@ impl Sign {
 
 mod sealed {
     /// An integer type with no padding and no invalid bit patterns, so SIMD registers can be loaded from it.
-    pub trait Plain: Copy {}
-    impl Plain for i32 {}
-    impl Plain for i64 {}
+    pub trait PlainInteger: Copy {}
+    impl PlainInteger for i32 {}
+    impl PlainInteger for i64 {}
 }
 
 /// An integer type to which a key stream is added as little-endian words, with wrapping arithmetic.
-pub trait Word: sealed::Plain {
+pub trait Word: sealed::PlainInteger {
     /// Adds the key stream of `key` to `words`, or subtracts it, starting at word `at` of the stream.
     fn apply(key: &[u8; 32], at: u64, words: &mut [Self], sign: Sign);
     /// Adds the key stream bytes in `stream` to `words`, or subtracts them.
@@ -73,12 +73,12 @@ fn apply<W: Word>(key: &[u8; 32], at: u64, words: &mut [W], sign: Sign) {
     let (first, rest) = words.split_at_mut(head as usize);
     let at_rest = at + head;
     let done = wide::apply(key, at_rest / block, rest, sign);
-    plain(key, at, first, sign);
-    plain(key, at_rest + done as u64, &mut rest[done..], sign);
+    apply_portable(key, at, first, sign);
+    apply_portable(key, at_rest + done as u64, &mut rest[done..], sign);
 }
 
 /// Adds or subtracts the key stream with the portable implementation.
-fn plain<W: Word>(key: &[u8; 32], at: u64, words: &mut [W], sign: Sign) {
+fn apply_portable<W: Word>(key: &[u8; 32], at: u64, words: &mut [W], sign: Sign) {
     if words.is_empty() {
         return;
     }

@@ -2,11 +2,16 @@
 //! processors get identical bytes from `rand_chacha`.
 //!
 //! A round with noise or masks consumes gigabytes of key stream. The `privacy` crate samples noise from
-//! [`Wide`] and [`Columns`], and the `masks` crate adds whole streams to vectors with [`Word::apply`].
+//! [`SimdChaCha20`] and [`ColumnOrderStream`], and the `masks` crate adds whole streams to vectors with [`Word::apply`].
 //! Neither crate depends on the other.
 
 mod apply;
 mod wide;
 
 pub use apply::{Sign, Word};
+pub use wide::{BATCH_WORDS, ColumnOrderStream, SimdChaCha20};
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
 pub use wide::{Columns, SHEAF, Wide};

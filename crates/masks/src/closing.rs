@@ -15,7 +15,8 @@
 //! replies.
 
 use crate::{
-    Circle, Digest, Masks, Objection, Receipt, Signature, keys::is_vote, sealed::read_shares, unmask::unmask,
+    Digest, MaskingGroup, Masks, ProtocolRefusal, Signature, UploadReceipt, keys::is_valid_vote,
+    trailer::read_shares, unmask::unmask,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,7 @@ const DEADLINES: u32 = 3;
 
 /// An input to the unmasking phase. Helpers are identified by helper number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum UnmaskingEvent {
     /// The helper is connected and has received the masking group.
     Joined(usize),
     /// The helper voted for the survivor set.
@@ -52,7 +53,7 @@ pub enum Event {
 
 /// An action for the coordinator. Actions must be performed in the order returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum UnmaskingAction {
     /// Request a helper's vote.
     AskVote(usize),
     /// Request a helper's shares, sending the votes as proof of a quorum.
@@ -74,12 +75,12 @@ pub enum Action {
     /// Apply these masks to the stored masked sum to obtain the sum of the updates.
     Unmask(Masks),
     /// Commit the round without changing the model.
-    Void(Void),
+    Void(VoidReason),
 }
 
 /// Why a round is void.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Void {
+pub enum VoidReason {
     /// Too few helpers replied in time, or too many refused.
     Helpers {
         /// Number of helpers that replied or could still reply.
@@ -96,9 +97,9 @@ pub enum Void {
 
 /// The coordinator's state machine for unmasking the sum of one survivor set.
 #[derive(Debug, Clone)]
-pub struct Closing {
-    circle: Circle,
-    receipts: BTreeMap<usize, Receipt>,
+pub struct UnmaskingPhase {
+    circle: MaskingGroup,
+    receipts: BTreeMap<usize, UploadReceipt>,
     name: Digest,
     /// Number of shares expected from each helper.
     wanted: usize,
@@ -112,14 +113,18 @@ pub struct Closing {
     is_over: bool,
 }
 
-impl Closing {
+impl UnmaskingPhase {
     /// Starts or resumes unmasking a survivor set, which the caller must already have persisted. Fails if the
     /// set is not admissible.
-    pub fn new(circle: Circle, receipts: BTreeMap<usize, Receipt>) -> Result<Self, Objection> {
+    pub fn new(
+        circle: MaskingGroup,
+        receipts: BTreeMap<usize, UploadReceipt>,
+    ) -> Result<Self, ProtocolRefusal> {
         let set = receipts.keys().copied().collect();
         circle.check_set(&set)?;
-        let wanted = circle.wanted(&set).len();
-        let name = circle.closing(&receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect());
+        let wanted = circle.required_seeds(&set).len();
+        let name =
+            circle.survivor_set_id(&receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect());
         let (votes, shares, refused) = Default::default();
         Ok(Self {
             circle,
@@ -136,25 +141,25 @@ impl Closing {
     }
 
     /// Returns the round's masking group.
-    pub fn circle(&self) -> &Circle {
+    pub fn circle(&self) -> &MaskingGroup {
         &self.circle
     }
 
     /// Processes an event and returns the actions to perform.
-    pub fn handle(&mut self, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, event: UnmaskingEvent) -> Vec<UnmaskingAction> {
         let mut out = Vec::new();
         if self.is_over {
             return out;
         }
         match event {
-            Event::Joined(helper) => {
+            UnmaskingEvent::Joined(helper) => {
                 self.refused.remove(&helper);
                 self.ask(helper, &mut out);
             }
-            Event::Voted { helper, signature } => self.voted(helper, signature, &mut out),
-            Event::Objected { helper } => self.objected(helper, &mut out),
-            Event::Revealed { helper, shares } => self.revealed(helper, shares, &mut out),
-            Event::Deadline => self.deadline(&mut out),
+            UnmaskingEvent::Voted { helper, signature } => self.voted(helper, signature, &mut out),
+            UnmaskingEvent::Objected { helper } => self.objected(helper, &mut out),
+            UnmaskingEvent::Revealed { helper, shares } => self.revealed(helper, shares, &mut out),
+            UnmaskingEvent::Deadline => self.deadline(&mut out),
         }
         out
     }
@@ -168,21 +173,21 @@ impl Closing {
     }
 
     /// Requests a helper's vote or shares, whichever is outstanding.
-    fn ask(&self, helper: usize, out: &mut Vec<Action>) {
+    fn ask(&self, helper: usize, out: &mut Vec<UnmaskingAction>) {
         if !self.votes.contains_key(&helper) {
-            out.push(Action::AskVote(helper));
+            out.push(UnmaskingAction::AskVote(helper));
         } else if self.is_revealing() && !self.shares.contains_key(&helper) {
             let votes = self.votes.iter().take(self.threshold());
             let votes = votes.map(|(helper, signature)| (*helper, signature.clone())).collect();
-            out.push(Action::AskShares { helper, votes });
+            out.push(UnmaskingAction::AskShares { helper, votes });
         }
     }
 
-    fn voted(&mut self, helper: usize, signature: Signature, out: &mut Vec<Action>) {
-        let Some(index) = self.circle.helping().get(helper) else { return };
-        if !is_vote(&self.circle.members()[*index].vouching_key, &self.name, &signature) {
+    fn voted(&mut self, helper: usize, signature: Signature, out: &mut Vec<UnmaskingAction>) {
+        let Some(index) = self.circle.helper_indices().get(helper) else { return };
+        if !is_valid_vote(&self.circle.members()[*index].vouching_key, &self.name, &signature) {
             // Forwarding an invalid vote would make every other helper refuse.
-            out.push(Action::Blame(helper));
+            out.push(UnmaskingAction::Blame(helper));
             return self.objected(helper, out);
         }
         let was_revealing = self.is_revealing();
@@ -195,24 +200,24 @@ impl Closing {
         }
     }
 
-    fn objected(&mut self, helper: usize, out: &mut Vec<Action>) {
-        if helper >= self.circle.helping().len() || self.shares.contains_key(&helper) {
+    fn objected(&mut self, helper: usize, out: &mut Vec<UnmaskingAction>) {
+        if helper >= self.circle.helper_indices().len() || self.shares.contains_key(&helper) {
             return;
         }
         self.refused.insert(helper);
-        let there = self.circle.helping().len() - self.refused.len();
+        let there = self.circle.helper_indices().len() - self.refused.len();
         if there < self.threshold() {
-            self.void(Void::Helpers { there, needed: self.threshold() }, out);
+            self.void(VoidReason::Helpers { there, needed: self.threshold() }, out);
         }
-        self.give_up_on_misfit(out);
+        self.void_if_unrecoverable(out);
     }
 
-    fn revealed(&mut self, helper: usize, shares: Vec<u8>, out: &mut Vec<Action>) {
+    fn revealed(&mut self, helper: usize, shares: Vec<u8>, out: &mut Vec<UnmaskingAction>) {
         if !self.is_revealing() || !self.votes.contains_key(&helper) || self.shares.contains_key(&helper) {
             return;
         }
         if read_shares(&shares, self.wanted).is_err() {
-            out.push(Action::Blame(helper));
+            out.push(UnmaskingAction::Blame(helper));
             return self.objected(helper, out);
         }
         self.refused.remove(&helper);
@@ -222,35 +227,35 @@ impl Closing {
         }
         match unmask(&self.circle, &self.receipts, &self.shares) {
             Ok(unmasked) => {
-                out.extend(unmasked.liar.map(Action::Blame));
-                out.push(Action::Unmask(unmasked.masks));
+                out.extend(unmasked.liar.map(UnmaskingAction::Blame));
+                out.push(UnmaskingAction::Unmask(unmasked.masks));
                 self.is_over = true;
             }
             Err(member) => {
                 self.misfit = Some(member);
-                self.give_up_on_misfit(out);
+                self.void_if_unrecoverable(out);
             }
         }
     }
 
     /// Voids a round whose shares are inconsistent, unless another helper's reply could still identify the
     /// faulty one.
-    fn give_up_on_misfit(&mut self, out: &mut Vec<Action>) {
-        let is_last = self.shares.len() + self.refused.len() == self.circle.helping().len();
+    fn void_if_unrecoverable(&mut self, out: &mut Vec<UnmaskingAction>) {
+        let is_last = self.shares.len() + self.refused.len() == self.circle.helper_indices().len();
         if let Some(member) = self.misfit.filter(|_| is_last && !self.is_over) {
-            self.void(Void::Shares { member }, out);
+            self.void(VoidReason::Shares { member }, out);
         }
     }
 
-    fn deadline(&mut self, out: &mut Vec<Action>) {
+    fn deadline(&mut self, out: &mut Vec<UnmaskingAction>) {
         self.deadlines += 1;
         let there = if self.is_revealing() { self.shares.len() } else { self.votes.len() };
         if self.deadlines == DEADLINES {
-            let helpers = Void::Helpers { there, needed: self.threshold() };
-            return self.void(self.misfit.map_or(helpers, |member| Void::Shares { member }), out);
+            let helpers = VoidReason::Helpers { there, needed: self.threshold() };
+            return self.void(self.misfit.map_or(helpers, |member| VoidReason::Shares { member }), out);
         }
         let (missing, needed) = self.missing();
-        out.push(Action::Wait { missing, needed });
+        out.push(UnmaskingAction::Wait { missing, needed });
     }
 
     /// Returns the helpers whose replies are outstanding, and how many more replies are needed.
@@ -259,12 +264,30 @@ impl Closing {
         let answered = |helper: &usize| {
             self.shares.contains_key(helper) || (!self.is_revealing() && self.votes.contains_key(helper))
         };
-        let missing = (0..self.circle.helping().len()).filter(|helper| !answered(helper)).collect();
+        let missing = (0..self.circle.helper_indices().len()).filter(|helper| !answered(helper)).collect();
         (missing, self.threshold().saturating_sub(there).max(1))
     }
 
-    fn void(&mut self, reason: Void, out: &mut Vec<Action>) {
+    fn void(&mut self, reason: VoidReason, out: &mut Vec<UnmaskingAction>) {
         self.is_over = true;
-        out.push(Action::Void(reason));
+        out.push(UnmaskingAction::Void(reason));
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `UnmaskingEvent`")]
+pub use self::UnmaskingEvent as Event;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UnmaskingAction`")]
+pub use self::UnmaskingAction as Action;
+
+#[doc(hidden)]
+#[deprecated(note = "use `VoidReason`")]
+pub use self::VoidReason as Void;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UnmaskingPhase`")]
+pub type Closing = UnmaskingPhase;

@@ -30,9 +30,9 @@ pub(crate) fn fill_keyed(key: &Digest, purpose: &str, message: &[u8], out: &mut 
 
 /// Builds the byte string that is hashed or signed.
 #[derive(Debug, Default)]
-pub(crate) struct Facts(Vec<u8>);
+pub(crate) struct HashInput(Vec<u8>);
 
-impl Facts {
+impl HashInput {
     /// Starts a message to be signed, prefixed with the protocol context and `purpose`.
     pub(crate) fn signed(purpose: &str) -> Self {
         Self::default().bytes(CONTEXT.as_bytes()).bytes(purpose.as_bytes()).bytes(&[0])

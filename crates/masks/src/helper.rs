@@ -7,16 +7,16 @@
 //! colluders could unmask a single update.
 
 use crate::{
-    Circle, Digest, Objection,
-    keys::{Signature, is_vote},
-    sealed::{Bundled, SealKeys, unbundle},
-    seat::{Seat, UploadSecret},
+    Digest, MaskingGroup, ProtocolRefusal,
+    keys::{Signature, is_valid_vote},
+    membership::{GroupMembership, UploadSecret},
+    trailer::{BundleEntry, ShareEncryptionKeys, unbundle},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The coordinator's request for a helper's shares.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Opening {
+pub struct ShareRequest {
     /// Indices of the members in the survivor set.
     pub set: BTreeSet<usize>,
     /// Votes by helper number, so each helper counts once.
@@ -25,43 +25,50 @@ pub struct Opening {
     pub sealed: Vec<u8>,
 }
 
-/// Validates the request and returns this helper's shares, in the order of [`Circle::wanted`]. `voted` is the
+/// Validates the request and returns this helper's shares, in the order of [`MaskingGroup::required_seeds`]. `voted` is the
 /// set ID of the helper's last vote, and `secret` is the secret of its own upload.
 pub(crate) fn reveal(
-    seat: &Seat<'_>,
-    opening: &Opening,
+    seat: &GroupMembership<'_>,
+    opening: &ShareRequest,
     voted: Option<&Digest>,
     secret: Option<&UploadSecret>,
-) -> Result<Vec<u8>, Objection> {
+) -> Result<Vec<u8>, ProtocolRefusal> {
     let circle = seat.circle;
     circle.check_set(&opening.set)?;
     let updates = unbundle(circle, &opening.set, &opening.sealed)?;
-    let closing = circle.closing(&updates.iter().map(|(index, update)| (*index, update.salt)).collect());
+    let closing =
+        circle.survivor_set_id(&updates.iter().map(|(index, update)| (*index, update.salt)).collect());
     if voted != Some(&closing) {
-        return Err(Objection::NotVoted { round: circle.terms().round });
+        return Err(ProtocolRefusal::NotVoted { round: circle.terms().round });
     }
     check_votes(circle, &closing, &opening.votes)?;
     let mut shares = Vec::new();
     let mut pairs = Vec::new();
     for (index, update) in &updates {
         let root = if *index == seat.index {
-            let secret = secret.ok_or_else(|| Objection::Seal { worker: circle.name(*index).into() })?;
-            secret.own_seals(circle)
+            let secret =
+                secret.ok_or_else(|| ProtocolRefusal::Seal { worker: circle.name(*index).into() })?;
+            secret.self_encryption_key(circle)
         } else {
-            seat.pair(*index)?
+            seat.pairwise_key(*index)?
         };
-        let keys = SealKeys { circle, from: *index, to: seat.index, salt: &update.salt, root: &root };
-        shares.extend(keys.open_own(update.own)?);
-        pairs.extend(absent(&keys, update, &opening.set)?);
+        let keys =
+            ShareEncryptionKeys { circle, from: *index, to: seat.index, salt: &update.salt, root: &root };
+        shares.extend(keys.decrypt_self_share(update.own)?);
+        pairs.extend(dropout_shares(&keys, update, &opening.set)?);
     }
     shares.extend(pairs);
     Ok(shares)
 }
 
 /// Decrypts an update's pairwise shares and returns only those for neighbours outside `set`.
-fn absent(keys: &SealKeys<'_>, update: &Bundled<'_>, set: &BTreeSet<usize>) -> Result<Vec<u8>, Objection> {
+fn dropout_shares(
+    keys: &ShareEncryptionKeys<'_>,
+    update: &BundleEntry<'_>,
+    set: &BTreeSet<usize>,
+) -> Result<Vec<u8>, ProtocolRefusal> {
     let Some(sealed) = update.pairs else { return Ok(Vec::new()) };
-    let shares = keys.open_pairs(sealed)?;
+    let shares = keys.decrypt_pairwise_shares(sealed)?;
     let around = keys.circle.neighbours(keys.from);
     let (shares, _) = shares.as_chunks::<32>();
     let absent = around.iter().zip(shares).filter(|(other, _)| !set.contains(other));
@@ -71,17 +78,24 @@ fn absent(keys: &SealKeys<'_>, update: &Bundled<'_>, set: &BTreeSet<usize>) -> R
 /// Checks that each vote is signed by the helper that it is attributed to, and that the votes reach the
 /// threshold.
 fn check_votes(
-    circle: &Circle,
+    circle: &MaskingGroup,
     closing: &Digest,
     votes: &BTreeMap<usize, Signature>,
-) -> Result<(), Objection> {
+) -> Result<(), ProtocolRefusal> {
     for (helper, signature) in votes {
-        let index = *circle.helping().get(*helper).ok_or(Objection::NoMember { index: *helper })?;
-        if !is_vote(&circle.members()[index].vouching_key, closing, signature) {
-            return Err(Objection::BadVote { worker: circle.name(index).into() });
+        let index =
+            *circle.helper_indices().get(*helper).ok_or(ProtocolRefusal::NoMember { index: *helper })?;
+        if !is_valid_vote(&circle.members()[index].vouching_key, closing, signature) {
+            return Err(ProtocolRefusal::BadVote { worker: circle.name(index).into() });
         }
     }
     let there = votes.len();
     let threshold = circle.sizes().threshold();
-    if there < threshold { Err(Objection::FewVotes { there, threshold }) } else { Ok(()) }
+    if there < threshold { Err(ProtocolRefusal::FewVotes { there, threshold }) } else { Ok(()) }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ShareRequest`")]
+pub type Opening = ShareRequest;

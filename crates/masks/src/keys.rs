@@ -3,11 +3,11 @@
 //! The coordinator handles enrolment, so it can issue a certificate for any name. Certificates therefore only
 //! authenticate workers to the coordinator, and masking relies on two other things:
 //!
-//! * The *signing key* (`VouchingKey`) is created once. A worker uses it to sign its *mask key* for each run.
+//! * The *signing key* (`WorkerSigningKey`) is created once. A worker uses it to sign its *mask key* for each run.
 //! * The *federation secret* is shared by the site owners and unknown to the coordinator's operator. It is an
 //!   input to every pairwise key, so the masks of a worker that the coordinator fabricates do not cancel.
 
-use crate::hash::{Digest, Facts, derive};
+use crate::hash::{Digest, HashInput, derive};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -40,15 +40,15 @@ impl MaskKey {
         let smaller = self.public.min(*theirs);
         let larger = self.public.max(*theirs);
         let facts =
-            Facts::default().bytes(shared.as_bytes()).bytes(&smaller).bytes(&larger).bytes(&federation.0);
+            HashInput::default().bytes(shared.as_bytes()).bytes(&smaller).bytes(&larger).bytes(&federation.0);
         shared.was_contributory().then(|| derive("pair", facts.as_bytes()))
     }
 }
 
 /// A worker's long-term Ed25519 signing key. Other workers identify it by the public key.
-pub struct VouchingKey(Ed25519KeyPair);
+pub struct WorkerSigningKey(Ed25519KeyPair);
 
-impl VouchingKey {
+impl WorkerSigningKey {
     /// Creates a key from 32 bytes, which must come from the operating system's random number generator.
     pub fn new(seed: &Digest) -> Self {
         Self(Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed"))
@@ -61,10 +61,10 @@ impl VouchingKey {
 
     /// Signs a survivor set ID, as a vote to unmask that set's sum.
     pub(crate) fn vote(&self, closing: &Digest) -> Signature {
-        self.sign(&Facts::signed("vote").bytes(closing))
+        self.sign(&HashInput::signed("vote").bytes(closing))
     }
 
-    fn sign(&self, facts: &Facts) -> Signature {
+    fn sign(&self, facts: &HashInput) -> Signature {
         self.0.sign(facts.as_bytes()).as_ref().to_vec()
     }
 }
@@ -73,11 +73,11 @@ impl VouchingKey {
 pub type Signature = Vec<u8>;
 
 /// Returns whether `signature` is a valid vote for the set ID `closing`.
-pub(crate) fn is_vote(vouching_key: &Digest, closing: &Digest, signature: &[u8]) -> bool {
-    is_signed(vouching_key, &Facts::signed("vote").bytes(closing), signature)
+pub(crate) fn is_valid_vote(vouching_key: &Digest, closing: &Digest, signature: &[u8]) -> bool {
+    is_signed(vouching_key, &HashInput::signed("vote").bytes(closing), signature)
 }
 
-fn is_signed(vouching_key: &Digest, facts: &Facts, signature: &[u8]) -> bool {
+fn is_signed(vouching_key: &Digest, facts: &HashInput, signature: &[u8]) -> bool {
     UnparsedPublicKey::new(&ED25519, vouching_key).verify(facts.as_bytes(), signature).is_ok()
 }
 
@@ -87,7 +87,7 @@ pub struct FederationSecret(pub Digest);
 
 /// A worker's key exchange message for one run: its name and signed public keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct KeyAnnouncement {
     /// Name of the worker.
     pub worker: String,
     /// Public X25519 key.
@@ -98,10 +98,10 @@ pub struct Introduction {
     pub signature: Signature,
 }
 
-impl Introduction {
+impl KeyAnnouncement {
     /// Creates and signs a worker's key exchange message.
-    pub fn new(run: &str, worker: &str, mask_key: &MaskKey, vouching_key: &VouchingKey) -> Self {
-        let signature = vouching_key.sign(&introduced(run, worker, mask_key.public()));
+    pub fn new(run: &str, worker: &str, mask_key: &MaskKey, vouching_key: &WorkerSigningKey) -> Self {
+        let signature = vouching_key.sign(&announcement_message(run, worker, mask_key.public()));
         Self {
             worker: worker.into(),
             mask_key: *mask_key.public(),
@@ -112,25 +112,29 @@ impl Introduction {
 
     /// Returns whether the signature is valid for this run, name and mask key, and the mask key is not a
     /// low-order point. A member with a low-order point would make every other member decline the round.
-    pub fn is_sound(&self, run: &str) -> bool {
+    pub fn is_valid(&self, run: &str) -> bool {
         let anybody = StaticSecret::from([1; 32]);
         anybody.diffie_hellman(&PublicKey::from(self.mask_key)).was_contributory()
-            && is_signed(&self.vouching_key, &introduced(run, &self.worker, &self.mask_key), &self.signature)
+            && is_signed(
+                &self.vouching_key,
+                &announcement_message(run, &self.worker, &self.mask_key),
+                &self.signature,
+            )
     }
 }
 
-fn introduced(run: &str, worker: &str, mask_key: &Digest) -> Facts {
-    Facts::signed("mask key").text(run).text(worker).bytes(mask_key)
+fn announcement_message(run: &str, worker: &str, mask_key: &Digest) -> HashInput {
+    HashInput::signed("mask key").text(run).text(worker).bytes(mask_key)
 }
 
 /// A worker's name and secret keys for one run.
-pub struct Identity {
+pub struct WorkerKeys {
     /// Name of the worker.
     pub name: String,
     /// The X25519 key for this run.
     pub mask_key: MaskKey,
     /// The long-term signing key.
-    pub vouching_key: VouchingKey,
+    pub vouching_key: WorkerSigningKey,
     /// The secret shared by the site owners.
     pub federation: FederationSecret,
 }
@@ -142,7 +146,7 @@ impl fmt::Debug for MaskKey {
     }
 }
 
-impl fmt::Debug for VouchingKey {
+impl fmt::Debug for WorkerSigningKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("VouchingKey(secret)")
     }
@@ -154,8 +158,30 @@ impl fmt::Debug for FederationSecret {
     }
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for WorkerKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Identity({})", self.name)
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerSigningKey`")]
+pub use self::WorkerSigningKey as VouchingKey;
+
+#[doc(hidden)]
+#[deprecated(note = "use `KeyAnnouncement`")]
+pub type Introduction = KeyAnnouncement;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerKeys`")]
+pub type Identity = WorkerKeys;
+
+impl KeyAnnouncement {
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_valid`")]
+    pub fn is_sound(&self, run: &str) -> bool {
+        Self::is_valid(self, run)
     }
 }

@@ -12,35 +12,70 @@
 //! compares that page with this crate.
 //!
 //! The crate is pure: it uses no files, clocks, threads or network. The caller supplies all randomness from
-//! the operating system. Start with [`Circle`] (the masking group of a round), then read [`Participant`] (the
-//! worker's state machine) and [`Closing`] (the coordinator's unmasking phase).
+//! the operating system. Start with [`MaskingGroup`] (the masking group of a round), then read [`Participant`] (the
+//! worker's state machine) and [`UnmaskingPhase`] (the coordinator's unmasking phase).
 
-mod circle;
 pub mod closing;
 mod hash;
 mod helper;
+mod key_text;
 mod keys;
 mod mask;
-mod objection;
+mod masking_group;
+mod membership;
 pub mod participant;
-mod sealed;
-mod seat;
-mod shares;
+mod refusal;
+mod shamir;
 mod sizes;
-mod text;
+mod trailer;
 mod unmask;
 
-pub use circle::{Circle, Salt, Secret, Terms, Vectors, task};
-pub use closing::Closing;
+pub use closing::UnmaskingPhase;
 pub use hash::Digest;
-pub use helper::Opening;
-pub use keys::{FederationSecret, Identity, Introduction, MaskKey, Signature, VouchingKey};
+pub use helper::ShareRequest;
+pub use key_text::{Fingerprint, KeyTextError};
+pub use keys::{FederationSecret, KeyAnnouncement, MaskKey, Signature, WorkerKeys, WorkerSigningKey};
 pub use keystream::{Sign, Word};
-pub use mask::{Masks, Width};
-pub use objection::Objection;
+pub use mask::{Masks, WordWidth};
+pub use masking_group::{MaskSeedId, MaskingGroup, RoundParameters, Salt, VectorDigests, task_digest};
+pub use membership::{UploadMasking, UploadSecret};
 pub use participant::Participant;
-pub use sealed::{Receipt, Sealed, bundle};
-pub use seat::{Masked, UploadSecret};
+pub use refusal::ProtocolRefusal;
+pub use sizes::GroupSizes;
+pub use trailer::{UploadReceipt, UploadTrailer, bundle};
+pub use unmask::{RecoveredMasks, mismatched_neighbours, outlier, unmask};
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use masking_group::{Circle, Secret, Terms, Vectors, task};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use closing::Closing;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use helper::Opening;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use keys::{Identity, Introduction, VouchingKey};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use mask::Width;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use refusal::Objection;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use trailer::{Receipt, Sealed};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use membership::Masked;
+
+#[allow(deprecated, reason = "released names stay available")]
 pub use sizes::Sizes;
-pub use text::{Fingerprint, TextError};
-pub use unmask::{Unmasked, differing, outlier, unmask};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use key_text::TextError;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use unmask::{Unmasked, differing};

@@ -15,14 +15,14 @@ const BLOCK: usize = 16 * 1024;
 
 /// Bit width of the summed integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Width {
+pub enum WordWidth {
     /// 32 bits, for sums that fit or that are reduced modulo a smaller power of two.
     Bits32,
     /// 64 bits, the native width of `algorithms::fold`.
     Bits64,
 }
 
-impl Width {
+impl WordWidth {
     /// Returns the number of bits.
     pub fn bits(self) -> u8 {
         match self {
@@ -70,3 +70,9 @@ impl Masks {
         }
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `WordWidth`")]
+pub use self::WordWidth as Width;

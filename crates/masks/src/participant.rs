@@ -1,7 +1,7 @@
 //! The worker's state machine for secure aggregation in one run. It decides which groups to accept, which
 //! sets to vote for and which shares to release.
 //!
-//! The machine is pure: `handle(event) -> actions`, and the actions must be performed in order. [`Record`] is
+//! The machine is pure: `handle(event) -> actions`, and the actions must be performed in order. [`ParticipantRecord`] is
 //! the state that must survive a restart. It is persisted before any message that depends on it is sent, and
 //! no message from the coordinator erases its commitments:
 //!
@@ -14,10 +14,10 @@
 //! colluder. Backups must therefore exclude the directory that holds the key and the record.
 
 use crate::{
-    Circle, Digest, Identity, Masked, Objection, Opening, Salt,
+    Digest, MaskingGroup, ProtocolRefusal, Salt, ShareRequest, UploadMasking, WorkerKeys,
     helper::reveal,
     keys::Signature,
-    seat::{Seat, UploadSecret},
+    membership::{GroupMembership, UploadSecret},
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ impl Commitment {
 
 /// A worker's persistent protocol state. Its commitments are kept even after the run ends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct ParticipantRecord {
     /// The masking group of the last upload.
     pub uploaded: Option<Commitment>,
     /// Secret of the last upload, kept until its round closes.
@@ -50,7 +50,7 @@ pub struct Record {
     pub voted: Option<Commitment>,
 }
 
-impl Record {
+impl ParticipantRecord {
     /// Returns the last round in which the worker uploaded or voted. A coordinator restored from a backup
     /// uses it to find out which rounds it has lost.
     pub fn last(&self) -> Option<u64> {
@@ -66,7 +66,7 @@ impl Record {
 
 /// The site owner's policy on the size and membership of masking groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Owner {
+pub struct GroupPolicy {
     /// Minimum number of updates in a sum: the number of colluders to tolerate, plus two.
     pub least: usize,
     /// Public signing keys of known workers, by name.
@@ -75,25 +75,25 @@ pub struct Owner {
     pub is_closed: bool,
 }
 
-impl Owner {
+impl GroupPolicy {
     /// Checks the group against the policy. Returns the signing keys of members that this worker has not seen
     /// before.
-    fn check(&self, circle: &Circle, me: usize) -> Result<BTreeMap<String, Digest>, Objection> {
+    fn check(&self, circle: &MaskingGroup, me: usize) -> Result<BTreeMap<String, Digest>, ProtocolRefusal> {
         let members = circle.members().len();
         let floor = self.least.max(2);
         // A smaller group could not tolerate that many colluders. As an exception, three members tolerate
         // one.
         let smallest = if members > crate::sizes::COMPLETE_MAX { 10 * (floor - 2) } else { 3 * floor - 5 };
-        if circle.least() < floor || (members < smallest && (members, floor) != (3, 3)) {
-            return Err(Objection::TooFew { members, least: circle.least(), floor });
+        if circle.min_set_size() < floor || (members < smallest && (members, floor) != (3, 3)) {
+            return Err(ProtocolRefusal::TooFew { members, least: circle.min_set_size(), floor });
         }
         let mut newcomers = BTreeMap::new();
         for (_, member) in circle.members().iter().enumerate().filter(|(index, _)| *index != me) {
             let worker = member.worker.clone();
             match self.keys.get(&worker) {
                 Some(key) if *key == member.vouching_key => {}
-                Some(_) => return Err(Objection::OtherKey { worker }),
-                None if self.is_closed => return Err(Objection::Stranger { worker }),
+                Some(_) => return Err(ProtocolRefusal::OtherKey { worker }),
+                None if self.is_closed => return Err(ProtocolRefusal::Stranger { worker }),
                 None => {
                     newcomers.insert(worker, member.vouching_key);
                 }
@@ -105,14 +105,14 @@ impl Owner {
 
 /// An input to the worker's state machine: a coordinator message or the completion of local training.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Event {
+pub enum ParticipantEvent {
     /// The masking group of a round, which the worker has built from the coordinator's member list.
-    Members(Box<Circle>),
+    Members(Box<MaskingGroup>),
     /// Local training finished, and the update is ready to be masked.
     Trained {
         /// Round of the update.
         round: u64,
-        /// Digest of the task that the worker trained on. See [`crate::task`].
+        /// Digest of the task that the worker trained on. See [`crate::task_digest`].
         task: Digest,
         /// A fresh secret from the operating system. It must never be reused.
         secret: UploadSecret,
@@ -129,7 +129,7 @@ pub enum Event {
         /// The round to unmask.
         round: u64,
         /// The survivor set, the votes and the encrypted shares.
-        opening: Opening,
+        opening: ShareRequest,
     },
     /// The coordinator reports that a round has closed.
     RoundClosed {
@@ -142,24 +142,24 @@ pub enum Event {
 
 /// An action for the worker. Each action must complete before the next one starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum ParticipantAction {
     /// Persist these workers' signing keys and report them to the site owner.
     Remember(BTreeMap<String, Digest>),
     /// Persist the record. If it contains a new secret, persist the update with it.
-    Persist(Record),
+    Persist(ParticipantRecord),
     /// Mask the stored update and upload it. After a restart, this action is repeated with identical bytes.
     Upload {
         /// Round of the update.
         round: u64,
         /// The masks and the encrypted shares.
-        masked: Box<Masked>,
+        masked: Box<UploadMasking>,
     },
     /// Decline to take part in a round.
     Decline {
         /// The declined round.
         round: u64,
         /// The reason for declining.
-        objection: Objection,
+        objection: ProtocolRefusal,
     },
     /// Send a vote for the survivor set.
     Vote {
@@ -173,13 +173,13 @@ pub enum Action {
         /// Round of the survivor set.
         round: u64,
         /// The reason for refusing.
-        objection: Objection,
+        objection: ProtocolRefusal,
     },
     /// Send the shares for the survivor set.
     Reveal {
         /// Round of the survivor set.
         round: u64,
-        /// Shares in the order of [`Circle::wanted`].
+        /// Shares in the order of [`MaskingGroup::required_seeds`].
         shares: Vec<u8>,
     },
     /// Erase the run's mask key.
@@ -189,105 +189,111 @@ pub enum Action {
 /// A worker's secure aggregation state machine for one run.
 #[derive(Debug)]
 pub struct Participant {
-    identity: Identity,
-    owner: Owner,
-    record: Record,
+    identity: WorkerKeys,
+    owner: GroupPolicy,
+    record: ParticipantRecord,
     /// The most recently accepted masking group. The coordinator resends it after a restart.
-    circle: Option<Circle>,
+    circle: Option<MaskingGroup>,
     /// Whether the run has ended. To rejoin it, the worker needs a new mask key.
     is_over: bool,
 }
 
 impl Participant {
     /// Creates the state machine from an empty record, or resumes from a persisted one.
-    pub fn new(identity: Identity, owner: Owner, record: Record) -> Self {
+    pub fn new(identity: WorkerKeys, owner: GroupPolicy, record: ParticipantRecord) -> Self {
         Self { identity, owner, record, circle: None, is_over: false }
     }
 
     /// Returns the state that must be persisted.
-    pub fn record(&self) -> &Record {
+    pub fn record(&self) -> &ParticipantRecord {
         &self.record
     }
 
     /// Processes an event and returns the actions to perform.
-    pub fn handle(&mut self, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, event: ParticipantEvent) -> Vec<ParticipantAction> {
         if self.is_over {
             return Vec::new();
         }
         match event {
-            Event::Members(circle) => {
+            ParticipantEvent::Members(circle) => {
                 let round = circle.terms().round;
-                self.meet(*circle).unwrap_or_else(|objection| vec![Action::Decline { round, objection }])
+                self.accept_group(*circle)
+                    .unwrap_or_else(|objection| vec![ParticipantAction::Decline { round, objection }])
             }
-            Event::Trained { round, task, secret } => {
+            ParticipantEvent::Trained { round, task, secret } => {
                 let actions = self.upload(round, &task, secret);
-                actions.unwrap_or_else(|objection| vec![Action::Decline { round, objection }])
+                actions.unwrap_or_else(|objection| vec![ParticipantAction::Decline { round, objection }])
             }
-            Event::Close { round, salts } => {
-                self.vote(round, &salts).unwrap_or_else(|objection| vec![Action::Object { round, objection }])
-            }
-            Event::Open { round, opening } => {
+            ParticipantEvent::Close { round, salts } => self
+                .vote(round, &salts)
+                .unwrap_or_else(|objection| vec![ParticipantAction::Object { round, objection }]),
+            ParticipantEvent::Open { round, opening } => {
                 let shares = self.reveal(round, &opening);
                 vec![match shares {
-                    Ok(shares) => Action::Reveal { round, shares },
-                    Err(objection) => Action::Object { round, objection },
+                    Ok(shares) => ParticipantAction::Reveal { round, shares },
+                    Err(objection) => ParticipantAction::Object { round, objection },
                 }]
             }
-            Event::RoundClosed { round } => {
+            ParticipantEvent::RoundClosed { round } => {
                 // Keep the commitments, because the coordinator may be lying.
                 let is_last = self.record.uploaded.is_some_and(|uploaded| uploaded.round == round);
                 if !is_last || self.record.secret.take().is_none() {
                     return Vec::new();
                 }
-                vec![Action::Persist(self.record.clone())]
+                vec![ParticipantAction::Persist(self.record.clone())]
             }
-            Event::RunOver => {
+            ParticipantEvent::RunOver => {
                 self.is_over = true;
                 self.record.secret = None;
-                vec![Action::Persist(self.record.clone()), Action::EraseKey]
+                vec![ParticipantAction::Persist(self.record.clone()), ParticipantAction::EraseKey]
             }
         }
     }
 
-    fn meet(&mut self, circle: Circle) -> Result<Vec<Action>, Objection> {
-        let seat = Seat::find(&circle, &self.identity)?;
+    fn accept_group(&mut self, circle: MaskingGroup) -> Result<Vec<ParticipantAction>, ProtocolRefusal> {
+        let seat = GroupMembership::find(&circle, &self.identity)?;
         let newcomers = self.owner.check(&circle, seat.index)?;
         let round = circle.terms().round;
         let commitment = Commitment { round, to: *circle.id() };
         if self.record.uploaded.is_some_and(|uploaded| uploaded.excludes(&commitment)) {
-            return Err(Objection::AnotherCircle { round });
+            return Err(ProtocolRefusal::AnotherCircle { round });
         }
         if self.record.secret.is_none() && self.has_used_only_upload(&circle) {
             // The worker can neither repeat that upload nor make another, so it declines before training.
-            return Err(Objection::SecondUpload { round });
+            return Err(ProtocolRefusal::SecondUpload { round });
         }
         let mut actions = Vec::new();
         if let (Some(secret), true) = (&self.record.secret, self.record.uploaded == Some(commitment)) {
-            actions.push(Action::Upload { round, masked: Box::new(seat.mask(secret)?) });
+            actions.push(ParticipantAction::Upload { round, masked: Box::new(seat.mask(secret)?) });
         }
         if !newcomers.is_empty() {
             self.owner.keys.extend(newcomers.clone());
-            actions.insert(0, Action::Remember(newcomers));
+            actions.insert(0, ParticipantAction::Remember(newcomers));
         }
         self.circle = Some(circle);
         Ok(actions)
     }
 
-    fn upload(&mut self, round: u64, task: &Digest, secret: UploadSecret) -> Result<Vec<Action>, Objection> {
-        let seat = self.seat(round)?;
+    fn upload(
+        &mut self,
+        round: u64,
+        task: &Digest,
+        secret: UploadSecret,
+    ) -> Result<Vec<ParticipantAction>, ProtocolRefusal> {
+        let seat = self.membership(round)?;
         if seat.circle.terms().task != *task {
-            return Err(Objection::AnotherTask { round });
+            return Err(ProtocolRefusal::AnotherTask { round });
         }
         let masked = Box::new(seat.mask(&secret)?);
         let commitment = Commitment { round, to: *seat.circle.id() };
         if self.record.uploaded.is_some_and(|uploaded| uploaded.excludes(&commitment)) {
-            return Err(Objection::AnotherCircle { round });
+            return Err(ProtocolRefusal::AnotherCircle { round });
         }
         if self.has_used_only_upload(seat.circle) {
-            return Err(Objection::SecondUpload { round });
+            return Err(ProtocolRefusal::SecondUpload { round });
         }
         (self.record.uploaded, self.record.secret) = (Some(commitment), Some(secret));
-        Ok(vec![Action::Persist(self.record.clone()), Action::Upload { round, masked }])
+        Ok(vec![ParticipantAction::Persist(self.record.clone()), ParticipantAction::Upload { round, masked }])
     }
 
     /// Returns whether this is a group of three for which the worker has already uploaded.
@@ -295,32 +301,57 @@ impl Participant {
     /// The threshold of such a group is two, so one colluder can complete a different quorum with each honest
     /// member. Both sets contain all three members, and they are harmless as long as they contain the same
     /// honest uploads.
-    fn has_used_only_upload(&self, circle: &Circle) -> bool {
+    fn has_used_only_upload(&self, circle: &MaskingGroup) -> bool {
         circle.members().len() == 3
             && self.record.uploaded.is_some_and(|uploaded| uploaded.to == *circle.id())
     }
 
-    fn vote(&mut self, round: u64, salts: &BTreeMap<usize, Salt>) -> Result<Vec<Action>, Objection> {
-        let circle = self.seat(round)?.circle;
+    fn vote(
+        &mut self,
+        round: u64,
+        salts: &BTreeMap<usize, Salt>,
+    ) -> Result<Vec<ParticipantAction>, ProtocolRefusal> {
+        let circle = self.membership(round)?.circle;
         circle.check_set(&salts.keys().copied().collect())?;
-        let commitment = Commitment { round, to: circle.closing(salts) };
+        let commitment = Commitment { round, to: circle.survivor_set_id(salts) };
         if self.record.voted.is_some_and(|voted| voted.excludes(&commitment)) {
-            return Err(Objection::AnotherSet { round });
+            return Err(ProtocolRefusal::AnotherSet { round });
         }
         self.record.voted = Some(commitment);
         let signature = self.identity.vouching_key.vote(&commitment.to);
-        Ok(vec![Action::Persist(self.record.clone()), Action::Vote { round, signature }])
+        Ok(vec![
+            ParticipantAction::Persist(self.record.clone()),
+            ParticipantAction::Vote { round, signature },
+        ])
     }
 
-    fn reveal(&self, round: u64, opening: &Opening) -> Result<Vec<u8>, Objection> {
+    fn reveal(&self, round: u64, opening: &ShareRequest) -> Result<Vec<u8>, ProtocolRefusal> {
         let voted = self.record.voted.filter(|voted| voted.round == round);
-        let seat = self.seat(round)?;
+        let seat = self.membership(round)?;
         reveal(&seat, opening, voted.as_ref().map(|voted| &voted.to), self.record.secret.as_ref())
     }
 
     /// Returns this worker's membership in the masking group of `round`.
-    fn seat(&self, round: u64) -> Result<Seat<'_>, Objection> {
+    fn membership(&self, round: u64) -> Result<GroupMembership<'_>, ProtocolRefusal> {
         let circle = self.circle.as_ref().filter(|circle| circle.terms().round == round);
-        Seat::find(circle.ok_or(Objection::NoCircle { round })?, &self.identity)
+        GroupMembership::find(circle.ok_or(ProtocolRefusal::NoCircle { round })?, &self.identity)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParticipantRecord`")]
+pub type Record = ParticipantRecord;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GroupPolicy`")]
+pub type Owner = GroupPolicy;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParticipantEvent`")]
+pub use self::ParticipantEvent as Event;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParticipantAction`")]
+pub use self::ParticipantAction as Action;

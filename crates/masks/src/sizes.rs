@@ -35,7 +35,7 @@ const SPARSE: [[usize; 4]; 6] = [
 /// Group parameters derived from the number of members. Each worker computes them itself and does not trust
 /// the coordinator for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sizes {
+pub struct GroupSizes {
     /// Number of neighbours of each member: either all other members, or an even number.
     pub degree: usize,
     /// Size of the helper committee, whose members hold the shares.
@@ -44,9 +44,9 @@ pub struct Sizes {
     pub colluding: usize,
 }
 
-impl Sizes {
+impl GroupSizes {
     /// Returns the parameters for a group of `members`, or `None` if that size is unsupported.
-    pub fn of(members: usize) -> Option<Self> {
+    pub fn for_members(members: usize) -> Option<Self> {
         if (2..=COMPLETE_MAX).contains(&members) {
             return Some(Self { degree: members - 1, helpers: members, colluding: (members - 1) / 3 });
         }
@@ -60,19 +60,45 @@ impl Sizes {
         usize::midpoint(self.helpers, self.colluding) + 1
     }
 
-    /// Returns the number of updates that a round waits for. Above 64 members this exceeds [`Sizes::least`],
+    /// Returns the number of updates that a round waits for. Above 64 members this exceeds [`GroupSizes::min_set_size`],
     /// because each survivor needs ¾ of its neighbours, which is unlikely unless ¾ of all members survive.
-    pub fn enough(&self, members: usize) -> usize {
+    pub fn updates_to_wait_for(&self, members: usize) -> usize {
         let whole = if members > COMPLETE_MAX { (3 * members).div_ceil(4) } else { 0 };
-        whole.max(self.least(members))
+        whole.max(self.min_set_size(members))
     }
 
     /// Returns the minimum number of updates in a sum: two more than the tolerated colluders, so that a sum
     /// always contains at least two honest updates. It is at least three unless the group has only two
     /// members.
-    pub fn least(&self, members: usize) -> usize {
+    pub fn min_set_size(&self, members: usize) -> usize {
         let colluding = if self.helpers == members { self.colluding } else { members / 10 };
         (2 + colluding).max(members.min(3))
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GroupSizes`")]
+pub type Sizes = GroupSizes;
+
+impl GroupSizes {
+    #[doc(hidden)]
+    #[deprecated(note = "use `for_members`")]
+    pub fn of(members: usize) -> Option<Self> {
+        Self::for_members(members)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `updates_to_wait_for`")]
+    pub fn enough(&self, members: usize) -> usize {
+        Self::updates_to_wait_for(self, members)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `min_set_size`")]
+    pub fn least(&self, members: usize) -> usize {
+        Self::min_set_size(self, members)
     }
 }
 
@@ -93,8 +119,8 @@ mod tests {
             (64, 43, 21, 23),
         ];
         for (members, threshold, colluding, least) in rows {
-            let sizes = Sizes::of(members).unwrap();
-            let found = (members, sizes.threshold(), sizes.colluding, sizes.least(members));
+            let sizes = GroupSizes::for_members(members).unwrap();
+            let found = (members, sizes.threshold(), sizes.colluding, sizes.min_set_size(members));
             assert_eq!(found, (members, threshold, colluding, least));
         }
     }
@@ -102,7 +128,7 @@ mod tests {
     #[test]
     fn two_sets_would_need_an_honest_helper_that_votes_twice() {
         for members in 2..=10_000 {
-            let sizes = Sizes::of(members).unwrap();
+            let sizes = GroupSizes::for_members(members).unwrap();
             assert!(2 * sizes.threshold() - sizes.helpers > sizes.colluding, "{members}: {sizes:?}");
             assert!(sizes.threshold() <= sizes.helpers && sizes.helpers <= members, "{members}: {sizes:?}");
         }
@@ -110,6 +136,6 @@ mod tests {
 
     #[test]
     fn nobody_is_summed_up_alone_or_in_a_crowd_without_a_row() {
-        assert_eq!([0, 1, 10_001].map(Sizes::of), [None; 3]);
+        assert_eq!([0, 1, 10_001].map(GroupSizes::for_members), [None; 3]);
     }
 }

@@ -2,20 +2,20 @@
 //! reconstructing the masks that remain in a sum.
 
 use crate::{
-    Circle, Digest, Masks, Receipt, Secret, Sign,
-    sealed::read_shares,
-    seat::{sign, tag},
-    shares::Weights,
+    Digest, MaskSeedId, MaskingGroup, Masks, Sign, UploadReceipt,
+    membership::{sign, tag},
+    shamir::LagrangeCoefficients,
+    trailer::read_shares,
 };
 use std::collections::BTreeMap;
 
 /// Returns the neighbours in `others` whose pairwise tag differs from that of member `index`. A mismatch
 /// means that their keys, federation secrets or models differ, so the masks would not cancel.
-pub fn differing(
-    circle: &Circle,
+pub fn mismatched_neighbours(
+    circle: &MaskingGroup,
     index: usize,
-    receipt: &Receipt,
-    others: &BTreeMap<usize, Receipt>,
+    receipt: &UploadReceipt,
+    others: &BTreeMap<usize, UploadReceipt>,
 ) -> Vec<usize> {
     let differs = |(at, other): (usize, usize)| {
         let theirs = others.get(&other)?;
@@ -28,10 +28,10 @@ pub fn differing(
 /// most of its neighbours, and it must have more mismatches than any other member.
 ///
 /// Returns `None` if all tags match or if no single member stands out.
-pub fn outlier(circle: &Circle, receipts: &BTreeMap<usize, Receipt>) -> Option<usize> {
-    let count = |(index, receipt): (&usize, &Receipt)| {
+pub fn outlier(circle: &MaskingGroup, receipts: &BTreeMap<usize, UploadReceipt>) -> Option<usize> {
+    let count = |(index, receipt): (&usize, &UploadReceipt)| {
         let there = circle.neighbours(*index).iter().filter(|other| receipts.contains_key(other)).count();
-        let differing = differing(circle, *index, receipt, receipts).len();
+        let differing = mismatched_neighbours(circle, *index, receipt, receipts).len();
         (2 * differing > there).then_some((differing, *index))
     };
     let mut suspects: Vec<(usize, usize)> = receipts.iter().filter_map(count).collect();
@@ -42,7 +42,7 @@ pub fn outlier(circle: &Circle, receipts: &BTreeMap<usize, Receipt>) -> Option<u
 
 /// The result of reconstructing mask seeds from shares.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unmasked {
+pub struct RecoveredMasks {
     /// The masks to apply to the masked sum to obtain the sum of the updates.
     pub masks: Masks,
     /// Number of a helper whose shares were invalid, if one was found.
@@ -56,13 +56,13 @@ pub struct Unmasked {
 ///
 /// # Panics
 /// Panics if there are fewer than `threshold` helpers, or if a helper's number of shares differs from
-/// [`Circle::wanted`].
+/// [`MaskingGroup::required_seeds`].
 pub fn unmask(
-    circle: &Circle,
-    receipts: &BTreeMap<usize, Receipt>,
+    circle: &MaskingGroup,
+    receipts: &BTreeMap<usize, UploadReceipt>,
     shares: &BTreeMap<usize, Vec<u8>>,
-) -> Result<Unmasked, usize> {
-    let wanted = circle.wanted(&receipts.keys().copied().collect());
+) -> Result<RecoveredMasks, usize> {
+    let wanted = circle.required_seeds(&receipts.keys().copied().collect());
     let read = |(helper, bytes): (&usize, &Vec<u8>)| {
         (*helper, read_shares(bytes, wanted.len()).expect("the length was checked").to_vec())
     };
@@ -71,30 +71,30 @@ pub fn unmask(
     let without = |liar: Option<usize>| {
         let others = shares.keys().copied().filter(|helper| Some(*helper) != liar);
         let helpers: Vec<usize> = others.take(threshold).collect();
-        (helpers.len() == threshold).then(|| join(circle, receipts, &wanted, &helpers, &shares))
+        (helpers.len() == threshold).then(|| reconstruct_masks(circle, receipts, &wanted, &helpers, &shares))
     };
     let misfit = match without(None).expect("as many helpers as the threshold") {
-        Ok(masks) => return Ok(Unmasked { masks, liar: None }),
+        Ok(masks) => return Ok(RecoveredMasks { masks, liar: None }),
         Err(misfit) => misfit,
     };
     let mut suspects = shares.keys().take(threshold);
     let found = suspects.find_map(|helper| Some((*helper, without(Some(*helper))?.ok()?)));
-    found.map(|(helper, masks)| Unmasked { masks, liar: Some(helper) }).ok_or(misfit)
+    found.map(|(helper, masks)| RecoveredMasks { masks, liar: Some(helper) }).ok_or(misfit)
 }
 
 /// Reconstructs the masks from exactly `threshold` helpers. The error is the first member whose seed does not
 /// match its tag.
-fn join(
-    circle: &Circle,
-    receipts: &BTreeMap<usize, Receipt>,
-    wanted: &[Secret],
+fn reconstruct_masks(
+    circle: &MaskingGroup,
+    receipts: &BTreeMap<usize, UploadReceipt>,
+    wanted: &[MaskSeedId],
     helpers: &[usize],
     shares: &BTreeMap<usize, Vec<Digest>>,
 ) -> Result<Masks, usize> {
-    let weights = Weights::of(helpers);
+    let weights = LagrangeCoefficients::new(helpers);
     let mut masks = Masks::default();
     for (at, secret) in wanted.iter().enumerate() {
-        let seed = weights.join(helpers.iter().map(|helper| shares[helper][at]));
+        let seed = weights.reconstruct(helpers.iter().map(|helper| shares[helper][at]));
         let place = secret.with.map_or(0, |other| 1 + circle.rank(secret.of, other));
         if tag(&seed) != receipts[&secret.of].tags[place] {
             return Err(secret.of);
@@ -103,3 +103,20 @@ fn join(
     }
     Ok(masks)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `mismatched_neighbours`")]
+pub fn differing(
+    circle: &MaskingGroup,
+    index: usize,
+    receipt: &UploadReceipt,
+    others: &BTreeMap<usize, UploadReceipt>,
+) -> Vec<usize> {
+    mismatched_neighbours(circle, index, receipt, others)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `RecoveredMasks`")]
+pub type Unmasked = RecoveredMasks;

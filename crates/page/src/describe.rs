@@ -5,7 +5,7 @@ use crate::{
     table::{self, or_dash, percent},
 };
 use proto::{
-    event::Metrics,
+    event::RoundMetrics,
     spec::RunSpec,
     v1::{BestRound, ModelOffer, RunDetail, RunState, RunSummary, WorkerSummary},
 };
@@ -119,7 +119,7 @@ pub fn run_table(runs: &[RunSummary]) -> String {
 }
 
 /// Formats per-round metrics as a table.
-pub fn metrics_table(metrics: &[Metrics]) -> String {
+pub fn metrics_table(metrics: &[RoundMetrics]) -> String {
     let named: BTreeSet<&str> =
         metrics.iter().flat_map(|line| line.eval_metrics.keys().map(String::as_str)).take(NAMED).collect();
     let rows: Vec<Vec<String>> = metrics
@@ -206,7 +206,7 @@ pub fn detail_text(detail: &RunDetail) -> String {
 }
 
 /// Describes how many queries the run's accepted updates sent to its black-box model provider, if it has one.
-fn queries(spec: &str, metrics: &[Metrics]) -> Option<String> {
+fn queries(spec: &str, metrics: &[RoundMetrics]) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok()?;
     let price = spec.queries()?;
     let update = spec.queries_of_update()?;
@@ -220,7 +220,7 @@ fn queries(spec: &str, metrics: &[Metrics]) -> Option<String> {
 
 /// Describes how many rounds were void, which only happens with secure aggregation. Returns an empty string
 /// if a private run hides its participant counts.
-fn void(spec: &str, metrics: &[Metrics]) -> String {
+fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
     let empty = metrics.iter().filter(|line| line.participants == 0).count();
     let is_told = RunSpec::from_json(spec).is_ok_and(|spec| {
         empty > 0 && spec.secure.is_some() && (spec.privacy.is_none() || empty < metrics.len())
@@ -231,12 +231,12 @@ fn void(spec: &str, metrics: &[Metrics]) -> String {
 /// Returns a short explanation of secure aggregation, if the run uses it.
 pub(crate) fn secure(spec: &str) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok().filter(|spec| spec.secure.is_some())?;
-    let least = spec.least_updates();
+    let least = spec.required_updates();
     Some(format!("yes: the coordinator gets sums of at least {least} updates, and no single one"))
 }
 
 /// Parses JSON metrics records, skipping any that this version cannot read.
-pub fn parse_metrics(lines: &[String]) -> Vec<Metrics> {
+pub fn parse_metrics(lines: &[String]) -> Vec<RoundMetrics> {
     lines.iter().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
@@ -294,7 +294,10 @@ mod tests {
         let run = "name='s'\nrounds=9\n[model]\nkind='linear'\n[data]\nname='d'\n[cohort]\nmin_workers=3\n";
         let spec = |rest| RunSpec::from_toml(&format!("{run}{rest}")).unwrap().to_json();
         let metrics = |participants: [usize; 3]| {
-            let line = |participants| Metrics { participants, ..Metrics::new(0, Digest::of_vector(&[0.0])) };
+            let line = |participants| RoundMetrics {
+                participants,
+                ..RoundMetrics::new(0, Digest::hash_vector(&[0.0]))
+            };
             participants.map(line).to_vec()
         };
         assert_eq!(void(&spec("[secure]"), &metrics([3, 0, 3])), ", 1 of them void: without a change");
@@ -307,7 +310,8 @@ mod tests {
         let run = "name='p'\nrounds=33\n[model]\nkind='black-box'\nprovider='w'\nclasses=9\nprompt={kind='frame'}\n\
             [data]\nname='d'\n[cohort]\nsize=3\n[local]\nsteps=10\nbatch=20\n[local.estimate]\n";
         let line = |round| {
-            let line = Metrics { participants: 3, ..Metrics::new(round, Digest::of_vector(&[0.0])) };
+            let line =
+                RoundMetrics { participants: 3, ..RoundMetrics::new(round, Digest::hash_vector(&[0.0])) };
             serde_json::to_string(&line).unwrap()
         };
         let growth = "batch=20\ngrowth={kind='step',every=1,factor=2.0,max=40}";

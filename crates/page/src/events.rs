@@ -1,7 +1,7 @@
 //! Formats run events as human-readable log lines.
 
-use crate::table::{self, bytes, percent, things as count};
-use proto::event::{BestRound, Metrics, RunEvent, Spread};
+use crate::table::{self, bytes, percent, pluralise as count};
+use proto::event::{BestRound, ClientSpread, RoundMetrics, RunEvent};
 
 /// Formats an event as one line of text.
 pub fn line(event: &RunEvent) -> String {
@@ -170,7 +170,7 @@ fn round_line(event: &RunEvent) -> String {
     }
 }
 
-fn metrics_line(metrics: &Metrics) -> String {
+fn metrics_line(metrics: &RoundMetrics) -> String {
     let mut parts = Vec::new();
     let mut add =
         |name: &str, value: Option<String>| parts.extend(value.map(|value| format!("{name} {value}")));
@@ -187,7 +187,7 @@ fn metrics_line(metrics: &Metrics) -> String {
         add("worst tenth", Some(percent(clients.accuracy.worst_decile)));
         add("personal accuracy", clients.personal.as_ref().map(|own| percent(own.mean_accuracy)));
         add("calibration error", clients.calibration.map(|c| format!("{:.4}", c.ece)));
-        add("AUC", mean_area(&clients.auc).map(|area| format!("{area:.4}")));
+        add("AUC", mean_auc(&clients.auc).map(|area| format!("{area:.4}")));
     }
     for (name, value) in &metrics.eval_metrics {
         add(name, Some(named(*value, metrics.client_metrics.get(name))));
@@ -215,14 +215,14 @@ fn metrics_line(metrics: &Metrics) -> String {
 }
 
 /// Returns the mean AUC of the classes that have one. With two classes, both have the same AUC.
-pub fn mean_area(areas: &[Option<f64>]) -> Option<f64> {
+pub fn mean_auc(areas: &[Option<f64>]) -> Option<f64> {
     let known: Vec<f64> = areas.iter().copied().flatten().collect();
     (!known.is_empty()).then(|| known.iter().sum::<f64>() / known.len() as f64)
 }
 
 /// Formats a custom metric, with its value for the worst 10 % of workers if known.
-fn named(value: f64, workers: Option<&Spread>) -> String {
-    let worst = |spread: &Spread| format!(" (worst tenth {:.4})", spread.worst_decile);
+fn named(value: f64, workers: Option<&ClientSpread>) -> String {
+    let worst = |spread: &ClientSpread| format!(" (worst tenth {:.4})", spread.worst_decile);
     format!("{value:.4}{}", workers.map_or_else(String::new, worst))
 }
 
@@ -240,6 +240,14 @@ fn names(workers: &[String]) -> String {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `mean_auc`")]
+pub fn mean_area(areas: &[Option<f64>]) -> Option<f64> {
+    mean_auc(areas)
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -247,8 +255,8 @@ pub(crate) mod tests {
     use std::collections::BTreeMap;
 
     /// Returns the metrics of a typical successful round.
-    pub(crate) fn metrics(round: u64, accuracy: f64) -> Metrics {
-        Metrics {
+    pub(crate) fn metrics(round: u64, accuracy: f64) -> RoundMetrics {
+        RoundMetrics {
             seconds: 12.34,
             participants: 4,
             rejected: 1,
@@ -257,7 +265,7 @@ pub(crate) mod tests {
             eval_accuracy: Some(accuracy),
             bytes_down: 1_740_000,
             bytes_up: 999,
-            ..Metrics::new(round, Digest::of(b"m"))
+            ..RoundMetrics::new(round, Digest::hash(b"m"))
         }
     }
 
@@ -302,17 +310,17 @@ pub(crate) mod tests {
         let mut own = metrics(3, 0.931);
         own.eval_metrics = [("f1".to_owned(), 0.5), ("mae".to_owned(), 12.0)].into();
         own.client_metrics
-            .insert("f1".into(), Spread { clients: 2, mean: 0.5, worst_decile: 0.25, variance: 0.0 });
+            .insert("f1".into(), ClientSpread { clients: 2, mean: 0.5, worst_decile: 0.25, variance: 0.0 });
         let text = line(&RunEvent::RoundMetrics { metrics: own.into() });
         assert!(
             text.contains("loss 0.0690, f1 0.5000 (worst tenth 0.2500), mae 12.0000, train loss"),
             "{text}"
         );
         let best = BestRound { round: 3, metric: "accuracy".into(), value: 0.931 };
-        let leading = Metrics { best: Some(best.clone()), ..metrics(3, 0.931) };
+        let leading = RoundMetrics { best: Some(best.clone()), ..metrics(3, 0.931) };
         let text = line(&RunEvent::RoundMetrics { metrics: leading.into() });
         assert!(text.contains("train loss 0.5000, best so far, 4 updates"), "{text}");
-        let model_digest = Digest::of(b"");
+        let model_digest = Digest::hash(b"");
         let finished = line(&RunEvent::Finished { rounds: 1, model_digest, reason: None, best: None });
         assert!(finished.starts_with("finished: 1 round committed, model af13"), "{finished}");
         let reason = Some("no luck".to_owned());
@@ -415,7 +423,7 @@ pub(crate) mod tests {
                 "round 3: deadline passed with 1 of 3 updates; also assigned: c",
             ),
             (
-                RunEvent::RoundCommitted { round, participants: 2, model_digest: Digest::of(b"") },
+                RunEvent::RoundCommitted { round, participants: 2, model_digest: Digest::hash(b"") },
                 "round 3: committed with 2 updates, model af1349b9f5f9",
             ),
         ]);
@@ -430,8 +438,9 @@ pub(crate) mod tests {
         };
         let told = |round: u64, metric: &str| {
             let others = BTreeMap::from([("f1".to_owned(), 0.75)]);
-            let line = Metrics { federated_loss: Some(0.5), eval_metrics: others, ..metrics(round, 0.5) };
-            line.missing(&evaluation(metric)).map(|event| super::line(&event))
+            let line =
+                RoundMetrics { federated_loss: Some(0.5), eval_metrics: others, ..metrics(round, 0.5) };
+            line.missing_metric_event(&evaluation(metric)).map(|event| super::line(&event))
         };
         assert!(told(1, "f2").unwrap().contains("`f2`, which was not measured; available metrics: loss"));
         assert_eq!(

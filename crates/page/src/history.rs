@@ -1,8 +1,8 @@
 //! A bounded summary of a run's metrics: totals, the latest record and a downsampled curve. The cost of
 //! rendering a page therefore does not grow with the number of rounds.
 
-use crate::plot::Point;
-use proto::event::Metrics;
+use crate::plot::PlotPoint;
+use proto::event::RoundMetrics;
 use serde::Serialize;
 
 /// Maximum number of points in the curve. Must be even.
@@ -10,7 +10,7 @@ const MOST: usize = 256;
 
 /// Totals over all rounds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Totals {
+pub struct RunTotals {
     /// Payload bytes sent to workers.
     pub bytes_down: u64,
     /// Payload bytes received from workers.
@@ -21,27 +21,27 @@ pub struct Totals {
 
 /// A bounded summary of the metrics records seen so far.
 #[derive(Debug, Clone, PartialEq)]
-pub struct History {
+pub struct MetricsHistory {
     /// The next round expected.
     next: u64,
     /// Number of records merged into each point.
     stride: usize,
     /// Number of records merged into the last point so far.
     filled: usize,
-    points: Vec<Point>,
-    totals: Totals,
-    last: Option<Metrics>,
+    points: Vec<PlotPoint>,
+    totals: RunTotals,
+    last: Option<RoundMetrics>,
 }
 
-impl Default for History {
+impl Default for MetricsHistory {
     fn default() -> Self {
-        Self { next: 0, stride: 1, filled: 0, points: Vec::new(), totals: Totals::default(), last: None }
+        Self { next: 0, stride: 1, filled: 0, points: Vec::new(), totals: RunTotals::default(), last: None }
     }
 }
 
-impl History {
+impl MetricsHistory {
     /// Adds a metrics record. Ignores rounds that were already added.
-    pub fn push(&mut self, line: &Metrics) {
+    pub fn push(&mut self, line: &RoundMetrics) {
         if line.round < self.next {
             return;
         }
@@ -50,7 +50,7 @@ impl History {
         self.totals.bytes_up += line.bytes_up;
         self.totals.rejected += line.rejected as u64;
         self.last = Some(line.clone());
-        let point = Point::from(line);
+        let point = PlotPoint::from(line);
         match self.points.last_mut() {
             Some(last) if self.filled < self.stride => {
                 *last = merged(std::mem::take(last), point);
@@ -75,26 +75,26 @@ impl History {
     }
 
     /// Returns the curve, ordered by round.
-    pub fn points(&self) -> &[Point] {
+    pub fn points(&self) -> &[PlotPoint] {
         &self.points
     }
 
     /// Returns the totals over all rounds.
-    pub fn totals(&self) -> Totals {
+    pub fn totals(&self) -> RunTotals {
         self.totals
     }
 
     /// Returns the latest metrics record.
-    pub fn last(&self) -> Option<&Metrics> {
+    pub fn last(&self) -> Option<&RoundMetrics> {
         self.last.as_ref()
     }
 }
 
 /// Merges two consecutive points, preferring the later value of each metric.
-fn merged(first: Point, then: Point) -> Point {
+fn merged(first: PlotPoint, then: PlotPoint) -> PlotPoint {
     let mut eval_metrics = first.eval_metrics;
     eval_metrics.extend(then.eval_metrics);
-    Point {
+    PlotPoint {
         round: then.round,
         eval_accuracy: then.eval_accuracy.or(first.eval_accuracy),
         federated_accuracy: then.federated_accuracy.or(first.federated_accuracy),
@@ -107,3 +107,13 @@ fn merged(first: Point, then: Point) -> Point {
         eval_metrics,
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunTotals`")]
+pub type Totals = RunTotals;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MetricsHistory`")]
+pub type History = MetricsHistory;

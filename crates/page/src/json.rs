@@ -2,12 +2,12 @@
 
 use crate::{
     describe::{run_json, worker_json},
-    view::{Cohort, Detail, Line, ListPage, Run, Workers},
+    view::{CohortView, ListPage, LogEntry, RunDetailView, RunView, WorkerListView},
 };
 use serde_json::{Value, json};
 
 /// Returns one page of runs as an object with `runs`, `page` and `pages`.
-pub fn runs(part: &ListPage<Run>) -> Value {
+pub fn runs(part: &ListPage<RunView>) -> Value {
     json!({ "runs": part.items.iter().map(run).collect::<Vec<_>>(), "page": part.page, "pages": part.pages })
 }
 
@@ -15,7 +15,7 @@ pub fn runs(part: &ListPage<Run>) -> Value {
 ///
 /// They are `last` (the latest metrics), `bytes_down`, `bytes_up` and `rejected` (totals over all rounds),
 /// `cohort` (counts by state), `rejections`, `privacy` and `events`.
-pub fn run(run: &Run) -> Value {
+pub fn run(run: &RunView) -> Value {
     let mut all = run_json(&run.summary);
     all["last"] = json!(run.last);
     all["bytes_down"] = run.totals.bytes_down.into();
@@ -29,7 +29,7 @@ pub fn run(run: &Run) -> Value {
     all
 }
 
-fn cohort(cohort: &Cohort) -> Value {
+fn cohort(cohort: &CohortView) -> Value {
     let member = |member: &proto::v1::CohortMember| json!({"worker": member.worker, "state": member.state, "progress": member.progress});
     json!({
         "hidden": cohort.hidden, "round": cohort.round, "states": cohort.states,
@@ -39,7 +39,7 @@ fn cohort(cohort: &Cohort) -> Value {
 
 /// Returns a run with the extra fields `spec`, `metrics` (latest records), `curve` (all rounds, downsampled)
 /// and `log` (latest events).
-pub fn detail(detail: &Detail) -> Value {
+pub fn detail(detail: &RunDetailView) -> Value {
     let mut all = run(&detail.run);
     all["spec"] = detail.spec.clone();
     all["metrics"] = json!(detail.metrics);
@@ -49,7 +49,7 @@ pub fn detail(detail: &Detail) -> Value {
 }
 
 /// Returns an event in the format of `starling run watch --json`.
-pub fn line(line: &Line) -> Value {
+pub fn line(line: &LogEntry) -> Value {
     let mut all = match &line.body {
         Value::Object(map) => map.clone(),
         other => serde_json::Map::from_iter([("body".to_owned(), other.clone())]),
@@ -61,7 +61,7 @@ pub fn line(line: &Line) -> Value {
 
 /// Returns one page of workers as an object with `known`, `connected`, `quarantined`, `workers`, `page` and
 /// `pages`.
-pub fn workers(workers: &Workers) -> Value {
+pub fn workers(workers: &WorkerListView) -> Value {
     let mut all = json!(workers.census);
     all["workers"] = workers.part.items.iter().map(worker_json).collect();
     all["page"] = workers.part.page.into();

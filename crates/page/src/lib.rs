@@ -20,4 +20,9 @@ mod scores;
 pub mod table;
 pub mod view;
 
+pub use history::MetricsHistory;
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
 pub use history::History;

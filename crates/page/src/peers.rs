@@ -2,8 +2,8 @@
 //! [`html::peers`](crate::html::peers).
 
 use crate::{
-    metrics::{Kind, Series, text},
-    process::Usage,
+    metrics::{MetricKind, MetricSeries, text},
+    process::ResourceUsage,
     table::{bytes, or_dash, table},
 };
 use serde::Serialize;
@@ -11,7 +11,7 @@ use serde::Serialize;
 /// Liveness of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum PeerLiveness {
     /// The peer responds, and all other responding peers can reach it.
     Alive,
     /// The observer or a responding peer cannot reach the peer.
@@ -20,7 +20,7 @@ pub enum State {
     Left,
 }
 
-impl State {
+impl PeerLiveness {
     const ALL: [Self; 3] = [Self::Alive, Self::Suspect, Self::Left];
 
     /// Returns the name used in JSON.
@@ -36,7 +36,7 @@ impl State {
 /// Status of one peer. Its identity and address come from the membership list, and its progress from its last
 /// report.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Peer {
+pub struct PeerStatus {
     /// Name of the peer.
     pub name: String,
     /// Network address of the peer.
@@ -44,7 +44,7 @@ pub struct Peer {
     /// Incarnation number, which the peer itself increments.
     pub incarnation: u64,
     /// Liveness of the peer.
-    pub state: State,
+    pub state: PeerLiveness,
     /// Names of the responding peers that cannot reach this peer.
     pub suspected_by: Vec<String>,
     /// Seconds since the peer last responded, or `None` if it never has.
@@ -53,12 +53,12 @@ pub struct Peer {
     pub trouble: Option<String>,
     /// Last report of the peer.
     #[serde(flatten)]
-    pub said: Said,
+    pub said: PeerReport,
 }
 
 /// A peer's own report. Field names match its `status` output and `metrics.jsonl`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Said {
+pub struct PeerReport {
     /// One of `meeting`, `training`, `waiting`, `leaving`, `over` or `finished`.
     pub phase: Option<String>,
     /// Number of completed training rounds.
@@ -93,26 +93,26 @@ pub struct Said {
 
 /// Status of all peers of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Peers {
+pub struct PeersView {
     /// Name of the run, or `None` if no peer has responded yet.
     pub run: Option<String>,
     /// Time of the observation, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The peers, sorted by name.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerStatus>,
     /// Number of reported members that were ignored because of the size limit or an invalid name.
     pub ignored: usize,
 }
 
-impl Peers {
+impl PeersView {
     /// Returns the number of peers in `state`.
-    pub fn count(&self, state: State) -> usize {
+    pub fn count(&self, state: PeerLiveness) -> usize {
         self.peers.iter().filter(|peer| peer.state == state).count()
     }
 
     /// Returns true if at least one peer remains and all remaining peers have finished.
     pub fn finished(&self) -> bool {
-        let mut there = self.peers.iter().filter(|peer| peer.state != State::Left).peekable();
+        let mut there = self.peers.iter().filter(|peer| peer.state != PeerLiveness::Left).peekable();
         there.peek().is_some() && there.all(|peer| peer.said.phase.as_deref() == Some("finished"))
     }
 
@@ -120,30 +120,30 @@ impl Peers {
     pub fn headline(&self) -> String {
         let run = self.run.as_deref().unwrap_or("no peer has answered yet");
         let ignored = if self.ignored > 0 { format!(", {} ignored", self.ignored) } else { String::new() };
-        let [alive, suspect, left] = State::ALL.map(|state| self.count(state));
+        let [alive, suspect, left] = PeerLiveness::ALL.map(|state| self.count(state));
         format!("{run}: {alive} alive, {suspect} suspect, {left} left{ignored}")
     }
 
     /// Formats the summary and the peer table for a terminal.
     pub fn text(&self) -> String {
-        let rows: Vec<Vec<String>> = self.peers.iter().map(Peer::cells).collect();
+        let rows: Vec<Vec<String>> = self.peers.iter().map(PeerStatus::cells).collect();
         format!("{}\n\n{}", self.headline(), table(&HEADING, &rows))
     }
 
     /// Encodes the peers' Prometheus metrics.
     pub fn metrics(&self) -> String {
-        let label = |peer: &Peer| vec![("peer", peer.name.clone())];
-        let states = State::ALL.into_iter().fold(
-            Series::new("peers", Kind::Gauge, "Peers by state"),
+        let label = |peer: &PeerStatus| vec![("peer", peer.name.clone())];
+        let states = PeerLiveness::ALL.into_iter().fold(
+            MetricSeries::new("peers", MetricKind::Gauge, "Peers by state"),
             |series, state| {
                 series.with(vec![("state", state.label().to_owned())], Some(self.count(state) as f64))
             },
         );
         let fields = FIELDS.iter().map(|(name, help, of)| {
-            let series = Series::new(name, Kind::Gauge, help);
+            let series = MetricSeries::new(name, MetricKind::Gauge, help);
             self.peers.iter().fold(series, |series, peer| series.with(label(peer), of(peer)))
         });
-        text(std::iter::once(states).chain(fields).collect(), &Usage::default())
+        text(std::iter::once(states).chain(fields).collect(), &ResourceUsage::default())
     }
 }
 
@@ -164,7 +164,7 @@ pub(crate) const HEADING: [&str; 13] = [
     "heard",
 ];
 
-impl Peer {
+impl PeerStatus {
     /// Returns this peer's table row.
     pub(crate) fn cells(&self) -> Vec<String> {
         let said = &self.said;
@@ -197,11 +197,11 @@ impl Peer {
     }
 }
 
-type Of = fn(&Peer) -> Option<f64>;
+type PeerMetricFn = fn(&PeerStatus) -> Option<f64>;
 
 /// Metrics with one sample per peer. `round`, `rounds` and `epsilon` clash with coordinator metrics that mean
 /// something else, and are kept only for compatibility.
-const FIELDS: &[(&str, &str, Of)] = &[
+const FIELDS: &[(&str, &str, PeerMetricFn)] = &[
     ("peer_round", "Training rounds done", round),
     ("peer_rounds", "Training rounds of the run", rounds),
     ("peer_epsilon", "Total ε of everything that the peer has sent", |peer| peer.said.epsilon),
@@ -232,10 +232,28 @@ const FIELDS: &[(&str, &str, Of)] = &[
     ("last_heard_s", "Seconds since the peer last answered", |peer| peer.last_heard_s),
 ];
 
-fn round(peer: &Peer) -> Option<f64> {
+fn round(peer: &PeerStatus) -> Option<f64> {
     peer.said.round.map(|round| round as f64)
 }
 
-fn rounds(peer: &Peer) -> Option<f64> {
+fn rounds(peer: &PeerStatus) -> Option<f64> {
     peer.said.rounds.map(|rounds| rounds as f64)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerLiveness`")]
+pub use self::PeerLiveness as State;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerStatus`")]
+pub type Peer = PeerStatus;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerReport`")]
+pub type Said = PeerReport;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeersView`")]
+pub type Peers = PeersView;

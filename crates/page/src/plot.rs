@@ -1,7 +1,7 @@
 //! Plots a run's accuracy, loss and ε against rounds as SVG.
 
 use plotters::{coord::Shift, prelude::*};
-use proto::event::Metrics;
+use proto::event::RoundMetrics;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +23,9 @@ const PURPLE: RGBColor = RGBColor(120, 70, 170);
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
-/// The plotted values of one round, in the units of [`Metrics`].
+/// The plotted values of one round, in the units of [`RoundMetrics`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Point {
+pub struct PlotPoint {
     /// Zero-based round number.
     pub round: u64,
     /// Accuracy on the coordinator's held-out set.
@@ -49,8 +49,8 @@ pub struct Point {
     pub eval_metrics: BTreeMap<String, f64>,
 }
 
-impl From<&Metrics> for Point {
-    fn from(line: &Metrics) -> Self {
+impl From<&RoundMetrics> for PlotPoint {
+    fn from(line: &RoundMetrics) -> Self {
         let finite = |value: Option<f64>| value.filter(|value| value.is_finite());
         let clients = line.clients.as_deref();
         Self {
@@ -73,7 +73,7 @@ impl From<&Metrics> for Point {
     }
 }
 
-impl Point {
+impl PlotPoint {
     /// Returns the name and value of the main metric: accuracy if there is one, or else the first custom
     /// metric.
     pub fn score(&self) -> Option<(&str, f64)> {
@@ -104,16 +104,16 @@ struct Curve<'a> {
 ///
 /// # Errors
 /// If no round has a value that could be drawn.
-pub fn svg(title: &str, metrics: &[Metrics]) -> Result<String, PlotError> {
-    of_points(title, &metrics.iter().map(Point::from).collect::<Vec<_>>())
+pub fn svg(title: &str, metrics: &[RoundMetrics]) -> Result<String, PlotError> {
+    svg_from_points(title, &metrics.iter().map(PlotPoint::from).collect::<Vec<_>>())
 }
 
 /// Draws points that have already been extracted from a run's metrics.
 ///
 /// # Errors
 /// As for [`svg`].
-pub fn of_points(title: &str, points: &[Point]) -> Result<String, PlotError> {
-    let curve = |name, colour, value: fn(&Point) -> Option<f64>, unit: f64| {
+pub fn svg_from_points(title: &str, points: &[PlotPoint]) -> Result<String, PlotError> {
+    let curve = |name, colour, value: fn(&PlotPoint) -> Option<f64>, unit: f64| {
         let points = points.iter().filter_map(|point| Some(((point.round + 1) as f64, value(point)? * unit)));
         Curve { name, colour, points: points.collect() }
     };
@@ -145,19 +145,19 @@ pub fn of_points(title: &str, points: &[Point]) -> Result<String, PlotError> {
 }
 
 /// Returns one curve per custom metric. Each gets its own panel, because their units differ.
-fn named(points: &[Point]) -> Vec<Curve<'_>> {
+fn named(points: &[PlotPoint]) -> Vec<Curve<'_>> {
     let names: BTreeSet<&str> =
         points.iter().flat_map(|point| point.eval_metrics.keys().map(String::as_str)).collect();
     let curve = |name| {
-        let value = |point: &Point| Some(((point.round + 1) as f64, *point.eval_metrics.get(name)?));
+        let value = |point: &PlotPoint| Some(((point.round + 1) as f64, *point.eval_metrics.get(name)?));
         Curve { name, colour: BLUE, points: points.iter().filter_map(value).collect() }
     };
     names.into_iter().take(NAMED).map(curve).collect()
 }
 
-type Drawn = Result<(), Box<dyn std::error::Error>>;
+type DrawResult = Result<(), Box<dyn std::error::Error>>;
 
-fn draw(text: &mut String, title: &str, panels: &[(&str, &[Curve<'_>])]) -> Drawn {
+fn draw(text: &mut String, title: &str, panels: &[(&str, &[Curve<'_>])]) -> DrawResult {
     let height = PANEL_HEIGHT * panels.len().max(2) as u32;
     let root = SVGBackend::with_string(text, (WIDTH, height)).into_drawing_area();
     root.fill(&WHITE)?;
@@ -169,7 +169,7 @@ fn draw(text: &mut String, title: &str, panels: &[(&str, &[Curve<'_>])]) -> Draw
     Ok(())
 }
 
-fn panel(area: &Area<'_>, label: &str, curves: &[Curve<'_>]) -> Drawn {
+fn panel(area: &Area<'_>, label: &str, curves: &[Curve<'_>]) -> DrawResult {
     let points = || curves.iter().flat_map(|curve| &curve.points);
     let last = points().map(|point| point.0).fold(1.0, f64::max);
     let ends = curves.iter().find_map(|curve| curve.points.first().zip(curve.points.last()));
@@ -221,6 +221,18 @@ fn range(values: impl Iterator<Item = f64>) -> (f64, f64) {
     (low - air, high + air)
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PlotPoint`")]
+pub type Point = PlotPoint;
+
+#[doc(hidden)]
+#[deprecated(note = "use `svg_from_points`")]
+pub fn of_points(title: &str, points: &[PlotPoint]) -> Result<String, PlotError> {
+    svg_from_points(title, points)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,7 +240,7 @@ mod tests {
 
     #[test]
     fn the_picture_has_a_point_for_every_value() {
-        let lines: Vec<Metrics> = (0..5).map(|round| metrics(round, 0.5 + 0.1 * round as f64)).collect();
+        let lines: Vec<RoundMetrics> = (0..5).map(|round| metrics(round, 0.5 + 0.1 * round as f64)).collect();
         let text = svg("digits-1", &lines).unwrap();
         // Five markers for the accuracy, and five for each of the two losses.
         assert_eq!(text.matches("<circle").count(), 15);
@@ -240,8 +252,8 @@ mod tests {
 
     #[test]
     fn the_price_of_a_private_run_is_in_the_picture() {
-        let lines: Vec<Metrics> = (0..5)
-            .map(|round| Metrics { epsilon: Some(0.3 * (round + 1) as f64), ..metrics(round, 0.5) })
+        let lines: Vec<RoundMetrics> = (0..5)
+            .map(|round| RoundMetrics { epsilon: Some(0.3 * (round + 1) as f64), ..metrics(round, 0.5) })
             .collect();
         let text = svg("digits-1", &lines).unwrap();
         assert_eq!(text.matches("<circle").count(), 20);
@@ -253,8 +265,8 @@ mod tests {
         let named = |round: u64| {
             [("f1", 0.5), ("mae", 30.0)].map(|(name, at)| (name.to_owned(), at / (round + 1) as f64))
         };
-        let lines: Vec<Metrics> = (0..5)
-            .map(|round| Metrics { eval_metrics: named(round).into(), ..metrics(round, 0.5) })
+        let lines: Vec<RoundMetrics> = (0..5)
+            .map(|round| RoundMetrics { eval_metrics: named(round).into(), ..metrics(round, 0.5) })
             .collect();
         let text = svg("digits-1", &lines).unwrap();
         assert_eq!(text.matches("<circle").count(), 25);
@@ -271,10 +283,14 @@ mod tests {
 
     #[test]
     fn nothing_to_draw_is_said() {
-        let bare = Metrics { eval_loss: None, eval_accuracy: None, train_loss: None, ..metrics(0, 0.0) };
+        let bare = RoundMetrics { eval_loss: None, eval_accuracy: None, train_loss: None, ..metrics(0, 0.0) };
         assert!(svg("x", &[bare]).unwrap_err().to_string().contains("nothing to draw"));
-        let infinite =
-            Metrics { eval_loss: None, eval_accuracy: None, train_loss: Some(f64::NAN), ..metrics(0, 0.0) };
+        let infinite = RoundMetrics {
+            eval_loss: None,
+            eval_accuracy: None,
+            train_loss: Some(f64::NAN),
+            ..metrics(0, 0.0)
+        };
         assert!(svg("x", &[infinite]).is_err());
     }
 }

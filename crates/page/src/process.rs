@@ -7,7 +7,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Resource use of a process. A field is `None` if the kernel does not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// Resident memory in bytes.
     pub resident_bytes: Option<u64>,
     /// User and system CPU seconds, summed over all threads.
@@ -20,7 +20,7 @@ pub struct Usage {
     pub started_s: Option<f64>,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Returns the resource use of the current process.
     pub fn of_this_process() -> Self {
         let id = std::process::id();
@@ -108,6 +108,12 @@ fn number(text: &str, key: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ResourceUsage`")]
+pub type Usage = ResourceUsage;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -133,7 +139,7 @@ mod tests {
         while busy.elapsed().as_millis() < 300 {}
         assert!(cpu_seconds(me).unwrap() > before);
         let _held = fs::File::open("/proc/self/stat").unwrap();
-        let usage = Usage::of_this_process();
+        let usage = ResourceUsage::of_this_process();
         assert!(usage.open_files.unwrap() > 3 && usage.open_files_max.unwrap() > 3, "{usage:?}");
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
         let age = now - usage.started_s.unwrap();

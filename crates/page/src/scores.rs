@@ -2,7 +2,7 @@
 //! agreed to be named.
 
 use crate::table::{or_dash, percent, table};
-use proto::event::{Metrics, WorkerScores};
+use proto::event::{RoundMetrics, WorkerScores};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of classes for which per-class rows are shown.
@@ -12,8 +12,8 @@ const ALL: &str = "(all)";
 
 /// Returns the tables for the last round that workers evaluated. Classes without an entry in `names` are
 /// numbered.
-pub(crate) fn tables(metrics: &[Metrics], names: &[String]) -> Vec<String> {
-    let is_evaluated = |line: &&Metrics| line.clients.is_some() || !line.by_worker.is_empty();
+pub(crate) fn tables(metrics: &[RoundMetrics], names: &[String]) -> Vec<String> {
+    let is_evaluated = |line: &&RoundMetrics| line.clients.is_some() || !line.by_worker.is_empty();
     let Some(line) = metrics.iter().rev().find(is_evaluated) else { return Vec::new() };
     let heading = format!("worker, round {}", line.round);
     let all = line.clients.as_ref().map(|clients| WorkerScores {

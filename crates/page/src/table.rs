@@ -49,7 +49,7 @@ pub fn count(number: u64) -> String {
 }
 
 /// Formats a count with a singular or plural noun: `1 round`, `2 rounds`.
-pub fn things(number: usize, what: &str) -> String {
+pub fn pluralise(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
@@ -99,6 +99,14 @@ pub fn percent(share: f64) -> String {
 /// Formats a value with `show`, or returns a dash if it is `None`.
 pub fn or_dash<T>(value: Option<T>, show: impl Fn(T) -> String) -> String {
     value.map_or_else(|| "–".to_owned(), show)
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `pluralise`")]
+pub fn things(number: usize, what: &str) -> String {
+    pluralise(number, what)
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! Plain data types that the HTML pages, JSON and metrics are rendered from. The serving process fills them
 //! in.
 
-use crate::{History, history::Totals, plot::Point, process::Usage};
+use crate::{MetricsHistory, history::RunTotals, plot::PlotPoint, process::ResourceUsage};
 use identity::Identity;
-use privacy::{Adjacency, Unit};
+use privacy::{Adjacency, PrivacyUnit};
 use proto::{
-    event::Metrics,
+    event::RoundMetrics,
     v1::{CohortMember, RunSummary, WorkerSummary},
 };
 use serde::Serialize;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// Status of a coordinator.
 #[derive(Debug, Clone, Default)]
-pub struct Site {
+pub struct CoordinatorView {
     /// Version of the binary.
     pub version: String,
     /// Whether the coordinator is ready to serve.
@@ -22,7 +22,7 @@ pub struct Site {
     /// Reasons why the coordinator is not serving or is waiting.
     pub trouble: Vec<String>,
     /// Worker counts.
-    pub fleet: Census,
+    pub fleet: WorkerCounts,
     /// Number of runs.
     pub runs: usize,
     /// Free bytes on the disk that stores runs and models, if known.
@@ -31,9 +31,9 @@ pub struct Site {
 
 /// Operational data of a coordinator that appears only in its Prometheus metrics.
 #[derive(Debug, Clone, Default)]
-pub struct Operation {
+pub struct OperationalMetrics {
     /// Certificates of the authority, the coordinator and workers.
-    pub certificates: Vec<Certificate>,
+    pub certificates: Vec<CertificateExpiry>,
     /// Time at which each worker was last seen, in milliseconds since the Unix epoch. Zero means unknown.
     pub seen_ms: BTreeMap<String, u64>,
     /// Number of failed disk writes since the coordinator started.
@@ -41,12 +41,12 @@ pub struct Operation {
     /// Number of refused enrolments since the coordinator started.
     pub enrolments_refused: u64,
     /// Resource use of the process.
-    pub usage: Usage,
+    pub usage: ResourceUsage,
 }
 
 /// Subject and expiry time of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Certificate {
+pub struct CertificateExpiry {
     /// Role of the subject, or `authority` for the certificate authority.
     pub role: &'static str,
     /// Name of the subject.
@@ -55,7 +55,7 @@ pub struct Certificate {
     pub ends_s: u64,
 }
 
-impl From<Identity> for Certificate {
+impl From<Identity> for CertificateExpiry {
     fn from(holder: Identity) -> Self {
         Self { role: holder.role.label(), name: holder.name, ends_s: holder.not_after }
     }
@@ -63,7 +63,7 @@ impl From<Identity> for Certificate {
 
 /// Data for a worker's own Prometheus metrics. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Default)]
-pub struct Worker {
+pub struct WorkerView {
     /// Version of the binary.
     pub version: String,
     /// Whether the worker has a session with the coordinator.
@@ -77,14 +77,14 @@ pub struct Worker {
     /// Queries sent to each provider, in thousands. Private runs are excluded.
     pub queries: Vec<(String, u64)>,
     /// The worker's certificate, if it has one.
-    pub certificate: Option<Certificate>,
+    pub certificate: Option<CertificateExpiry>,
     /// Resource use of the process.
-    pub usage: Usage,
+    pub usage: ResourceUsage,
 }
 
 /// Numbers of workers by state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Census {
+pub struct WorkerCounts {
     /// Workers seen since the coordinator started, or in quarantine.
     pub known: usize,
     /// Workers with a session.
@@ -107,7 +107,7 @@ pub struct ListPage<T> {
 impl<T> ListPage<T> {
     /// Returns the one-based page `page` of `all`, with `size` items per page. An out-of-range page number is
     /// clamped.
-    pub fn of(all: Vec<T>, page: usize, size: usize) -> Self {
+    pub fn new(all: Vec<T>, page: usize, size: usize) -> Self {
         let pages = all.len().div_ceil(size).max(1);
         let page = page.clamp(1, pages);
         Self { items: all.into_iter().skip((page - 1) * size).take(size).collect(), page, pages }
@@ -121,21 +121,21 @@ impl<T> ListPage<T> {
 
 /// Status and metrics of a run.
 #[derive(Debug, Clone, Default)]
-pub struct Run {
+pub struct RunView {
     /// Identity, state and progress of the run.
     pub summary: RunSummary,
     /// The latest metrics record.
-    pub last: Option<Metrics>,
+    pub last: Option<RoundMetrics>,
     /// Downsampled metrics for plotting.
-    pub points: Vec<Point>,
+    pub points: Vec<PlotPoint>,
     /// Totals over all rounds.
-    pub totals: Totals,
+    pub totals: RunTotals,
     /// Cohort of the current round.
-    pub cohort: Cohort,
+    pub cohort: CohortView,
     /// Updates that were rejected since the coordinator started, by reason.
     pub rejections: BTreeMap<String, u64>,
     /// Privacy guarantee and budget spent, for a private run.
-    pub privacy: Option<Privacy>,
+    pub privacy: Option<PrivacyView>,
     /// Number of events in the run's log.
     pub events: u64,
     /// Duration of the latest commit, in seconds.
@@ -156,9 +156,9 @@ pub struct BrokenTransfers {
     pub up: u64,
 }
 
-impl Run {
+impl RunView {
     /// Copies the curve, totals and latest record from `history`.
-    pub fn remember(&mut self, history: &History) {
+    pub fn copy_history(&mut self, history: &MetricsHistory) {
         self.points = history.points().to_vec();
         self.totals = history.totals();
         self.last = history.last().cloned();
@@ -167,7 +167,7 @@ impl Run {
 
 /// The workers in the current round.
 #[derive(Debug, Clone, Default)]
-pub struct Cohort {
+pub struct CohortView {
     /// Whether the cohort is hidden for privacy.
     pub hidden: bool,
     /// Zero-based number of the open round, if any.
@@ -183,7 +183,7 @@ pub struct Cohort {
     pub members: Vec<CohortMember>,
 }
 
-impl Cohort {
+impl CohortView {
     /// Returns the number of members.
     pub fn size(&self) -> usize {
         self.states.values().sum()
@@ -192,11 +192,11 @@ impl Cohort {
 
 /// Privacy guarantee of a run, and the budget spent by all releases from its data set.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Privacy {
+pub struct PrivacyView {
     /// Name of the data set whose ledger is charged.
     pub dataset: String,
     /// Unit of privacy.
-    pub unit: Unit,
+    pub unit: PrivacyUnit,
     /// Adjacency relation that defines neighbouring data sets.
     pub adjacency: Adjacency,
     /// Noise mechanism, as named in the run file.
@@ -221,7 +221,7 @@ pub struct Privacy {
 
 /// One entry in a run's event log.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Line {
+pub struct LogEntry {
     /// Sequence number.
     pub sequence: u64,
     /// Time of the event, in milliseconds since the Unix epoch.
@@ -234,22 +234,84 @@ pub struct Line {
 
 /// Data for a run's detail page.
 #[derive(Debug, Clone, Default)]
-pub struct Detail {
+pub struct RunDetailView {
     /// Status and metrics of the run.
-    pub run: Run,
+    pub run: RunView,
     /// The run specification as JSON.
     pub spec: Value,
     /// The latest metrics records, oldest first.
-    pub metrics: Vec<Metrics>,
+    pub metrics: Vec<RoundMetrics>,
     /// A range of the run's events, oldest first.
-    pub events: Vec<Line>,
+    pub events: Vec<LogEntry>,
 }
 
 /// Data for the worker list page.
 #[derive(Debug, Clone, Default)]
-pub struct Workers {
+pub struct WorkerListView {
     /// Numbers of all workers, by state.
-    pub census: Census,
+    pub census: WorkerCounts,
     /// The current page of workers.
     pub part: ListPage<WorkerSummary>,
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CoordinatorView`")]
+pub type Site = CoordinatorView;
+
+#[doc(hidden)]
+#[deprecated(note = "use `OperationalMetrics`")]
+pub type Operation = OperationalMetrics;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CertificateExpiry`")]
+pub type Certificate = CertificateExpiry;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerView`")]
+pub type Worker = WorkerView;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerCounts`")]
+pub type Census = WorkerCounts;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunView`")]
+pub type Run = RunView;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CohortView`")]
+pub type Cohort = CohortView;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyView`")]
+pub type Privacy = PrivacyView;
+
+#[doc(hidden)]
+#[deprecated(note = "use `LogEntry`")]
+pub type Line = LogEntry;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunDetailView`")]
+pub type Detail = RunDetailView;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerListView`")]
+pub type Workers = WorkerListView;
+
+impl<T> ListPage<T> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `new`")]
+    pub fn of(all: Vec<T>, page: usize, size: usize) -> Self {
+        Self::new(all, page, size)
+    }
+}
+
+impl RunView {
+    #[doc(hidden)]
+    #[deprecated(note = "use `copy_history`")]
+    pub fn remember(&mut self, history: &MetricsHistory) {
+        Self::copy_history(self, history);
+    }
 }

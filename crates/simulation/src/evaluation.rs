@@ -2,11 +2,11 @@
 //! so they do not depend on the number of threads.
 
 pub use algorithms::evaluation::{
-    Assessment, ByClass, Calibration, Confusion, Sample, Spread, auc, bins_for, expected_accuracies,
-    own_accuracies,
+    CalibrationEstimate, CalibrationSample, ClassMetrics, ClientSpread, ConfusionMatrix, PredictionSummary,
+    auc, bins_for, expected_accuracies, local_accuracies,
 };
 
-use crate::parallel::in_order;
+use crate::parallel::parallel_map;
 use algorithms::evaluation::assess_logits;
 use data::{DataInfo, Dataset};
 use engine::{EngineError, Model};
@@ -36,7 +36,7 @@ pub fn assess(
     data: &Dataset,
     top: usize,
     threads: usize,
-) -> Result<Assessment, EngineError> {
+) -> Result<PredictionSummary, EngineError> {
     let classes = classes(data.info());
     let top = top.clamp(1, classes.max(1));
     let batches = data.len().div_ceil(BATCH);
@@ -52,9 +52,16 @@ pub fn assess(
         let logits = model.logits(w, &batch)?;
         Ok::<_, EngineError>(assess_logits(&logits, &batch.labels, classes, top))
     };
-    let mut whole = Assessment::new(classes, top);
-    for part in in_order(threads, batches, part) {
+    let mut whole = PredictionSummary::new(classes, top);
+    for part in parallel_map(threads, batches, part) {
         whole.add(&part?);
     }
     Ok(whole)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use algorithms::evaluation::{
+    Assessment, ByClass, Calibration, Confusion, Sample, Spread, own_accuracies,
+};

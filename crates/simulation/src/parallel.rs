@@ -14,7 +14,7 @@ use std::{
 ///
 /// # Panics
 /// Panics if `work` panics.
-pub fn in_order<T: Send>(threads: usize, count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
+pub fn parallel_map<T: Send>(threads: usize, count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
     if threads <= 1 || count <= 1 {
         return (0..count).map(work).collect();
     }
@@ -37,6 +37,14 @@ pub fn in_order<T: Send>(threads: usize, count: usize, work: impl Fn(usize) -> T
     done.into_inner().unwrap_or_else(PoisonError::into_inner).into_values().collect()
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `parallel_map`")]
+pub fn in_order<T: Send>(threads: usize, count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
+    parallel_map::<T>(threads, count, work)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -44,8 +52,8 @@ mod tests {
     #[test]
     fn any_number_of_threads_gives_the_same() {
         for threads in [0, 1, 3, 50] {
-            assert!(in_order(threads, 20, |i| i * i).into_iter().eq((0..20).map(|i| i * i)));
+            assert!(parallel_map(threads, 20, |i| i * i).into_iter().eq((0..20).map(|i| i * i)));
         }
-        assert!(in_order(4, 0, |i| i).is_empty());
+        assert!(parallel_map(4, 0, |i| i).is_empty());
     }
 }

@@ -50,13 +50,13 @@ pub(crate) fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, Simula
 
 /// Decides when the next checkpoint is due.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct CheckpointSchedule {
     least: Duration,
     last: Instant,
     cost: Duration,
 }
 
-impl Pace {
+impl CheckpointSchedule {
     /// Creates a schedule with a minimum interval of `least`. With zero, a checkpoint is always due.
     pub(crate) fn new(least: Duration) -> Self {
         Self { least, last: Instant::now(), cost: Duration::ZERO }
@@ -67,7 +67,7 @@ impl Pace {
     }
 
     /// Runs `write` and records how long it took.
-    pub(crate) fn pay<T>(&mut self, write: impl FnOnce() -> T) -> T {
+    pub(crate) fn run_timed<T>(&mut self, write: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         let done = write();
         (self.last, self.cost) = (Instant::now(), began.elapsed());

@@ -4,12 +4,15 @@
 //! ascent ([`algorithms::subspace`]) are provided so that users can compare them with retraining on their own
 //! task.
 
-use crate::training::{Shares, SimulationError};
+use crate::training::{ClientShards, SimulationError};
 use algorithms::{
     evaluation::auc,
-    subspace::{Climb, Directions, Gram, Layer, WIDTH_MAX, across, layers_of, observe, widest},
+    subspace::{
+        DenseLayer, GradientAscent, GramMatrix, InputSubspace, WIDTH_MAX, accumulate_inputs, dense_layers,
+        max_width, orthogonal_component,
+    },
 };
-use data::{Dataset, Inputs, epoch_order};
+use data::{BatchInputs, Dataset, epoch_order};
 use engine::{EngineError, Model};
 use serde::Serialize;
 
@@ -22,20 +25,20 @@ const OBSERVED: usize = 100;
 
 /// A trained model and the client to unlearn.
 #[derive(Debug, Clone, Copy)]
-pub struct Leaving<'a> {
+pub struct UnlearningTask<'a> {
     /// The network.
     pub model: &'a Model,
     /// Weights of the model, which the client has helped to train.
     pub w: &'a [f32],
     /// The data shards of all clients.
-    pub shares: &'a Shares,
+    pub shares: &'a ClientShards,
     /// Zero-based index of the client to unlearn.
     pub client: usize,
 }
 
 /// Accuracies and membership inference score of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub struct Knowledge {
+pub struct UnlearningMetrics {
     /// Accuracy on held-out data.
     pub held_out: Option<f64>,
     /// Accuracy on the other clients' training data.
@@ -54,13 +57,13 @@ fn failed(error: &EngineError) -> SimulationError {
 ///
 /// # Errors
 /// Fails if a layer is not fully connected or is too wide.
-pub fn spared_layers(model: &Model) -> Result<Vec<Layer>, SimulationError> {
-    let Some(layers) = layers_of(&model.named_shapes()) else {
+pub fn protected_layers(model: &Model) -> Result<Vec<DenseLayer>, SimulationError> {
+    let Some(layers) = dense_layers(&model.named_shapes()) else {
         let text = "the subspace method is there for models of fully connected layers, `linear` and `mlp`; choose \
                     `uphill` or `again`";
         return Err(SimulationError::Setup(text.to_owned()));
     };
-    let width = widest(&layers);
+    let width = max_width(&layers);
     if width > WIDTH_MAX {
         return Err(SimulationError::Setup(format!(
             "the subspace method takes layers of at most {WIDTH_MAX} inputs, this model has one of {width}; choose \
@@ -70,12 +73,17 @@ pub fn spared_layers(model: &Model) -> Result<Vec<Layer>, SimulationError> {
     Ok(layers)
 }
 
-impl Leaving<'_> {
+impl UnlearningTask<'_> {
     /// Returns the weights after gradient ascent on the client's data, with batch size `batch`.
     ///
     /// # Errors
     /// Fails if the model does not match the data.
-    pub fn uphill(&self, climb: Climb, batch: usize, seed: u64) -> Result<Vec<f32>, SimulationError> {
+    pub fn gradient_ascent(
+        &self,
+        climb: GradientAscent,
+        batch: usize,
+        seed: u64,
+    ) -> Result<Vec<f32>, SimulationError> {
         let change = self.change(climb, batch, seed)?;
         Ok(self.moved(&change))
     }
@@ -87,31 +95,31 @@ impl Leaving<'_> {
     /// Fails if a layer is not fully connected or is too wide.
     pub fn projected(
         &self,
-        climb: Climb,
+        climb: GradientAscent,
         batch: usize,
         seed: u64,
         energy: f64,
     ) -> Result<Vec<f32>, SimulationError> {
-        let layers = spared_layers(self.model)?;
+        let layers = protected_layers(self.model)?;
         let w: Vec<f64> = self.w.iter().copied().map(f64::from).collect();
-        let mut sums: Vec<Gram> = layers.iter().map(|layer| Gram::new(layer.inputs)).collect();
+        let mut sums: Vec<GramMatrix> = layers.iter().map(|layer| GramMatrix::new(layer.inputs)).collect();
         for client in (0..self.shares.clients()).filter(|client| *client != self.client) {
-            let data = self.shares.of(client);
+            let data = self.shares.shard(client);
             let seen: Vec<usize> = spread(data.len(), OBSERVED).collect();
-            if let Inputs::Dense(inputs) = data.batch(&seen, None).inputs {
+            if let BatchInputs::Dense(inputs) = data.batch(&seen, None).inputs {
                 for example in inputs.chunks_exact(layers[0].inputs) {
                     let example: Vec<f64> = example.iter().copied().map(f64::from).collect();
-                    observe(&layers, &w, &example, &mut sums);
+                    accumulate_inputs(&layers, &w, &example, &mut sums);
                 }
             }
         }
-        let kept: Vec<Directions> = sums.iter().map(|sum| sum.directions(energy)).collect();
+        let kept: Vec<InputSubspace> = sums.iter().map(|sum| sum.directions(energy)).collect();
         let change = self.change(climb, batch, seed)?;
-        Ok(self.moved(&across(&layers, &change, &kept)))
+        Ok(self.moved(&orthogonal_component(&layers, &change, &kept)))
     }
 
-    fn change(&self, climb: Climb, batch: usize, seed: u64) -> Result<Vec<f64>, SimulationError> {
-        let data = self.shares.of(self.client);
+    fn change(&self, climb: GradientAscent, batch: usize, seed: u64) -> Result<Vec<f64>, SimulationError> {
+        let data = self.shares.shard(self.client);
         if data.is_empty() {
             return Err(SimulationError::Setup("the client that is to leave has no examples".to_owned()));
         }
@@ -138,16 +146,16 @@ impl Leaving<'_> {
     ///
     /// # Errors
     /// Fails if the model does not match the data.
-    pub fn knowledge(&self, w: &[f32], held_out: &Dataset) -> Result<Knowledge, SimulationError> {
-        let own = self.shares.of(self.client);
+    pub fn evaluate(&self, w: &[f32], held_out: &Dataset) -> Result<UnlearningMetrics, SimulationError> {
+        let own = self.shares.shard(self.client);
         let mut others = Hits::default();
         for client in (0..self.shares.clients()).filter(|client| *client != self.client) {
-            let Hits { correct, predictions } = self.hits(w, &self.shares.of(client))?;
+            let Hits { correct, predictions } = self.hits(w, &self.shares.shard(client))?;
             others.add(correct, predictions);
         }
         let mut scored = self.losses(w, &own, true)?;
         scored.extend(self.losses(w, held_out, false)?);
-        Ok(Knowledge {
+        Ok(UnlearningMetrics {
             held_out: self.hits(w, held_out)?.accuracy(),
             others: others.accuracy(),
             client: self.hits(w, &own)?.accuracy(),
@@ -199,14 +207,49 @@ impl Hits {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `UnlearningTask`")]
+pub type Leaving<'a> = UnlearningTask<'a>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UnlearningMetrics`")]
+pub type Knowledge = UnlearningMetrics;
+
+#[doc(hidden)]
+#[deprecated(note = "use `protected_layers`")]
+pub fn spared_layers(model: &Model) -> Result<Vec<DenseLayer>, SimulationError> {
+    protected_layers(model)
+}
+
+impl UnlearningTask<'_> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `gradient_ascent`")]
+    pub fn uphill(
+        &self,
+        climb: GradientAscent,
+        batch: usize,
+        seed: u64,
+    ) -> Result<Vec<f32>, SimulationError> {
+        Self::gradient_ascent(self, climb, batch, seed)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `evaluate`")]
+    pub fn knowledge(&self, w: &[f32], held_out: &Dataset) -> Result<UnlearningMetrics, SimulationError> {
+        Self::evaluate(self, w, held_out)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use data::{Source, Split};
+    use data::{DataSource, Split};
     use proto::spec::{ModelSpec, PartitionSpec};
 
     fn digits(train: usize) -> (Dataset, Dataset) {
-        let source = Source::Digits { train, test: 100, seed: 0 };
+        let source = DataSource::Digits { train, test: 100, seed: 0 };
         let load = |split| source.load(split, 0).expect("digits are drawn");
         (load(Split::Train), load(Split::Test))
     }
@@ -220,22 +263,22 @@ mod tests {
     #[test]
     fn projected_steps_cost_the_others_less_than_plain_ones() {
         let (train, test) = digits(300);
-        let shares =
-            Shares::divide(&train, &PartitionSpec::Pathological { classes: 2 }, 5, 1).expect("a division");
+        let shares = ClientShards::divide(&train, &PartitionSpec::Pathological { classes: 2 }, 5, 1)
+            .expect("a division");
         let model = Model::new(&ModelSpec::Linear {}, train.info()).expect("a model for images");
-        let mut w = model.initial(1);
+        let mut w = model.initial_weights(1);
         let all: Vec<usize> = (0..train.len()).collect();
         let mut slope = vec![0.0; w.len()];
         for _ in 0..60 {
             model.gradient(&w, &train.batch(&all, None), &mut slope).expect("a gradient");
             w.iter_mut().zip(&slope).for_each(|(w, slope)| *w -= 0.5 * slope);
         }
-        let leaving = Leaving { model: &model, w: &w, shares: &shares, client: 0 };
-        let climb = Climb { steps: 40, lr: 0.5, clip: 1.0 };
-        let know = |w: &[f32]| leaving.knowledge(w, &test).expect("it suits the data");
-        let (before, up) = (know(&w), know(&leaving.uphill(climb, 20, 1).expect("steps")));
+        let leaving = UnlearningTask { model: &model, w: &w, shares: &shares, client: 0 };
+        let climb = GradientAscent { steps: 40, lr: 0.5, clip: 1.0 };
+        let know = |w: &[f32]| leaving.evaluate(w, &test).expect("it suits the data");
+        let (before, up) = (know(&w), know(&leaving.gradient_ascent(climb, 20, 1).expect("steps")));
         let projected = know(&leaving.projected(climb, 20, 1, 0.999).expect("steps"));
-        let others = |known: Knowledge| known.others.expect("there are others");
+        let others = |known: UnlearningMetrics| known.others.expect("there are others");
         assert!(others(up) < others(before), "{up:?} after {before:?}");
         assert!(others(projected) > others(up), "{projected:?}, not projected {up:?}");
         assert!(before.membership.is_some_and(|share| (0.0..=1.0).contains(&share)));

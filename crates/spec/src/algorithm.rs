@@ -2,7 +2,7 @@
 
 use super::{RunSpec, SpecError, check::require};
 use crate::nearest;
-use algorithms::{Algorithm, own};
+use algorithms::{Algorithm, custom};
 use serde::{Deserialize, Serialize};
 
 /// The training algorithm. Every key other than `kind` is a hyperparameter of the chosen algorithm.
@@ -18,8 +18,8 @@ pub struct AlgorithmSpec {
 
 impl AlgorithmSpec {
     /// Returns whether this is a custom (user-defined) algorithm.
-    pub fn is_own(&self) -> bool {
-        self.kind == own::NAME
+    pub fn is_custom(&self) -> bool {
+        self.kind == custom::NAME
     }
 
     /// Returns the display name: the class name of a custom algorithm, or `kind` for a built-in one.
@@ -30,19 +30,19 @@ impl AlgorithmSpec {
     }
 
     /// Returns the formulas of a custom federated algorithm, or `None` for a built-in algorithm.
-    pub fn program(&self) -> Option<own::Program> {
-        if self.is_own() { own::program(&self.params).ok() } else { None }
+    pub fn program(&self) -> Option<custom::AlgorithmProgram> {
+        if self.is_custom() { custom::program(&self.params).ok() } else { None }
     }
 
     /// Returns the formulas of a custom decentralised algorithm, or `None` for a built-in algorithm.
-    pub fn peer_program(&self) -> Option<own::PeerProgram> {
-        if self.is_own() { own::peer_program(&self.params).ok() } else { None }
+    pub fn peer_program(&self) -> Option<custom::PeerProgram> {
+        if self.is_custom() { custom::peer_program(&self.params).ok() } else { None }
     }
 
     /// Builds the algorithm. The error names the invalid key.
     pub fn make(&self) -> Result<Box<dyn Algorithm>, SpecError> {
         algorithms::make(&self.kind, &self.params).map_err(|error| {
-            let known = algorithms::rules::RULES.iter().map(|rule| rule.name).chain([own::NAME]);
+            let known = algorithms::rules::RULES.iter().map(|rule| rule.name).chain([custom::NAME]);
             let text = nearest::explain(&error.to_string());
             match (error, nearest::nearest(&self.kind, known)) {
                 (algorithms::ParamError::Unknown { .. }, Some(near)) => {
@@ -58,7 +58,7 @@ impl AlgorithmSpec {
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(program) = spec.algorithm.program() else { return Ok(()) };
     let name = &program.name;
-    require(!program.is_beside() || spec.asynchronous.is_none(), "async", || {
+    require(!program.has_external_step() || spec.asynchronous.is_none(), "async", || {
         format!("not with `{name}`: its server step runs in a subprocess, once per synchronous round")
     })?;
     let shown = program.shown().next().filter(|_| spec.external().is_none());
@@ -73,5 +73,15 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
 impl Default for AlgorithmSpec {
     fn default() -> Self {
         Self { kind: "fedavg".into(), params: serde_json::Map::new() }
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl AlgorithmSpec {
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_custom`")]
+    pub fn is_own(&self) -> bool {
+        Self::is_custom(self)
     }
 }

@@ -7,9 +7,9 @@
 use super::{AttackKind, AttackSpec, RunSpec, SpecError, check::require};
 use algorithms::{
     Algorithm,
-    combine::{Needs, attacks::Attack},
+    combine::{CombinerInput, attacks::ByzantineAttack},
     fold,
-    staleness::Staleness,
+    staleness::StalenessWeight,
 };
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub enum AsyncSpec {
         concurrency: Option<usize>,
         /// Function that down-weights an update trained on an older model version.
         #[serde(default)]
-        staleness: Staleness,
+        staleness: StalenessWeight,
         /// Updates more than this many model versions old are rejected. Default: 100.
         #[serde(default = "hundred")]
         max_staleness: u64,
@@ -45,7 +45,7 @@ pub enum AsyncSpec {
         concurrency: Option<usize>,
         /// Function that scales `alpha` down for a local model trained on an older model version.
         #[serde(default)]
-        staleness: Staleness,
+        staleness: StalenessWeight,
         /// Updates more than this many model versions old are rejected. Default: 100.
         #[serde(default = "hundred")]
         max_staleness: u64,
@@ -142,17 +142,20 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     })?;
     let conspire = matches!(
         spec.attack,
-        Some(AttackSpec { kind: AttackKind::Forge(Attack::Alie { .. } | Attack::InnerProduct { .. }), .. })
+        Some(AttackSpec {
+            kind: AttackKind::Forge(ByzantineAttack::Alie { .. } | ByzantineAttack::InnerProduct { .. }),
+            ..
+        })
     );
     require(!conspire, "attack", || {
         "colluding attackers need every honest update of a round, and an asynchronous run has no rounds"
             .into()
     })?;
-    check_rule(spec, algorithm)?;
+    check_algorithm(spec, algorithm)?;
     check_combiner(spec)
 }
 
-fn check_rule(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+fn check_algorithm(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let refuse =
         |why: &str| Err(SpecError::new("async", format!("not with `{}`: {why}", spec.algorithm.kind)));
     if algorithm.needs_everyone() {
@@ -195,7 +198,7 @@ fn check_rule(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError
 fn check_combiner(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(combiner) = spec.combiner else { return Ok(()) };
     let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `[async]`: {why}")));
-    if combiner.needs() != Needs::Each {
+    if combiner.needs() != CombinerInput::Each {
         return refuse(
             "it compares updates from one round, but buffered updates were trained on different models",
         );
@@ -221,7 +224,7 @@ mod tests {
         let given = "[async]\nkind='fedbuff'\nbuffer_size=3\nconcurrency=5\nmax_staleness=7\n\
                      staleness={kind='hinge',a=10.0,b=4}";
         let spec = read(given).unwrap();
-        let staleness = Staleness::Hinge { a: 10.0, b: 4 };
+        let staleness = StalenessWeight::Hinge { a: 10.0, b: 4 };
         let want = AsyncSpec::FedBuff { buffer_size: 3, concurrency: Some(5), staleness, max_staleness: 7 };
         assert_eq!(spec.asynchronous, Some(want));
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);

@@ -4,10 +4,10 @@
 //! specification.
 
 use super::{RunSpec, SpecError, check::require};
-use algorithms::{Algorithm, combine::Combiner, personal::Own};
+use algorithms::{Algorithm, combine::Combiner, personal::PersonalLayers};
 
 /// Advice appended to the error when a run cannot share buffers.
-const WAY_OUT: &str = "use GroupNorm, or keep them local to each worker with `[personal] tensors`";
+const BUFFER_ADVICE: &str = "use GroupNorm, or keep them local to each worker with `[personal] tensors`";
 
 /// Returns the name and element count of each buffer.
 pub(super) fn lengths(spec: &RunSpec) -> impl Iterator<Item = (String, usize)> {
@@ -20,7 +20,7 @@ pub(super) fn are_shared(spec: &RunSpec) -> Result<bool, SpecError> {
     let Some(model) = spec.external().filter(|model| !model.buffers.is_empty()) else {
         return Ok(false);
     };
-    Ok(!spec.own(&model.tensors)?.as_ref().is_some_and(Own::has_all_buffers))
+    Ok(!spec.personal_tensors(&model.tensors)?.as_ref().is_some_and(PersonalLayers::has_all_buffers))
 }
 
 pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
@@ -30,7 +30,8 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     }
     let named = format!("the model has buffers (`{first}`)");
     require(spec.privacy.is_none(), "privacy", || {
-        let way_out = if spec.has_central_noise() { WAY_OUT } else { "use GroupNorm in place of BatchNorm" };
+        let way_out =
+            if spec.has_central_noise() { BUFFER_ADVICE } else { "use GroupNorm in place of BatchNorm" };
         format!(
             "{named}, which are neither clipped nor noised; {way_out}. Register a constant buffer with \
              `persistent=False`"
@@ -38,7 +39,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     })?;
     let plain = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
     require(plain, "combiner", || {
-        format!("{named}, whose mean is not robust to Byzantine workers; {WAY_OUT}")
+        format!("{named}, whose mean is not robust to Byzantine workers; {BUFFER_ADVICE}")
     })?;
     require(spec.asynchronous.is_none(), "async", || {
         format!("{named}, which can only be aggregated in synchronous rounds; use GroupNorm")
@@ -54,7 +55,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use algorithms::{MODEL, buffered::BUFFERS};
+    use algorithms::{MODEL, model_buffers::BUFFERS};
 
     const MODEL_OF_OWN: &str = "name='b'\nrounds=2\n[model]\nkind='external'\nname='cnn'\n\
         tensors=[['bn.weight',[2]],['fc.weight',[2,3]]]\nbuffers=[['bn.running_mean',[2]],['bn.running_var',[2]]]\n";
@@ -68,10 +69,11 @@ mod tests {
         let (weights, buffers) = (vec![0.5; 8], vec![0.0, 0.0, 1.0, 1.0]);
         let spec = read("[algorithm]\nkind='fedadam'\n").unwrap();
         let algorithm = spec.make_algorithm().unwrap();
-        let server = spec.first_vectors(algorithm.as_ref(), weights.clone(), buffers.clone()).unwrap();
+        let server = spec.initial_server_state(algorithm.as_ref(), weights.clone(), buffers.clone()).unwrap();
         assert_eq!((server[MODEL].as_ref(), server[BUFFERS].as_ref()), (&weights, &buffers));
         assert_eq!(algorithm.upload(8), [(BUFFERS, 4), ("delta", 8)]);
-        let error = spec.first_vectors(algorithm.as_ref(), weights, Vec::new()).unwrap_err().to_string();
+        let error =
+            spec.initial_server_state(algorithm.as_ref(), weights, Vec::new()).unwrap_err().to_string();
         assert!(error.contains("0 buffer elements, expected 4"), "{error}");
         // FedBN; a pattern may also name some buffers alone.
         for (patterns, uploads) in [("'bn.*'", 1), ("'*running*'", 1), ("'*running_mean'", 2)] {

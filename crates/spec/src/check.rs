@@ -4,12 +4,12 @@
 //! hours later.
 
 use super::{
-    Mixing, Mode, ModelSpec, PartitionSpec, RunSpec, algorithm, asynchronous, buffers, combiner, compression,
-    estimate, external, history, local, optimizer, personal, predicts, private, private_peers, secure,
-    selection, simulated, stragglers, topology,
+    MixingSpec, ModelSpec, PartitionSpec, RunMode, RunSpec, algorithm, asynchronous, buffers, combiner,
+    compression, external, gradient_estimate, history, local, model_selection, optimizer, personal,
+    prediction_target, private, private_peers, secure, simulated, stragglers, topology,
 };
 use crate::{limits, names::RunId, nearest, schema::Schema};
-use algorithms::{cohort::draw::Sampler, fold};
+use algorithms::{cohort::sampler::CohortSampler, fold};
 
 /// An error in a run file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,7 @@ impl RunSpec {
         })?;
         let mut spec: Self = toml::from_str(text)
             .map_err(|error| SpecError::new("run file", nearest::explain(&error.to_string())))?;
-        external::name_data(&mut spec)?;
+        external::default_data_name(&mut spec)?;
         spec.check()?;
         Ok(spec)
     }
@@ -49,7 +49,7 @@ impl RunSpec {
     pub fn from_json(text: &str) -> Result<Self, SpecError> {
         let mut spec: Self = serde_json::from_str(text)
             .map_err(|e| SpecError::new("specification", nearest::explain(&e.to_string())))?;
-        external::name_data(&mut spec)?;
+        external::default_data_name(&mut spec)?;
         spec.check()?;
         Ok(spec)
     }
@@ -57,15 +57,19 @@ impl RunSpec {
     /// Checks that a coordinator can execute the run. Rejects decentralised runs and simulation-only
     /// settings.
     pub fn for_coordinator(self) -> Result<Self, SpecError> {
-        require(self.mode == Mode::Federated, "mode", || {
+        require(self.mode == RunMode::Federated, "mode", || {
             "a decentralised run needs no coordinator: start `starling peer --config FILE` on each machine"
                 .into()
         })?;
-        require(!matches!(self.cohort.sampler, Some(Sampler::Diverse { .. })), "cohort.sampler", || {
-            "a coordinator does not know its workers' labels: `diverse` is for `starling simulate FILE`"
-                .into()
-        })?;
-        simulated::refuse(&self)?;
+        require(
+            !matches!(self.cohort.sampler, Some(CohortSampler::Diverse { .. })),
+            "cohort.sampler",
+            || {
+                "a coordinator does not know its workers' labels: `diverse` is for `starling simulate FILE`"
+                    .into()
+            },
+        )?;
+        simulated::reject_simulation_keys(&self)?;
         require(self.attack.is_none(), "attack", || {
             "attacks are for simulations only: use `starling simulate FILE`, or remove the section to \
              train on real workers"
@@ -96,7 +100,7 @@ impl RunSpec {
     pub fn check(&self) -> Result<(), SpecError> {
         self.name.parse::<RunId>().map_err(|error| SpecError::new("name", error.to_string()))?;
         require(self.name.len() <= 48, "name", || "expected at most 48 characters".into())?;
-        require(self.topology.is_none() || self.mode == Mode::Decentralised, "topology", || {
+        require(self.topology.is_none() || self.mode == RunMode::Decentralised, "topology", || {
             "topologies belong to runs of mode `decentralised`".into()
         })?;
         require((1..=10_000_000).contains(&self.rounds), "rounds", || {
@@ -105,7 +109,7 @@ impl RunSpec {
         history::check(self)?;
         simulated::check(self)?;
         secure::check_peers(self)?;
-        if self.mode == Mode::Decentralised {
+        if self.mode == RunMode::Decentralised {
             require(self.personal.is_none(), "personal", || {
                 "peers mix whole models; the section belongs to federated runs".into()
             })?;
@@ -126,7 +130,7 @@ impl RunSpec {
                  runs"
                     .into()
             })?;
-            selection::check_best(self)?;
+            model_selection::check_best(self)?;
             self.mixing()?;
             private_peers::check(self)?;
             check_model(self)?;
@@ -153,7 +157,7 @@ impl RunSpec {
         compression::check(self)?;
         combiner::check(self, algorithm.as_ref())?;
         buffers::check(self, algorithm.as_ref())?;
-        selection::check(self)?;
+        model_selection::check(self)?;
         secure::check(self, algorithm.as_ref())?;
         if let Some(averages) = &self.average {
             averages.validate(self.rounds).map_err(|error| SpecError::new("average", error.to_string()))?;
@@ -175,12 +179,12 @@ impl RunSpec {
     ///
     /// # Errors
     /// Names what the algorithm needs inside the loop, and lists the algorithms that work with any loop.
-    pub fn check_own_loop(&self) -> Result<(), SpecError> {
-        external::check_own_loop(self)
+    pub fn check_custom_loop(&self) -> Result<(), SpecError> {
+        external::check_custom_loop(self)
     }
 
     /// Returns the gossip configuration of a decentralised run, or the error in its run file.
-    pub fn mixing(&self) -> Result<Mixing, SpecError> {
+    pub fn mixing(&self) -> Result<MixingSpec, SpecError> {
         topology::mixing(self)
     }
 }
@@ -209,7 +213,7 @@ fn check_model(spec: &RunSpec) -> Result<(), SpecError> {
         }
         ModelSpec::External(model) => external::check(spec, model),
         ModelSpec::Prompted { .. } => Ok(()),
-        ModelSpec::BlackBox { .. } => estimate::check_black_box(spec),
+        ModelSpec::BlackBox { .. } => gradient_estimate::check_black_box(spec),
         ModelSpec::Linear {} | ModelSpec::Lenet {} | ModelSpec::Cnn {} | ModelSpec::Resnet18Gn { .. } => {
             Ok(())
         }
@@ -221,7 +225,7 @@ fn check_data(spec: &RunSpec) -> Result<(), SpecError> {
     require((2..=limits::SEQUENCE_MAX).contains(&spec.data.sequence), "data.sequence", || {
         format!("expected 2 to {}", limits::SEQUENCE_MAX)
     })?;
-    predicts::check(spec)?;
+    prediction_target::check(spec)?;
     let by_class = matches!(
         spec.data.partition,
         Some(PartitionSpec::Dirichlet { .. } | PartitionSpec::Pathological { .. })
@@ -287,28 +291,38 @@ fn check_sampler(spec: &RunSpec) -> Result<(), SpecError> {
     let wrong = |detail: &str| Err(SpecError::new("cohort.sampler", detail));
     let size = spec.cohort.size;
     match spec.cohort.sampler {
-        None | Some(Sampler::Uniform {}) => return Ok(()),
+        None | Some(CohortSampler::Uniform {}) => return Ok(()),
         Some(_) if spec.privacy.is_some() => {
             return wrong("a private run selects its cohort with `privacy.sampling`; leave the key out");
         }
-        Some(Sampler::Poisson { .. }) => {
+        Some(CohortSampler::Poisson { .. }) => {
             return wrong("`poisson` is only for private runs; set it in `privacy.sampling`");
         }
-        Some(Sampler::PowerOfChoice { candidates } | Sampler::Diverse { candidates, .. }) => {
+        Some(CohortSampler::PowerOfChoice { candidates } | CohortSampler::Diverse { candidates, .. }) => {
             if size.is_none_or(|size| size > candidates) {
                 return wrong("expected `cohort.size`, and at least as many `candidates`");
             }
         }
-        Some(Sampler::WithReplacement {} | Sampler::SizeWeighted {}) => {}
+        Some(CohortSampler::WithReplacement {} | CohortSampler::SizeWeighted {}) => {}
     }
     let partial = size.is_some() || spec.cohort.fraction.is_some();
     require(partial, "cohort.sampler", || {
         "a sampler has no effect when all workers take part; set `size` or `fraction`".into()
     })?;
-    let repeats = spec.cohort.sampler == Some(Sampler::WithReplacement {});
+    let repeats = spec.cohort.sampler == Some(CohortSampler::WithReplacement {});
     require(!repeats || spec.cohort.min_updates == 1, "cohort.min_updates", || {
         "a cohort sampled with replacement may contain only one distinct worker; leave the key out".into()
     })
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl RunSpec {
+    #[doc(hidden)]
+    #[deprecated(note = "use `check_custom_loop`")]
+    pub fn check_own_loop(&self) -> Result<(), SpecError> {
+        Self::check_custom_loop(self)
+    }
 }
 
 #[cfg(test)]

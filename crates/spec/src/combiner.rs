@@ -3,7 +3,7 @@
 use super::{RunSpec, SpecError, check::require};
 use algorithms::{
     Algorithm,
-    combine::{Combiner, attacks::Attack},
+    combine::{Combiner, attacks::ByzantineAttack},
     fold::{Fold, Weighting},
 };
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ type Keys = serde_json::Map<String, serde_json::Value>;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum AttackKind {
     /// The attackers upload a forged vector, computed from the honest updates.
-    Forge(Attack),
+    Forge(ByzantineAttack),
     /// The attackers train on flipped labels: with C classes, label y becomes C − 1 − y.
     LabelFlip,
 }
@@ -66,7 +66,7 @@ impl From<AttackSpec> for Keys {
 }
 
 /// Applies the combiner's weighting to `folds`: the `mean` combiner weights all updates equally.
-pub(super) fn weighed(spec: &RunSpec, mut folds: Vec<Fold>) -> Vec<Fold> {
+pub(super) fn apply_weighting(spec: &RunSpec, mut folds: Vec<Fold>) -> Vec<Fold> {
     if spec.combiner == Some(Combiner::Mean {}) {
         for fold in &mut folds {
             fold.weighting = Weighting::Uniform;
@@ -89,7 +89,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     require(spec.privacy.is_none(), "combiner", || {
         "privacy accounting assumes a plain sum of clipped updates; remove one of the two sections".into()
     })?;
-    let needed = combiner.needed();
+    let needed = combiner.min_updates();
     let least = spec.cohort.min_updates;
     require(least >= needed, "cohort.min_updates", || {
         format!("{least}, but the combiner needs at least {needed} updates in every round")

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 type Keys = serde_json::Map<String, serde_json::Value>;
 
 /// Algorithms whose uploads become invalid if part of them is deferred to later rounds, each with the reason.
-const SENSELESS: [(&str, &str); 1] =
+const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
     [("fedlada", "it uploads second moments, which must not become negative or zero")];
 
 /// Update compression: the compressor's `kind`, the parameters of that kind, and `feedback`.
@@ -64,7 +64,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     })?;
     let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
     let names = [Some(spec.algorithm.kind.as_str()), base];
-    match SENSELESS.iter().find(|(name, _)| names.contains(&Some(*name))) {
+    match INCOMPATIBLE_ALGORITHMS.iter().find(|(name, _)| names.contains(&Some(*name))) {
         Some((name, why)) => {
             Err(SpecError::new("compression", format!("`{name}` cannot be compressed: {why}")))
         }

@@ -6,26 +6,27 @@
 //! section's module.
 
 use super::{
-    CompressionSpec, DataSpec, EvaluationSpec, ExternalModel, HistorySpec, LocalSpec, ModelSpec, Order,
-    PersonalSpec, Predicts, Queries, RunSpec, SHARES, SecureSpec, SpecError, buffers, check::require,
-    combiner, predicts::OF_NUMBERS, schema, secure::MEMBERS,
+    CompressionSpec, DataSpec, EvaluationSpec, ExternalModel, HistorySpec, LocalSpec, ModelSpec,
+    PersonalSpec, PredictionTarget, QueryCounts, RunSpec, SHARES, SecureSpec, SpecError, TrainingOrder,
+    buffers, check::require, combiner, prediction_target::REGRESSION_METRICS, schema,
+    secure::DEFAULT_MIN_MEMBERS,
 };
 use algorithms::{
     Algorithm, Vectors,
-    buffered::{BUFFERS, Buffered},
-    combine::{Combiner, Needs},
-    compress::{Compressor, Packing, packing_seed, vector_seed},
-    evaluation::{Criteria, TRAIN_LOSS},
-    fold::{Fold, UploadFacts},
-    fresh_server,
-    local::{LocalPlan, Update},
-    personal::{Effort, Own},
-    ring::{self, Bounds, Ring},
-    schedule::LearningRate,
+    combine::{Combiner, CombinerInput},
+    compress::{Compressor, UploadCodec, packing_seed, vector_seed},
+    evaluation::{SelectionCriteria, TRAIN_LOSS},
+    fold::{Fold, UploadMetadata},
+    initial_server_state,
+    local::{LocalPlan, LocalUpdateRule},
+    model_buffers::{BUFFERS, BufferAggregation},
+    personal::{PersonalLayers, PersonalTraining},
+    ring::{self, IntegerEncoding, NarrowBounds},
+    schedule::WarmupSchedule,
     seed,
 };
 use privacy::{
-    RunFacts, Sampling,
+    RunDimensions, Sampling,
     rotation::{Rotation, padded},
     spec::MechanismKind,
 };
@@ -47,12 +48,12 @@ impl RunSpec {
     ///
     /// The map is empty for a run without a schema, unless it trains a text model, which then uses the
     /// default ASCII alphabet.
-    pub fn notes(&self) -> BTreeMap<String, String> {
-        self.notes_with(self.data.schema.as_ref())
+    pub fn model_metadata(&self) -> BTreeMap<String, String> {
+        self.model_metadata_with(self.data.schema.as_ref())
     }
 
     /// Returns the model file metadata, using `schema` in place of the run file's schema.
-    pub fn notes_with(&self, schema: Option<&schema::Schema>) -> BTreeMap<String, String> {
+    pub fn model_metadata_with(&self, schema: Option<&schema::Schema>) -> BTreeMap<String, String> {
         let reads_text = matches!(self.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
         if schema.is_none() && !reads_text {
             return BTreeMap::new();
@@ -72,14 +73,14 @@ impl RunSpec {
     pub fn data_to_read(&self) -> DataSpec {
         let judged = self.evaluation.best.as_ref().map(|best| best.metric.as_str());
         let is_built_in = !matches!(self.model, ModelSpec::External(_));
-        let is_number = is_built_in && judged.is_some_and(|metric| OF_NUMBERS.contains(&metric));
-        let predicts = self.data.predicts.or(is_number.then_some(Predicts::Number));
+        let is_number = is_built_in && judged.is_some_and(|metric| REGRESSION_METRICS.contains(&metric));
+        let predicts = self.data.predicts.or(is_number.then_some(PredictionTarget::Number));
         DataSpec { predicts, ..self.data.clone() }
     }
 
     /// Returns the seed for partitioning and for all other randomness that belongs to the data and not to
     /// training.
-    pub fn division_seed(&self) -> u64 {
+    pub fn partition_seed(&self) -> u64 {
         self.data.partition_seed.unwrap_or(self.seed)
     }
 
@@ -89,7 +90,7 @@ impl RunSpec {
     /// factor.
     pub fn lr(&self, round: u64) -> f32 {
         let LocalSpec { lr, lr_decay, schedule, warmup, .. } = self.local;
-        let rate = LearningRate { schedule: schedule.unwrap_or_default(), warmup };
+        let rate = WarmupSchedule { schedule: schedule.unwrap_or_default(), warmup };
         (f64::from(lr) * f64::from(lr_decay).powf(round as f64) * rate.factor(round, self.rounds)) as f32
     }
 
@@ -104,7 +105,7 @@ impl RunSpec {
     #[must_use]
     pub fn with_optimizer(&self, plan: LocalPlan) -> LocalPlan {
         match plan.update {
-            Update::Sgd => LocalPlan { update: self.local.optimizer.update(), ..plan },
+            LocalUpdateRule::Sgd => LocalPlan { update: self.local.optimizer.update(), ..plan },
             _ => plan,
         }
     }
@@ -112,10 +113,10 @@ impl RunSpec {
     /// Adjusts an upload's metadata for aggregation. With momentum, the learning rate is replaced by the
     /// plain SGD rate that would move the weights equally far.
     #[must_use]
-    pub fn fold_facts(&self, facts: UploadFacts) -> UploadFacts {
+    pub fn aggregation_metadata(&self, facts: UploadMetadata) -> UploadMetadata {
         let momentum = self.local.optimizer.momentum();
         let lr = momentum.map_or(facts.lr, |momentum| momentum.plain_lr(facts.steps, facts.lr));
-        UploadFacts { lr, ..facts }
+        UploadMetadata { lr, ..facts }
     }
 
     // === Algorithm, buffers and personalised parameters ===
@@ -130,7 +131,10 @@ impl RunSpec {
         if !buffers::are_shared(self)? {
             return Ok(algorithm);
         }
-        Ok(Box::new(Buffered::new(algorithm, buffers::lengths(self).map(|(_, scalars)| scalars).collect())))
+        Ok(Box::new(BufferAggregation::new(
+            algorithm,
+            buffers::lengths(self).map(|(_, scalars)| scalars).collect(),
+        )))
     }
 
     /// Returns the server state before the first round. It includes the buffers even if workers keep theirs
@@ -138,7 +142,7 @@ impl RunSpec {
     ///
     /// # Errors
     /// Fails if the length of `buffers` does not match the model.
-    pub fn first_vectors(
+    pub fn initial_server_state(
         &self,
         algorithm: &dyn Algorithm,
         weights: Vec<f32>,
@@ -148,7 +152,7 @@ impl RunSpec {
         require(buffers.len() == expected, "model", || {
             format!("{} buffer elements, expected {expected}", buffers.len())
         })?;
-        let mut server = fresh_server(algorithm, Arc::new(weights));
+        let mut server = initial_server_state(algorithm, Arc::new(weights));
         if !buffers.is_empty() {
             server.insert(BUFFERS.to_owned(), Arc::new(buffers));
         }
@@ -158,11 +162,11 @@ impl RunSpec {
     /// Returns whether each worker has a personalised model: either a second model or private parts of the
     /// shared one.
     pub fn has_personal_models(&self, algorithm: &dyn Algorithm) -> bool {
-        algorithm.effort().is_some() || self.keeps_parts()
+        algorithm.effort().is_some() || self.has_personal_tensors()
     }
 
     /// Returns whether some tensors of the model stay local to each worker.
-    pub fn keeps_parts(&self) -> bool {
+    pub fn has_personal_tensors(&self) -> bool {
         self.personal.as_ref().is_some_and(|own| !own.tensors.is_empty())
     }
 
@@ -171,25 +175,28 @@ impl RunSpec {
     ///
     /// # Errors
     /// Fails if a pattern matches no tensor.
-    pub fn own(&self, tensors: &[(String, Vec<usize>)]) -> Result<Option<Own>, SpecError> {
+    pub fn personal_tensors(
+        &self,
+        tensors: &[(String, Vec<usize>)],
+    ) -> Result<Option<PersonalLayers>, SpecError> {
         let Some(personal) = &self.personal else { return Ok(None) };
         let length =
             |(name, dimensions): &(String, Vec<usize>)| (name.clone(), dimensions.iter().product::<usize>());
         let tensors: Vec<_> = tensors.iter().map(length).collect();
-        Own::with_buffers(&personal.tensors, &tensors, &buffers::lengths(self).collect::<Vec<_>>())
+        PersonalLayers::with_buffers(&personal.tensors, &tensors, &buffers::lengths(self).collect::<Vec<_>>())
             .map_err(|error| SpecError::new("personal.tensors", error.to_string()))
     }
 
     /// Returns the `[personal]` section if each round starts with a phase that trains only the personalised
     /// tensors.
-    pub fn first_part(&self) -> Option<&PersonalSpec> {
-        self.personal.as_ref().filter(|own| own.order == Order::Alternate && !own.tensors.is_empty())
+    pub fn personal_phase(&self) -> Option<&PersonalSpec> {
+        self.personal.as_ref().filter(|own| own.order == TrainingOrder::Alternate && !own.tensors.is_empty())
     }
 
     /// Returns a copy of the specification whose local epochs or steps are those of the personalised training
     /// phase.
     #[must_use]
-    pub fn for_effort(&self, effort: &Effort) -> Self {
+    pub fn for_effort(&self, effort: &PersonalTraining) -> Self {
         let mut spec = self.clone();
         if let Some(epochs) = effort.epochs {
             (spec.local.epochs, spec.local.steps) = (epochs, None);
@@ -216,7 +223,7 @@ impl RunSpec {
     /// whole uploads.
     pub fn packs_uploads(&self) -> bool {
         let is_whole = self.privacy.is_some() || self.secure.is_some();
-        self.compression.is_some() || (self.keeps_parts() && !is_whole)
+        self.compression.is_some() || (self.has_personal_tensors() && !is_whole)
     }
 
     /// Returns the upload encoding, or `None` if uploads are sent unchanged. `tensors` lists the model's
@@ -228,8 +235,8 @@ impl RunSpec {
         &self,
         algorithm: &dyn Algorithm,
         tensors: &[(String, Vec<usize>)],
-    ) -> Result<Option<Packing>, SpecError> {
-        let own = self.own(tensors)?;
+    ) -> Result<Option<UploadCodec>, SpecError> {
+        let own = self.personal_tensors(tensors)?;
         if !self.packs_uploads() {
             return Ok(None);
         }
@@ -237,7 +244,7 @@ impl RunSpec {
             self.compression.unwrap_or(CompressionSpec { compressor: Compressor::None {}, feedback: false });
         let shapes: Vec<Vec<usize>> = tensors.iter().map(|(_, dimensions)| dimensions.clone()).collect();
         let length = shapes.iter().map(|dimensions| dimensions.iter().product::<usize>()).sum();
-        let packing = Packing::for_uploads(compressor, feedback, algorithm.upload(length), &shapes)
+        let packing = UploadCodec::for_uploads(compressor, feedback, algorithm.upload(length), &shapes)
             .map_err(|error| SpecError::new("compression", error.to_string()))?;
         Ok(Some(match own {
             Some(own) => packing.without(own),
@@ -246,7 +253,7 @@ impl RunSpec {
     }
 
     /// Returns whether the run uses distributed DP, in which each client adds a share of the noise.
-    pub fn has_shares(&self) -> bool {
+    pub fn has_noise_shares(&self) -> bool {
         self.privacy.as_ref().is_some_and(|privacy| privacy.mechanism().law().is_some())
     }
 
@@ -254,7 +261,7 @@ impl RunSpec {
     /// parameters.
     pub fn upload(&self, algorithm: &dyn Algorithm, length: usize) -> Vec<(&'static str, usize)> {
         let shapes = algorithm.upload(length);
-        if self.has_shares() {
+        if self.has_noise_shares() {
             vec![(SHARES, padded(shapes.iter().map(|(_, length)| length).sum()))]
         } else {
             shapes
@@ -264,10 +271,10 @@ impl RunSpec {
     /// Returns the accumulators for incoming uploads, weighted as the combiner requires. There are none with
     /// noise shares, because only their integer sum is used.
     pub fn folds(&self, algorithm: &dyn Algorithm) -> Vec<Fold> {
-        if self.has_shares() {
+        if self.has_noise_shares() {
             return Vec::new();
         }
-        combiner::weighed(self, algorithm.folds())
+        combiner::apply_weighting(self, algorithm.folds())
     }
 
     /// Returns the public random rotation of a round.
@@ -276,23 +283,23 @@ impl RunSpec {
     }
 
     /// Returns the combiner if it needs all updates of a round at once.
-    pub fn spooled(&self) -> Option<Combiner> {
-        self.combiner.filter(|combiner| combiner.needs() != Needs::Each)
+    pub fn spooled_combiner(&self) -> Option<Combiner> {
+        self.combiner.filter(|combiner| combiner.needs() != CombinerInput::Each)
     }
 
     // === Evaluation and history ===
 
     /// Returns the criteria for best-model selection and early stopping, if `evaluation.best` is set.
-    pub fn criteria(&self) -> Option<Criteria> {
+    pub fn criteria(&self) -> Option<SelectionCriteria> {
         let EvaluationSpec { best, stop, every, .. } = &self.evaluation;
         let best = best.clone()?;
         // The training loss is reported with the updates of every round.
         let every = if best.metric == TRAIN_LOSS { 1 } else { *every };
-        Some(Criteria { best, stop: *stop, every })
+        Some(SelectionCriteria { best, stop: *stop, every })
     }
 
     /// Returns whether the best round is selected on the coordinator's held-out set.
-    pub fn is_judged_centrally(&self) -> bool {
+    pub fn is_evaluated_centrally(&self) -> bool {
         let EvaluationSpec { best, federated, .. } = &self.evaluation;
         best.as_ref().is_some_and(|best| best.metric != TRAIN_LOSS) && !federated
     }
@@ -328,14 +335,14 @@ impl RunSpec {
     pub fn measured_schema_warning(&self) -> Option<String> {
         let schema = self.data.schema.as_ref().filter(|_| self.privacy.is_some())?;
         let (what, remedy) = match schema.content() {
-            schema::Content::Table(_) => (
+            schema::SchemaContent::Table(_) => (
                 "means and deviations",
                 "give each number a public `range`; `starling schema DATA --template` prints a schema to fill in",
             ),
-            schema::Content::Images(_) => {
+            schema::SchemaContent::Images(_) => {
                 ("means and deviations", "use public constants, such as 0.5 and 0.25")
             }
-            schema::Content::Text(_) => {
+            schema::SchemaContent::Text(_) => {
                 ("characters", "use an alphabet that does not come from the sites' texts")
             }
         };
@@ -372,7 +379,7 @@ impl RunSpec {
     }
 
     /// Returns the inputs to a private run's privacy plan, for a model of `length` parameters.
-    pub fn privacy_facts(&self, algorithm: &dyn Algorithm, length: usize) -> RunFacts {
+    pub fn privacy_facts(&self, algorithm: &dyn Algorithm, length: usize) -> RunDimensions {
         let whole = |number: u64| NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN);
         let steps = self.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd);
         // DP-SGD clips a gradient. Other mechanisms clip the whole upload.
@@ -381,7 +388,7 @@ impl RunSpec {
         } else {
             algorithm.upload(length).iter().map(|(_, length)| *length as u64).sum()
         };
-        RunFacts {
+        RunDimensions {
             rounds: whole(self.rounds),
             parameters: whole(parameters),
             clients: whole(self.expected_clients().round() as u64),
@@ -390,9 +397,9 @@ impl RunSpec {
     }
 
     /// Returns the inputs to a private peer's privacy plan, for a model of `length` parameters.
-    pub fn peer_facts(&self, length: usize) -> RunFacts {
+    pub fn peer_facts(&self, length: usize) -> RunDimensions {
         let whole = |number: u64| NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN);
-        RunFacts {
+        RunDimensions {
             rounds: whole(self.rounds),
             parameters: whole(length as u64),
             clients: NonZeroU64::MIN,
@@ -403,32 +410,32 @@ impl RunSpec {
     /// Returns whether updates are aggregated as an integer sum for differential privacy, and not as ordinary
     /// means.
     pub fn has_private_sum(&self) -> bool {
-        self.has_central_noise() || self.has_shares()
+        self.has_central_noise() || self.has_noise_shares()
     }
 
     /// Returns whether each worker charges its uploads to a local privacy ledger. This is the case when the
     /// guarantee also holds against the coordinator.
     pub fn charges_workers(&self) -> bool {
-        self.has_local_noise() || (self.secure.is_some() && self.has_shares())
+        self.has_local_noise() || (self.secure.is_some() && self.has_noise_shares())
     }
 
     // === Secure aggregation ===
 
     /// Returns the minimum number of updates needed to commit a round. Secure aggregation needs at least
     /// three, or two if the run file explicitly asks for two.
-    pub fn least_updates(&self) -> usize {
+    pub fn required_updates(&self) -> usize {
         let cohort = &self.cohort;
         if self.secure.is_none() {
             return cohort.min_updates;
         }
         let is_pair = cohort.size == Some(2) || cohort.min_workers.max(cohort.min_updates) == 2;
-        if is_pair { 2 } else { cohort.min_updates.max(MEMBERS) }
+        if is_pair { 2 } else { cohort.min_updates.max(DEFAULT_MIN_MEMBERS) }
     }
 
     /// Returns a warning to show when a secure run is submitted for only two or three workers.
-    pub fn few_workers(&self) -> Option<&'static str> {
+    pub fn few_workers_warning(&self) -> Option<&'static str> {
         self.secure?;
-        match self.cohort.size.unwrap_or(self.cohort.min_workers).max(self.least_updates()) {
+        match self.cohort.size.unwrap_or(self.cohort.min_workers).max(self.required_updates()) {
             2 => Some(
                 "with two workers, each can infer the other's update from the model; three or more \
                  prevent this. To accept the risk, both site owners must set `least = 2` under \
@@ -443,7 +450,7 @@ impl RunSpec {
 
     /// Returns a warning to show when a run with secure aggregation is submitted without differential
     /// privacy.
-    pub fn masks_alone(&self) -> Option<&'static str> {
+    pub fn masks_without_noise_warning(&self) -> Option<&'static str> {
         (self.secure.is_some() && self.privacy.is_none()).then_some(
             "secure aggregation hides an update within its round, but comparing the sums of rounds \
              with different members can reveal it. Add noise shares to prevent this, as in \
@@ -458,41 +465,46 @@ impl RunSpec {
 
     /// Returns the integer encoding of updates in a round with `members` workers. Noise shares are already
     /// integers.
-    pub fn ring(&self, members: usize) -> Ring {
+    pub fn ring(&self, members: usize) -> IntegerEncoding {
         match self.secure {
             Some(SecureSpec { range: Some(range), weight, .. }) => {
-                Ring::Narrow(Bounds { members, range, weight: weight.unwrap_or(1) })
+                IntegerEncoding::Narrow(NarrowBounds { members, range, weight: weight.unwrap_or(1) })
             }
-            _ => Ring::Wide,
+            _ => IntegerEncoding::Wide,
         }
     }
 
     /// Returns the number of integers in a masked update, for a model of `length` parameters.
     pub fn ring_length(&self, algorithm: &dyn Algorithm, length: usize) -> usize {
-        let summed = self.summed(algorithm, length);
+        let summed = self.summed_vectors(algorithm, length);
         if self.has_private_sum() {
             return summed.iter().map(|(_, length)| length).sum();
         }
-        ring::length(&self.folds(algorithm), &summed)
+        ring::encoded_length(&self.folds(algorithm), &summed)
     }
 
     /// Returns the names and lengths of the vectors that a masked update encodes.
-    pub fn summed(&self, algorithm: &dyn Algorithm, length: usize) -> Vec<(&'static str, usize)> {
+    pub fn summed_vectors(&self, algorithm: &dyn Algorithm, length: usize) -> Vec<(&'static str, usize)> {
         let packing = self.common_packing(algorithm, length);
-        packing.map_or_else(|| self.upload(algorithm, length), |packing| packing.left())
+        packing.map_or_else(|| self.upload(algorithm, length), |packing| packing.kept_lengths())
     }
 
     /// Returns the compression of masked updates, if any. All workers of a round keep the same indices.
-    pub fn common_packing(&self, algorithm: &dyn Algorithm, length: usize) -> Option<Packing> {
+    pub fn common_packing(&self, algorithm: &dyn Algorithm, length: usize) -> Option<UploadCodec> {
         let CompressionSpec { compressor, feedback } = self.compression.filter(|_| self.secure.is_some())?;
         // Only other compressors use tensor shapes, and the keys have already been validated.
-        Packing::for_uploads(compressor, feedback, algorithm.upload(length), &[vec![length]]).ok()
+        UploadCodec::for_uploads(compressor, feedback, algorithm.upload(length), &[vec![length]]).ok()
     }
 
     /// Returns the indices of `vector` that masked updates keep in a round, and the vector's full length.
     /// Returns `None` if the vector is not compressed.
-    pub fn common_places(&self, packing: &Packing, round: u64, vector: &str) -> Option<(Vec<usize>, usize)> {
-        packing.places(vector, vector_seed(packing_seed(self.seed, ""), round, vector))
+    pub fn common_indices(
+        &self,
+        packing: &UploadCodec,
+        round: u64,
+        vector: &str,
+    ) -> Option<(Vec<usize>, usize)> {
+        packing.kept_positions(vector, vector_seed(packing_seed(self.seed, ""), round, vector))
     }
 
     // === Black-box models ===
@@ -524,7 +536,7 @@ impl RunSpec {
         let cohort = &self.cohort;
         let all = cohort.size.is_none() && cohort.fraction.is_none_or(|fraction| fraction >= 1.0);
         let is_sure = round == 0 && all && self.asynchronous.is_none() && self.privacy.is_none();
-        if !is_sure || self.first_part().is_some() || self.make_algorithm().ok()?.effort().is_some() {
+        if !is_sure || self.personal_phase().is_some() || self.make_algorithm().ok()?.effort().is_some() {
             return Some(update);
         }
         let all_besides = besides.saturating_mul(self.rounds.max(1));
@@ -532,11 +544,11 @@ impl RunSpec {
     }
 
     /// Returns the query counts of a black-box run, excluding evaluation and retries after lost responses.
-    pub fn queries(&self) -> Option<Queries> {
+    pub fn queries(&self) -> Option<QueryCounts> {
         let update = self.queries_of_update()?;
-        let always = of_rounds(&update, 0, self.rounds.max(1))?;
+        let always = sum_over_rounds(&update, 0, self.rounds.max(1))?;
         let run = self.cohort.size.map(|size| always.saturating_mul(size as u64));
-        Some(Queries { update: update(self.rounds.saturating_sub(1))?, run, always })
+        Some(QueryCounts { update: update(self.rounds.saturating_sub(1))?, run, always })
     }
 
     /// Returns a function from the round number to the queries of one update, if the run has a black-box
@@ -546,7 +558,7 @@ impl RunSpec {
         let algorithm = self.make_algorithm().ok()?;
         let passes = first_plan(algorithm.as_ref()).probe.passes();
         let extra = algorithm.effort().map(|effort| self.for_effort(&effort));
-        let first = self.first_part().map(|first| self.for_effort(&first.effort()));
+        let first = self.personal_phase().map(|first| self.for_effort(&first.effort()));
         Some(move |round: u64| {
             let others = [&extra, &first].into_iter().flatten();
             others.fold(self.queries_of_steps(round, passes), |sum, spec| {
@@ -557,7 +569,7 @@ impl RunSpec {
 
     /// Returns whether each update also queries the black-box model on all of the worker's examples. That
     /// number cannot be derived from the run file.
-    pub fn asks_for_all(&self) -> bool {
+    pub fn queries_all_examples(&self) -> bool {
         let first_loss = |algorithm: Box<dyn Algorithm>| first_plan(algorithm.as_ref()).start_loss;
         self.provider().is_some() && self.make_algorithm().is_ok_and(first_loss)
     }
@@ -566,18 +578,135 @@ impl RunSpec {
 /// Returns the algorithm's first local plan for a one-parameter model, which reveals what it needs from
 /// workers.
 fn first_plan(algorithm: &dyn Algorithm) -> LocalPlan {
-    let down = fresh_server(algorithm, Arc::new(vec![0.0]));
+    let down = initial_server_state(algorithm, Arc::new(vec![0.0]));
     algorithm.plan(&down, &Vectors::new())
 }
 
 /// Sums `update` over the rounds `from..to`. Batches never shrink, so if the first and last rounds of a range
 /// cost the same, all of its rounds do.
-fn of_rounds(update: &impl Fn(u64) -> Option<u64>, from: u64, to: u64) -> Option<u64> {
+fn sum_over_rounds(update: &impl Fn(u64) -> Option<u64>, from: u64, to: u64) -> Option<u64> {
     let first = update(from)?;
     let last = update(to - 1)?;
     if first == last {
         return Some(first.saturating_mul(to - from));
     }
     let middle = u64::midpoint(from, to);
-    Some(of_rounds(update, from, middle)?.saturating_add(of_rounds(update, middle, to)?))
+    Some(sum_over_rounds(update, from, middle)?.saturating_add(sum_over_rounds(update, middle, to)?))
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl RunSpec {
+    #[doc(hidden)]
+    #[deprecated(note = "use `model_metadata`")]
+    pub fn notes(&self) -> BTreeMap<String, String> {
+        Self::model_metadata(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `model_metadata_with`")]
+    pub fn notes_with(&self, schema: Option<&schema::Schema>) -> BTreeMap<String, String> {
+        Self::model_metadata_with(self, schema)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `partition_seed`")]
+    pub fn division_seed(&self) -> u64 {
+        Self::partition_seed(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `aggregation_metadata`")]
+    #[must_use]
+    pub fn fold_facts(&self, facts: UploadMetadata) -> UploadMetadata {
+        Self::aggregation_metadata(self, facts)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `initial_server_state`")]
+    pub fn first_vectors(
+        &self,
+        algorithm: &dyn Algorithm,
+        weights: Vec<f32>,
+        buffers: Vec<f32>,
+    ) -> Result<Vectors, SpecError> {
+        Self::initial_server_state(self, algorithm, weights, buffers)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `has_personal_tensors`")]
+    pub fn keeps_parts(&self) -> bool {
+        Self::has_personal_tensors(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `personal_tensors`")]
+    pub fn own(&self, tensors: &[(String, Vec<usize>)]) -> Result<Option<PersonalLayers>, SpecError> {
+        Self::personal_tensors(self, tensors)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `personal_phase`")]
+    pub fn first_part(&self) -> Option<&PersonalSpec> {
+        Self::personal_phase(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `has_noise_shares`")]
+    pub fn has_shares(&self) -> bool {
+        Self::has_noise_shares(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `spooled_combiner`")]
+    pub fn spooled(&self) -> Option<Combiner> {
+        Self::spooled_combiner(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_evaluated_centrally`")]
+    pub fn is_judged_centrally(&self) -> bool {
+        Self::is_evaluated_centrally(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `required_updates`")]
+    pub fn least_updates(&self) -> usize {
+        Self::required_updates(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `few_workers_warning`")]
+    pub fn few_workers(&self) -> Option<&'static str> {
+        Self::few_workers_warning(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `masks_without_noise_warning`")]
+    pub fn masks_alone(&self) -> Option<&'static str> {
+        Self::masks_without_noise_warning(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `summed_vectors`")]
+    pub fn summed(&self, algorithm: &dyn Algorithm, length: usize) -> Vec<(&'static str, usize)> {
+        Self::summed_vectors(self, algorithm, length)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `common_indices`")]
+    pub fn common_places(
+        &self,
+        packing: &UploadCodec,
+        round: u64,
+        vector: &str,
+    ) -> Option<(Vec<usize>, usize)> {
+        Self::common_indices(self, packing, round, vector)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `queries_all_examples`")]
+    pub fn asks_for_all(&self) -> bool {
+        Self::queries_all_examples(self)
+    }
 }

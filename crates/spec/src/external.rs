@@ -8,14 +8,15 @@ use super::{ModelSpec, RunSpec, SpecError, check::require};
 use crate::names::RunId;
 use algorithms::{
     Algorithm, LocalRun, MODEL, Vectors,
-    local::{LocalPlan, Probe, Update},
+    local::{LocalPlan, LocalUpdateRule, Probe},
 };
 use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Algorithms to suggest when the chosen one cannot be used with a custom training loop.
-const WITHOUT_STEPS: &str = "fedavg, fedavgm, fedadam, fedyogi, fedadagrad or fedinit around one of them";
+const CUSTOM_LOOP_ALGORITHMS: &str =
+    "fedavg, fedavgm, fedadam, fedyogi, fedadagrad or fedinit around one of them";
 /// The most common reason why an algorithm cannot be used with a custom training loop.
 const CORRECTS: &str = "corrects each local step";
 
@@ -53,7 +54,7 @@ impl ExternalModel {
 }
 
 /// Defaults the dataset name to the model name, so that a run with a custom model may omit `[data]`.
-pub(super) fn name_data(spec: &mut RunSpec) -> Result<(), SpecError> {
+pub(super) fn default_data_name(spec: &mut RunSpec) -> Result<(), SpecError> {
     if !spec.data.name.is_empty() {
         return Ok(());
     }
@@ -93,11 +94,11 @@ pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), Spec
     require(answers("fit"), "model.name", || {
         "the workers' model of this name can be evaluated, but not trained".into()
     })?;
-    check_own_loop(spec)
+    check_custom_loop(spec)
 }
 
 /// Checks that workers with a custom training loop can take part in the run.
-pub(super) fn check_own_loop(spec: &RunSpec) -> Result<(), SpecError> {
+pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
     require(spec.local.optimizer.is_plain(), "local.optimizer", || {
         "a custom training loop uses its own optimizer; leave the key out".into()
     })?;
@@ -111,18 +112,18 @@ pub(super) fn check_own_loop(spec: &RunSpec) -> Result<(), SpecError> {
     let algorithm = spec.algorithm.make()?;
     // Inspect the formulas of a custom algorithm, because its correction may be zero at the probed values.
     let corrects = spec.algorithm.program().is_some_and(|program| program.corrects_steps());
-    let reason = step_needs(algorithm.as_ref()).or(corrects.then_some(CORRECTS));
+    let reason = local_step_requirement(algorithm.as_ref()).or(corrects.then_some(CORRECTS));
     let Some(reason) = reason else { return Ok(()) };
     let kind = &spec.algorithm.kind;
     let detail = format!(
         "`{kind}` {reason}, which a custom training loop does not support; use a model that provides \
-         gradients (`starling.torch.Torch`), or one of {WITHOUT_STEPS}"
+         gradients (`starling.torch.Torch`), or one of {CUSTOM_LOOP_ALGORITHMS}"
     );
     Err(SpecError::new("algorithm.kind", detail))
 }
 
 /// Returns what the algorithm needs from local training beyond plain SGD, by probing its first two rounds.
-fn step_needs(algorithm: &dyn Algorithm) -> Option<&'static str> {
+fn local_step_requirement(algorithm: &dyn Algorithm) -> Option<&'static str> {
     if algorithm.effort().is_some() {
         return Some("trains a second model for each worker");
     }
@@ -134,14 +135,14 @@ fn step_needs(algorithm: &dyn Algorithm) -> Option<&'static str> {
     };
     let first = received(0.0);
     let second = received(1.0);
-    plan_needs(&algorithm.plan(&first, &Vectors::new())).or_else(|| {
+    plan_requirement(&algorithm.plan(&first, &Vectors::new())).or_else(|| {
         let run = LocalRun::new(Arc::clone(&first[MODEL]), vec![0.5], 1, 0.1);
         let state = algorithm.finish(run, &first, &Vectors::new()).next;
-        plan_needs(&algorithm.plan(&second, &state))
+        plan_requirement(&algorithm.plan(&second, &state))
     })
 }
 
-fn plan_needs(plan: &LocalPlan) -> Option<&'static str> {
+fn plan_requirement(plan: &LocalPlan) -> Option<&'static str> {
     let LocalPlan { probe, update, offset: _, start_loss, frozen: _, grad_scale, shift, prox } = plan;
     if *start_loss {
         return Some("weights a worker by its loss before the first step");
@@ -149,7 +150,7 @@ fn plan_needs(plan: &LocalPlan) -> Option<&'static str> {
     if !matches!(probe, Probe::Here) {
         return Some("takes gradients elsewhere than at the weights");
     }
-    if !matches!(update, Update::Sgd) {
+    if !matches!(update, LocalUpdateRule::Sgd) {
         return Some("has its own local update rule");
     }
     (*grad_scale != 1.0 || shift.is_some() || *prox != 0.0).then_some(CORRECTS)
@@ -194,14 +195,14 @@ mod tests {
 
     #[test]
     fn a_loop_of_ones_own_runs_with_the_rules_that_ask_for_nothing_inside_it() {
-        let runs = |kind: &str| run(&format!("[algorithm]\nkind='{kind}'\n")).unwrap().check_own_loop();
+        let runs = |kind: &str| run(&format!("[algorithm]\nkind='{kind}'\n")).unwrap().check_custom_loop();
         for kind in ["fedadagrad", "fedadam", "fedavg", "fedavgm", "fedinit", "fednova", "fedyogi"] {
             assert!(runs(kind).is_ok(), "{kind}");
         }
         for kind in ["ditto", "fedcm", "feddyn", "fedlada", "fedprox", "fedsam", "fedslr", "qfedavg"] {
             assert!(runs(kind).is_err(), "{kind}");
         }
-        let clipped = run("[local]\nclip=1.0\n").unwrap().check_own_loop().unwrap_err().to_string();
+        let clipped = run("[local]\nclip=1.0\n").unwrap().check_custom_loop().unwrap_err().to_string();
         assert!(clipped.contains("local.clip: a custom training loop"), "{clipped}");
         let error = runs("scaffold").unwrap_err().to_string();
         assert!(error.contains("`scaffold` corrects each local step") && error.contains("fedavg"), "{error}");

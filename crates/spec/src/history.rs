@@ -1,7 +1,7 @@
 //! The `[history]` section: checkpoints of the server state for client unlearning. They let a run be
 //! retrained without one worker from an intermediate round.
 
-use super::{Mode, RunSpec, SpecError, check::require};
+use super::{RunMode, RunSpec, SpecError, check::require};
 use serde::{Deserialize, Serialize};
 
 /// How often the coordinator retains a checkpoint for client unlearning.
@@ -16,7 +16,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(HistorySpec { every }) = spec.history else { return Ok(()) };
     let refuse = |holds: bool, why: &str| require(holds, "history", || why.to_owned());
     refuse(
-        spec.mode == Mode::Federated,
+        spec.mode == RunMode::Federated,
         "checkpoints are kept by a coordinator; the section belongs to federated runs",
     )?;
     require(every > 0, "history.every", || "expected at least 1 round".into())?;

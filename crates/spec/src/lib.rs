@@ -5,10 +5,10 @@
 //! nearest known key, because silently ignoring a misspelt `clip` could waste a week of training.
 
 use algorithms::{
-    average::Averages,
-    cohort::draw::Sampler,
+    average::AveragingConfig,
+    cohort::sampler::CohortSampler,
     combine::Combiner,
-    evaluation::{Criterion, Patience},
+    evaluation::{BestMetric, EarlyStopping},
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -20,25 +20,25 @@ mod check;
 mod combiner;
 mod compression;
 mod derived;
-mod estimate;
 mod external;
+mod gradient_estimate;
 mod history;
 pub mod limits;
 mod local;
 mod masked_noise;
-mod method;
 mod model;
+mod model_selection;
 pub mod names;
 pub mod nearest;
+mod noise_shares;
 mod optimizer;
+mod peer_algorithm;
 mod personal;
-mod predicts;
+mod prediction_target;
 mod private;
 mod private_peers;
 pub mod schema;
 pub mod secure;
-mod selection;
-mod shares;
 mod simulated;
 mod stragglers;
 mod topology;
@@ -48,19 +48,19 @@ pub use asynchronous::AsyncSpec;
 pub use check::SpecError;
 pub use combiner::{AttackKind, AttackSpec};
 pub use compression::CompressionSpec;
-pub use estimate::{EstimateSpec, Queries};
 pub use external::ExternalModel;
+pub use gradient_estimate::{EstimateSpec, QueryCounts};
 pub use history::HistorySpec;
 pub use local::{ClipMode, LocalSpec};
-pub use model::{ModelSpec, PromptSpec, Stem};
+pub use model::{ModelSpec, PromptSpec, ResnetStem};
+pub use noise_shares::SHARES;
 pub use optimizer::Optimizer;
-pub use personal::{Order, PersonalSpec};
-pub use predicts::Predicts;
-pub use schema::{Fit, Size};
+pub use personal::{PersonalSpec, TrainingOrder};
+pub use prediction_target::PredictionTarget;
+pub use schema::{ImageFit, ImageSize};
 pub use secure::SecureSpec;
-pub use shares::SHARES;
 pub use stragglers::StragglerSpec;
-pub use topology::{BarrierSpec, Mixing, TopologySpec};
+pub use topology::{BarrierSpec, MixingSpec, TopologySpec};
 
 /// The specification of a training run. `deploy/samples/run.toml` shows every key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ pub struct RunSpec {
     pub name: String,
     /// Whether a coordinator aggregates updates or peers exchange models directly. Default: `federated`.
     #[serde(default)]
-    pub mode: Mode,
+    pub mode: RunMode,
     /// Number of rounds to train, from 1 to 10,000,000.
     pub rounds: u64,
     /// Random seed of the run. Default: 0.
@@ -96,13 +96,13 @@ pub struct RunSpec {
     /// Averages of the global model over rounds. They are evaluated and exported along with the model.
     /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub average: Option<Averages>,
+    pub average: Option<AveragingConfig>,
     /// Checkpoints that the coordinator retains so that a worker can be unlearned. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<HistorySpec>,
     /// Checks that an update must pass before it is aggregated.
     #[serde(default)]
-    pub vetting: VettingSpec,
+    pub vetting: UpdateValidationSpec,
     /// Personalisation: tensors that stay local to each worker. Default: all tensors are shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub personal: Option<PersonalSpec>,
@@ -137,7 +137,7 @@ pub struct RunSpec {
 /// Where aggregation takes place.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Mode {
+pub enum RunMode {
     /// A coordinator aggregates the workers' updates.
     #[default]
     Federated,
@@ -178,14 +178,14 @@ pub struct DataSpec {
     /// Size in pixels to which images are resized: one number, or `[height, width]`. Without it, all images
     /// must have the same size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub size: Option<Size>,
+    pub size: Option<ImageSize>,
     /// How images with a different aspect ratio are resized. Default: `crop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fit: Option<Fit>,
+    pub fit: Option<ImageFit>,
     /// Whether an integer label column holds classes (classification) or a number (regression). By default
     /// the schema decides, or else each site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub predicts: Option<Predicts>,
+    pub predicts: Option<PredictionTarget>,
     /// Weight of each class in the training loss, from 0.001 to 1000, keyed by class name or index. Unlisted
     /// classes have weight 1.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -204,7 +204,9 @@ impl DataSpec {
         }
         let mut weights = vec![1.0; classes.len()];
         for (name, weight) in &self.class_weights {
-            let at = classes.iter().position(|class| schema::fold(class) == schema::fold(name));
+            let at = classes
+                .iter()
+                .position(|class| schema::normalise_value(class) == schema::normalise_value(name));
             let Some(at) = at else {
                 let text = format!("`{name}` is not a class; expected {}", classes.join(", "));
                 return Err(SpecError::new("data.class_weights", text));
@@ -301,7 +303,7 @@ pub struct CohortSpec {
     pub size: Option<usize>,
     /// How the workers of a round are sampled. Default: uniformly.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub sampler: Option<Sampler>,
+    pub sampler: Option<CohortSampler>,
     /// Total number of clients in the federation (N), which determines the denominator of a differentially
     /// private mean. It is declared so that ε and the model do not depend on which workers happen to be
     /// connected.
@@ -365,11 +367,14 @@ pub struct EvaluationSpec {
     pub deadline_s: u64,
     /// Metric that selects the best round: a name such as `"loss"`, or a table such as `{ metric = "loss",
     /// goal = "min" }`. Default: no best round is selected.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "selection::criterion")]
-    pub best: Option<Criterion>,
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "model_selection::deserialize_criterion"
+    )]
+    pub best: Option<BestMetric>,
     /// Early stopping: ends the run when the `best` metric stops improving. Default: train for all rounds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub stop: Option<Patience>,
+    pub stop: Option<EarlyStopping>,
 }
 
 impl Default for EvaluationSpec {
@@ -392,7 +397,7 @@ impl Default for EvaluationSpec {
 /// Checks that an update must pass before it is aggregated.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct VettingSpec {
+pub struct UpdateValidationSpec {
     /// Maximum L2 norm of an uploaded vector, above 0. By default, only the range of the fixed-point format
     /// limits an update.
     pub max_norm: Option<f64>,
@@ -400,8 +405,36 @@ pub struct VettingSpec {
     pub quarantine_after: u32,
 }
 
-impl Default for VettingSpec {
+impl Default for UpdateValidationSpec {
     fn default() -> Self {
         Self { max_norm: None, quarantine_after: 3 }
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunMode`")]
+pub use self::RunMode as Mode;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UpdateValidationSpec`")]
+pub type VettingSpec = UpdateValidationSpec;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use gradient_estimate::Queries;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use model::Stem;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use personal::Order;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use prediction_target::Predicts;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use schema::{Fit, Size};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use topology::Mixing;

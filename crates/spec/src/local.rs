@@ -1,7 +1,7 @@
 //! The `[local]` section: the duration, mini-batches, learning rate and optimiser of training on a worker.
 
-use super::{EstimateSpec, Optimizer, RunSpec, SpecError, check::require, estimate, optimizer};
-use algorithms::schedule::{Growth, Schedule};
+use super::{EstimateSpec, Optimizer, RunSpec, SpecError, check::require, gradient_estimate, optimizer};
+use algorithms::schedule::{BatchGrowth, LearningRateSchedule};
 use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ pub struct LocalSpec {
     pub batch: usize,
     /// Schedule by which `batch` grows over the rounds. Default: a constant batch size.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub growth: Option<Growth>,
+    pub growth: Option<BatchGrowth>,
     /// Gradient accumulation: the number of micro-batches into which each mini-batch is split, from 1 to
     /// `batch`. A step then needs only the memory of one micro-batch. Default: 1.
     #[serde(skip_serializing_if = "is_one")]
@@ -32,7 +32,7 @@ pub struct LocalSpec {
     pub lr_decay: f32,
     /// Learning rate schedule over the rounds. By default, only `lr_decay` applies.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<Schedule>,
+    pub schedule: Option<LearningRateSchedule>,
     /// Number of rounds over which the learning rate rises linearly to its initial value. Must be less than
     /// `rounds`. Default: 0.
     #[serde(skip_serializing_if = "is_zero")]
@@ -113,7 +113,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     require(local.clip.is_none_or(|clip| clip.is_finite() && clip > 0.0), "local.clip", || {
         "expected a number above 0; leave the key out for no clipping".into()
     })?;
-    estimate::check(spec)?;
+    gradient_estimate::check(spec)?;
     optimizer::check_keys(spec)
 }
 

@@ -28,7 +28,7 @@ pub enum ModelSpec {
     Resnet18Gn {
         /// Variant of the first convolution. Default: `cifar`.
         #[serde(default)]
-        stem: Stem,
+        stem: ResnetStem,
     },
     /// Character-level LSTM that predicts the next character at each position.
     CharLstm {
@@ -102,7 +102,7 @@ pub enum PromptSpec {
 /// First convolution of `resnet18-gn`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stem {
+pub enum ResnetStem {
     /// A 3×3 convolution with stride 1 and no pooling. The network's last layer has no bias (as in FedSLR).
     #[default]
     Cifar,
@@ -135,3 +135,9 @@ fn default_gpt_heads() -> usize {
 fn default_gpt_layers() -> usize {
     4
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ResnetStem`")]
+pub use self::ResnetStem as Stem;

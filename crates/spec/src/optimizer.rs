@@ -11,18 +11,18 @@
 use super::{ClipMode, RunSpec, SpecError, check::require};
 use algorithms::{
     Algorithm, LocalRun, Vectors,
+    custom::{AlgorithmProgram, MeanDivisor},
     fold::Scale,
-    fresh_server,
-    local::{Momentum, Update},
-    own::{Over, Program},
+    initial_server_state,
+    local::{LocalUpdateRule, Momentum},
 };
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Algorithms to suggest when the chosen one needs plain SGD.
-const WITH_ANY: &str = "fedavg, fedprox, fedadam, fedsam or feddyn";
+const ANY_OPTIMIZER_ALGORITHMS: &str = "fedavg, fedprox, fedadam, fedsam or feddyn";
 /// The most common reason why an algorithm needs plain SGD.
-const COUNTS: &str = "assumes plain SGD when it uses a worker's steps and learning rate";
+const ASSUMES_PLAIN_SGD: &str = "assumes plain SGD when it uses a worker's steps and learning rate";
 
 /// Optimiser for the local steps, with the same formulas as `torch.optim`. Its state is reset in each round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -92,13 +92,17 @@ impl Optimizer {
         }
     }
 
-    pub(super) fn update(self) -> Update {
+    pub(super) fn update(self) -> LocalUpdateRule {
         match self {
-            Self::Sgd { momentum: 0.0, .. } => Update::Sgd,
-            Self::Sgd { momentum, nesterov: false } => Update::HeavyBall { momentum },
-            Self::Sgd { momentum, nesterov: true } => Update::Nesterov { momentum },
-            Self::Adam { beta1, beta2, epsilon } => Update::Adam { beta1, beta2, epsilon, decoupled: false },
-            Self::AdamW { beta1, beta2, epsilon } => Update::Adam { beta1, beta2, epsilon, decoupled: true },
+            Self::Sgd { momentum: 0.0, .. } => LocalUpdateRule::Sgd,
+            Self::Sgd { momentum, nesterov: false } => LocalUpdateRule::HeavyBall { momentum },
+            Self::Sgd { momentum, nesterov: true } => LocalUpdateRule::Nesterov { momentum },
+            Self::Adam { beta1, beta2, epsilon } => {
+                LocalUpdateRule::Adam { beta1, beta2, epsilon, decoupled: false }
+            }
+            Self::AdamW { beta1, beta2, epsilon } => {
+                LocalUpdateRule::Adam { beta1, beta2, epsilon, decoupled: true }
+            }
         }
     }
 }
@@ -134,15 +138,17 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     // Inspect the formulas of a custom algorithm, because a term that uses the step count may be 0 in the
     // first round.
     let counts = spec.algorithm.program().is_some_and(|program| program.counts_steps());
-    let reason = needs_plain_steps(algorithm).or(counts.then_some(COUNTS));
+    let reason = needs_plain_steps(algorithm).or(counts.then_some(ASSUMES_PLAIN_SGD));
     let Some(reason) = reason else { return Ok(()) };
     // A private run divides its sum by a public step count, which assumes plain SGD.
     let has_momentum = spec.local.optimizer.momentum().is_some() && spec.privacy.is_none();
-    if has_momentum && (own_takes_momentum(spec) || !counts && takes_momentum(algorithm)) {
+    if has_momentum && (custom_supports_momentum(spec) || !counts && supports_momentum(algorithm)) {
         return Ok(());
     }
     let kind = &spec.algorithm.kind;
-    let detail = format!("`{kind}` {reason}; leave the key out, or use an algorithm such as {WITH_ANY}");
+    let detail = format!(
+        "`{kind}` {reason}; leave the key out, or use an algorithm such as {ANY_OPTIMIZER_ALGORITHMS}"
+    );
     Err(SpecError::new("local.optimizer", detail))
 }
 
@@ -150,21 +156,22 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
 ///
 /// The algorithm must use plain local steps, and no accumulator may divide by the raw step count. Its
 /// formulas are unaffected, because `run.steps` gives them the momentum-adjusted step count.
-fn own_takes_momentum(spec: &RunSpec) -> bool {
-    let counts = |program: &Program| program.folds.iter().any(|mean| mean.over == Over::Steps);
-    let is_plain = |program: &Program| program.step.is_none() && program.shown().next().is_none();
+fn custom_supports_momentum(spec: &RunSpec) -> bool {
+    let counts =
+        |program: &AlgorithmProgram| program.folds.iter().any(|mean| mean.over == MeanDivisor::Steps);
+    let is_plain = |program: &AlgorithmProgram| program.step.is_none() && program.shown().next().is_none();
     spec.algorithm.program().is_some_and(|program| is_plain(&program) && !counts(&program))
 }
 
 /// Returns whether an algorithm supports momentum. Its result must depend on the effective step count
 /// (`reach`) and not on the raw count. It must either ignore the learning rate or use only its product with
 /// `reach`.
-fn takes_momentum(algorithm: &dyn Algorithm) -> bool {
-    let down = fresh_server(algorithm, Arc::new(vec![0.0]));
+fn supports_momentum(algorithm: &dyn Algorithm) -> bool {
+    let down = initial_server_state(algorithm, Arc::new(vec![0.0]));
     let state = Vectors::new();
     let own = algorithm.personal(&down, &state).map(|personal| personal.plan);
     let plans = own.into_iter().chain([algorithm.plan(&down, &state)]);
-    if plans.into_iter().any(|plan| plan.update != Update::Sgd) {
+    if plans.into_iter().any(|plan| plan.update != LocalUpdateRule::Sgd) {
         return false;
     }
     let finish = |steps: u32, reach, lr| {
@@ -184,11 +191,11 @@ fn takes_momentum(algorithm: &dyn Algorithm) -> bool {
 
 /// Returns why an algorithm needs plain SGD, if it does, by probing it with a one-parameter model.
 fn needs_plain_steps(algorithm: &dyn Algorithm) -> Option<&'static str> {
-    let down = fresh_server(algorithm, Arc::new(vec![0.0]));
+    let down = initial_server_state(algorithm, Arc::new(vec![0.0]));
     let state = Vectors::new();
     let own = algorithm.personal(&down, &state).map(|personal| personal.plan);
     let plans = own.into_iter().chain([algorithm.plan(&down, &state)]);
-    if plans.into_iter().any(|plan| plan.update != Update::Sgd) {
+    if plans.into_iter().any(|plan| plan.update != LocalUpdateRule::Sgd) {
         return Some("has its own local update rule");
     }
     let finish = |steps, lr| {
@@ -196,13 +203,13 @@ fn needs_plain_steps(algorithm: &dyn Algorithm) -> Option<&'static str> {
         algorithm.finish(run, &down, &state)
     };
     let divides = algorithm.folds().iter().any(|fold| fold.scale != Scale::One);
-    (divides || finish(1, 0.1) != finish(2, 0.2)).then_some(COUNTS)
+    (divides || finish(1, 0.1) != finish(2, 0.2)).then_some(ASSUMES_PLAIN_SGD)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use algorithms::{fold::UploadFacts, local::LocalPlan};
+    use algorithms::{fold::UploadMetadata, local::LocalPlan};
 
     const GOOD: &str = "name='o'\nrounds=2\nmodel={kind='linear'}\ndata={name='d'}\n";
 
@@ -215,10 +222,13 @@ mod tests {
         let spec = read("kind='sgd',momentum=0.9", "").unwrap();
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         let plan = spec.with_optimizer(LocalPlan { prox: 0.5, ..LocalPlan::default() });
-        assert_eq!((plan.prox, &plan.update), (0.5, &Update::HeavyBall { momentum: 0.9 }));
+        assert_eq!((plan.prox, &plan.update), (0.5, &LocalUpdateRule::HeavyBall { momentum: 0.9 }));
         assert_eq!(read("kind='adamw'", "").unwrap().with_optimizer(plan.clone()), plan);
         let adam = read("kind='adam',beta2=0.99", "").unwrap().with_optimizer(LocalPlan::default());
-        assert_eq!(adam.update, Update::Adam { beta1: 0.9, beta2: 0.99, epsilon: 1e-8, decoupled: false });
+        assert_eq!(
+            adam.update,
+            LocalUpdateRule::Adam { beta1: 0.9, beta2: 0.99, epsilon: 1e-8, decoupled: false }
+        );
         let plain = read("kind='sgd'", "").unwrap();
         assert_eq!(plain, RunSpec::from_toml(GOOD).unwrap());
         assert!(!plain.to_json().contains("optimizer"), "older workers know no such key");
@@ -232,7 +242,10 @@ mod tests {
             assert!(read("kind='sgd'", &section).is_ok(), "{}", rule.name);
             if let Err(error) = read("kind='adam'", &section) {
                 let text = error.to_string();
-                assert!(text.contains(&format!("`{}`", rule.name)) && text.contains(WITH_ANY), "{text}");
+                assert!(
+                    text.contains(&format!("`{}`", rule.name)) && text.contains(ANY_OPTIMIZER_ALGORITHMS),
+                    "{text}"
+                );
                 refused.push(rule.name);
             }
         }
@@ -260,7 +273,7 @@ mod tests {
         }
         let spec = read("kind='sgd',momentum=0.5", "algorithm={kind='scaffold'}\n").unwrap();
         let folds = spec.folds(spec.make_algorithm().unwrap().as_ref());
-        let facts = spec.fold_facts(UploadFacts { examples: 1, steps: 2, lr: 0.1 });
+        let facts = spec.aggregation_metadata(UploadMetadata { examples: 1, steps: 2, lr: 0.1 });
         let factors: Vec<f64> = folds.iter().map(|fold| fold.factor(&facts)).collect();
         assert_eq!(factors[0], 1.0);
         assert!((factors[1] - 1.0 / (2.5 * 0.1)).abs() < 1e-6, "two steps reach 1 + 1.5: {factors:?}");

@@ -3,13 +3,13 @@
 use super::{ModelSpec, RunSpec, SpecError, check::require};
 use algorithms::{
     Algorithm,
-    local::{LocalPlan, Update},
-    personal::{Effort, Own, PERSONAL},
+    local::{LocalPlan, LocalUpdateRule},
+    personal::{PERSONAL, PersonalLayers, PersonalTraining},
 };
 use serde::{Deserialize, Serialize};
 
 /// Algorithms that require all tensors to be shared, each with the reason.
-const SENSELESS: [(&str, &str); 1] =
+const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
     [("fedlada", "it divides by second moments that all workers must share")];
 
 /// Personalisation: which tensors stay local to each worker, and how they are trained.
@@ -29,7 +29,7 @@ pub struct PersonalSpec {
     pub tensors: Vec<String>,
     /// Order in which the personalised and shared tensors are trained. Default: `joint`.
     #[serde(default)]
-    pub order: Order,
+    pub order: TrainingOrder,
     /// Number of epochs for the personalised tensors. Only with `alternate`. Default: as in `[local]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epochs: Option<u32>,
@@ -54,7 +54,7 @@ fn is_zero(number: &f32) -> bool {
 /// Order in which the personalised and shared tensors are trained.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Order {
+pub enum TrainingOrder {
     /// Every step trains all tensors.
     #[default]
     Joint,
@@ -64,17 +64,17 @@ pub enum Order {
 
 impl PersonalSpec {
     /// Returns the plan for the first phase of `alternate`, which trains only the tensors in `own`.
-    pub fn first(&self, own: &Own) -> LocalPlan {
+    pub fn personal_plan(&self, own: &PersonalLayers) -> LocalPlan {
         let update = match self.momentum {
-            0.0 => Update::Sgd,
-            momentum => Update::HeavyBall { momentum },
+            0.0 => LocalUpdateRule::Sgd,
+            momentum => LocalUpdateRule::HeavyBall { momentum },
         };
         LocalPlan { update, frozen: Some(own.shared().clone()), ..LocalPlan::default() }
     }
 
     /// Returns the duration and learning rate of the first phase of `alternate`.
-    pub fn effort(&self) -> Effort {
-        Effort { epochs: self.epochs, steps: self.steps, lr: self.lr }
+    pub fn effort(&self) -> PersonalTraining {
+        PersonalTraining { epochs: self.epochs, steps: self.steps, lr: self.lr }
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     })?;
     let Some(own) = &spec.personal else { return Ok(()) };
     let alone = own.epochs.is_none() && own.steps.is_none() && own.lr.is_none() && own.momentum == 0.0;
-    require(alone || own.order == Order::Alternate, "personal.order", || {
+    require(alone || own.order == TrainingOrder::Alternate, "personal.order", || {
         "`epochs`, `steps`, `lr` and `momentum` are for `order = \"alternate\"`".into()
     })?;
     let counted = |count: Option<u32>| count.is_none_or(|count| count >= 1);
@@ -112,7 +112,9 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
 fn check_shared_parts(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let kind = &spec.algorithm.kind;
     let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-    if let Some((_, why)) = SENSELESS.iter().find(|(name, _)| name == kind || base == Some(*name)) {
+    if let Some((_, why)) =
+        INCOMPATIBLE_ALGORITHMS.iter().find(|(name, _)| name == kind || base == Some(*name))
+    {
         return Err(SpecError::new("algorithm.kind", format!("`{kind}` cannot keep parts personal: {why}")));
     }
     require(algorithm.effort().is_none(), "personal", || {
@@ -120,6 +122,20 @@ fn check_shared_parts(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), S
             "`{kind}` already trains personal models (`{PERSONAL}` in the client state); remove the section"
         )
     })
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TrainingOrder`")]
+pub use self::TrainingOrder as Order;
+
+impl PersonalSpec {
+    #[doc(hidden)]
+    #[deprecated(note = "use `personal_plan`")]
+    pub fn first(&self, own: &PersonalLayers) -> LocalPlan {
+        Self::personal_plan(self, own)
+    }
 }
 
 #[cfg(test)]
@@ -140,7 +156,7 @@ mod tests {
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         let algorithm = spec.algorithm.make().unwrap();
         assert!(spec.has_personal_models(algorithm.as_ref()) && spec.has_client_state(algorithm.as_ref()));
-        let first = spec.for_effort(&spec.first_part().unwrap().effort());
+        let first = spec.for_effort(&spec.personal_phase().unwrap().effort());
         assert_eq!((first.local.epochs, first.local.steps), (5, None));
         let plain = read("[model]\nkind='cnn'\n[personal]\ntensors=[]\n").unwrap();
         assert!(!plain.has_client_state(plain.algorithm.make().unwrap().as_ref()));

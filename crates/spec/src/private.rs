@@ -4,13 +4,14 @@
 //! The denominator of a private mean comes from `cohort.population`, which is declared and not counted at
 //! submission. The run file alone therefore determines ε, the noise scale and the model, in simulations too.
 
-use super::{ModelSpec, RunSpec, SpecError, check::require, shares};
+use super::{ModelSpec, RunSpec, SpecError, check::require, noise_shares};
 use algorithms::{Algorithm, fold::Scale, local::Probe};
 use privacy::{Adjacency, PrivacySpec, Sampling, spec::MechanismKind};
 use std::sync::Arc;
 
 /// Algorithms whose uploads become invalid when noise is added, each with the reason.
-const SENSELESS: [(&str, &str); 1] = [("fedlada", "it uploads second moments, which noise makes negative")];
+const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
+    [("fedlada", "it uploads second moments, which noise makes negative")];
 
 pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let population = spec.cohort.population;
@@ -32,8 +33,8 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
                 .into()
         })?;
         return match privacy.mechanism() {
-            MechanismKind::DpSgd => check_steps(spec, privacy, algorithm),
-            _ => check_rule(spec, algorithm),
+            MechanismKind::DpSgd => check_dp_sgd(spec, privacy, algorithm),
+            _ => check_algorithm(spec, algorithm),
         };
     }
     require(population.is_some_and(|n| (1..=1_000_000_000).contains(&n)), "cohort.population", || {
@@ -42,11 +43,11 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
             .into()
     })?;
     check_mechanism(spec, privacy)?;
-    check_rule(spec, algorithm)
+    check_algorithm(spec, algorithm)
 }
 
 /// Validates a DP-SGD run, which must not use a worker's records outside the accounted steps.
-fn check_steps(spec: &RunSpec, privacy: &PrivacySpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+fn check_dp_sgd(spec: &RunSpec, privacy: &PrivacySpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let kind = &spec.algorithm.kind;
     let drawn = matches!(privacy.sampling(), Sampling::Poisson { .. } | Sampling::Everyone);
     require(drawn, "privacy.sampling", || {
@@ -70,7 +71,7 @@ fn check_steps(spec: &RunSpec, privacy: &PrivacySpec, algorithm: &dyn Algorithm)
     })?;
     // The plan shows what the algorithm needs from a worker. A plan for an all-zero state has the same
     // structure as any other.
-    let down = algorithms::fresh_server(algorithm, Arc::new(vec![0.0]));
+    let down = algorithms::initial_server_state(algorithm, Arc::new(vec![0.0]));
     let plan = algorithm.plan(&down, &algorithms::Vectors::new());
     require(matches!(plan.probe, Probe::Here | Probe::Fixed(_)), "algorithm.kind", || {
         format!(
@@ -92,7 +93,7 @@ fn check_weighting(spec: &RunSpec) -> Result<(), SpecError> {
 }
 
 fn check_mechanism(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecError> {
-    shares::check(spec, privacy)?;
+    noise_shares::check(spec, privacy)?;
     let sampling = privacy.sampling();
     let drawn = matches!(sampling, Sampling::Poisson { .. });
     require(drawn || sampling == Sampling::Everyone, "privacy.sampling", || {
@@ -114,12 +115,14 @@ fn check_mechanism(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecErro
     })
 }
 
-fn check_rule(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+fn check_algorithm(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let kind = &spec.algorithm.kind;
     let refuse =
         |why: &str| Err(SpecError::new("algorithm.kind", format!("`{kind}` cannot be private: {why}")));
     let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-    if let Some((_, why)) = SENSELESS.iter().find(|(name, _)| name == kind || base == Some(*name)) {
+    if let Some((_, why)) =
+        INCOMPATIBLE_ALGORITHMS.iter().find(|(name, _)| name == kind || base == Some(*name))
+    {
         return refuse(why);
     }
     if !algorithm.mirrored().is_empty() {
@@ -206,7 +209,7 @@ mod tests {
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         let algorithm = spec.algorithm.make().unwrap();
         let plan = spec.privacy.as_ref().unwrap().plan(spec.privacy_facts(algorithm.as_ref(), 10)).unwrap();
-        let count = |event: Option<privacy::Event>| event.map(|event| event.count.get());
+        let count = |event: Option<privacy::PrivacyEvent>| event.map(|event| event.count.get());
         assert_eq!((count(plan.before), count(plan.own)), (Some(6), Some(3)));
     }
 }

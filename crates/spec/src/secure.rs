@@ -4,10 +4,10 @@
 //! Settings that need individual updates are rejected here. Site owners set their own requirements in the
 //! worker configuration, because they need not trust the author of the run file.
 
-use super::{Mode, RunSpec, SpecError, check::require, masked_noise};
+use super::{RunMode, RunSpec, SpecError, check::require, masked_noise};
 use algorithms::{
     Algorithm,
-    cohort::draw::Sampler,
+    cohort::sampler::CohortSampler,
     combine::Combiner,
     compress::Compressor,
     fold::{self, ELEMENT_MAX, Weighting},
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 pub const MEMBERS_MAX: usize = fold::UPLOADS_MAX;
 /// Default minimum number of workers in a round. With only two, each could infer the other's update from the
 /// model.
-pub(super) const MEMBERS: usize = 3;
+pub(super) const DEFAULT_MIN_MEMBERS: usize = 3;
 
 /// Secure aggregation: how updates are encoded as integers before they are masked.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
         )
     })?;
     check_cohort(spec)?;
-    for (is_there, key, why) in exposing(spec) {
+    for (is_there, key, why) in incompatible_settings(spec) {
         require(!is_there, key, || format!("{why}; remove it, or remove [secure]"))?;
     }
     masked_noise::check(spec)
@@ -66,7 +66,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
 fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let SecureSpec { bits, range, weight } = secure;
     require(matches!(bits, 32 | 64), "secure.bits", || format!("{bits}, expected 64 or 32"))?;
-    let is_bounded = bits == 32 && !spec.has_shares();
+    let is_bounded = bits == 32 && !spec.has_noise_shares();
     for (key, is_there) in [("secure.range", range.is_some()), ("secure.weight", weight.is_some())] {
         require(is_bounded || !is_there, key, || {
             "64 bits and noise shares need no such bound; it belongs to `bits = 32` without noise shares; remove it"
@@ -100,7 +100,7 @@ fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> 
 
 fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
     let cohort = &spec.cohort;
-    require(matches!(cohort.sampler, None | Some(Sampler::Uniform {})), "cohort.sampler", || {
+    require(matches!(cohort.sampler, None | Some(CohortSampler::Uniform {})), "cohort.sampler", || {
         "with [secure] the coordinator knows no worker's loss or size, and cannot sample a worker \
          twice; leave the key out to sample uniformly"
             .into()
@@ -112,7 +112,7 @@ fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
 }
 
 /// Lists the settings that need or would reveal an individual update, as (is set, key, reason).
-fn exposing(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
+fn incompatible_settings(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
     let means = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
     let evaluation = &spec.evaluation;
     [
@@ -151,7 +151,7 @@ fn exposing(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
 
 /// Rejects `[secure]` in a decentralised run, where it would give no protection.
 pub(super) fn check_peers(spec: &RunSpec) -> Result<(), SpecError> {
-    require(spec.secure.is_none() || spec.mode == Mode::Federated, "secure", || {
+    require(spec.secure.is_none() || spec.mode == RunMode::Federated, "secure", || {
         "peers see each other's models; the section belongs to federated runs".into()
     })
 }
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_round_waits_for_a_crowd_unless_the_file_asks_for_two() {
-        let least = |rest: &str| read(rest).unwrap().least_updates();
+        let least = |rest: &str| read(rest).unwrap().required_updates();
         assert_eq!(least(""), 1);
         assert_eq!(least("[secure]"), 3);
         assert_eq!(least("[secure]\n[cohort]\nmin_workers=5"), 3);
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn whoever_submits_for_few_workers_is_told_what_that_means() {
-        let note = |rest: &str| read(rest).unwrap().few_workers().unwrap_or_default();
+        let note = |rest: &str| read(rest).unwrap().few_workers_warning().unwrap_or_default();
         assert!(note("[secure]\n[cohort]\nmin_workers=2").starts_with("two workers"));
         assert!(note("[secure]\n").starts_with("with three workers"));
         assert_eq!([note(""), note("[secure]\n[cohort]\nmin_workers=4")], [""; 2]);
@@ -197,8 +197,8 @@ mod tests {
 
     #[test]
     fn whoever_submits_masks_without_noise_is_told_of_noise_shares() {
-        assert!(read("[secure]\n").unwrap().masks_alone().unwrap().contains("noise shares"));
-        assert_eq!(read("").unwrap().masks_alone(), None);
+        assert!(read("[secure]\n").unwrap().masks_without_noise_warning().unwrap().contains("noise shares"));
+        assert_eq!(read("").unwrap().masks_without_noise_warning(), None);
     }
 
     #[test]
@@ -210,9 +210,9 @@ mod tests {
             let spec = read(&format!("[secure]\n{keys}")).unwrap();
             let algorithm = spec.make_algorithm().unwrap();
             let folds = spec.folds(algorithm.as_ref());
-            let shapes = spec.summed(algorithm.as_ref(), 2);
+            let shapes = spec.summed_vectors(algorithm.as_ref(), 2);
             for (member, values, examples, loss) in updates {
-                let facts = fold::UploadFacts { examples, steps: 1, lr: 0.5 };
+                let facts = fold::UploadMetadata { examples, steps: 1, lr: 0.5 };
                 let words =
                     spec.ring(4).encode(&folds, &shapes, &values, &facts, Some(loss)).unwrap().widened();
                 let words: Vec<String> = words.iter().map(i64::to_string).collect();

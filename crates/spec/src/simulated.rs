@@ -22,7 +22,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         require(!is_set || built_in, key, || {
             "expected a built-in model, whose data Starling loads itself; leave the key out".into()
         })?;
-        require(!is_set || spec.mode == super::Mode::Federated, key, || {
+        require(!is_set || spec.mode == super::RunMode::Federated, key, || {
             "peers have no model in common; the key belongs to federated runs".into()
         })?;
     }
@@ -32,7 +32,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
 }
 
 /// Rejects the keys that only a simulation supports.
-pub(super) fn refuse(spec: &RunSpec) -> Result<(), SpecError> {
+pub(super) fn reject_simulation_keys(spec: &RunSpec) -> Result<(), SpecError> {
     let evaluation = &spec.evaluation;
     for (key, is_set) in [
         (NOISE, spec.data.noise > 0.0),
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn the_division_has_the_seed_of_the_run_or_its_own() {
         let seed = |keys: &str| {
-            RunSpec::from_toml(&format!("{RUN}seed=3\ndata={{name='d'{keys}}}")).unwrap().division_seed()
+            RunSpec::from_toml(&format!("{RUN}seed=3\ndata={{name='d'{keys}}}")).unwrap().partition_seed()
         };
         assert_eq!((seed(""), seed(",partition_seed=20")), (3, 20));
     }

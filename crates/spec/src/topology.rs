@@ -1,25 +1,25 @@
 //! The `[topology]` section, and the interpretation of `[algorithm]` in a decentralised run.
 
 use super::{
-    Mode, RunSpec, SpecError,
-    method::{self, message},
+    RunMode, RunSpec, SpecError,
+    peer_algorithm::{self, message_size},
 };
 use crate::nearest;
 use algorithms::{
     compress::Compressor,
-    own::{self, PeerProgram},
+    custom::{self, PeerProgram},
 };
 use gossip::{
-    Schedule, Topology,
-    machine::{Barrier, Config},
+    MixingSchedule, Topology,
+    machine::{PeerMachineConfig, RoundBarrier},
     report,
-    rule::{Chosen, Local, choose},
+    rule::{ConfiguredAlgorithm, LocalStepConfig, choose},
 };
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The algorithm that only exchanges and averages models (D-PSGD).
-const MIXES_PLAINLY: &str = "dpsgd";
+const PLAIN_GOSSIP_ALGORITHM: &str = "dpsgd";
 
 /// The graph over which peers exchange models, and how they synchronise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -50,8 +50,8 @@ pub struct TopologySpec {
     #[serde(default = "default_evict_after_s")]
     pub evict_after_s: f64,
     /// Whether the training objective weights peers or examples equally. Default: `peers`.
-    #[serde(default, skip_serializing_if = "Weighting::is_default")]
-    pub weighting: Weighting,
+    #[serde(default, skip_serializing_if = "PeerWeighting::is_default")]
+    pub weighting: PeerWeighting,
     /// Parameters of the chosen topology.
     #[serde(flatten)]
     pub params: gossip::Params,
@@ -73,7 +73,7 @@ pub enum BarrierSpec {
 /// Whether the training objective weights peers or examples equally.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Weighting {
+pub enum PeerWeighting {
     /// Minimises the mean of the peers' losses.
     #[default]
     Peers,
@@ -82,7 +82,7 @@ pub enum Weighting {
     Examples,
 }
 
-impl Weighting {
+impl PeerWeighting {
     #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
     fn is_default(&self) -> bool {
         *self == Self::default()
@@ -104,11 +104,11 @@ fn default_evict_after_s() -> f64 {
 
 /// The validated gossip configuration of a decentralised run.
 #[derive(Debug, Clone)]
-pub struct Mixing {
+pub struct MixingSpec {
     /// Configuration of the gossip state machine.
-    pub config: Config,
+    pub config: PeerMachineConfig,
     /// Hyperparameters of a peer's local training.
-    pub local: Local,
+    pub local: LocalStepConfig,
     /// Formulas of a custom algorithm, which replace the built-in local training.
     pub own: Option<Arc<PeerProgram>>,
     /// The compressor, for algorithms that send compressed model differences.
@@ -121,45 +121,45 @@ pub struct Mixing {
     pub evict_after_s: f64,
 }
 
-impl Mixing {
+impl MixingSpec {
     /// Returns the mixing schedule for the initial peers.
     ///
     /// # Panics
     /// Does not panic, because the same schedule was built when the run file was validated.
-    pub fn schedule(&self) -> Schedule {
+    pub fn schedule(&self) -> MixingSchedule {
         let topology = Arc::clone(&self.config.topology);
-        Schedule::new(topology, self.nodes, self.config.seed).expect("checked with the run file")
+        MixingSchedule::new(topology, self.nodes, self.config.seed).expect("checked with the run file")
     }
 
     /// Returns how many vectors a custom algorithm mixes in addition to the model, or `None` for a built-in
     /// algorithm.
-    pub fn beside(&self) -> Option<usize> {
-        self.own.as_ref().map(|program| program.beside())
+    pub fn extra_vectors(&self) -> Option<usize> {
+        self.own.as_ref().map(|program| program.extra_vector_count())
     }
 
     /// Returns the number of values sent to each neighbour before compression, for a model of `d` parameters.
     pub fn scalars(&self, d: usize) -> usize {
-        self.beside().map_or_else(|| self.config.method.scalars(d), |beside| (1 + beside) * d)
+        self.extra_vectors().map_or_else(|| self.config.method.scalars(d), |beside| (1 + beside) * d)
     }
 
     /// Returns the topology report of the run.
-    pub fn report(&self, rounds: u64) -> report::Report {
-        let mut message = message(self.config.method, self.compressor);
-        message.per_parameter *= (1 + self.beside().unwrap_or_default()) as f64;
+    pub fn report(&self, rounds: u64) -> report::TopologyReport {
+        let mut message = message_size(self.config.method, self.compressor);
+        message.per_parameter *= (1 + self.extra_vectors().unwrap_or_default()) as f64;
         let plan = report::MixingSetup {
             repeats: self.repeats,
             rounds: Some(rounds),
             message,
             ..report::MixingSetup::new(self.config.mode)
         };
-        report::Report::new(&self.schedule(), plan)
+        report::TopologyReport::new(&self.schedule(), plan)
     }
 }
 
 /// Builds and validates the gossip configuration of a decentralised run.
-pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
+pub(super) fn mixing(spec: &RunSpec) -> Result<MixingSpec, SpecError> {
     let wrong = |key: &str, detail: String| Err(SpecError::new(key, detail));
-    let Some(section) = spec.topology.as_ref().filter(|_| spec.mode == Mode::Decentralised) else {
+    let Some(section) = spec.topology.as_ref().filter(|_| spec.mode == RunMode::Decentralised) else {
         return wrong("mode", "this run has a coordinator; peers need `decentralised` and [topology]".into());
     };
     if !(1..=1_024).contains(&section.nodes) {
@@ -179,24 +179,24 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
     let (chosen, own) = decentralised_algorithm(spec)?;
     let topology = section.topology()?;
     let barrier = chosen.rule.barrier().unwrap_or(match section.barrier {
-        BarrierSpec::Synchronous => Barrier::Synchronous,
-        BarrierSpec::Bounded => Barrier::Bounded { rounds: section.lag },
-        BarrierSpec::Asynchronous => Barrier::Asynchronous,
+        BarrierSpec::Synchronous => RoundBarrier::Synchronous,
+        BarrierSpec::Bounded => RoundBarrier::Bounded { rounds: section.lag },
+        BarrierSpec::Asynchronous => RoundBarrier::Asynchronous,
     });
-    let config = Config {
+    let config = PeerMachineConfig {
         topology: Arc::clone(&topology),
         mode: chosen.row.mode,
         method: chosen.rule.method(),
-        weighted: section.weighting == Weighting::Examples,
+        weighted: section.weighting == PeerWeighting::Examples,
         barrier,
         seed: spec.seed,
         w_min: section.w_min,
         deadline_ms: section.deadline_s.map(|seconds| (seconds * 1e3) as u64),
         retry_ms: section.retry_ms,
     };
-    let schedule = Schedule::new(topology, section.nodes, spec.seed)
+    let schedule = MixingSchedule::new(topology, section.nodes, spec.seed)
         .map_err(|error| SpecError::new("topology", error.to_string()))?;
-    if config.mode == report::Mode::Symmetric && !schedule.symmetric() {
+    if config.mode == report::MixingMode::Symmetric && !schedule.symmetric() {
         let kind = &section.kind;
         let algorithm = spec.algorithm.label();
         return wrong(
@@ -206,11 +206,11 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
             ),
         );
     }
-    let compressor = method::check(spec, &chosen, &schedule, barrier)?;
+    let compressor = peer_algorithm::check(spec, &chosen, &schedule, barrier)?;
     if let Some(program) = &own {
-        method::check_own_peers(spec, program)?;
+        peer_algorithm::check_custom_algorithm(spec, program)?;
     }
-    Ok(Mixing {
+    Ok(MixingSpec {
         config,
         own,
         local: chosen.local,
@@ -222,17 +222,20 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
 }
 
 /// Resolves the decentralised algorithm. A custom algorithm uses D-PSGD's mixing and replaces its local step.
-fn decentralised_algorithm(spec: &RunSpec) -> Result<(Chosen, Option<Arc<PeerProgram>>), SpecError> {
+fn decentralised_algorithm(
+    spec: &RunSpec,
+) -> Result<(ConfiguredAlgorithm, Option<Arc<PeerProgram>>), SpecError> {
     let kind = &spec.algorithm.kind;
-    if spec.algorithm.is_own() {
+    if spec.algorithm.is_custom() {
         let wrong = |error: String| SpecError::new("algorithm", nearest::explain(&error));
-        let program = own::peer_program(&spec.algorithm.params).map_err(|error| wrong(error.to_string()))?;
-        let mixes =
-            choose(MIXES_PLAINLY, &gossip::Params::new()).map_err(|error| wrong(error.to_string()))?;
+        let program =
+            custom::peer_program(&spec.algorithm.params).map_err(|error| wrong(error.to_string()))?;
+        let mixes = choose(PLAIN_GOSSIP_ALGORITHM, &gossip::Params::new())
+            .map_err(|error| wrong(error.to_string()))?;
         return Ok((mixes, Some(Arc::new(program))));
     }
     let chosen = choose(kind, &spec.algorithm.params).map_err(|error| {
-        let known = gossip::rules::RULES.iter().map(|row| row.name).chain([own::NAME]);
+        let known = gossip::rules::RULES.iter().map(|row| row.name).chain([custom::NAME]);
         let near = nearest::nearest(kind, known).filter(|near| near != kind);
         let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
         SpecError::new("algorithm", format!("{}{near}", nearest::explain(&error.to_string())))
@@ -258,7 +261,7 @@ impl TopologySpec {
             deadline_s: None,
             retry_ms: default_retry_ms(),
             evict_after_s: default_evict_after_s(),
-            weighting: Weighting::default(),
+            weighting: PeerWeighting::default(),
             params: gossip::Params::new(),
         }
     }
@@ -288,6 +291,24 @@ fn nearest_key(message: &str) -> Option<&str> {
     nearest::nearest(given, quoted.chain(KEYS))
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerWeighting`")]
+pub use self::PeerWeighting as Weighting;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MixingSpec`")]
+pub type Mixing = MixingSpec;
+
+impl MixingSpec {
+    #[doc(hidden)]
+    #[deprecated(note = "use `extra_vectors`")]
+    pub fn beside(&self) -> Option<usize> {
+        Self::extra_vectors(self)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -315,7 +336,7 @@ mod tests {
         let spec = RunSpec::from_toml(GOOD).unwrap();
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         let mixing = spec.mixing().unwrap();
-        assert_eq!((mixing.config.barrier, mixing.local.rho), (Barrier::Bounded { rounds: 1 }, 0.05));
+        assert_eq!((mixing.config.barrier, mixing.local.rho), (RoundBarrier::Bounded { rounds: 1 }, 0.05));
         assert!(mixing.report(spec.rounds).accepted() && !mixing.config.weighted);
         // The default is not serialised, so existing run files keep the same JSON.
         assert!(!spec.to_json().contains("weighting"));

@@ -3,12 +3,12 @@
 //! The worker daemon, the simulator and the tests all call this code, so they produce identical bytes.
 
 use super::{
-    LocalNoise, LocalResult, Outgoing, ShareMaker, TrainError, UploadProtection,
-    local_runs::{Engine, Trained},
-    outgoing::{UploadPlan, outgoing},
+    LocalNoise, LocalResult, NoiseShareEncoder, PreparedUpload, TrainError, UploadProtection,
+    local_runs::{LocalRunFn, LocalRunResults},
     packing_seed,
+    prepare_upload::{UploadPlan, prepare_upload},
 };
-use algorithms::{Algorithm, Vectors, compress::Packing, personal::Own};
+use algorithms::{Algorithm, Vectors, compress::UploadCodec, personal::PersonalLayers};
 use privacy::{ClipNorm, sampler::ReleaseKey};
 use spec::RunSpec;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Copy)]
 pub struct UploadPrivacy<'a> {
     /// Generator of this client's noise share, in runs with distributed noise.
-    pub maker: Option<&'a ShareMaker>,
+    pub maker: Option<&'a NoiseShareEncoder>,
     /// Noise plan and secret key, in runs where each client adds its own noise.
     pub private: Option<&'a LocalNoise>,
     /// Clipping norm of the upload, in runs where the coordinator adds the noise.
@@ -48,7 +48,7 @@ impl<'a> UploadPrivacy<'a> {
 
     /// Returns whether the run has no privacy guarantee, so that all statistics of the local run may be
     /// reported.
-    pub fn promises_nothing(&self) -> bool {
+    pub fn is_non_private(&self) -> bool {
         self.maker.is_none() && self.private.is_none() && self.clip_norm.is_none()
     }
 }
@@ -61,9 +61,9 @@ pub struct ClientRound<'a> {
     /// Federated algorithm of the run.
     pub algorithm: &'a dyn Algorithm,
     /// Upload compression, if the run uses it.
-    pub packing: Option<&'a Packing>,
+    pub packing: Option<&'a UploadCodec>,
     /// Personalised parts of the model, which stay on the client.
-    pub own: Option<&'a Own>,
+    pub own: Option<&'a PersonalLayers>,
     /// Client name, which seeds the client's random sampling.
     pub client: &'a str,
     /// Learning rate of the round.
@@ -75,7 +75,7 @@ pub struct ClientRound<'a> {
 /// Metadata that a client reports with its update. In a private run, it holds only values that are public or
 /// charged to the privacy budget.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct ReportedFacts {
+pub struct ReportedMetadata {
     /// Number of training examples, used as the client's aggregation weight.
     pub examples: u64,
     /// Number of local steps.
@@ -88,9 +88,9 @@ pub struct ReportedFacts {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClientUpdate {
     /// Vectors to upload, and the client state to store.
-    pub vectors: Outgoing,
+    pub vectors: PreparedUpload,
     /// Metadata about the local run that is reported to the coordinator.
-    pub told: ReportedFacts,
+    pub told: ReportedMetadata,
     /// Mean loss over the steps, for local use only. `None` means that the local run failed, which must not
     /// be revealed.
     pub own_loss: Option<f64>,
@@ -108,12 +108,12 @@ impl ClientRound<'_> {
         &self,
         received: Vectors,
         state: &Vectors,
-        train: Engine<'_>,
+        train: LocalRunFn<'_>,
         seen: &mut dyn FnMut(&[f32]),
     ) -> Result<ClientUpdate, TrainError> {
         let Self { spec, algorithm, own, privacy, .. } = *self;
-        let Trained { result, down, kept } = self.train(received, state, train);
-        let told = self.told(result.as_ref().ok());
+        let LocalRunResults { result, down, kept } = self.train(received, state, train);
+        let told = self.reported_metadata(result.as_ref().ok());
         let own_loss = result.as_ref().ok().map(|run| run.loss);
         // Masked updates are summed in compressed form, so all clients must select the same indices.
         let packer = if spec.secure.is_some() { "" } else { self.client };
@@ -123,20 +123,35 @@ impl ClientRound<'_> {
             packing: self.packing.map(|packing| (packing, packing_seed(spec.seed, packer))),
             own: own.map(|own| (own, &kept)),
         };
-        let vectors = outgoing(algorithm, result.map(|trained| trained.run), &down, state, &plan, seen)?;
+        let vectors =
+            prepare_upload(algorithm, result.map(|trained| trained.run), &down, state, &plan, seen)?;
         Ok(ClientUpdate { vectors, told, own_loss })
     }
 
-    fn told(&self, result: Option<&LocalResult>) -> ReportedFacts {
+    fn reported_metadata(&self, result: Option<&LocalResult>) -> ReportedMetadata {
         let pays = self.spec.privacy.as_ref().is_some_and(|privacy| privacy.metrics().is_some());
         let public =
-            ReportedFacts { examples: 1, steps: self.spec.local.steps.unwrap_or(1), train_loss: 0.0 };
+            ReportedMetadata { examples: 1, steps: self.spec.local.steps.unwrap_or(1), train_loss: 0.0 };
         match result {
-            Some(LocalResult { run, examples, loss }) if self.privacy.promises_nothing() => {
-                ReportedFacts { examples: *examples, steps: run.steps, train_loss: *loss }
+            Some(LocalResult { run, examples, loss }) if self.privacy.is_non_private() => {
+                ReportedMetadata { examples: *examples, steps: run.steps, train_loss: *loss }
             }
-            Some(LocalResult { loss, .. }) if pays => ReportedFacts { train_loss: *loss, ..public },
+            Some(LocalResult { loss, .. }) if pays => ReportedMetadata { train_loss: *loss, ..public },
             _ => public,
         }
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ReportedMetadata`")]
+pub type ReportedFacts = ReportedMetadata;
+
+impl<'a> UploadPrivacy<'a> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_non_private`")]
+    pub fn promises_nothing(&self) -> bool {
+        Self::is_non_private(self)
     }
 }

@@ -1,19 +1,19 @@
 //! Local training on a GPU. Batches are sampled as on the CPU, and all steps then run on the device.
 
 use super::{
-    LocalResult, Progress, Report, Scores, TrainError,
-    local::{Loop, step_size, training},
+    EvaluationScores, LocalResult, ProgressCallback, StepProgress, TrainError,
+    engine_trainer::{TrainingLoop, step_size, training_error},
 };
 use data::Dataset;
 use engine::Model;
-use engine::cuda::{Batches, Choice, DeviceError, DeviceJob, Placement, Precision};
+use engine::cuda::{BatchSchedule, DeviceError, DeviceJob, DeviceSelection, Placement, Precision};
 use std::ops::ControlFlow;
 
 /// A trainer's device. The GPU is opened when the first model is built, so a worker that never trains does
 /// not need one.
 #[derive(Debug)]
 pub(super) enum TrainerDevice {
-    Chosen(Choice, Precision),
+    Chosen(DeviceSelection, Precision),
     Open(Placement),
 }
 
@@ -32,16 +32,20 @@ impl TrainerDevice {
     }
 }
 
-impl Loop<'_> {
+impl TrainingLoop<'_> {
     /// Runs `due` steps on the model's GPU.
-    pub(super) fn run_on_device(&self, due: u32, report: Report<'_>) -> Result<LocalResult, TrainError> {
+    pub(super) fn run_on_device(
+        &self,
+        due: u32,
+        report: ProgressCallback<'_>,
+    ) -> Result<LocalResult, TrainError> {
         let batch = self.job.spec.batch(self.job.round);
         if self.job.spec.local.accumulate > 1 {
             tracing::info!(
                 "`local.accumulate`: ignored on a GPU, which computes each mini-batch in one pass"
             );
         }
-        let mut batches = Batches::default();
+        let mut batches = BatchSchedule::default();
         let mut left = due as usize;
         for epoch in 0.. {
             let mut augment = self.augment(epoch);
@@ -61,11 +65,11 @@ impl Loop<'_> {
             batches,
             eager: false,
         };
-        let mut told = |done: usize| report(Progress { done: done as u64, due: due.into() });
+        let mut told = |done: usize| report(StepProgress { done: done as u64, due: due.into() });
         let Some(run) = self.model.run_on_device(&job, &mut told) else {
             return Err(TrainError::Training("the model is not on a GPU".into()));
         };
-        let (run, losses) = run.map_err(training)?.ok_or(TrainError::Cancelled)?;
+        let (run, losses) = run.map_err(training_error)?.ok_or(TrainError::Cancelled)?;
         match losses.iter().position(|loss| !loss.is_finite()) {
             Some(step) => Err(self.diverged("the loss", step as u32 + 1)),
             None => self.finished(run, losses.iter().sum::<f64>() / f64::from(due)),
@@ -78,14 +82,14 @@ pub(super) fn scores_on_device(
     model: &Model,
     examples: &Dataset,
     w: &[f32],
-    report: &mut dyn FnMut(Progress) -> ControlFlow<()>,
-) -> Option<Result<Scores, TrainError>> {
+    report: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
+) -> Option<Result<EvaluationScores, TrainError>> {
     let due = examples.len() as u64;
-    let mut told = |done: usize| report(Progress { done: done as u64, due });
+    let mut told = |done: usize| report(StepProgress { done: done as u64, due });
     let found = model.scores_on_device(w, examples, &mut told)?;
-    Some(found.map_err(training).and_then(|outcome| {
+    Some(found.map_err(training_error).and_then(|outcome| {
         let outcome = outcome.ok_or(TrainError::Cancelled)?;
-        Ok(Scores {
+        Ok(EvaluationScores {
             predictions: outcome.predictions,
             correct: outcome.correct,
             loss_sum: outcome.loss * outcome.predictions as f64,

@@ -3,42 +3,44 @@
 //! The `Train` trait separates jobs from the engine, so the simulator and the tests can train toy objectives
 //! with the real sessions, client state and transfers.
 
-mod asking;
+mod black_box;
 mod client_round;
-mod cores;
-mod details;
+mod dataset_cache;
 mod device;
-mod examples;
-mod integers;
-mod loaded;
-mod local;
+mod dp_sgd;
+mod engine_trainer;
+mod evaluation_details;
+mod evaluation_result;
+mod finish_update;
+mod integer_encoding;
+mod loaded_data;
 mod local_runs;
-mod measured;
 pub mod memory;
+mod noise_shares;
 pub mod objective;
-mod outgoing;
-mod private;
-mod quantity;
-mod shares;
-mod steps;
-mod update;
+mod prepare_upload;
+mod regression_metrics;
+mod thread_limit;
+mod upload_privacy;
 
 pub use algorithms::compress::packing_seed;
-pub use client_round::{ClientRound, ClientUpdate, ReportedFacts, UploadPrivacy};
-pub use cores::Cores;
-pub use details::details;
-pub use examples::{Resources, Share};
-pub use integers::{RoundScale, integers};
-pub use local::{EngineTrainer, local_run, model_for, scores, steps_due};
-pub use local_runs::{Engine, buffers, personal_model, steps_of_round};
-pub use measured::Measured;
-pub use outgoing::Outgoing;
-pub use private::{LocalNoise, PrivacyPlan, UploadProtection, clip_upload, clips_layers, draw_key};
-pub use quantity::measure;
-pub use shares::ShareMaker;
-pub use steps::{ClippedGradients, EngineRecords, NoisySteps, RecordBound};
+pub use client_round::{ClientRound, ClientUpdate, ReportedMetadata, UploadPrivacy};
+pub use dataset_cache::{DataShard, TrainerResources};
+pub use dp_sgd::{ClippedGradients, EngineRecords, NoisySteps, RecordBound};
+pub use engine_trainer::{EngineTrainer, local_run, model_for, scores, steps_due};
+pub use evaluation_details::details;
+pub use evaluation_result::EvaluationResult;
+pub use integer_encoding::{RoundScale, integers};
+pub use local_runs::{LocalRunFn, buffers, personal_model, steps_of_round};
+pub use noise_shares::NoiseShareEncoder;
+pub use prepare_upload::PreparedUpload;
+pub use regression_metrics::measure;
+pub use thread_limit::ThreadLimit;
+pub use upload_privacy::{
+    LocalNoise, PrivacyPlan, UploadProtection, clip_upload, clips_layers, generate_key,
+};
 
-use algorithms::{LocalRun, Vector, evaluation::Details, local::LocalPlan};
+use algorithms::{LocalRun, Vector, evaluation::EvaluationDetails, local::LocalPlan};
 use data::Split;
 use serde::{Deserialize, Serialize};
 use spec::RunSpec;
@@ -97,7 +99,7 @@ pub struct EvaluateJob {
 
 /// The layout and initial values of a run's model.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Opened {
+pub struct InitialModel {
     /// Names and shapes of the trainable tensors, in their order in the flat vector.
     pub tensors: Vec<(String, Vec<u64>)>,
     /// Initial weights, derived from the run's seed.
@@ -114,7 +116,7 @@ pub struct Opened {
 
 /// A custom model that this worker makes available to runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Offer {
+pub struct OfferedModel {
     /// Name that run files use for the model. `*` matches any name.
     pub name: String,
     /// Supported operations, named as in the protocol's `ModelOffer` message.
@@ -123,7 +125,7 @@ pub struct Offer {
 
 /// Result of an evaluation. It holds only counts and a sum, never records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Scores {
+pub struct EvaluationScores {
     /// Number of predictions.
     pub predictions: u64,
     /// Number of correct predictions.
@@ -134,18 +136,18 @@ pub struct Scores {
 
 /// Report of a worker's evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Judged {
+pub struct WorkerEvaluation {
     /// Results for the committed global model.
-    pub shared: Measured,
+    pub shared: EvaluationResult,
     /// Results for the worker's personalised model, if the run uses personalisation.
-    pub personal: Option<Scores>,
+    pub personal: Option<EvaluationScores>,
     /// Confusion and calibration statistics, if the run requests them.
-    pub details: Option<Details>,
+    pub details: Option<EvaluationDetails>,
 }
 
 /// Progress of a job, in steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Progress {
+pub struct StepProgress {
     /// Number of completed steps.
     pub done: u64,
     /// Total number of steps.
@@ -153,7 +155,7 @@ pub struct Progress {
 }
 
 /// Progress callback, called after each step. Returning `Break` cancels the job before the next step.
-pub type Report<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+pub type ProgressCallback<'a> = &'a mut dyn FnMut(StepProgress) -> ControlFlow<()>;
 
 /// Reason why a local run or an evaluation did not complete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -196,7 +198,7 @@ impl TrainError {
 /// thread that may block.
 pub trait Train: Send {
     /// Lists the custom models that this trainer supports in addition to the built-in ones.
-    fn offers(&self) -> Vec<Offer> {
+    fn offers(&self) -> Vec<OfferedModel> {
         Vec::new()
     }
 
@@ -239,13 +241,13 @@ pub trait Train: Send {
     ///
     /// # Errors
     /// Fails if the loss or the weights become non-finite, or if `report` cancels.
-    fn train(&mut self, job: &TrainJob, report: Report<'_>) -> Result<LocalResult, TrainError>;
+    fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError>;
 
     /// Builds the run's initial model. Peers use this because they have no coordinator to send them one.
     ///
     /// # Errors
     /// Fails if the data set or the model is unavailable, or if this trainer cannot initialise a model.
-    fn open(&mut self, spec: &RunSpec) -> Result<Opened, TrainError> {
+    fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
         Err(TrainError::Model(format!("this trainer cannot create the initial model of run `{}`", spec.name)))
     }
 
@@ -269,14 +271,22 @@ pub trait Train: Send {
     ///
     /// # Errors
     /// Fails if there is no held-out data or `report` cancels.
-    fn evaluate(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Scores, TrainError>;
+    fn evaluate(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationScores, TrainError>;
 
     /// Evaluates like [`Self::evaluate`], and includes the model's custom metrics. Drivers call this method.
     ///
     /// # Errors
     /// Same as [`Self::evaluate`].
-    fn measure(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Measured, TrainError> {
-        self.evaluate(job, report).map(Measured::from)
+    fn measure(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationResult, TrainError> {
+        self.evaluate(job, report).map(EvaluationResult::from)
     }
 
     /// Computes the confusion matrix and calibration on the held-out examples. The result is empty if they do
@@ -284,7 +294,61 @@ pub trait Train: Send {
     ///
     /// # Errors
     /// Same as [`Self::evaluate`].
-    fn details(&mut self, _job: &EvaluateJob, _report: Report<'_>) -> Result<Details, TrainError> {
-        Ok(Details::default())
+    fn details(
+        &mut self,
+        _job: &EvaluateJob,
+        _report: ProgressCallback<'_>,
+    ) -> Result<EvaluationDetails, TrainError> {
+        Ok(EvaluationDetails::default())
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `InitialModel`")]
+pub type Opened = InitialModel;
+
+#[doc(hidden)]
+#[deprecated(note = "use `OfferedModel`")]
+pub type Offer = OfferedModel;
+
+#[doc(hidden)]
+#[deprecated(note = "use `EvaluationScores`")]
+pub type Scores = EvaluationScores;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerEvaluation`")]
+pub type Judged = WorkerEvaluation;
+
+#[doc(hidden)]
+#[deprecated(note = "use `StepProgress`")]
+pub type Progress = StepProgress;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ProgressCallback`")]
+pub type Report<'a> = ProgressCallback<'a>;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use client_round::ReportedFacts;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use thread_limit::Cores;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use dataset_cache::{Resources, Share};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use local_runs::Engine;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use evaluation_result::Measured;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use prepare_upload::Outgoing;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use upload_privacy::draw_key;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use noise_shares::ShareMaker;

@@ -4,16 +4,16 @@
 use super::{ClientRound, LocalResult, TrainError, TrainJob, UploadPrivacy, steps_due};
 use algorithms::{
     Algorithm, MODEL, Vector, Vectors,
-    buffered::BUFFERS,
     local::LocalPlan,
-    personal::{Effort, OWN, OWN_BUFFERS, Own},
+    model_buffers::BUFFERS,
+    personal::{OWN, OWN_BUFFERS, PersonalLayers, PersonalTraining},
 };
 use spec::RunSpec;
 use std::sync::Arc;
 
 /// Results of the local runs of a round.
 #[derive(Debug)]
-pub(super) struct Trained {
+pub(super) struct LocalRunResults {
     /// Result for the shared model, with the personal tensors removed.
     pub(super) result: Result<LocalResult, TrainError>,
     /// Received vectors, with the personal tensors merged into the model. They are passed to the algorithm's
@@ -24,35 +24,40 @@ pub(super) struct Trained {
 }
 
 /// Callback that performs one local run.
-pub type Engine<'a> = &'a mut dyn FnMut(&TrainJob) -> Result<LocalResult, TrainError>;
+pub type LocalRunFn<'a> = &'a mut dyn FnMut(&TrainJob) -> Result<LocalResult, TrainError>;
 
 impl ClientRound<'_> {
     /// Performs the round's local runs, starting from the received vectors and the client state.
-    pub(super) fn train(&self, mut down: Vectors, state: &Vectors, engine: Engine<'_>) -> Trained {
-        let done = self.runs(&mut down, state, engine);
+    pub(super) fn train(
+        &self,
+        mut down: Vectors,
+        state: &Vectors,
+        engine: LocalRunFn<'_>,
+    ) -> LocalRunResults {
+        let done = self.train_all(&mut down, state, engine);
         let (result, kept) = match done {
             Ok((result, kept)) => (Ok(result), kept),
             Err(error) => (Err(error), Vectors::new()),
         };
-        Trained { result, down, kept }
+        LocalRunResults { result, down, kept }
     }
 
-    fn runs(
+    fn train_all(
         &self,
         down: &mut Vectors,
         state: &Vectors,
-        engine: Engine<'_>,
+        engine: LocalRunFn<'_>,
     ) -> Result<(LocalResult, Vectors), TrainError> {
         let mut frozen = None;
         let mut buffers = buffers(self.own, down.get(BUFFERS), state);
         if let Some(own) = self.own {
             let mut model = own.merge(&down[MODEL], state);
-            if let Some(first) = self.spec.first_part() {
-                let job = self.extra(&first.effort(), model, first.first(own));
+            if let Some(first) = self.spec.personal_phase() {
+                let job = self.personal_job(&first.effort(), model, first.personal_plan(own));
                 let mut run = engine(&TrainJob { buffers, ..job })?.run;
                 buffers = run.carried.remove(BUFFERS);
                 model = Arc::new(run.end);
-                frozen = Some(own.own().clone());
+                frozen = Some(own.personal().clone());
             }
             down.insert(MODEL.to_owned(), model);
         }
@@ -60,7 +65,7 @@ impl ClientRound<'_> {
             None => None,
             Some(personal) => {
                 let effort = self.algorithm.effort().unwrap_or_default();
-                Some(Arc::new(engine(&self.extra(&effort, personal.start, personal.plan))?.run.end))
+                Some(Arc::new(engine(&self.personal_job(&effort, personal.start, personal.plan))?.run.end))
             }
         };
         let mut plan = self.algorithm.plan(down, state);
@@ -78,7 +83,7 @@ impl ClientRound<'_> {
     }
 
     /// Builds the job for an additional, personal local run.
-    fn extra(&self, effort: &Effort, model: Vector, plan: LocalPlan) -> TrainJob {
+    fn personal_job(&self, effort: &PersonalTraining, model: Vector, plan: LocalPlan) -> TrainJob {
         let spec = Arc::new(self.spec.for_effort(effort));
         self.job(spec, effort.lr.unwrap_or(self.lr), model, plan)
     }
@@ -91,14 +96,14 @@ impl ClientRound<'_> {
 }
 
 /// Merges the shared buffers with those in the client state. Returns `None` if neither has buffers.
-pub fn buffers(own: Option<&Own>, received: Option<&Vector>, state: &Vectors) -> Option<Vector> {
+pub fn buffers(own: Option<&PersonalLayers>, received: Option<&Vector>, state: &Vectors) -> Option<Vector> {
     own.map_or_else(|| received.cloned(), |own| own.merge_buffers(received, state))
 }
 
 /// Returns the total steps in a round for a worker with `examples` examples, including personal runs.
 pub fn steps_of_round(spec: &RunSpec, algorithm: &dyn Algorithm, round: u64, examples: usize) -> u32 {
-    let extra = |effort: Effort| steps_due(&spec.for_effort(&effort), round, examples);
-    let first = spec.first_part().map(|first| extra(first.effort()));
+    let extra = |effort: PersonalTraining| steps_due(&spec.for_effort(&effort), round, examples);
+    let first = spec.personal_phase().map(|first| extra(first.effort()));
     let personal = algorithm.effort().map(extra);
     [first, personal].into_iter().flatten().fold(steps_due(spec, round, examples), u32::saturating_add)
 }
@@ -108,7 +113,7 @@ pub fn steps_of_round(spec: &RunSpec, algorithm: &dyn Algorithm, round: u64, exa
 pub fn personal_model(
     spec: &RunSpec,
     algorithm: &dyn Algorithm,
-    own: Option<&Own>,
+    own: Option<&PersonalLayers>,
     model: &Vector,
     state: &Vectors,
 ) -> Option<Vector> {
@@ -119,3 +124,9 @@ pub fn personal_model(
     // A worker that has not taken part in a round yet uses the shared model.
     Some(algorithm.personal_model(&merged, state).unwrap_or(merged))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LocalRunFn`")]
+pub type Engine<'a> = LocalRunFn<'a>;

@@ -4,15 +4,15 @@
 //! limit. Neither can be caught, so the requirement is computed first. The estimate covers both training and
 //! evaluation. Counts are floating-point numbers, because a run file's dimensions may overflow an integer.
 
-use crate::{TrainError, local::EVALUATION_BATCH};
+use crate::{TrainError, engine_trainer::EVALUATION_BATCH};
 use algorithms::{
     Algorithm, MODEL, Vectors,
-    local::{Probe, Update},
+    local::{LocalUpdateRule, Probe},
 };
-use data::{DataInfo, Footprint};
-use engine::{ModelFootprint, Passes};
+use data::{DataInfo, MemoryFootprint};
+use engine::{ModelFootprint, WorkloadShape};
 use privacy::spec::MechanismKind;
-use spec::{ModelSpec, RunSpec, Size};
+use spec::{ImageSize, ModelSpec, RunSpec};
 use std::sync::Arc;
 
 /// Size of an `f32` in bytes.
@@ -39,7 +39,7 @@ pub struct Workload {
     /// Shape of an example.
     pub info: DataInfo,
     /// Size of the site's data.
-    pub data: Footprint,
+    pub data: MemoryFootprint,
     /// Number of training threads.
     pub threads: usize,
 }
@@ -50,16 +50,16 @@ impl Workload {
     pub fn smallest(spec: &RunSpec) -> Self {
         let sequence = spec.data.sequence;
         let reads_text = matches!(spec.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
-        let info = match spec.data.schema.as_ref().map(DataInfo::of) {
+        let info = match spec.data.schema.as_ref().map(DataInfo::from_schema) {
             Some(DataInfo::Text { vocabulary, .. }) => DataInfo::Text { vocabulary, sequence },
             Some(info) => info,
             None if reads_text => DataInfo::Text { vocabulary: 1, sequence },
             None => {
-                let (height, width) = spec.data.size.map_or((1, 1), Size::rows_and_columns);
+                let (height, width) = spec.data.size.map_or((1, 1), ImageSize::rows_and_columns);
                 DataInfo::Images { channels: 1, height, width, classes: 1 }
             }
         };
-        Self { info, data: Footprint { records: 1, ..Footprint::default() }, threads: 1 }
+        Self { info, data: MemoryFootprint { records: 1, ..MemoryFootprint::default() }, threads: 1 }
     }
 }
 
@@ -72,7 +72,7 @@ pub fn estimate(spec: &RunSpec, workload: &Workload) -> u64 {
     let largest_batch = spec.local.growth.map_or(spec.local.batch, |growth| growth.max());
     let batch = records.min(if is_clipped { DP_SGD_GROUP } else { largest_batch } as f64);
     let evaluated = records.min(EVALUATION_BATCH as f64);
-    let passes = Passes {
+    let passes = WorkloadShape {
         batch: (batch / spec.local.accumulate.max(1) as f64).ceil(),
         evaluation_batch: evaluated,
         threads: *threads,
@@ -207,7 +207,7 @@ fn vector_scalars(spec: &RunSpec, parameters: f64) -> f64 {
         // The upload as 64-bit integers on the noise's grid.
         (spec.has_local_noise(), 2.0 * upload),
         // The padded and rotated upload, its integers, and the result.
-        (spec.has_shares(), 5.0 * sent),
+        (spec.has_noise_shares(), 5.0 * sent),
         // Masked integers of up to 64 bits.
         (spec.secure.is_some(), 2.0 * sent),
     ];
@@ -233,10 +233,10 @@ fn algorithm_vectors(spec: &RunSpec, algorithm: &dyn Algorithm) -> f64 {
         Probe::Dynamic { .. } => 3,
     };
     let optimizer = match plan.update {
-        Update::Sgd | Update::Sparse { .. } | Update::Own(_) => 0,
-        Update::HeavyBall { .. } | Update::Nesterov { .. } => 1,
-        Update::Adam { .. } => 2,
-        Update::Amsgrad { .. } => 3,
+        LocalUpdateRule::Sgd | LocalUpdateRule::Sparse { .. } | LocalUpdateRule::Own(_) => 0,
+        LocalUpdateRule::HeavyBall { .. } | LocalUpdateRule::Nesterov { .. } => 1,
+        LocalUpdateRule::Adam { .. } => 2,
+        LocalUpdateRule::Amsgrad { .. } => 3,
     };
     let state = match spec.algorithm.program() {
         // Each formula output is a vector. Stored vectors exist twice, as the current and the next state.

@@ -1,15 +1,15 @@
 //! Dense square `f64` matrices, with only the operations that the analysis needs.
 
-use crate::Mixing;
+use crate::MixingMatrix;
 
 /// A row-major n × n matrix.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Dense {
+pub(crate) struct DenseMatrix {
     pub(crate) n: usize,
     pub(crate) data: Vec<f64>,
 }
 
-impl Dense {
+impl DenseMatrix {
     pub(crate) fn identity(n: usize) -> Self {
         let mut data = vec![0.0; n * n];
         data.iter_mut().step_by(n + 1).for_each(|x| *x = 1.0);
@@ -25,7 +25,7 @@ impl Dense {
     }
 
     /// Returns `P · self` for the mixing matrix `P`, visiting only the non-zero entries of `P`.
-    pub(crate) fn mixed(&self, mixing: &Mixing) -> Self {
+    pub(crate) fn mixed(&self, mixing: &MixingMatrix) -> Self {
         let mut out = Self::zeros(self.n);
         for (from, row) in self.rows().enumerate() {
             for share in mixing.column(from) {

@@ -5,7 +5,7 @@
 /// Returns the strongly connected components, each sorted and ordered by their smallest member. Uses Tarjan's
 /// algorithm (1972) without recursion.
 pub fn components(graph: &[Vec<usize>]) -> Vec<Vec<usize>> {
-    let mut search = Search {
+    let mut search = TarjanSearch {
         graph,
         order: vec![usize::MAX; graph.len()],
         low: vec![usize::MAX; graph.len()],
@@ -22,7 +22,7 @@ pub fn components(graph: &[Vec<usize>]) -> Vec<Vec<usize>> {
     search.found
 }
 
-struct Search<'a> {
+struct TarjanSearch<'a> {
     graph: &'a [Vec<usize>],
     order: Vec<usize>,
     low: Vec<usize>,
@@ -32,7 +32,7 @@ struct Search<'a> {
     found: Vec<Vec<usize>>,
 }
 
-impl Search<'_> {
+impl TarjanSearch<'_> {
     fn from(&mut self, root: usize) {
         if self.order[root] != usize::MAX {
             return;

@@ -6,14 +6,14 @@ pub(crate) mod dense;
 mod graph;
 mod spectrum;
 
-use crate::{Mixing, Schedule};
-use dense::Dense;
+use crate::{MixingMatrix, MixingSchedule};
+use dense::DenseMatrix;
 pub use graph::{components, cycle_period};
 use serde::{Deserialize, Serialize};
 
 /// The properties of a schedule over one period, or over a window of rounds if it never repeats.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Analysis {
+pub struct ScheduleAnalysis {
     /// Number of nodes, `n`.
     pub nodes: usize,
     /// Number of rounds analysed: the period or the window.
@@ -35,7 +35,7 @@ pub struct Analysis {
     /// the start of a period.
     pub pi: Vec<f64>,
     /// The imbalance δ, under each of the definitions used in the literature.
-    pub delta: Delta,
+    pub delta: MassImbalance,
     /// Factor by which disagreement shrinks per round, `ρ(Π P − π1ᵀ)^(1/rounds)`, or 0 for exact averaging.
     /// For a non-periodic schedule, it is the mean over the later part of the window.
     pub lambda: f64,
@@ -54,7 +54,7 @@ pub struct Analysis {
 
 /// Three measures of how unevenly the mass is distributed. For a uniform distribution they are 1, 1/n and 1.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Delta {
+pub struct MassImbalance {
     /// The smallest stationary mass relative to uniform, `n · min π`.
     pub n_min_pi: f64,
     /// The smallest stationary probability, `min π`.
@@ -69,19 +69,19 @@ const WINDOW: u64 = 64;
 const TRANSIENT_ROUNDS: u64 = 20_000;
 
 /// Analyses a schedule.
-pub fn analyse(schedule: &Schedule) -> Analysis {
+pub fn analyse(schedule: &MixingSchedule) -> ScheduleAnalysis {
     let nodes = schedule.nodes();
     let rounds = schedule.period().unwrap_or(WINDOW.max(4 * nodes as u64));
-    let matrices: Vec<Mixing> = (0..rounds).map(|round| schedule.mixing(round).into_owned()).collect();
-    let product = matrices.iter().fold(Dense::identity(nodes), |product, mixing| product.mixed(mixing));
+    let matrices: Vec<MixingMatrix> = (0..rounds).map(|round| schedule.mixing(round).into_owned()).collect();
+    let product = matrices.iter().fold(DenseMatrix::identity(nodes), |product, mixing| product.mixed(mixing));
     let union = union(&matrices, nodes);
     let components = components(&union);
     let cycle_period = cycle_period(&with_self_loops(&union, &matrices));
-    let worst = |sums: fn(&Mixing) -> Vec<f64>| {
+    let worst = |sums: fn(&MixingMatrix) -> Vec<f64>| {
         let off = matrices.iter().flat_map(sums).map(|sum| (sum - 1.0).abs());
         off.fold(0.0, f64::max)
     };
-    let row_error = worst(Mixing::row_sums);
+    let row_error = worst(MixingMatrix::row_sums);
     let primitive = components.len() == 1 && cycle_period == 1;
     let even = vec![1.0 / nodes.max(1) as f64; nodes];
     let pi = if row_error < spectrum::EXACT { even } else { spectrum::stationary(&product) };
@@ -89,22 +89,22 @@ pub fn analyse(schedule: &Schedule) -> Analysis {
     let periodic = schedule.period().is_some();
     let lambda = match primitive {
         true if periodic => libm::pow(spectrum::spectral_radius(&rest), 1.0 / rounds as f64),
-        true => spectrum::growth(&matrices),
+        true => spectrum::growth_rate(&matrices),
         false => f64::from(u8::from(nodes > 1)),
     };
     let min_pi = pi.iter().copied().fold(f64::INFINITY, f64::min);
-    let sent = |mixing: &Mixing| mixing.graph().iter().map(Vec::len).collect::<Vec<_>>();
+    let sent = |mixing: &MixingMatrix| mixing.graph().iter().map(Vec::len).collect::<Vec<_>>();
     let messages: Vec<usize> = matrices.iter().flat_map(sent).collect();
-    Analysis {
+    ScheduleAnalysis {
         nodes,
         rounds,
         periodic,
         components,
         cycle_period,
-        column_error: worst(Mixing::column_sums),
+        column_error: worst(MixingMatrix::column_sums),
         row_error,
         symmetric: schedule.symmetric(),
-        delta: Delta { n_min_pi: nodes as f64 * min_pi, min_pi, inf_w: lowest_mass(schedule, &pi) },
+        delta: MassImbalance { n_min_pi: nodes as f64 * min_pi, min_pi, inf_w: lowest_mass(schedule, &pi) },
         lambda,
         exact_after: (periodic && rest.norm() < spectrum::EXACT).then_some(rounds),
         transient: spectrum::spectral_norm(&rest),
@@ -115,9 +115,9 @@ pub fn analyse(schedule: &Schedule) -> Analysis {
     }
 }
 
-fn union(matrices: &[Mixing], nodes: usize) -> Vec<Vec<usize>> {
+fn union(matrices: &[MixingMatrix], nodes: usize) -> Vec<Vec<usize>> {
     let mut union = vec![Vec::new(); nodes];
-    for graph in matrices.iter().map(Mixing::graph) {
+    for graph in matrices.iter().map(MixingMatrix::graph) {
         union.iter_mut().zip(graph).for_each(|(all, to)| all.extend(to));
     }
     for to in &mut union {
@@ -128,9 +128,9 @@ fn union(matrices: &[Mixing], nodes: usize) -> Vec<Vec<usize>> {
 }
 
 /// Adds a self-loop to each node that keeps some weight in every round, which makes the graph aperiodic.
-fn with_self_loops(union: &[Vec<usize>], matrices: &[Mixing]) -> Vec<Vec<usize>> {
+fn with_self_loops(union: &[Vec<usize>], matrices: &[MixingMatrix]) -> Vec<Vec<usize>> {
     let keeps = |node: usize| {
-        let own = |mixing: &Mixing| mixing.column(node).iter().any(|s| s.to == node && s.weight > 0.0);
+        let own = |mixing: &MixingMatrix| mixing.column(node).iter().any(|s| s.to == node && s.weight > 0.0);
         matrices.iter().all(own)
     };
     let looped = |(node, to): (usize, &Vec<usize>)| {
@@ -139,7 +139,7 @@ fn with_self_loops(union: &[Vec<usize>], matrices: &[Mixing]) -> Vec<Vec<usize>>
     union.iter().enumerate().map(looped).collect()
 }
 
-fn lowest_mass(schedule: &Schedule, pi: &[f64]) -> f64 {
+fn lowest_mass(schedule: &MixingSchedule, pi: &[f64]) -> f64 {
     let nodes = schedule.nodes() as f64;
     let mut w = vec![1.0; pi.len()];
     let mut lowest = f64::from(u8::from(!pi.is_empty()));
@@ -154,3 +154,13 @@ fn lowest_mass(schedule: &Schedule, pi: &[f64]) -> f64 {
     }
     lowest
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ScheduleAnalysis`")]
+pub type Analysis = ScheduleAnalysis;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MassImbalance`")]
+pub type Delta = MassImbalance;

@@ -1,7 +1,7 @@
 //! The limit and convergence rate of a product of column-stochastic matrices.
 
-use super::dense::Dense;
-use crate::Mixing;
+use super::dense::DenseMatrix;
+use crate::MixingMatrix;
 
 /// Maximum number of matrix squarings, equivalent to `2^60` rounds.
 const SQUARINGS: i32 = 60;
@@ -11,9 +11,10 @@ pub(super) const EXACT: f64 = 1e-12;
 /// Returns the stationary distribution `π` (`Φ π = π`, `Σπ = 1`) of a column-stochastic matrix, as the mean
 /// of the columns of `Φ^(2^s)`. If the limit is not unique, returns an invariant distribution reached from
 /// the uniform start.
-pub(super) fn stationary(product: &Dense) -> Vec<f64> {
+pub(super) fn stationary(product: &DenseMatrix) -> Vec<f64> {
     let n = product.n;
-    let means = |m: &Dense| -> Vec<f64> { m.rows().map(|row| row.iter().sum::<f64>() / n as f64).collect() };
+    let means =
+        |m: &DenseMatrix| -> Vec<f64> { m.rows().map(|row| row.iter().sum::<f64>() / n as f64).collect() };
     let mut power = product.clone();
     let mut pi = means(&power);
     for _ in 0..SQUARINGS {
@@ -35,7 +36,7 @@ pub(super) fn stationary(product: &Dense) -> Vec<f64> {
 
 /// Returns the spectral radius, computed as `(‖M^(2^(s+1))‖ / ‖M^(2^s)‖)^(1/2^s)` with rescaling. Returns 0
 /// if `M` or one of its powers vanishes up to rounding.
-pub(super) fn spectral_radius(matrix: &Dense) -> f64 {
+pub(super) fn spectral_radius(matrix: &DenseMatrix) -> f64 {
     let mut power = matrix.clone();
     let norm = power.norm();
     if norm < EXACT {
@@ -63,8 +64,8 @@ pub(super) fn spectral_radius(matrix: &Dense) -> f64 {
 }
 
 /// Returns the largest singular value, by power iteration on `MᵀM`.
-pub(super) fn spectral_norm(matrix: &Dense) -> f64 {
-    let apply = |m: &Dense, x: &[f64]| -> Vec<f64> {
+pub(super) fn spectral_norm(matrix: &DenseMatrix) -> f64 {
+    let apply = |m: &DenseMatrix, x: &[f64]| -> Vec<f64> {
         m.rows().map(|row| row.iter().zip(x).map(|(a, b)| a * b).sum()).collect()
     };
     let transposed = matrix.transposed();
@@ -91,9 +92,9 @@ pub(super) fn spectral_norm(matrix: &Dense) -> f64 {
 
 /// Returns the per-round growth factor of the differences between nodes: `(‖P_T…P_1 (I − J)‖ / ‖P_s…P_1 (I −
 /// J)‖)^(1/(T − s))` with `s = T/4`. The product is rescaled in each round.
-pub(super) fn growth(matrices: &[Mixing]) -> f64 {
-    let n = matrices.first().map_or(0, Mixing::nodes);
-    let mut differences = Dense::identity(n).minus_limit(&vec![1.0 / n as f64; n]);
+pub(super) fn growth_rate(matrices: &[MixingMatrix]) -> f64 {
+    let n = matrices.first().map_or(0, MixingMatrix::nodes);
+    let mut differences = DenseMatrix::identity(n).minus_limit(&vec![1.0 / n as f64; n]);
     let skipped = matrices.len() / 4;
     let mut log = 0.0;
     for (at, mixing) in matrices.iter().enumerate() {

@@ -4,7 +4,7 @@
 mod relay;
 mod slices;
 
-use crate::{Mixing, Schedule};
+use crate::{MixingMatrix, MixingSchedule};
 pub use relay::{RelayError, RelaySum};
 pub use slices::Slices;
 use std::ops::{Add, Mul, Sub};
@@ -71,7 +71,7 @@ pub fn scaled<T: Scalar>(factor: f64, x: &[T]) -> Vec<T> {
 ///
 /// # Panics
 /// If there is not one vector per node, or their lengths differ.
-pub fn mix<T: Scalar>(mixing: &Mixing, models: &[Vec<T>]) -> Vec<Vec<T>> {
+pub fn mix<T: Scalar>(mixing: &MixingMatrix, models: &[Vec<T>]) -> Vec<Vec<T>> {
     assert_eq!(models.len(), mixing.nodes(), "mix: one model per node");
     let length = models.first().map_or(0, Vec::len);
     let mixed = |to| {
@@ -104,7 +104,7 @@ impl<T: Scalar> PushSum<T> {
     ///
     /// # Panics
     /// As for [`mix`].
-    pub fn mix(&mut self, mixing: &Mixing) {
+    pub fn mix(&mut self, mixing: &MixingMatrix) {
         self.x = mix(mixing, &self.x);
         self.w = mixing.apply(&self.w);
     }
@@ -123,7 +123,7 @@ impl<T: Scalar> PushSum<T> {
 /// # Panics
 /// As for [`mix`].
 pub fn mix_repeatedly<T: Scalar>(
-    schedule: &Schedule,
+    schedule: &MixingSchedule,
     round: u64,
     repeats: u64,
     models: &[Vec<T>],

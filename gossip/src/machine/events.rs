@@ -1,14 +1,14 @@
-//! The configuration, input events and output actions of a [`super::Machine`].
+//! The configuration, input events and output actions of a [`super::PeerMachine`].
 
-use super::{Body, Done, Envelope, Member, Membership, Method};
-use crate::{Mass, MixingError, Topology, report::Mode};
+use super::{Envelope, Member, Membership, MessageBody, MixingMethod, TrainResult};
+use crate::{Mass, MixingError, Topology, report::MixingMode};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The condition for a node to advance to its next round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
-pub enum Barrier {
+pub enum RoundBarrier {
     /// Waits until all of the round's transfers have been received and acknowledged. Transfers are applied in
     /// sender order, so without deadlines or evictions the result does not depend on the network.
     Synchronous,
@@ -24,17 +24,17 @@ pub enum Barrier {
 
 /// Settings that all nodes of a run agree on.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct PeerMachineConfig {
     /// The communication graph.
     pub topology: Arc<dyn Topology>,
     /// Push or symmetric mixing.
-    pub mode: Mode,
+    pub mode: MixingMode,
     /// Mixing method.
-    pub method: Method,
+    pub method: MixingMethod,
     /// Whether to weight nodes by the example counts in the membership, instead of equally.
     pub weighted: bool,
     /// Barrier before the next round.
-    pub barrier: Barrier,
+    pub barrier: RoundBarrier,
     /// The run's seed.
     pub seed: u64,
     /// Mass floor of the starvation guard in push mode. A node limits its shares so that it keeps this much
@@ -48,25 +48,25 @@ pub struct Config {
     pub retry_ms: u64,
 }
 
-impl Config {
+impl PeerMachineConfig {
     /// Returns whether rounds are synchronous, in which case received transfers are held until their round
     /// ends.
-    pub(super) fn in_step(&self) -> bool {
-        self.barrier == Barrier::Synchronous
+    pub(super) fn is_synchronous(&self) -> bool {
+        self.barrier == RoundBarrier::Synchronous
     }
 }
 
 /// An input to a peer's state machine.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Event<T> {
+pub enum PeerEvent<T> {
     /// The node starts, or resumes after a crash with its stored state.
     Start,
-    /// The training requested by [`Action::Train`] has finished.
+    /// The training requested by [`PeerAction::Train`] has finished.
     Trained {
         /// The round that was requested.
         round: u64,
         /// Result of the training.
-        done: Done<T>,
+        done: TrainResult<T>,
     },
     /// A message arrived.
     Received(Envelope<T>),
@@ -81,21 +81,21 @@ pub enum Event<T> {
     },
     /// This node should leave gracefully.
     Leave,
-    /// The timer set by [`Action::WakeAt`] expired.
+    /// The timer set by [`PeerAction::WakeAt`] expired.
     Tick,
 }
 
 /// An action for the driver to perform. Actions must be performed in the order returned.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action<T> {
+pub enum PeerAction<T> {
     /// Send this message. Delivery may fail silently.
     Send(Envelope<T>),
-    /// Run the training described by [`super::Machine::train_request`], then send [`Event::Trained`].
+    /// Run the training described by [`super::PeerMachine::train_request`], then send [`PeerEvent::Trained`].
     Train {
         /// The round number to pass back.
         round: u64,
     },
-    /// Send [`Event::Tick`] at this time. Replaces any earlier timer.
+    /// Send [`PeerEvent::Tick`] at this time. Replaces any earlier timer.
     WakeAt(u64),
     /// The membership changed. The sum of `account` over the live members is the new epoch's total mass.
     Epoch {
@@ -107,7 +107,7 @@ pub enum Action<T> {
         fallback: Option<String>,
     },
     /// This node was evicted and has stopped. It can rejoin as its next incarnation, in a new
-    /// [`super::Machine`] with mass 1. It keeps its own model if it was only partitioned together with other
+    /// [`super::PeerMachine`] with mass 1. It keeps its own model if it was only partitioned together with other
     /// peers, and copies a sponsor's model if it has fallen behind.
     Evicted,
     /// The node has handed over its mass and can shut down. Evict it from the membership.
@@ -120,7 +120,7 @@ pub enum Action<T> {
 #[derive(Debug, Clone)]
 pub(super) struct Outbox<T> {
     from: Member,
-    actions: Vec<Action<T>>,
+    actions: Vec<PeerAction<T>>,
 }
 
 impl<T> Outbox<T> {
@@ -128,15 +128,15 @@ impl<T> Outbox<T> {
         Self { from, actions: Vec::new() }
     }
 
-    pub(super) fn push(&mut self, action: Action<T>) {
+    pub(super) fn push(&mut self, action: PeerAction<T>) {
         self.actions.push(action);
     }
 
-    pub(super) fn send(&mut self, to: Member, body: Body<T>) {
-        self.push(Action::Send(Envelope { from: self.from, to, body }));
+    pub(super) fn send(&mut self, to: Member, body: MessageBody<T>) {
+        self.push(PeerAction::Send(Envelope { from: self.from, to, body }));
     }
 
-    pub(super) fn take(&mut self) -> Vec<Action<T>> {
+    pub(super) fn take(&mut self) -> Vec<PeerAction<T>> {
         std::mem::take(&mut self.actions)
     }
 }
@@ -157,7 +157,7 @@ pub enum MachineError {
     NotSymmetric(&'static str),
     /// The mixing method needs symmetric mode, but push mode was requested.
     #[error("{0:?} needs symmetric mode")]
-    NotForPush(Method),
+    NotForPush(MixingMethod),
     /// Gradient tracking averages over nodes, so it cannot be weighted by examples.
     #[error("gradient tracking weights all nodes equally and cannot be weighted by examples")]
     NotWeighted,
@@ -165,3 +165,21 @@ pub enum MachineError {
     #[error(transparent)]
     Mixing(#[from] MixingError),
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundBarrier`")]
+pub use self::RoundBarrier as Barrier;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerMachineConfig`")]
+pub type Config = PeerMachineConfig;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerEvent`")]
+pub use self::PeerEvent as Event;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerAction`")]
+pub use self::PeerAction as Action;

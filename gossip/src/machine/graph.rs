@@ -3,20 +3,20 @@
 //! The graph is derived from the configuration and the membership. It is rebuilt for each epoch and never
 //! stored.
 
-use super::{Config, MachineError, Member, Method, Mode};
-use crate::{Params, Schedule, Share, make};
+use super::{MachineError, Member, MixingMethod, MixingMode, PeerMachineConfig};
+use crate::{MixingSchedule, MixingShare, Params, make};
 use std::sync::Arc;
 
 /// One node's view of the graph in one epoch.
 #[derive(Debug, Clone)]
-pub(super) struct Graph {
+pub(super) struct EpochGraph {
     pub(super) me: Member,
     /// Live members, in the order of their positions in the schedule.
     pub(super) live: Vec<Member>,
-    pub(super) schedule: Schedule,
+    pub(super) schedule: MixingSchedule,
 }
 
-impl Graph {
+impl EpochGraph {
     /// Returns this node's receivers in `round`, with their weights.
     pub(super) fn column(&self, round: u64) -> Vec<(Member, f64)> {
         let Some(position) = self.position(self.me) else { return Vec::new() };
@@ -29,7 +29,7 @@ impl Graph {
         self.others(&self.schedule.mixing(round).row(position))
     }
 
-    fn others(&self, shares: &[Share]) -> Vec<(Member, f64)> {
+    fn others(&self, shares: &[MixingShare]) -> Vec<(Member, f64)> {
         let with_member = shares.iter().map(|share| (self.live[share.to], share.weight));
         with_member.filter(|(peer, _)| *peer != self.me).collect()
     }
@@ -48,28 +48,31 @@ impl Graph {
 }
 
 /// Builds the schedule for `nodes` nodes and validates it against the mode and method.
-pub(super) fn schedule(config: &Config, nodes: usize) -> Result<Schedule, MachineError> {
-    let schedule = Schedule::new(Arc::clone(&config.topology), nodes, config.seed)?;
-    if config.mode == Mode::Push && !matches!(config.method, Method::Average | Method::Tracking) {
+pub(super) fn schedule(config: &PeerMachineConfig, nodes: usize) -> Result<MixingSchedule, MachineError> {
+    let schedule = MixingSchedule::new(Arc::clone(&config.topology), nodes, config.seed)?;
+    if config.mode == MixingMode::Push
+        && !matches!(config.method, MixingMethod::Average | MixingMethod::Tracking)
+    {
         return Err(MachineError::NotForPush(config.method));
     }
-    if config.weighted && config.method == Method::Tracking {
+    if config.weighted && config.method == MixingMethod::Tracking {
         return Err(MachineError::NotWeighted);
     }
-    if config.mode == Mode::Symmetric && !schedule.symmetric() {
+    if config.mode == MixingMode::Symmetric && !schedule.symmetric() {
         return Err(MachineError::NotSymmetric(config.topology.name()));
     }
     Ok(schedule)
 }
 
 /// Builds the fallback for a topology that does not support `nodes` nodes: a ring, or a path for RelaySum.
-pub(super) fn ring(config: &Config, nodes: usize) -> Schedule {
+pub(super) fn fallback_schedule(config: &PeerMachineConfig, nodes: usize) -> MixingSchedule {
     let name = match (config.mode, config.method) {
-        (Mode::Push, _) => "directed-ring",
+        (MixingMode::Push, _) => "directed-ring",
         // RelaySum needs a tree.
-        (_, Method::Relay) => "path",
+        (_, MixingMethod::Relay) => "path",
         _ => "ring",
     };
     let ring = make(name, &Params::new()).expect("rings have no keys that could be wrong");
-    Schedule::new(Arc::from(ring), nodes, config.seed).expect("there is a ring over any number of nodes")
+    MixingSchedule::new(Arc::from(ring), nodes, config.seed)
+        .expect("there is a ring over any number of nodes")
 }

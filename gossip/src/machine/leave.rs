@@ -4,15 +4,17 @@
 //! transfer and stops once that is acknowledged, so the total mass is unchanged.
 
 use super::events::Outbox;
-use super::link::Link;
-use super::message::{Body, Content, Payload};
-use super::{Action, Config, Mass, Member, Mode, Phase, State, transfer::repeat};
+use super::link::LinkLedger;
+use super::message::{MessageBody, Payload, TransferKind};
+use super::{
+    Mass, Member, MixingMode, PeerAction, PeerMachineConfig, PeerState, RoundPhase, transfer::retransmit,
+};
 use crate::kernel::Scalar;
 
 /// Starts leaving, unless the node is already leaving or has stopped.
-pub(super) fn begin<T>(state: &mut State<T>, now: u64) {
-    if matches!(state.phase, Phase::Training | Phase::Waiting { .. }) {
-        state.phase = Phase::Leaving;
+pub(super) fn begin<T>(state: &mut PeerState<T>, now: u64) {
+    if matches!(state.phase, RoundPhase::Training | RoundPhase::Waiting { .. }) {
+        state.phase = RoundPhase::Leaving;
         state.expected.clear();
         state.base = None;
         state.poll_at = now;
@@ -20,36 +22,41 @@ pub(super) fn begin<T>(state: &mut State<T>, now: u64) {
 }
 
 /// Closes the link to a leaving peer, and confirms this once no transfer to that peer is in flight.
-pub(super) fn peer_leaves<T>(state: &mut State<T>, from: Member, outbox: &mut Outbox<T>) {
+pub(super) fn peer_leaves<T>(state: &mut PeerState<T>, from: Member, outbox: &mut Outbox<T>) {
     state.link_mut(from.id, |link| link.closed = true);
     state.expected.retain(|(_, id)| *id != from.id);
-    let settled = |link: &Link<T>| link.under_way.is_none();
+    let settled = |link: &LinkLedger<T>| link.under_way.is_none();
     if state.links.get(&from.id).is_some_and(settled) {
-        outbox.send(from, Body::Closed);
+        outbox.send(from, MessageBody::Closed);
     }
 }
 
 /// Returns whether the node is leaving and all its links are settled and closed.
-pub(super) fn is_ready<T>(state: &State<T>) -> bool {
-    let open = |link: &Link<T>| link.under_way.is_some() || !link.closed_to_us;
-    state.phase == Phase::Leaving && !state.links.values().any(open)
+pub(super) fn is_ready<T>(state: &PeerState<T>) -> bool {
+    let open = |link: &LinkLedger<T>| link.under_way.is_some() || !link.closed_to_us;
+    state.phase == RoundPhase::Leaving && !state.links.values().any(open)
 }
 
 /// Hands over the remaining mass, or stops if none remains. The node must be ready and must have mixed all
 /// held transfers.
-pub(super) fn depart<T: Scalar>(state: &mut State<T>, config: &Config, now: u64, outbox: &mut Outbox<T>) {
-    let empty = config.mode == Mode::Symmetric || state.w == Mass::ZERO;
+pub(super) fn depart<T: Scalar>(
+    state: &mut PeerState<T>,
+    config: &PeerMachineConfig,
+    now: u64,
+    outbox: &mut Outbox<T>,
+) {
+    let empty = config.mode == MixingMode::Symmetric || state.w == Mass::ZERO;
     if empty || state.links.is_empty() {
-        state.phase = Phase::Over;
-        outbox.push(Action::Left);
+        state.phase = RoundPhase::Over;
+        outbox.push(PeerAction::Left);
         return;
     }
-    let (round, epoch) = state.moment();
+    let (round, epoch) = state.round_and_epoch();
     let mass = state.w;
-    let Some(link) = state.links.values_mut().find(|link| link.free()) else { return };
+    let Some(link) = state.links.values_mut().find(|link| link.is_free()) else { return };
     let nothing = vec![T::default(); state.x.len()].into();
     let payload = Payload::from(std::mem::replace(&mut state.x, nothing));
     state.w = Mass::ZERO;
-    link.begin(round, epoch, Content::Share { mass }, payload).retry_at = now;
-    repeat(state, config.retry_ms, now, outbox);
+    link.begin(round, epoch, TransferKind::Share { mass }, payload).retry_at = now;
+    retransmit(state, config.retry_ms, now, outbox);
 }

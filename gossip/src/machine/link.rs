@@ -8,27 +8,27 @@
 //! Corrupt frames are treated as lost, never as rejected. A duplicate is answered before any other check,
 //! because a transfer that was applied under an older membership must not be rejected under a newer one.
 
-use super::message::{Content, Payload, Transfer, Verdict};
-use super::{Member, Vector};
+use super::message::{Payload, Transfer, TransferKind, TransferVerdict};
+use super::{CowVector, Member};
 use crate::{Mass, kernel::Scalar};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Links of a node, by the id of the peer.
-pub(super) type Links<T> = BTreeMap<u64, Link<T>>;
+pub(super) type LinkLedgers<T> = BTreeMap<u64, LinkLedger<T>>;
 
 /// The state of both directions between this node and one peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Link<T> {
+pub(super) struct LinkLedger<T> {
     pub(super) peer: Member,
     /// Sequence number of the last transfer sent.
     seq: u64,
-    pub(super) under_way: Option<UnderWay<T>>,
+    pub(super) under_way: Option<InFlightTransfer<T>>,
     /// Total mass sent on this link minus refunds. `peer` has received or will receive this amount.
     pub(super) sent: Mass,
     /// Sequence number of the last incoming transfer that was settled. The next field is its verdict.
     last: u64,
-    pub(super) verdict: Option<Verdict<T>>,
+    pub(super) verdict: Option<TransferVerdict<T>>,
     /// Total mass accepted from the peer.
     pub(super) received: Mass,
     /// An incoming transfer that must wait until this node reaches its round or epoch.
@@ -44,14 +44,14 @@ pub(super) struct Link<T> {
     pub(super) closed_to_us: bool,
     /// `x̂_j − x̂_i` as of the last exchange, or the peer's last relayed sum. Empty before the first
     /// exchange.
-    pub(super) got: Vector<T>,
+    pub(super) got: CowVector<T>,
     /// The payload to send to the peer in the next exchange.
-    pub(super) owed: Owed<T>,
+    pub(super) owed: PendingPayload<T>,
 }
 
 /// The payload that is pending for a peer's next exchange.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) enum Owed<T> {
+pub(super) enum PendingPayload<T> {
     /// Nothing has been sent yet, so the peer knows nothing about this node.
     Untold,
     /// Everything has been sent or is in flight.
@@ -59,7 +59,7 @@ pub(super) enum Owed<T> {
     This(Payload<T>),
 }
 
-impl<T> Owed<T> {
+impl<T> PendingPayload<T> {
     pub(super) fn take(&mut self) -> Option<Payload<T>> {
         match std::mem::replace(self, Self::Settled) {
             Self::This(payload) => Some(payload),
@@ -73,7 +73,7 @@ impl<T> Owed<T> {
 
 /// An outgoing transfer that is awaiting its verdict.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct UnderWay<T> {
+pub(super) struct InFlightTransfer<T> {
     pub(super) transfer: Transfer<T>,
     pub(super) retry_at: u64,
     pub(super) attempts: u32,
@@ -81,16 +81,16 @@ pub(super) struct UnderWay<T> {
 
 /// How an incoming transfer relates to the receiver's ledger.
 #[derive(Debug, PartialEq)]
-pub(super) enum Arrival<T> {
+pub(super) enum ArrivalStatus<T> {
     /// The next transfer in sequence, which must be settled.
     Next,
     /// A duplicate of the last transfer, which was settled with this verdict.
-    Repeated(Verdict<T>),
+    Repeated(TransferVerdict<T>),
     /// An older or out-of-sequence transfer, which is ignored.
     Void,
 }
 
-impl<T: Scalar> Link<T> {
+impl<T: Scalar> LinkLedger<T> {
     pub(super) fn new(peer: Member) -> Self {
         Self {
             peer,
@@ -105,13 +105,13 @@ impl<T: Scalar> Link<T> {
             suspected: false,
             closed: false,
             closed_to_us: false,
-            got: Vector::default(),
-            owed: Owed::Untold,
+            got: CowVector::default(),
+            owed: PendingPayload::Untold,
         }
     }
 
     /// Returns whether a new transfer can be started.
-    pub(super) fn free(&self) -> bool {
+    pub(super) fn is_free(&self) -> bool {
         self.under_way.is_none() && !self.suspected && !self.closed
     }
 
@@ -120,14 +120,14 @@ impl<T: Scalar> Link<T> {
         &mut self,
         round: u64,
         epoch: u64,
-        content: Content,
+        content: TransferKind,
         payload: Payload<T>,
-    ) -> &mut UnderWay<T> {
+    ) -> &mut InFlightTransfer<T> {
         debug_assert!(self.under_way.is_none(), "one transfer at a time");
         self.seq += 1;
         self.sent += mass_of(content);
         let transfer = Transfer { seq: self.seq, round, epoch, content, payload };
-        self.under_way.insert(UnderWay { transfer, retry_at: 0, attempts: 0 })
+        self.under_way.insert(InFlightTransfer { transfer, retry_at: 0, attempts: 0 })
     }
 
     /// Completes and returns the in-flight transfer `seq`. Returns `None` if its verdict was already
@@ -145,27 +145,27 @@ impl<T: Scalar> Link<T> {
         mass
     }
 
-    pub(super) fn arrival(&self, seq: u64) -> Arrival<T> {
+    pub(super) fn arrival(&self, seq: u64) -> ArrivalStatus<T> {
         match &self.verdict {
-            Some(verdict) if seq == self.last => Arrival::Repeated(verdict.clone()),
-            _ if seq == self.last + 1 => Arrival::Next,
-            _ => Arrival::Void,
+            Some(verdict) if seq == self.last => ArrivalStatus::Repeated(verdict.clone()),
+            _ if seq == self.last + 1 => ArrivalStatus::Next,
+            _ => ArrivalStatus::Void,
         }
     }
 
     /// Records the final verdict on the next incoming transfer.
-    pub(super) fn settle(&mut self, transfer: &Transfer<T>, verdict: Verdict<T>) {
+    pub(super) fn settle(&mut self, transfer: &Transfer<T>, verdict: TransferVerdict<T>) {
         debug_assert_eq!(transfer.seq, self.last + 1, "transfers are settled in order");
         self.last = transfer.seq;
-        if verdict == Verdict::Applied {
+        if verdict == TransferVerdict::Applied {
             self.received += mass_of(transfer.content);
         }
         self.verdict = Some(verdict);
-        self.note(transfer.round);
+        self.record_progress(transfer.round);
     }
 
     /// Records that the peer will send no more transfers for `round` or earlier.
-    pub(super) fn note(&mut self, round: u64) {
+    pub(super) fn record_progress(&mut self, round: u64) {
         self.heard = self.heard.max(Some(round));
     }
 
@@ -176,32 +176,32 @@ impl<T: Scalar> Link<T> {
 
     /// Returns whether the incoming transfer `seq` was settled and not rejected.
     pub(super) fn has_taken(&self, seq: u64) -> bool {
-        let refused = matches!(self.verdict, Some(Verdict::Refused(_)));
+        let refused = matches!(self.verdict, Some(TransferVerdict::Refused(_)));
         seq <= self.last && !(refused && seq == self.last)
     }
 }
 
-impl<T> Link<T> {
+impl<T> LinkLedger<T> {
     /// Returns every vector that the link holds, in a fixed order.
-    pub(super) fn vectors(&mut self) -> impl Iterator<Item = &mut Vector<T>> {
+    pub(super) fn vectors(&mut self) -> impl Iterator<Item = &mut CowVector<T>> {
         let under_way = self.under_way.as_mut().map(|under_way| &mut under_way.transfer.payload);
         let answered = match &mut self.verdict {
-            Some(Verdict::Answered(payload)) => Some(payload),
+            Some(TransferVerdict::Answered(payload)) => Some(payload),
             _ => None,
         };
         let waiting = self.waiting.as_mut().map(|transfer| &mut transfer.payload);
         let owed = match &mut self.owed {
-            Owed::This(payload) => Some(payload),
-            Owed::Untold | Owed::Settled => None,
+            PendingPayload::This(payload) => Some(payload),
+            PendingPayload::Untold | PendingPayload::Settled => None,
         };
         let payloads = [under_way, answered, waiting, owed].into_iter().flatten();
         payloads.map(|payload| &mut payload.values).chain([&mut self.got])
     }
 }
 
-fn mass_of(content: Content) -> Mass {
+fn mass_of(content: TransferKind) -> Mass {
     match content {
-        Content::Share { mass } => mass,
-        Content::Offer { .. } => Mass::ZERO,
+        TransferKind::Share { mass } => mass,
+        TransferKind::Offer { .. } => Mass::ZERO,
     }
 }

@@ -75,7 +75,7 @@ impl Membership {
     }
 
     /// Records a live member's number of training examples, which sets its weight in example-weighted runs.
-    pub fn weigh(&mut self, member: Member, examples: u64) {
+    pub fn set_examples(&mut self, member: Member, examples: u64) {
         if self.is_live(member) {
             self.note(member.id, MemberStatus { incarnation: member.incarnation, gone: false, examples });
         }
@@ -126,6 +126,16 @@ impl Membership {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+impl Membership {
+    #[doc(hidden)]
+    #[deprecated(note = "use `set_examples`")]
+    pub fn weigh(&mut self, member: Member, examples: u64) {
+        Self::set_examples(self, member, examples);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -154,15 +164,15 @@ mod tests {
         let (a, b) = (member(1, 0), member(2, 0));
         let mut left = Membership::new([a, b]);
         assert_eq!((left.weight(a), left.weight(b)), (1.0, 1.0), "nobody said anything");
-        left.weigh(a, 30);
+        left.set_examples(a, 30);
         let mut right = Membership::new([a, b]);
-        right.weigh(b, 10);
+        right.set_examples(b, 10);
         assert!(left.merge(&right) && right.merge(&left) && !left.merge(&right));
         assert_eq!((left.weight(a), left.weight(b), left.epoch()), (1.5, 0.5, right.epoch()));
-        right.weigh(b, 30);
+        right.set_examples(b, 30);
         assert_eq!((right.weight(a), right.weight(b)), (1.0, 1.0));
         right.evict(b);
-        right.weigh(b, 7);
+        right.set_examples(b, 7);
         assert_eq!((right.weight(a), right.examples(b)), (1.0, 0));
         // Admitting the member again keeps its example count.
         left.admit(a);

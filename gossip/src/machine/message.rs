@@ -1,7 +1,7 @@
 //! Messages between peers. The driver serialises them and validates each frame's checksum and size. An
 //! invalid frame counts as lost.
 
-use super::{Member, Membership, Vector};
+use super::{CowVector, Member, Membership};
 use crate::Mass;
 use serde::{Deserialize, Serialize};
 use std::{ops::Deref, sync::Arc};
@@ -10,22 +10,22 @@ use std::{ops::Deref, sync::Arc};
 /// encoded form that is sent. Both ends compute with the decoded vector.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Payload<T> {
-    pub(super) values: Vector<T>,
-    words: Option<Words>,
+    pub(super) values: CowVector<T>,
+    words: Option<EncodedWords>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(from = "Vec<u32>", into = "Vec<u32>")]
-struct Words(Arc<[u32]>);
+struct EncodedWords(Arc<[u32]>);
 
-impl From<Vec<u32>> for Words {
+impl From<Vec<u32>> for EncodedWords {
     fn from(words: Vec<u32>) -> Self {
         Self(words.into())
     }
 }
 
-impl From<Words> for Vec<u32> {
-    fn from(words: Words) -> Self {
+impl From<EncodedWords> for Vec<u32> {
+    fn from(words: EncodedWords) -> Self {
         words.0.to_vec()
     }
 }
@@ -42,7 +42,7 @@ impl<T> Payload<T> {
     }
 
     /// Returns the decoded vector.
-    pub fn vector(&self) -> &Vector<T> {
+    pub fn vector(&self) -> &CowVector<T> {
         &self.values
     }
 }
@@ -53,8 +53,8 @@ impl<T> From<Vec<T>> for Payload<T> {
     }
 }
 
-impl<T> From<Vector<T>> for Payload<T> {
-    fn from(values: Vector<T>) -> Self {
+impl<T> From<CowVector<T>> for Payload<T> {
+    fn from(values: CowVector<T>) -> Self {
         Self { values, words: None }
     }
 }
@@ -74,12 +74,12 @@ pub struct Envelope<T> {
     /// The receiver.
     pub to: Member,
     /// The message.
-    pub body: Body<T>,
+    pub body: MessageBody<T>,
 }
 
 /// The content of a message between peers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Body<T> {
+pub enum MessageBody<T> {
     /// A transfer that must take effect exactly once. It is resent unchanged until its verdict arrives.
     Transfer(Transfer<T>),
     /// The receiver's final verdict on a transfer. Every duplicate gets the same verdict.
@@ -87,7 +87,7 @@ pub enum Body<T> {
         /// The transfer's sequence number.
         seq: u64,
         /// The verdict.
-        verdict: Verdict<T>,
+        verdict: TransferVerdict<T>,
     },
     /// Asks the peer up to which round it has finished sending.
     Poll,
@@ -104,7 +104,7 @@ pub enum Body<T> {
     Membership(Membership),
 }
 
-/// The content of [`Body::Transfer`].
+/// The content of [`MessageBody::Transfer`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Transfer<T> {
     /// Sequence number on this link between these incarnations, starting at 1.
@@ -114,14 +114,14 @@ pub struct Transfer<T> {
     /// The sender's epoch. Tracked gradients from a different epoch are void.
     pub epoch: u64,
     /// Meaning of the payload.
-    pub content: Content,
+    pub content: TransferKind,
     /// A share of the numerator, the whole model, or the method's per-link payload.
     pub payload: Payload<T>,
 }
 
 /// Meaning of a transfer's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub enum Content {
+pub enum TransferKind {
     /// A share of the sender's numerator together with its mass (push mode).
     Share {
         /// Mass of the share, above 0.
@@ -137,18 +137,18 @@ pub enum Content {
 
 /// Final outcome of a transfer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Verdict<T> {
+pub enum TransferVerdict<T> {
     /// The share was accepted.
     Applied,
     /// The offer was accepted, and this is the receiver's payload in return.
     Answered(Payload<T>),
     /// The transfer was permanently rejected. The sender takes back its share.
-    Refused(Refusal),
+    Refused(RefusalReason),
 }
 
 /// The reason why a transfer was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum RefusalReason {
     /// The payload has the wrong number of parameters.
     #[error("the payload has the wrong number of parameters")]
     Shape,
@@ -163,3 +163,21 @@ pub enum Refusal {
     #[error("the round is over")]
     Late,
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MessageBody`")]
+pub use self::MessageBody as Body;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TransferKind`")]
+pub use self::TransferKind as Content;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TransferVerdict`")]
+pub use self::TransferVerdict as Verdict;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RefusalReason`")]
+pub use self::RefusalReason as Refusal;

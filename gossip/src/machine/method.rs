@@ -1,5 +1,5 @@
 //! Mixing methods: what a node computes between training and mixing, and the state that it keeps between
-//! rounds. That state is part of [`super::State`], so one record holds it together with the model, the mass
+//! rounds. That state is part of [`super::PeerState`], so one record holds it together with the model, the mass
 //! and the ledger.
 //!
 //! **Gradient tracking** mixes (x, y), of length 2d, over one ledger. Local steps add `c = y − g` to each
@@ -17,8 +17,8 @@
 //! holds both the decoded vector, which the machine computes with, and the encoded form, which is sent.
 
 use super::{
-    Config, Payload, Phase, State, Vector, graph::Graph, link::Owed, own::OwnMemory, public::owe,
-    vector::Pool,
+    CowVector, Payload, PeerMachineConfig, PeerState, RoundPhase, custom::CustomState, graph::EpochGraph,
+    link::PendingPayload, link_payloads::owe, vector::BufferPool,
 };
 use crate::kernel::{Scalar, add, axpy};
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// The mixing method, which determines the vectors that nodes exchange. d is the number of model parameters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
-pub enum Method {
+pub enum MixingMethod {
     /// Exchanges models, or shares of them. Sends d values to each neighbour.
     #[default]
     Average,
@@ -54,7 +54,7 @@ pub enum Method {
     Relay,
 }
 
-impl Method {
+impl MixingMethod {
     /// Returns the number of values sent to each neighbour for a model of `d` parameters, before compression.
     pub fn scalars(self, d: usize) -> usize {
         match self {
@@ -65,60 +65,60 @@ impl Method {
     }
 
     /// Returns whether each link has its own payload, rather than all links sharing the model.
-    pub(super) fn by_link(self) -> bool {
+    pub(super) fn has_per_link_payload(self) -> bool {
         matches!(self, Self::Compressed { .. } | Self::Relay)
     }
 }
 
 /// A node's method-specific state, excluding per-link state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) enum Memory<T> {
+pub(super) enum MethodState<T> {
     Nothing,
     Momentum {
-        m: Vector<T>,
+        m: CowVector<T>,
         /// The model at the start of the round.
-        before: Vector<T>,
+        before: CowVector<T>,
         /// The round's learning rate, once training has finished.
         step: Option<f64>,
     },
     /// The node's last mean gradient, which equals its total contribution to Σ y in this epoch.
-    Gradient(Vector<T>),
+    Gradient(CowVector<T>),
     /// The public copy, as an offset from the initial model that all nodes share.
-    Copy(Vector<T>),
+    Copy(CowVector<T>),
     /// The state of a custom algorithm, whose formulas the driver evaluates.
-    Own(OwnMemory<T>),
+    Own(CustomState<T>),
 }
 
-/// A request for the driver to run local training. See [`super::Machine::train_request`].
+/// A request for the driver to run local training. See [`super::PeerMachine::train_request`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TrainRequest<T> {
     /// The d weights at which the local steps start.
     pub model: Arc<Vec<T>>,
     /// A correction of length d to add to each gradient.
     pub shift: Option<Arc<Vec<T>>>,
-    copy: Option<Vector<T>>,
+    copy: Option<CowVector<T>>,
     tracks: bool,
     weight: f64,
 }
 
 impl<T: Scalar> TrainRequest<T> {
     /// Builds the request for the current round. Returns `None` if the node has no mass.
-    pub(super) fn of(state: &State<T>, config: &Config) -> Option<Self> {
+    pub(super) fn from_state(state: &PeerState<T>, config: &PeerMachineConfig) -> Option<Self> {
         let model = state.model(config.method)?;
         let mut shift = None;
         let mut copy = None;
         match (&state.memory, config.method) {
-            (Memory::Momentum { m, .. }, Method::Momentum { theta }) => {
+            (MethodState::Momentum { m, .. }, MixingMethod::Momentum { theta }) => {
                 shift = Some(Arc::new(m.iter().map(|m| T::of(theta) * *m).collect()));
             }
-            (Memory::Gradient(gradient), _) => {
+            (MethodState::Gradient(gradient), _) => {
                 let y = &state.x[state.layout(config.method).parameters()..];
                 shift = Some(Arc::new(y.iter().zip(&**gradient).map(|(y, g)| *y - *g).collect()));
             }
-            (Memory::Copy(public), _) => copy = Some(public.clone()),
+            (MethodState::Copy(public), _) => copy = Some(public.clone()),
             _ => {}
         }
-        let tracks = config.method == Method::Tracking;
+        let tracks = config.method == MixingMethod::Tracking;
         let weight = if config.weighted { state.membership.weight(state.me) } else { 1.0 };
         Some(Self { model, shift, copy, tracks, weight })
     }
@@ -150,66 +150,72 @@ impl<T: Scalar> TrainRequest<T> {
 
     /// Builds the training result. `change` is the model's total change over `steps` steps at learning rate
     /// `step`. `difference` is [`Self::difference`] as the neighbours will decode it.
-    pub fn answer(self, change: Vec<T>, step: f64, steps: u64, difference: Option<Payload<T>>) -> Done<T> {
+    pub fn answer(
+        self,
+        change: Vec<T>,
+        step: f64,
+        steps: u64,
+        difference: Option<Payload<T>>,
+    ) -> TrainResult<T> {
         let far = step * steps as f64;
         let gradient = self.shift.filter(|_| self.tracks && far > 0.0).map(|mut shift| {
             let slope = |(shift, change): (&mut T, &T)| *shift = T::of(-change.wide() / far) - *shift;
             Arc::make_mut(&mut shift).iter_mut().zip(&change).for_each(slope);
             shift.into()
         });
-        Done { change, step, gradient, difference }
+        TrainResult { change, step, gradient, difference }
     }
 }
 
 /// The result of local training.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(bound(deserialize = "T: Deserialize<'de>"))]
-pub struct Done<T> {
+pub struct TrainResult<T> {
     /// The trained model minus [`TrainRequest::model`], of length d.
     pub change: Vec<T>,
     /// The learning rate of the round.
     pub step: f64,
     /// The mean gradient of the local steps, if gradients are tracked.
-    pub gradient: Option<Vector<T>>,
+    pub gradient: Option<CowVector<T>>,
     /// The compressed difference from the public copy, if the method compresses.
     pub difference: Option<Payload<T>>,
 }
 
-impl<T> From<Vec<T>> for Done<T> {
+impl<T> From<Vec<T>> for TrainResult<T> {
     fn from(change: Vec<T>) -> Self {
         Self { change, step: 1.0, gradient: None, difference: None }
     }
 }
 
-impl<T: Scalar> Memory<T> {
+impl<T: Scalar> MethodState<T> {
     /// Creates the initial state for a node that starts with `model`.
-    pub(super) fn new(method: Method, model: &[T]) -> Self {
+    pub(super) fn new(method: MixingMethod, model: &[T]) -> Self {
         let zeros = || vec![T::default(); model.len()].into();
         match method {
-            Method::Average | Method::Relay => Self::Nothing,
-            Method::Momentum { .. } => {
+            MixingMethod::Average | MixingMethod::Relay => Self::Nothing,
+            MixingMethod::Momentum { .. } => {
                 Self::Momentum { m: zeros(), before: model.to_vec().into(), step: None }
             }
-            Method::Tracking => Self::Gradient(zeros()),
-            Method::Compressed { .. } => Self::Copy(zeros()),
+            MixingMethod::Tracking => Self::Gradient(zeros()),
+            MixingMethod::Compressed { .. } => Self::Copy(zeros()),
         }
     }
 }
 
 /// How a node's numerator is divided into the model and the auxiliary vectors that are mixed with it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Layout {
-    method: Method,
+pub(super) struct NumeratorLayout {
+    method: MixingMethod,
     /// Length of the numerator.
     length: usize,
     /// Number of model parameters, if a custom algorithm is running.
     own_parameters: Option<usize>,
 }
 
-impl Layout {
-    pub(super) fn new<T>(method: Method, length: usize, memory: &Memory<T>) -> Self {
+impl NumeratorLayout {
+    pub(super) fn new<T>(method: MixingMethod, length: usize, memory: &MethodState<T>) -> Self {
         let own_parameters = match memory {
-            Memory::Own(memory) => Some(memory.parameters),
+            MethodState::Own(memory) => Some(memory.parameters),
             _ => None,
         };
         Self { method, length, own_parameters }
@@ -218,7 +224,7 @@ impl Layout {
     /// Returns the number of model parameters, d.
     pub(super) fn parameters(&self) -> usize {
         let all = self.length;
-        let tracks = self.method == Method::Tracking;
+        let tracks = self.method == MixingMethod::Tracking;
         self.own_parameters.unwrap_or(if tracks { all / 2 } else { all })
     }
 
@@ -231,13 +237,13 @@ impl Layout {
     }
 
     /// Returns whether there are auxiliary vectors, which are reset in each epoch.
-    pub(super) fn begins_anew(&self) -> bool {
+    pub(super) fn resets_each_epoch(&self) -> bool {
         let beside = |parameters| self.length > parameters;
-        self.method == Method::Tracking || self.own_parameters.is_some_and(beside)
+        self.method == MixingMethod::Tracking || self.own_parameters.is_some_and(beside)
     }
 
     /// Validates that a training result is finite and has exactly the parts that the method needs.
-    pub(super) fn sound<T: Scalar>(&self, done: &Done<T>) -> Result<(), String> {
+    pub(super) fn validate<T: Scalar>(&self, done: &TrainResult<T>) -> Result<(), String> {
         let is_own = self.own_parameters.is_some();
         let length = if is_own { self.length } else { self.parameters() };
         let right = |vector: &[T]| vector.len() == length && T::all_finite(vector);
@@ -252,7 +258,7 @@ impl Layout {
                 done.change.len()
             ));
         }
-        let compressed = matches!(self.method, Method::Compressed { .. });
+        let compressed = matches!(self.method, MixingMethod::Compressed { .. });
         if compressed != done.difference.is_some() {
             return Err("a compressed difference is missing, or not expected".into());
         }
@@ -261,25 +267,25 @@ impl Layout {
 }
 
 /// Applies a training result to the model and to the method's state.
-pub(super) fn absorb<T: Scalar>(
-    state: &mut State<T>,
-    method: Method,
-    graph: &Graph,
-    pool: &mut Pool<T>,
-    done: Done<T>,
+pub(super) fn apply_training<T: Scalar>(
+    state: &mut PeerState<T>,
+    method: MixingMethod,
+    graph: &EpochGraph,
+    pool: &mut BufferPool<T>,
+    done: TrainResult<T>,
 ) {
-    if let Memory::Own(memory) = &mut state.memory {
+    if let MethodState::Own(memory) = &mut state.memory {
         memory.absorb(&mut state.x, done);
         return;
     }
-    let Done { change, step, gradient, difference } = done;
+    let TrainResult { change, step, gradient, difference } = done;
     let d = state.layout(method).parameters();
     add(&mut state.x.edit()[..d], &change);
     pool.recycle(change.into());
     match &mut state.memory {
-        Memory::Nothing | Memory::Own(_) => {}
-        Memory::Momentum { step: last, .. } => *last = Some(step),
-        Memory::Gradient(before) => {
+        MethodState::Nothing | MethodState::Own(_) => {}
+        MethodState::Momentum { step: last, .. } => *last = Some(step),
+        MethodState::Gradient(before) => {
             if let Some(gradient) = gradient {
                 let y = &mut state.x.edit()[d..];
                 add(y, &gradient);
@@ -287,7 +293,7 @@ pub(super) fn absorb<T: Scalar>(
                 *before = gradient;
             }
         }
-        Memory::Copy(copy) => {
+        MethodState::Copy(copy) => {
             if let Some(difference) = difference {
                 let first = copy.iter().all(|value| *value == T::default());
                 add(copy.edit(), &difference);
@@ -299,10 +305,10 @@ pub(super) fn absorb<T: Scalar>(
 }
 
 /// Updates the quasi-global momentum at the end of a round, from the model that starts the next round.
-pub(super) fn remember<T: Scalar>(state: &mut State<T>, method: Method) {
-    let Method::Momentum { theta } = method else { return };
+pub(super) fn update_momentum<T: Scalar>(state: &mut PeerState<T>, method: MixingMethod) {
+    let MixingMethod::Momentum { theta } = method else { return };
     let Some(model) = state.model(method) else { return };
-    if let Memory::Momentum { m, before, step } = &mut state.memory {
+    if let MethodState::Momentum { m, before, step } = &mut state.memory {
         if let Some(step) = step.take().filter(|step| *step > 0.0) {
             for ((m, before), now) in m.edit().iter_mut().zip(&**before).zip(&*model) {
                 *m = T::of(theta * m.wide() + (1.0 - theta) * (before.wide() - now.wide()) / step);
@@ -317,25 +323,38 @@ pub(super) fn remember<T: Scalar>(state: &mut State<T>, method: Method) {
 /// An evicted peer's part of `y` cannot be recovered, so every node resets `y` and its last gradient.
 /// In-flight values of `y` are void because of their epoch. Relayed sums are dropped because they may include
 /// evicted models and belong to a different tree.
-pub(super) fn begin_epoch<T: Scalar>(state: &mut State<T>, method: Method) {
+pub(super) fn begin_epoch<T: Scalar>(state: &mut PeerState<T>, method: MixingMethod) {
     let layout = state.layout(method);
     let d = layout.parameters();
-    if layout.begins_anew()
-        && let Memory::Own(memory) = &mut state.memory
+    if layout.resets_each_epoch()
+        && let MethodState::Own(memory) = &mut state.memory
     {
-        memory.restart(state.phase == Phase::Training);
+        memory.restart(state.phase == RoundPhase::Training);
     }
-    if let Memory::Gradient(gradient) = &mut state.memory {
+    if let MethodState::Gradient(gradient) = &mut state.memory {
         gradient.edit().fill(T::default());
     }
-    if layout.begins_anew() {
+    if layout.resets_each_epoch() {
         state.x.edit()[d..].fill(T::default());
         let held = state.held.values_mut().flat_map(|round| round.values_mut());
         held.for_each(|held| held.payload.edit()[d..].fill(T::default()));
         let again = state.base.is_some().then(|| Payload::from(state.x.clone()));
         state.base = again;
     }
-    if method == Method::Relay {
-        state.links.values_mut().for_each(|link| (link.got, link.owed) = (Vector::default(), Owed::Untold));
+    if method == MixingMethod::Relay {
+        state
+            .links
+            .values_mut()
+            .for_each(|link| (link.got, link.owed) = (CowVector::default(), PendingPayload::Untold));
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MixingMethod`")]
+pub use self::MixingMethod as Method;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TrainResult`")]
+pub type Done<T> = TrainResult<T>;

@@ -9,7 +9,7 @@
 //!
 //! Every transfer goes through a per-link ledger that makes it take effect exactly once. A node's *account*
 //! is the mass that it is responsible for: its initial mass, adjusted at each eviction by its net exchange
-//! with the evicted peer. A node can check this invariant locally at any time ([`Machine::balanced`]):
+//! with the evicted peer. A node can check this invariant locally at any time ([`PeerMachine::balanced`]):
 //!
 //! `account = w + held + Σ over links (sent − received)`
 //!
@@ -19,22 +19,22 @@
 //! This file dispatches events, and `round` drives a round. The other modules define the machine's data (the
 //! stored `state`, the epoch's `graph`, a pool of vectors) or handlers that borrow parts of it.
 //!
-//! **Durability**: a driver can resume after a crash if it stores [`Machine::state`] before performing the
+//! **Durability**: a driver can resume after a crash if it stores [`PeerMachine::state`] before performing the
 //! actions of each event. Otherwise it must rejoin as a new incarnation.
 
-mod behind;
+mod custom;
 mod events;
 mod exchange;
 mod graph;
 mod leave;
 mod link;
-mod members;
+mod link_payloads;
 mod membership;
+mod membership_changes;
 mod message;
 mod method;
+mod missed_rounds;
 mod mixer;
-mod own;
-mod public;
 mod push;
 mod round;
 mod state;
@@ -43,59 +43,59 @@ mod vector;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Errand;
-use crate::{Mass, MixingError, kernel::Scalar, report::Mode};
+use crate::{Mass, MixingError, kernel::Scalar, report::MixingMode};
+pub use custom::CustomRequest;
+use custom::CustomState;
 use events::Outbox;
-pub use events::{Action, Barrier, Config, Event, MachineError};
-use exchange::Exchange;
-use graph::Graph;
+pub use events::{MachineError, PeerAction, PeerEvent, PeerMachineConfig, RoundBarrier};
+use exchange::ExchangeContext;
+use graph::EpochGraph;
 pub use membership::{Member, Membership};
-pub use message::{Body, Content, Envelope, Payload, Refusal, Transfer, Verdict};
-use method::Memory;
-pub use method::{Done, Method, TrainRequest};
+pub use message::{Envelope, MessageBody, Payload, RefusalReason, Transfer, TransferKind, TransferVerdict};
+use method::MethodState;
+pub use method::{MixingMethod, TrainRequest, TrainResult};
 use mixer::Mixer;
-use own::OwnMemory;
-pub use own::OwnRequest;
-pub use state::{Phase, State};
+pub use state::{PeerState, RoundPhase};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-use transfer::Transfers;
-use vector::Pool;
-pub use vector::Vector;
+use transfer::TransferHandler;
+use vector::BufferPool;
+pub use vector::CowVector;
 
 /// The state machine of one peer.
 #[derive(Debug, Clone)]
-pub struct Machine<T> {
-    config: Config,
-    state: State<T>,
-    graph: Graph,
-    pool: Pool<T>,
+pub struct PeerMachine<T> {
+    config: PeerMachineConfig,
+    state: PeerState<T>,
+    graph: EpochGraph,
+    pool: BufferPool<T>,
     outbox: Outbox<T>,
     now: u64,
 }
 
-impl<T: Scalar> Machine<T> {
+impl<T: Scalar> PeerMachine<T> {
     /// Creates a node that starts in `round` with `model` and mass 1. Use it at the start of a run and when a
     /// node joins or rejoins.
     pub fn begin(
-        config: Config,
+        config: PeerMachineConfig,
         me: Member,
         membership: Membership,
         round: u64,
-        model: impl Into<Vector<T>>,
+        model: impl Into<CowVector<T>>,
     ) -> Result<Self, MachineError> {
         let mut x = model.into();
-        let memory = Memory::new(config.method, &x);
-        if config.method == Method::Tracking {
+        let memory = MethodState::new(config.method, &x);
+        if config.method == MixingMethod::Tracking {
             let both = 2 * x.len();
             x.edit().resize(both, T::default());
         }
-        let state = State {
+        let state = PeerState {
             me,
             membership,
             round,
-            phase: Phase::Training,
+            phase: RoundPhase::Training,
             x,
             w: Mass::ONE,
             account: Mass::ONE,
@@ -110,30 +110,30 @@ impl<T: Scalar> Machine<T> {
     }
 
     /// Restores a node from its stored state.
-    pub fn resume(config: Config, mut state: State<T>) -> Result<Self, MachineError> {
+    pub fn resume(config: PeerMachineConfig, mut state: PeerState<T>) -> Result<Self, MachineError> {
         if !state.membership.is_live(state.me) {
             let Member { id, incarnation } = state.me;
             return Err(MachineError::NotAMember { id, incarnation });
         }
         let live = state.membership.live();
         let schedule = match graph::schedule(&config, live.len()) {
-            Err(MachineError::Mixing(MixingError::Size(_))) => graph::ring(&config, live.len()),
+            Err(MachineError::Mixing(MixingError::Size(_))) => graph::fallback_schedule(&config, live.len()),
             other => other?,
         };
-        members::open_links(&mut state, &live);
-        let graph = Graph { me: state.me, live, schedule };
+        membership_changes::open_links(&mut state, &live);
+        let graph = EpochGraph { me: state.me, live, schedule };
         let outbox = Outbox::new(state.me);
-        Ok(Self { config, state, graph, pool: Pool::default(), outbox, now: 0 })
+        Ok(Self { config, state, graph, pool: BufferPool::default(), outbox, now: 0 })
     }
 
     /// Configures a custom algorithm that mixes `beside` auxiliary vectors with the model. `None` keeps the
-    /// built-in method. Call it before the first event. It requires [`Method::Average`].
+    /// built-in method. Call it before the first event. It requires [`MixingMethod::Average`].
     #[must_use]
-    pub fn with_own(mut self, beside: Option<usize>) -> Self {
-        if let Some(beside) = beside.filter(|_| self.config.method == Method::Average) {
+    pub fn with_custom_algorithm(mut self, beside: Option<usize>) -> Self {
+        if let Some(beside) = beside.filter(|_| self.config.method == MixingMethod::Average) {
             let parameters = self.state.x.len();
             self.state.x.edit().resize((1 + beside) * parameters, T::default());
-            self.state.memory = Memory::Own(OwnMemory::new(parameters));
+            self.state.memory = MethodState::Own(CustomState::new(parameters));
         }
         self
     }
@@ -142,7 +142,7 @@ impl<T: Scalar> Machine<T> {
     /// will then receive its whole public copy. Call it before the first event.
     #[must_use]
     pub fn from_origin(mut self, origin: &[T]) -> Self {
-        if let Memory::Copy(copy) = &mut self.state.memory {
+        if let MethodState::Copy(copy) = &mut self.state.memory {
             let off = self.state.x.iter().zip(origin).map(|(x, origin)| *x - *origin);
             *copy = off.collect::<Vec<T>>().into();
         }
@@ -151,28 +151,28 @@ impl<T: Scalar> Machine<T> {
 
     /// Handles an event and returns the resulting actions. `now` is a monotonic time in milliseconds, with
     /// any origin.
-    pub fn handle(&mut self, event: Event<T>, now: u64) -> Vec<Action<T>> {
+    pub fn handle(&mut self, event: PeerEvent<T>, now: u64) -> Vec<PeerAction<T>> {
         self.now = self.now.max(now);
-        if self.state.phase == Phase::Over {
+        if self.state.phase == RoundPhase::Over {
             return Vec::new();
         }
         match event {
-            Event::Start => self.start(),
-            Event::Trained { round, done } => self.trained(round, done),
-            Event::Received(envelope) => self.received(envelope),
-            Event::Membership(membership) => self.merge(&membership),
-            Event::Suspected { id, suspected } => self.state.suspect(id, suspected, self.now),
-            Event::Leave => leave::begin(&mut self.state, self.now),
-            Event::Tick => {}
+            PeerEvent::Start => self.start(),
+            PeerEvent::Trained { round, done } => self.trained(round, done),
+            PeerEvent::Received(envelope) => self.received(envelope),
+            PeerEvent::Membership(membership) => self.merge(&membership),
+            PeerEvent::Suspected { id, suspected } => self.state.suspect(id, suspected, self.now),
+            PeerEvent::Leave => leave::begin(&mut self.state, self.now),
+            PeerEvent::Tick => {}
         }
-        transfer::repeat(&mut self.state, self.config.retry_ms, self.now, &mut self.outbox);
+        transfer::retransmit(&mut self.state, self.config.retry_ms, self.now, &mut self.outbox);
         self.advance();
         if leave::is_ready(&self.state) {
             self.state.mixer(&self.config, &mut self.pool).mix_held(u64::MAX);
             leave::depart(&mut self.state, &self.config, self.now, &mut self.outbox);
         }
         if let Some(at) = self.state.wake_at(self.config.deadline_ms) {
-            self.outbox.push(Action::WakeAt(at));
+            self.outbox.push(PeerAction::WakeAt(at));
         }
         debug_assert!(self.balanced(), "mass was made or lost at {:?}", self.state.me);
         self.outbox.take()
@@ -182,34 +182,34 @@ impl<T: Scalar> Machine<T> {
         self.state.set_clock(self.now);
         // Peers that were unreachable before a restart may be reachable now.
         self.state.links.values_mut().for_each(|link| link.suspected = false);
-        self.outbox.push(members::announcement(&self.state, None));
-        if self.state.phase == Phase::Training {
-            self.outbox.push(Action::Train { round: self.state.round });
+        self.outbox.push(membership_changes::announcement(&self.state, None));
+        if self.state.phase == RoundPhase::Training {
+            self.outbox.push(PeerAction::Train { round: self.state.round });
         }
     }
 
     fn received(&mut self, Envelope { from, to, body }: Envelope<T>) {
         let known = self.state.link(from).is_some();
         match body {
-            Body::Membership(membership) => self.merge(&membership),
+            MessageBody::Membership(membership) => self.merge(&membership),
             // The sender or receiver was evicted, so fencing accounts for this mass. Reply with the current
             // membership.
             _ if self.state.membership.is_gone(from) || self.state.membership.is_gone(to) => {
-                self.outbox.send(from, Body::Membership(self.state.membership.clone()));
+                self.outbox.send(from, MessageBody::Membership(self.state.membership.clone()));
             }
             _ if to != self.state.me => {}
             // The sender is a new member that this node does not know yet. It will resend.
             _ if !known => {}
-            Body::Transfer(transfer) => self.transfers().receive(from, transfer),
-            Body::Verdict { seq, verdict } => self.transfers().conclude(from, seq, verdict),
-            Body::Poll => {
+            MessageBody::Transfer(transfer) => self.transfers().receive(from, transfer),
+            MessageBody::Verdict { seq, verdict } => self.transfers().conclude(from, seq, verdict),
+            MessageBody::Poll => {
                 if let Some(round) = self.state.progress(from.id) {
-                    self.outbox.send(from, Body::Progress { round });
+                    self.outbox.send(from, MessageBody::Progress { round });
                 }
             }
-            Body::Progress { round } => self.state.heard(from, round),
-            Body::Leave => leave::peer_leaves(&mut self.state, from, &mut self.outbox),
-            Body::Closed => self.state.link_mut(from.id, |link| link.closed_to_us = true),
+            MessageBody::Progress { round } => self.state.record_progress(from, round),
+            MessageBody::Leave => leave::peer_leaves(&mut self.state, from, &mut self.outbox),
+            MessageBody::Closed => self.state.link_mut(from.id, |link| link.closed_to_us = true),
         }
     }
 
@@ -220,42 +220,43 @@ impl<T: Scalar> Machine<T> {
             return;
         }
         if !self.state.membership.is_live(self.state.me) {
-            self.state.phase = Phase::Over;
-            self.outbox.push(Action::Evicted);
+            self.state.phase = RoundPhase::Over;
+            self.outbox.push(PeerAction::Evicted);
             return;
         }
-        members::fence_gone(&mut self.state, &self.config, &mut self.pool);
+        membership_changes::fence_evicted(&mut self.state, &self.config, &mut self.pool);
         let live = self.state.membership.live();
         method::begin_epoch(&mut self.state, self.config.method);
-        members::open_links(&mut self.state, &live);
+        membership_changes::open_links(&mut self.state, &live);
         let planned = graph::schedule(&self.config, live.len());
         let fallback = planned.as_ref().err().map(ToString::to_string);
-        let schedule = planned.unwrap_or_else(|_| graph::ring(&self.config, live.len()));
-        self.graph = Graph { me: self.state.me, live, schedule };
-        self.outbox.push(members::announcement(&self.state, fallback));
-        if self.state.layout(self.config.method).begins_anew() {
+        let schedule = planned.unwrap_or_else(|_| graph::fallback_schedule(&self.config, live.len()));
+        self.graph = EpochGraph { me: self.state.me, live, schedule };
+        self.outbox.push(membership_changes::announcement(&self.state, fallback));
+        if self.state.layout(self.config.method).resets_each_epoch() {
             // Process transfers from peers that reached this epoch first.
-            self.transfers().hear_waiting();
+            self.transfers().retry_waiting();
         }
     }
 
-    fn transfers(&mut self) -> Transfers<'_, T> {
+    fn transfers(&mut self) -> TransferHandler<'_, T> {
         let layout = self.state.layout(self.config.method);
-        let State { membership, round, phase, x, w, links, held, expected, base, .. } = &mut self.state;
+        let PeerState { membership, round, phase, x, w, links, held, expected, base, .. } = &mut self.state;
         let mixer = Mixer { config: &self.config, layout, membership, x, w, held, pool: &mut self.pool };
-        let exchange = Exchange { graph: &self.graph, round: *round, phase: *phase, base: base.as_ref() };
-        Transfers { links, expected, mixer, exchange, outbox: &mut self.outbox }
+        let exchange =
+            ExchangeContext { graph: &self.graph, round: *round, phase: *phase, base: base.as_ref() };
+        TransferHandler { links, expected, mixer, exchange, outbox: &mut self.outbox }
     }
 
     /// Returns the training request for the current round, or `None` if the node has no mass.
     pub fn train_request(&self) -> Option<TrainRequest<T>> {
-        TrainRequest::of(&self.state, &self.config)
+        TrainRequest::from_state(&self.state, &self.config)
     }
 
     /// Returns the inputs of a custom algorithm's round, or `None` for a built-in method.
-    pub fn own_request(&self) -> Option<OwnRequest<T>> {
-        let Memory::Own(OwnMemory { parameters, kept, .. }) = &self.state.memory else { return None };
-        Some(OwnRequest { mixed: self.state.x.clone(), kept: kept.clone(), parameters: *parameters })
+    pub fn custom_request(&self) -> Option<CustomRequest<T>> {
+        let MethodState::Own(CustomState { parameters, kept, .. }) = &self.state.memory else { return None };
+        Some(CustomRequest { mixed: self.state.x.clone(), kept: kept.clone(), parameters: *parameters })
     }
 
     /// Returns the number of rounds that a message's sender has completed without this node. Call it before
@@ -264,7 +265,7 @@ impl<T: Scalar> Machine<T> {
     /// It is always 0 in asynchronous mode, and for a sender that this node has not heard from yet, such as a
     /// new member.
     pub fn missed(&self, message: &Envelope<T>) -> u64 {
-        behind::missed(&self.state, &self.graph, self.config.barrier, message)
+        missed_rounds::missed(&self.state, &self.graph, self.config.barrier, message)
     }
 
     /// Returns the model `z = x/w`, excluding transfers held for later mixing. Returns `None` if the node has
@@ -274,7 +275,7 @@ impl<T: Scalar> Machine<T> {
     }
 
     /// Returns the state that must survive a crash.
-    pub fn state(&self) -> &State<T> {
+    pub fn state(&self) -> &PeerState<T> {
         &self.state
     }
 
@@ -289,7 +290,7 @@ impl<T: Scalar> Machine<T> {
     }
 
     /// Returns this node's phase within its round.
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> RoundPhase {
         self.state.phase
     }
 
@@ -308,7 +309,7 @@ impl<T: Scalar> Machine<T> {
         self.state.w + self.state.held().map(|held| held.mass).sum()
     }
 
-    /// Returns the numerator `x` including transfers held for later mixing. With [`Method::Tracking`], `y` is
+    /// Returns the numerator `x` including transfers held for later mixing. With [`MixingMethod::Tracking`], `y` is
     /// appended.
     pub fn numerator(&self) -> Vec<T> {
         let mut sum = self.state.x.to_vec();
@@ -318,11 +319,11 @@ impl<T: Scalar> Machine<T> {
         sum
     }
 
-    /// With [`Method::Tracking`], returns the last gradient, which equals this node's total contribution to Σ
+    /// With [`MixingMethod::Tracking`], returns the last gradient, which equals this node's total contribution to Σ
     /// y in this epoch.
     pub fn tracked(&self) -> Option<&[T]> {
         match &self.state.memory {
-            Memory::Gradient(gradient) => Some(gradient),
+            MethodState::Gradient(gradient) => Some(gradient),
             _ => None,
         }
     }
@@ -339,7 +340,7 @@ impl<T: Scalar> Machine<T> {
     }
 
     /// Returns the transfer to `peer` that is awaiting its verdict, if any.
-    pub fn under_way(&self, peer: Member) -> Option<&Transfer<T>> {
+    pub fn in_flight(&self, peer: Member) -> Option<&Transfer<T>> {
         self.state.link(peer)?.under_way.as_ref().map(|under_way| &under_way.transfer)
     }
 
@@ -354,9 +355,54 @@ impl<T: Scalar> Machine<T> {
     }
 }
 
-impl<T> Machine<T> {
+impl<T> PeerMachine<T> {
     /// Returns a surplus buffer that the driver can reuse for an incoming message.
     pub fn spare(&mut self) -> Option<Vec<T>> {
         self.pool.surplus()
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerMachine`")]
+pub type Machine<T> = PeerMachine<T>;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use events::{Action, Barrier, Config, Event};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use message::{Body, Content, Refusal, Verdict};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use method::{Done, Method};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use custom::OwnRequest;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use state::{Phase, State};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use vector::Vector;
+
+impl<T: Scalar> PeerMachine<T> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_custom_algorithm`")]
+    #[must_use]
+    pub fn with_own(self, beside: Option<usize>) -> Self {
+        Self::with_custom_algorithm(self, beside)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `custom_request`")]
+    pub fn own_request(&self) -> Option<CustomRequest<T>> {
+        Self::custom_request(self)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `in_flight`")]
+    pub fn under_way(&self, peer: Member) -> Option<&Transfer<T>> {
+        Self::in_flight(self, peer)
     }
 }

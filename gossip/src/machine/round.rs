@@ -8,53 +8,56 @@
 //! In synchronous mode without a deadline, transfers are applied in sender order. Models are then
 //! bit-identical however the network loses, duplicates or reorders messages.
 
-use super::link::Link;
-use super::{Action, Barrier, Done, Machine, Method, Mode, Phase, exchange, method, public, push};
+use super::link::LinkLedger;
+use super::{
+    MixingMethod, MixingMode, PeerAction, PeerMachine, RoundBarrier, RoundPhase, TrainResult, exchange,
+    link_payloads, method, push,
+};
 use crate::kernel::Scalar;
 
-impl<T: Scalar> Machine<T> {
+impl<T: Scalar> PeerMachine<T> {
     /// Applies a training result and sends the round's shares or offers.
-    pub(super) fn trained(&mut self, round: u64, done: Done<T>) {
-        if self.state.phase != Phase::Training || round != self.state.round {
+    pub(super) fn trained(&mut self, round: u64, done: TrainResult<T>) {
+        if self.state.phase != RoundPhase::Training || round != self.state.round {
             let phase = self.state.phase;
             let now = self.state.round;
-            self.outbox.push(Action::Ignored(format!(
+            self.outbox.push(PeerAction::Ignored(format!(
                 "unexpected training result for round {round} in round {now}, phase {phase:?}"
             )));
             return;
         }
-        if let Err(what) = self.state.layout(self.config.method).sound(&done) {
-            self.outbox.push(Action::Ignored(what));
+        if let Err(what) = self.state.layout(self.config.method).validate(&done) {
+            self.outbox.push(PeerAction::Ignored(what));
             return;
         }
-        method::absorb(&mut self.state, self.config.method, &self.graph, &mut self.pool, done);
+        method::apply_training(&mut self.state, self.config.method, &self.graph, &mut self.pool, done);
         let column = self.graph.column(round);
-        if self.config.method == Method::Relay {
-            public::relay(&mut self.state, &column);
+        if self.config.method == MixingMethod::Relay {
+            link_payloads::queue_relay_messages(&mut self.state, &column);
         }
-        self.state.phase = Phase::Waiting { since: self.now };
+        self.state.phase = RoundPhase::Waiting { since: self.now };
         self.state.poll_at = self.now + self.config.retry_ms.max(1);
         self.expect();
         match self.config.mode {
-            Mode::Push => {
+            MixingMode::Push => {
                 push::send_shares(&mut self.state, column, self.config.w_min, &mut self.pool, self.now);
             }
-            Mode::Symmetric => {
+            MixingMode::Symmetric => {
                 self.pool.in_use = 1;
-                exchange::offer(&mut self.state, &self.config, column, self.now);
-                self.transfers().hear_waiting();
+                exchange::send_offers(&mut self.state, &self.config, column, self.now);
+                self.transfers().retry_waiting();
             }
         }
     }
 
     /// Records which peers must still send in this round, unless the barrier is asynchronous.
     fn expect(&mut self) {
-        if self.config.barrier == Barrier::Asynchronous {
+        if self.config.barrier == RoundBarrier::Asynchronous {
             return;
         }
         let round = self.state.round;
         for (peer, _) in self.graph.row(round) {
-            let heard = |link: &Link<T>| link.closed || link.heard.is_some_and(|heard| heard >= round);
+            let heard = |link: &LinkLedger<T>| link.closed || link.heard.is_some_and(|heard| heard >= round);
             if !self.state.links.get(&peer.id).is_some_and(heard) {
                 self.state.expected.insert((round, peer.id));
             }
@@ -63,7 +66,7 @@ impl<T: Scalar> Machine<T> {
 
     /// Closes the round if the barrier is open.
     pub(super) fn advance(&mut self) {
-        if !matches!(self.state.phase, Phase::Waiting { .. }) {
+        if !matches!(self.state.phase, RoundPhase::Waiting { .. }) {
             return;
         }
         let round = self.state.round;
@@ -73,19 +76,19 @@ impl<T: Scalar> Machine<T> {
         }
         let open = match self.config.barrier {
             _ if late => true,
-            Barrier::Synchronous => !self.state.missing(0) && !self.state.unsettled(),
-            Barrier::Bounded { rounds } => !self.state.missing(rounds),
-            Barrier::Asynchronous => true,
+            RoundBarrier::Synchronous => !self.state.missing(0) && !self.state.unsettled(),
+            RoundBarrier::Bounded { rounds } => !self.state.missing(rounds),
+            RoundBarrier::Asynchronous => true,
         };
         if !open {
             return;
         }
         self.state.mixer(&self.config, &mut self.pool).mix_held(round);
-        public::gather(&mut self.state, self.config.method, &self.graph);
-        method::remember(&mut self.state, self.config.method);
+        link_payloads::apply_link_payloads(&mut self.state, self.config.method, &self.graph);
+        method::update_momentum(&mut self.state, self.config.method);
         self.state.base = None;
         self.state.round += 1;
-        self.state.phase = Phase::Training;
-        self.outbox.push(Action::Train { round: self.state.round });
+        self.state.phase = RoundPhase::Training;
+        self.outbox.push(PeerAction::Train { round: self.state.round });
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! The names and order of the fields are the storage format. Handlers borrow only the fields that they need.
 
-use super::link::{Link, Links};
-use super::method::{Layout, Memory};
-use super::mixer::{Held, HeldByRound, Mixer};
-use super::vector::Pool;
-use super::{Config, Member, Membership, Method, Payload, Vector};
+use super::link::{LinkLedger, LinkLedgers};
+use super::method::{MethodState, NumeratorLayout};
+use super::mixer::{HeldByRound, HeldTransfer, Mixer};
+use super::vector::BufferPool;
+use super::{CowVector, Member, Membership, MixingMethod, Payload, PeerMachineConfig};
 use crate::{Mass, kernel::Scalar};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -16,7 +16,7 @@ use std::{
 
 /// Phase of a node's round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum RoundPhase {
     /// The driver is training.
     Training,
     /// The node has sent its shares and is waiting for those of its peers.
@@ -33,15 +33,15 @@ pub enum Phase {
 /// The durable state of a peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(bound(deserialize = "T: Deserialize<'de>"))]
-pub struct State<T> {
+pub struct PeerState<T> {
     pub(super) me: Member,
     pub(super) membership: Membership,
     pub(super) round: u64,
-    pub(super) phase: Phase,
-    pub(super) x: Vector<T>,
+    pub(super) phase: RoundPhase,
+    pub(super) x: CowVector<T>,
     pub(super) w: Mass,
     pub(super) account: Mass,
-    pub(super) links: Links<T>,
+    pub(super) links: LinkLedgers<T>,
     /// Transfers that were accepted but not yet mixed.
     pub(super) held: HeldByRound<T>,
     /// The `(round, peer id)` pairs for which a transfer is still expected.
@@ -49,44 +49,44 @@ pub struct State<T> {
     /// The model after training, while a synchronous round of symmetric mode is open.
     pub(super) base: Option<Payload<T>>,
     pub(super) poll_at: u64,
-    pub(super) memory: Memory<T>,
+    pub(super) memory: MethodState<T>,
 }
 
-impl<T> State<T> {
+impl<T> PeerState<T> {
     /// Returns every vector in the state, in an order determined by the other fields. A driver can remove
     /// them from a copy, store them separately, and restore them in the same order.
-    pub fn vectors(&mut self) -> Vec<&mut Vector<T>> {
+    pub fn vectors(&mut self) -> Vec<&mut CowVector<T>> {
         let mut all = vec![&mut self.x];
         all.extend(self.base.as_mut().map(|base| &mut base.values));
         match &mut self.memory {
-            Memory::Nothing => {}
-            Memory::Momentum { m, before, .. } => all.extend([m, before]),
-            Memory::Gradient(vector) | Memory::Copy(vector) => all.push(vector),
-            Memory::Own(memory) => all.extend(&mut memory.kept),
+            MethodState::Nothing => {}
+            MethodState::Momentum { m, before, .. } => all.extend([m, before]),
+            MethodState::Gradient(vector) | MethodState::Copy(vector) => all.push(vector),
+            MethodState::Own(memory) => all.extend(&mut memory.kept),
         }
-        all.extend(self.links.values_mut().flat_map(Link::vectors));
+        all.extend(self.links.values_mut().flat_map(LinkLedger::vectors));
         let held = self.held.values_mut().flat_map(|round| round.values_mut());
         all.extend(held.map(|held| &mut held.payload));
         all
     }
 
-    pub(super) fn held(&self) -> impl Iterator<Item = &Held<T>> {
+    pub(super) fn held(&self) -> impl Iterator<Item = &HeldTransfer<T>> {
         self.held.values().flat_map(BTreeMap::values)
     }
 
     /// Returns the link to this incarnation of a peer.
-    pub(super) fn link(&self, peer: Member) -> Option<&Link<T>> {
+    pub(super) fn link(&self, peer: Member) -> Option<&LinkLedger<T>> {
         self.links.get(&peer.id).filter(|link| link.peer == peer)
     }
 
-    pub(super) fn link_mut(&mut self, id: u64, change: impl FnOnce(&mut Link<T>)) {
+    pub(super) fn link_mut(&mut self, id: u64, change: impl FnOnce(&mut LinkLedger<T>)) {
         if let Some(link) = self.links.get_mut(&id) {
             change(link);
         }
     }
 
     /// Returns the current round and epoch.
-    pub(super) fn moment(&self) -> (u64, u64) {
+    pub(super) fn round_and_epoch(&self) -> (u64, u64) {
         (self.round, self.membership.epoch())
     }
 
@@ -96,7 +96,7 @@ impl<T> State<T> {
             under_way.retry_at = under_way.retry_at.min(now);
         }
         self.poll_at = self.poll_at.min(now);
-        if let Phase::Waiting { since } = &mut self.phase {
+        if let RoundPhase::Waiting { since } = &mut self.phase {
             *since = (*since).min(now);
         }
     }
@@ -125,9 +125,9 @@ impl<T> State<T> {
     pub(super) fn progress(&self, peer: u64) -> Option<u64> {
         let link = self.links.get(&peer)?;
         let begun = match self.phase {
-            Phase::Waiting { .. } => Some(self.round),
-            Phase::Training => self.round.checked_sub(1),
-            Phase::Leaving | Phase::Over => Some(u64::MAX),
+            RoundPhase::Waiting { .. } => Some(self.round),
+            RoundPhase::Training => self.round.checked_sub(1),
+            RoundPhase::Leaving | RoundPhase::Over => Some(u64::MAX),
         };
         match &link.under_way {
             Some(under_way) => under_way.transfer.round.checked_sub(1),
@@ -136,46 +136,50 @@ impl<T> State<T> {
     }
 
     /// Returns the members whose reply this node is waiting for.
-    pub(super) fn asked(&self) -> impl Iterator<Item = Member> {
-        let needed = |link: &&Link<T>| match self.phase {
-            Phase::Waiting { .. } => self.expected.iter().any(|(_, id)| *id == link.peer.id),
-            Phase::Leaving => !link.closed_to_us,
-            Phase::Training | Phase::Over => false,
+    pub(super) fn awaited_peers(&self) -> impl Iterator<Item = Member> {
+        let needed = |link: &&LinkLedger<T>| match self.phase {
+            RoundPhase::Waiting { .. } => self.expected.iter().any(|(_, id)| *id == link.peer.id),
+            RoundPhase::Leaving => !link.closed_to_us,
+            RoundPhase::Training | RoundPhase::Over => false,
         };
         self.links.values().filter(needed).map(|link| link.peer)
     }
 
     pub(super) fn deadline(&self, deadline_ms: Option<u64>) -> Option<u64> {
-        let Phase::Waiting { since } = self.phase else { return None };
+        let RoundPhase::Waiting { since } = self.phase else { return None };
         deadline_ms.map(|deadline| since + deadline)
     }
 
     pub(super) fn wake_at(&self, deadline_ms: Option<u64>) -> Option<u64> {
         let retries = self.links.values().filter_map(|link| Some(link.under_way.as_ref()?.retry_at));
-        let poll = self.asked().next().map(|_| self.poll_at);
+        let poll = self.awaited_peers().next().map(|_| self.poll_at);
         retries.chain(poll).chain(self.deadline(deadline_ms)).min()
     }
 }
 
-impl<T: Scalar> State<T> {
-    pub(super) fn layout(&self, method: Method) -> Layout {
-        Layout::new(method, self.x.len(), &self.memory)
+impl<T: Scalar> PeerState<T> {
+    pub(super) fn layout(&self, method: MixingMethod) -> NumeratorLayout {
+        NumeratorLayout::new(method, self.x.len(), &self.memory)
     }
 
-    pub(super) fn mixer<'a>(&'a mut self, config: &'a Config, pool: &'a mut Pool<T>) -> Mixer<'a, T> {
+    pub(super) fn mixer<'a>(
+        &'a mut self,
+        config: &'a PeerMachineConfig,
+        pool: &'a mut BufferPool<T>,
+    ) -> Mixer<'a, T> {
         let layout = self.layout(config.method);
         let Self { membership, x, w, held, .. } = self;
         Mixer { config, layout, membership, x, w, held, pool }
     }
 
     /// Records that a peer will send no more transfers for `round` or earlier.
-    pub(super) fn heard(&mut self, from: Member, round: u64) {
-        self.link_mut(from.id, |link| link.note(round));
+    pub(super) fn record_progress(&mut self, from: Member, round: u64) {
+        self.link_mut(from.id, |link| link.record_progress(round));
         self.expected.retain(|(r, id)| *id != from.id || *r > round);
     }
 
     /// Returns the model `z = x/w`, or `None` if the node has no mass.
-    pub(super) fn model(&self, method: Method) -> Option<Arc<Vec<T>>> {
+    pub(super) fn model(&self, method: MixingMethod) -> Option<Arc<Vec<T>>> {
         let w = self.w.value();
         let x = &self.x;
         let d = self.layout(method).parameters();
@@ -187,3 +191,13 @@ impl<T: Scalar> State<T> {
         }
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundPhase`")]
+pub use self::RoundPhase as Phase;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerState`")]
+pub type State<T> = PeerState<T>;

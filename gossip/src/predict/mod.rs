@@ -1,10 +1,10 @@
 //! Theoretical predictions for a run: the topology's factor in generalisation bounds, the consensus distance,
 //! the largest safe step size, and how quickly message loss would make a run without a ledger diverge.
 
-mod course;
+mod forecast;
 
-use crate::{Schedule, analysis::dense::Dense};
-pub use course::{Forecast, KEPT};
+use crate::{MixingSchedule, analysis::dense::DenseMatrix};
+pub use forecast::{ConsensusForecast, KEPT};
 use serde::{Deserialize, Serialize};
 
 /// Returns `κ_λ = sup_{t ≥ 1} t · Σ_{s<t} λ^(t−1−s)/(s+1)`, the constant of the consensus lemma for step
@@ -59,14 +59,14 @@ pub fn rounds_until_loss_diverges(loss: f64, degree: f64, step_times_smoothness:
 
 /// Statistics of the nodes' per-round changes, estimated from a few rounds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Pilot {
+pub struct ChangeStatistics {
     /// The `n × n` Gram matrix `D Dᵀ` of the nodes' mean changes, after subtracting the mean over nodes.
     pub gram: Vec<Vec<f64>>,
     /// Squared norm of the random part of one node's change in a round (`η²σ²d` for SGD).
     pub noise: f64,
 }
 
-impl Pilot {
+impl ChangeStatistics {
     /// Creates statistics for changes that differ equally in all directions. `heterogeneity` is the mean
     /// squared distance between a node's mean change and the mean over nodes.
     pub fn isotropic(nodes: usize, heterogeneity: f64, noise: f64) -> Self {
@@ -84,7 +84,7 @@ impl Pilot {
 /// is for a different number of nodes.
 ///
 /// For a symmetric matrix it is `(1/n) Σ_{k≥2} [(λ^Q/(1−λ^Q))²‖u_kᵀD‖² + λ^{2Q}/(1−λ^{2Q}) noise]`.
-pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> Option<f64> {
+pub fn consensus_distance(schedule: &MixingSchedule, repeats: u64, pilot: &ChangeStatistics) -> Option<f64> {
     let n = schedule.nodes();
     let square = pilot.gram.len() == n && pilot.gram.iter().all(|row| row.len() == n);
     let rounds = schedule.period()?;
@@ -94,18 +94,18 @@ pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> O
     if !square || !even || n == 0 {
         return None;
     }
-    let step = |round: u64, m: &Dense| {
+    let step = |round: u64, m: &DenseMatrix| {
         (0..repeats).fold(m.clone(), |m, at| m.mixed(&schedule.mixing(round * repeats + at)))
     };
-    let centred = |m: Dense| {
+    let centred = |m: DenseMatrix| {
         let means: Vec<f64> = m.rows().map(|row| row.iter().sum::<f64>() / n as f64).collect();
         m.minus_limit(&means)
     };
-    let identity = centred(Dense::identity(n));
+    let identity = centred(DenseMatrix::identity(n));
     // The deviation after a round is `step(deviation + change)`, so one period is an affine map.
     let mut map = identity.clone();
-    let mut drift = Dense::zeros(n);
-    let mut noise = Dense::zeros(n);
+    let mut drift = DenseMatrix::zeros(n);
+    let mut noise = DenseMatrix::zeros(n);
     for round in 0..rounds {
         map = step(round, &map);
         drift = step(round, &drift.plus(&identity));
@@ -126,18 +126,18 @@ pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> O
 /// The nodes' deviation from their mean at the start of a period. `drift` comes from their mean changes, and
 /// `noise` is the covariance of the random part.
 struct Deviations {
-    drift: Dense,
-    noise: Dense,
+    drift: DenseMatrix,
+    noise: DenseMatrix,
 }
 
 fn mean_over_phases(
     rounds: u64,
-    step: &impl Fn(u64, &Dense) -> Dense,
+    step: &impl Fn(u64, &DenseMatrix) -> DenseMatrix,
     start: Deviations,
-    identity: &Dense,
-    pilot: &Pilot,
+    identity: &DenseMatrix,
+    pilot: &ChangeStatistics,
 ) -> f64 {
-    let gram = Dense { n: identity.n, data: pilot.gram.concat() };
+    let gram = DenseMatrix { n: identity.n, data: pilot.gram.concat() };
     let Deviations { mut drift, mut noise } = start;
     let mut sum = 0.0;
     for round in 0..rounds {
@@ -148,3 +148,12 @@ fn mean_over_phases(
     }
     sum / rounds as f64 / identity.n as f64
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ChangeStatistics`")]
+pub type Pilot = ChangeStatistics;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use forecast::Forecast;

@@ -1,14 +1,14 @@
 //! Checks a topology report for problems and suggests fixes.
 
-use super::{Mode, Report};
-use crate::{Params, make, schedule::Schedule};
+use super::{MixingMode, TopologyReport};
+use crate::{Params, make, schedule::MixingSchedule};
 use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc};
 
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Level {
+pub enum Severity {
     /// The run cannot reach consensus with these settings.
     Error,
     /// The run can reach consensus, but it is slow, fragile or wasteful.
@@ -17,9 +17,9 @@ pub enum Level {
 
 /// An error or warning about a topology.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
+pub struct TopologyFinding {
     /// Severity.
-    pub level: Level,
+    pub level: Severity,
     /// A stable code. Errors: E1 not strongly connected, E2 periodic, E3 not symmetric. Warnings: W1 slow
     /// mixing, W2 too many nodes for the topology, W3 unbalanced mass, W4 push mode not needed, W5 message
     /// loss without a ledger, W6 node count not a power of two.
@@ -28,35 +28,35 @@ pub struct Finding {
     pub text: String,
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for TopologyFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let level = if self.level == Level::Error { "error" } else { "warning" };
+        let level = if self.level == Severity::Error { "error" } else { "warning" };
         write!(f, "{level} {}: {}", self.code, self.text)
     }
 }
 
 /// A check that returns a message if it finds a problem in the report.
-type Check = fn(&Report) -> Option<String>;
+type Check = fn(&TopologyReport) -> Option<String>;
 
-pub(super) fn find(report: &Report) -> Vec<Finding> {
-    let checks: [(Level, &str, Check); 9] = [
-        (Level::Error, "E1", disconnected),
-        (Level::Error, "E2", periodic),
-        (Level::Error, "E3", not_symmetric),
-        (Level::Warning, "W1", slow),
-        (Level::Warning, "W2", too_many_nodes),
-        (Level::Warning, "W3", unbalanced),
-        (Level::Warning, "W4", mass_not_needed),
-        (Level::Warning, "W5", loss_without_ledger),
-        (Level::Warning, "W6", not_a_power_of_two),
+pub(super) fn find(report: &TopologyReport) -> Vec<TopologyFinding> {
+    let checks: [(Severity, &str, Check); 9] = [
+        (Severity::Error, "E1", disconnected),
+        (Severity::Error, "E2", periodic),
+        (Severity::Error, "E3", not_symmetric),
+        (Severity::Warning, "W1", slow),
+        (Severity::Warning, "W2", too_many_nodes),
+        (Severity::Warning, "W3", unbalanced),
+        (Severity::Warning, "W4", mass_not_needed),
+        (Severity::Warning, "W5", loss_without_ledger),
+        (Severity::Warning, "W6", not_a_power_of_two),
     ];
-    let found = |(level, code, check): (Level, &str, Check)| {
-        Some(Finding { level, code: code.to_owned(), text: check(report)? })
+    let found = |(level, code, check): (Severity, &str, Check)| {
+        Some(TopologyFinding { level, code: code.to_owned(), text: check(report)? })
     };
     checks.into_iter().filter_map(found).collect()
 }
 
-fn disconnected(report: &Report) -> Option<String> {
+fn disconnected(report: &TopologyReport) -> Option<String> {
     let components = &report.analysis.components;
     if components.len() <= 1 {
         return None;
@@ -68,7 +68,7 @@ fn disconnected(report: &Report) -> Option<String> {
     Some(format!("not strongly connected: {count} components {some}{more}; add the edges of a ring"))
 }
 
-fn periodic(report: &Report) -> Option<String> {
+fn periodic(report: &TopologyReport) -> Option<String> {
     let period = report.analysis.cycle_period;
     let single = report.analysis.nodes <= 1 || report.analysis.components.len() > 1;
     (period != 1 && !single).then(|| {
@@ -78,8 +78,8 @@ fn periodic(report: &Report) -> Option<String> {
     })
 }
 
-fn not_symmetric(report: &Report) -> Option<String> {
-    let symmetric = report.plan.mode == Mode::Push || report.analysis.symmetric;
+fn not_symmetric(report: &TopologyReport) -> Option<String> {
+    let symmetric = report.plan.mode == MixingMode::Push || report.analysis.symmetric;
     (!symmetric).then(|| {
         let off = report.analysis.row_error;
         format!("symmetric mode needs symmetric matrices (a row sum is off by {off:.3}); use push mode")
@@ -87,7 +87,7 @@ fn not_symmetric(report: &Report) -> Option<String> {
 }
 
 /// Suggests a number of mixing steps per round Q that brings `λ^Q` down to 0.1.
-fn enough_repeats(report: &Report) -> String {
+fn enough_repeats(report: &TopologyReport) -> String {
     let lambda = report.analysis.lambda;
     if let Some(rounds) = report.analysis.exact_after {
         return format!("repeats = {rounds}, which is exact");
@@ -96,7 +96,7 @@ fn enough_repeats(report: &Report) -> String {
     if lambda < 1.0 { format!("repeats = {repeats}") } else { "another topology".to_owned() }
 }
 
-fn slow(report: &Report) -> Option<String> {
+fn slow(report: &TopologyReport) -> Option<String> {
     let rounds = report.rounds_to_1e2?;
     let planned = report.plan.rounds?;
     (rounds as f64 > planned as f64 / 10.0).then(|| {
@@ -105,7 +105,7 @@ fn slow(report: &Report) -> Option<String> {
     })
 }
 
-fn too_many_nodes(report: &Report) -> Option<String> {
+fn too_many_nodes(report: &TopologyReport) -> Option<String> {
     let limit = (report.analysis.nodes as f64).sqrt();
     let kappa = report.kappa.filter(|kappa| *kappa > limit)?;
     let repeats = enough_repeats(report);
@@ -115,8 +115,8 @@ fn too_many_nodes(report: &Report) -> Option<String> {
     ))
 }
 
-fn unbalanced(report: &Report) -> Option<String> {
-    if report.plan.mode == Mode::Symmetric {
+fn unbalanced(report: &TopologyReport) -> Option<String> {
+    if report.plan.mode == MixingMode::Symmetric {
         return None;
     }
     let delta = report.analysis.delta.inf_w;
@@ -128,14 +128,15 @@ fn unbalanced(report: &Report) -> Option<String> {
     }
 }
 
-fn mass_not_needed(report: &Report) -> Option<String> {
-    let needless = report.plan.mode == Mode::Push && report.analysis.symmetric && report.plan.loss == 0.0;
+fn mass_not_needed(report: &TopologyReport) -> Option<String> {
+    let needless =
+        report.plan.mode == MixingMode::Push && report.analysis.symmetric && report.plan.loss == 0.0;
     needless.then(|| {
         "the matrices are symmetric: without message loss, symmetric mode gives the same result".to_owned()
     })
 }
 
-fn loss_without_ledger(report: &Report) -> Option<String> {
+fn loss_without_ledger(report: &TopologyReport) -> Option<String> {
     let rounds = report.loss_horizon()?;
     let loss = report.plan.loss;
     Some(format!(
@@ -143,14 +144,24 @@ fn loss_without_ledger(report: &Report) -> Option<String> {
     ))
 }
 
-fn not_a_power_of_two(report: &Report) -> Option<String> {
+fn not_a_power_of_two(report: &TopologyReport) -> Option<String> {
     let nodes = report.analysis.nodes;
     if report.topology != "one-peer-exponential" || nodes.is_power_of_two() {
         return None;
     }
     let base = Arc::from(make("base-graph", &Params::new()).ok()?);
-    let rounds = Schedule::new(base, nodes, 0).ok()?.period()?;
+    let rounds = MixingSchedule::new(base, nodes, 0).ok()?.period()?;
     Some(format!(
         "{nodes} is not a power of two, so averaging is never exact; base-graph with degree 1 is exact in {rounds} rounds"
     ))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `Severity`")]
+pub use self::Severity as Level;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TopologyFinding`")]
+pub type Finding = TopologyFinding;

@@ -4,9 +4,12 @@
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Plan;
 use crate::{
-    Schedule,
-    analysis::{Analysis, analyse},
-    predict::{Pilot, consensus_distance, rounds_to, rounds_until_loss_diverges, safe_step, topology_factor},
+    MixingSchedule,
+    analysis::{ScheduleAnalysis, analyse},
+    predict::{
+        ChangeStatistics, consensus_distance, rounds_to, rounds_until_loss_diverges, safe_step,
+        topology_factor,
+    },
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -14,12 +17,12 @@ use std::fmt;
 mod findings;
 mod text;
 
-pub use findings::{Finding, Level};
+pub use findings::{Severity, TopologyFinding};
 
 /// How peers mix their models.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Mode {
+pub enum MixingMode {
     /// Pairs of peers exchange models and move towards each other. Requires symmetric matrices.
     Symmetric,
     /// Peers push shares of their model and mass (push-sum). Works on any strongly connected graph.
@@ -32,7 +35,7 @@ pub enum Mode {
 #[serde(deny_unknown_fields)]
 pub struct MixingSetup {
     /// How peers mix.
-    pub mode: Mode,
+    pub mode: MixingMode,
     /// Mixing steps per round, at least 1.
     pub repeats: u64,
     /// Number of rounds in the run.
@@ -47,32 +50,32 @@ pub struct MixingSetup {
     /// having no ledger.
     pub ledger: bool,
     /// Statistics of the changes in the first rounds.
-    pub pilot: Option<Pilot>,
+    pub pilot: Option<ChangeStatistics>,
     /// Size of one message, excluding the mass.
-    pub message: Bytes,
+    pub message: ByteCost,
 }
 
 impl MixingSetup {
     /// Creates a setup with the given mode, one mixing step per round, no message loss and a ledger.
-    pub fn new(mode: Mode) -> Self {
+    pub fn new(mode: MixingMode) -> Self {
         let rounds = None;
         let step = None;
         let smoothness = None;
         let pilot = None;
-        let message = Bytes { per_parameter: 4.0, fixed: 0.0 };
+        let message = ByteCost { per_parameter: 4.0, fixed: 0.0 };
         Self { mode, repeats: 1, rounds, step, smoothness, loss: 0.0, ledger: true, pilot, message }
     }
 }
 
 /// The report on a schedule: the run's settings, the analysis, predictions and findings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct TopologyReport {
     /// The topology's `kind`.
     pub topology: String,
     /// The settings of the run.
     pub plan: MixingSetup,
     /// Properties of the schedule. Its rates are per mixing step.
-    pub analysis: Analysis,
+    pub analysis: ScheduleAnalysis,
     /// `λ^Q`: factor by which disagreement shrinks in a round.
     pub lambda_round: f64,
     /// `1 − λ^Q`, the spectral gap of a round.
@@ -84,7 +87,7 @@ pub struct Report {
     /// Rounds until disagreement is down to 0.1 %.
     pub rounds_to_1e3: Option<u64>,
     /// Bytes that a node sends per round, for `f32` models.
-    pub bytes: Bytes,
+    pub bytes: ByteCost,
     /// Predicted consensus distance `(1/n) Σ‖x_i − x̄‖²`, if change statistics are available.
     pub consensus_distance: Option<f64>,
     /// Largest safe step size, if the smoothness is known.
@@ -95,30 +98,30 @@ pub struct Report {
     /// not support that size.
     pub doubling: Option<f64>,
     /// Errors, followed by warnings.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<TopologyFinding>,
 }
 
 /// A byte count of `per_parameter · d + fixed` for a model of d parameters. In a report it is the mean per
 /// node and round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Bytes {
+pub struct ByteCost {
     /// Bytes for each parameter.
     pub per_parameter: f64,
     /// Bytes that do not depend on the model size, such as the mass.
     pub fixed: f64,
 }
 
-impl Report {
+impl TopologyReport {
     /// Builds the report for a schedule. It takes `O(n³)` time and also analyses the topology with twice as
     /// many nodes.
-    pub fn new(schedule: &Schedule, plan: MixingSetup) -> Self {
+    pub fn new(schedule: &MixingSchedule, plan: MixingSetup) -> Self {
         let analysis = analyse(schedule);
         let repeats = plan.repeats.max(1);
         let lambda_round = libm::pow(analysis.lambda, repeats as f64);
         let finite = |value: f64| Some(value).filter(|value| value.is_finite());
         let factor = finite(topology_factor(analysis.nodes, lambda_round));
         let messages = analysis.messages_mean * repeats as f64;
-        let mass = if plan.mode == Mode::Push { 8.0 } else { 0.0 };
+        let mass = if plan.mode == MixingMode::Push { 8.0 } else { 0.0 };
         // An exact schedule removes all disagreement in one period, whatever the target factor.
         let rounds_to = |factor| match analysis.exact_after {
             Some(rounds) => Some(rounds.div_ceil(repeats)),
@@ -131,7 +134,7 @@ impl Report {
             kappa: finite(crate::predict::kappa(lambda_round)),
             rounds_to_1e2: rounds_to(1e-2),
             rounds_to_1e3: rounds_to(1e-3),
-            bytes: Bytes {
+            bytes: ByteCost {
                 per_parameter: plan.message.per_parameter * messages,
                 fixed: (plan.message.fixed + mass) * messages,
             },
@@ -149,13 +152,13 @@ impl Report {
 
     /// Returns whether the report has no errors, so that the run may start.
     pub fn accepted(&self) -> bool {
-        self.findings.iter().all(|finding| finding.level != Level::Error)
+        self.findings.iter().all(|finding| finding.level != Severity::Error)
     }
 
     /// Returns the number of rounds until message loss makes the run diverge, for push mode without a ledger.
     fn loss_horizon(&self) -> Option<u64> {
         let MixingSetup { loss, ledger, step, smoothness, mode, .. } = &self.plan;
-        if *ledger || *mode != Mode::Push {
+        if *ledger || *mode != MixingMode::Push {
             return None;
         }
         let step_times_smoothness =
@@ -164,14 +167,31 @@ impl Report {
     }
 }
 
-fn doubled(schedule: &Schedule, repeats: u64) -> Option<f64> {
+fn doubled(schedule: &MixingSchedule, repeats: u64) -> Option<f64> {
     let doubled = schedule.resized(2 * schedule.nodes()).ok()?;
     let lambda = libm::pow(analyse(&doubled).lambda, repeats as f64);
     Some(topology_factor(doubled.nodes(), lambda)).filter(|factor| factor.is_finite())
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for TopologyReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         text::write(self, f)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MixingMode`")]
+pub use self::MixingMode as Mode;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TopologyReport`")]
+pub type Report = TopologyReport;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ByteCost`")]
+pub type Bytes = ByteCost;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use findings::{Finding, Level};

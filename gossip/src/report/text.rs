@@ -1,11 +1,11 @@
 //! Renders the topology report as text.
 
-use super::{Bytes, Mode, Report};
+use super::{ByteCost, MixingMode, TopologyReport};
 use std::fmt;
 
-pub(super) fn write(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+pub(super) fn write(report: &TopologyReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let facts = &report.analysis;
-    let mode = if report.plan.mode == Mode::Push { "push" } else { "symmetric" };
+    let mode = if report.plan.mode == MixingMode::Push { "push" } else { "symmetric" };
     let period = if facts.periodic { format!("period {}", facts.rounds) } else { "no period".to_owned() };
     writeln!(f, "nodes {}   mode {mode}   topology {} ({period})", facts.nodes, report.topology)?;
     let doubly = match facts.row_error {
@@ -35,7 +35,7 @@ pub(super) fn write(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result 
     let hundredth = count(report.rounds_to_1e2);
     let thousandth = count(report.rounds_to_1e3);
     let path = facts.diameter.map_or_else(|| "none".to_owned(), |hops| hops.to_string());
-    let Bytes { per_parameter, fixed } = report.bytes;
+    let ByteCost { per_parameter, fixed } = report.bytes;
     writeln!(f, "rounds to 1e-2: {hundredth}   to 1e-3: {thousandth}   longest path: {path}")?;
     writeln!(
         f,

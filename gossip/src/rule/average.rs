@@ -1,27 +1,33 @@
 //! Local training followed by averaging with the neighbours, as in most algorithms for undirected graphs.
 
 use super::{
-    Local, Matrix, NoKeys, Params, Round, Rule, RuleError, RuleParamError, doubly_stochastic, local::Ends,
-    parse, plus,
+    GossipAlgorithm, LocalStepConfig, NoKeys, NodeVectors, Params, RoundInput, RuleError, RuleParamError,
+    add_scaled, local::PreviousResults, parse, require_doubly_stochastic,
 };
 use crate::kernel::mix_repeatedly;
 
 /// Gossip averaging. With `y(x)` the result of local training, adapt-then-combine is `x ← W^Q y(x)` and
 /// combine-while-adapting is `x ← W x + y(x) − x`.
 #[derive(Debug, Clone)]
-pub struct Average {
-    local: Local,
+pub struct GossipAveraging {
+    local: LocalStepConfig,
     repeats: u64,
     /// Whether to mix the models from before training, so that communication can overlap with training.
     while_training: bool,
-    x: Matrix,
-    ends: Ends,
+    x: NodeVectors,
+    ends: PreviousResults,
 }
 
-impl Average {
+impl GossipAveraging {
     /// Creates the algorithm with `repeats` mixing steps per round.
-    pub fn new(local: Local, repeats: u64) -> Self {
-        Self { local, repeats, while_training: false, x: Matrix::new(), ends: Ends::default() }
+    pub fn new(local: LocalStepConfig, repeats: u64) -> Self {
+        Self {
+            local,
+            repeats,
+            while_training: false,
+            x: NodeVectors::new(),
+            ends: PreviousResults::default(),
+        }
     }
 
     /// Switches to the combine-while-adapting form.
@@ -31,38 +37,41 @@ impl Average {
     }
 
     /// Builds the algorithm with one gossip step per round. It has no parameters, so `params` must be empty.
-    pub(crate) fn build(params: &Params, local: Local) -> Result<Box<dyn Rule>, RuleParamError> {
+    pub(crate) fn build(
+        params: &Params,
+        local: LocalStepConfig,
+    ) -> Result<Box<dyn GossipAlgorithm>, RuleParamError> {
         let NoKeys {} = parse(params)?;
         Ok(Box::new(Self::new(local, 1)))
     }
 }
 
-impl Rule for Average {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for GossipAveraging {
+    fn begin(&mut self, models: NodeVectors) {
         self.x = models;
     }
 
-    fn round(&mut self, mut round: Round<'_>) -> Result<(), RuleError> {
+    fn round(&mut self, mut round: RoundInput<'_>) -> Result<(), RuleError> {
         for step in 0..self.repeats {
-            doubly_stochastic(&round, round.number * self.repeats + step)?;
+            require_doubly_stochastic(&round, round.number * self.repeats + step)?;
         }
         let ends = self.ends.train(&mut round, &self.local, &self.x);
         // Add the changes as push mode does, so that both give identical bits on the same matrices.
-        let changes = plus(&ends, -1.0, &self.x);
-        let mixed = |models: &Matrix| mix_repeatedly(round.schedule, round.number, self.repeats, models);
+        let changes = add_scaled(&ends, -1.0, &self.x);
+        let mixed = |models: &NodeVectors| mix_repeatedly(round.schedule, round.number, self.repeats, models);
         self.x = if self.while_training {
-            plus(&mixed(&self.x), 1.0, &changes)
+            add_scaled(&mixed(&self.x), 1.0, &changes)
         } else {
-            mixed(&plus(&self.x, 1.0, &changes))
+            mixed(&add_scaled(&self.x, 1.0, &changes))
         };
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.x.clone()
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         vec![("x", self.x.clone())]
     }
 
@@ -70,3 +79,9 @@ impl Rule for Average {
         self.repeats
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GossipAveraging`")]
+pub type Average = GossipAveraging;

@@ -2,50 +2,58 @@
 //! updates to those copies.
 
 use super::{
-    Local, Matrix, Round, Rule, RuleError, RuleParamError, doubly_stochastic, local::Ends, plus, refuse,
+    GossipAlgorithm, LocalStepConfig, NodeVectors, RoundInput, RuleError, RuleParamError, add_scaled,
+    local::PreviousResults, range_error, require_doubly_stochastic,
 };
-use crate::{kernel::mix, machine::Method};
+use crate::{kernel::mix, machine::MixingMethod};
 use serde_json::Value;
 
 /// CHOCO-style gossip: `q = C(y(x) − x̂)`, `x̂ ← x̂ + q`, `x ← y(x) + γ (W x̂ − x̂)` (Koloskova, Stich and
 /// Jaggi 2019). The public copies `x̂` start at 0.
 #[derive(Debug, Clone)]
-pub struct Compressed {
-    local: Local,
+pub struct CompressedGossip {
+    local: LocalStepConfig,
     gamma: f64,
     compressor: Value,
-    x: Matrix,
-    copies: Matrix,
-    ends: Ends,
+    x: NodeVectors,
+    copies: NodeVectors,
+    ends: PreviousResults,
 }
 
-impl Compressed {
+impl CompressedGossip {
     /// Creates the algorithm with consensus step γ. `compressor` is stored without being validated.
-    pub fn new(local: Local, gamma: f64, compressor: Value) -> Self {
-        Self { local, gamma, compressor, x: Matrix::new(), copies: Matrix::new(), ends: Ends::default() }
+    pub fn new(local: LocalStepConfig, gamma: f64, compressor: Value) -> Self {
+        Self {
+            local,
+            gamma,
+            compressor,
+            x: NodeVectors::new(),
+            copies: NodeVectors::new(),
+            ends: PreviousResults::default(),
+        }
     }
 
     /// Validates the consensus step γ and builds the algorithm.
     pub(crate) fn build(
-        local: Local,
+        local: LocalStepConfig,
         gamma: f64,
         compressor: Value,
-    ) -> Result<Box<dyn Rule>, RuleParamError> {
+    ) -> Result<Box<dyn GossipAlgorithm>, RuleParamError> {
         if !(gamma > 0.0 && gamma <= 1.0) {
-            return Err(refuse("gamma", gamma, "above 0 and at most 1"));
+            return Err(range_error("gamma", gamma, "above 0 and at most 1"));
         }
         Ok(Box::new(Self::new(local, gamma, compressor)))
     }
 }
 
-impl Rule for Compressed {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for CompressedGossip {
+    fn begin(&mut self, models: NodeVectors) {
         self.copies = models.iter().map(|model| vec![0.0; model.len()]).collect();
         self.x = models;
     }
 
-    fn round(&mut self, mut round: Round<'_>) -> Result<(), RuleError> {
-        doubly_stochastic(&round, round.number)?;
+    fn round(&mut self, mut round: RoundInput<'_>) -> Result<(), RuleError> {
+        require_doubly_stochastic(&round, round.number)?;
         let ends = self.ends.train(&mut round, &self.local, &self.x);
         for (node, (copy, end)) in self.copies.iter_mut().zip(&ends).enumerate() {
             let off: Vec<f64> = end.iter().zip(&*copy).map(|(end, copy)| end - copy).collect();
@@ -53,23 +61,29 @@ impl Rule for Compressed {
             copy.iter_mut().zip(decoded).for_each(|(copy, q)| *copy += q);
         }
         let mixed = mix(&round.schedule.mixing(round.number), &self.copies);
-        self.x = plus(&ends, self.gamma, &plus(&mixed, -1.0, &self.copies));
+        self.x = add_scaled(&ends, self.gamma, &add_scaled(&mixed, -1.0, &self.copies));
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.x.clone()
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         vec![("x", self.x.clone()), ("xhat", self.copies.clone())]
     }
 
-    fn method(&self) -> Method {
-        Method::Compressed { gamma: self.gamma }
+    fn method(&self) -> MixingMethod {
+        MixingMethod::Compressed { gamma: self.gamma }
     }
 
     fn compressor(&self) -> Option<&Value> {
         Some(&self.compressor)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CompressedGossip`")]
+pub type Compressed = CompressedGossip;

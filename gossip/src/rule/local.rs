@@ -1,13 +1,13 @@
 //! The settings of a node's local training.
 
-use super::Matrix;
+use super::NodeVectors;
 use crate::Params;
 use serde::{Deserialize, Serialize};
 
 /// Modifications to the local SGD steps. If all are 0, the steps are plain SGD.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Local {
+pub struct LocalStepConfig {
     /// Radius of sharpness-aware minimisation (SAM). Gradients are taken at `y + rho · g/‖g‖`, which takes
     /// two passes per step.
     pub rho: f64,
@@ -21,7 +21,7 @@ pub struct Local {
     pub relax: f64,
 }
 
-impl Local {
+impl LocalStepConfig {
     /// Plain SGD.
     pub const SGD: Self = Self { rho: 0.0, momentum: 0.0, prox: 0.0, relax: 0.0 };
 
@@ -52,18 +52,18 @@ impl Local {
 
 /// Each node's training result from the previous round, for relaxed initialisation.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Ends(Option<Matrix>);
+pub(super) struct PreviousResults(Option<NodeVectors>);
 
-impl Ends {
+impl PreviousResults {
     /// Trains every node from `models` and returns the results.
     pub(super) fn train(
         &mut self,
-        round: &mut super::Round<'_>,
-        local: &Local,
+        round: &mut super::RoundInput<'_>,
+        local: &LocalStepConfig,
         models: &[Vec<f64>],
-    ) -> Matrix {
+    ) -> NodeVectors {
         let number = round.number;
-        let mut ends = Matrix::new();
+        let mut ends = NodeVectors::new();
         for (node, model) in models.iter().enumerate() {
             let last = self.0.as_ref().filter(|_| local.relax != 0.0).map(|ends| &ends[node]);
             let start = last.map_or_else(|| model.clone(), |last| local.relaxed(model, last));
@@ -76,9 +76,15 @@ impl Ends {
     }
 }
 
-impl Local {
+impl LocalStepConfig {
     /// Returns the relaxed starting point `z + relax · (z − last)`.
     pub fn relaxed(&self, model: &[f64], last: &[f64]) -> Vec<f64> {
         model.iter().zip(last).map(|(z, last)| z + self.relax * (z - last)).collect()
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LocalStepConfig`")]
+pub type Local = LocalStepConfig;

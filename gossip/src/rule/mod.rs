@@ -1,12 +1,12 @@
 //! The interface and registry of decentralised algorithms. Each file in [`crate::rules`] defines one
 //! algorithm.
 //!
-//! An algorithm has two parts. [`Local`] holds the settings of local training, which the trainer turns into
+//! An algorithm has two parts. [`LocalStepConfig`] holds the settings of local training, which the trainer turns into
 //! steps (in Starling, a local plan of the `algorithms` crate). SAM, momentum, a proximal term and relaxed
 //! initialisation therefore combine with any mixing method.
 //!
-//! [`Rule::round`] defines the mixing for all nodes at once in `f64`. It is the reference with which tests
-//! and simulations compare networked peers, which run [`crate::machine`] with [`Rule::method`].
+//! [`GossipAlgorithm::round`] defines the mixing for all nodes at once in `f64`. It is the reference with which tests
+//! and simulations compare networked peers, which run [`crate::machine`] with [`GossipAlgorithm::method`].
 
 mod average;
 mod compressed;
@@ -14,26 +14,32 @@ mod local;
 mod push;
 
 use crate::{
-    Params, Schedule,
-    machine::{Barrier, Method},
-    report::Mode,
+    MixingSchedule, Params,
+    machine::{MixingMethod, RoundBarrier},
+    report::MixingMode,
     rules::RULES,
 };
-pub use average::Average;
-pub use compressed::Compressed;
-pub use local::Local;
-pub use push::Push;
+pub use average::GossipAveraging;
+pub use compressed::CompressedGossip;
+pub use local::LocalStepConfig;
+pub use push::GradientPush;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 
 /// One vector of length d for each of the n nodes.
-pub type Matrix = Vec<Vec<f64>>;
+pub type NodeVectors = Vec<Vec<f64>>;
 
 /// The local computation of the nodes. All vectors have length d, and `at` is `(node, round)`.
-pub trait Task {
+pub trait LocalTask {
     /// Runs a node's local steps from `start` and returns the final weights. `shift` is added to each
     /// gradient.
-    fn train(&mut self, at: (usize, u64), start: &[f64], local: &Local, shift: Option<&[f64]>) -> Vec<f64>;
+    fn train(
+        &mut self,
+        at: (usize, u64),
+        start: &[f64],
+        local: &LocalStepConfig,
+        shift: Option<&[f64]>,
+    ) -> Vec<f64>;
 
     /// Returns a node's stochastic gradient at `point`, on that round's examples.
     fn gradient(&mut self, at: (usize, u64), point: &[f64]) -> Vec<f64>;
@@ -46,34 +52,34 @@ pub trait Task {
 }
 
 /// The inputs of one round.
-pub struct Round<'a> {
+pub struct RoundInput<'a> {
     /// Zero-based round number.
     pub number: u64,
     /// The mixing matrices.
-    pub schedule: &'a Schedule,
+    pub schedule: &'a MixingSchedule,
     /// The nodes' local computation.
-    pub task: &'a mut dyn Task,
+    pub task: &'a mut dyn LocalTask,
 }
 
-impl Debug for Round<'_> {
+impl Debug for RoundInput<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Round({})", self.number)
     }
 }
 
 /// A decentralised algorithm, holding the state of all nodes.
-pub trait Rule: Send + Debug {
+pub trait GossipAlgorithm: Send + Debug {
     /// Sets the nodes' initial models. Call it once, before the first round.
-    fn begin(&mut self, models: Matrix);
+    fn begin(&mut self, models: NodeVectors);
 
     /// Runs one round for all nodes.
-    fn round(&mut self, round: Round<'_>) -> Result<(), RuleError>;
+    fn round(&mut self, round: RoundInput<'_>) -> Result<(), RuleError>;
 
     /// Returns the models that are trained, evaluated and published.
-    fn models(&self) -> Matrix;
+    fn models(&self) -> NodeVectors;
 
     /// Returns all state vectors by name, for tests and tools. A mass is a vector of length 1.
-    fn vectors(&self) -> Vec<(&'static str, Matrix)>;
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)>;
 
     /// Returns the number of mixing steps per round.
     fn repeats(&self) -> u64 {
@@ -81,13 +87,13 @@ pub trait Rule: Send + Debug {
     }
 
     /// Returns the barrier that the algorithm requires. If `None`, the run file chooses.
-    fn barrier(&self) -> Option<Barrier> {
+    fn barrier(&self) -> Option<RoundBarrier> {
         None
     }
 
     /// Returns the mixing method that peers use.
-    fn method(&self) -> Method {
-        Method::Average
+    fn method(&self) -> MixingMethod {
+        MixingMethod::Average
     }
 
     /// Returns the compressor's settings, in the format of the `algorithms` crate, if vectors are compressed.
@@ -108,21 +114,22 @@ pub enum RuleError {
 }
 
 /// A function that builds an algorithm from its specific keys and the local training settings.
-pub type Make = fn(&Params, Local) -> Result<Box<dyn Rule>, RuleParamError>;
+pub type AlgorithmConstructor =
+    fn(&Params, LocalStepConfig) -> Result<Box<dyn GossipAlgorithm>, RuleParamError>;
 
 /// An entry in the registry of decentralised algorithms.
 #[derive(Debug, Clone, Copy)]
-pub struct Row {
+pub struct AlgorithmEntry {
     /// The `kind` that selects the algorithm in a run file.
     pub name: &'static str,
     /// Citation of the algorithm's paper.
     pub citation: &'static str,
     /// Mixing mode of the peers.
-    pub mode: Mode,
+    pub mode: MixingMode,
     /// Default local training settings, which a run file can override.
-    pub local: Local,
+    pub local: LocalStepConfig,
     /// Builds the algorithm, or returns an error that names the invalid key.
-    pub make: Make,
+    pub make: AlgorithmConstructor,
     /// Returns the algorithm's specific keys with their defaults.
     pub defaults: fn() -> Params,
 }
@@ -150,17 +157,17 @@ pub enum RuleParamError {
 
 /// A decentralised algorithm, configured from a run file.
 #[derive(Debug)]
-pub struct Chosen {
+pub struct ConfiguredAlgorithm {
     /// The algorithm's registry entry.
-    pub row: &'static Row,
+    pub row: &'static AlgorithmEntry,
     /// The local training settings.
-    pub local: Local,
+    pub local: LocalStepConfig,
     /// The mixing part of the algorithm.
-    pub rule: Box<dyn Rule>,
+    pub rule: Box<dyn GossipAlgorithm>,
 }
 
-/// Builds the algorithm called `name`. Every algorithm accepts the keys of [`Local`].
-pub fn choose(name: &str, params: &Params) -> Result<Chosen, RuleParamError> {
+/// Builds the algorithm called `name`. Every algorithm accepts the keys of [`LocalStepConfig`].
+pub fn choose(name: &str, params: &Params) -> Result<ConfiguredAlgorithm, RuleParamError> {
     let Some(row) = RULES.iter().find(|row| row.name == name) else {
         let known = RULES.iter().map(|row| row.name).collect::<Vec<_>>().join(", ");
         return Err(RuleParamError::Unknown { name: name.to_owned(), known });
@@ -173,7 +180,7 @@ pub fn choose(name: &str, params: &Params) -> Result<Chosen, RuleParamError> {
         }
         other @ RuleParamError::Unknown { .. } => other,
     })?;
-    Ok(Chosen { row, local, rule })
+    Ok(ConfiguredAlgorithm { row, local, rule })
 }
 
 /// Parses an algorithm's specific keys. Unknown keys are errors.
@@ -183,11 +190,11 @@ pub(crate) fn parse<C: DeserializeOwned>(params: &Params) -> Result<C, RuleParam
 }
 
 /// Creates the error for an out-of-range value.
-pub(crate) fn refuse(key: &str, value: impl std::fmt::Display, expected: &str) -> RuleParamError {
+pub(crate) fn range_error(key: &str, value: impl std::fmt::Display, expected: &str) -> RuleParamError {
     RuleParamError::Key { rule: "", detail: format!("`{key}` is {value}, must be {expected}") }
 }
 
-/// Converts a configuration struct to parameters, for [`Row::defaults`].
+/// Converts a configuration struct to parameters, for [`AlgorithmEntry::defaults`].
 pub(crate) fn params_of<C: Serialize>(config: &C) -> Params {
     crate::topology::params_of(config)
 }
@@ -198,19 +205,61 @@ pub(crate) fn params_of<C: Serialize>(config: &C) -> Params {
 pub struct NoKeys {}
 
 /// Returns `a + factor · b` for all nodes.
-pub(crate) fn plus(a: &[Vec<f64>], factor: f64, b: &[Vec<f64>]) -> Matrix {
+pub(crate) fn add_scaled(a: &[Vec<f64>], factor: f64, b: &[Vec<f64>]) -> NodeVectors {
     let row = |(a, b): (&Vec<f64>, &Vec<f64>)| a.iter().zip(b).map(|(a, b)| a + factor * b).collect();
     a.iter().zip(b).map(row).collect()
 }
 
 /// Returns each node's gradient at its point in `at`.
-pub(crate) fn gradients(task: &mut dyn Task, round: u64, at: &[Vec<f64>]) -> Matrix {
+pub(crate) fn gradients(task: &mut dyn LocalTask, round: u64, at: &[Vec<f64>]) -> NodeVectors {
     at.iter().enumerate().map(|(node, point)| task.gradient((node, round), point)).collect()
 }
 
 /// Validates that the rows of the mixing matrix sum to 1. Otherwise plain averaging would converge to the
 /// wrong optimum.
-pub(crate) fn doubly_stochastic(round: &Round<'_>, number: u64) -> Result<(), RuleError> {
+pub(crate) fn require_doubly_stochastic(round: &RoundInput<'_>, number: u64) -> Result<(), RuleError> {
     let even = round.schedule.mixing(number).row_sums().iter().all(|sum| (sum - 1.0).abs() < 1e-9);
     if even { Ok(()) } else { Err(RuleError::NotDoublyStochastic(round.schedule.topology().name())) }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `NodeVectors`")]
+pub type Matrix = NodeVectors;
+
+#[doc(hidden)]
+#[deprecated(note = "use `LocalTask`")]
+pub use self::LocalTask as Task;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundInput`")]
+pub type Round<'a> = RoundInput<'a>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GossipAlgorithm`")]
+pub use self::GossipAlgorithm as Rule;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AlgorithmConstructor`")]
+pub type Make = AlgorithmConstructor;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AlgorithmEntry`")]
+pub type Row = AlgorithmEntry;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ConfiguredAlgorithm`")]
+pub type Chosen = ConfiguredAlgorithm;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use average::Average;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use compressed::Compressed;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use local::Local;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use push::Push;

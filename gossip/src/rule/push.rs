@@ -1,33 +1,34 @@
 //! Local training followed by push-sum mixing, as in the algorithms for directed graphs.
 
 use super::{
-    Local, Matrix, NoKeys, Params, Round, Rule, RuleError, RuleParamError, local::Ends, parse, plus,
+    GossipAlgorithm, LocalStepConfig, NoKeys, NodeVectors, Params, RoundInput, RuleError, RuleParamError,
+    add_scaled, local::PreviousResults, parse,
 };
-use crate::{kernel::PushSum, machine::Barrier};
+use crate::{kernel::PushSum, machine::RoundBarrier};
 use std::collections::VecDeque;
 
 /// Stochastic gradient push: `x ← P (x + y(z) − z)`, `w ← P w`, `z = x/w`. The model's change is added to the
 /// numerator unscaled. Adding `w · change` would converge to a different optimum.
 #[derive(Debug, Clone)]
-pub struct Push {
-    local: Local,
+pub struct GradientPush {
+    local: LocalStepConfig,
     state: PushSum<f64>,
-    ends: Ends,
+    ends: PreviousResults,
     /// Number of rounds for which shares are in flight.
     delay: usize,
     under_way: VecDeque<PushSum<f64>>,
 }
 
-impl Push {
+impl GradientPush {
     /// Creates the algorithm with shares that arrive in the round in which they are sent.
-    pub fn new(local: Local) -> Self {
+    pub fn new(local: LocalStepConfig) -> Self {
         Self::overlapping(local, 0)
     }
 
     /// Creates the algorithm with shares that arrive `delay` rounds late, without nodes waiting for them.
-    pub fn overlapping(local: Local, delay: usize) -> Self {
-        let state = PushSum::new(Matrix::new());
-        Self { local, state, ends: Ends::default(), delay, under_way: VecDeque::new() }
+    pub fn overlapping(local: LocalStepConfig, delay: usize) -> Self {
+        let state = PushSum::new(NodeVectors::new());
+        Self { local, state, ends: PreviousResults::default(), delay, under_way: VecDeque::new() }
     }
 
     /// Returns the total mass on nodes and in flight, which always equals the number of nodes.
@@ -36,22 +37,25 @@ impl Push {
     }
 
     /// Builds push-sum without overlap. It has no parameters, so `params` must be empty.
-    pub(crate) fn build(params: &Params, local: Local) -> Result<Box<dyn Rule>, RuleParamError> {
+    pub(crate) fn build(
+        params: &Params,
+        local: LocalStepConfig,
+    ) -> Result<Box<dyn GossipAlgorithm>, RuleParamError> {
         let NoKeys {} = parse(params)?;
         Ok(Box::new(Self::new(local)))
     }
 }
 
-impl Rule for Push {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for GradientPush {
+    fn begin(&mut self, models: NodeVectors) {
         self.state = PushSum::new(models);
         self.under_way.clear();
     }
 
-    fn round(&mut self, mut round: Round<'_>) -> Result<(), RuleError> {
+    fn round(&mut self, mut round: RoundInput<'_>) -> Result<(), RuleError> {
         let models = self.state.models();
         let ends = self.ends.train(&mut round, &self.local, &models);
-        self.state.x = plus(&self.state.x, 1.0, &plus(&ends, -1.0, &models));
+        self.state.x = add_scaled(&self.state.x, 1.0, &add_scaled(&ends, -1.0, &models));
         let mixing = round.schedule.mixing(round.number);
         if self.delay == 0 {
             self.state.mix(&mixing);
@@ -67,29 +71,35 @@ impl Rule for Push {
         };
         self.state.mix(&mixing);
         self.under_way.push_back(PushSum {
-            x: plus(&self.state.x, -1.0, &kept.x),
+            x: add_scaled(&self.state.x, -1.0, &kept.x),
             w: self.state.w.iter().zip(&kept.w).map(|(all, kept)| all - kept).collect(),
         });
         self.state = kept;
         if self.under_way.len() > self.delay
             && let Some(arrived) = self.under_way.pop_front()
         {
-            self.state.x = plus(&self.state.x, 1.0, &arrived.x);
+            self.state.x = add_scaled(&self.state.x, 1.0, &arrived.x);
             self.state.w.iter_mut().zip(&arrived.w).for_each(|(w, more)| *w += more);
         }
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.state.models()
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         let masses = self.state.w.iter().map(|w| vec![*w]).collect();
         vec![("x", self.state.x.clone()), ("w", masses), ("z", self.state.models())]
     }
 
-    fn barrier(&self) -> Option<Barrier> {
-        (self.delay > 0).then_some(Barrier::Bounded { rounds: self.delay as u64 })
+    fn barrier(&self) -> Option<RoundBarrier> {
+        (self.delay > 0).then_some(RoundBarrier::Bounded { rounds: self.delay as u64 })
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GradientPush`")]
+pub type Push = GradientPush;

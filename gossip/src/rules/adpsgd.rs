@@ -4,18 +4,21 @@
 //! Traffic: d in each direction per exchange.
 
 use crate::{
-    machine::Barrier,
-    report::Mode,
-    rule::{Local, Matrix, NoKeys, Round, Row, Rule, RuleError, Task, params_of, parse},
-    seed::Stream,
+    machine::RoundBarrier,
+    report::MixingMode,
+    rule::{
+        AlgorithmEntry, GossipAlgorithm, LocalStepConfig, LocalTask, NoKeys, NodeVectors, RoundInput,
+        RuleError, params_of, parse,
+    },
+    seed::RandomStream,
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "adpsgd",
     citation: "Lian et al., ICML 2018, arXiv:1710.06952",
-    mode: Mode::Symmetric,
-    local: Local::SGD,
+    mode: MixingMode::Symmetric,
+    local: LocalStepConfig::SGD,
     make: |params, local| {
         let NoKeys {} = parse(params)?;
         Ok(Box::new(AdPsgd::new(local)))
@@ -27,14 +30,14 @@ pub const ROW: Row = Row {
 /// is active.
 #[derive(Debug, Clone)]
 pub struct AdPsgd {
-    local: Local,
-    x: Matrix,
+    local: LocalStepConfig,
+    x: NodeVectors,
 }
 
 impl AdPsgd {
     /// Creates the algorithm before the first exchange.
-    pub fn new(local: Local) -> Self {
-        Self { local, x: Matrix::new() }
+    pub fn new(local: LocalStepConfig) -> Self {
+        Self { local, x: NodeVectors::new() }
     }
 
     /// Runs one exchange. `active` trains from its current model, both models are replaced by their mean, and
@@ -42,7 +45,7 @@ impl AdPsgd {
     ///
     /// # Panics
     /// If there is no such node.
-    pub fn mix_pair(&mut self, round: u64, active: usize, passive: usize, task: &mut dyn Task) {
+    pub fn mix_pair(&mut self, round: u64, active: usize, passive: usize, task: &mut dyn LocalTask) {
         let end = task.train((active, round), &self.x[active], &self.local, None);
         let change: Vec<f64> = end.iter().zip(&self.x[active]).map(|(end, x)| end - x).collect();
         let mean: Vec<f64> =
@@ -52,17 +55,17 @@ impl AdPsgd {
     }
 }
 
-impl Rule for AdPsgd {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for AdPsgd {
+    fn begin(&mut self, models: NodeVectors) {
         self.x = models;
     }
 
-    fn round(&mut self, round: Round<'_>) -> Result<(), RuleError> {
+    fn round(&mut self, round: RoundInput<'_>) -> Result<(), RuleError> {
         let graph = round.schedule.mixing(round.number).graph();
         for (low, to) in graph.iter().enumerate() {
             for high in to.iter().filter(|high| **high > low) {
                 let parts = [round.number, low as u64, *high as u64];
-                let lower_first = Stream::new(0, "adpsgd", &parts).unit() < 0.5;
+                let lower_first = RandomStream::new(0, "adpsgd", &parts).unit() < 0.5;
                 let (active, passive) = if lower_first { (low, *high) } else { (*high, low) };
                 self.mix_pair(round.number, active, passive, round.task);
             }
@@ -70,15 +73,15 @@ impl Rule for AdPsgd {
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.x.clone()
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         vec![("x", self.x.clone())]
     }
 
-    fn barrier(&self) -> Option<Barrier> {
-        Some(Barrier::Asynchronous)
+    fn barrier(&self) -> Option<RoundBarrier> {
+        Some(RoundBarrier::Asynchronous)
     }
 }

@@ -4,26 +4,26 @@
 //! Traffic: one compressed vector of d values to each neighbour.
 
 use crate::{
-    report::Mode,
-    rule::{Compressed, Local, Row, params_of, parse},
+    report::MixingMode,
+    rule::{AlgorithmEntry, CompressedGossip, LocalStepConfig, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "choco-sgd",
     citation: "Koloskova, Stich and Jaggi, ICML 2019, arXiv:1902.00340",
-    mode: Mode::Symmetric,
+    mode: MixingMode::Symmetric,
     local: LOCAL,
     make: |params, local| {
         let Config { gamma, compressor } = parse(params)?;
-        Compressed::build(local, gamma, compressor)
+        CompressedGossip::build(local, gamma, compressor)
     },
     defaults: || params_of(&Config::default()),
 };
 
-const LOCAL: Local = Local::SGD;
+const LOCAL: LocalStepConfig = LocalStepConfig::SGD;
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -3,18 +3,18 @@
 //! Traffic: d to each neighbour.
 
 use crate::{
-    report::Mode,
-    rule::{Average, Local, NoKeys, Row, params_of},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GossipAveraging, LocalStepConfig, NoKeys, params_of},
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "dfedavgm",
     citation: "Sun, Li and Wang, TPAMI 2022, arXiv:2104.11981",
-    mode: Mode::Symmetric,
+    mode: MixingMode::Symmetric,
     local: LOCAL,
-    make: Average::build,
+    make: GossipAveraging::build,
     defaults: || params_of(&NoKeys {}),
 };
 
-const LOCAL: Local = Local { momentum: 0.9, ..Local::SGD };
+const LOCAL: LocalStepConfig = LocalStepConfig { momentum: 0.9, ..LocalStepConfig::SGD };

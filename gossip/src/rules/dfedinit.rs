@@ -4,18 +4,18 @@
 //! Traffic: d to each neighbour. State: the previous training result (d).
 
 use crate::{
-    report::Mode,
-    rule::{Average, Local, NoKeys, Row, params_of},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GossipAveraging, LocalStepConfig, NoKeys, params_of},
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "dfedinit",
     citation: "Sun, Shen and Tao, NeurIPS 2023, arXiv:2306.05706",
-    mode: Mode::Symmetric,
+    mode: MixingMode::Symmetric,
     local: LOCAL,
-    make: Average::build,
+    make: GossipAveraging::build,
     defaults: || params_of(&NoKeys {}),
 };
 
-const LOCAL: Local = Local { relax: 0.1, ..Local::SGD };
+const LOCAL: LocalStepConfig = LocalStepConfig { relax: 0.1, ..LocalStepConfig::SGD };

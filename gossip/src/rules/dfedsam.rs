@@ -3,18 +3,18 @@
 //! Traffic: d to each neighbour.
 
 use crate::{
-    report::Mode,
-    rule::{Average, Local, NoKeys, Row, params_of},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GossipAveraging, LocalStepConfig, NoKeys, params_of},
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "dfedsam",
     citation: "Shi et al., ICML 2023, arXiv:2302.04083",
-    mode: Mode::Symmetric,
+    mode: MixingMode::Symmetric,
     local: LOCAL,
-    make: Average::build,
+    make: GossipAveraging::build,
     defaults: || params_of(&NoKeys {}),
 };
 
-const LOCAL: Local = Local { rho: 0.01, ..Local::SGD };
+const LOCAL: LocalStepConfig = LocalStepConfig { rho: 0.01, ..LocalStepConfig::SGD };

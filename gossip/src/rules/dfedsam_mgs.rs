@@ -4,28 +4,28 @@
 //! Traffic: Q · d to each neighbour.
 
 use crate::{
-    report::Mode,
-    rule::{Average, Local, Row, params_of, parse, refuse},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GossipAveraging, LocalStepConfig, params_of, parse, range_error},
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "dfedsam-mgs",
     citation: "Shi et al., ICML 2023, arXiv:2302.04083",
-    mode: Mode::Symmetric,
+    mode: MixingMode::Symmetric,
     local: LOCAL,
     make: |params, local| {
         let config: Config = parse(params)?;
         if !(1..=1_000).contains(&config.repeats) {
-            return Err(refuse("repeats", config.repeats, "1 to 1,000"));
+            return Err(range_error("repeats", config.repeats, "1 to 1,000"));
         }
-        Ok(Box::new(Average::new(local, config.repeats)))
+        Ok(Box::new(GossipAveraging::new(local, config.repeats)))
     },
     defaults: || params_of(&Config::default()),
 };
 
-const LOCAL: Local = Local { rho: 0.01, ..Local::SGD };
+const LOCAL: LocalStepConfig = LocalStepConfig { rho: 0.01, ..LocalStepConfig::SGD };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

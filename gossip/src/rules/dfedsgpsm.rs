@@ -3,18 +3,18 @@
 //! Traffic: as for SGP.
 
 use crate::{
-    report::Mode,
-    rule::{Local, NoKeys, Push, Row, params_of},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GradientPush, LocalStepConfig, NoKeys, params_of},
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "dfedsgpsm",
     citation: "Li et al. 2023, arXiv:2310.05093",
-    mode: Mode::Push,
+    mode: MixingMode::Push,
     local: LOCAL,
-    make: Push::build,
+    make: GradientPush::build,
     defaults: || params_of(&NoKeys {}),
 };
 
-const LOCAL: Local = Local { rho: 0.01, momentum: 0.9, ..Local::SGD };
+const LOCAL: LocalStepConfig = LocalStepConfig { rho: 0.01, momentum: 0.9, ..LocalStepConfig::SGD };

@@ -5,20 +5,20 @@
 //! Traffic: d to each neighbour.
 
 use crate::{
-    report::Mode,
-    rule::{Average, Local, Row, params_of, parse},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GossipAveraging, LocalStepConfig, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "dpsgd",
     citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056",
-    mode: Mode::Symmetric,
+    mode: MixingMode::Symmetric,
     local: LOCAL,
     make: |params, local| {
         let config: Config = parse(params)?;
-        let average = Average::new(local, 1);
+        let average = GossipAveraging::new(local, 1);
         Ok(Box::new(match config.form {
             Form::Atc => average,
             Form::Awc => average.while_training(),
@@ -27,7 +27,7 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-const LOCAL: Local = Local::SGD;
+const LOCAL: LocalStepConfig = LocalStepConfig::SGD;
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

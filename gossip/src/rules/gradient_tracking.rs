@@ -5,20 +5,20 @@
 
 use crate::{
     kernel::mix,
-    machine::Method,
-    report::Mode,
+    machine::MixingMethod,
+    report::MixingMode,
     rule::{
-        Local, Matrix, NoKeys, Round, Row, Rule, RuleError, doubly_stochastic, gradients, params_of, parse,
-        plus,
+        AlgorithmEntry, GossipAlgorithm, LocalStepConfig, NoKeys, NodeVectors, RoundInput, RuleError,
+        add_scaled, gradients, params_of, parse, require_doubly_stochastic,
     },
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "gradient-tracking",
     citation: "Nedić, Olshevsky and Shi, SIAM J. Optim. 2017, arXiv:1607.03218",
-    mode: Mode::Symmetric,
-    local: Local::SGD,
+    mode: MixingMode::Symmetric,
+    local: LocalStepConfig::SGD,
     make: |params, _| {
         let NoKeys {} = parse(params)?;
         Ok(Box::new(Tracking::default()))
@@ -29,39 +29,39 @@ pub const ROW: Row = Row {
 /// The update `x⁺ = W (x − η y)`, `y⁺ = W y + g(x⁺) − g(x)`. `Σ y = Σ g` always holds.
 #[derive(Debug, Clone, Default)]
 pub struct Tracking {
-    x: Matrix,
+    x: NodeVectors,
     /// `y` and the gradients at `x`. `None` before the first round.
-    tracked: Option<(Matrix, Matrix)>,
+    tracked: Option<(NodeVectors, NodeVectors)>,
 }
 
-impl Rule for Tracking {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for Tracking {
+    fn begin(&mut self, models: NodeVectors) {
         (self.x, self.tracked) = (models, None);
     }
 
-    fn round(&mut self, round: Round<'_>) -> Result<(), RuleError> {
-        doubly_stochastic(&round, round.number)?;
+    fn round(&mut self, round: RoundInput<'_>) -> Result<(), RuleError> {
+        require_doubly_stochastic(&round, round.number)?;
         let (y, before) = self.tracked.take().unwrap_or_else(|| {
             let first = gradients(round.task, round.number, &self.x);
             (first.clone(), first)
         });
         let mixing = round.schedule.mixing(round.number);
-        self.x = mix(&mixing, &plus(&self.x, -round.task.step(round.number), &y));
+        self.x = mix(&mixing, &add_scaled(&self.x, -round.task.step(round.number), &y));
         let now = gradients(round.task, round.number + 1, &self.x);
-        let y = plus(&plus(&mix(&mixing, &y), 1.0, &now), -1.0, &before);
+        let y = add_scaled(&add_scaled(&mix(&mixing, &y), 1.0, &now), -1.0, &before);
         self.tracked = Some((y, now));
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.x.clone()
     }
 
-    fn method(&self) -> Method {
-        Method::Tracking
+    fn method(&self) -> MixingMethod {
+        MixingMethod::Tracking
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         let y = self.tracked.as_ref().map(|(y, _)| y.clone()).unwrap_or_default();
         vec![("x", self.x.clone()), ("y", y)]
     }

@@ -20,7 +20,7 @@ pub mod relaysum;
 pub mod sgp;
 
 /// Every decentralised algorithm, sorted by file name.
-pub static RULES: &[crate::rule::Row] = &[
+pub static RULES: &[crate::rule::AlgorithmEntry] = &[
     adpsgd::ROW,
     choco::ROW,
     dfedavg::ROW,

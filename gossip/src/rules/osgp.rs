@@ -4,28 +4,28 @@
 //! Traffic: as for SGP.
 
 use crate::{
-    report::Mode,
-    rule::{Local, Push, Row, params_of, parse, refuse},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GradientPush, LocalStepConfig, params_of, parse, range_error},
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "osgp",
     citation: "Assran et al., ICML 2019, arXiv:1811.10792",
-    mode: Mode::Push,
+    mode: MixingMode::Push,
     local: LOCAL,
     make: |params, local| {
         let config: Config = parse(params)?;
         if !(1..=1_000).contains(&config.tau) {
-            return Err(refuse("tau", config.tau, "1 to 1,000"));
+            return Err(range_error("tau", config.tau, "1 to 1,000"));
         }
-        Ok(Box::new(Push::overlapping(local, config.tau)))
+        Ok(Box::new(GradientPush::overlapping(local, config.tau)))
     },
     defaults: || params_of(&Config::default()),
 };
 
-const LOCAL: Local = Local::SGD;
+const LOCAL: LocalStepConfig = LocalStepConfig::SGD;
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

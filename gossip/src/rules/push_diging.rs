@@ -4,17 +4,20 @@
 
 use crate::{
     kernel::{PushSum, mix},
-    machine::Method,
-    report::Mode,
-    rule::{Local, Matrix, NoKeys, Round, Row, Rule, RuleError, gradients, params_of, parse, plus},
+    machine::MixingMethod,
+    report::MixingMode,
+    rule::{
+        AlgorithmEntry, GossipAlgorithm, LocalStepConfig, NoKeys, NodeVectors, RoundInput, RuleError,
+        add_scaled, gradients, params_of, parse,
+    },
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "push-diging",
     citation: "Nedić, Olshevsky and Shi, SIAM J. Optim. 2017, arXiv:1607.03218",
-    mode: Mode::Push,
-    local: Local::SGD,
+    mode: MixingMode::Push,
+    local: LocalStepConfig::SGD,
     make: |params, _| {
         let NoKeys {} = parse(params)?;
         Ok(Box::new(PushDiging::default()))
@@ -28,38 +31,38 @@ pub const ROW: Row = Row {
 pub struct PushDiging {
     u: Option<PushSum<f64>>,
     /// `y` and the gradients at `x`. `None` before the first round.
-    tracked: Option<(Matrix, Matrix)>,
+    tracked: Option<(NodeVectors, NodeVectors)>,
 }
 
-impl Rule for PushDiging {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for PushDiging {
+    fn begin(&mut self, models: NodeVectors) {
         (self.u, self.tracked) = (Some(PushSum::new(models)), None);
     }
 
-    fn round(&mut self, round: Round<'_>) -> Result<(), RuleError> {
+    fn round(&mut self, round: RoundInput<'_>) -> Result<(), RuleError> {
         let Some(u) = &mut self.u else { return Ok(()) };
         let (y, before) = self.tracked.take().unwrap_or_else(|| {
             let first = gradients(round.task, round.number, &u.models());
             (first.clone(), first)
         });
         let mixing = round.schedule.mixing(round.number);
-        u.x = plus(&u.x, -round.task.step(round.number), &y);
+        u.x = add_scaled(&u.x, -round.task.step(round.number), &y);
         u.mix(&mixing);
         let now = gradients(round.task, round.number + 1, &u.models());
-        let y = plus(&plus(&mix(&mixing, &y), 1.0, &now), -1.0, &before);
+        let y = add_scaled(&add_scaled(&mix(&mixing, &y), 1.0, &now), -1.0, &before);
         self.tracked = Some((y, now));
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.u.as_ref().map(PushSum::models).unwrap_or_default()
     }
 
-    fn method(&self) -> Method {
-        Method::Tracking
+    fn method(&self) -> MixingMethod {
+        MixingMethod::Tracking
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         let y = self.tracked.as_ref().map(|(y, _)| y.clone()).unwrap_or_default();
         let Some(u) = &self.u else { return Vec::new() };
         let masses = u.w.iter().map(|w| vec![*w]).collect();

@@ -4,26 +4,26 @@
 //! Traffic: d values of b bits to each neighbour.
 
 use crate::{
-    report::Mode,
-    rule::{Compressed, Local, Row, params_of, parse},
+    report::MixingMode,
+    rule::{AlgorithmEntry, CompressedGossip, LocalStepConfig, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "qdfedavgm",
     citation: "Sun, Li and Wang, TPAMI 2022, arXiv:2104.11981",
-    mode: Mode::Symmetric,
+    mode: MixingMode::Symmetric,
     local: LOCAL,
     make: |params, local| {
         let Config { gamma, compressor } = parse(params)?;
-        Compressed::build(local, gamma, compressor)
+        CompressedGossip::build(local, gamma, compressor)
     },
     defaults: || params_of(&Config::default()),
 };
 
-const LOCAL: Local = Local { momentum: 0.9, ..Local::SGD };
+const LOCAL: LocalStepConfig = LocalStepConfig { momentum: 0.9, ..LocalStepConfig::SGD };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -5,24 +5,27 @@
 
 use crate::{
     kernel::mix,
-    machine::Method,
-    report::Mode,
-    rule::{Local, Matrix, Round, Row, Rule, RuleError, doubly_stochastic, params_of, parse, refuse},
+    machine::MixingMethod,
+    report::MixingMode,
+    rule::{
+        AlgorithmEntry, GossipAlgorithm, LocalStepConfig, NodeVectors, RoundInput, RuleError, params_of,
+        parse, range_error, require_doubly_stochastic,
+    },
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "qg-dsgdm",
     citation: "Lin et al., ICML 2021, arXiv:2102.04761",
-    mode: Mode::Symmetric,
-    local: Local::SGD,
+    mode: MixingMode::Symmetric,
+    local: LocalStepConfig::SGD,
     make: |params, local| {
         let config: Config = parse(params)?;
         if !(0.0..1.0).contains(&config.theta) {
-            return Err(refuse("theta", config.theta, "at least 0 and below 1"));
+            return Err(range_error("theta", config.theta, "at least 0 and below 1"));
         }
-        Ok(Box::new(QuasiGlobal { local, theta: config.theta, x: Matrix::new(), m: Matrix::new() }))
+        Ok(Box::new(QuasiGlobal { local, theta: config.theta, x: NodeVectors::new(), m: NodeVectors::new() }))
     },
     defaults: || params_of(&Config::default()),
 };
@@ -44,21 +47,21 @@ impl Default for Config {
 /// The update `y = x − η (g + θ m)` in each local step, then `x⁺ = W y` and `m⁺ = θ m + (1 − θ) (x − x⁺)/η`.
 #[derive(Debug, Clone)]
 pub struct QuasiGlobal {
-    local: Local,
+    local: LocalStepConfig,
     theta: f64,
-    x: Matrix,
-    m: Matrix,
+    x: NodeVectors,
+    m: NodeVectors,
 }
 
-impl Rule for QuasiGlobal {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for QuasiGlobal {
+    fn begin(&mut self, models: NodeVectors) {
         self.m = models.iter().map(|model| vec![0.0; model.len()]).collect();
         self.x = models;
     }
 
-    fn round(&mut self, round: Round<'_>) -> Result<(), RuleError> {
-        doubly_stochastic(&round, round.number)?;
-        let mut ends = Matrix::new();
+    fn round(&mut self, round: RoundInput<'_>) -> Result<(), RuleError> {
+        require_doubly_stochastic(&round, round.number)?;
+        let mut ends = NodeVectors::new();
         for (node, (x, m)) in self.x.iter().zip(&self.m).enumerate() {
             let shift: Vec<f64> = m.iter().map(|m| self.theta * m).collect();
             ends.push(round.task.train((node, round.number), x, &self.local, Some(&shift)));
@@ -74,15 +77,15 @@ impl Rule for QuasiGlobal {
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.x.clone()
     }
 
-    fn method(&self) -> Method {
-        Method::Momentum { theta: self.theta }
+    fn method(&self) -> MixingMethod {
+        MixingMethod::Momentum { theta: self.theta }
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         vec![("x", self.x.clone()), ("m", self.m.clone())]
     }
 }

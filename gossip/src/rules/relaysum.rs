@@ -5,20 +5,23 @@
 
 use crate::{
     kernel::RelaySum,
-    machine::Method,
-    report::Mode,
-    rule::{Local, Matrix, NoKeys, Round, Row, Rule, RuleError, params_of, parse},
+    machine::MixingMethod,
+    report::MixingMode,
+    rule::{
+        AlgorithmEntry, GossipAlgorithm, LocalStepConfig, NoKeys, NodeVectors, RoundInput, RuleError,
+        params_of, parse,
+    },
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "relaysgd",
     citation: "Vogels et al., NeurIPS 2021, arXiv:2110.04175",
-    mode: Mode::Symmetric,
-    local: Local::SGD,
+    mode: MixingMode::Symmetric,
+    local: LocalStepConfig::SGD,
     make: |params, local| {
         let NoKeys {} = parse(params)?;
-        Ok(Box::new(Relay { local, x: Matrix::new(), under_way: None }))
+        Ok(Box::new(Relay { local, x: NodeVectors::new(), under_way: None }))
     },
     defaults: || params_of(&NoKeys {}),
 };
@@ -26,17 +29,17 @@ pub const ROW: Row = Row {
 /// The update `x ← (y (n − Σ counts) + Σ messages)/n`, where `y` is the result of local training.
 #[derive(Debug)]
 pub struct Relay {
-    local: Local,
-    x: Matrix,
+    local: LocalStepConfig,
+    x: NodeVectors,
     under_way: Option<RelaySum<f64>>,
 }
 
-impl Rule for Relay {
-    fn begin(&mut self, models: Matrix) {
+impl GossipAlgorithm for Relay {
+    fn begin(&mut self, models: NodeVectors) {
         (self.x, self.under_way) = (models, None);
     }
 
-    fn round(&mut self, round: Round<'_>) -> Result<(), RuleError> {
+    fn round(&mut self, round: RoundInput<'_>) -> Result<(), RuleError> {
         let length = self.x.first().map_or(0, Vec::len);
         let relay = match &mut self.under_way {
             Some(relay) => relay,
@@ -45,20 +48,20 @@ impl Rule for Relay {
         };
         let train =
             |(node, x): (usize, &Vec<f64>)| round.task.train((node, round.number), x, &self.local, None);
-        let ends: Matrix = self.x.iter().enumerate().map(train).collect();
+        let ends: NodeVectors = self.x.iter().enumerate().map(train).collect();
         self.x = relay.mix(&ends);
         Ok(())
     }
 
-    fn models(&self) -> Matrix {
+    fn models(&self) -> NodeVectors {
         self.x.clone()
     }
 
-    fn method(&self) -> Method {
-        Method::Relay
+    fn method(&self) -> MixingMethod {
+        MixingMethod::Relay
     }
 
-    fn vectors(&self) -> Vec<(&'static str, Matrix)> {
+    fn vectors(&self) -> Vec<(&'static str, NodeVectors)> {
         vec![("x", self.x.clone())]
     }
 }

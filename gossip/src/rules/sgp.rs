@@ -4,18 +4,18 @@
 //! Traffic: d and the mass to each receiver.
 
 use crate::{
-    report::Mode,
-    rule::{Local, NoKeys, Push, Row, params_of},
+    report::MixingMode,
+    rule::{AlgorithmEntry, GradientPush, LocalStepConfig, NoKeys, params_of},
 };
 
 /// The registry entry of this algorithm.
-pub const ROW: Row = Row {
+pub const ROW: AlgorithmEntry = AlgorithmEntry {
     name: "sgp",
     citation: "Assran et al., ICML 2019, arXiv:1811.10792",
-    mode: Mode::Push,
+    mode: MixingMode::Push,
     local: LOCAL,
-    make: Push::build,
+    make: GradientPush::build,
     defaults: || params_of(&NoKeys {}),
 };
 
-const LOCAL: Local = Local::SGD;
+const LOCAL: LocalStepConfig = LocalStepConfig::SGD;

@@ -12,7 +12,7 @@
 //!   schedule.
 
 use crate::{
-    ParamError, Row, Share, Topology, View,
+    MixingShare, ParamError, Topology, TopologyContext, TopologyEntry,
     topology::{params_of, parse},
 };
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ use std::ops::Range;
 const NAME: &str = "base-graph";
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: NAME,
     citation: "Takezawa et al., NeurIPS 2023, arXiv:2305.11420",
     make: |params| {
@@ -61,11 +61,11 @@ impl Topology for BaseGraph {
         Some(base(nodes, self.0.degree).len().max(1) as u64)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         self.graph(view).swap_remove(node)
     }
 
-    fn graph(&self, view: &View) -> Vec<Vec<usize>> {
+    fn graph(&self, view: &TopologyContext) -> Vec<Vec<usize>> {
         let mut graph = vec![Vec::new(); view.nodes];
         for (a, b, _) in round(view, self.0.degree) {
             graph[a].push(b);
@@ -77,13 +77,13 @@ impl Topology for BaseGraph {
         graph
     }
 
-    fn given(&self, view: &View) -> Option<Vec<Vec<Share>>> {
-        let mut columns: Vec<Vec<Share>> =
-            (0..view.nodes).map(|node| vec![Share { to: node, weight: 1.0 }]).collect();
+    fn given(&self, view: &TopologyContext) -> Option<Vec<Vec<MixingShare>>> {
+        let mut columns: Vec<Vec<MixingShare>> =
+            (0..view.nodes).map(|node| vec![MixingShare { to: node, weight: 1.0 }]).collect();
         for (a, b, weight) in round(view, self.0.degree) {
             for (from, to) in [(a, b), (b, a)] {
                 columns[from][0].weight -= weight;
-                columns[from].push(Share { to, weight });
+                columns[from].push(MixingShare { to, weight });
             }
         }
         for column in &mut columns {
@@ -96,7 +96,7 @@ impl Topology for BaseGraph {
 /// The weighted undirected edges of one round. Each node keeps the remaining weight.
 type Round = Vec<(usize, usize, f64)>;
 
-fn round(view: &View, k: usize) -> Round {
+fn round(view: &TopologyContext, k: usize) -> Round {
     let mut rounds = base(view.nodes, k);
     let at = view.round.checked_rem(rounds.len() as u64);
     at.map_or_else(Vec::new, |at| rounds.swap_remove(at as usize))

@@ -3,18 +3,18 @@
 //!
 //! Its imbalance is known: `π = n/(3n − 2)` at the hub and `2/(3n − 2)` at a leaf, with λ = ½ for n ≥ 3.
 
-use crate::{Row, Topology, View, topology::Plain};
+use crate::{Topology, TopologyContext, TopologyEntry, topology::Parameterless};
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     citation: "Nedić, Olshevsky and Rabbat, Proc. IEEE 2018, arXiv:1709.08765 (push-sum imbalance)",
-    ..Row::plain::<BroadcastHub>()
+    ..TopologyEntry::plain::<BroadcastHub>()
 };
 
 #[derive(Debug, Default)]
 struct BroadcastHub;
 
-impl Plain for BroadcastHub {
+impl Parameterless for BroadcastHub {
     const NAME: &'static str = "broadcast-hub";
 }
 
@@ -27,7 +27,7 @@ impl Topology for BroadcastHub {
         true
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         if node == 0 { (1..view.nodes).collect() } else { vec![0] }
     }
 }

@@ -4,20 +4,20 @@
 //! a factor of `cos(π/n)` per round.
 
 use crate::{
-    Row, Topology, View,
-    topology::{Plain, circulant},
+    Topology, TopologyContext, TopologyEntry,
+    topology::{Parameterless, circulant},
 };
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     citation: "Nedić and Olshevsky, IEEE TAC 2015, arXiv:1303.2289 (push-sum over directed graphs)",
-    ..Row::plain::<DirectedRing>()
+    ..TopologyEntry::plain::<DirectedRing>()
 };
 
 #[derive(Debug, Default)]
 struct DirectedRing;
 
-impl Plain for DirectedRing {
+impl Parameterless for DirectedRing {
     const NAME: &'static str = "directed-ring";
 }
 
@@ -30,7 +30,7 @@ impl Topology for DirectedRing {
         true
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         circulant(node, view.nodes, [1])
     }
 }

@@ -2,15 +2,15 @@
 //! Sinkhorn's iteration so that plain averaging is unbiased.
 
 use crate::{
-    ParamError, Row, Share, SizeError, Topology, View,
-    topology::{params_of, parse, tidy},
+    MixingShare, NodeCountError, ParamError, Topology, TopologyContext, TopologyEntry,
+    topology::{normalise_receivers, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 
 const NAME: &str = "edges";
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: NAME,
     citation: "Sinkhorn and Knopp, Pacific J. Math. 1967, 21(2) (balanced weights)",
     make: |params| {
@@ -70,12 +70,12 @@ const MAX_NODE: usize = 65_535;
 struct Edges {
     directed: bool,
     graph: Vec<Vec<usize>>,
-    columns: Option<Vec<Vec<Share>>>,
+    columns: Option<Vec<Vec<MixingShare>>>,
 }
 
 impl Edges {
     fn new(config: &Config) -> Result<Self, String> {
-        let mut columns: Vec<Vec<Share>> = vec![Vec::new()];
+        let mut columns: Vec<Vec<MixingShare>> = vec![Vec::new()];
         for edge in &config.edges {
             let (from, to, weight) = match *edge {
                 Edge::Plain(from, to) => (from, to, None),
@@ -95,9 +95,9 @@ impl Edges {
                 (_, _) => 1.0,
             };
             columns.resize_with(columns.len().max(from.max(to) + 1), Vec::new);
-            columns[from].push(Share { to, weight });
+            columns[from].push(MixingShare { to, weight });
             if !config.directed {
-                columns[to].push(Share { to: from, weight });
+                columns[to].push(MixingShare { to: from, weight });
             }
         }
         sorted(&mut columns)?;
@@ -120,25 +120,25 @@ impl Topology for Edges {
         self.directed
     }
 
-    fn check(&self, view: &View) -> Result<(), SizeError> {
+    fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
         if view.nodes == self.graph.len() {
             return Ok(());
         }
         let expected = format!("{}, the number of nodes in `edges`", self.graph.len());
-        Err(SizeError { topology: NAME, nodes: view.nodes, expected })
+        Err(NodeCountError { topology: NAME, nodes: view.nodes, expected })
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let to = self.graph.get(node).cloned().unwrap_or_default();
-        tidy(node, to.into_iter().filter(|to| *to < view.nodes).collect())
+        normalise_receivers(node, to.into_iter().filter(|to| *to < view.nodes).collect())
     }
 
-    fn given(&self, view: &View) -> Option<Vec<Vec<Share>>> {
+    fn given(&self, view: &TopologyContext) -> Option<Vec<Vec<MixingShare>>> {
         self.columns.clone().filter(|columns| columns.len() == view.nodes)
     }
 }
 
-fn sorted(columns: &mut [Vec<Share>]) -> Result<(), String> {
+fn sorted(columns: &mut [Vec<MixingShare>]) -> Result<(), String> {
     for (from, column) in columns.iter_mut().enumerate() {
         column.sort_by_key(|share| share.to);
         if let Some(pair) = column.windows(2).find(|pair| pair[0].to == pair[1].to) {
@@ -148,7 +148,7 @@ fn sorted(columns: &mut [Vec<Share>]) -> Result<(), String> {
     Ok(())
 }
 
-fn with_rest(mut columns: Vec<Vec<Share>>) -> Result<Vec<Vec<Share>>, String> {
+fn with_rest(mut columns: Vec<Vec<MixingShare>>) -> Result<Vec<Vec<MixingShare>>, String> {
     for (from, column) in columns.iter_mut().enumerate() {
         let sent: f64 = column.iter().map(|share| share.weight).sum();
         if sent > 1.0 + 1e-12 {
@@ -159,9 +159,9 @@ fn with_rest(mut columns: Vec<Vec<Share>>) -> Result<Vec<Vec<Share>>, String> {
     Ok(columns)
 }
 
-fn insert_own(node: usize, column: &mut Vec<Share>, weight: f64) {
+fn insert_own(node: usize, column: &mut Vec<MixingShare>, weight: f64) {
     let at = column.partition_point(|share| share.to < node);
-    column.insert(at, Share { to: node, weight });
+    column.insert(at, MixingShare { to: node, weight });
 }
 
 /// Iteration limit for Sinkhorn scaling, which converges linearly. A graph that needs more is rejected.
@@ -169,7 +169,7 @@ const ITERATIONS: usize = 200_000;
 
 /// Returns the doubly stochastic matrix `D_r A D_c`, where `A` has the edges and self-loops. For undirected
 /// graphs `D_r = D_c`, so the result is exactly symmetric.
-fn balanced(mut columns: Vec<Vec<Share>>, directed: bool) -> Result<Vec<Vec<Share>>, String> {
+fn balanced(mut columns: Vec<Vec<MixingShare>>, directed: bool) -> Result<Vec<Vec<MixingShare>>, String> {
     let nodes = columns.len();
     columns.iter_mut().enumerate().for_each(|(from, column)| insert_own(from, column, 1.0));
     let row_sums = |by_column: &[f64]| {
@@ -214,16 +214,20 @@ fn balanced(mut columns: Vec<Vec<Share>>, directed: bool) -> Result<Vec<Vec<Shar
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Mixing, Weights};
+    use crate::{MixingMatrix, WeightScheme};
     use serde_json::json;
 
     fn build(value: &serde_json::Value) -> Result<Box<dyn Topology>, ParamError> {
         (ROW.make)(value.as_object().unwrap())
     }
 
-    fn mixing(value: &serde_json::Value, nodes: usize) -> Mixing {
-        Mixing::new(build(value).unwrap().as_ref(), Weights::Push, &View { nodes, round: 0, seed: 0 })
-            .unwrap()
+    fn mixing(value: &serde_json::Value, nodes: usize) -> MixingMatrix {
+        MixingMatrix::new(
+            build(value).unwrap().as_ref(),
+            WeightScheme::Push,
+            &TopologyContext { nodes, round: 0, seed: 0 },
+        )
+        .unwrap()
     }
 
     const UNEVEN: [[usize; 2]; 5] = [[0, 1], [0, 2], [1, 2], [2, 3], [3, 0]];
@@ -263,7 +267,8 @@ mod tests {
             assert!(error.contains(message), "{error}");
         }
         let nodes = 5;
-        let error = build(&json!({"edges": UNEVEN})).unwrap().check(&View { nodes, round: 0, seed: 0 });
+        let error =
+            build(&json!({"edges": UNEVEN})).unwrap().check(&TopologyContext { nodes, round: 0, seed: 0 });
         assert!(error.unwrap_err().to_string().contains("expected 4"));
     }
 }

@@ -2,9 +2,9 @@
 //! until it is connected, and then stays fixed for the run.
 
 use crate::{
-    ParamError, Row, SizeError, Topology, View,
+    NodeCountError, ParamError, Topology, TopologyContext, TopologyEntry,
     analysis::components,
-    seed::Stream,
+    seed::RandomStream,
     topology::{params_of, parse},
 };
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ const NAME: &str = "erdos-renyi";
 const DRAWS: u64 = 200;
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: NAME,
     citation: "Erdős and Rényi, Publicationes Mathematicae 1959, 6; Gilbert, Ann. Math. Stat. 1959, 30(4)",
     make: |params| {
@@ -41,12 +41,12 @@ pub struct Config {
 struct ErdosRenyi(Config);
 
 impl ErdosRenyi {
-    fn draw(&self, view: &View) -> Option<Vec<Vec<usize>>> {
+    fn draw(&self, view: &TopologyContext) -> Option<Vec<Vec<usize>>> {
         let nodes = view.nodes;
         let default = || (2.0 * libm::log(nodes as f64) / nodes as f64).min(1.0);
         let probability = self.0.probability.unwrap_or_else(default);
         (0..DRAWS).find_map(|draw| {
-            let mut stream = Stream::new(view.seed, NAME, &[nodes as u64, draw]);
+            let mut stream = RandomStream::new(view.seed, NAME, &[nodes as u64, draw]);
             let mut graph = vec![Vec::new(); nodes];
             for high in 0..nodes {
                 for low in 0..high {
@@ -66,17 +66,17 @@ impl Topology for ErdosRenyi {
         ROW.name
     }
 
-    fn check(&self, view: &View) -> Result<(), SizeError> {
+    fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
         let expected = || format!("a higher probability: {DRAWS} draws gave no connected graph");
-        let error = || SizeError { topology: NAME, nodes: view.nodes, expected: expected() };
+        let error = || NodeCountError { topology: NAME, nodes: view.nodes, expected: expected() };
         self.draw(view).map(|_| ()).ok_or_else(error)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         self.graph(view).swap_remove(node)
     }
 
-    fn graph(&self, view: &View) -> Vec<Vec<usize>> {
+    fn graph(&self, view: &TopologyContext) -> Vec<Vec<usize>> {
         let sorted = |mut to: Vec<usize>| {
             to.sort_unstable();
             to
@@ -90,19 +90,20 @@ impl Topology for ErdosRenyi {
 mod tests {
     use super::*;
 
-    const VIEW: View = View { nodes: 24, round: 0, seed: 3 };
+    const VIEW: TopologyContext = TopologyContext { nodes: 24, round: 0, seed: 3 };
 
     #[test]
     fn the_seed_draws_the_graph_and_the_round_does_not() {
-        let graph = |view: View| ErdosRenyi(Config::default()).graph(&view);
-        assert_eq!(graph(VIEW), graph(View { round: 5, ..VIEW }));
-        assert_ne!(graph(VIEW), graph(View { seed: 4, ..VIEW }));
+        let graph = |view: TopologyContext| ErdosRenyi(Config::default()).graph(&view);
+        assert_eq!(graph(VIEW), graph(TopologyContext { round: 5, ..VIEW }));
+        assert_ne!(graph(VIEW), graph(TopologyContext { seed: 4, ..VIEW }));
     }
 
     #[test]
     fn edges_are_as_frequent_as_asked() {
         let edges = |seed| -> usize {
-            let graph = ErdosRenyi(Config { probability: Some(0.3) }).graph(&View { seed, ..VIEW });
+            let graph =
+                ErdosRenyi(Config { probability: Some(0.3) }).graph(&TopologyContext { seed, ..VIEW });
             graph.iter().map(Vec::len).sum::<usize>() / 2
         };
         let mean = (0..100).map(edges).sum::<usize>() as f64 / 100.0;

@@ -3,18 +3,20 @@
 //! It is the baseline for other topologies and the most expensive, with n − 1 messages per node per round.
 
 use crate::{
-    Row, Topology, View,
-    topology::{Plain, circulant},
+    Topology, TopologyContext, TopologyEntry,
+    topology::{Parameterless, circulant},
 };
 
 /// The registry entry of this topology.
-pub const ROW: Row =
-    Row { citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056 (W = 11ᵀ/n)", ..Row::plain::<Full>() };
+pub const ROW: TopologyEntry = TopologyEntry {
+    citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056 (W = 11ᵀ/n)",
+    ..TopologyEntry::plain::<Full>()
+};
 
 #[derive(Debug, Default)]
 struct Full;
 
-impl Plain for Full {
+impl Parameterless for Full {
     const NAME: &'static str = "full";
 }
 
@@ -23,7 +25,7 @@ impl Topology for Full {
         ROW.name
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         circulant(node, view.nodes, 1..view.nodes)
     }
 }

@@ -2,13 +2,13 @@
 //! gives a path.
 
 use crate::{
-    Row, SizeError, Topology, View,
-    topology::{lattice, lattice_error, params_of, parse, tidy},
+    NodeCountError, Topology, TopologyContext, TopologyEntry,
+    topology::{lattice, lattice_error, normalise_receivers, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: "grid",
     citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363 (compared there)",
     make: |params| {
@@ -34,12 +34,12 @@ impl Topology for Grid {
         ROW.name
     }
 
-    fn check(&self, view: &View) -> Result<(), SizeError> {
+    fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
         let error = || lattice_error(ROW.name, self.0.rows, view.nodes);
         lattice(self.0.rows, view.nodes).map(|_| ()).ok_or_else(error)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let Some((rows, columns)) = lattice(self.0.rows, view.nodes) else { return Vec::new() };
         let row = node / columns.max(1);
         let column = node % columns.max(1);
@@ -48,6 +48,6 @@ impl Topology for Grid {
         to.extend((row + 1 < rows).then(|| node + columns));
         to.extend((column > 0).then(|| node - 1));
         to.extend((column + 1 < columns).then(|| node + 1));
-        tidy(node, to)
+        normalise_receivers(node, to)
     }
 }

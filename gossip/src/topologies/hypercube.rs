@@ -5,20 +5,20 @@
 //! round.
 
 use crate::{
-    Row, SizeError, Topology, View,
-    topology::{Plain, log2_ceil, power_of_two, tidy},
+    NodeCountError, Topology, TopologyContext, TopologyEntry,
+    topology::{Parameterless, log2_ceil, normalise_receivers, require_power_of_two},
 };
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     citation: "Cybenko, J. Parallel Distrib. Comput. 1989, 7(2) (diffusion on hypercubes)",
-    ..Row::plain::<Hypercube>()
+    ..TopologyEntry::plain::<Hypercube>()
 };
 
 #[derive(Debug, Default)]
 struct Hypercube;
 
-impl Plain for Hypercube {
+impl Parameterless for Hypercube {
     const NAME: &'static str = "hypercube";
 }
 
@@ -27,12 +27,12 @@ impl Topology for Hypercube {
         ROW.name
     }
 
-    fn check(&self, view: &View) -> Result<(), SizeError> {
-        power_of_two(ROW.name, view.nodes)
+    fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
+        require_power_of_two(ROW.name, view.nodes)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let others = (0..log2_ceil(view.nodes)).map(|bit| node ^ (1 << bit));
-        tidy(node, others.filter(|to| *to < view.nodes).collect())
+        normalise_receivers(node, others.filter(|to| *to < view.nodes).collect())
     }
 }

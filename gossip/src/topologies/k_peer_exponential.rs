@@ -5,13 +5,13 @@
 //! exponential graph.
 
 use crate::{
-    ParamError, Row, Topology, View,
+    ParamError, Topology, TopologyContext, TopologyEntry,
     topology::{circulant, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: "k-peer-exponential",
     citation: "Assran et al., ICML 2019, arXiv:1811.10792; Ying et al., NeurIPS 2021, arXiv:2110.13363",
     make: |params| {
@@ -64,7 +64,7 @@ impl Topology for KPeerExponential {
         Some(self.strides(nodes).len() as u64)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let strides = self.strides(view.nodes);
         let stride = strides[(view.round % strides.len() as u64) as usize];
         // Beyond n − 1 receivers, the offsets only repeat.
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn hops_are_multiples_of_the_stride() {
         let graph = KPeerExponential(Config { peers: 2 });
-        let view = |round| View { nodes: 9, round, seed: 0 };
+        let view = |round| TopologyContext { nodes: 9, round, seed: 0 };
         assert_eq!(graph.period(9), Some(2));
         assert_eq!(graph.out_neighbours(0, &view(0)), [1, 2]);
         assert_eq!(graph.out_neighbours(1, &view(3)), [4, 7]);

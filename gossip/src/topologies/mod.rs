@@ -21,7 +21,7 @@ pub mod static_exponential;
 pub mod torus;
 
 /// Every topology, sorted by file name.
-pub static TOPOLOGIES: &[crate::Row] = &[
+pub static TOPOLOGIES: &[crate::TopologyEntry] = &[
     base_graph::ROW,
     broadcast_hub::ROW,
     directed_ring::ROW,

@@ -6,20 +6,20 @@
 //! 6).
 
 use crate::{
-    Row, Topology, View,
-    topology::{Plain, circulant, log2_ceil},
+    Topology, TopologyContext, TopologyEntry,
+    topology::{Parameterless, circulant, log2_ceil},
 };
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363; Assran et al., ICML 2019, arXiv:1811.10792",
-    ..Row::plain::<OnePeerExponential>()
+    ..TopologyEntry::plain::<OnePeerExponential>()
 };
 
 #[derive(Debug, Default)]
 struct OnePeerExponential;
 
-impl Plain for OnePeerExponential {
+impl Parameterless for OnePeerExponential {
     const NAME: &'static str = "one-peer-exponential";
 }
 
@@ -36,7 +36,7 @@ impl Topology for OnePeerExponential {
         Some(u64::from(log2_ceil(nodes).max(1)))
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let hops = u64::from(log2_ceil(view.nodes).max(1));
         // The shift is below ⌈log₂ n⌉, so the hop is below n.
         circulant(node, view.nodes, [1 << (view.round % hops)])

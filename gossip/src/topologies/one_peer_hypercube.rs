@@ -4,20 +4,20 @@
 //! the exact mean.
 
 use crate::{
-    Row, SizeError, Topology, View,
-    topology::{Plain, log2_ceil, power_of_two},
+    NodeCountError, Topology, TopologyContext, TopologyEntry,
+    topology::{Parameterless, log2_ceil, require_power_of_two},
 };
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     citation: "Cybenko, J. Parallel Distrib. Comput. 1989, 7(2) (dimension exchange)",
-    ..Row::plain::<OnePeerHypercube>()
+    ..TopologyEntry::plain::<OnePeerHypercube>()
 };
 
 #[derive(Debug, Default)]
 struct OnePeerHypercube;
 
-impl Plain for OnePeerHypercube {
+impl Parameterless for OnePeerHypercube {
     const NAME: &'static str = "one-peer-hypercube";
 }
 
@@ -30,11 +30,11 @@ impl Topology for OnePeerHypercube {
         Some(u64::from(log2_ceil(nodes).max(1)))
     }
 
-    fn check(&self, view: &View) -> Result<(), SizeError> {
-        power_of_two(ROW.name, view.nodes)
+    fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
+        require_power_of_two(ROW.name, view.nodes)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let to = node ^ (1 << (view.round % u64::from(log2_ceil(view.nodes).max(1))));
         if to < view.nodes { vec![to] } else { Vec::new() }
     }

@@ -2,16 +2,18 @@
 //!
 //! With Metropolis weights, disagreement shrinks by a factor of `1/3 + (2/3) cos(π/n)` per round (n ≥ 3).
 
-use crate::{Row, Topology, View, topology::Plain};
+use crate::{Topology, TopologyContext, TopologyEntry, topology::Parameterless};
 
 /// The registry entry of this topology.
-pub const ROW: Row =
-    Row { citation: "Xiao and Boyd, Systems & Control Letters 2004, 53(1)", ..Row::plain::<Path>() };
+pub const ROW: TopologyEntry = TopologyEntry {
+    citation: "Xiao and Boyd, Systems & Control Letters 2004, 53(1)",
+    ..TopologyEntry::plain::<Path>()
+};
 
 #[derive(Debug, Default)]
 struct Path;
 
-impl Plain for Path {
+impl Parameterless for Path {
     const NAME: &'static str = "path";
 }
 
@@ -20,7 +22,7 @@ impl Topology for Path {
         ROW.name
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let neighbours = node.checked_sub(1).into_iter().chain([node + 1]);
         neighbours.filter(|to| *to < view.nodes).collect()
     }

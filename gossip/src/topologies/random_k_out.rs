@@ -5,10 +5,10 @@
 //! That mixes quickly, but individual nodes can run low on mass, which the starvation guard limits.
 
 use crate::{
-    ParamError, Row, SizeError, Topology, View,
+    NodeCountError, ParamError, Topology, TopologyContext, TopologyEntry,
     analysis::components,
-    seed::Stream,
-    topology::{params_of, parse, tidy},
+    seed::RandomStream,
+    topology::{normalise_receivers, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ const NAME: &str = "random-k-out";
 const DRAWS: u64 = 200;
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: NAME,
     citation: "Fenner and Frieze, Combinatorica 1982, 2(4); Kempe, Dobra and Gehrke, FOCS 2003 (redrawn)",
     make: |params| {
@@ -53,20 +53,20 @@ impl Default for Config {
 struct RandomKOut(Config);
 
 impl RandomKOut {
-    fn draw(&self, view: &View, draw: u64) -> Vec<Vec<usize>> {
+    fn draw(&self, view: &TopologyContext, draw: u64) -> Vec<Vec<usize>> {
         let round = if self.0.redraw { view.round } else { 0 };
-        let mut stream = Stream::new(view.seed, NAME, &[view.nodes as u64, round, draw]);
+        let mut stream = RandomStream::new(view.seed, NAME, &[view.nodes as u64, round, draw]);
         let receivers = |node| {
             let others = (0..view.nodes).filter(|other| *other != node).collect();
             let mut to = stream.choose(others, self.0.degree);
             to.extend(self.0.ring.then(|| (node + 1) % view.nodes));
-            tidy(node, to)
+            normalise_receivers(node, to)
         };
         (0..view.nodes).map(receivers).collect()
     }
 
     /// Samples the graph. A fixed graph without a ring is resampled until it is strongly connected.
-    fn lucky(&self, view: &View) -> Option<Vec<Vec<usize>>> {
+    fn lucky(&self, view: &TopologyContext) -> Option<Vec<Vec<usize>>> {
         if self.0.ring || self.0.redraw {
             return Some(self.draw(view, 0));
         }
@@ -87,18 +87,18 @@ impl Topology for RandomKOut {
         (!self.0.redraw).then_some(1)
     }
 
-    fn check(&self, view: &View) -> Result<(), SizeError> {
+    fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
         let expected =
             || format!("ring = true or a higher degree: {DRAWS} draws gave no strongly connected graph");
-        let error = || SizeError { topology: NAME, nodes: view.nodes, expected: expected() };
+        let error = || NodeCountError { topology: NAME, nodes: view.nodes, expected: expected() };
         self.lucky(view).map(|_| ()).ok_or_else(error)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         self.graph(view).swap_remove(node)
     }
 
-    fn graph(&self, view: &View) -> Vec<Vec<usize>> {
+    fn graph(&self, view: &TopologyContext) -> Vec<Vec<usize>> {
         self.lucky(view).unwrap_or_else(|| vec![Vec::new(); view.nodes])
     }
 }
@@ -107,9 +107,9 @@ impl Topology for RandomKOut {
 mod tests {
     use super::*;
 
-    const VIEW: View = View { nodes: 16, round: 0, seed: 1 };
+    const VIEW: TopologyContext = TopologyContext { nodes: 16, round: 0, seed: 1 };
 
-    fn graph(config: Config, view: View) -> Vec<Vec<usize>> {
+    fn graph(config: Config, view: TopologyContext) -> Vec<Vec<usize>> {
         RandomKOut(config).graph(&view)
     }
 
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn redrawn_graphs_change_with_the_round() {
         let redrawn = Config { redraw: true, ..Config::default() };
-        let later = View { round: 1, ..VIEW };
+        let later = TopologyContext { round: 1, ..VIEW };
         assert_ne!(graph(redrawn, VIEW), graph(redrawn, later));
         assert_eq!(graph(Config::default(), VIEW), graph(Config::default(), later));
     }
@@ -132,6 +132,12 @@ mod tests {
     #[test]
     fn without_a_ring_luck_can_run_out() {
         let lonely = RandomKOut(Config { degree: 1, ring: false, redraw: false });
-        assert!(lonely.check(&View { nodes: 64, ..VIEW }).unwrap_err().to_string().contains("ring = true"));
+        assert!(
+            lonely
+                .check(&TopologyContext { nodes: 64, ..VIEW })
+                .unwrap_err()
+                .to_string()
+                .contains("ring = true")
+        );
     }
 }

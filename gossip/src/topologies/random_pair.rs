@@ -4,14 +4,14 @@
 //! A single exchange contracts disagreement in expectation by `λ₂(E WᵀW) = 1 − 1/(n − 1)`.
 
 use crate::{
-    Row, Topology, View,
-    seed::Stream,
+    Topology, TopologyContext, TopologyEntry,
+    seed::RandomStream,
     topology::{params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: "random-pair",
     citation: "Boyd, Ghosh, Prabhakar and Shah, IEEE Trans. Inf. Theory 2006, 52(6); Lian et al., ICML 2018, arXiv:1710.06952",
     make: |params| {
@@ -41,12 +41,12 @@ impl Topology for RandomPair {
         None
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         self.graph(view).swap_remove(node)
     }
 
-    fn graph(&self, view: &View) -> Vec<Vec<usize>> {
-        let mut stream = Stream::new(view.seed, ROW.name, &[view.nodes as u64, view.round]);
+    fn graph(&self, view: &TopologyContext) -> Vec<Vec<usize>> {
+        let mut stream = RandomStream::new(view.seed, ROW.name, &[view.nodes as u64, view.round]);
         let count = if self.0.matching { view.nodes } else { 2 };
         let mut graph = vec![Vec::new(); view.nodes];
         for pair in stream.choose((0..view.nodes).collect(), count).chunks_exact(2) {
@@ -60,10 +60,10 @@ impl Topology for RandomPair {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Mixing, Weights};
+    use crate::{MixingMatrix, WeightScheme};
 
-    fn view(round: u64) -> View {
-        View { nodes: 8, round, seed: 2 }
+    fn view(round: u64) -> TopologyContext {
+        TopologyContext { nodes: 8, round, seed: 2 }
     }
 
     #[test]
@@ -80,7 +80,8 @@ mod tests {
         let x = [3.0, -1.0, 0.0, 2.0, -4.0, 1.0, 0.5, -1.5];
         let square = |x: &[f64]| x.iter().map(|x| x * x).sum::<f64>();
         let left = |round| {
-            let mixing = Mixing::new(&RandomPair(Config::default()), Weights::Metropolis, &view(round));
+            let mixing =
+                MixingMatrix::new(&RandomPair(Config::default()), WeightScheme::Metropolis, &view(round));
             square(&mixing.unwrap().apply(&x))
         };
         let mean = (0..20_000).map(left).sum::<f64>() / 20_000.0 / square(&x);

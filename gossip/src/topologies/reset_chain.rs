@@ -4,18 +4,18 @@
 //! `n·2^−(n−2) / (2.5 − 2^−(n−1))` of a uniform share. Push-sum training on this graph needs the starvation
 //! guard.
 
-use crate::{Row, Topology, View, topology::Plain};
+use crate::{Topology, TopologyContext, TopologyEntry, topology::Parameterless};
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     citation: "Nedić and Olshevsky, IEEE TAC 2015, arXiv:1303.2289 (imbalance exponential in n)",
-    ..Row::plain::<ResetChain>()
+    ..TopologyEntry::plain::<ResetChain>()
 };
 
 #[derive(Debug, Default)]
 struct ResetChain;
 
-impl Plain for ResetChain {
+impl Parameterless for ResetChain {
     const NAME: &'static str = "reset-chain";
 }
 
@@ -28,7 +28,7 @@ impl Topology for ResetChain {
         true
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let next = Some(node + 1).filter(|next| *next < view.nodes);
         (node > 0).then_some(0).into_iter().chain(next).collect()
     }

@@ -4,17 +4,20 @@
 //! cos(2π/n)` per round (n ≥ 5), or about `1 − 4π²/(3n²)`.
 
 use crate::{
-    Row, Topology, View,
-    topology::{Plain, circulant},
+    Topology, TopologyContext, TopologyEntry,
+    topology::{Parameterless, circulant},
 };
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row { citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056", ..Row::plain::<Ring>() };
+pub const ROW: TopologyEntry = TopologyEntry {
+    citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056",
+    ..TopologyEntry::plain::<Ring>()
+};
 
 #[derive(Debug, Default)]
 struct Ring;
 
-impl Plain for Ring {
+impl Parameterless for Ring {
     const NAME: &'static str = "ring";
 }
 
@@ -23,7 +26,7 @@ impl Topology for Ring {
         ROW.name
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         circulant(node, view.nodes, [1, view.nodes.saturating_sub(1)])
     }
 }

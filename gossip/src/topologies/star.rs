@@ -3,16 +3,18 @@
 //! With Metropolis weights, disagreement shrinks by a factor of `1 − 1/n` per round. All traffic passes
 //! through node 0, which is a single point of failure.
 
-use crate::{Row, Topology, View, topology::Plain};
+use crate::{Topology, TopologyContext, TopologyEntry, topology::Parameterless};
 
 /// The registry entry of this topology.
-pub const ROW: Row =
-    Row { citation: "Xiao and Boyd, Systems & Control Letters 2004, 53(1)", ..Row::plain::<Star>() };
+pub const ROW: TopologyEntry = TopologyEntry {
+    citation: "Xiao and Boyd, Systems & Control Letters 2004, 53(1)",
+    ..TopologyEntry::plain::<Star>()
+};
 
 #[derive(Debug, Default)]
 struct Star;
 
-impl Plain for Star {
+impl Parameterless for Star {
     const NAME: &'static str = "star";
 }
 
@@ -21,7 +23,7 @@ impl Topology for Star {
         ROW.name
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         if node == 0 { (1..view.nodes).collect() } else { vec![0] }
     }
 }

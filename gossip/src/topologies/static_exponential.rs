@@ -4,18 +4,20 @@
 //! Disagreement shrinks by a factor of `1 − 2/(1 + τ)` per round for even n, and faster for odd n.
 
 use crate::{
-    Row, Topology, View,
-    topology::{Plain, circulant, log2_ceil},
+    Topology, TopologyContext, TopologyEntry,
+    topology::{Parameterless, circulant, log2_ceil},
 };
 
 /// The registry entry of this topology.
-pub const ROW: Row =
-    Row { citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363", ..Row::plain::<StaticExponential>() };
+pub const ROW: TopologyEntry = TopologyEntry {
+    citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363",
+    ..TopologyEntry::plain::<StaticExponential>()
+};
 
 #[derive(Debug, Default)]
 struct StaticExponential;
 
-impl Plain for StaticExponential {
+impl Parameterless for StaticExponential {
     const NAME: &'static str = "static-exponential";
 }
 
@@ -28,7 +30,7 @@ impl Topology for StaticExponential {
         true
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         circulant(node, view.nodes, (0..log2_ceil(view.nodes)).map(|k| 1 << k))
     }
 }

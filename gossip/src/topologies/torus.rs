@@ -5,13 +5,13 @@
 //! b)))/5` per round.
 
 use crate::{
-    Row, SizeError, Topology, View,
-    topology::{lattice, lattice_error, params_of, parse, tidy},
+    NodeCountError, Topology, TopologyContext, TopologyEntry,
+    topology::{lattice, lattice_error, normalise_receivers, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this topology.
-pub const ROW: Row = Row {
+pub const ROW: TopologyEntry = TopologyEntry {
     name: "torus",
     citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363 (compared there)",
     make: |params| {
@@ -37,18 +37,18 @@ impl Topology for Torus {
         ROW.name
     }
 
-    fn check(&self, view: &View) -> Result<(), SizeError> {
+    fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
         let error = || lattice_error(ROW.name, self.0.rows, view.nodes);
         lattice(self.0.rows, view.nodes).map(|_| ()).ok_or_else(error)
     }
 
-    fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
+    fn out_neighbours(&self, node: usize, view: &TopologyContext) -> Vec<usize> {
         let Some((rows, columns)) = lattice(self.0.rows, view.nodes) else { return Vec::new() };
         let row = node / columns.max(1);
         let column = node % columns.max(1);
         let at = |row: usize, column: usize| (row % rows) * columns + column % columns;
         let vertical = [at(row + 1, column), at(row + rows - 1, column)];
         let horizontal = [at(row, column + 1), at(row, column + columns - 1)];
-        tidy(node, [vertical, horizontal].concat())
+        normalise_receivers(node, [vertical, horizontal].concat())
     }
 }

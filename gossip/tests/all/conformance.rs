@@ -1,9 +1,12 @@
 //! Tests the properties that every topology in the registry must have.
 
-use gossip::{Mixing, MixingError, Params, Row, Topology, View, Weights, shares, topologies::TOPOLOGIES};
+use gossip::{
+    MixingError, MixingMatrix, Params, Topology, TopologyContext, TopologyEntry, WeightScheme, shares,
+    topologies::TOPOLOGIES,
+};
 
 /// Builds a topology with its defaults, and once more with each boolean key inverted.
-fn variants(row: &Row) -> Vec<Box<dyn Topology>> {
+fn variants(row: &TopologyEntry) -> Vec<Box<dyn Topology>> {
     let defaults = (row.defaults)();
     let mut variants = vec![defaults.clone()];
     for (key, value) in &defaults {
@@ -18,18 +21,18 @@ fn variants(row: &Row) -> Vec<Box<dyn Topology>> {
 
 /// Calls `check` for every topology, at every supported size up to 20 and a few larger ones, in the first six
 /// rounds.
-fn each(mut check: impl FnMut(&dyn Topology, &View)) {
+fn each(mut check: impl FnMut(&dyn Topology, &TopologyContext)) {
     for topology in TOPOLOGIES.iter().flat_map(variants) {
         for nodes in (0..=20).chain([25, 32, 33]) {
-            let views = (0..6).map(|round| View { nodes, round, seed: 7 });
-            let supported = |view: &View| topology.check(view).is_ok();
+            let views = (0..6).map(|round| TopologyContext { nodes, round, seed: 7 });
+            let supported = |view: &TopologyContext| topology.check(view).is_ok();
             views.filter(supported).for_each(|view| check(topology.as_ref(), &view));
         }
     }
 }
 
-fn weights(topology: &dyn Topology) -> Weights {
-    if topology.directed() { Weights::Push } else { Weights::Metropolis }
+fn weights(topology: &dyn Topology) -> WeightScheme {
+    if topology.directed() { WeightScheme::Push } else { WeightScheme::Metropolis }
 }
 
 #[test]
@@ -79,15 +82,15 @@ fn every_topology_of_the_list_is_there() {
 #[test]
 fn each_topology_has_a_size_and_says_which_it_lacks() {
     for topology in TOPOLOGIES.iter().flat_map(variants) {
-        let check = |nodes| topology.check(&View { nodes, round: 0, seed: 7 });
+        let check = |nodes| topology.check(&TopologyContext { nodes, round: 0, seed: 7 });
         assert!((1..10).any(|nodes| check(nodes).is_ok()), "{topology:?}");
         for error in (1..40).filter_map(|nodes| check(nodes).err()) {
             assert_eq!(error.topology, topology.name());
             // Computing the graph for an unsupported size must not panic.
-            let view = View { nodes: error.nodes, round: 1, seed: 7 };
+            let view = TopologyContext { nodes: error.nodes, round: 1, seed: 7 };
             topology.graph(&view);
             assert!(matches!(
-                Mixing::new(topology.as_ref(), weights(topology.as_ref()), &view),
+                MixingMatrix::new(topology.as_ref(), weights(topology.as_ref()), &view),
                 Err(MixingError::Size(_))
             ));
         }
@@ -140,7 +143,11 @@ fn known_edges_are_there() {
     ];
     for (kind, nodes, node, want) in table {
         let topology = gossip::make(kind, &Params::new()).unwrap();
-        assert_eq!(topology.out_neighbours(node, &View { nodes, round: 0, seed: 0 }), want, "{kind}");
+        assert_eq!(
+            topology.out_neighbours(node, &TopologyContext { nodes, round: 0, seed: 0 }),
+            want,
+            "{kind}"
+        );
     }
 }
 
@@ -160,7 +167,7 @@ fn the_schedule_repeats_after_its_period() {
     each(|topology, view| {
         let Some(period) = topology.period(view.nodes) else { return };
         assert!(period > 0);
-        let later = View { round: view.round + 5 * period, ..*view };
+        let later = TopologyContext { round: view.round + 5 * period, ..*view };
         assert_eq!(topology.graph(view), topology.graph(&later));
         assert_eq!(topology.given(view), topology.given(&later));
     });
@@ -177,7 +184,7 @@ fn news_of_any_node_reaches_all() {
         let mut knows = vec![false; view.nodes];
         knows[view.nodes / 2] = true;
         for round in 0..rounds {
-            let graph = topology.graph(&View { round, ..*view });
+            let graph = topology.graph(&TopologyContext { round, ..*view });
             let before = knows.clone();
             for to in graph.iter().zip(before).filter(|(_, knows)| *knows).flat_map(|(to, _)| to) {
                 knows[*to] = true;
@@ -193,7 +200,7 @@ fn news_of_any_node_reaches_all() {
 #[test]
 fn mixing_keeps_the_mass_and_symmetric_mixing_the_mean() {
     each(|topology, view| {
-        let mixing = Mixing::new(topology, weights(topology), view).unwrap();
+        let mixing = MixingMatrix::new(topology, weights(topology), view).unwrap();
         assert!(mixing.column_sums().iter().all(|sum| *sum == 1.0), "{topology:?} {view:?}");
         if !topology.directed() {
             assert!(mixing.symmetric(), "{topology:?} {view:?}");
@@ -211,7 +218,7 @@ fn mixing_keeps_the_mass_and_symmetric_mixing_the_mean() {
 #[test]
 fn metropolis_weights_are_refused_for_directed_graphs() {
     each(|topology, view| {
-        let got = Mixing::new(topology, Weights::Metropolis, view);
+        let got = MixingMatrix::new(topology, WeightScheme::Metropolis, view);
         let expected = MixingError::Directed { topology: topology.name() };
         assert_eq!(got.err(), topology.directed().then_some(expected));
     });

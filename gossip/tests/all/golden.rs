@@ -1,21 +1,21 @@
 //! Compares the analysis with an independent implementation and with closed forms, and tests the schedules
 //! that average exactly.
 
-use gossip::{Params, Schedule, View, analysis::analyse, make};
+use gossip::{MixingSchedule, Params, TopologyContext, analysis::analyse, make};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, f64::consts::PI, sync::Arc};
 
-fn schedule(kind: &str, keys: Value, nodes: usize) -> Schedule {
+fn schedule(kind: &str, keys: Value, nodes: usize) -> MixingSchedule {
     let params: Params = serde_json::from_value(keys).unwrap();
-    Schedule::new(Arc::from(make(kind, &params).unwrap()), nodes, 0).unwrap()
+    MixingSchedule::new(Arc::from(make(kind, &params).unwrap()), nodes, 0).unwrap()
 }
 
-fn plain(kind: &str, nodes: usize) -> Schedule {
+fn plain(kind: &str, nodes: usize) -> MixingSchedule {
     schedule(kind, json!({}), nodes)
 }
 
-fn lambda(schedule: &Schedule) -> f64 {
+fn lambda(schedule: &MixingSchedule) -> f64 {
     analyse(schedule).lambda
 }
 
@@ -25,7 +25,7 @@ fn close(got: f64, want: f64, what: &str) {
 }
 
 /// Returns the largest deviation of one period's matrix product from exact averaging.
-fn distance_from_mean(schedule: &Schedule) -> f64 {
+fn distance_from_mean(schedule: &MixingSchedule) -> f64 {
     let (n, period) = (schedule.nodes(), schedule.period().unwrap());
     let unit = |node: usize| (0..n).map(|i| f64::from(u8::from(i == node))).collect::<Vec<_>>();
     let product = |node| (0..period).fold(unit(node), |x, round| schedule.mixing(round).apply(&x));
@@ -58,7 +58,7 @@ fn spectra() -> Golden {
     serde_json::from_str(include_str!("../fixtures/spectra.json")).unwrap()
 }
 
-fn named(name: &str) -> Schedule {
+fn named(name: &str) -> MixingSchedule {
     let (family, size) = name.rsplit_once('_').unwrap();
     if let Some((rows, columns)) = size.split_once('x') {
         let rows: usize = rows.parse().unwrap();
@@ -189,7 +189,7 @@ fn broken_graphs_are_recognised() {
 
 #[test]
 fn sinkhorn_balances_a_lopsided_graph() {
-    let chain = plain("reset-chain", 8).topology().graph(&View { nodes: 8, round: 0, seed: 0 });
+    let chain = plain("reset-chain", 8).topology().graph(&TopologyContext { nodes: 8, round: 0, seed: 0 });
     let edges: Vec<[usize; 2]> =
         chain.iter().enumerate().flat_map(|(from, to)| to.iter().map(move |to| [from, *to])).collect();
     let facts = analyse(&schedule("edges", json!({"edges": edges, "weights": "sinkhorn"}), 8));

@@ -6,31 +6,31 @@ use crate::support::{CALM, Faults, Net, Node, Return, config};
 use gossip::{
     Mass,
     kernel::PushSum,
-    machine::{Barrier, Body, Content, Member, Refusal, Transfer, Verdict},
-    report::Mode,
-    seed::Stream,
+    machine::{Member, MessageBody, RefusalReason, RoundBarrier, Transfer, TransferKind, TransferVerdict},
+    report::MixingMode,
+    seed::RandomStream,
 };
 use serde_json::json;
 
-const GRAPHS: [(&str, Mode); 9] = [
-    ("one-peer-exponential", Mode::Push),
-    ("static-exponential", Mode::Push),
-    ("directed-ring", Mode::Push),
-    ("random-k-out", Mode::Push),
-    ("reset-chain", Mode::Push),
-    ("broadcast-hub", Mode::Push),
-    ("base-graph", Mode::Push),
-    ("hypercube", Mode::Push),
-    ("ring", Mode::Symmetric),
+const GRAPHS: [(&str, MixingMode); 9] = [
+    ("one-peer-exponential", MixingMode::Push),
+    ("static-exponential", MixingMode::Push),
+    ("directed-ring", MixingMode::Push),
+    ("random-k-out", MixingMode::Push),
+    ("reset-chain", MixingMode::Push),
+    ("broadcast-hub", MixingMode::Push),
+    ("base-graph", MixingMode::Push),
+    ("hypercube", MixingMode::Push),
+    ("ring", MixingMode::Symmetric),
 ];
 
 /// Creates a network whose graph, barrier and faults are sampled from the seed.
-fn drawn(seed: u64, stream: &mut Stream) -> Net {
+fn drawn(seed: u64, stream: &mut RandomStream) -> Net {
     let (kind, mode) = GRAPHS[stream.below(GRAPHS.len())];
     let barrier = match stream.below(3) {
-        0 => Barrier::Synchronous,
-        1 => Barrier::Bounded { rounds: stream.below(4) as u64 },
-        _ => Barrier::Asynchronous,
+        0 => RoundBarrier::Synchronous,
+        1 => RoundBarrier::Bounded { rounds: stream.below(4) as u64 },
+        _ => RoundBarrier::Asynchronous,
     };
     let mut config = config(kind, json!({}), mode, barrier);
     config.deadline_ms = (stream.below(3) > 0).then_some(100);
@@ -41,13 +41,13 @@ fn drawn(seed: u64, stream: &mut Stream) -> Net {
     net
 }
 
-fn some(net: &Net, stream: &mut Stream) -> u64 {
+fn some(net: &Net, stream: &mut RandomStream) -> u64 {
     let up = net.up_ids();
     up[stream.below(up.len())]
 }
 
 /// Injects one random fault or membership change.
-fn trouble(net: &mut Net, stream: &mut Stream) {
+fn trouble(net: &mut Net, stream: &mut RandomStream) {
     let id = some(net, stream);
     match stream.below(8) {
         // A crash that is detected after a delay. The peer may rejoin as a new incarnation.
@@ -97,7 +97,7 @@ fn trouble(net: &mut Net, stream: &mut Stream) {
 }
 
 /// Partitions the network for a while. The two sides may evict each other.
-fn partition(net: &mut Net, stream: &mut Stream) {
+fn partition(net: &mut Net, stream: &mut RandomStream) {
     let up = net.up_ids();
     let size = 1 + stream.below(up.len());
     net.cut = stream.choose(up.clone(), size).into_iter().collect();
@@ -119,7 +119,7 @@ fn partition(net: &mut Net, stream: &mut Stream) {
 
 /// Returns a network that has gone through four faults and is now fault-free, with an agreed membership.
 fn troubled(seed: u64) -> Net {
-    let mut stream = Stream::new(seed, "trouble", &[]);
+    let mut stream = RandomStream::new(seed, "trouble", &[]);
     let mut net = drawn(seed, &mut stream);
     net.eta = 0.01;
     for id in 20..23 {
@@ -169,20 +169,20 @@ fn training_converges_after_every_kind_of_trouble() {
 #[test]
 fn loss_of_half_of_all_messages_changes_nothing_but_the_pace() {
     for (loss, barrier, rounds) in [
-        (0.0, Barrier::Asynchronous, 2_000),
-        (0.05, Barrier::Asynchronous, 2_000),
-        (0.2, Barrier::Bounded { rounds: 2 }, 1_000),
-        (0.5, Barrier::Asynchronous, 2_000),
-        (0.5, Barrier::Synchronous, 400),
+        (0.0, RoundBarrier::Asynchronous, 2_000),
+        (0.05, RoundBarrier::Asynchronous, 2_000),
+        (0.2, RoundBarrier::Bounded { rounds: 2 }, 1_000),
+        (0.5, RoundBarrier::Asynchronous, 2_000),
+        (0.5, RoundBarrier::Synchronous, 400),
     ] {
-        let mut net = Net::new(config("static-exponential", json!({}), Mode::Push, barrier), 8, 3);
+        let mut net = Net::new(config("static-exponential", json!({}), MixingMode::Push, barrier), 8, 3);
         net.faults = Faults { loss, duplicate: 0.1, delay: 6 };
         net.eta = 0.01;
         assert!(net.run_to_round(rounds));
         assert_eq!(net.total(), 8.0);
         let off = net.distance(&net.optimum());
         // With half of the messages lost and no barrier, the nodes disagree but stay bounded.
-        let limit = if (loss, barrier) == (0.5, Barrier::Asynchronous) { 4.0 } else { 0.3 };
+        let limit = if (loss, barrier) == (0.5, RoundBarrier::Asynchronous) { 4.0 } else { 0.3 };
         assert!(off < limit, "loss {loss}, {barrier:?}: {off}");
         assert!(net.lowest_mass >= 0.25, "{}", net.lowest_mass);
     }
@@ -190,16 +190,17 @@ fn loss_of_half_of_all_messages_changes_nothing_but_the_pace() {
 
 /// Runs push-sum with the same step size, graph and loss rate, but without a ledger.
 fn without_ledger(loss: f64, rounds: u64) -> f64 {
-    let net = Net::new(config("static-exponential", json!({}), Mode::Push, Barrier::Synchronous), 8, 3);
-    let mixing = gossip::Schedule::new(
-        config("static-exponential", json!({}), Mode::Push, Barrier::Synchronous).topology,
+    let net =
+        Net::new(config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Synchronous), 8, 3);
+    let mixing = gossip::MixingSchedule::new(
+        config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Synchronous).topology,
         8,
         0,
     )
     .unwrap()
     .mixing(0)
     .into_owned();
-    let mut stream = Stream::new(1, "loss", &[]);
+    let mut stream = RandomStream::new(1, "loss", &[]);
     let mut state = PushSum::new(vec![vec![0.0; 3]; 8]);
     let mut largest: f64 = 0.0;
     for _ in 0..rounds {
@@ -240,8 +241,11 @@ fn without_the_ledger_the_same_loss_is_fatal() {
 fn a_crash_costs_what_the_crashed_held_and_nothing_else() {
     let mut extremes = (8.0_f64, 8.0_f64);
     for seed in 0..50 {
-        let mut net =
-            Net::new(config("one-peer-exponential", json!({}), Mode::Push, Barrier::Asynchronous), 8, seed);
+        let mut net = Net::new(
+            config("one-peer-exponential", json!({}), MixingMode::Push, RoundBarrier::Asynchronous),
+            8,
+            seed,
+        );
         net.faults = Faults { loss: 0.2, duplicate: 0.1, delay: 10 };
         net.run_until(500);
         net.crash(5);
@@ -252,9 +256,9 @@ fn a_crash_costs_what_the_crashed_held_and_nothing_else() {
         let links = |net: &Net| -> Vec<(u64, Mass, Mass)> {
             let c = &net.peers[&5].node;
             let link = |node: &Node| {
-                let repeated = node.under_way(crashed).filter(|t| c.has_taken(node.me(), t.seq));
+                let repeated = node.in_flight(crashed).filter(|t| c.has_taken(node.me(), t.seq));
                 let twice = match repeated.map(|transfer| transfer.content) {
-                    Some(Content::Share { mass }) => mass,
+                    Some(TransferKind::Share { mass }) => mass,
                     _ => Mass::ZERO,
                 };
                 (node.me().id, Net::on_link(c, node), twice)
@@ -285,8 +289,10 @@ fn a_crash_costs_what_the_crashed_held_and_nothing_else() {
 
 #[test]
 fn leaving_keeps_the_mass_and_joining_adds_one() {
-    for barrier in [Barrier::Synchronous, Barrier::Bounded { rounds: 1 }, Barrier::Asynchronous] {
-        let mut net = Net::new(config("static-exponential", json!({}), Mode::Push, barrier), 8, 1);
+    for barrier in
+        [RoundBarrier::Synchronous, RoundBarrier::Bounded { rounds: 1 }, RoundBarrier::Asynchronous]
+    {
+        let mut net = Net::new(config("static-exponential", json!({}), MixingMode::Push, barrier), 8, 1);
         net.faults = Faults { loss: 0.3, duplicate: 0.2, delay: 10 };
         net.run_until(300);
         net.leave(3);
@@ -309,13 +315,14 @@ fn leaving_keeps_the_mass_and_joining_adds_one() {
 
 #[test]
 fn a_refusal_is_final() {
-    let mut net = Net::new(config("static-exponential", json!({}), Mode::Push, Barrier::Asynchronous), 2, 1);
+    let mut net =
+        Net::new(config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Asynchronous), 2, 1);
     let [from, to] = [0, 1].map(|id| Member { id, incarnation: 0 });
     // All real messages from node 0 are lost, so the test can inject its own sequence numbers.
     net.faults.loss = 1.0;
     let transfer = |seq, payload: Vec<f64>| {
-        let content = Content::Share { mass: Mass::ONE.portion(0.5) };
-        Body::Transfer(Transfer { seq, round: 0, epoch: 0, content, payload: payload.into() })
+        let content = TransferKind::Share { mass: Mass::ONE.portion(0.5) };
+        MessageBody::Transfer(Transfer { seq, round: 0, epoch: 0, content, payload: payload.into() })
     };
     let before = net.peers[&1].node.holding();
     for bad in [vec![1.0], vec![f64::NAN; 3]] {
@@ -329,5 +336,8 @@ fn a_refusal_is_final() {
     net.inject(from, to, transfer(4, vec![0.0; 3]));
     assert_eq!(net.peers[&1].node.holding(), before, "a gap is void");
     assert!(!net.peers[&1].node.has_taken(from, 4));
-    assert_eq!(Verdict::<f64>::Refused(Refusal::Shape), Verdict::Refused(Refusal::Shape));
+    assert_eq!(
+        TransferVerdict::<f64>::Refused(RefusalReason::Shape),
+        TransferVerdict::Refused(RefusalReason::Shape)
+    );
 }

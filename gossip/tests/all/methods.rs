@@ -4,18 +4,24 @@
 
 use crate::support::{CALM, Faults, Net, config};
 use gossip::{
-    Params, Schedule,
-    machine::{Barrier, Config, Method, Phase},
-    report::Mode,
-    rule::{Local, Matrix, Round, Task, choose},
+    MixingSchedule, Params,
+    machine::{MixingMethod, PeerMachineConfig, RoundBarrier, RoundPhase},
+    report::MixingMode,
+    rule::{LocalStepConfig, LocalTask, NodeVectors, RoundInput, choose},
 };
 use serde_json::{Value, json};
 
 /// Exposes the network's quadratic objectives to a reference algorithm.
 struct Quadratics<'a>(&'a Net);
 
-impl Task for Quadratics<'_> {
-    fn train(&mut self, at: (usize, u64), start: &[f64], _: &Local, shift: Option<&[f64]>) -> Vec<f64> {
+impl LocalTask for Quadratics<'_> {
+    fn train(
+        &mut self,
+        at: (usize, u64),
+        start: &[f64],
+        _: &LocalStepConfig,
+        shift: Option<&[f64]>,
+    ) -> Vec<f64> {
         let mut y = start.to_vec();
         for _ in 0..self.0.steps {
             let slope = self.gradient(at, &y);
@@ -54,12 +60,12 @@ const ROUNDS: usize = 30;
 
 /// Returns all nodes' models at the start of each round. With `kills`, nodes are periodically crashed and
 /// restored from their stored state.
-fn on_the_wire(net: &mut Net, nodes: usize, kills: bool) -> Vec<Matrix> {
+fn on_the_wire(net: &mut Net, nodes: usize, kills: bool) -> Vec<NodeVectors> {
     let mut models = vec![vec![Vec::new(); nodes]; ROUNDS + 1];
     let (mut at, mut down) = (40, None);
     while models.iter().flatten().any(Vec::is_empty) {
         assert!(net.now < 1_000_000, "stuck");
-        let training = net.up().filter(|node| node.phase() == Phase::Training);
+        let training = net.up().filter(|node| node.phase() == RoundPhase::Training);
         for node in training.filter(|node| node.round() <= ROUNDS as u64) {
             let place = &mut models[node.round() as usize][node.me().id as usize];
             if place.is_empty() {
@@ -82,21 +88,26 @@ fn on_the_wire(net: &mut Net, nodes: usize, kills: bool) -> Vec<Matrix> {
 }
 
 /// Builds a registered algorithm twice: as a network of peers and as the all-node reference.
-fn both(name: &str, keys: Value, mut config: Config, nodes: usize) -> (Net, gossip::rule::Chosen, Schedule) {
+fn both(
+    name: &str,
+    keys: Value,
+    mut config: PeerMachineConfig,
+    nodes: usize,
+) -> (Net, gossip::rule::ConfiguredAlgorithm, MixingSchedule) {
     let chosen = choose(name, &serde_json::from_value::<Params>(keys).unwrap()).unwrap();
     config.method = chosen.rule.method();
     assert_eq!(chosen.row.mode, config.mode);
-    let schedule = Schedule::new(config.topology.clone(), nodes, config.seed).unwrap();
+    let schedule = MixingSchedule::new(config.topology.clone(), nodes, config.seed).unwrap();
     (Net::new(config, nodes as u64, 7), chosen, schedule)
 }
 
-fn symmetric(kind: &str, keys: Value) -> Config {
-    config(kind, keys, Mode::Symmetric, Barrier::Synchronous)
+fn symmetric(kind: &str, keys: Value) -> PeerMachineConfig {
+    config(kind, keys, MixingMode::Symmetric, RoundBarrier::Synchronous)
 }
 
-fn push(kind: &str, keys: Value) -> Config {
+fn push(kind: &str, keys: Value) -> PeerMachineConfig {
     // Disable the starvation guard, which the reference algorithm does not have.
-    Config { w_min: 0.0, ..config(kind, keys, Mode::Push, Barrier::Synchronous) }
+    PeerMachineConfig { w_min: 0.0, ..config(kind, keys, MixingMode::Push, RoundBarrier::Synchronous) }
 }
 
 #[test]
@@ -129,7 +140,7 @@ fn peers_follow_the_rules_on_a_bad_network() {
             chosen.rule.begin(vec![vec![0.0; 3]; nodes]);
             for (number, got) in (0..).zip(&got[1..]) {
                 let mut task = Quadratics(&net);
-                chosen.rule.round(Round { number, schedule: &schedule, task: &mut task }).unwrap();
+                chosen.rule.round(RoundInput { number, schedule: &schedule, task: &mut task }).unwrap();
                 for (got, want) in got.concat().iter().zip(chosen.rule.models().concat()) {
                     assert!((got - want).abs() < 1e-9, "{name}, round {number}: {got} instead of {want}");
                 }
@@ -140,7 +151,7 @@ fn peers_follow_the_rules_on_a_bad_network() {
 
 /// Returns the final distance from the global optimum. One node crashes and is evicted, one crashes and
 /// rejoins, one joins and one leaves, and then many rounds run without faults.
-fn after_changes(config: Config, steps: u64, rounds: u64) -> (f64, Net) {
+fn after_changes(config: PeerMachineConfig, steps: u64, rounds: u64) -> (f64, Net) {
     after_changes_in(Net::new(config, 7, 11), steps, rounds)
 }
 
@@ -176,16 +187,20 @@ fn after_changes_in(mut net: Net, steps: u64, rounds: u64) -> (f64, Net) {
 #[test]
 fn tracking_finds_the_optimum_of_those_who_are_left() {
     for (mode, kind, barrier) in [
-        (Mode::Symmetric, "ring", Barrier::Synchronous),
-        (Mode::Symmetric, "ring", Barrier::Asynchronous),
-        (Mode::Push, "static-exponential", Barrier::Synchronous),
-        (Mode::Push, "one-peer-exponential", Barrier::Synchronous),
-        (Mode::Push, "static-exponential", Barrier::Bounded { rounds: 1 }),
+        (MixingMode::Symmetric, "ring", RoundBarrier::Synchronous),
+        (MixingMode::Symmetric, "ring", RoundBarrier::Asynchronous),
+        (MixingMode::Push, "static-exponential", RoundBarrier::Synchronous),
+        (MixingMode::Push, "one-peer-exponential", RoundBarrier::Synchronous),
+        (MixingMode::Push, "static-exponential", RoundBarrier::Bounded { rounds: 1 }),
     ] {
         for steps in [1, 3] {
-            let tracking = Config { method: Method::Tracking, ..config(kind, json!({}), mode, barrier) };
+            let tracking = PeerMachineConfig {
+                method: MixingMethod::Tracking,
+                ..config(kind, json!({}), mode, barrier)
+            };
             let (off, net) = after_changes(tracking.clone(), steps, 2_000);
-            let (plain, _) = after_changes(Config { method: Method::Average, ..tracking }, steps, 2_000);
+            let (plain, _) =
+                after_changes(PeerMachineConfig { method: MixingMethod::Average, ..tracking }, steps, 2_000);
             assert!(off < 1e-7 && plain > 1e-3, "{kind}, {barrier:?}, {steps} steps: {off}, without {plain}");
             // Σ y = Σ g was checked after every event, including under loss and after membership changes.
             assert!(net.tracked > 2_000, "{kind}, {barrier:?}: {}", net.tracked);
@@ -201,13 +216,13 @@ fn tracking_finds_the_optimum_of_those_who_are_left() {
 fn tracking_by_formulas_is_the_rule_and_finds_the_optimum_of_those_who_are_left() {
     let (mut net, mut chosen, schedule) =
         both("gradient-tracking", json!({}), symmetric("ring", json!({})), 6);
-    let rule: Vec<Matrix> = (0..ROUNDS as u64)
+    let rule: Vec<NodeVectors> = (0..ROUNDS as u64)
         .map(|number| {
             if number == 0 {
                 chosen.rule.begin(vec![vec![0.0; 3]; 6]);
             }
             let mut task = Quadratics(&net);
-            chosen.rule.round(Round { number, schedule: &schedule, task: &mut task }).unwrap();
+            chosen.rule.round(RoundInput { number, schedule: &schedule, task: &mut task }).unwrap();
             chosen.rule.models()
         })
         .collect();
@@ -217,8 +232,8 @@ fn tracking_by_formulas_is_the_rule_and_finds_the_optimum_of_those_who_are_left(
     for (got, want) in got[1..].concat().concat().iter().zip(rule.concat().concat()) {
         assert!((got - want).abs() < 1e-9, "{got} instead of {want}");
     }
-    for barrier in [Barrier::Synchronous, Barrier::Asynchronous] {
-        let ring = config("ring", json!({}), Mode::Symmetric, barrier);
+    for barrier in [RoundBarrier::Synchronous, RoundBarrier::Asynchronous] {
+        let ring = config("ring", json!({}), MixingMode::Symmetric, barrier);
         let (off, _) = after_changes_in(Net::with_own_tracking(ring, 7, 11), 1, 2_000);
         assert!(off < 1e-7, "{barrier:?}: {off}");
     }
@@ -227,12 +242,12 @@ fn tracking_by_formulas_is_the_rule_and_finds_the_optimum_of_those_who_are_left(
 #[test]
 fn compressed_and_relayed_runs_survive_changes_of_the_membership() {
     let run = |method, kind: &str, rounds| {
-        after_changes(Config { method, ..symmetric(kind, json!({})) }, 1, rounds).0
+        after_changes(PeerMachineConfig { method, ..symmetric(kind, json!({})) }, 1, rounds).0
     };
-    let plain = run(Method::Average, "ring", 1_000);
-    let compressed = run(Method::Compressed { gamma: 1.0 }, "ring", 1_000);
+    let plain = run(MixingMethod::Average, "ring", 1_000);
+    let compressed = run(MixingMethod::Compressed { gamma: 1.0 }, "ring", 1_000);
     assert!((compressed - plain).abs() < 0.05, "without loss in the compressor: {compressed} {plain}");
-    let relayed = run(Method::Relay, "path", 1_000);
+    let relayed = run(MixingMethod::Relay, "path", 1_000);
     assert!(relayed < 0.3, "{relayed}");
 }
 
@@ -240,7 +255,7 @@ fn compressed_and_relayed_runs_survive_changes_of_the_membership() {
 fn differences_that_a_deadline_cut_off_are_not_missing() {
     for (kind, compress) in [("ring", top_1 as fn(&[f64]) -> Vec<f64>), ("star", grid)] {
         let mut config = symmetric(kind, json!({}));
-        (config.method, config.deadline_ms) = (Method::Compressed { gamma: 0.2 }, Some(25));
+        (config.method, config.deadline_ms) = (MixingMethod::Compressed { gamma: 0.2 }, Some(25));
         let mut net = Net::new(config, 8, 2);
         (net.eta, net.compress) = (0.0, compress);
         net.faults = Faults { loss: 0.3, duplicate: 0.2, delay: 15 };
@@ -261,11 +276,13 @@ fn differences_that_a_deadline_cut_off_are_not_missing() {
 
 #[test]
 fn a_method_without_its_mode_is_refused() {
-    use gossip::machine::{Machine, Member, Membership};
+    use gossip::machine::{Member, Membership, PeerMachine};
     let members = Membership::new((0..4).map(|id| Member { id, incarnation: 0 }));
-    for method in [Method::Relay, Method::Compressed { gamma: 1.0 }, Method::Momentum { theta: 0.5 }] {
-        let config = Config { method, ..push("static-exponential", json!({})) };
-        let refused = Machine::begin(config, members.live()[0], members.clone(), 0, vec![0.0]);
+    for method in
+        [MixingMethod::Relay, MixingMethod::Compressed { gamma: 1.0 }, MixingMethod::Momentum { theta: 0.5 }]
+    {
+        let config = PeerMachineConfig { method, ..push("static-exponential", json!({})) };
+        let refused = PeerMachine::begin(config, members.live()[0], members.clone(), 0, vec![0.0]);
         assert!(refused.unwrap_err().to_string().contains("symmetric mode"));
     }
 }

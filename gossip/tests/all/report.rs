@@ -1,29 +1,30 @@
 //! Compares the topology report, its warnings and its predictions with simulations and published values.
 
 use gossip::{
-    Params, Schedule,
+    MixingSchedule, Params,
     kernel::mix,
     make,
     predict::{
-        Forecast, Pilot, consensus_distance, kappa, rounds_to, rounds_until_loss_diverges, topology_factor,
+        ChangeStatistics, ConsensusForecast, consensus_distance, kappa, rounds_to,
+        rounds_until_loss_diverges, topology_factor,
     },
-    report::{MixingSetup, Mode, Report},
-    seed::Stream,
+    report::{MixingMode, MixingSetup, TopologyReport},
+    seed::RandomStream,
     sketch::sketch,
 };
 use serde_json::json;
 use std::sync::Arc;
 
-fn schedule(kind: &str, keys: serde_json::Value, nodes: usize) -> Schedule {
+fn schedule(kind: &str, keys: serde_json::Value, nodes: usize) -> MixingSchedule {
     let params: Params = serde_json::from_value(keys).unwrap();
-    Schedule::new(Arc::from(make(kind, &params).unwrap()), nodes, 1).unwrap()
+    MixingSchedule::new(Arc::from(make(kind, &params).unwrap()), nodes, 1).unwrap()
 }
 
-fn plain(kind: &str, nodes: usize) -> Schedule {
+fn plain(kind: &str, nodes: usize) -> MixingSchedule {
     schedule(kind, json!({}), nodes)
 }
 
-fn codes(report: &Report) -> Vec<&str> {
+fn codes(report: &TopologyReport) -> Vec<&str> {
     report.findings.iter().map(|finding| finding.code.as_str()).collect()
 }
 
@@ -62,8 +63,8 @@ fn rounds_are_the_published_ones() {
 
 #[test]
 fn the_example_of_the_design_comes_out() {
-    let plan = MixingSetup { smoothness: Some(5.0), ..MixingSetup::new(Mode::Push) };
-    let report = Report::new(&plain("one-peer-exponential", 16), plan);
+    let plan = MixingSetup { smoothness: Some(5.0), ..MixingSetup::new(MixingMode::Push) };
+    let report = TopologyReport::new(&plain("one-peer-exponential", 16), plan);
     assert!(report.accepted() && report.findings.is_empty(), "{report}");
     assert_eq!((report.rounds_to_1e3, report.safe_step), (Some(4), Some(0.4)));
     assert_eq!((report.bytes.per_parameter, report.bytes.fixed), (4.0, 8.0));
@@ -74,16 +75,19 @@ fn the_example_of_the_design_comes_out() {
         assert!(text.contains(part), "{text}");
     }
     let json = serde_json::to_string(&report).unwrap();
-    assert_eq!(serde_json::from_str::<Report>(&json).unwrap(), report);
+    assert_eq!(serde_json::from_str::<TopologyReport>(&json).unwrap(), report);
 }
 
 #[test]
 fn doubling_tells_rings_from_exponential_graphs() {
-    let doubling = |kind| Report::new(&plain(kind, 64), MixingSetup::new(Mode::Push)).doubling.unwrap();
+    let doubling =
+        |kind| TopologyReport::new(&plain(kind, 64), MixingSetup::new(MixingMode::Push)).doubling.unwrap();
     for (kind, want) in [("ring", 3.3), ("star", 1.5), ("static-exponential", 0.83), ("full", 0.70)] {
         near(doubling(kind), want, 0.08);
     }
-    let squares = |n| Report::new(&plain("torus", n), MixingSetup::new(Mode::Push)).topology_factor.unwrap();
+    let squares = |n| {
+        TopologyReport::new(&plain("torus", n), MixingSetup::new(MixingMode::Push)).topology_factor.unwrap()
+    };
     near((squares(256) / squares(64)).sqrt(), 1.5, 0.05);
 }
 
@@ -91,15 +95,19 @@ fn doubling_tells_rings_from_exponential_graphs() {
 fn each_fault_has_its_finding() {
     let given =
         |edges: serde_json::Value, n| schedule("edges", json!({"edges": edges, "weights": "given"}), n);
-    let report = |schedule: &Schedule, plan| Report::new(schedule, plan);
-    let push = || MixingSetup::new(Mode::Push);
+    let report = |schedule: &MixingSchedule, plan| TopologyReport::new(schedule, plan);
+    let push = || MixingSetup::new(MixingMode::Push);
     let split = report(&given(json!([[0, 1, 0.5], [1, 0, 0.5], [1, 2, 0.2]]), 3), push());
     assert!(codes(&split).contains(&"E1") && !split.accepted() && split.to_string().contains("[0, 1], [2]"));
     let circle = report(&given(json!([[0, 1, 1.0], [1, 0, 1.0]]), 2), push());
     assert!(codes(&circle).contains(&"E2") && circle.kappa.is_none() && circle.rounds_to_1e3.is_none());
-    assert!(codes(&report(&plain("directed-ring", 4), MixingSetup::new(Mode::Symmetric))).contains(&"E3"));
-    let slow =
-        report(&plain("ring", 32), MixingSetup { rounds: Some(100), ..MixingSetup::new(Mode::Symmetric) });
+    assert!(
+        codes(&report(&plain("directed-ring", 4), MixingSetup::new(MixingMode::Symmetric))).contains(&"E3")
+    );
+    let slow = report(
+        &plain("ring", 32),
+        MixingSetup { rounds: Some(100), ..MixingSetup::new(MixingMode::Symmetric) },
+    );
     assert_eq!(codes(&slow), ["W1", "W2"]);
     assert!(slow.findings[0].text.contains("repeats = 179"), "{slow}");
     let chain = report(&plain("reset-chain", 8), push());
@@ -116,23 +124,25 @@ fn each_fault_has_its_finding() {
 
 #[test]
 fn repeated_mixing_counts_in_every_line() {
-    let once = Report::new(&plain("ring", 16), MixingSetup::new(Mode::Symmetric));
-    let four =
-        Report::new(&plain("ring", 16), MixingSetup { repeats: 4, ..MixingSetup::new(Mode::Symmetric) });
+    let once = TopologyReport::new(&plain("ring", 16), MixingSetup::new(MixingMode::Symmetric));
+    let four = TopologyReport::new(
+        &plain("ring", 16),
+        MixingSetup { repeats: 4, ..MixingSetup::new(MixingMode::Symmetric) },
+    );
     near(four.lambda_round, once.lambda_round.powi(4), 1e-12);
     assert_eq!((once.bytes.per_parameter, four.bytes.per_parameter), (8.0, 32.0));
 }
 
 /// Returns an approximately normal sample, as the centred sum of twelve uniform numbers.
-fn normal(stream: &mut Stream) -> f64 {
+fn normal(stream: &mut RandomStream) -> f64 {
     (0..12).map(|_| stream.unit()).sum::<f64>() - 6.0
 }
 
 /// Returns the mean of `(1/n) Σ‖x_i − x̄‖²` over late rounds, when each node's change is a constant plus
 /// noise.
-fn measured(schedule: &Schedule, repeats: u64, drift: &[Vec<f64>], sigma: f64) -> f64 {
+fn measured(schedule: &MixingSchedule, repeats: u64, drift: &[Vec<f64>], sigma: f64) -> f64 {
     let (n, d) = (drift.len(), drift[0].len());
-    let mut stream = Stream::new(9, "noise", &[]);
+    let mut stream = RandomStream::new(9, "noise", &[]);
     let mut columns = vec![vec![0.0; n]; d];
     let (mut sum, rounds) = (0.0, 12_000_u64);
     for round in 0..rounds {
@@ -153,7 +163,7 @@ fn measured(schedule: &Schedule, repeats: u64, drift: &[Vec<f64>], sigma: f64) -
 #[test]
 fn the_consensus_distance_is_predicted() {
     let (n, d, sigma) = (16, 4, 0.3);
-    let mut stream = Stream::new(4, "drift", &[]);
+    let mut stream = RandomStream::new(4, "drift", &[]);
     let mut drift: Vec<Vec<f64>> = (0..n).map(|_| (0..d).map(|_| normal(&mut stream)).collect()).collect();
     for k in 0..d {
         let mean = drift.iter().map(|drift| drift[k]).sum::<f64>() / n as f64;
@@ -163,7 +173,7 @@ fn the_consensus_distance_is_predicted() {
     }
     let dot = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
     let gram = drift.iter().map(|a| drift.iter().map(|b| dot(a, b)).collect()).collect();
-    let pilot = Pilot { gram, noise: sigma * sigma * d as f64 };
+    let pilot = ChangeStatistics { gram, noise: sigma * sigma * d as f64 };
     for (kind, repeats) in [
         ("ring", 1),
         ("ring", 4),
@@ -189,11 +199,11 @@ fn the_consensus_distance_is_predicted() {
 fn descent(kind: &str, rate: impl Fn(u64) -> f64) -> Vec<(f64, f64)> {
     let (n, d, rounds) = (8, 2_000, 40);
     let schedule = plain(kind, n);
-    let mut stream = Stream::new(9, "descent", &[]);
+    let mut stream = RandomStream::new(9, "descent", &[]);
     let own: Vec<Vec<f64>> = (0..n).map(|_| (0..d).map(|_| normal(&mut stream)).collect()).collect();
     let far: Vec<f64> = (0..d).map(|_| 3.0 * normal(&mut stream)).collect();
     let mut models = vec![vec![0.0; d]; n];
-    let mut forecast = Forecast::new(schedule.clone(), 1);
+    let mut forecast = ConsensusForecast::new(schedule.clone(), 1);
     let mut found = Vec::new();
     for round in 0..rounds {
         let mut changes = Vec::new();
@@ -236,14 +246,14 @@ fn a_run_that_has_just_begun_is_predicted_too() {
 fn what_a_forecast_cannot_know_it_does_not_tell() {
     let changes = || Some(vec![vec![1.0; 4]; 4]);
     let one = |_| 1.0;
-    let mut forecast = Forecast::new(plain("ring", 4), 1);
+    let mut forecast = ConsensusForecast::new(plain("ring", 4), 1);
     assert_eq!((forecast.after(0, changes(), one), forecast.after(1, None, one)), (None, None));
     assert_eq!((forecast.after(2, changes(), one), forecast.after(3, changes(), one)), (None, Some(0.0)));
     // A round was missed.
     assert_eq!((forecast.after(5, changes(), one), forecast.after(6, changes(), one)), (None, Some(0.0)));
     // A round with a zero learning rate gives no prediction.
     assert_eq!((forecast.after(7, changes(), |_| 0.0), forecast.after(8, changes(), one)), (None, None));
-    let mut lopsided = Forecast::new(plain("reset-chain", 4), 1);
+    let mut lopsided = ConsensusForecast::new(plain("reset-chain", 4), 1);
     assert_eq!((lopsided.after(0, changes(), one), lopsided.after(1, changes(), one)), (None, None));
 }
 
@@ -262,9 +272,9 @@ fn a_falling_learning_rate_is_in_the_prediction() {
 fn changes_that_oscillate_are_predicted_as_noise() {
     let (n, d, rounds) = (16, 2_000, 60);
     let schedule = plain("ring", n);
-    let mut stream = Stream::new(5, "oscillation", &[]);
+    let mut stream = RandomStream::new(5, "oscillation", &[]);
     let (mut models, mut last) = (vec![vec![0.0; d]; n], vec![vec![0.0; d]; n]);
-    let mut forecast = Forecast::new(schedule.clone(), 1);
+    let mut forecast = ConsensusForecast::new(schedule.clone(), 1);
     for round in 0..rounds {
         let mut changes = Vec::new();
         for (model, last) in models.iter_mut().zip(&mut last) {
@@ -294,6 +304,6 @@ fn an_isotropic_pilot_has_the_closed_form() {
     let want = eigenvalues
         .map(|l| (l / (1.0 - l)).powi(2) * heterogeneity * 5.0 / 4.0 + l * l / (1.0 - l * l) * noise);
     let want = want.sum::<f64>() / 5.0;
-    let pilot = Pilot::isotropic(5, heterogeneity, noise);
+    let pilot = ChangeStatistics::isotropic(5, heterogeneity, noise);
     near(consensus_distance(&plain("ring", 5), 1, &pilot).unwrap(), want, 1e-9);
 }

@@ -4,8 +4,8 @@
 use crate::support::{CALM, Faults, Net, Return, config};
 use gossip::{
     Mass,
-    machine::{Action, Barrier, Event, Machine, Member, Membership},
-    report::Mode,
+    machine::{Member, Membership, PeerAction, PeerEvent, PeerMachine, RoundBarrier},
+    report::MixingMode,
 };
 use serde_json::json;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ fn fingerprint(net: &Net) -> Vec<(u64, Vec<u64>)> {
 }
 
 /// Runs synchronously and captures every node's model at the same round.
-fn in_step(kind: &str, mode: Mode, seed: u64, faults: Faults) -> Vec<Vec<u64>> {
-    let mut net = Net::new(config(kind, json!({}), mode, Barrier::Synchronous), 6, 0);
+fn in_step(kind: &str, mode: MixingMode, seed: u64, faults: Faults) -> Vec<Vec<u64>> {
+    let mut net = Net::new(config(kind, json!({}), mode, RoundBarrier::Synchronous), 6, 0);
     net.reseed(seed);
     net.faults = faults;
     let mut models = vec![Vec::new(); 6];
@@ -36,10 +36,10 @@ fn in_step(kind: &str, mode: Mode, seed: u64, faults: Faults) -> Vec<Vec<u64>> {
 #[test]
 fn a_synchronous_run_does_not_depend_on_the_network() {
     for (kind, mode) in [
-        ("static-exponential", Mode::Push),
-        ("random-k-out", Mode::Push),
-        ("base-graph", Mode::Symmetric),
-        ("star", Mode::Symmetric),
+        ("static-exponential", MixingMode::Push),
+        ("random-k-out", MixingMode::Push),
+        ("base-graph", MixingMode::Symmetric),
+        ("star", MixingMode::Symmetric),
     ] {
         let calm = in_step(kind, mode, 0, CALM);
         for seed in 1..4 {
@@ -52,11 +52,11 @@ fn a_synchronous_run_does_not_depend_on_the_network() {
 #[test]
 fn symmetric_mode_keeps_the_sum_of_the_models_under_loss_and_deadlines() {
     for (kind, barrier) in [
-        ("ring", Barrier::Synchronous),
-        ("base-graph", Barrier::Bounded { rounds: 1 }),
-        ("random-pair", Barrier::Asynchronous),
+        ("ring", RoundBarrier::Synchronous),
+        ("base-graph", RoundBarrier::Bounded { rounds: 1 }),
+        ("random-pair", RoundBarrier::Asynchronous),
     ] {
-        let mut config = config(kind, json!({}), Mode::Symmetric, barrier);
+        let mut config = config(kind, json!({}), MixingMode::Symmetric, barrier);
         config.deadline_ms = Some(30);
         let mut net = Net::new(config, 8, 2);
         net.faults = Faults { loss: 0.3, duplicate: 0.2, delay: 10 };
@@ -76,7 +76,8 @@ fn symmetric_mode_keeps_the_sum_of_the_models_under_loss_and_deadlines() {
 
 #[test]
 fn numerators_are_kept_with_the_mass() {
-    let mut net = Net::new(config("random-k-out", json!({}), Mode::Push, Barrier::Asynchronous), 8, 2);
+    let mut net =
+        Net::new(config("random-k-out", json!({}), MixingMode::Push, RoundBarrier::Asynchronous), 8, 2);
     net.faults = Faults { loss: 0.3, duplicate: 0.2, delay: 10 };
     net.eta = 0.0;
     let moved: Vec<f64> = (0..8).map(|id| f64::from(id * id)).collect();
@@ -95,7 +96,8 @@ fn numerators_are_kept_with_the_mass() {
 
 #[test]
 fn a_record_does_not_grow_while_nothing_arrives() {
-    let mut net = Net::new(config("static-exponential", json!({}), Mode::Push, Barrier::Asynchronous), 4, 1);
+    let mut net =
+        Net::new(config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Asynchronous), 4, 1);
     net.faults.loss = 1.0;
     let mut size_at = |round: u64| {
         assert!(net.run_to_round(round));
@@ -110,22 +112,25 @@ fn single_precision_drifts_little() {
     let members = Membership::new((0..4).map(|id| Member { id, incarnation: 0 }));
     let edges = json!({"edges": [[0, 1], [0, 2], [1, 2], [2, 3], [3, 0]]});
     let start = |member: Member| {
-        let config = config("edges", edges.clone(), Mode::Push, Barrier::Synchronous);
-        Machine::begin(config, member, members.clone(), 0, vec![1.0_f32 + member.id as f32]).unwrap()
+        let config = config("edges", edges.clone(), MixingMode::Push, RoundBarrier::Synchronous);
+        PeerMachine::begin(config, member, members.clone(), 0, vec![1.0_f32 + member.id as f32]).unwrap()
     };
-    let mut nodes: Vec<Machine<f32>> = members.live().into_iter().map(start).collect();
+    let mut nodes: Vec<PeerMachine<f32>> = members.live().into_iter().map(start).collect();
     for round in 0..20_000 {
         let mut inbox = Vec::new();
         for node in &mut nodes {
-            inbox.extend(node.handle(Event::Trained { round, done: vec![0.0].into() }, round));
+            inbox.extend(node.handle(PeerEvent::Trained { round, done: vec![0.0].into() }, round));
         }
         while let Some(action) = inbox.pop() {
-            if let Action::Send(envelope) = action {
-                inbox.extend(nodes[envelope.to.id as usize].handle(Event::Received(envelope), round));
+            if let PeerAction::Send(envelope) = action {
+                inbox.extend(nodes[envelope.to.id as usize].handle(PeerEvent::Received(envelope), round));
             }
         }
     }
-    assert_eq!(nodes.iter().map(Machine::mass).sum::<Mass>(), Mass::ONE + Mass::ONE + Mass::ONE + Mass::ONE);
+    assert_eq!(
+        nodes.iter().map(PeerMachine::mass).sum::<Mass>(),
+        Mass::ONE + Mass::ONE + Mass::ONE + Mass::ONE
+    );
     let sum = nodes.iter().map(|node| f64::from(node.numerator()[0])).sum::<f64>();
     assert!((sum / 10.0 - 1.0).abs() < 1e-4, "{sum}");
     assert!(nodes.iter().all(|node| (node.model().unwrap()[0] - 2.5).abs() < 1e-3));
@@ -134,7 +139,7 @@ fn single_precision_drifts_little() {
 #[test]
 fn the_guard_bounds_what_starvation_amplifies() {
     let run = |w_min: f64| {
-        let mut config = config("reset-chain", json!({}), Mode::Push, Barrier::Synchronous);
+        let mut config = config("reset-chain", json!({}), MixingMode::Push, RoundBarrier::Synchronous);
         config.w_min = w_min;
         let mut net = Net::new(config, 12, 4);
         for (diagonal, _) in net.tasks.values_mut() {
@@ -160,8 +165,11 @@ fn the_guard_bounds_what_starvation_amplifies() {
 #[test]
 fn a_restart_with_the_stored_state_loses_nothing() {
     for seed in 0..20 {
-        let mut net =
-            Net::new(config("one-peer-exponential", json!({}), Mode::Push, Barrier::Synchronous), 8, seed);
+        let mut net = Net::new(
+            config("one-peer-exponential", json!({}), MixingMode::Push, RoundBarrier::Synchronous),
+            8,
+            seed,
+        );
         net.faults = Faults { loss: 0.2, duplicate: 0.2, delay: 10 };
         net.eta = 0.01;
         for id in 0..8 {
@@ -179,12 +187,12 @@ fn a_restart_with_the_stored_state_loses_nothing() {
 #[test]
 fn nobody_misses_a_round_while_all_wait_for_each_other() {
     for (kind, mode, barrier) in [
-        ("directed-ring", Mode::Push, Barrier::Synchronous),
-        ("directed-ring", Mode::Push, Barrier::Bounded { rounds: 2 }),
-        ("one-peer-exponential", Mode::Push, Barrier::Synchronous),
-        ("random-k-out", Mode::Push, Barrier::Bounded { rounds: 1 }),
-        ("base-graph", Mode::Symmetric, Barrier::Synchronous),
-        ("path", Mode::Symmetric, Barrier::Synchronous),
+        ("directed-ring", MixingMode::Push, RoundBarrier::Synchronous),
+        ("directed-ring", MixingMode::Push, RoundBarrier::Bounded { rounds: 2 }),
+        ("one-peer-exponential", MixingMode::Push, RoundBarrier::Synchronous),
+        ("random-k-out", MixingMode::Push, RoundBarrier::Bounded { rounds: 1 }),
+        ("base-graph", MixingMode::Symmetric, RoundBarrier::Synchronous),
+        ("path", MixingMode::Symmetric, RoundBarrier::Synchronous),
     ] {
         let mut net = Net::new(config(kind, json!({}), mode, barrier), 12, 3);
         net.faults = Faults { loss: 0.2, duplicate: 0.2, delay: 10 };
@@ -204,7 +212,8 @@ fn nobody_misses_a_round_while_all_wait_for_each_other() {
 
 #[test]
 fn a_node_learns_how_far_others_have_gone_on_without_it() {
-    let mut net = Net::new(config("static-exponential", json!({}), Mode::Push, Barrier::Synchronous), 8, 6);
+    let mut net =
+        Net::new(config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Synchronous), 8, 6);
     net.run_until(500);
     net.cut = [0].into();
     (1..8).for_each(|id| net.suspect(id, 0, true));
@@ -218,7 +227,8 @@ fn a_node_learns_how_far_others_have_gone_on_without_it() {
 
 #[test]
 fn a_node_that_starts_again_waits_for_those_whom_it_could_not_reach() {
-    let mut net = Net::new(config("directed-ring", json!({}), Mode::Push, Barrier::Synchronous), 4, 6);
+    let mut net =
+        Net::new(config("directed-ring", json!({}), MixingMode::Push, RoundBarrier::Synchronous), 4, 6);
     net.run_until(500);
     net.suspect(0, 3, true);
     net.crash(0);
@@ -232,7 +242,7 @@ fn a_node_that_starts_again_waits_for_those_whom_it_could_not_reach() {
 /// Returns the distance from the global optimum before, during and long after a partition, and the final
 /// total mass.
 fn partition(evict: bool, return_by: Return) -> ([f64; 3], f64) {
-    let mut config = config("static-exponential", json!({}), Mode::Push, Barrier::Asynchronous);
+    let mut config = config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Asynchronous);
     config.retry_ms = 5;
     let mut net = Net::new(config, 8, 6);
     (net.eta, net.return_by) = (0.01, return_by);

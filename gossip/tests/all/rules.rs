@@ -3,29 +3,31 @@
 
 use crate::vectors::{golden, matrix, schedule};
 use gossip::{
-    Params, Schedule,
-    report::Mode,
-    rule::{Chosen, Local, Matrix, Round, Rule, Task, choose},
+    MixingSchedule, Params,
+    report::MixingMode,
+    rule::{
+        ConfiguredAlgorithm, GossipAlgorithm, LocalStepConfig, LocalTask, NodeVectors, RoundInput, choose,
+    },
     rules::{RULES, adpsgd::AdPsgd},
 };
 use serde_json::{Value, json};
 
-fn ring() -> Schedule {
+fn ring() -> MixingSchedule {
     schedule("ring", json!({}), 4)
 }
 
-fn directed() -> Schedule {
+fn directed() -> MixingSchedule {
     schedule("edges", json!({"edges": golden()["P_directed_edges_sender_receiver"]}), 4)
 }
 
-fn chosen(name: &str, keys: &Value) -> Chosen {
+fn chosen(name: &str, keys: &Value) -> ConfiguredAlgorithm {
     choose(name, &serde_json::from_value::<Params>(keys.clone()).unwrap()).unwrap()
 }
 
 /// A task with quadratic objectives, K local steps of size `eta`, and a compressor.
 struct Quadratics {
-    a: Matrix,
-    c: Matrix,
+    a: NodeVectors,
+    c: NodeVectors,
     steps: usize,
     eta: f64,
     compress: fn(&[f64]) -> Vec<f64>,
@@ -51,8 +53,14 @@ impl Quadratics {
     }
 }
 
-impl Task for Quadratics {
-    fn train(&mut self, at: (usize, u64), start: &[f64], local: &Local, shift: Option<&[f64]>) -> Vec<f64> {
+impl LocalTask for Quadratics {
+    fn train(
+        &mut self,
+        at: (usize, u64),
+        start: &[f64],
+        local: &LocalStepConfig,
+        shift: Option<&[f64]>,
+    ) -> Vec<f64> {
         let (mut y, mut before) = (start.to_vec(), start.to_vec());
         for _ in 0..self.steps {
             let mut g = self.slope(at.0, &y);
@@ -85,9 +93,9 @@ impl Task for Quadratics {
     }
 }
 
-fn run(rule: &mut dyn Rule, schedule: &Schedule, task: &mut Quadratics, rounds: u64) {
+fn run(rule: &mut dyn GossipAlgorithm, schedule: &MixingSchedule, task: &mut Quadratics, rounds: u64) {
     rule.begin(vec![vec![0.0; 3]; schedule.nodes()]);
-    (0..rounds).for_each(|number| rule.round(Round { number, schedule, task }).unwrap());
+    (0..rounds).for_each(|number| rule.round(RoundInput { number, schedule, task }).unwrap());
 }
 
 #[track_caller]
@@ -100,12 +108,12 @@ fn near(what: &str, got: &[Vec<f64>], want: &[Vec<f64>], tolerance: f64) {
 
 /// Asserts that an algorithm follows a golden trajectory. Each entry is a matrix (`x`) or an object of named
 /// matrices.
-fn follow(key: &str, name: &str, keys: &Value, schedule: &Schedule, mut task: Quadratics) {
+fn follow(key: &str, name: &str, keys: &Value, schedule: &MixingSchedule, mut task: Quadratics) {
     let mut rule = chosen(name, keys).rule;
     rule.begin(matrix(&golden()["X0"]));
     let trajectory = golden()[key].as_array().unwrap().clone();
     for (number, want) in (0..).zip(&trajectory) {
-        rule.round(Round { number, schedule, task: &mut task }).unwrap();
+        rule.round(RoundInput { number, schedule, task: &mut task }).unwrap();
         let vectors = rule.vectors();
         for (vector, got) in &vectors {
             let want = if want.is_array() && *vector == "x" { want } else { &want[*vector] };
@@ -161,7 +169,7 @@ fn rules_follow_the_vectors() {
 #[test]
 fn pairs_follow_the_vectors() {
     let golden = &golden()["adpsgd_eta0.1_sched"];
-    let (mut rule, mut task) = (AdPsgd::new(Local::SGD), Quadratics::golden(1));
+    let (mut rule, mut task) = (AdPsgd::new(LocalStepConfig::SGD), Quadratics::golden(1));
     rule.begin(vec![vec![0.0; 3]; 4]);
     let pairs: Vec<(usize, usize)> = serde_json::from_value(golden["sched"].clone()).unwrap();
     for ((active, passive), want) in pairs.into_iter().zip(golden["X"].as_array().unwrap()) {
@@ -172,17 +180,17 @@ fn pairs_follow_the_vectors() {
 
 #[test]
 fn the_total_mass_of_overlapping_push_is_kept() {
-    let mut rule = gossip::rule::Push::overlapping(Local::SGD, 3);
+    let mut rule = gossip::rule::GradientPush::overlapping(LocalStepConfig::SGD, 3);
     let (graph, mut task) = (directed(), Quadratics::golden(1));
     rule.begin(vec![vec![0.0; 3]; 4]);
     for number in 0..20 {
-        rule.round(Round { number, schedule: &graph, task: &mut task }).unwrap();
+        rule.round(RoundInput { number, schedule: &graph, task: &mut task }).unwrap();
         assert!((rule.total() - 4.0).abs() < 1e-12);
     }
 }
 
 /// Returns the models of 8 nodes after six rounds.
-fn models(name: &str, keys: &Value, kind: &str, steps: usize) -> Matrix {
+fn models(name: &str, keys: &Value, kind: &str, steps: usize) -> NodeVectors {
     let mut rule = chosen(name, keys).rule;
     run(rule.as_mut(), &schedule(kind, json!({}), 8), &mut Quadratics::many(8, steps), 6);
     rule.models()
@@ -282,11 +290,12 @@ fn what_cannot_be_is_refused() {
     let mut rule = chosen("dfedavg", &json!({})).rule;
     rule.begin(vec![vec![0.0; 3]; 4]);
     let (graph, mut task) = (directed(), Quadratics::golden(1));
-    let error = rule.round(Round { number: 0, schedule: &graph, task: &mut task }).unwrap_err().to_string();
+    let error =
+        rule.round(RoundInput { number: 0, schedule: &graph, task: &mut task }).unwrap_err().to_string();
     assert!(error.contains("edges") && error.contains("push"), "{error}");
     let mut rule = chosen("relaysgd", &json!({})).rule;
     rule.begin(vec![vec![0.0; 3]; 4]);
-    let error = rule.round(Round { number: 0, schedule: &ring(), task: &mut task }).unwrap_err();
+    let error = rule.round(RoundInput { number: 0, schedule: &ring(), task: &mut task }).unwrap_err();
     assert!(error.to_string().contains("tree"), "{error}");
 }
 
@@ -296,13 +305,13 @@ fn every_row_can_be_built() {
         let mut keys = (row.defaults)();
         keys.insert("rho".into(), json!(0.1));
         let chosen = choose(row.name, &keys).unwrap();
-        assert_eq!(chosen.local, Local { rho: 0.1, ..row.local });
+        assert_eq!(chosen.local, LocalStepConfig { rho: 0.1, ..row.local });
         assert!(!row.citation.is_empty());
         let kind = match (row.mode, row.name) {
             (_, "relaysgd") => "path",
             (_, "adpsgd") => "random-pair",
-            (Mode::Push, _) => "static-exponential",
-            (Mode::Symmetric, _) => "ring",
+            (MixingMode::Push, _) => "static-exponential",
+            (MixingMode::Symmetric, _) => "ring",
         };
         let mut rule = chosen.rule;
         run(rule.as_mut(), &schedule(kind, json!({}), 5), &mut Quadratics::many(5, 2), 3);

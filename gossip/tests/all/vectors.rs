@@ -4,12 +4,15 @@
 
 use crate::support::config;
 use gossip::{
-    Mixing, Schedule, Share,
+    MixingMatrix, MixingSchedule, MixingShare,
     analysis::analyse,
     kernel::{PushSum, Scalar, mix, mix_repeatedly},
-    machine::{Action, Barrier, Config, Event, Machine, Member, Membership, Method, TrainRequest},
+    machine::{
+        Member, Membership, MixingMethod, PeerAction, PeerEvent, PeerMachine, PeerMachineConfig,
+        RoundBarrier, TrainRequest,
+    },
     make,
-    report::Mode,
+    report::MixingMode,
 };
 use serde_json::{Value, json};
 use std::sync::{Arc, LazyLock};
@@ -24,16 +27,16 @@ pub(crate) fn matrix(value: &Value) -> Matrix {
     serde_json::from_value(value.clone()).unwrap()
 }
 
-pub(crate) fn schedule(kind: &str, keys: Value, nodes: usize) -> Schedule {
+pub(crate) fn schedule(kind: &str, keys: Value, nodes: usize) -> MixingSchedule {
     let topology = make(kind, &serde_json::from_value(keys).unwrap()).unwrap();
-    Schedule::new(Arc::from(topology), nodes, 0).unwrap()
+    MixingSchedule::new(Arc::from(topology), nodes, 0).unwrap()
 }
 
-fn ring() -> Mixing {
+fn ring() -> MixingMatrix {
     schedule("ring", json!({}), 4).mixing(0).into_owned()
 }
 
-fn directed() -> Schedule {
+fn directed() -> MixingSchedule {
     schedule("edges", json!({"edges": golden()["P_directed_edges_sender_receiver"]}), 4)
 }
 
@@ -88,7 +91,7 @@ fn zeros() -> Matrix {
 #[test]
 fn matrices_and_their_analysis() {
     let golden = golden();
-    let dense = |mixing: &Mixing| -> Matrix {
+    let dense = |mixing: &MixingMatrix| -> Matrix {
         let unit = |j: usize| (0..4).map(|i| f64::from(u8::from(i == j))).collect::<Vec<_>>();
         let columns: Matrix = (0..4).map(|j| mixing.apply(&unit(j))).collect();
         (0..4).map(|i| columns.iter().map(|column| column[i]).collect()).collect()
@@ -213,11 +216,11 @@ fn pairs_average() {
     for (pair, want) in golden["sched"].as_array().unwrap().iter().zip(golden["X"].as_array().unwrap()) {
         let pair: Vec<usize> = serde_json::from_value(pair.clone()).unwrap();
         let gradient = gradients(&x)[pair[0]].clone();
-        let half = |to: &usize| Share { to: *to, weight: 0.5 };
+        let half = |to: &usize| MixingShare { to: *to, weight: 0.5 };
         let averaged = vec![half(pair.iter().min().unwrap()), half(pair.iter().max().unwrap())];
-        let kept = |node| vec![Share { to: node, weight: 1.0 }];
+        let kept = |node| vec![MixingShare { to: node, weight: 1.0 }];
         let column = |node| if pair.contains(&node) { averaged.clone() } else { kept(node) };
-        x = mix(&Mixing::from_columns((0..4).map(column).collect()), &x);
+        x = mix(&MixingMatrix::from_columns((0..4).map(column).collect()), &x);
         for (x, g) in x[pair[0]].iter_mut().zip(gradient) {
             *x -= 0.1 * g;
         }
@@ -247,7 +250,7 @@ fn multiple_gossip_over_a_period_is_the_exact_mean() {
 }
 
 /// Asserts that twenty rounds of SGP and D-PSGD are bit-identical.
-fn sgp_equals_dpsgd<T: Scalar>(graph: &Schedule) {
+fn sgp_equals_dpsgd<T: Scalar>(graph: &MixingSchedule) {
     let (nodes, mut x) = (graph.nodes(), Vec::new());
     for node in 0..nodes {
         x.push(vec![T::of(node as f64 / 7.0), T::of(1.0 / (1.0 + node as f64))]);
@@ -289,7 +292,7 @@ fn push_over_doubly_stochastic_matrices_is_plain_averaging_to_the_bit() {
 
 #[test]
 fn row_stochastic_averaging_finds_the_wrong_optimum() {
-    let graph = directed().topology().graph(&gossip::View { nodes: 4, round: 0, seed: 0 });
+    let graph = directed().topology().graph(&gossip::TopologyContext { nodes: 4, round: 0, seed: 0 });
     // Each receiver averages evenly over itself and its senders.
     let senders =
         |to: usize| (0..4).filter(|from| *from == to || graph[*from].contains(&to)).collect::<Vec<_>>();
@@ -344,16 +347,17 @@ impl Alone {
 }
 
 /// Returns a synchronous configuration for this topology and mixing method.
-fn in_step(kind: &str, keys: &Value, mode: Mode, method: Method) -> Config {
+fn in_step(kind: &str, keys: &Value, mode: MixingMode, method: MixingMethod) -> PeerMachineConfig {
     // Disable the starvation guard, which would trigger on the unbalanced graph.
-    Config { w_min: 0.0, method, ..config(kind, keys.clone(), mode, Barrier::Synchronous) }
+    PeerMachineConfig { w_min: 0.0, method, ..config(kind, keys.clone(), mode, RoundBarrier::Synchronous) }
 }
 
 /// Runs peers on a fault-free network and returns the models and masses after each round.
-fn machines(config: &Config, alone: Alone, rounds: u64) -> Vec<(Matrix, Vec<f64>)> {
+fn machines(config: &PeerMachineConfig, alone: Alone, rounds: u64) -> Vec<(Matrix, Vec<f64>)> {
     let members = Membership::new((0..4).map(|id| Member { id, incarnation: 0 }));
-    let start = |member| Machine::begin(config.clone(), member, members.clone(), 0, vec![0.0; 3]).unwrap();
-    let mut nodes: Vec<Machine<f64>> = members.live().into_iter().map(start).collect();
+    let start =
+        |member| PeerMachine::begin(config.clone(), member, members.clone(), 0, vec![0.0; 3]).unwrap();
+    let mut nodes: Vec<PeerMachine<f64>> = members.live().into_iter().map(start).collect();
     let mut out = Vec::new();
     for round in 0..rounds {
         let mut inbox = Vec::new();
@@ -364,11 +368,11 @@ fn machines(config: &Config, alone: Alone, rounds: u64) -> Vec<(Matrix, Vec<f64>
                 .difference(&request.model, &change, &[0.0; 3])
                 .map(|off| (alone.compress)(&off).into());
             let done = request.answer(change, 0.1, alone.steps, difference);
-            inbox.extend(node.handle(Event::Trained { round, done }, round));
+            inbox.extend(node.handle(PeerEvent::Trained { round, done }, round));
         }
         while let Some(action) = inbox.pop() {
-            if let Action::Send(envelope) = action {
-                inbox.extend(nodes[envelope.to.id as usize].handle(Event::Received(envelope), round));
+            if let PeerAction::Send(envelope) = action {
+                inbox.extend(nodes[envelope.to.id as usize].handle(PeerEvent::Received(envelope), round));
             }
         }
         let models = nodes.iter().map(|node| node.model().unwrap().to_vec()).collect();
@@ -381,13 +385,13 @@ fn machines(config: &Config, alone: Alone, rounds: u64) -> Vec<(Matrix, Vec<f64>
 fn machines_in_step_follow_the_vectors() {
     let golden = golden();
     let edges = json!({"edges": golden["P_directed_edges_sender_receiver"]});
-    let rounds = machines(&in_step("edges", &edges, Mode::Push, Method::Average), ONE_STEP, 3);
+    let rounds = machines(&in_step("edges", &edges, MixingMode::Push, MixingMethod::Average), ONE_STEP, 3);
     for ((models, masses), want) in rounds.iter().zip(golden["sgp_eta0.1_T3"].as_array().unwrap()) {
         same(models, &want["z"]);
         same(std::slice::from_ref(masses), &json!([want["w"]]));
     }
-    for mode in [Mode::Symmetric, Mode::Push] {
-        let rounds = machines(&in_step("ring", &json!({}), mode, Method::Average), ONE_STEP, 3);
+    for mode in [MixingMode::Symmetric, MixingMode::Push] {
+        let rounds = machines(&in_step("ring", &json!({}), mode, MixingMethod::Average), ONE_STEP, 3);
         for ((models, masses), want) in rounds.iter().zip(golden["dpsgd_atc_eta0.1_T3"].as_array().unwrap()) {
             same(models, want);
             assert!(masses.iter().all(|w| *w == 1.0), "{masses:?}");
@@ -403,16 +407,20 @@ fn machines_that_do_more_than_average_follow_the_vectors() {
     };
     let grid = |v: &[f64]| -> Vec<f64> { v.iter().map(|v| 0.05 * (v / 0.05 + 0.5).floor()).collect() };
     let edges = json!({"edges": golden()["P_directed_edges_sender_receiver"]});
-    let on_ring = |method| in_step("ring", &json!({}), Mode::Symmetric, method);
+    let on_ring = |method| in_step("ring", &json!({}), MixingMode::Symmetric, method);
     let choco = Alone { compress: top_1, ..ONE_STEP };
     let quantised = Alone { steps: 3, momentum: 0.9, compress: grid };
     for (key, config, alone) in [
-        ("gt_eta0.1_T3", on_ring(Method::Tracking), ONE_STEP),
-        ("pushdiging_eta0.1_T3", in_step("edges", &edges, Mode::Push, Method::Tracking), ONE_STEP),
-        ("choco_top1_eta0.1_gamma0.3_T3", on_ring(Method::Compressed { gamma: 0.3 }), choco),
+        ("gt_eta0.1_T3", on_ring(MixingMethod::Tracking), ONE_STEP),
+        (
+            "pushdiging_eta0.1_T3",
+            in_step("edges", &edges, MixingMode::Push, MixingMethod::Tracking),
+            ONE_STEP,
+        ),
+        ("choco_top1_eta0.1_gamma0.3_T3", on_ring(MixingMethod::Compressed { gamma: 0.3 }), choco),
         (
             "qdfedavgm_public_copy_K3_eta0.1_theta0.9_s0.05_gamma1_T2",
-            on_ring(Method::Compressed { gamma: 1.0 }),
+            on_ring(MixingMethod::Compressed { gamma: 1.0 }),
             quantised,
         ),
     ] {

@@ -4,14 +4,17 @@
 use crate::support::{CALM, Faults, Net, Node, config};
 use gossip::{
     kernel::mix,
-    machine::{Barrier, Config, Machine, MachineError, Member, Membership, Method, Phase},
-    report::Mode,
+    machine::{
+        MachineError, Member, Membership, MixingMethod, PeerMachine, PeerMachineConfig, RoundBarrier,
+        RoundPhase,
+    },
+    report::MixingMode,
 };
 use serde_json::json;
 
 /// Returns the largest distance from `point` among nodes that have just finished a round.
 fn distance(net: &Net, point: &[f64]) -> f64 {
-    let ended = net.up().filter(|node| node.phase() == Phase::Training);
+    let ended = net.up().filter(|node| node.phase() == RoundPhase::Training);
     let off =
         |node: &Node| node.model().unwrap().iter().zip(point).map(|(x, p)| (x - p).abs()).fold(0.0, f64::max);
     let all: Vec<f64> = ended.map(off).collect();
@@ -19,8 +22,13 @@ fn distance(net: &Net, point: &[f64]) -> f64 {
     all.into_iter().fold(0.0, f64::max)
 }
 
-fn weighted(kind: &str, keys: serde_json::Value, mode: Mode, method: Method) -> Config {
-    Config { method, weighted: true, ..config(kind, keys, mode, Barrier::Synchronous) }
+fn weighted(
+    kind: &str,
+    keys: serde_json::Value,
+    mode: MixingMode,
+    method: MixingMethod,
+) -> PeerMachineConfig {
+    PeerMachineConfig { method, weighted: true, ..config(kind, keys, mode, RoundBarrier::Synchronous) }
 }
 
 #[test]
@@ -28,14 +36,14 @@ fn every_example_counts_alike() {
     let lopsided = json!({"edges": [[0, 1], [0, 2], [1, 2], [2, 3], [3, 0]]});
     for (kind, keys, mode, method, tolerance) in [
         // Averaging is exact in every round, so the nodes reach the closed-form minimum.
-        ("full", json!({}), Mode::Symmetric, Method::Average, 1e-9),
-        ("full", json!({}), Mode::Push, Method::Average, 1e-9),
+        ("full", json!({}), MixingMode::Symmetric, MixingMethod::Average, 1e-9),
+        ("full", json!({}), MixingMode::Push, MixingMethod::Average, 1e-9),
         // With a constant step size, the nodes stay apart by an amount of that order.
-        ("ring", json!({}), Mode::Symmetric, Method::Average, 0.02),
-        ("ring", json!({}), Mode::Symmetric, Method::Momentum { theta: 0.5 }, 0.02),
-        ("ring", json!({}), Mode::Symmetric, Method::Compressed { gamma: 0.5 }, 0.03),
-        ("path", json!({}), Mode::Symmetric, Method::Relay, 0.02),
-        ("edges", lopsided, Mode::Push, Method::Average, 0.02),
+        ("ring", json!({}), MixingMode::Symmetric, MixingMethod::Average, 0.02),
+        ("ring", json!({}), MixingMode::Symmetric, MixingMethod::Momentum { theta: 0.5 }, 0.02),
+        ("ring", json!({}), MixingMode::Symmetric, MixingMethod::Compressed { gamma: 0.5 }, 0.03),
+        ("path", json!({}), MixingMode::Symmetric, MixingMethod::Relay, 0.02),
+        ("edges", lopsided, MixingMode::Push, MixingMethod::Average, 0.02),
     ] {
         let way = weighted(kind, keys, mode, method);
         let mut net = Net::sized(way, 4, 3, 5);
@@ -56,10 +64,14 @@ fn every_example_counts_alike() {
 
 #[test]
 fn the_course_is_that_of_weighted_changes() {
-    let mut net = Net::sized(weighted("ring", json!({}), Mode::Symmetric, Method::Average), 5, 8, 3);
+    let mut net =
+        Net::sized(weighted("ring", json!({}), MixingMode::Symmetric, MixingMethod::Average), 5, 8, 3);
     assert!(net.run_to_round(1));
-    let schedule =
-        gossip::Schedule::new(weighted("ring", json!({}), Mode::Symmetric, Method::Average).topology, 5, 5);
+    let schedule = gossip::MixingSchedule::new(
+        weighted("ring", json!({}), MixingMode::Symmetric, MixingMethod::Average).topology,
+        5,
+        5,
+    );
     let (schedule, mut models) = (schedule.unwrap(), vec![vec![0.0; 3]; 5]);
     // The nodes have 1, 4, 7, 10 and 13 examples.
     for (id, model) in models.iter_mut().enumerate() {
@@ -70,7 +82,7 @@ fn the_course_is_that_of_weighted_changes() {
     models = mix(&schedule.mixing(0), &models);
     for (node, want) in net.up().zip(&models) {
         let got = node.model().unwrap();
-        if node.round() == 1 && node.phase() == Phase::Training {
+        if node.round() == 1 && node.phase() == RoundPhase::Training {
             assert!(got.iter().zip(want).all(|(got, want)| (got - want).abs() < 1e-12), "{got:?} {want:?}");
         }
     }
@@ -79,8 +91,8 @@ fn the_course_is_that_of_weighted_changes() {
 #[test]
 fn with_as_many_examples_nothing_changes() {
     let bits = |weighted: bool| {
-        let way = config("static-exponential", json!({}), Mode::Push, Barrier::Synchronous);
-        let mut net = Net::new(Config { weighted, ..way }, 6, 4);
+        let way = config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Synchronous);
+        let mut net = Net::new(PeerMachineConfig { weighted, ..way }, 6, 4);
         assert!(net.run_to_round(25));
         let model = |node: &Node| node.model().unwrap().iter().map(|x| x.to_bits()).collect();
         net.up().map(|node| (node.round(), model(node))).collect::<Vec<(u64, Vec<u64>)>>()
@@ -90,7 +102,7 @@ fn with_as_many_examples_nothing_changes() {
 
 #[test]
 fn whoever_takes_part_counts() {
-    let mut net = Net::sized(weighted("full", json!({}), Mode::Push, Method::Average), 6, 6, 4);
+    let mut net = Net::sized(weighted("full", json!({}), MixingMode::Push, MixingMethod::Average), 6, 6, 4);
     net.faults = Faults { loss: 0.2, duplicate: 0.1, delay: 10 };
     net.run_until(300);
     net.crash(5);
@@ -114,7 +126,7 @@ fn whoever_takes_part_counts() {
 #[test]
 fn tracked_gradients_cannot_be_weighted() {
     let members = Membership::new((0..4).map(|id| Member { id, incarnation: 0 }));
-    let way = weighted("ring", json!({}), Mode::Symmetric, Method::Tracking);
-    let refused = Machine::begin(way, members.live()[0], members, 0, vec![0.0]);
+    let way = weighted("ring", json!({}), MixingMode::Symmetric, MixingMethod::Tracking);
+    let refused = PeerMachine::begin(way, members.live()[0], members, 0, vec![0.0]);
     assert_eq!(refused.unwrap_err(), MachineError::NotWeighted);
 }

@@ -6,15 +6,15 @@ use std::num::NonZeroU64;
 
 use super::report::{self, Accountant};
 use crate::{
-    Adjacency, Budget, Event, Ledger, LedgerError, Mechanism, NoiseMultiplier, ParameterError, Sampling,
-    Unit, parameters::Short,
+    Adjacency, LedgerError, Mechanism, NoiseMultiplier, ParameterError, PrivacyBudget, PrivacyEvent,
+    PrivacyLedger, PrivacyUnit, Sampling, parameters::CompactNumber,
 };
 
 /// A run with Gaussian noise in every round.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct GaussianRun {
     /// Whether the guarantee protects a record or a client.
-    pub unit: Unit,
+    pub unit: PrivacyUnit,
     /// Definition of neighbouring datasets.
     pub adjacency: Adjacency,
     /// How each round's participants are sampled.
@@ -33,7 +33,7 @@ pub enum CalibrationError {
     #[error("no noise multiplier keeps to the budget: {0}")]
     Noise(#[from] ParameterError),
     /// A single round already exceeds the budget.
-    #[error("one round alone costs ε = {}, above the budget", Short(*.epsilon))]
+    #[error("one round alone costs ε = {}, above the budget", CompactNumber(*.epsilon))]
     NotOneRound {
         /// ε of one round.
         epsilon: f64,
@@ -45,10 +45,10 @@ impl GaussianRun {
     ///
     /// # Errors
     /// Fails if the sampling scheme is not supported with the adjacency.
-    pub fn ledger(&self, noise_multiplier: NoiseMultiplier) -> Result<Ledger, LedgerError> {
-        let mut ledger = Ledger::new(self.unit, self.adjacency);
+    pub fn ledger(&self, noise_multiplier: NoiseMultiplier) -> Result<PrivacyLedger, LedgerError> {
+        let mut ledger = PrivacyLedger::new(self.unit, self.adjacency);
         let mechanism = Mechanism::Gaussian { noise_multiplier };
-        ledger.record(Event { mechanism, sampling: self.sampling, count: self.rounds })?;
+        ledger.record(PrivacyEvent { mechanism, sampling: self.sampling, count: self.rounds })?;
         Ok(ledger)
     }
 
@@ -57,7 +57,7 @@ impl GaussianRun {
     ///
     /// # Errors
     /// Fails if the run is invalid or no multiplier is large enough.
-    pub fn noise(&self, budget: Budget) -> Result<NoiseMultiplier, CalibrationError> {
+    pub fn noise(&self, budget: PrivacyBudget) -> Result<NoiseMultiplier, CalibrationError> {
         noise(budget, None, |z| Ok(self.ledger(z)?))
     }
 }
@@ -68,13 +68,13 @@ impl GaussianRun {
 /// # Errors
 /// Fails if `ledger` fails or no multiplier is large enough.
 pub fn noise(
-    budget: Budget,
+    budget: PrivacyBudget,
     accountant: Option<Accountant>,
-    ledger: impl Fn(NoiseMultiplier) -> Result<Ledger, CalibrationError>,
+    ledger: impl Fn(NoiseMultiplier) -> Result<PrivacyLedger, CalibrationError>,
 ) -> Result<NoiseMultiplier, CalibrationError> {
     let ask = match accountant {
-        Some(accountant) => Quick { accountant, only: true },
-        None => Quick::for_ledger(&ledger(NoiseMultiplier::new(1.0)?)?, budget.delta()),
+        Some(accountant) => CachedAccountant { accountant, only: true },
+        None => CachedAccountant::for_ledger(&ledger(NoiseMultiplier::new(1.0)?)?, budget.delta()),
     };
     // ln(ε / budget) as a function of ln z. It is decreasing.
     let excess = |ln_z: f64| -> Result<f64, CalibrationError> {
@@ -127,17 +127,17 @@ pub fn noise(
 }
 
 /// Caches the accountant that succeeded first, so that the search does not keep retrying inapplicable ones.
-struct Quick {
+struct CachedAccountant {
     accountant: Accountant,
     only: bool,
 }
 
-impl Quick {
-    fn for_ledger(ledger: &Ledger, delta: f64) -> Self {
+impl CachedAccountant {
+    fn for_ledger(ledger: &PrivacyLedger, delta: f64) -> Self {
         Self { accountant: report::epsilon(ledger, delta, 1).accountant, only: false }
     }
 
-    fn epsilon(&self, ledger: &Ledger, delta: f64) -> f64 {
+    fn epsilon(&self, ledger: &PrivacyLedger, delta: f64) -> f64 {
         let answer = self.accountant.epsilon(ledger, delta, 1);
         let otherwise = || if self.only { f64::INFINITY } else { report::epsilon(ledger, delta, 1).epsilon };
         answer.unwrap_or_else(|_| otherwise())
@@ -150,14 +150,14 @@ impl Quick {
 /// # Errors
 /// Fails if the ledger does not support the event, or if a single application exceeds the budget.
 pub fn rounds(
-    ledger: &Ledger,
-    event: &Event,
-    budget: Budget,
+    ledger: &PrivacyLedger,
+    event: &PrivacyEvent,
+    budget: PrivacyBudget,
     accountant: Option<Accountant>,
 ) -> Result<NonZeroU64, CalibrationError> {
     let cost = |count: NonZeroU64| -> Result<f64, LedgerError> {
         let mut ledger = ledger.clone();
-        ledger.record(Event { count, ..event.clone() })?;
+        ledger.record(PrivacyEvent { count, ..event.clone() })?;
         Ok(match accountant {
             Some(accountant) => accountant.epsilon(&ledger, budget.delta(), 1).unwrap_or(f64::INFINITY),
             None => report::epsilon(&ledger, budget.delta(), 1).epsilon,

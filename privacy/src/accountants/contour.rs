@@ -9,10 +9,10 @@
 //! Of the two directions (adding and removing a unit), the weaker one is ruled out by a single moment bound
 //! at the other's saddle point.
 
-use super::{report::Refusal, saddle::Saddle};
+use super::{report::AccountingError, saddle::SaddlePoint};
 use crate::{
-    Ledger,
-    moments::{Composition, Direction, Vertical},
+    PrivacyLedger,
+    moments::{Composition, Direction, VerticalMoments},
     numeric::complex::Complex,
 };
 
@@ -21,7 +21,7 @@ const MARGIN: f64 = 1e-6;
 
 /// Quadrature settings for one integration attempt.
 #[derive(Debug, Clone, Copy)]
-struct Attempt {
+struct QuadratureSettings {
     /// Fraction of δ spent on truncated tails. With few rounds, truncation slows the decay along the contour.
     /// With many rounds and no truncation, an unlikely loss dominates the saddle point.
     lost: f64,
@@ -33,14 +33,14 @@ struct Attempt {
     step: f64,
 }
 
-const ATTEMPTS: [Attempt; 7] = [
-    Attempt { lost: 1e-10, spread: true, step: 0.1 },
-    Attempt { lost: 1e-10, spread: false, step: 0.2 },
-    Attempt { lost: 1e-10, spread: false, step: 0.1 },
-    Attempt { lost: 0.0, spread: true, step: 0.1 },
-    Attempt { lost: 1e-22, spread: true, step: 0.05 },
-    Attempt { lost: 0.0, spread: true, step: 0.05 },
-    Attempt { lost: 0.0, spread: true, step: 0.025 },
+const ATTEMPTS: [QuadratureSettings; 7] = [
+    QuadratureSettings { lost: 1e-10, spread: true, step: 0.1 },
+    QuadratureSettings { lost: 1e-10, spread: false, step: 0.2 },
+    QuadratureSettings { lost: 1e-10, spread: false, step: 0.1 },
+    QuadratureSettings { lost: 0.0, spread: true, step: 0.1 },
+    QuadratureSettings { lost: 1e-22, spread: true, step: 0.05 },
+    QuadratureSettings { lost: 0.0, spread: true, step: 0.05 },
+    QuadratureSettings { lost: 0.0, spread: true, step: 0.025 },
 ];
 
 /// Number of sine evaluations after which an attempt is abandoned.
@@ -56,22 +56,22 @@ const FARTHEST: f64 = 500.0;
 ///
 /// # Errors
 /// Fails if an event has no dominating pair, `delta` is 0, or the integral does not converge.
-pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> {
+pub fn epsilon(ledger: &PrivacyLedger, delta: f64, group: u32) -> Result<f64, AccountingError> {
     if delta <= 0.0 {
-        return Err(Refusal::DeltaZero);
+        return Err(AccountingError::DeltaZero);
     }
-    first(|attempt| {
+    first_converging(|attempt| {
         let composition = composition(ledger, group, attempt.lost * delta)?;
-        let rest = composition.rest(delta)?;
+        let rest = composition.remaining_delta(delta)?;
         let mut worst = 0.0_f64;
         let mut guess = 1.0;
         for direction in composition.directions() {
-            if worst > 0.0 && Saddle::rules_out(&composition, *direction, worst, rest, guess) {
+            if worst > 0.0 && SaddlePoint::rules_out(&composition, *direction, worst, rest, guess) {
                 continue;
             }
-            let saddle = Saddle::for_delta(&composition, *direction, delta);
+            let saddle = SaddlePoint::for_delta(&composition, *direction, delta);
             guess = saddle.s;
-            let line = Line::through(&composition, *direction, saddle, attempt)?;
+            let line = ContourLine::through(&composition, *direction, saddle, attempt)?;
             worst = worst.max(line.epsilon(rest, saddle.epsilon)?);
         }
         Ok(worst * (1.0 + MARGIN))
@@ -82,59 +82,63 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> 
 ///
 /// # Errors
 /// Fails in the same cases as [`epsilon`].
-pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
+pub fn delta(ledger: &PrivacyLedger, epsilon: f64, group: u32) -> Result<f64, AccountingError> {
     let bound = super::rdp::delta(ledger, epsilon, group)?;
-    first(|attempt| {
+    first_converging(|attempt| {
         let composition = composition(ledger, group, 1e-6 * attempt.lost * bound)?;
         let mut worst = 0.0_f64;
         for direction in composition.directions() {
-            let saddle = Saddle::for_epsilon(&composition, *direction, epsilon);
-            worst = worst.max(Line::through(&composition, *direction, saddle, attempt)?.delta(epsilon)?.0);
+            let saddle = SaddlePoint::for_epsilon(&composition, *direction, epsilon);
+            worst =
+                worst.max(ContourLine::through(&composition, *direction, saddle, attempt)?.delta(epsilon)?.0);
         }
         Ok(worst * (1.0 + MARGIN) + composition.lost)
     })
 }
 
 /// Tries each quadrature setting in turn and returns the first result that converges.
-fn first(ask: impl Fn(Attempt) -> Result<f64, Refusal>) -> Result<f64, Refusal> {
+fn first_converging(
+    ask: impl Fn(QuadratureSettings) -> Result<f64, AccountingError>,
+) -> Result<f64, AccountingError> {
     for attempt in ATTEMPTS {
         let answer = ask(attempt);
-        if answer != Err(Refusal::NotConverged) {
+        if answer != Err(AccountingError::NotConverged) {
             return answer;
         }
     }
-    Err(Refusal::NotConverged)
+    Err(AccountingError::NotConverged)
 }
 
-fn composition(ledger: &Ledger, group: u32, lost: f64) -> Result<Composition, Refusal> {
-    let composition = Composition::of(ledger, group, lost).ok_or(Refusal::NoDominatingPair)?;
+fn composition(ledger: &PrivacyLedger, group: u32, lost: f64) -> Result<Composition, AccountingError> {
+    let composition =
+        Composition::from_ledger(ledger, group, lost).ok_or(AccountingError::NoDominatingPair)?;
     if composition.parts.iter().all(|(loss, _)| loss.has_atoms()) {
-        return Err(Refusal::DiscreteLoss);
+        return Err(AccountingError::DiscreteLoss);
     }
     Ok(composition)
 }
 
 /// Returns a moment evaluator for each event along the vertical line through `t`, accurate up to
 /// `oscillation`.
-fn verticals(composition: &Composition, t: f64, oscillation: f64) -> Vec<Vertical> {
-    composition.points(t, oscillation).iter().map(|points| Vertical::new(points, t)).collect()
+fn verticals(composition: &Composition, t: f64, oscillation: f64) -> Vec<VerticalMoments> {
+    composition.points(t, oscillation).iter().map(|points| VerticalMoments::new(points, t)).collect()
 }
 
 /// Samples of the integrand along a vertical contour, without the factor `e^{-sε}`.
-struct Line {
+struct ContourLine {
     nodes: Vec<(Complex, Complex)>,
     weights: Vec<f64>,
 }
 
-impl Line {
+impl ContourLine {
     /// Places nodes at `s = saddle + i·scale·y` until the integrand falls to e^-24 of its peak. Below that
     /// level, the truncated tails dominate.
     fn through(
         composition: &Composition,
         direction: Direction,
-        saddle: Saddle,
-        Attempt { spread, step, .. }: Attempt,
-    ) -> Result<Self, Refusal> {
+        saddle: SaddlePoint,
+        QuadratureSettings { spread, step, .. }: QuadratureSettings,
+    ) -> Result<Self, AccountingError> {
         let scale = saddle.curvature().powf(-0.5);
         let mut line = Self { nodes: Vec::new(), weights: Vec::new() };
         let mut resolved = 0.0;
@@ -166,14 +170,14 @@ impl Line {
             peak = peak.max(size);
             if size < peak - 24.0 {
                 let (value, error) = line.sum(saddle.epsilon);
-                return if error <= 1e-7 * value { Ok(line) } else { Err(Refusal::NotConverged) };
+                return if error <= 1e-7 * value { Ok(line) } else { Err(AccountingError::NotConverged) };
             }
             let slow = y > EARLY.0 && size > peak + EARLY.1;
             if slow || work > MOST_WORK || y > FARTHEST {
                 break;
             }
         }
-        Err(Refusal::NotConverged)
+        Err(AccountingError::NotConverged)
     }
 
     /// Returns `δ(ε)` and an error estimate. The estimate is the difference from the sum over every second
@@ -198,14 +202,14 @@ impl Line {
     }
 
     /// Returns `δ(ε)` and its derivative.
-    fn delta(&self, epsilon: f64) -> Result<(f64, f64), Refusal> {
+    fn delta(&self, epsilon: f64) -> Result<(f64, f64), AccountingError> {
         let value: f64 = self.terms(epsilon).map(|term| term.re).sum();
         let slope = self.terms(epsilon).zip(&self.nodes).map(|(term, (s, _))| -(term * *s).re).sum();
-        if value > 0.0 { Ok((value, slope)) } else { Err(Refusal::NotConverged) }
+        if value > 0.0 { Ok((value, slope)) } else { Err(AccountingError::NotConverged) }
     }
 
     /// Solves `δ(ε) = delta` for ε ≥ 0 with Newton's method on ln δ, which is nearly linear.
-    fn epsilon(&self, delta: f64, guess: f64) -> Result<f64, Refusal> {
+    fn epsilon(&self, delta: f64, guess: f64) -> Result<f64, AccountingError> {
         let mut epsilon = guess.max(0.0);
         for _ in 0..60 {
             let (value, slope) = self.delta(epsilon)?;
@@ -216,10 +220,10 @@ impl Line {
             let next = (epsilon - step).max(0.0);
             if (next - epsilon).abs() <= 1e-12 * epsilon {
                 let (value, error) = self.sum(next);
-                return if error <= 1e-6 * value { Ok(next) } else { Err(Refusal::NotConverged) };
+                return if error <= 1e-6 * value { Ok(next) } else { Err(AccountingError::NotConverged) };
             }
             epsilon = next;
         }
-        Err(Refusal::NotConverged)
+        Err(AccountingError::NotConverged)
     }
 }

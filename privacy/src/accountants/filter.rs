@@ -8,13 +8,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{rdp, report::Refusal, zcdp};
-use crate::{Budget, Event, Ledger, ParameterError, numeric::search::bisect, parameters::require};
+use super::{rdp, report::AccountingError, zcdp};
+use crate::{
+    ParameterError, PrivacyBudget, PrivacyEvent, PrivacyLedger, numeric::search::bisect, parameters::require,
+};
 
 /// The measure of privacy cost that a filter sums.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", try_from = "RawMeasure")]
-pub enum Measure {
+pub enum CostMeasure {
     /// The Rényi divergence at one fixed order.
     Renyi {
         /// The Rényi order α, above 1 and below 1e6.
@@ -31,7 +33,7 @@ enum RawMeasure {
     Concentrated,
 }
 
-impl TryFrom<RawMeasure> for Measure {
+impl TryFrom<RawMeasure> for CostMeasure {
     type Error = ParameterError;
 
     fn try_from(raw: RawMeasure) -> Result<Self, ParameterError> {
@@ -43,7 +45,7 @@ impl TryFrom<RawMeasure> for Measure {
     }
 }
 
-impl Measure {
+impl CostMeasure {
     fn check(self) -> Result<(), ParameterError> {
         let Self::Renyi { order } = self else { return Ok(()) };
         require(order > 1.0 && order < 1e6, "order", order, "a number above 1, below 1e6")
@@ -55,7 +57,7 @@ impl Measure {
     ///
     /// # Errors
     /// Fails if δ is 0.
-    pub fn of(budget: Budget) -> Result<Self, ParameterError> {
+    pub fn from_budget(budget: PrivacyBudget) -> Result<Self, ParameterError> {
         let epsilon = budget.epsilon();
         let delta = budget.delta();
         require(delta > 0.0, "delta", delta, "a number above 0, for a filter")?;
@@ -74,15 +76,15 @@ impl Measure {
 
 /// A privacy filter: a bound on the total cost of all releases.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Filter {
-    measure: Measure,
+pub struct PrivacyFilter {
+    measure: CostMeasure,
     bound: f64,
 }
 
 /// The next release would exceed the budget.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 #[error("the release would bring the cost to {cost}, above the bound {bound}")]
-pub struct Exceeded {
+pub struct BoundExceeded {
     /// Total cost including the release.
     pub cost: f64,
     /// The filter's bound on the total cost.
@@ -94,21 +96,21 @@ pub struct Exceeded {
 pub enum FilterError {
     /// The release would exceed the budget.
     #[error(transparent)]
-    Exceeded(#[from] Exceeded),
+    Exceeded(#[from] BoundExceeded),
     /// The cost of an event is not known in this measure.
     #[error("the cost of an event is not known: {0}")]
-    Unknown(#[from] Refusal),
+    Unknown(#[from] AccountingError),
     /// The filter's parameters are invalid.
     #[error(transparent)]
     Parameter(#[from] ParameterError),
 }
 
-impl Filter {
+impl PrivacyFilter {
     /// Creates a filter whose bound is the largest total cost that converts to an (ε, δ) within `budget`.
     ///
     /// # Errors
     /// Fails if δ is 0, the order is not above 1, or the budget is too small for any release.
-    pub fn new(budget: Budget, measure: Measure) -> Result<Self, ParameterError> {
+    pub fn new(budget: PrivacyBudget, measure: CostMeasure) -> Result<Self, ParameterError> {
         let epsilon = budget.epsilon();
         let delta = budget.delta();
         require(delta > 0.0, "delta", delta, "a number above 0, for a filter")?;
@@ -124,8 +126,8 @@ impl Filter {
     ///
     /// # Errors
     /// Fails if no bound is known for an event.
-    pub fn best_order(planned: &Ledger, delta: f64) -> Result<Measure, Refusal> {
-        rdp::epsilon(planned, delta, 1).map(|best| Measure::Renyi { order: best.order })
+    pub fn best_order(planned: &PrivacyLedger, delta: f64) -> Result<CostMeasure, AccountingError> {
+        rdp::epsilon(planned, delta, 1).map(|best| CostMeasure::Renyi { order: best.order })
     }
 
     /// Converts a total cost in the filter's measure to ε at `delta`.
@@ -142,10 +144,10 @@ impl Filter {
     ///
     /// # Errors
     /// Fails if the cost of an event is not known.
-    pub fn cost(self, ledger: &Ledger) -> Result<f64, Refusal> {
+    pub fn cost(self, ledger: &PrivacyLedger) -> Result<f64, AccountingError> {
         match self.measure {
-            Measure::Renyi { order } => rdp::divergence(ledger, order, 1),
-            Measure::Concentrated => zcdp::rho(ledger, 1).ok_or(Refusal::NoDominatingPair),
+            CostMeasure::Renyi { order } => rdp::divergence(ledger, order, 1),
+            CostMeasure::Concentrated => zcdp::rho(ledger, 1).ok_or(AccountingError::NoDominatingPair),
         }
     }
 
@@ -153,13 +155,35 @@ impl Filter {
     ///
     /// # Errors
     /// Fails if it would exceed the bound or its cost is not known.
-    pub fn admit(self, ledger: &Ledger, event: &Event) -> Result<(), FilterError> {
+    pub fn admit(self, ledger: &PrivacyLedger, event: &PrivacyEvent) -> Result<(), FilterError> {
         let mut next = ledger.clone();
         if next.record(event.clone()).is_err() {
-            return Err(FilterError::Unknown(Refusal::NoDominatingPair));
+            return Err(FilterError::Unknown(AccountingError::NoDominatingPair));
         }
         let cost = self.cost(&next)?;
-        if cost > self.bound { Err(Exceeded { cost, bound: self.bound }.into()) } else { Ok(()) }
+        if cost > self.bound { Err(BoundExceeded { cost, bound: self.bound }.into()) } else { Ok(()) }
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CostMeasure`")]
+pub use self::CostMeasure as Measure;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyFilter`")]
+pub type Filter = PrivacyFilter;
+
+#[doc(hidden)]
+#[deprecated(note = "use `BoundExceeded`")]
+pub type Exceeded = BoundExceeded;
+
+impl CostMeasure {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_budget`")]
+    pub fn of(budget: PrivacyBudget) -> Result<Self, ParameterError> {
+        Self::from_budget(budget)
     }
 }
 
@@ -168,23 +192,23 @@ mod tests {
     use std::num::NonZeroU64;
 
     use super::*;
-    use crate::{Adjacency, Mechanism, NoiseMultiplier, Probability, Sampling, Unit};
+    use crate::{Adjacency, Mechanism, NoiseMultiplier, PrivacyUnit, Probability, Sampling};
 
-    fn event(z: f64, rate: Option<f64>) -> Event {
+    fn event(z: f64, rate: Option<f64>) -> PrivacyEvent {
         let sampling = rate
             .map_or(Sampling::Everyone, |rate| Sampling::Poisson { rate: Probability::new(rate).unwrap() });
         let mechanism = Mechanism::Gaussian { noise_multiplier: NoiseMultiplier::new(z).unwrap() };
-        Event { mechanism, sampling, count: NonZeroU64::MIN }
+        PrivacyEvent { mechanism, sampling, count: NonZeroU64::MIN }
     }
 
     /// Each event is chosen adaptively from the remaining budget. The total cost must reach the bound but
     /// never exceed it.
     #[test]
     fn a_chooser_that_sees_what_is_left_cannot_exceed_the_bound() {
-        let budget = Budget::new(3.0, 1e-6).unwrap();
-        for measure in [Measure::Renyi { order: 8.0 }, Measure::Concentrated] {
-            let filter = Filter::new(budget, measure).unwrap();
-            let mut ledger = Ledger::new(Unit::Client, Adjacency::ZeroOut);
+        let budget = PrivacyBudget::new(3.0, 1e-6).unwrap();
+        for measure in [CostMeasure::Renyi { order: 8.0 }, CostMeasure::Concentrated] {
+            let filter = PrivacyFilter::new(budget, measure).unwrap();
+            let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
             for step in 0..2000 {
                 let left = filter.bound() - filter.cost(&ledger).unwrap();
                 let next = event(
@@ -210,18 +234,26 @@ mod tests {
 
     #[test]
     fn a_filter_without_a_meaning_is_refused() {
-        let budget = Budget::new(3.0, 1e-6).unwrap();
+        let budget = PrivacyBudget::new(3.0, 1e-6).unwrap();
         for order in [1.0, 0.5, f64::NAN, f64::INFINITY] {
-            assert_eq!(Filter::new(budget, Measure::Renyi { order }).unwrap_err().parameter, "order");
+            assert_eq!(
+                PrivacyFilter::new(budget, CostMeasure::Renyi { order }).unwrap_err().parameter,
+                "order"
+            );
         }
-        let pure = Budget::new(3.0, 0.0).unwrap();
-        assert_eq!(Filter::new(pure, Measure::Concentrated).unwrap_err().parameter, "delta");
+        let pure = PrivacyBudget::new(3.0, 0.0).unwrap();
+        assert_eq!(PrivacyFilter::new(pure, CostMeasure::Concentrated).unwrap_err().parameter, "delta");
         // At order 2 and this δ, the conversion cannot give any ε below 13.
-        let low = Budget::new(0.1, 1e-6).unwrap();
-        assert_eq!(Filter::new(low, Measure::Renyi { order: 2.0 }).unwrap_err().parameter, "epsilon");
-        let mut planned = Ledger::new(Unit::Client, Adjacency::ZeroOut);
+        let low = PrivacyBudget::new(0.1, 1e-6).unwrap();
+        assert_eq!(
+            PrivacyFilter::new(low, CostMeasure::Renyi { order: 2.0 }).unwrap_err().parameter,
+            "epsilon"
+        );
+        let mut planned = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
         planned.record(event(4.0, None)).unwrap();
-        let Measure::Renyi { order } = Filter::best_order(&planned, 1e-6).unwrap() else { panic!() };
+        let CostMeasure::Renyi { order } = PrivacyFilter::best_order(&planned, 1e-6).unwrap() else {
+            panic!()
+        };
         assert!(order > 10.0 && order < 40.0, "{order}");
     }
 }

@@ -4,7 +4,7 @@
 //! exact, so no other accountant can improve on it.
 
 use crate::{
-    Ledger, Mechanism, NoiseMultiplier, ParameterError, Sampling,
+    Mechanism, NoiseMultiplier, ParameterError, PrivacyLedger, Sampling,
     numeric::{
         search::bisect,
         special::{LN_SQRT_TAU, ln_normal_cdf},
@@ -95,7 +95,7 @@ impl Mu {
 
 /// Returns the ledger's μ for groups of `group` units, or `None` unless all events are Gaussian mechanisms
 /// without subsampling.
-pub fn mu(ledger: &Ledger, group: u32) -> Option<Mu> {
+pub fn mu(ledger: &PrivacyLedger, group: u32) -> Option<Mu> {
     let mut square = 0.0;
     for (event, count) in ledger.merged() {
         let mu = match (&event.mechanism, event.sampling) {
@@ -107,7 +107,7 @@ pub fn mu(ledger: &Ledger, group: u32) -> Option<Mu> {
         };
         square += count * mu * mu;
     }
-    Some(Mu(square.sqrt() * ledger.adjacency().moves() * f64::from(group)))
+    Some(Mu(square.sqrt() * ledger.adjacency().sensitivity_factor() * f64::from(group)))
 }
 
 /// Returns the smallest noise multiplier with which one Gaussian mechanism meets `budget` under add/remove
@@ -115,7 +115,7 @@ pub fn mu(ledger: &Ledger, group: u32) -> Option<Mu> {
 ///
 /// # Errors
 /// Fails if the required multiplier is outside the bounds of [`NoiseMultiplier`].
-pub fn noise(budget: crate::Budget) -> Result<NoiseMultiplier, ParameterError> {
+pub fn noise(budget: crate::PrivacyBudget) -> Result<NoiseMultiplier, ParameterError> {
     let short = |ln_z: f64| Mu((-ln_z).exp()).delta(budget.epsilon()) > budget.delta();
     let (_, ln_z) = bisect(1e-3_f64.ln(), 1e9_f64.ln(), 200, short);
     NoiseMultiplier::new(if short(ln_z) { f64::INFINITY } else { ln_z.exp() })

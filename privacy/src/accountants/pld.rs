@@ -8,10 +8,10 @@
 //! This keeps the transform's rounding error small relative to δ, however small δ is. Without the tilt, the
 //! computed δ can be too low or even negative.
 
-use super::{report::Refusal, saddle::Saddle};
+use super::{report::AccountingError, saddle::SaddlePoint};
 use crate::{
-    Ledger,
-    loss::Points,
+    PrivacyLedger,
+    loss::QuadraturePoints,
     moments::{Composition, Direction},
     numeric::{complex::Complex, fft::Fft},
 };
@@ -40,26 +40,27 @@ const MOST_BITS: u32 = 21;
 ///
 /// # Errors
 /// Fails if an event has no dominating pair, or `delta` is 0.
-pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> {
+pub fn epsilon(ledger: &PrivacyLedger, delta: f64, group: u32) -> Result<f64, AccountingError> {
     if delta <= 0.0 {
-        return Err(Refusal::DeltaZero);
+        return Err(AccountingError::DeltaZero);
     }
     if ledger.events().is_empty() {
         return Ok(0.0);
     }
-    let composition = Composition::of(ledger, group, TAILS * delta).ok_or(Refusal::NoDominatingPair)?;
-    let rest = composition.rest(delta)?;
+    let composition =
+        Composition::from_ledger(ledger, group, TAILS * delta).ok_or(AccountingError::NoDominatingPair)?;
+    let rest = composition.remaining_delta(delta)?;
     let mut worst = 0.0_f64;
     let mut guess = 1.0;
     for direction in composition.directions() {
-        if worst > 0.0 && Saddle::rules_out(&composition, *direction, worst, rest, guess) {
+        if worst > 0.0 && SaddlePoint::rules_out(&composition, *direction, worst, rest, guess) {
             continue;
         }
-        let saddle = Saddle::for_delta(&composition, *direction, delta);
+        let saddle = SaddlePoint::for_delta(&composition, *direction, delta);
         guess = saddle.s;
         worst = worst.max({
             let allowed = FINE * saddle.s * saddle.epsilon.max(1e-3);
-            Grid::of(&composition, *direction, saddle, allowed)?.epsilon(rest)?
+            LossGrid::new(&composition, *direction, saddle, allowed)?.epsilon(rest)?
         });
     }
     Ok(worst)
@@ -69,22 +70,22 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> 
 ///
 /// # Errors
 /// Fails if an event has no dominating pair.
-pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
+pub fn delta(ledger: &PrivacyLedger, epsilon: f64, group: u32) -> Result<f64, AccountingError> {
     if ledger.events().is_empty() {
         return Ok(0.0);
     }
     let bound = super::rdp::delta(ledger, epsilon, group)?;
-    let composition =
-        Composition::of(ledger, group, 1e-6 * TAILS * bound).ok_or(Refusal::NoDominatingPair)?;
+    let composition = Composition::from_ledger(ledger, group, 1e-6 * TAILS * bound)
+        .ok_or(AccountingError::NoDominatingPair)?;
     composition.directions().iter().try_fold(0.0, |worst: f64, direction| {
-        let saddle = Saddle::for_epsilon(&composition, *direction, epsilon);
-        let grid = Grid::of(&composition, *direction, saddle, 10.0 * FINE)?;
+        let saddle = SaddlePoint::for_epsilon(&composition, *direction, epsilon);
+        let grid = LossGrid::new(&composition, *direction, saddle, 10.0 * FINE)?;
         Ok(worst.max(grid.delta(epsilon) + composition.lost))
     })
 }
 
 /// The tilted, discretised privacy loss distribution of the whole ledger.
-struct Grid {
+struct LossGrid {
     /// Loss at the first element of `masses`, as a multiple of `spacing`.
     start: i64,
     spacing: f64,
@@ -96,21 +97,21 @@ struct Grid {
     missing: f64,
 }
 
-impl Grid {
+impl LossGrid {
     /// Builds a grid fine enough to raise `ln δ` by at most `allowed`, or else the finest permitted grid.
     ///
     /// # Errors
     /// Fails if even the finest grid is so coarse that the losses may leave its window.
-    fn of(
+    fn new(
         composition: &Composition,
         direction: Direction,
-        saddle: Saddle,
+        saddle: SaddlePoint,
         allowed: f64,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, AccountingError> {
         let window = window(composition, direction, &saddle);
         let mut bits = FEWEST_BITS;
         loop {
-            let cells = Cells::of(composition, direction, saddle, &window, 1 << bits);
+            let cells = DiscretisedEvents::new(composition, direction, saddle, &window, 1 << bits);
             if cells.raised <= allowed || bits >= MOST_BITS {
                 return cells.compose(composition, saddle.s);
             }
@@ -146,19 +147,19 @@ impl Grid {
 
     /// Returns the most that the missing mass can add to `δ(ε)`. This is small if the tilt matches the saddle
     /// point of ε.
-    fn beyond(&self, epsilon: f64) -> f64 {
+    fn missing_mass_bound(&self, epsilon: f64) -> f64 {
         self.missing * (self.scale - self.tilt * epsilon).exp()
     }
 
-    fn epsilon(&self, delta: f64) -> Result<f64, Refusal> {
-        if self.beyond(self.loss(self.masses.len())) > delta {
-            return Err(Refusal::TooCoarse);
+    fn epsilon(&self, delta: f64) -> Result<f64, AccountingError> {
+        if self.missing_mass_bound(self.loss(self.masses.len())) > delta {
+            return Err(AccountingError::TooCoarse);
         }
         let found = self.scan(|index, mass, weighted| {
             let loss = self.loss(index);
             let at_zero = loss <= 0.0;
             let next = loss + self.spacing;
-            let rest = delta - self.beyond(loss.max(0.0));
+            let rest = delta - self.missing_mass_bound(loss.max(0.0));
             // δ(ε) = mass − e^{ε − next}·weighted for ε from `loss` to `next`.
             let here = mass - (loss.max(0.0) - next).exp() * weighted;
             if here > rest {
@@ -177,12 +178,12 @@ impl Grid {
             let loss = self.loss(index);
             (loss <= epsilon).then(|| mass - (epsilon - loss - self.spacing).exp() * weighted)
         });
-        (found.unwrap_or(1.0) + self.beyond(epsilon)).clamp(0.0, 1.0)
+        (found.unwrap_or(1.0) + self.missing_mass_bound(epsilon)).clamp(0.0, 1.0)
     }
 }
 
 /// The tilted, discretised loss distribution of each distinct event, before composition.
-struct Cells {
+struct DiscretisedEvents {
     spacing: f64,
     /// Loss at the first grid point, as a multiple of `spacing`.
     start: i64,
@@ -193,16 +194,16 @@ struct Cells {
     raised: f64,
 }
 
-impl Cells {
-    fn of(
+impl DiscretisedEvents {
+    fn new(
         composition: &Composition,
         direction: Direction,
-        saddle: Saddle,
+        saddle: SaddlePoint,
         window: &Range<f64>,
         length: usize,
     ) -> Self {
         let t = direction.exponent(saddle.s);
-        let one = |points: &Points| points.range().1 - points.range().0;
+        let one = |points: &QuadraturePoints| points.range().1 - points.range().0;
         let widest = composition.points(t, 0.0).iter().map(one).fold(0.0, f64::max);
         // Leave padding at both ends, because each event can move the extreme losses outwards by one cell.
         // With many events, the window does not reach the extremes.
@@ -215,7 +216,7 @@ impl Cells {
             let points = loss.cells(composition.tail, spacing);
             let value = points.ln_moment(t);
             let mut masses = vec![Complex::ZERO; length];
-            let shape = Shape { spacing, tilt: saddle.s, value, direction };
+            let shape = MassSplitter { spacing, tilt: saddle.s, value, direction };
             points.ln_q.iter().zip(&points.loss).for_each(|(q, loss)| shape.split(*q, *loss, &mut masses));
             let total: f64 = masses.iter().map(|mass| mass.re).sum();
             for mass in &mut masses {
@@ -228,10 +229,10 @@ impl Cells {
         cells
     }
 
-    fn compose(self, composition: &Composition, tilt: f64) -> Result<Grid, Refusal> {
+    fn compose(self, composition: &Composition, tilt: f64) -> Result<LossGrid, AccountingError> {
         // Treat NaN as too large.
         if self.raised.is_nan() || self.raised > MOST_RAISED {
-            return Err(Refusal::TooCoarse);
+            return Err(AccountingError::TooCoarse);
         }
         let length = self.parts.first().map_or(1, Vec::len);
         let fft = Fft::new(length);
@@ -249,17 +250,17 @@ impl Cells {
         let masses: Vec<f64> = (0..length).map(at).collect();
         let total: f64 = masses.iter().sum();
         if total.is_nan() || (total - 1.0).abs() > DRIFT {
-            return Err(Refusal::TooCoarse);
+            return Err(AccountingError::TooCoarse);
         }
         let events: f64 = composition.parts.iter().map(|(_, count)| count).sum();
         let missing = 2.0 * (self.raised - OUTSIDE).exp() + ROUNDING * (events + 100.0);
-        Ok(Grid { start, spacing: self.spacing, masses, tilt, scale: self.scale, missing })
+        Ok(LossGrid { start, spacing: self.spacing, masses, tilt, scale: self.scale, missing })
     }
 }
 
 /// Returns the range of losses outside which the tilted distribution has a mass below `e^{-OUTSIDE}`, using
 /// Chernoff bounds.
-fn window(composition: &Composition, direction: Direction, saddle: &Saddle) -> Range<f64> {
+fn window(composition: &Composition, direction: Direction, saddle: &SaddlePoint) -> Range<f64> {
     let mut low = f64::NEG_INFINITY;
     let mut high = f64::INFINITY;
     let (least, most) = composition.range(direction);
@@ -275,7 +276,7 @@ fn window(composition: &Composition, direction: Direction, saddle: &Saddle) -> R
     low.max(least) - room..high.min(most) + room
 }
 
-struct Shape {
+struct MassSplitter {
     spacing: f64,
     tilt: f64,
     /// Logarithm of the total tilted mass.
@@ -283,7 +284,7 @@ struct Shape {
     direction: Direction,
 }
 
-impl Shape {
+impl MassSplitter {
     /// Splits the point with log-probability `ln_q` and privacy loss `ln p/q` between the two adjacent grid
     /// points.
     fn split(&self, ln_q: f64, loss: f64, masses: &mut [Complex]) {

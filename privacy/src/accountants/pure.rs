@@ -1,15 +1,15 @@
 //! Pure differential privacy (δ = 0), in which ε adds up under composition (Dwork and Roth 2014, theorem
 //! 3.16).
 
-use crate::{Ledger, Mechanism, Sampling};
+use crate::{Mechanism, PrivacyLedger, Sampling};
 
 /// Returns the ledger's total pure ε for groups of `group` units, or `None` if an event is not pure DP.
 ///
 /// Under add/remove adjacency, Poisson sampling amplifies ε to `ln(1 + q(e^ε − 1))` (Balle, Barthe and
 /// Gaboardi 2018, theorem 8). Under replacement, no amplification is applied.
-pub fn epsilon(ledger: &Ledger, group: u32) -> Option<f64> {
+pub fn epsilon(ledger: &PrivacyLedger, group: u32) -> Option<f64> {
     let mut sum = 0.0;
-    let moves = ledger.adjacency().moves();
+    let moves = ledger.adjacency().sensitivity_factor();
     for (event, count) in ledger.merged() {
         let one = match event.mechanism {
             Mechanism::Laplace { noise_multiplier } => moves / noise_multiplier.get(),

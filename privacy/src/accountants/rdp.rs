@@ -3,10 +3,10 @@
 //!
 //! `ε(α)` has a single minimum, so the best order is found by search and not taken from a fixed list.
 
-use super::report::Refusal;
+use super::report::AccountingError;
 use crate::{
-    Adjacency, Event, Ledger, Mechanism, Sampling, distributed, fixed_size,
-    loss::Loss,
+    Adjacency, Mechanism, PrivacyEvent, PrivacyLedger, Sampling, distributed, fixed_size,
+    loss::PrivacyLoss,
     moments::Direction,
     numeric::{
         search::minimise,
@@ -21,7 +21,7 @@ const MOST_LESS_ONE: f64 = 65_536.0;
 
 /// An ε and the Rényi order at which it was obtained.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct AtOrder {
+pub struct EpsilonAtOrder {
     /// The privacy parameter ε.
     pub epsilon: f64,
     /// The Rényi order α.
@@ -49,21 +49,21 @@ pub fn to_ln_delta(divergence: f64, order: f64, epsilon: f64) -> f64 {
 ///
 /// # Errors
 /// Fails if no bound is known for an event, or the order is not above 1.
-pub fn divergence(ledger: &Ledger, order: f64, group: u32) -> Result<f64, Refusal> {
-    Curve::of(ledger, group)?.at(order)
+pub fn divergence(ledger: &PrivacyLedger, order: f64, group: u32) -> Result<f64, AccountingError> {
+    RdpCurve::new(ledger, group)?.at(order)
 }
 
 /// Returns the smallest ε over all orders.
 ///
 /// # Errors
 /// Fails if no bound is known for an event, or `delta` is 0.
-pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<AtOrder, Refusal> {
+pub fn epsilon(ledger: &PrivacyLedger, delta: f64, group: u32) -> Result<EpsilonAtOrder, AccountingError> {
     if delta <= 0.0 {
-        return Err(Refusal::DeltaZero);
+        return Err(AccountingError::DeltaZero);
     }
-    let curve = Curve::of(ledger, group)?;
+    let curve = RdpCurve::new(ledger, group)?;
     let (order, epsilon) = curve.least(|divergence, order| to_epsilon(divergence, order, delta));
-    Ok(AtOrder { epsilon: epsilon.max(0.0), order })
+    Ok(EpsilonAtOrder { epsilon: epsilon.max(0.0), order })
 }
 
 /// Returns the smallest ε over the given `orders`, all above 1. Use this to compare with accountants that
@@ -71,13 +71,17 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<AtOrder, Refus
 ///
 /// # Errors
 /// Fails in the same cases as [`epsilon`].
-pub fn epsilon_of_orders(ledger: &Ledger, delta: f64, orders: &[f64]) -> Result<AtOrder, Refusal> {
-    let curve = Curve::of(ledger, 1)?;
-    let mut best = AtOrder { epsilon: f64::INFINITY, order: f64::NAN };
+pub fn epsilon_of_orders(
+    ledger: &PrivacyLedger,
+    delta: f64,
+    orders: &[f64],
+) -> Result<EpsilonAtOrder, AccountingError> {
+    let curve = RdpCurve::new(ledger, 1)?;
+    let mut best = EpsilonAtOrder { epsilon: f64::INFINITY, order: f64::NAN };
     for order in orders {
         let epsilon = to_epsilon(curve.at(*order)?, *order, delta).max(0.0);
         if epsilon < best.epsilon {
-            best = AtOrder { epsilon, order: *order };
+            best = EpsilonAtOrder { epsilon, order: *order };
         }
     }
     Ok(best)
@@ -87,35 +91,36 @@ pub fn epsilon_of_orders(ledger: &Ledger, delta: f64, orders: &[f64]) -> Result<
 ///
 /// # Errors
 /// Fails if no bound is known for an event.
-pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
-    let curve = Curve::of(ledger, group)?;
+pub fn delta(ledger: &PrivacyLedger, epsilon: f64, group: u32) -> Result<f64, AccountingError> {
+    let curve = RdpCurve::new(ledger, group)?;
     Ok(curve.least(|divergence, order| to_ln_delta(divergence, order, epsilon)).1.exp())
 }
 
 /// A ledger's Rényi divergence as a function of the order.
-pub(crate) struct Curve {
-    parts: Vec<(Source, f64)>,
+pub(crate) struct RdpCurve {
+    parts: Vec<(DivergenceSource, f64)>,
 }
 
 /// How an event's Rényi divergence is computed.
-enum Source {
+enum DivergenceSource {
     /// The divergence is `rate·α`, as for Gaussian mechanisms without subsampling.
     Linear(f64),
     /// The divergence is computed from a dominating pair of distributions.
-    Pair(Loss),
+    Pair(PrivacyLoss),
     /// `ln A_α` is known for integers α ≥ 2 and interpolated between them.
     Integers(Box<dyn Fn(u32) -> f64>),
 }
 
-impl Curve {
-    pub(crate) fn of(ledger: &Ledger, group: u32) -> Result<Self, Refusal> {
-        let source = |(event, count)| Ok((Source::of(event, ledger.adjacency(), group)?, count));
-        Ok(Self { parts: ledger.merged().into_iter().map(source).collect::<Result<_, Refusal>>()? })
+impl RdpCurve {
+    pub(crate) fn new(ledger: &PrivacyLedger, group: u32) -> Result<Self, AccountingError> {
+        let source =
+            |(event, count)| Ok((DivergenceSource::from_event(event, ledger.adjacency(), group)?, count));
+        Ok(Self { parts: ledger.merged().into_iter().map(source).collect::<Result<_, AccountingError>>()? })
     }
 
-    pub(crate) fn at(&self, order: f64) -> Result<f64, Refusal> {
+    pub(crate) fn at(&self, order: f64) -> Result<f64, AccountingError> {
         if order.is_nan() || order <= 1.0 {
-            return Err(Refusal::Order(order));
+            return Err(AccountingError::Order(order));
         }
         Ok(self.sum(order))
     }
@@ -144,7 +149,7 @@ impl Curve {
         }
         let (ln_less, value) = minimise(low, high, 1e-4, at);
         let searched = (1.0 + ln_less.exp(), value);
-        if !self.parts.iter().any(|(source, _)| matches!(source, Source::Integers(_))) {
+        if !self.parts.iter().any(|(source, _)| matches!(source, DivergenceSource::Integers(_))) {
             return searched;
         }
         // Bounds at integer orders are minima of several bounds and may have several local minima, so scan
@@ -154,9 +159,9 @@ impl Curve {
     }
 }
 
-impl Source {
-    fn of(event: &Event, adjacency: Adjacency, group: u32) -> Result<Self, Refusal> {
-        let far = adjacency.moves() * f64::from(group);
+impl DivergenceSource {
+    fn from_event(event: &PrivacyEvent, adjacency: Adjacency, group: u32) -> Result<Self, AccountingError> {
+        let far = adjacency.sensitivity_factor() * f64::from(group);
         let mechanism = &event.mechanism;
         if event.sampling == Sampling::Everyone {
             let gaussian = match mechanism {
@@ -176,39 +181,39 @@ impl Source {
             (event.sampling, mechanism)
         {
             if group > 1 {
-                return Err(Refusal::Group);
+                return Err(AccountingError::Group);
             }
             let rate = sample.get() as f64 / population.get() as f64;
             return Ok(Self::Integers(fixed_size::ln_moments(rate, noise_multiplier.get() / far)));
         }
-        if let Some(loss) = Loss::of(event, adjacency, group) {
+        if let Some(loss) = PrivacyLoss::from_event(event, adjacency, group) {
             return Ok(Self::Pair(loss));
         }
         Self::bounded(event, far, group)
     }
 
     /// Handles mechanisms that have divergence bounds but no known dominating pair.
-    fn bounded(event: &Event, far: f64, group: u32) -> Result<Self, Refusal> {
+    fn bounded(event: &PrivacyEvent, far: f64, group: u32) -> Result<Self, AccountingError> {
         let whole = match event.mechanism.clone() {
             Mechanism::DiscreteGaussian { deviation, sensitivity, .. } => {
                 let rate = 0.5 * (far * sensitivity.get() as f64 / deviation.get()).powi(2);
                 Box::new(move |order: u32| rate * f64::from(order)) as Box<dyn Fn(u32) -> f64>
             }
             mechanism @ (Mechanism::Skellam { .. } | Mechanism::DistributedDiscreteGaussian { .. }) => {
-                distributed::divergence(&mechanism, far).ok_or(Refusal::NoDominatingPair)?
+                distributed::divergence(&mechanism, far).ok_or(AccountingError::NoDominatingPair)?
             }
-            _ => return Err(Refusal::Group),
+            _ => return Err(AccountingError::Group),
         };
         match event.sampling {
             Sampling::Everyone => {
                 Ok(Self::Integers(Box::new(move |order| f64::from(order - 1) * whole(order))))
             }
-            Sampling::Poisson { .. } if group > 1 => Err(Refusal::Group),
+            Sampling::Poisson { .. } if group > 1 => Err(AccountingError::Group),
             Sampling::Poisson { rate } => {
                 let tight = matches!(event.mechanism, Mechanism::DiscreteGaussian { .. });
                 Ok(Self::Integers(Box::new(move |order| amplified(rate.get(), order, &whole, tight))))
             }
-            _ => Err(Refusal::NoDominatingPair),
+            _ => Err(AccountingError::NoDominatingPair),
         }
     }
 
@@ -259,3 +264,9 @@ fn amplified(rate: f64, order: u32, whole: impl Fn(u32) -> f64, tight: bool) -> 
     let ln_moment = if ln_excess > 30.0 { ln_excess } else { ln_excess.exp().ln_1p() };
     ln_moment.min(unamplified)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `EpsilonAtOrder`")]
+pub type AtOrder = EpsilonAtOrder;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{contour, gaussian, pld, pure, rdp};
-use crate::Ledger;
+use crate::PrivacyLedger;
 
 /// A method of privacy accounting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -40,10 +40,12 @@ impl Accountant {
     ///
     /// # Errors
     /// Fails if this accountant cannot give a sound bound for the ledger.
-    pub fn epsilon(self, ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> {
+    pub fn epsilon(self, ledger: &PrivacyLedger, delta: f64, group: u32) -> Result<f64, AccountingError> {
         match self {
-            Self::Pure => pure::epsilon(ledger, group).ok_or(Refusal::NotPure),
-            Self::Gaussian => Ok(gaussian::mu(ledger, group).ok_or(Refusal::NotGaussian)?.epsilon(delta)),
+            Self::Pure => pure::epsilon(ledger, group).ok_or(AccountingError::NotPure),
+            Self::Gaussian => {
+                Ok(gaussian::mu(ledger, group).ok_or(AccountingError::NotGaussian)?.epsilon(delta))
+            }
             Self::Rdp => rdp::epsilon(ledger, delta, group).map(|best| best.epsilon),
             Self::Contour => contour::epsilon(ledger, delta, group),
             Self::Pld => pld::epsilon(ledger, delta, group),
@@ -54,13 +56,15 @@ impl Accountant {
     ///
     /// # Errors
     /// Fails in the same cases as [`Accountant::epsilon`].
-    pub fn delta(self, ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
+    pub fn delta(self, ledger: &PrivacyLedger, epsilon: f64, group: u32) -> Result<f64, AccountingError> {
         match self {
             Self::Pure => {
-                let pure = pure::epsilon(ledger, group).ok_or(Refusal::NotPure)?;
+                let pure = pure::epsilon(ledger, group).ok_or(AccountingError::NotPure)?;
                 Ok(if pure <= epsilon { 0.0 } else { 1.0 })
             }
-            Self::Gaussian => Ok(gaussian::mu(ledger, group).ok_or(Refusal::NotGaussian)?.delta(epsilon)),
+            Self::Gaussian => {
+                Ok(gaussian::mu(ledger, group).ok_or(AccountingError::NotGaussian)?.delta(epsilon))
+            }
             Self::Rdp => rdp::delta(ledger, epsilon, group),
             Self::Contour => contour::delta(ledger, epsilon, group),
             Self::Pld => pld::delta(ledger, epsilon, group),
@@ -70,7 +74,7 @@ impl Accountant {
 
 /// Why an accountant cannot give a bound.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
-pub enum Refusal {
+pub enum AccountingError {
     /// This accountant has a finite ε only for δ above 0.
     #[error("δ is 0, for which this accountant has no finite ε")]
     DeltaZero,
@@ -105,7 +109,7 @@ pub enum Refusal {
 
 /// A ledger's ε and the accountant that computed it.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Report {
+pub struct EpsilonReport {
     /// The privacy parameter ε. It is infinite if the ledger has no finite bound at this δ.
     pub epsilon: f64,
     /// Accountant that gives this ε.
@@ -116,19 +120,19 @@ pub struct Report {
 ///
 /// The closed form and the contour accountant are exact when they apply, so the PLD accountant is then
 /// skipped.
-pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Report {
+pub fn epsilon(ledger: &PrivacyLedger, delta: f64, group: u32) -> EpsilonReport {
     let (epsilon, accountant) = least(|accountant| accountant.epsilon(ledger, delta, group));
-    Report { epsilon, accountant }
+    EpsilonReport { epsilon, accountant }
 }
 
 /// Returns the smallest sound δ at `epsilon` for groups of `group` units, and the accountant that computed
 /// it.
-pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> (f64, Accountant) {
+pub fn delta(ledger: &PrivacyLedger, epsilon: f64, group: u32) -> (f64, Accountant) {
     let (delta, accountant) = least(|accountant| accountant.delta(ledger, epsilon, group));
     (delta.min(1.0), accountant)
 }
 
-fn least(ask: impl Fn(Accountant) -> Result<f64, Refusal>) -> (f64, Accountant) {
+fn least(ask: impl Fn(Accountant) -> Result<f64, AccountingError>) -> (f64, Accountant) {
     let mut best = (f64::INFINITY, Accountant::Rdp);
     for accountant in Accountant::ALL {
         let Ok(value) = ask(accountant) else { continue };
@@ -141,3 +145,13 @@ fn least(ask: impl Fn(Accountant) -> Result<f64, Refusal>) -> (f64, Accountant) 
     }
     best
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `AccountingError`")]
+pub use self::AccountingError as Refusal;
+
+#[doc(hidden)]
+#[deprecated(note = "use `EpsilonReport`")]
+pub type Report = EpsilonReport;

@@ -12,7 +12,7 @@ use crate::{
 
 /// A point `s` on the real axis, and the ε whose integrand has its minimum there.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Saddle {
+pub(crate) struct SaddlePoint {
     pub(crate) s: f64,
     pub(crate) epsilon: f64,
     /// The cumulant generating function `F(s)`.
@@ -21,7 +21,7 @@ pub(crate) struct Saddle {
     pub(crate) variance: f64,
 }
 
-impl Saddle {
+impl SaddlePoint {
     fn at(composition: &Composition, direction: Direction, s: f64) -> Self {
         let [value, first, variance] = composition.derivatives(direction, s);
         Self { s, epsilon: first - 1.0 / s - 1.0 / (s + 1.0), value, variance }
@@ -77,7 +77,7 @@ impl Saddle {
         let mut high = 0.0;
         if below(&at(0.0)) {
             let mut before = 0.0;
-            let most = if composition.widest() < 1e-3 { 26.0 } else { 12.0 };
+            let most = if composition.widest_loss_range() < 1e-3 { 26.0 } else { 12.0 };
             while high < most {
                 (low, high) = (high, high + std::f64::consts::LN_2);
                 let here = at(high);

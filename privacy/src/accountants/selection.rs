@@ -2,10 +2,10 @@
 //! private runs leaks information too.
 
 use super::{
-    rdp::{self, AtOrder, Curve},
-    report::Refusal,
+    rdp::{self, EpsilonAtOrder, RdpCurve},
+    report::AccountingError,
 };
-use crate::{Ledger, ParameterError, Positive, numeric::search::bisect, parameters::require};
+use crate::{ParameterError, Positive, PrivacyLedger, numeric::search::bisect, parameters::require};
 
 /// Distribution of the number of runs. The bounds require this number to be random.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -28,21 +28,21 @@ const ORDERS: std::ops::RangeInclusive<u32> = 1..=240;
 /// # Errors
 /// Fails if no bound is known for an event, or `delta` is 0.
 pub fn epsilon(
-    ledger: &Ledger,
+    ledger: &PrivacyLedger,
     delta: f64,
     mean: Positive,
     repetitions: Repetitions,
-) -> Result<AtOrder, SelectionError> {
+) -> Result<EpsilonAtOrder, SelectionError> {
     let mean = mean.get();
     require(mean >= 1.0, "mean", mean, "a number of runs from 1")?;
     require(delta > 0.0, "delta", delta, "a number above 0")?;
-    let curve = Curve::of(ledger, 1)?;
+    let curve = RdpCurve::new(ledger, 1)?;
     // The orders are 1.05, 1.1, … 11, then integers that grow by 10% each.
     let order = |i: u32| {
         if i <= 200 { 1.0 + 0.05 * f64::from(i) } else { (11.0 * 1.1_f64.powi(i as i32 - 200)).floor() }
     };
     let runs: Vec<(f64, f64)> =
-        ORDERS.map(|i| Ok((order(i), curve.at(order(i))?))).collect::<Result<_, Refusal>>()?;
+        ORDERS.map(|i| Ok((order(i), curve.at(order(i))?))).collect::<Result<_, AccountingError>>()?;
     let added: Box<dyn Fn(f64) -> f64> = match repetitions {
         Repetitions::NegativeBinomial { shape } => {
             require(shape >= 0.0 && shape.is_finite(), "shape", shape, "a finite number from 0")?;
@@ -62,9 +62,9 @@ pub fn epsilon(
     };
     let total = runs.iter().map(|(order, run)| {
         let divergence = run + mean.ln() / (order - 1.0) + added(*order);
-        AtOrder { epsilon: rdp::to_epsilon(divergence, *order, delta).max(0.0), order: *order }
+        EpsilonAtOrder { epsilon: rdp::to_epsilon(divergence, *order, delta).max(0.0), order: *order }
     });
-    let none = AtOrder { epsilon: f64::INFINITY, order: f64::NAN };
+    let none = EpsilonAtOrder { epsilon: f64::INFINITY, order: f64::NAN };
     Ok(total.fold(none, |best, next| if next.epsilon < best.epsilon { next } else { best }))
 }
 
@@ -76,7 +76,7 @@ pub enum SelectionError {
     Parameter(#[from] ParameterError),
     /// No Rényi bound is known for a single run.
     #[error(transparent)]
-    Refusal(#[from] Refusal),
+    Refusal(#[from] AccountingError),
 }
 
 /// Returns the parameter γ of the truncated negative binomial distribution with this shape and mean

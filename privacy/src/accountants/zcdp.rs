@@ -1,7 +1,7 @@
 //! Zero-concentrated differential privacy (Bun and Steinke 2016). Each event has a cost ρ, and the costs add
 //! up even if events are chosen adaptively.
 
-use crate::{Ledger, Mechanism, numeric::search::minimise, strategy::correlated_mu};
+use crate::{Mechanism, PrivacyLedger, numeric::search::minimise, strategy::correlated_mu};
 
 /// Returns ρ for one application of a mechanism, or `None` if it is unknown. Sampling is ignored, because it
 /// does not amplify zCDP.
@@ -28,8 +28,8 @@ pub(crate) fn event_rho(mechanism: &Mechanism, moves: f64) -> Option<f64> {
 
 /// Returns the ledger's total ρ for groups of `group` units, which scales with `group²`. Returns `None` if an
 /// event has no known ρ.
-pub fn rho(ledger: &Ledger, group: u32) -> Option<f64> {
-    let moves = ledger.adjacency().moves();
+pub fn rho(ledger: &PrivacyLedger, group: u32) -> Option<f64> {
+    let moves = ledger.adjacency().sensitivity_factor();
     let parts = ledger.merged().into_iter();
     let sum =
         parts.map(|(event, count)| Some(count * event_rho(&event.mechanism, moves)?)).sum::<Option<f64>>()?;

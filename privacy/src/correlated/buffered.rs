@@ -6,14 +6,14 @@
 use std::num::NonZeroU64;
 
 use crate::{
-    Grid,
-    strategy::{Factor, Participation, Strategy},
+    QuantisationGrid,
+    strategy::{NoiseStrategy, Participation, ToeplitzFactor},
 };
 
 const WEIGHT_BITS: u32 = 20;
 
 #[derive(Debug, Clone)]
-pub(super) struct Buffers {
+pub(super) struct BltBuffers {
     /// Weight and decay of each buffer, in units of 2^−20. Both are rounded down, so neither exceeds its
     /// nominal value.
     pairs: Vec<(i64, i64)>,
@@ -26,7 +26,7 @@ fn scaled(x: i64, factor: i64) -> i64 {
     ((i128::from(x) * i128::from(factor) + half) >> WEIGHT_BITS) as i64
 }
 
-impl Buffers {
+impl BltBuffers {
     /// Converts the parameters to fixed point. `base` is the standard deviation of uncorrelated noise, in
     /// quanta.
     pub(super) fn new(weights: &[f64], decays: &[f64], base: f64) -> Self {
@@ -43,7 +43,7 @@ impl Buffers {
     /// twice the rounding error over all elements and rounds.
     pub(super) fn sensitivity(
         &self,
-        grid: Grid,
+        grid: QuantisationGrid,
         participation: Participation,
         dimensions: NonZeroU64,
     ) -> f64 {
@@ -54,8 +54,8 @@ impl Buffers {
         // per buffer.
         let error: f64 = weights.iter().zip(&decays).map(|(w, d)| 0.5 * w / (1.0 - d) + 0.5).sum();
         let elements = (dimensions.get() as f64 * participation.rounds.get() as f64).sqrt();
-        let factor = Factor::Buffered { weights, decays };
-        let exact = Strategy::Toeplitz { factor, participation }.sensitivity();
+        let factor = ToeplitzFactor::Buffered { weights, decays };
+        let exact = NoiseStrategy::Toeplitz { factor, participation }.sensitivity();
         let norm = grid.sensitivity().get() as f64 * f64::from(1 << self.fine);
         norm * exact + 2.0 * error * elements
     }

@@ -21,14 +21,14 @@ mod buffered;
 
 use std::num::NonZeroU64;
 
-use buffered::Buffers;
+use buffered::BltBuffers;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Grid, NoiseMultiplier, ParameterError,
+    NoiseMultiplier, ParameterError, QuantisationGrid,
     parameters::require,
-    sampler::{Key, Kind, Sampler},
-    strategy::{Factor, Participation, Strategy, sensitivity_of},
+    sampler::{GaussianKind, GaussianSampler, NoiseKey},
+    strategy::{NoiseStrategy, Participation, ToeplitzFactor, toeplitz_sensitivity},
 };
 
 /// Base-2 logarithm of the largest standard deviation that the sampler supports.
@@ -38,26 +38,26 @@ const MOST_SCALE_BITS: u32 = 14;
 /// Minimum number of fractional bits in the Toeplitz coefficients.
 const LEAST_SCALE_BITS: u32 = 6;
 
-/// The correlated noise generator of one run. The data that changes between rounds is in a [`State`].
+/// The correlated noise generator of one run. The data that changes between rounds is in a [`CorrelatedNoiseState`].
 #[derive(Debug, Clone)]
 pub struct CorrelatedNoise {
-    sampler: Sampler,
+    sampler: GaussianSampler,
     rounds: u64,
-    form: Form,
+    form: NoiseStructure,
 }
 
 #[derive(Debug, Clone)]
-enum Form {
+enum NoiseStructure {
     Tree { longest: u64 },
     Toeplitz { coefficients: Vec<i64> },
-    Buffered(Buffers),
+    Buffered(BltBuffers),
 }
 
 /// The noise state of one shard of a vector, kept between rounds. A retried round must start from the same
 /// state as its first attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct State {
+pub struct CorrelatedNoiseState {
     /// Number of completed rounds.
     pub round: u64,
     /// Past noise or buffer vectors, depending on the strategy. Each has the shard's length.
@@ -92,34 +92,37 @@ impl CorrelatedNoise {
     /// # Errors
     /// Fails if the noise is too large for the sampler. A coarser grid avoids this.
     pub fn new(
-        strategy: &Strategy,
+        strategy: &NoiseStrategy,
         noise: NoiseMultiplier,
-        grid: Grid,
+        grid: QuantisationGrid,
         dimensions: NonZeroU64,
     ) -> Result<Self, ParameterError> {
         let base = noise.get() * grid.sensitivity().get() as f64;
         match strategy {
-            Strategy::Tree { longest } => {
+            NoiseStrategy::Tree { longest } => {
                 require(longest.get() < 1 << 32, "longest", longest.get() as f64, "below 2^32 rounds")?;
-                let form = Form::Tree { longest: longest.get() };
+                let form = NoiseStructure::Tree { longest: longest.get() };
                 Ok(Self { sampler: sampler(base, noise)?, rounds: u64::MAX, form })
             }
-            Strategy::Toeplitz { factor: Factor::Buffered { weights, decays }, participation } => {
-                let buffers = Buffers::new(weights, decays, base);
+            NoiseStrategy::Toeplitz {
+                factor: ToeplitzFactor::Buffered { weights, decays },
+                participation,
+            } => {
+                let buffers = BltBuffers::new(weights, decays, base);
                 let sensitivity = buffers.sensitivity(grid, *participation, dimensions);
                 let deviation = noise.get() * sensitivity / strategy.sensitivity();
                 let sampler = sampler(deviation, noise)?;
                 let rounds = participation.rounds.get();
-                Ok(Self { sampler, rounds, form: Form::Buffered(buffers) })
+                Ok(Self { sampler, rounds, form: NoiseStructure::Buffered(buffers) })
             }
-            Strategy::Toeplitz { factor, participation } => {
+            NoiseStrategy::Toeplitz { factor, participation } => {
                 Self::toeplitz(factor, *participation, base, noise, strategy.sensitivity())
             }
         }
     }
 
     fn toeplitz(
-        factor: &Factor,
+        factor: &ToeplitzFactor,
         participation: Participation,
         base: f64,
         noise: NoiseMultiplier,
@@ -136,19 +139,19 @@ impl CorrelatedNoise {
         coefficients.truncate(used);
         // The rounded coefficients are still non-increasing, so the same worst-case participation pattern
         // applies.
-        let exact = sensitivity_of(&coefficients, participation);
+        let exact = toeplitz_sensitivity(&coefficients, participation);
         let sampler = sampler(base * exact / claimed, noise)?;
         let coefficients = coefficients.into_iter().map(|c| c as i64).collect();
-        Ok(Self { sampler, rounds, form: Form::Toeplitz { coefficients } })
+        Ok(Self { sampler, rounds, form: NoiseStructure::Toeplitz { coefficients } })
     }
 
     /// Returns the initial state for a shard of `length` elements.
-    pub fn start(&self, length: usize) -> State {
+    pub fn start(&self, length: usize) -> CorrelatedNoiseState {
         let memory = match &self.form {
-            Form::Tree { .. } | Form::Toeplitz { .. } => Vec::new(),
-            Form::Buffered(buffers) => buffers.start(length),
+            NoiseStructure::Tree { .. } | NoiseStructure::Toeplitz { .. } => Vec::new(),
+            NoiseStructure::Buffered(buffers) => buffers.start(length),
         };
-        State { round: 0, memory }
+        CorrelatedNoiseState { round: 0, memory }
     }
 
     /// Adds the next round's noise to one shard of the sum, in grid quanta. `key` must be used only for this
@@ -158,9 +161,9 @@ impl CorrelatedNoise {
     /// Fails, changing nothing, if the strategy has no more rounds or `state` does not match it.
     pub fn advance(
         &self,
-        key: &Key,
+        key: &NoiseKey,
         place: (u32, u32),
-        state: &mut State,
+        state: &mut CorrelatedNoiseState,
         sum: &mut [i64],
     ) -> Result<(), StreamError> {
         let round = state.round + 1;
@@ -168,9 +171,9 @@ impl CorrelatedNoise {
             return Err(StreamError::Finished { round, rounds: self.rounds });
         }
         let expected = match &self.form {
-            Form::Tree { .. } => 0,
-            Form::Toeplitz { coefficients } => (coefficients.len() - 1).min(state.round as usize),
-            Form::Buffered(buffers) => buffers.vectors(),
+            NoiseStructure::Tree { .. } => 0,
+            NoiseStructure::Toeplitz { coefficients } => (coefficients.len() - 1).min(state.round as usize),
+            NoiseStructure::Buffered(buffers) => buffers.vectors(),
         };
         if state.memory.len() != expected {
             return Err(StreamError::State { found: state.memory.len(), expected });
@@ -184,11 +187,11 @@ impl CorrelatedNoise {
             noise
         };
         match &self.form {
-            Form::Tree { longest } => {
+            NoiseStructure::Tree { longest } => {
                 let noise = tree(round - 1, *longest, fresh);
                 sum.iter_mut().zip(&noise).for_each(|(sum, e)| *sum = sum.wrapping_add(*e));
             }
-            Form::Toeplitz { coefficients } => {
+            NoiseStructure::Toeplitz { coefficients } => {
                 let noise = toeplitz(coefficients, &state.memory, fresh(round));
                 sum.iter_mut().zip(&noise).for_each(|(sum, e)| *sum = sum.wrapping_add(*e));
                 if coefficients.len() > 1 {
@@ -196,7 +199,7 @@ impl CorrelatedNoise {
                     state.memory.truncate(coefficients.len() - 1);
                 }
             }
-            Form::Buffered(buffers) => buffers.advance(&mut state.memory, &fresh(round), sum),
+            NoiseStructure::Buffered(buffers) => buffers.advance(&mut state.memory, &fresh(round), sum),
         }
         state.round = round;
         Ok(())
@@ -209,12 +212,12 @@ impl CorrelatedNoise {
     }
 }
 
-fn sampler(deviation: f64, noise: NoiseMultiplier) -> Result<Sampler, ParameterError> {
+fn sampler(deviation: f64, noise: NoiseMultiplier) -> Result<GaussianSampler, ParameterError> {
     let variance = (deviation * deviation * (1.0 + 1e-12)).ceil().max(1.0);
     let fits = "a multiplier whose noise has at most 2^30 quanta of the grid";
     require(variance <= 2.0_f64.powi(60), "noise_multiplier", noise.get(), fits)?;
     let variance = NonZeroU64::new(variance as u64).unwrap_or(NonZeroU64::MIN);
-    Sampler::new(Kind::Rounded, variance).map_err(|_| ParameterError {
+    GaussianSampler::new(GaussianKind::Rounded, variance).map_err(|_| ParameterError {
         parameter: "noise_multiplier",
         value: noise.get(),
         expected: fits,
@@ -249,6 +252,12 @@ fn toeplitz(coefficients: &[i64], past: &[Vec<i64>], mut noise: Vec<i64>) -> Vec
     }
     noise
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CorrelatedNoiseState`")]
+pub type State = CorrelatedNoiseState;
 
 #[cfg(test)]
 mod tests;

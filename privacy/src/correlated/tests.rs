@@ -9,31 +9,31 @@ fn n(n: u64) -> NonZeroU64 {
 
 const LENGTH: usize = 4000;
 
-fn grid() -> Grid {
-    Grid::new(ClipNorm::new(1.0).unwrap(), n(LENGTH as u64)).unwrap()
+fn grid() -> QuantisationGrid {
+    QuantisationGrid::new(ClipNorm::new(1.0).unwrap(), n(LENGTH as u64)).unwrap()
 }
 
-fn toeplitz_of(factor: Factor, rounds: u64) -> Strategy {
-    Strategy::Toeplitz {
+fn toeplitz_of(factor: ToeplitzFactor, rounds: u64) -> NoiseStrategy {
+    NoiseStrategy::Toeplitz {
         factor,
         participation: Participation { rounds: n(rounds), most: n(1), separation: n(1) },
     }
 }
 
-fn strategies() -> Vec<Strategy> {
+fn strategies() -> Vec<NoiseStrategy> {
     vec![
-        Strategy::Tree { longest: n(16) },
-        toeplitz_of(Factor::SquareRoot, 16),
-        toeplitz_of(Factor::banded(vec![1.0, 0.5, 0.25]).unwrap(), 16),
-        toeplitz_of(Factor::buffered(vec![0.3, 0.2], vec![0.9, 0.3]).unwrap(), 16),
-        toeplitz_of(Factor::banded(vec![1.0]).unwrap(), 16),
+        NoiseStrategy::Tree { longest: n(16) },
+        toeplitz_of(ToeplitzFactor::SquareRoot, 16),
+        toeplitz_of(ToeplitzFactor::banded(vec![1.0, 0.5, 0.25]).unwrap(), 16),
+        toeplitz_of(ToeplitzFactor::buffered(vec![0.3, 0.2], vec![0.9, 0.3]).unwrap(), 16),
+        toeplitz_of(ToeplitzFactor::banded(vec![1.0]).unwrap(), 16),
     ]
 }
 
-fn run(strategy: &Strategy, rounds: usize, seed: u8, sum: impl Fn(usize) -> i64) -> Vec<Vec<i64>> {
+fn run(strategy: &NoiseStrategy, rounds: usize, seed: u8, sum: impl Fn(usize) -> i64) -> Vec<Vec<i64>> {
     let noise =
         CorrelatedNoise::new(strategy, NoiseMultiplier::new(1.0).unwrap(), grid(), n(LENGTH as u64)).unwrap();
-    let (key, mut state) = (Key::new([seed; 32]), noise.start(LENGTH));
+    let (key, mut state) = (NoiseKey::new([seed; 32]), noise.start(LENGTH));
     let round = |t| {
         let mut x = vec![sum(t); LENGTH];
         noise.advance(&key, (0, 0), &mut state, &mut x).unwrap();
@@ -65,7 +65,7 @@ fn prefix_sums_have_the_variance_of_the_strategy() {
 #[test]
 fn the_strategy_applied_to_the_noise_is_white() {
     for strategy in strategies() {
-        let Strategy::Toeplitz { factor, .. } = &strategy else { continue };
+        let NoiseStrategy::Toeplitz { factor, .. } = &strategy else { continue };
         let c = factor.coefficients(16);
         let releases = run(&strategy, 16, 8, |_| 0);
         let white = |t: usize, i: usize| (0..=t).map(|j| c[j] * releases[t - j][i] as f64).sum::<f64>();
@@ -91,7 +91,8 @@ fn what_is_added_does_not_depend_on_the_sum() {
     for strategy in strategies() {
         let sums = |t: usize| (t as i64 * t as i64 * 7919) % 100_003 - 50_000;
         let (bare, full) = (run(&strategy, 16, 9, |_| 0), run(&strategy, 16, 9, sums));
-        let buffered = matches!(&strategy, Strategy::Toeplitz { factor: Factor::Buffered { .. }, .. });
+        let buffered =
+            matches!(&strategy, NoiseStrategy::Toeplitz { factor: ToeplitzFactor::Buffered { .. }, .. });
         for t in 0..16 {
             for (bare, full) in bare[t].iter().zip(&full[t]) {
                 let gap = (full - sums(t) - bare).abs();
@@ -106,12 +107,12 @@ fn a_round_that_is_retried_from_its_state_gets_the_same_noise() {
     for strategy in strategies() {
         let noise =
             CorrelatedNoise::new(&strategy, NoiseMultiplier::new(0.5).unwrap(), grid(), n(8)).unwrap();
-        let (key, mut state) = (Key::new([1; 32]), noise.start(8));
+        let (key, mut state) = (NoiseKey::new([1; 32]), noise.start(8));
         for _ in 0..5 {
             noise.advance(&key, (0, 3), &mut state, &mut [0; 8]).unwrap();
         }
         let stored = serde_json::to_string(&state).unwrap();
-        let next = |mut state: State| {
+        let next = |mut state: CorrelatedNoiseState| {
             let mut sum = [100; 8];
             noise.advance(&key, (0, 3), &mut state, &mut sum).unwrap();
             (sum, state)
@@ -119,10 +120,10 @@ fn a_round_that_is_retried_from_its_state_gets_the_same_noise() {
         assert_eq!(next(state.clone()), next(serde_json::from_str(&stored).unwrap()));
         let (other, _) = next(state.clone());
         assert!(other.iter().any(|x| *x != 100));
-        let wrong = State { memory: vec![vec![0; 8]; 9], ..state.clone() };
+        let wrong = CorrelatedNoiseState { memory: vec![vec![0; 8]; 9], ..state.clone() };
         assert!(noise.advance(&key, (0, 3), &mut wrong.clone(), &mut [0; 8]).is_err(), "{strategy:?}");
-        if let Strategy::Toeplitz { .. } = strategy {
-            let end = State { round: 16, ..state };
+        if let NoiseStrategy::Toeplitz { .. } = strategy {
+            let end = CorrelatedNoiseState { round: 16, ..state };
             let message = noise.advance(&key, (0, 3), &mut end.clone(), &mut [0; 8]).unwrap_err().to_string();
             assert_eq!(message, "round 17 is beyond the 16 rounds of the strategy");
         }
@@ -132,7 +133,7 @@ fn a_round_that_is_retried_from_its_state_gets_the_same_noise() {
 #[test]
 fn a_restarted_tree_adds_to_what_the_one_before_left() {
     // Each tree covers three rounds, so round 4's prefix noise is that of the whole first tree plus one leaf.
-    let strategy = Strategy::Tree { longest: n(3) };
+    let strategy = NoiseStrategy::Tree { longest: n(3) };
     let releases = run(&strategy, 6, 3, |_| 0);
     let size = grid().sensitivity().get() as f64;
     let mut prefix = vec![0_i64; LENGTH];
@@ -149,10 +150,10 @@ fn a_restarted_tree_adds_to_what_the_one_before_left() {
 #[test]
 fn rounding_the_matrix_is_paid_for() {
     // The variance must cover at least the sensitivity of the rounded matrix.
-    let strategy = toeplitz_of(Factor::SquareRoot, 500);
+    let strategy = toeplitz_of(ToeplitzFactor::SquareRoot, 500);
     let z = NoiseMultiplier::new(1.0).unwrap();
     let noise = CorrelatedNoise::new(&strategy, z, grid(), n(LENGTH as u64)).unwrap();
-    let Form::Toeplitz { coefficients } = &noise.form else { panic!() };
+    let NoiseStructure::Toeplitz { coefficients } = &noise.form else { panic!() };
     let exact = coefficients.iter().map(|c| (*c as f64).powi(2)).sum::<f64>().sqrt();
     let mu = exact * grid().sensitivity().get() as f64 / (noise.variance() as f64).sqrt();
     assert!(mu <= strategy.sensitivity() && mu > 0.99 * strategy.sensitivity(), "{mu}");

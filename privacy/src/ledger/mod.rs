@@ -8,12 +8,12 @@ use std::{collections::BTreeMap, num::NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NoiseMultiplier, Positive, Probability, strategy::Strategy};
+use crate::{NoiseMultiplier, Positive, Probability, strategy::NoiseStrategy};
 
 /// The unit of privacy: the data that the guarantee protects as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Unit {
+pub enum PrivacyUnit {
     /// One record of a dataset (example-level privacy).
     Record,
     /// All records of one client (client-level privacy).
@@ -98,7 +98,7 @@ pub enum Mechanism {
         /// Standard deviation of the underlying uncorrelated noise divided by the clipping norm.
         noise_multiplier: NoiseMultiplier,
         /// How the noise is correlated across rounds.
-        strategy: Strategy,
+        strategy: NoiseStrategy,
     },
 }
 
@@ -198,7 +198,7 @@ impl Sampling {
 /// `count` applications of one mechanism, each with fresh noise and fresh sampling.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Event {
+pub struct PrivacyEvent {
     /// Mechanism that was applied.
     pub mechanism: Mechanism,
     /// How the participants were sampled.
@@ -243,21 +243,21 @@ pub enum LedgerError {
 /// All releases from one data set.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "RawLedger")]
-pub struct Ledger {
-    unit: Unit,
+pub struct PrivacyLedger {
+    unit: PrivacyUnit,
     adjacency: Adjacency,
-    events: Vec<Event>,
+    events: Vec<PrivacyEvent>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawLedger {
-    unit: Unit,
+    unit: PrivacyUnit,
     adjacency: Adjacency,
-    events: Vec<Event>,
+    events: Vec<PrivacyEvent>,
 }
 
-impl TryFrom<RawLedger> for Ledger {
+impl TryFrom<RawLedger> for PrivacyLedger {
     type Error = LedgerError;
 
     fn try_from(raw: RawLedger) -> Result<Self, LedgerError> {
@@ -267,9 +267,9 @@ impl TryFrom<RawLedger> for Ledger {
     }
 }
 
-impl Ledger {
+impl PrivacyLedger {
     /// Creates an empty ledger.
-    pub fn new(unit: Unit, adjacency: Adjacency) -> Self {
+    pub fn new(unit: PrivacyUnit, adjacency: Adjacency) -> Self {
         Self { unit, adjacency, events: Vec::new() }
     }
 
@@ -277,7 +277,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Fails if the mechanism has no guarantee under the ledger's adjacency or the event's sampling.
-    pub fn record(&mut self, event: Event) -> Result<(), LedgerError> {
+    pub fn record(&mut self, event: PrivacyEvent) -> Result<(), LedgerError> {
         event.sampling.check()?;
         check(&event, self.adjacency)?;
         self.events.push(event);
@@ -285,7 +285,7 @@ impl Ledger {
     }
 
     /// Returns the unit of privacy.
-    pub fn unit(&self) -> Unit {
+    pub fn unit(&self) -> PrivacyUnit {
         self.unit
     }
 
@@ -295,14 +295,14 @@ impl Ledger {
     }
 
     /// Returns the events in the order in which they were recorded.
-    pub fn events(&self) -> &[Event] {
+    pub fn events(&self) -> &[PrivacyEvent] {
         &self.events
     }
 
     /// Returns each distinct event with its total count, in an order that is independent of the recording
     /// order.
-    pub(crate) fn merged(&self) -> Vec<(&Event, f64)> {
-        let mut merged: BTreeMap<String, (&Event, f64)> = BTreeMap::new();
+    pub(crate) fn merged(&self) -> Vec<(&PrivacyEvent, f64)> {
+        let mut merged: BTreeMap<String, (&PrivacyEvent, f64)> = BTreeMap::new();
         for event in &self.events {
             let key = format!("{:?} {:?}", event.mechanism, event.sampling);
             merged.entry(key).or_insert((event, 0.0)).1 += event.count.get() as f64;
@@ -311,7 +311,7 @@ impl Ledger {
     }
 }
 
-fn check(event: &Event, adjacency: Adjacency) -> Result<(), LedgerError> {
+fn check(event: &PrivacyEvent, adjacency: Adjacency) -> Result<(), LedgerError> {
     let mechanism = event.mechanism.name();
     let replace = adjacency == Adjacency::ReplaceOne;
     let refuse = |reason| Err(LedgerError::Adjacency { mechanism, adjacency: adjacency.name(), reason });
@@ -361,7 +361,7 @@ impl Adjacency {
     }
 
     /// Returns the sensitivity of the sum as a multiple of the clipping norm.
-    pub(crate) fn moves(self) -> f64 {
+    pub(crate) fn sensitivity_factor(self) -> f64 {
         if self == Self::ReplaceOne { 2.0 } else { 1.0 }
     }
 }
@@ -391,6 +391,20 @@ impl Mechanism {
         }
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyUnit`")]
+pub use self::PrivacyUnit as Unit;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyEvent`")]
+pub type Event = PrivacyEvent;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacyLedger`")]
+pub type Ledger = PrivacyLedger;
 
 #[cfg(test)]
 mod tests;

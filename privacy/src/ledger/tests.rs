@@ -2,22 +2,22 @@
 
 use super::*;
 
-fn gaussian(sampling: Sampling) -> Event {
+fn gaussian(sampling: Sampling) -> PrivacyEvent {
     let noise_multiplier = NoiseMultiplier::new(1.0).unwrap();
-    Event { mechanism: Mechanism::Gaussian { noise_multiplier }, sampling, count: NonZeroU64::MIN }
+    PrivacyEvent { mechanism: Mechanism::Gaussian { noise_multiplier }, sampling, count: NonZeroU64::MIN }
 }
 
 #[test]
 fn events_without_a_theorem_are_refused_when_they_are_recorded() {
     let n = |n| NonZeroU64::new(n).unwrap();
     let fixed = gaussian(Sampling::FixedSize { population: n(10), sample: n(2) });
-    let mut ledger = Ledger::new(Unit::Client, Adjacency::AddRemove);
+    let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::AddRemove);
     let message = ledger.record(fixed.clone()).unwrap_err().to_string();
     assert!(message.contains("gaussian cannot be accounted for with `fixed_size`"), "{message}");
-    Ledger::new(Unit::Client, Adjacency::ReplaceOne).record(fixed).unwrap();
+    PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ReplaceOne).record(fixed).unwrap();
     let noise = Probability::new(0.5).unwrap();
     let mechanism = Mechanism::RandomizedResponse { noise, categories: 2.try_into().unwrap() };
-    let answer = Event { mechanism, sampling: Sampling::Everyone, count: n(1) };
+    let answer = PrivacyEvent { mechanism, sampling: Sampling::Everyone, count: n(1) };
     let message = ledger.record(answer).unwrap_err().to_string();
     assert!(message.contains("adjacency `add_remove`"), "{message}");
     let too_many = gaussian(Sampling::FixedSize { population: n(2), sample: n(3) });
@@ -27,13 +27,13 @@ fn events_without_a_theorem_are_refused_when_they_are_recorded() {
 
 #[test]
 fn a_ledger_survives_a_round_trip_and_is_checked_on_the_way() {
-    let mut ledger = Ledger::new(Unit::Record, Adjacency::ZeroOut);
+    let mut ledger = PrivacyLedger::new(PrivacyUnit::Record, Adjacency::ZeroOut);
     ledger.record(gaussian(Sampling::Poisson { rate: Probability::new(0.25).unwrap() })).unwrap();
     let text = serde_json::to_string(&ledger).unwrap();
-    assert_eq!(serde_json::from_str::<Ledger>(&text).unwrap(), ledger);
+    assert_eq!(serde_json::from_str::<PrivacyLedger>(&text).unwrap(), ledger);
     assert_eq!(
         (ledger.unit(), ledger.adjacency(), ledger.events().len()),
-        (Unit::Record, Adjacency::ZeroOut, 1)
+        (PrivacyUnit::Record, Adjacency::ZeroOut, 1)
     );
     for (from, to, complaint) in [
         ("\"rate\":0.25", "\"rate\":1.25", "probability"),
@@ -54,7 +54,7 @@ fn a_ledger_survives_a_round_trip_and_is_checked_on_the_way() {
         ("\"unit\":\"record\",", "", "unit"),
     ] {
         assert!(text.contains(from), "{from} is not in {text}");
-        let error = serde_json::from_str::<Ledger>(&text.replace(from, to)).unwrap_err().to_string();
+        let error = serde_json::from_str::<PrivacyLedger>(&text.replace(from, to)).unwrap_err().to_string();
         assert!(error.contains(complaint), "{error}");
     }
 }

@@ -1,7 +1,7 @@
 //! Privacy bounds for long runs of Noisy-FedAvg and Noisy-FedProx. Each client adds Gaussian noise to its
 //! upload, and neighbouring datasets differ in one record of one client.
 //!
-//! The composition bound ([`Run::composition`]) always holds, even against an adversary who sees every model.
+//! The composition bound ([`NoisyRun::composition`]) always holds, even against an adversary who sees every model.
 //! The other bounds hold only against an adversary who sees just the last model. Each has its own
 //! assumptions, and returns an error if they are not met.
 //!
@@ -16,7 +16,7 @@ pub mod published;
 
 /// How one round affects the distance between the models of two neighbouring runs.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Round {
+pub struct RoundSensitivity {
     /// The sensitivity γ: how far one record can move the average of the clients' models.
     pub moved: f64,
     /// The expansion factor ρ: the most by which an existing distance between the two models is multiplied.
@@ -25,7 +25,7 @@ pub struct Round {
 
 /// The step size in round `t` and local step `k` (both from 0), given a base step size μ and K local steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Schedule {
+pub enum StepSizeSchedule {
     /// The step size is always μ.
     Constant,
     /// The step size is μ/(k + 1), restarting in every round.
@@ -39,7 +39,7 @@ pub enum Schedule {
 /// Parameters of local training. Each step's gradient is clipped to `clip`, so one record changes it by at
 /// most twice that.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Local {
+pub struct LocalTraining {
     /// V: largest norm of a clipped gradient.
     pub clip: Positive,
     /// m: number of clients, all of which take part in every round.
@@ -52,27 +52,27 @@ pub struct Local {
     pub smoothness: Positive,
 }
 
-impl Local {
-    fn step_sizes(self, schedule: Schedule, round: u32) -> impl Iterator<Item = f64> {
+impl LocalTraining {
+    fn step_sizes(self, schedule: StepSizeSchedule, round: u32) -> impl Iterator<Item = f64> {
         let base = self.learning_rate.get();
         let steps = f64::from(self.steps);
         let t = f64::from(round);
         (0..self.steps).map(move |k| match schedule {
-            Schedule::Constant => base,
-            Schedule::Cyclic => base / f64::from(k + 1),
-            Schedule::Stage => base / (t + 1.0),
-            Schedule::Continuous => base / (t * steps + f64::from(k) + 1.0),
+            StepSizeSchedule::Constant => base,
+            StepSizeSchedule::Cyclic => base / f64::from(k + 1),
+            StepSizeSchedule::Stage => base / (t + 1.0),
+            StepSizeSchedule::Continuous => base / (t * steps + f64::from(k) + 1.0),
         })
     }
 
     /// Returns the rounds of Noisy-FedAvg, with `γ = (2V/m) Σ η` and `ρ = Π (1 + ηL)` (theorem 2 with exact
     /// sums). Clipping is a projection, so it preserves the Lipschitz constant.
-    pub fn fed_avg(self, schedule: Schedule, rounds: u32) -> Vec<Round> {
+    pub fn fed_avg(self, schedule: StepSizeSchedule, rounds: u32) -> Vec<RoundSensitivity> {
         let round = |t| {
             let sum: f64 = self.step_sizes(schedule, t).sum();
             let ln_growth = self.step_sizes(schedule, t).map(|eta| (eta * self.smoothness.get()).ln_1p());
             let moved = 2.0 * self.clip.get() / f64::from(self.clients) * sum;
-            Round { moved, growth: ln_growth.sum::<f64>().exp() }
+            RoundSensitivity { moved, growth: ln_growth.sum::<f64>().exp() }
         };
         (0..rounds).map(round).collect()
     }
@@ -82,7 +82,7 @@ impl Local {
     ///
     /// # Errors
     /// Fails if α is not above L, or the step size exceeds `1/α`.
-    pub fn fed_prox(self, alpha: Positive, rounds: u32) -> Result<Vec<Round>, ParameterError> {
+    pub fn fed_prox(self, alpha: Positive, rounds: u32) -> Result<Vec<RoundSensitivity>, ParameterError> {
         let eta = self.learning_rate.get();
         let smoothness = self.smoothness.get();
         let alpha = alpha.get();
@@ -90,19 +90,19 @@ impl Local {
         require(eta * alpha <= 1.0, "learning_rate", eta, "at most 1 over the proximal weight")?;
         let shrunk = -(f64::from(self.steps) * (-eta * alpha).ln_1p()).exp_m1();
         let moved = 2.0 * self.clip.get() / f64::from(self.clients) * shrunk / alpha;
-        Ok(vec![Round { moved, growth: alpha / (alpha - smoothness) }; rounds as usize])
+        Ok(vec![RoundSensitivity { moved, growth: alpha / (alpha - smoothness) }; rounds as usize])
     }
 
     /// Returns a round with a smaller γ, valid when the step size is constant and each step averages `batch`
     /// individually clipped gradients: `min{(2V/m)Kη, (2V/(bm))·((1 + ηL)^K − 1)/L}`.
-    pub fn per_record(self, batch: u32) -> Round {
+    pub fn per_record(self, batch: u32) -> RoundSensitivity {
         let eta = self.learning_rate.get();
         let smoothness = self.smoothness.get();
         let steps = f64::from(self.steps);
         let growth = steps * (eta * smoothness).ln_1p();
         let whole = steps * eta;
         let direct = growth.exp_m1() / (smoothness * f64::from(batch));
-        Round {
+        RoundSensitivity {
             moved: 2.0 * self.clip.get() / f64::from(self.clients) * whole.min(direct),
             growth: growth.exp(),
         }
@@ -111,7 +111,7 @@ impl Local {
 
 /// The threat model: what the adversary can observe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Threat {
+pub enum ThreatModel {
     /// The adversary sees the averaged model of every round, as every client does.
     EveryModel,
     /// The adversary sees every individual upload, as a server without secure aggregation does.
@@ -142,9 +142,9 @@ pub enum Assumption {
 
 /// A noisy federated run, reduced to the quantities that the bounds need.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Run {
+pub struct NoisyRun {
     /// The sensitivity and expansion factor of each round.
-    pub rounds: Vec<Round>,
+    pub rounds: Vec<RoundSensitivity>,
     /// Standard deviation of each client's noise, in units of the model (not a multiplier).
     pub noise: Positive,
     /// Number of clients, whose noise is averaged.
@@ -162,7 +162,7 @@ pub enum LongRunError {
     Parameter(#[from] ParameterError),
 }
 
-impl Run {
+impl NoisyRun {
     fn mu(&self, square: f64) -> Result<Mu, ParameterError> {
         Mu::new((square * f64::from(self.clients)).sqrt() / self.noise.get())
     }
@@ -175,9 +175,9 @@ impl Run {
     ///
     /// # Errors
     /// Fails if a parameter of the run is not finite.
-    pub fn composition(&self, threat: Threat) -> Result<Mu, ParameterError> {
+    pub fn composition(&self, threat: ThreatModel) -> Result<Mu, ParameterError> {
         let square = self.rounds.iter().map(|round| round.moved * round.moved).sum::<f64>();
-        let seen = if threat == Threat::EveryUpload { f64::from(self.clients) } else { 1.0 };
+        let seen = if threat == ThreatModel::EveryUpload { f64::from(self.clients) } else { 1.0 };
         self.mu(square * seen)
     }
 
@@ -186,8 +186,8 @@ impl Run {
     ///
     /// # Errors
     /// Fails if the adversary sees earlier models, or a parameter of the run is out of range.
-    pub fn last_model(&self, threat: Threat, assumption: Assumption) -> Result<Mu, LongRunError> {
-        if threat != Threat::LastModelOnly {
+    pub fn last_model(&self, threat: ThreatModel, assumption: Assumption) -> Result<Mu, LongRunError> {
+        if threat != ThreatModel::LastModelOnly {
             return Err(LongRunError::ModelsAreSeen);
         }
         let bad = self.rounds.iter().find(|round| !(round.growth > 0.0 && round.growth.is_finite()));
@@ -224,10 +224,10 @@ impl Run {
 /// Fails if `assumption` is not strong convexity, or the step size is too large for a contraction. The limit
 /// is `2/(β + L)`, or `1/(α + L)` with a proximal weight α.
 pub fn strongly_convex(
-    local: Local,
+    local: LocalTraining,
     assumption: Assumption,
     rounds: u32,
-) -> Result<Vec<Round>, ParameterError> {
+) -> Result<Vec<RoundSensitivity>, ParameterError> {
     let Assumption::StronglyConvex { convexity, proximal } = assumption else {
         return Err(ParameterError {
             parameter: "convexity",
@@ -250,7 +250,7 @@ pub fn strongly_convex(
         )?;
         let kept = (steps * (-eta * (alpha + beta)).ln_1p()).exp();
         let pull = alpha / (alpha + beta);
-        Round { moved: scale * (1.0 - kept) / (alpha + beta), growth: kept + pull * (1.0 - kept) }
+        RoundSensitivity { moved: scale * (1.0 - kept) / (alpha + beta), growth: kept + pull * (1.0 - kept) }
     } else {
         require(
             eta * (beta + smoothness) <= 2.0,
@@ -260,20 +260,20 @@ pub fn strongly_convex(
         )?;
         let step = (1.0 - eta * beta).abs().max((1.0 - eta * smoothness).abs());
         let kept = step.powf(steps);
-        Round { moved: scale * eta * (1.0 - kept) / (1.0 - step), growth: kept }
+        RoundSensitivity { moved: scale * eta * (1.0 - kept) / (1.0 - step), growth: kept }
     };
     Ok(vec![round; rounds as usize])
 }
 
 /// A block of consecutive rounds whose scaled shifts are equal, in units of `e^{reference}`.
 #[derive(Clone, Copy)]
-struct Block {
+struct PooledBlock {
     reference: f64,
     moved: f64,
     weight: f64,
 }
 
-impl Block {
+impl PooledBlock {
     /// Returns the logarithm of the block's common scaled shift.
     fn level(self) -> f64 {
         (self.moved / self.weight).ln() + self.reference
@@ -295,13 +295,13 @@ impl Block {
 ///
 /// At the optimum, the shifts scaled by the cumulative growth are non-decreasing, and constant between the
 /// rounds at which the distance is 0. The pool-adjacent-violators algorithm finds them in linear time.
-pub fn interpolated(rounds: &[Round], distance: f64) -> f64 {
+pub fn interpolated(rounds: &[RoundSensitivity], distance: f64) -> f64 {
     let mut ln_growth = 0.0;
-    let mut blocks: Vec<Block> = Vec::new();
+    let mut blocks: Vec<PooledBlock> = Vec::new();
     for (t, round) in rounds.iter().enumerate() {
         ln_growth += round.growth.ln();
         let start = if t == 0 { round.growth * distance } else { 0.0 };
-        let mut block = Block { reference: ln_growth, moved: round.moved + start, weight: 1.0 };
+        let mut block = PooledBlock { reference: ln_growth, moved: round.moved + start, weight: 1.0 };
         while let Some(last) = blocks.pop_if(|last| last.level() > block.level()) {
             block = last.joined(block);
         }
@@ -311,8 +311,30 @@ pub fn interpolated(rounds: &[Round], distance: f64) -> f64 {
 }
 
 /// Returns the maximum number of identical rounds whose composition stays within `mu`.
-pub fn rounds_within(round: Round, noise: Positive, clients: u32, mu: Mu) -> u64 {
+pub fn rounds_within(round: RoundSensitivity, noise: Positive, clients: u32, mu: Mu) -> u64 {
     let one = round.moved * f64::from(clients).sqrt() / noise.get();
     let fits = |n: f64| one * n.floor().sqrt() <= mu.get();
     bisect(0.0, 9e15, 64, fits).0.floor() as u64
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundSensitivity`")]
+pub type Round = RoundSensitivity;
+
+#[doc(hidden)]
+#[deprecated(note = "use `StepSizeSchedule`")]
+pub use self::StepSizeSchedule as Schedule;
+
+#[doc(hidden)]
+#[deprecated(note = "use `LocalTraining`")]
+pub type Local = LocalTraining;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ThreatModel`")]
+pub use self::ThreatModel as Threat;
+
+#[doc(hidden)]
+#[deprecated(note = "use `NoisyRun`")]
+pub type Run = NoisyRun;

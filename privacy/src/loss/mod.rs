@@ -11,7 +11,7 @@
 mod quadrature;
 
 use crate::{
-    Adjacency, Event, Mechanism, Sampling,
+    Adjacency, Mechanism, PrivacyEvent, Sampling,
     numeric::{
         search::bisect,
         special::{LN_SQRT_TAU, binomial_tail, ln_binomial, ln_sum_exp, normal_cdf},
@@ -23,7 +23,7 @@ const REACH: f64 = 14.0;
 
 /// The privacy loss distribution of one event.
 #[derive(Debug, Clone)]
-pub(crate) struct Loss {
+pub(crate) struct PrivacyLoss {
     parts: Vec<WeightedPair>,
 }
 
@@ -31,13 +31,13 @@ pub(crate) struct Loss {
 #[derive(Debug, Clone)]
 struct WeightedPair {
     share: f64,
-    noise: Noise,
+    noise: NoiseDistribution,
     upper: Mixture,
     lower: Mixture,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Noise {
+enum NoiseDistribution {
     /// Gaussian noise with this standard deviation.
     Gaussian(f64),
     /// Discrete Gaussian noise with this standard deviation.
@@ -56,12 +56,12 @@ type Mixture = Vec<(f64, f64)>;
 
 /// Quadrature points. Each point `x` has a log-weight `ln(q(x)·dx)` and a privacy loss.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Points {
+pub(crate) struct QuadraturePoints {
     pub(crate) ln_q: Vec<f64>,
     pub(crate) loss: Vec<f64>,
 }
 
-impl Points {
+impl QuadraturePoints {
     fn push(&mut self, ln_q: f64, loss: f64) {
         self.ln_q.push(ln_q);
         self.loss.push(loss);
@@ -74,24 +74,28 @@ impl Points {
     }
 }
 
-impl Loss {
+impl PrivacyLoss {
     /// Returns the dominating pair of an event for a group of `group` units, or `None` if only moment bounds
     /// are known.
-    pub(crate) fn of(event: &Event, adjacency: Adjacency, group: u32) -> Option<Self> {
+    pub(crate) fn from_event(event: &PrivacyEvent, adjacency: Adjacency, group: u32) -> Option<Self> {
         let (noise, unit) = match event.mechanism {
-            Mechanism::Gaussian { noise_multiplier } => (Noise::Gaussian(noise_multiplier.get()), 1.0),
-            Mechanism::Laplace { noise_multiplier } => (Noise::Laplace(noise_multiplier.get()), 1.0),
+            Mechanism::Gaussian { noise_multiplier } => {
+                (NoiseDistribution::Gaussian(noise_multiplier.get()), 1.0)
+            }
+            Mechanism::Laplace { noise_multiplier } => {
+                (NoiseDistribution::Laplace(noise_multiplier.get()), 1.0)
+            }
             Mechanism::DiscreteGaussian { deviation, sensitivity, dimensions } if dimensions.get() == 1 => {
-                (Noise::DiscreteGaussian(deviation.get()), sensitivity.get() as f64)
+                (NoiseDistribution::DiscreteGaussian(deviation.get()), sensitivity.get() as f64)
             }
             Mechanism::DiscreteLaplace { rate, sensitivity } => {
-                (Noise::DiscreteLaplace(1.0 / rate.get()), sensitivity.get() as f64)
+                (NoiseDistribution::DiscreteLaplace(1.0 / rate.get()), sensitivity.get() as f64)
             }
             Mechanism::RandomizedResponse { noise, categories } if group == 1 => {
                 let k = f64::from(u32::from(categories));
                 let other = noise.get() / k;
                 let ln_odds = (k * (1.0 - noise.get()) / noise.get()).ln_1p();
-                let noise = Noise::Response { ln_odds, other, rest: noise.get() * (k - 2.0) / k };
+                let noise = NoiseDistribution::Response { ln_odds, other, rest: noise.get() * (k - 2.0) / k };
                 return Some(Self { parts: vec![WeightedPair::certain(noise, 1.0, 0.0)] });
             }
             _ => return None,
@@ -119,8 +123,8 @@ impl Loss {
     }
 
     /// Returns points for integrating `E_Q[e^{tL}]` at a real `t`, including the tails.
-    pub(crate) fn points(&self, t: f64) -> Points {
-        let mut points = Points::default();
+    pub(crate) fn points(&self, t: f64) -> QuadraturePoints {
+        let mut points = QuadraturePoints::default();
         for part in &self.parts {
             part.whole(t, &mut points);
         }
@@ -131,8 +135,8 @@ impl Loss {
     /// tail of `Q` each have mass at most `tail`.
     ///
     /// `t` and `oscillation` bound the magnitudes of the exponent's real and imaginary parts.
-    pub(crate) fn without_tails(&self, tail: f64, t: f64, oscillation: f64) -> Points {
-        let mut points = Points::default();
+    pub(crate) fn without_tails(&self, tail: f64, t: f64, oscillation: f64) -> QuadraturePoints {
+        let mut points = QuadraturePoints::default();
         for part in &self.parts {
             part.bounded(tail, t, oscillation, &mut points);
         }
@@ -141,8 +145,8 @@ impl Loss {
 
     /// Returns points in cells whose loss does not cross a multiple of `spacing`, with tails of mass `tail`
     /// removed.
-    pub(crate) fn cells(&self, tail: f64, spacing: f64) -> Points {
-        let mut points = Points::default();
+    pub(crate) fn cells(&self, tail: f64, spacing: f64) -> QuadraturePoints {
+        let mut points = QuadraturePoints::default();
         for part in &self.parts {
             part.cells(tail, spacing, &mut points);
         }
@@ -160,7 +164,7 @@ impl Loss {
 
     /// Returns whether the loss has point masses, in which case its Fourier transform does not decay.
     pub(crate) fn has_atoms(&self) -> bool {
-        self.parts.iter().any(|part| !matches!(part.noise, Noise::Gaussian(_)))
+        self.parts.iter().any(|part| !matches!(part.noise, NoiseDistribution::Gaussian(_)))
     }
 }
 
@@ -177,7 +181,7 @@ fn binomial_mixture(group: u32, rate: f64, unit: f64) -> Mixture {
 
 /// Returns the pairs for truncated Poisson sampling (Ganesh 2025, as in dp-accounting 0.6). When the sample
 /// is truncated, one unit's presence displaces another, which is a replacement with sensitivity 2.
-fn truncated(noise: Noise, rate: f64, population: u64, most: u64) -> Vec<WeightedPair> {
+fn truncated(noise: NoiseDistribution, rate: f64, population: u64, most: u64) -> Vec<WeightedPair> {
     let cut = binomial_tail(population - 1, rate, most - 1);
     let poisson = WeightedPair {
         share: 1.0 - cut,
@@ -195,7 +199,7 @@ fn truncated(noise: Noise, rate: f64, population: u64, most: u64) -> Vec<Weighte
 }
 
 impl WeightedPair {
-    fn certain(noise: Noise, upper: f64, lower: f64) -> Self {
+    fn certain(noise: NoiseDistribution, upper: f64, lower: f64) -> Self {
         Self { share: 1.0, noise, upper: vec![(1.0, upper)], lower: vec![(1.0, lower)] }
     }
 
@@ -208,20 +212,24 @@ impl WeightedPair {
 
     fn ln_density(&self, x: f64) -> f64 {
         match self.noise {
-            Noise::Gaussian(sd) => -0.5 * (x / sd).powi(2) - sd.ln() - LN_SQRT_TAU,
-            Noise::Laplace(scale) => -x.abs() / scale - (2.0 * scale).ln(),
-            Noise::DiscreteGaussian(sd) => -0.5 * (x / sd).powi(2),
-            Noise::DiscreteLaplace(scale) => (0.5 / scale).tanh().ln() - x.abs() / scale,
-            Noise::Response { .. } => 0.0,
+            NoiseDistribution::Gaussian(sd) => -0.5 * (x / sd).powi(2) - sd.ln() - LN_SQRT_TAU,
+            NoiseDistribution::Laplace(scale) => -x.abs() / scale - (2.0 * scale).ln(),
+            NoiseDistribution::DiscreteGaussian(sd) => -0.5 * (x / sd).powi(2),
+            NoiseDistribution::DiscreteLaplace(scale) => (0.5 / scale).tanh().ln() - x.abs() / scale,
+            NoiseDistribution::Response { .. } => 0.0,
         }
     }
 
     /// Returns the log of the ratio between the mixture's density and that of the unshifted noise.
     fn ln_mixture(&self, mixture: &Mixture, x: f64) -> f64 {
         let ratio = |shift: f64| match self.noise {
-            Noise::Gaussian(sd) | Noise::DiscreteGaussian(sd) => shift * (2.0 * x - shift) / (2.0 * sd * sd),
-            Noise::Laplace(scale) | Noise::DiscreteLaplace(scale) => (x.abs() - (x - shift).abs()) / scale,
-            Noise::Response { .. } => 0.0,
+            NoiseDistribution::Gaussian(sd) | NoiseDistribution::DiscreteGaussian(sd) => {
+                shift * (2.0 * x - shift) / (2.0 * sd * sd)
+            }
+            NoiseDistribution::Laplace(scale) | NoiseDistribution::DiscreteLaplace(scale) => {
+                (x.abs() - (x - shift).abs()) / scale
+            }
+            NoiseDistribution::Response { .. } => 0.0,
         };
         if let [(_, shift)] = mixture[..] {
             return ratio(shift);

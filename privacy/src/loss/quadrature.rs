@@ -1,18 +1,18 @@
 //! Quadrature rules for the privacy loss: piecewise Gauss–Legendre in general, the trapezoid rule for
 //! analytic integrands, and point masses for discrete noise.
 
-use super::{Noise, Points, REACH, WeightedPair};
+use super::{NoiseDistribution, QuadraturePoints, REACH, WeightedPair};
 use std::ops::Range;
 
 impl WeightedPair {
-    fn push(&self, ln_weight: f64, x: f64, points: &mut Points) {
+    fn push(&self, ln_weight: f64, x: f64, points: &mut QuadraturePoints) {
         let (ln_q, loss) = self.at(x);
         points.push(self.share.ln() + ln_q + ln_weight, loss);
     }
 
-    pub(super) fn whole(&self, t: f64, points: &mut Points) {
+    pub(super) fn whole(&self, t: f64, points: &mut QuadraturePoints) {
         match self.noise {
-            Noise::Gaussian(sd) => {
+            NoiseDistribution::Gaussian(sd) => {
                 // The integrand is analytic up to the mixtures' zeros, at distance π·sd²/spread from the real
                 // axis. The trapezoid rule therefore converges like e^{-2π·distance/step}.
                 let (low, high) = self.gaussian_range(sd, t);
@@ -20,14 +20,14 @@ impl WeightedPair {
                 let step = (high - low) / count;
                 (0..=count as u64).for_each(|i| self.push(step.ln(), low + i as f64 * step, points));
             }
-            Noise::Laplace(scale) => self.laplace_pieces(scale, t.abs(), points),
+            NoiseDistribution::Laplace(scale) => self.laplace_pieces(scale, t.abs(), points),
             _ => self.atoms(points),
         }
     }
 
-    pub(super) fn bounded(&self, tail: f64, t: f64, oscillation: f64, points: &mut Points) {
+    pub(super) fn bounded(&self, tail: f64, t: f64, oscillation: f64, points: &mut QuadraturePoints) {
         match self.noise {
-            Noise::Gaussian(sd) => {
+            NoiseDistribution::Gaussian(sd) => {
                 let (low, high) = self.bounds(sd, tail);
                 // The loss is steepest at the upper end, and most curved where both components of a mixture
                 // have equal weight.
@@ -40,19 +40,19 @@ impl WeightedPair {
                 let pieces = ((high - low) / widest).ceil();
                 self.pieces(low..high, pieces, points);
             }
-            Noise::Laplace(scale) => self.laplace_pieces(scale, t.abs() + oscillation, points),
+            NoiseDistribution::Laplace(scale) => self.laplace_pieces(scale, t.abs() + oscillation, points),
             _ => self.atoms(points),
         }
     }
 
-    pub(super) fn cells(&self, tail: f64, spacing: f64, points: &mut Points) {
+    pub(super) fn cells(&self, tail: f64, spacing: f64, points: &mut QuadraturePoints) {
         match self.noise {
-            Noise::Gaussian(sd) => {
+            NoiseDistribution::Gaussian(sd) => {
                 let (low, high) = self.bounds(sd, tail);
                 let widest = (0.25 * sd).min(0.25 * sd * sd / self.spread());
                 self.cut(low..high, spacing, widest, points);
             }
-            Noise::Laplace(scale) => {
+            NoiseDistribution::Laplace(scale) => {
                 let widest = 0.25 * scale;
                 self.laplace(points, |part, from, to, points| part.cut(from..to, spacing, widest, points));
             }
@@ -60,14 +60,14 @@ impl WeightedPair {
         }
     }
 
-    fn laplace_pieces(&self, scale: f64, exponent: f64, points: &mut Points) {
+    fn laplace_pieces(&self, scale: f64, exponent: f64, points: &mut QuadraturePoints) {
         let swing = (exponent + 4.0) * self.spread() / scale;
         self.laplace(points, |part, from, to, points| {
             part.pieces(from..to, (swing / 4.0 + 4.0).ceil(), points);
         });
     }
 
-    fn pieces(&self, interval: Range<f64>, count: f64, points: &mut Points) {
+    fn pieces(&self, interval: Range<f64>, count: f64, points: &mut QuadraturePoints) {
         let width = (interval.end - interval.start) / count;
         for i in 0..count as u64 {
             let from = interval.start + i as f64 * width;
@@ -77,8 +77,12 @@ impl WeightedPair {
 
     /// Integrates over Laplace noise, whose loss is constant beyond the outermost shifts and smooth between
     /// adjacent shifts.
-    fn laplace(&self, points: &mut Points, between: impl Fn(&Self, f64, f64, &mut Points)) {
-        let Noise::Laplace(scale) = self.noise else { return };
+    fn laplace(
+        &self,
+        points: &mut QuadraturePoints,
+        between: impl Fn(&Self, f64, f64, &mut QuadraturePoints),
+    ) {
+        let NoiseDistribution::Laplace(scale) = self.noise else { return };
         let mut corners: Vec<f64> = self.shifts().chain([0.0]).collect();
         corners.sort_by(f64::total_cmp);
         corners.dedup();
@@ -92,7 +96,7 @@ impl WeightedPair {
 
     /// Splits `interval` into cells that are at most `widest` wide and whose loss crosses no multiple of
     /// `spacing`.
-    fn cut(&self, interval: Range<f64>, spacing: f64, widest: f64, points: &mut Points) {
+    fn cut(&self, interval: Range<f64>, spacing: f64, widest: f64, points: &mut QuadraturePoints) {
         let Range { start: mut x, end: to } = interval;
         // Track the edge by index, because recomputing it from a rounded quotient could give the same edge
         // again.
@@ -137,7 +141,7 @@ impl WeightedPair {
         x
     }
 
-    fn piece(&self, from: f64, to: f64, rule: &[(f64, f64)], points: &mut Points) {
+    fn piece(&self, from: f64, to: f64, rule: &[(f64, f64)], points: &mut QuadraturePoints) {
         let middle = f64::midpoint(from, to);
         let half = 0.5 * (to - from);
         for (node, weight) in rule {
@@ -146,9 +150,9 @@ impl WeightedPair {
     }
 
     /// Adds the point masses of discrete noise and of randomised response.
-    fn atoms(&self, points: &mut Points) {
+    fn atoms(&self, points: &mut QuadraturePoints) {
         let (low, high, ln_norm) = match self.noise {
-            Noise::DiscreteGaussian(sd) => {
+            NoiseDistribution::DiscreteGaussian(sd) => {
                 // This range is wide enough for orders up to a thousand standard deviations.
                 let far = (REACH * sd).max(2.0 * self.spread()) + 2.0;
                 let low = -far - self.spread();
@@ -157,11 +161,11 @@ impl WeightedPair {
                 let norm: f64 = (1..=reach).map(|x| (-0.5 * (x as f64 / sd).powi(2)).exp()).sum();
                 (low, high, (2.0 * norm).ln_1p())
             }
-            Noise::DiscreteLaplace(scale) => {
+            NoiseDistribution::DiscreteLaplace(scale) => {
                 let reach = 90.0 * scale + self.spread();
                 (-reach, reach, 0.0)
             }
-            Noise::Response { ln_odds, other, rest } => {
+            NoiseDistribution::Response { ln_odds, other, rest } => {
                 points.push(other.ln(), ln_odds);
                 points.push(other.ln() + ln_odds, -ln_odds);
                 if rest > 0.0 {
@@ -169,7 +173,7 @@ impl WeightedPair {
                 }
                 return;
             }
-            Noise::Gaussian(_) | Noise::Laplace(_) => return,
+            NoiseDistribution::Gaussian(_) | NoiseDistribution::Laplace(_) => return,
         };
         for x in low.floor() as i64..=high.ceil() as i64 {
             self.push(-ln_norm, x as f64, points);

@@ -5,11 +5,11 @@
 
 mod vertical;
 
-pub(crate) use vertical::Vertical;
+pub(crate) use vertical::VerticalMoments;
 
 use crate::{
-    Ledger, Refusal,
-    loss::{Loss, Points},
+    AccountingError, PrivacyLedger,
+    loss::{PrivacyLoss, QuadraturePoints},
 };
 
 /// Which of the two neighbouring datasets the privacy loss is evaluated under.
@@ -37,7 +37,7 @@ impl Direction {
 /// to δ instead.
 #[derive(Debug, Clone)]
 pub(crate) struct Composition {
-    pub(crate) parts: Vec<(Loss, f64)>,
+    pub(crate) parts: Vec<(PrivacyLoss, f64)>,
     /// Probability mass truncated from each tail of a single application.
     pub(crate) tail: f64,
     /// Total probability mass truncated over all applications.
@@ -47,17 +47,17 @@ pub(crate) struct Composition {
 impl Composition {
     /// Builds the composition, truncating tails of total mass `lost`. Returns `None` if an event has no
     /// dominating pair.
-    pub(crate) fn of(ledger: &Ledger, group: u32, lost: f64) -> Option<Self> {
-        let part = |(event, count)| Some((Loss::of(event, ledger.adjacency(), group)?, count));
-        let parts: Vec<(Loss, f64)> = ledger.merged().into_iter().map(part).collect::<Option<_>>()?;
+    pub(crate) fn from_ledger(ledger: &PrivacyLedger, group: u32, lost: f64) -> Option<Self> {
+        let part = |(event, count)| Some((PrivacyLoss::from_event(event, ledger.adjacency(), group)?, count));
+        let parts: Vec<(PrivacyLoss, f64)> = ledger.merged().into_iter().map(part).collect::<Option<_>>()?;
         let count: f64 = parts.iter().map(|(_, count)| count).sum();
         let tail = (0.5 * lost / count.max(1.0)).max(1e-250);
         Some(Self { parts, tail, lost: 2.0 * tail * count })
     }
 
     /// Returns the widest range of losses of any single event.
-    pub(crate) fn widest(&self) -> f64 {
-        let one = |points: &Points| points.range().1 - points.range().0;
+    pub(crate) fn widest_loss_range(&self) -> f64 {
+        let one = |points: &QuadraturePoints| points.range().1 - points.range().0;
         self.points(1.0, 0.0).iter().map(one).fold(0.0, f64::max)
     }
 
@@ -65,14 +65,14 @@ impl Composition {
     ///
     /// # Errors
     /// Fails if at most half of it remains.
-    pub(crate) fn rest(&self, delta: f64) -> Result<f64, Refusal> {
+    pub(crate) fn remaining_delta(&self, delta: f64) -> Result<f64, AccountingError> {
         let rest = delta - self.lost;
-        if rest > 0.5 * delta { Ok(rest) } else { Err(Refusal::TooSmall) }
+        if rest > 0.5 * delta { Ok(rest) } else { Err(AccountingError::TooSmall) }
     }
 
     /// Returns each event's quadrature points, for exponents with real part up to `t` and imaginary part up
     /// to `oscillation`.
-    pub(crate) fn points(&self, t: f64, oscillation: f64) -> Vec<Points> {
+    pub(crate) fn points(&self, t: f64, oscillation: f64) -> Vec<QuadraturePoints> {
         self.parts.iter().map(|(loss, _)| loss.without_tails(self.tail, t, oscillation)).collect()
     }
 
@@ -107,7 +107,7 @@ impl Composition {
     }
 }
 
-impl Points {
+impl QuadraturePoints {
     /// Returns `ln E_Q[e^{tL}]`.
     pub(crate) fn ln_moment(&self, t: f64) -> f64 {
         let top = self.top(t);

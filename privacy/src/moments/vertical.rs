@@ -2,7 +2,7 @@
 //! precomputed, so each contour node costs one sine and one cosine per quadrature point.
 
 use crate::{
-    loss::Points,
+    loss::QuadraturePoints,
     numeric::{complex::Complex, trigonometry},
 };
 
@@ -11,7 +11,7 @@ const NEGLIGIBLE: f64 = 1e-24;
 const LANES: usize = 8;
 
 /// Evaluates `E_Q[e^{tL}]` for `t = re + i·im` with a fixed `re`.
-pub(crate) struct Vertical {
+pub(crate) struct VerticalMoments {
     /// Half the loss at each point, L/2.
     halves: Vec<[f64; LANES]>,
     /// The weight of each point, `q·e^{re·L − top}`.
@@ -19,14 +19,14 @@ pub(crate) struct Vertical {
     top: f64,
     /// The moment at `im` = 0, divided by `e^top`. If `top` is 0, it is the moment minus 1.
     real: f64,
-    /// The quadrature's value of `E_Q[e^L − 1]`, which is subtracted as in [`Points::ln_moment`].
+    /// The quadrature's value of `E_Q[e^L − 1]`, which is subtracted as in [`QuadraturePoints::ln_moment`].
     slope: f64,
     largest: f64,
 }
 
-impl Vertical {
+impl VerticalMoments {
     /// Prepares the line through the real exponent `re`.
-    pub(crate) fn new(points: &Points, re: f64) -> Self {
+    pub(crate) fn new(points: &QuadraturePoints, re: f64) -> Self {
         let most = points.top(re);
         let top = if most > 300.0 { most } else { 0.0 };
         let weight = |(ln_q, loss): (f64, f64)| (ln_q + re * loss - top).exp();
@@ -95,9 +95,9 @@ mod tests {
         let loss = [1e-9_f64, 0.5, 0.0];
         let rest = 3.0 - loss[0].exp() - loss[1].exp();
         let loss = [loss[0], loss[1], rest.ln()];
-        let points = Points { ln_q: vec![(1.0_f64 / 3.0).ln(); 3], loss: loss.to_vec() };
+        let points = QuadraturePoints { ln_q: vec![(1.0_f64 / 3.0).ln(); 3], loss: loss.to_vec() };
         for re in [-0.5, 3.0, 900.0] {
-            let line = Vertical::new(&points, re);
+            let line = VerticalMoments::new(&points, re);
             for im in [0.0, 0.3, 40.0, 3e6] {
                 let top = points.top(re);
                 let term = |i: usize| Complex::new(points.ln_q[i] + re * loss[i] - top, im * loss[i]).exp();
@@ -106,6 +106,6 @@ mod tests {
                 assert!((got.exp() - sum).norm() < 1e-9, "{re} {im}: {got:?} {sum:?}");
             }
         }
-        assert_eq!(Vertical::new(&points, 1.0).len(), LANES);
+        assert_eq!(VerticalMoments::new(&points, 1.0).len(), LANES);
     }
 }

@@ -10,8 +10,8 @@
 use rand_chacha::rand_core::Rng;
 
 use super::{
-    Kind,
-    table::{CUT_BITS, NARROW_BITS, OFFSET_BITS, SLOT_BITS, SURE_BITS, Slot, TRIAL_BITS, Table},
+    GaussianKind,
+    table::{AliasSlot, AliasTable, CUT_BITS, NARROW_BITS, OFFSET_BITS, SLOT_BITS, SURE_BITS, TRIAL_BITS},
 };
 use simd::vectorised;
 
@@ -25,9 +25,9 @@ const DROPPED: i64 = i64::MIN;
 /// The 64 random bits of one attempt. From the most significant bit: alias table slot, fraction within the
 /// slot, offset within the block, acceptance trial, sign.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Word(pub(super) u64);
+pub(super) struct AttemptBits(pub(super) u64);
 
-impl Word {
+impl AttemptBits {
     #[inline(always)]
     pub(super) fn slot(self) -> u64 {
         self.0 >> (64 - SLOT_BITS)
@@ -53,32 +53,32 @@ impl Word {
 
 /// Returns the candidate noise of an attempt, and whether more random bits are needed to decide it.
 #[inline(always)]
-fn propose(table: &Table, slot: Slot, word: Word, low: u8) -> (i64, bool) {
+fn propose(table: &AliasTable, slot: AliasSlot, word: AttemptBits, low: u8) -> (i64, bool) {
     let (block, sure) = slot.choose(word.slot(), word.fraction() < slot.cut());
     let open = (word.trial() >> (TRIAL_BITS - SURE_BITS) >= sure) | (word.fraction() == slot.cut());
     (noise(table, word, low, block), open)
 }
 
 #[inline(always)]
-fn noise(table: &Table, word: Word, low: u8, block: u64) -> i64 {
+fn noise(table: &AliasTable, word: AttemptBits, low: u8, block: u64) -> i64 {
     let size = table.shape.position(block, word.offset(low)) as i64;
     let sign = ((word.0 & 1) as i64).wrapping_neg();
     // For the discrete Gaussian, reject −0 so that 0 is not counted twice.
-    let twice = (table.kind == Kind::Discrete) & (size.wrapping_add(sign) == -1);
+    let twice = (table.kind == GaussianKind::Discrete) & (size.wrapping_add(sign) == -1);
     if twice { DROPPED } else { (size ^ sign).wrapping_sub(sign) }
 }
 
 /// Resolves an attempt that its first 64 bits left undecided.
-fn decide(table: &Table, word: Word, low: u8, random: &mut impl Rng) -> i64 {
+fn decide(table: &AliasTable, word: AttemptBits, low: u8, random: &mut impl Rng) -> i64 {
     let block = table.block(word, random);
     let kept = table.accepts(block, word.offset(low), word.trial(), random);
     if kept { noise(table, word, low, block) } else { DROPPED }
 }
 
 /// Samples one noise value.
-pub(super) fn single(table: &Table, random: &mut impl Rng) -> i64 {
+pub(super) fn single(table: &AliasTable, random: &mut impl Rng) -> i64 {
     loop {
-        let word = Word(random.next_u64());
+        let word = AttemptBits(random.next_u64());
         let low = if table.wide() { random.next_u32() as u8 } else { 0 };
         let (noise, open) = propose(table, table.slot(word), word, low);
         let noise = if open { decide(table, word, low, random) } else { noise };
@@ -90,25 +90,25 @@ pub(super) fn single(table: &Table, random: &mut impl Rng) -> i64 {
 
 /// A batch of sampling attempts and their outcomes.
 #[derive(Debug)]
-pub(super) struct Batch {
+pub(super) struct AttemptBatch {
     words: [u8; 8 * BATCH],
     low: [u8; BATCH],
-    slots: [Slot; BATCH],
+    slots: [AliasSlot; BATCH],
     pub(super) noise: [i64; BATCH],
     /// Non-zero for each attempt that is still undecided.
     pub(super) open: [u8; BATCH],
 }
 
-impl Batch {
+impl AttemptBatch {
     pub(super) const EMPTY: Self = Self {
         words: [0; 8 * BATCH],
         low: [0; BATCH],
-        slots: [Slot::NONE; BATCH],
+        slots: [AliasSlot::NONE; BATCH],
         noise: [0; BATCH],
         open: [0; BATCH],
     };
 
-    pub(super) fn fill(&mut self, table: &Table, random: &mut impl Rng) {
+    pub(super) fn fill(&mut self, table: &AliasTable, random: &mut impl Rng) {
         random.fill_bytes(&mut self.words);
         if table.wide() {
             random.fill_bytes(&mut self.low);
@@ -116,13 +116,13 @@ impl Batch {
     }
 
     #[inline(always)]
-    fn word(&self, i: usize) -> Word {
-        Word(u64::from_le_bytes(self.words.as_chunks().0[i]))
+    fn word(&self, i: usize) -> AttemptBits {
+        AttemptBits(u64::from_le_bytes(self.words.as_chunks().0[i]))
     }
 
     /// Computes the candidates of all attempts, using the widest SIMD instructions available.
-    pub(super) fn propose(&mut self, table: &Table) {
-        self.look(table);
+    pub(super) fn propose(&mut self, table: &AliasTable) {
+        self.look_up_slots(table);
         vectorised(
             #[inline(always)]
             || self.propose_anywhere(table),
@@ -131,22 +131,22 @@ impl Batch {
 
     /// Looks up each attempt's slot. This is a separate scalar loop, because SIMD gathers are slow.
     #[inline(never)]
-    pub(super) fn look(&mut self, table: &Table) {
+    pub(super) fn look_up_slots(&mut self, table: &AliasTable) {
         let (words, _) = self.words.as_chunks();
         for (slot, word) in self.slots.iter_mut().zip(words) {
-            *slot = table.slot(Word(u64::from_le_bytes(*word)));
+            *slot = table.slot(AttemptBits(u64::from_le_bytes(*word)));
         }
     }
 
     #[inline(always)]
-    pub(super) fn propose_anywhere(&mut self, table: &Table) {
+    pub(super) fn propose_anywhere(&mut self, table: &AliasTable) {
         for i in 0..BATCH {
             let (noise, open) = propose(table, self.slots[i], self.word(i), self.low[i]);
             (self.noise[i], self.open[i]) = (noise, u8::from(open));
         }
     }
 
-    fn decide(&mut self, table: &Table, random: &mut impl Rng) {
+    fn decide(&mut self, table: &AliasTable, random: &mut impl Rng) {
         for eighth in 0..BATCH / 8 {
             let mut open = u64::from_le_bytes(self.open.as_chunks().0[eighth]);
             while open != 0 {
@@ -159,8 +159,8 @@ impl Batch {
 }
 
 /// Adds a noise sample multiplied by `unit` to each element of `sum`, wrapping on overflow.
-pub(super) fn add(table: &Table, mut sum: &mut [i64], unit: i64, random: &mut impl Rng) {
-    let mut batch = Batch::EMPTY;
+pub(super) fn add(table: &AliasTable, mut sum: &mut [i64], unit: i64, random: &mut impl Rng) {
+    let mut batch = AttemptBatch::EMPTY;
     while !sum.is_empty() {
         batch.fill(table, random);
         batch.propose(table);

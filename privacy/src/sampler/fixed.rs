@@ -6,9 +6,9 @@ const LIMBS: usize = 6;
 
 /// A fixed-point number with value Σ limb_i · 2^{−64(i+1)}. All operations round down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Fixed(pub(super) [u64; LIMBS]);
+pub(super) struct Fixed384(pub(super) [u64; LIMBS]);
 
-impl Fixed {
+impl Fixed384 {
     pub(super) const ZERO: Self = Self([0; LIMBS]);
     const ALMOST_ONE: Self = Self([u64::MAX; LIMBS]);
 
@@ -114,7 +114,7 @@ impl Fixed {
     /// The alternating series at x/2¹⁶ has an error below 2⁻³⁸⁰, which sixteen squarings multiply by at most
     /// 2¹⁷. Multiplying by powers of e^{−1} adds a few units in the last place.
     pub(super) fn exp_negative(whole: u32, part: Self) -> Self {
-        static INVERSE_E: LazyLock<Fixed> = LazyLock::new(|| series(Fixed::ALMOST_ONE));
+        static INVERSE_E: LazyLock<Fixed384> = LazyLock::new(|| series(Fixed384::ALMOST_ONE));
         let fraction = series(part);
         if whole == 0 {
             return fraction;
@@ -145,12 +145,12 @@ impl Fixed {
     }
 }
 
-fn series(x: Fixed) -> Fixed {
+fn series(x: Fixed384) -> Fixed384 {
     const HALVINGS: u32 = 16;
     let x = x.shift_right(HALVINGS);
     // Sum the positive and negative terms of 1 − e^{−y} = y − y²/2 + y³/6 − … separately.
     let mut plus = x;
-    let mut minus = Fixed::ZERO;
+    let mut minus = Fixed384::ZERO;
     let mut term = x;
     for k in 2..=24 {
         term = term.mul(x).div(k);
@@ -160,7 +160,7 @@ fn series(x: Fixed) -> Fixed {
             plus = plus.add(term);
         }
     }
-    let mut power = Fixed::ALMOST_ONE.sub(plus.sub(minus));
+    let mut power = Fixed384::ALMOST_ONE.sub(plus.sub(minus));
     for _ in 0..HALVINGS {
         power = power.mul(power);
     }
@@ -171,38 +171,38 @@ fn series(x: Fixed) -> Fixed {
 mod tests {
     use super::*;
 
-    fn float(x: Fixed) -> f64 {
+    fn float(x: Fixed384) -> f64 {
         x.0.iter().rev().fold(0.0, |sum, limb| (sum + *limb as f64) * 2.0_f64.powi(-64))
     }
 
     #[test]
     fn the_exponential_has_its_known_digits() {
         // 1/e in hexadecimal, from an arbitrary-precision library.
-        let e = Fixed::exp_negative(0, Fixed([u64::MAX; LIMBS]));
+        let e = Fixed384::exp_negative(0, Fixed384([u64::MAX; LIMBS]));
         assert_eq!(
             e.0[..4],
             [0x5e2d_58d8_b3bc_df1a, 0xbade_c782_9054_f90d, 0xda98_05aa_b56c_7733, 0x3024_b9d0_a507_daed]
         );
         for (whole, numerator, denominator) in [(0, 1, 3), (0, 0, 1), (1, 1, 2), (7, 5, 8), (90, 1, 7)] {
             let x = f64::from(whole) + numerator as f64 / denominator as f64;
-            let got = float(Fixed::exp_negative(whole, Fixed::ratio(numerator, denominator)));
+            let got = float(Fixed384::exp_negative(whole, Fixed384::ratio(numerator, denominator)));
             assert!((got / (-x).exp() - 1.0).abs() < 1e-13, "{x} {got}");
         }
     }
 
     #[test]
     fn e_to_the_minus_one_third_cubed_is_one_over_e_to_350_bits() {
-        let third = Fixed::exp_negative(0, Fixed::ratio(1, 3));
+        let third = Fixed384::exp_negative(0, Fixed384::ratio(1, 3));
         let cube = third.mul(third).mul(third);
-        let e = Fixed::exp_negative(1, Fixed::ZERO);
+        let e = Fixed384::exp_negative(1, Fixed384::ZERO);
         let gap = if cube > e { cube.sub(e) } else { e.sub(cube) };
-        assert!(gap < Fixed([0, 0, 0, 0, 0, 1 << 34]), "{gap:?}");
+        assert!(gap < Fixed384([0, 0, 0, 0, 0, 1 << 34]), "{gap:?}");
     }
 
     #[test]
     fn quotients_products_and_shifts() {
-        let third = Fixed::ratio(1, 3);
-        assert_eq!(Fixed::ratio(1, 9).divided_by(third), [0x5555_5555_5555_5555; 3]);
+        let third = Fixed384::ratio(1, 3);
+        assert_eq!(Fixed384::ratio(1, 9).divided_by(third), [0x5555_5555_5555_5555; 3]);
         assert!((float(third.times(2)) - 2.0 / 3.0).abs() < 1e-15);
         assert!((float(third.shift_right(70)) / 2.0_f64.powi(-70) - 1.0 / 3.0).abs() < 1e-15);
         assert_eq!(third.div(1), third);

@@ -14,8 +14,8 @@ use rand_chacha::{
     rand_core::{Rng, SeedableRng, TryRng},
 };
 
-use super::Sampler;
-use keystream::{Columns, Wide};
+use super::GaussianSampler;
+use keystream::{ColumnOrderStream, SimdChaCha20};
 
 /// Number of elements in a shard, the unit of parallel work. It is not configurable, because the noise
 /// depends on it.
@@ -23,7 +23,7 @@ pub const SHARD: usize = 1 << 16;
 
 /// A run's secret noise key: 256 bits from the operating system, never derived from the training seed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Key([u8; 32]);
+pub struct NoiseKey([u8; 32]);
 
 /// The secret noise key of one release.
 #[derive(Clone, PartialEq, Eq)]
@@ -31,16 +31,16 @@ pub struct ReleaseKey(pub(super) [u8; 32]);
 
 /// A ChaCha20 random stream, identical on every machine for a given key.
 #[derive(Clone)]
-pub struct Stream(Cipher);
+pub struct NoiseStream(Cipher);
 
 #[derive(Clone)]
 #[expect(clippy::large_enum_variant, reason = "a box would be a look into memory for every draw")]
 enum Cipher {
     Plain(ChaCha20Rng),
-    Wide(Box<Wide>),
+    Wide(Box<SimdChaCha20>),
 }
 
-impl TryRng for Stream {
+impl TryRng for NoiseStream {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -66,13 +66,13 @@ impl TryRng for Stream {
 }
 
 // These `Debug` implementations keep secrets out of logs.
-impl fmt::Debug for Stream {
+impl fmt::Debug for NoiseStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Stream(secret)")
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for NoiseKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Key(secret)")
     }
@@ -84,7 +84,7 @@ impl fmt::Debug for ReleaseKey {
     }
 }
 
-impl Key {
+impl NoiseKey {
     /// Creates a key from `entropy`, which must stay secret because it suffices to remove the noise.
     pub fn new(entropy: [u8; 32]) -> Self {
         Self(entropy)
@@ -100,22 +100,29 @@ impl Key {
 
 impl ReleaseKey {
     /// Returns the random stream for one shard of one vector.
-    pub fn stream(&self, vector: u32, shard: u32) -> Stream {
+    pub fn stream(&self, vector: u32, shard: u32) -> NoiseStream {
         let number = u64::from(vector) << 32 | u64::from(shard);
-        Stream(match Wide::new(self.0, number) {
+        NoiseStream(match SimdChaCha20::new(self.0, number) {
             Some(wide) => Cipher::Wide(Box::new(wide)),
             None => Cipher::Plain(stream(self.0, number)),
         })
     }
 
     /// Returns the same stream in batches, in column order.
-    pub(super) fn columns(&self, vector: u32, shard: u32) -> Columns {
+    pub(super) fn columns(&self, vector: u32, shard: u32) -> ColumnOrderStream {
         let number = u64::from(vector) << 32 | u64::from(shard);
-        Columns::new(self.0, number, stream(self.0, number))
+        ColumnOrderStream::new(self.0, number, stream(self.0, number))
     }
 
     /// Adds noise to one shard of a vector. Each sample is multiplied by `unit`.
-    pub fn noise_shard(&self, sampler: &Sampler, vector: u32, shard: u32, sum: &mut [i64], unit: i64) {
+    pub fn noise_shard(
+        &self,
+        sampler: &GaussianSampler,
+        vector: u32,
+        shard: u32,
+        sum: &mut [i64],
+        unit: i64,
+    ) {
         sampler.add_scaled_noise(sum, unit, &mut self.stream(vector, shard));
     }
 }
@@ -130,3 +137,13 @@ fn stream(seed: [u8; 32], number: u64) -> ChaCha20Rng {
     random.set_stream(number);
     random
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `NoiseKey`")]
+pub use self::NoiseKey as Key;
+
+#[doc(hidden)]
+#[deprecated(note = "use `NoiseStream`")]
+pub use self::NoiseStream as Stream;

@@ -4,9 +4,9 @@
 //! (Mironov 2012). Here both the sum and the noise are integers, and the noise distribution is exact except
 //! for a tail of mass 2⁻¹³⁰:
 //!
-//! * [`Kind::Rounded`] is `round(N(0, σ²))`. For an integer sum `x`, `x + round(Z) = round(x + Z)`. By
+//! * [`GaussianKind::Rounded`] is `round(N(0, σ²))`. For an integer sum `x`, `x + round(Z) = round(x + Z)`. By
 //!   post-processing, every accountant for continuous Gaussian noise applies.
-//! * [`Kind::Discrete`] is the discrete Gaussian, `P(x) ∝ e^{−x²/2σ²}` (Canonne, Kamath and Steinke 2020).
+//! * [`GaussianKind::Discrete`] is the discrete Gaussian, `P(x) ∝ e^{−x²/2σ²}` (Canonne, Kamath and Steinke 2020).
 //!
 //! The sampler uses rejection sampling. It divides the positive half-line into blocks, picks a block from a
 //! table of exact probabilities, picks a uniform point in it, and accepts or rejects that point. 64 random
@@ -26,20 +26,20 @@ use std::num::NonZeroU64;
 use rand_chacha::rand_core::Rng;
 use serde::{Deserialize, Serialize};
 
-pub use key::{Key, ReleaseKey, SHARD, Stream, shards};
-pub use short::Short;
-pub use skellam::Skellam;
-use table::Table;
-pub use tables::Tables;
+pub use key::{NoiseKey, NoiseStream, ReleaseKey, SHARD, shards};
+pub use short::GaussianSampler32;
+pub use skellam::SkellamSampler;
+use table::AliasTable;
+pub use tables::SamplerTables;
 
 /// Version of the mapping from keys to noise. Noise that is regenerated after a restart must use the same
 /// version.
-pub const STREAM: u32 = 2;
+pub const STREAM_VERSION: u32 = 2;
 
 /// The distribution of integer Gaussian noise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum GaussianKind {
     /// A continuous Gaussian, rounded to the nearest integer.
     Rounded,
     /// The discrete Gaussian.
@@ -54,25 +54,25 @@ pub struct VarianceError(pub u64);
 /// An exact sampler for one distribution and variance. Building its table takes a few milliseconds, so reuse
 /// it for the whole run.
 #[derive(Debug, Clone)]
-pub struct Sampler {
-    table: Table,
+pub struct GaussianSampler {
+    table: AliasTable,
 }
 
-impl Sampler {
+impl GaussianSampler {
     /// Creates a sampler with this variance, in squared units of the grid.
     ///
     /// # Errors
     /// Fails if the variance is above 2^60.
-    pub fn new(kind: Kind, variance: NonZeroU64) -> Result<Self, VarianceError> {
+    pub fn new(kind: GaussianKind, variance: NonZeroU64) -> Result<Self, VarianceError> {
         let variance = variance.get();
         if variance > 1 << 60 {
             return Err(VarianceError(variance));
         }
-        Ok(Self { table: Table::new(kind, variance) })
+        Ok(Self { table: AliasTable::new(kind, variance) })
     }
 
     /// Returns the distribution that is sampled.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> GaussianKind {
         self.table.kind
     }
 
@@ -128,6 +128,32 @@ pub fn rounded_probability(variance: NonZeroU64, x: i64) -> f64 {
     density
         * (1.0 + (u * u - 1.0) / (24.0 * sd * sd) + (u.powi(4) - 6.0 * u * u + 3.0) / (1920.0 * sd.powi(4)))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `STREAM_VERSION`")]
+pub const STREAM: u32 = STREAM_VERSION;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GaussianKind`")]
+pub use self::GaussianKind as Kind;
+
+#[doc(hidden)]
+#[deprecated(note = "use `GaussianSampler`")]
+pub type Sampler = GaussianSampler;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use key::{Key, Stream};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use short::Short;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use skellam::Skellam;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use tables::Tables;
 
 #[cfg(test)]
 mod tests;

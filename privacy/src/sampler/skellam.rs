@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 
 use rand_chacha::rand_core::Rng;
 
-use super::fixed::Fixed;
+use super::fixed::Fixed384;
 
 /// Maximum variance, which needs a table of about 20,000 rows.
 pub const MOST_VARIANCE: u64 = 1 << 20;
@@ -30,7 +30,7 @@ pub struct VarianceError(pub u64);
 /// An exact Skellam sampler for one variance. Building its table takes up to 0.1 s, so reuse it for the whole
 /// run.
 #[derive(Debug, Clone)]
-pub struct Skellam {
+pub struct SkellamSampler {
     variance: u64,
     /// The Poisson value of the table's first row.
     first: u64,
@@ -42,7 +42,7 @@ pub struct Skellam {
     guide: Vec<u32>,
 }
 
-impl Skellam {
+impl SkellamSampler {
     /// Creates a sampler with this variance, in squared units of the grid.
     ///
     /// # Errors
@@ -53,9 +53,9 @@ impl Skellam {
             return Err(VarianceError(variance));
         }
         let (first, weights) = poisson(variance);
-        let cumulated: Vec<Fixed> = weights
+        let cumulated: Vec<Fixed384> = weights
             .into_iter()
-            .scan(Fixed::ZERO, |sum, weight| {
+            .scan(Fixed384::ZERO, |sum, weight| {
                 *sum = sum.add(weight);
                 Some(*sum)
             })
@@ -106,11 +106,11 @@ impl Skellam {
 
 /// Returns the smallest k with a non-negligible Poisson weight, and the weights `∝ λ^k/k!` from there on, for
 /// `λ = variance/2`.
-fn poisson(variance: u64) -> (u64, Vec<Fixed>) {
+fn poisson(variance: u64) -> (u64, Vec<Fixed384>) {
     // Drop weights below 2^-156 of the mode's weight. Their total is less than a few thousand times that.
-    let counts = |weight: &Fixed| weight.0[..2] != [0, 0] || weight.0[2] >> 20 != 0;
+    let counts = |weight: &Fixed384| weight.0[..2] != [0, 0] || weight.0[2] >> 20 != 0;
     let mode = variance / 2;
-    let top = Fixed::ratio(1, 1 << MODE_BITS);
+    let top = Fixed384::ratio(1, 1 << MODE_BITS);
     let mut weights = Vec::new();
     let mut k = mode;
     let mut weight = top;
@@ -133,10 +133,16 @@ fn poisson(variance: u64) -> (u64, Vec<Fixed>) {
     (first, weights)
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SkellamSampler`")]
+pub type Skellam = SkellamSampler;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sampler::Key;
+    use crate::sampler::NoiseKey;
 
     /// Returns `P(A − B = x)` for Poisson variables A and B, by summing over B.
     fn probability(variance: u64, x: i64) -> f64 {
@@ -148,9 +154,9 @@ mod tests {
     }
 
     fn draws(variance: u64, count: usize) -> Vec<i64> {
-        let sampler = Skellam::new(NonZeroU64::new(variance).unwrap()).unwrap();
+        let sampler = SkellamSampler::new(NonZeroU64::new(variance).unwrap()).unwrap();
         let mut sum = vec![0; count];
-        sampler.add_noise(&mut sum, &mut Key::new([9; 32]).release(variance).stream(0, 0));
+        sampler.add_noise(&mut sum, &mut NoiseKey::new([9; 32]).release(variance).stream(0, 0));
         sum
     }
 
@@ -197,7 +203,7 @@ mod tests {
     #[test]
     fn the_table_has_the_known_probabilities() {
         for variance in [2_u64, 77, 1 << 14] {
-            let sampler = Skellam::new(NonZeroU64::new(variance).unwrap()).unwrap();
+            let sampler = SkellamSampler::new(NonZeroU64::new(variance).unwrap()).unwrap();
             let rate = 0.5 * variance as f64;
             let mut below = 0.0;
             for (row, end) in sampler.leading.iter().enumerate().take(sampler.leading.len() - 1) {
@@ -207,9 +213,9 @@ mod tests {
                 assert!((ours - below).abs() < 1e-11, "{variance} {k}: {ours} {below}");
             }
         }
-        let most = Skellam::new(NonZeroU64::new(MOST_VARIANCE).unwrap()).unwrap();
+        let most = SkellamSampler::new(NonZeroU64::new(MOST_VARIANCE).unwrap()).unwrap();
         assert!(most.leading.len() < 25_000, "{}", most.leading.len());
-        let error = Skellam::new(NonZeroU64::new(MOST_VARIANCE + 1).unwrap()).unwrap_err().to_string();
+        let error = SkellamSampler::new(NonZeroU64::new(MOST_VARIANCE + 1).unwrap()).unwrap_err().to_string();
         assert!(error.contains("from 1 to 2^20"), "{error}");
     }
 }

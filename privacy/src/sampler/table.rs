@@ -10,7 +10,7 @@
 
 use rand_chacha::rand_core::Rng;
 
-use super::{Kind, batch::Word, fixed::Fixed};
+use super::{GaussianKind, batch::AttemptBits, fixed::Fixed384};
 
 /// Number of bits that select an alias table slot. There are always fewer blocks than slots.
 pub(super) const SLOT_BITS: u32 = 10;
@@ -28,33 +28,33 @@ pub(super) const TRIAL_BITS: u32 = 19;
 const EXP_ERROR: f64 = 3e-14;
 
 #[derive(Debug, Clone)]
-pub(super) struct Table {
-    pub(super) kind: Kind,
+pub(super) struct AliasTable {
+    pub(super) kind: GaussianKind,
     pub(super) variance: u64,
-    slots: Box<[Slot; SLOTS]>,
+    slots: Box<[AliasSlot; SLOTS]>,
     /// Each slot's cut, to 192 bits.
     pub(super) exact_cuts: Vec<[u64; 3]>,
-    pub(super) shape: Shape,
+    pub(super) shape: BlockShape,
     /// Number of offset bits generated for each attempt.
     pub(super) known_bits: u32,
     pub(super) kappa: f64,
-    pub(super) exact_kappa: Fixed,
+    pub(super) exact_kappa: Fixed384,
 }
 
 /// Maps a block and an offset to an integer: `(block·2^bits + offset + round) >> shift`, using the leading
 /// `bits` of the offset.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct BlockShape {
     bits: u32,
     round: u64,
     shift: u32,
 }
 
-impl Shape {
-    fn new(kind: Kind, width: i32) -> Self {
+impl BlockShape {
+    fn new(kind: GaussianKind, width: i32) -> Self {
         let (bits, shift) = match kind {
-            Kind::Discrete => (width as u32, 0),
-            Kind::Rounded => ((width + 1).max(0) as u32, (-width).max(1) as u32),
+            GaussianKind::Discrete => (width as u32, 0),
+            GaussianKind::Rounded => ((width + 1).max(0) as u32, (-width).max(1) as u32),
         };
         Self { bits, round: (1 << shift) >> 1, shift }
     }
@@ -72,9 +72,9 @@ impl Shape {
 /// A packed alias table entry. From the least significant bit: the cut, the alias block, and the
 /// certain-acceptance thresholds of the slot's own block and of its alias.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Slot(u64);
+pub(super) struct AliasSlot(u64);
 
-impl Slot {
+impl AliasSlot {
     pub(super) const NONE: Self = Self(0);
 
     fn new(cut: u64, other: u64, own_sure: u64, other_sure: u64) -> Self {
@@ -99,16 +99,16 @@ impl Slot {
     }
 }
 
-impl Table {
-    pub(super) fn new(kind: Kind, variance: u64) -> Self {
-        let finest = if kind == Kind::Discrete { 0 } else { i32::MIN };
+impl AliasTable {
+    pub(super) fn new(kind: GaussianKind, variance: u64) -> Self {
+        let finest = if kind == GaussianKind::Discrete { 0 } else { i32::MIN };
         let width = (variance.ilog2() as i32 - 10).div_euclid(2).max(finest);
         // (jw)²/2σ² = j²·numerator/denominator.
         let numerator = 1_u128 << (2 * width.max(0));
         let denominator = u128::from(variance) << (1 + 2 * (-width).max(0));
         let blocks = (93 * denominator / numerator).isqrt() as u64 + 1;
         let kappa = numerator as f64 / denominator as f64;
-        let certain = kind == Kind::Discrete && width == 0;
+        let certain = kind == GaussianKind::Discrete && width == 0;
         let sure = |j: u64| {
             let least = libm::exp(-kappa * (2 * j + 1) as f64) * (1.0 - EXP_ERROR);
             if certain { 1 << SURE_BITS } else { (least * f64::from(1 << SURE_BITS)) as u64 }
@@ -117,9 +117,9 @@ impl Table {
         let slot = |own: usize| {
             let (cut, other) = aliases[own];
             let cut = cut.map_or(1 << CUT_BITS, |cut| cut[0] >> (64 - CUT_BITS));
-            Slot::new(cut, other as u64, sure(own as u64), sure(other as u64))
+            AliasSlot::new(cut, other as u64, sure(own as u64), sure(other as u64))
         };
-        let shape = Shape::new(kind, width);
+        let shape = BlockShape::new(kind, width);
         Self {
             kind,
             variance,
@@ -128,13 +128,13 @@ impl Table {
             shape,
             known_bits: if shape.bits > NARROW_BITS { OFFSET_BITS } else { NARROW_BITS },
             kappa,
-            exact_kappa: Fixed::ratio(numerator, denominator),
+            exact_kappa: Fixed384::ratio(numerator, denominator),
         }
     }
 
     /// Returns the packed slots and the shape's `bits`, `round` and `shift`.
-    pub(super) fn looks(&self) -> (Vec<u64>, [u64; 3]) {
-        let Shape { bits, round, shift } = self.shape;
+    pub(super) fn packed_entries(&self) -> (Vec<u64>, [u64; 3]) {
+        let BlockShape { bits, round, shift } = self.shape;
         (self.slots.iter().map(|slot| slot.0).collect(), [bits.into(), round, shift.into()])
     }
 
@@ -145,12 +145,12 @@ impl Table {
     }
 
     #[inline(always)]
-    pub(super) fn slot(&self, word: Word) -> Slot {
+    pub(super) fn slot(&self, word: AttemptBits) -> AliasSlot {
         self.slots[word.slot() as usize]
     }
 
     /// Returns the block that `word` selects. A tie with the slot's cut is broken with more random bits.
-    pub(super) fn block(&self, word: Word, random: &mut impl Rng) -> u64 {
+    pub(super) fn block(&self, word: AttemptBits, random: &mut impl Rng) -> u64 {
         let slot = self.slot(word);
         let is_own = if word.fraction() == slot.cut() {
             let more = [random.next_u64(), random.next_u64(), random.next_u64()];
@@ -171,7 +171,7 @@ impl Table {
     pub(super) fn accepts(&self, block: u64, offset: u64, trial: u64, random: &mut impl Rng) -> bool {
         let (known, bits) = self.known(offset);
         let cell = 2.0_f64.powi(-(bits as i32));
-        let unknown = if self.kind == Kind::Discrete { 0.0 } else { cell };
+        let unknown = if self.kind == GaussianKind::Discrete { 0.0 } else { cell };
         let low = known as f64 * cell;
         let kept = |t: f64| libm::exp(-self.kappa * t * (2.0 * block as f64 + t));
         let one = 2.0_f64.powi(-(TRIAL_BITS as i32));
@@ -187,7 +187,7 @@ impl Table {
     /// Returns the significant known bits of `offset`, and their number. For the discrete Gaussian, bits
     /// below integer resolution are ignored.
     fn known(&self, offset: u64) -> (u64, u32) {
-        let bits = if self.kind == Kind::Discrete { self.shape.bits } else { self.known_bits };
+        let bits = if self.kind == GaussianKind::Discrete { self.shape.bits } else { self.known_bits };
         (offset >> (OFFSET_BITS - bits), bits)
     }
 
@@ -196,16 +196,16 @@ impl Table {
     #[cold]
     pub(super) fn accepts_exactly(&self, block: u64, offset: u64, trial: u64, random: &mut impl Rng) -> bool {
         let (known, bits) = self.known(offset);
-        let rest = |random: &mut dyn FnMut() -> u64| Fixed([random(), random(), random(), 0, 0, 0]);
+        let rest = |random: &mut dyn FnMut() -> u64| Fixed384([random(), random(), random(), 0, 0, 0]);
         let mut next = || random.next_u64();
-        let exact = self.kind == Kind::Discrete;
-        let fraction = if exact { Fixed::ZERO } else { rest(&mut next).shift_right(bits) };
-        let t = Fixed::ratio(u128::from(known), 1 << bits).add(fraction);
+        let exact = self.kind == GaussianKind::Discrete;
+        let fraction = if exact { Fixed384::ZERO } else { rest(&mut next).shift_right(bits) };
+        let t = Fixed384::ratio(u128::from(known), 1 << bits).add(fraction);
         let scaled = self.exact_kappa.mul(t);
         let exponent = scaled.times(2 * block).add(scaled.mul(t));
         let trial =
-            Fixed::ratio(u128::from(trial), 1 << TRIAL_BITS).add(rest(&mut next).shift_right(TRIAL_BITS));
-        trial < Fixed::exp_negative(0, exponent)
+            Fixed384::ratio(u128::from(trial), 1 << TRIAL_BITS).add(rest(&mut next).shift_right(TRIAL_BITS));
+        trial < Fixed384::exp_negative(0, exponent)
     }
 }
 
@@ -217,21 +217,21 @@ pub(super) struct Ratio {
 }
 
 /// Returns the density at the left end of a block, relative to the density at 0, for `κ = w²/2σ²`.
-pub(super) fn density(block: u64, kappa: Ratio) -> Fixed {
+pub(super) fn density(block: u64, kappa: Ratio) -> Fixed384 {
     let Ratio { numerator, denominator } = kappa;
     let product = u128::from(block * block) * numerator;
-    let part = Fixed::ratio(product % denominator, denominator);
-    Fixed::exp_negative((product / denominator) as u32, part)
+    let part = Fixed384::ratio(product % denominator, denominator);
+    Fixed384::exp_negative((product / denominator) as u32, part)
 }
 
 /// Returns the probability of each block, to 192 bits. There must be at most `2^bits` blocks.
-pub(super) fn probabilities(blocks: u64, kappa: Ratio, bits: u32) -> Vec<Fixed> {
+pub(super) fn probabilities(blocks: u64, kappa: Ratio, bits: u32) -> Vec<Fixed384> {
     // Scale by 2^-(bits + 2), so that the sum of up to 2^bits terms stays below 1/2.
-    let weights: Vec<Fixed> = (0..blocks).map(|j| density(j, kappa).shift_right(bits + 2)).collect();
-    let total = weights.iter().fold(Fixed::ZERO, |sum, weight| sum.add(*weight));
-    let share = |weight: Fixed| {
+    let weights: Vec<Fixed384> = (0..blocks).map(|j| density(j, kappa).shift_right(bits + 2)).collect();
+    let total = weights.iter().fold(Fixed384::ZERO, |sum, weight| sum.add(*weight));
+    let share = |weight: Fixed384| {
         let [high, middle, low] = weight.divided_by(total);
-        Fixed([high, middle, low, 0, 0, 0])
+        Fixed384([high, middle, low, 0, 0, 0])
     };
     weights.into_iter().map(share).collect()
 }
@@ -240,10 +240,10 @@ pub(super) fn probabilities(blocks: u64, kappa: Ratio, bits: u32) -> Vec<Fixed> 
 /// to its own block (`None` for all of it), and the alias block.
 ///
 /// The table is exact except for the rounding of the probabilities, which the last slots absorb.
-pub(super) fn aliases(mut rest: Vec<Fixed>, bits: u32) -> Vec<(Option<[u64; 3]>, usize)> {
+pub(super) fn aliases(mut rest: Vec<Fixed384>, bits: u32) -> Vec<(Option<[u64; 3]>, usize)> {
     let slots = 1 << bits;
-    let full = Fixed::ratio(1, slots as u128);
-    rest.resize(slots, Fixed::ZERO);
+    let full = Fixed384::ratio(1, slots as u128);
+    rest.resize(slots, Fixed384::ZERO);
     let (mut small, mut large): (Vec<usize>, Vec<usize>) = (0..slots).partition(|j| rest[*j] < full);
     let mut slots: Vec<_> = (0..slots).map(|own| (None, own)).collect();
     while let (Some(&other), Some(own)) = (large.last(), small.pop()) {

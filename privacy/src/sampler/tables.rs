@@ -1,11 +1,11 @@
 //! Export of a sampler's tables, so that a GPU can generate the same noise from the same key.
 
-use super::{Kind, ReleaseKey, Sampler, table::Table};
+use super::{GaussianKind, GaussianSampler, ReleaseKey, table::AliasTable};
 
 /// Everything except the key stream that determines a sampler's output. `batch.rs` and `table.rs` describe
 /// the algorithm.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Tables {
+pub struct SamplerTables {
     /// The packed alias table entries.
     pub slots: Vec<u64>,
     /// Each slot's cut to 192 bits, most significant word first.
@@ -22,9 +22,9 @@ pub struct Tables {
     pub exact_kappa: [u64; 6],
 }
 
-impl Sampler {
+impl GaussianSampler {
     /// Exports the sampler's tables.
-    pub fn tables(&self) -> Tables {
+    pub fn tables(&self) -> SamplerTables {
         self.table.plain()
     }
 }
@@ -41,13 +41,13 @@ impl ReleaseKey {
     }
 }
 
-impl Table {
-    fn plain(&self) -> Tables {
-        let (slots, shape) = self.looks();
-        Tables {
+impl AliasTable {
+    fn plain(&self) -> SamplerTables {
+        let (slots, shape) = self.packed_entries();
+        SamplerTables {
             slots,
             cuts: self.exact_cuts.clone(),
-            discrete: u64::from(self.kind == Kind::Discrete),
+            discrete: u64::from(self.kind == GaussianKind::Discrete),
             shape,
             known_bits: self.known_bits.into(),
             kappa: self.kappa,
@@ -55,3 +55,9 @@ impl Table {
         }
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SamplerTables`")]
+pub type Tables = SamplerTables;

@@ -5,30 +5,30 @@ use std::collections::BTreeMap;
 use rand_chacha::rand_core::Rng;
 
 use super::{
-    batch::{Batch, Word},
+    batch::{AttemptBatch, AttemptBits},
     table::{CUT_BITS, OFFSET_BITS, SLOT_BITS, SLOTS, TRIAL_BITS},
     *,
 };
 
 /// Returns an independent random stream for a test.
 fn key_stream(seed: [u8; 32], number: u64) -> impl Rng {
-    Key::new(seed).release(number).stream(0, 0)
+    NoiseKey::new(seed).release(number).stream(0, 0)
 }
 
 fn variance(x: u64) -> NonZeroU64 {
     NonZeroU64::new(x).unwrap()
 }
 
-fn probability(kind: Kind, variance: NonZeroU64, x: i64) -> f64 {
+fn probability(kind: GaussianKind, variance: NonZeroU64, x: i64) -> f64 {
     match kind {
-        Kind::Discrete => discrete_probability(variance, x),
-        Kind::Rounded => rounded_probability(variance, x),
+        GaussianKind::Discrete => discrete_probability(variance, x),
+        GaussianKind::Rounded => rounded_probability(variance, x),
     }
 }
 
 /// Returns the χ² statistic against the exact distribution as a z-score. Bins are one integer wide for small
 /// σ and σ/64 wide for large σ. Bins that expect fewer than 20 samples are pooled.
-pub(super) fn score(kind: Kind, variance: NonZeroU64, draws: &[i64]) -> f64 {
+pub(super) fn score(kind: GaussianKind, variance: NonZeroU64, draws: &[i64]) -> f64 {
     let sd = (variance.get() as f64).sqrt();
     let width = ((sd / 64.0) as i64).max(1);
     let mut counts = BTreeMap::<i64, f64>::new();
@@ -64,9 +64,9 @@ pub(super) fn score(kind: Kind, variance: NonZeroU64, draws: &[i64]) -> f64 {
 
 #[test]
 fn draws_follow_the_exact_law() {
-    for kind in [Kind::Rounded, Kind::Discrete] {
+    for kind in [GaussianKind::Rounded, GaussianKind::Discrete] {
         for squared in [1, 2, 9, 16, 255, 1000, 1 << 20, 1 << 32, (1 << 60) - 12345] {
-            let sampler = Sampler::new(kind, variance(squared)).unwrap();
+            let sampler = GaussianSampler::new(kind, variance(squared)).unwrap();
             let mut draws = vec![0; 400_000];
             sampler.add_noise(&mut draws, &mut key_stream([7; 32], squared));
             let z = score(kind, variance(squared), &draws);
@@ -80,16 +80,16 @@ fn draws_follow_the_exact_law() {
     }
 }
 
-/// Samples like [`Sampler::sample`], but makes every comparison on the slow path.
-fn slow_draws(sampler: &Sampler, count: usize, random: &mut impl Rng) -> Vec<i64> {
+/// Samples like [`GaussianSampler::sample`], but makes every comparison on the slow path.
+fn slow_draws(sampler: &GaussianSampler, count: usize, random: &mut impl Rng) -> Vec<i64> {
     let table = &sampler.table;
     let mut draws = Vec::new();
     while draws.len() < count {
-        let word = Word(random.next_u64());
+        let word = AttemptBits(random.next_u64());
         let (block, offset) = (table.block(word, random), word.offset(0));
         let size = table.shape.position(block, offset) as i64;
         let negative = word.0 & 1 == 1;
-        let zero_twice = negative && size == 0 && sampler.kind() == Kind::Discrete;
+        let zero_twice = negative && size == 0 && sampler.kind() == GaussianKind::Discrete;
         if !zero_twice && table.accepts_exactly(block, offset, word.trial(), random) {
             draws.push(if negative { -size } else { size });
         }
@@ -99,9 +99,9 @@ fn slow_draws(sampler: &Sampler, count: usize, random: &mut impl Rng) -> Vec<i64
 
 #[test]
 fn the_slow_path_draws_from_the_same_law() {
-    for kind in [Kind::Rounded, Kind::Discrete] {
+    for kind in [GaussianKind::Rounded, GaussianKind::Discrete] {
         for squared in [9, 1000, 1 << 20] {
-            let sampler = Sampler::new(kind, variance(squared)).unwrap();
+            let sampler = GaussianSampler::new(kind, variance(squared)).unwrap();
             let draws = slow_draws(&sampler, 20_000, &mut key_stream([8; 32], squared));
             let z = score(kind, variance(squared), &draws);
             assert!(z.abs() < 4.5, "{kind:?} {squared}: {z}");
@@ -112,8 +112,8 @@ fn the_slow_path_draws_from_the_same_law() {
 #[test]
 fn the_paths_agree_wherever_the_fast_one_decides() {
     let mut random = key_stream([9; 32], 0);
-    for kind in [Kind::Rounded, Kind::Discrete] {
-        let sampler = Sampler::new(kind, variance(1 << 22)).unwrap();
+    for kind in [GaussianKind::Rounded, GaussianKind::Discrete] {
+        let sampler = GaussianSampler::new(kind, variance(1 << 22)).unwrap();
         let table = &sampler.table;
         let mut both = [0; 2];
         for _ in 0..3000 {
@@ -122,7 +122,7 @@ fn the_paths_agree_wherever_the_fast_one_decides() {
             // Test near the acceptance threshold, where a wrong safety margin would show.
             let t = offset as f64 / f64::from(1 << 20);
             // For the discrete Gaussian, only the integer position in the 64-integer block matters.
-            let t = if kind == Kind::Discrete { (t * 64.0).floor() / 64.0 } else { t };
+            let t = if kind == GaussianKind::Discrete { (t * 64.0).floor() / 64.0 } else { t };
             let kappa = 1.0 / 2048.0;
             let near = (-kappa * t * (2.0 * block as f64 + t)).exp() * f64::from(1 << TRIAL_BITS);
             let trial = (near as u64 + random.next_u64() % 21).saturating_sub(10).min((1 << TRIAL_BITS) - 1);
@@ -139,8 +139,8 @@ fn the_paths_agree_wherever_the_fast_one_decides() {
 }
 
 /// A generator that always returns the same value.
-struct Stuck(u64);
-impl rand_chacha::rand_core::TryRng for Stuck {
+struct ConstantRng(u64);
+impl rand_chacha::rand_core::TryRng for ConstantRng {
     type Error = std::convert::Infallible;
     fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
         Ok(self.0 as u32)
@@ -158,13 +158,15 @@ impl rand_chacha::rand_core::TryRng for Stuck {
 /// probabilities lie between the two results.
 #[test]
 fn slots_have_the_blocks_exact_probabilities() {
-    for (kind, squared) in [(Kind::Rounded, 3), (Kind::Discrete, 1000), (Kind::Rounded, (1 << 42) - 1)] {
-        let sampler = Sampler::new(kind, variance(squared)).unwrap();
+    for (kind, squared) in
+        [(GaussianKind::Rounded, 3), (GaussianKind::Discrete, 1000), (GaussianKind::Rounded, (1 << 42) - 1)]
+    {
+        let sampler = GaussianSampler::new(kind, variance(squared)).unwrap();
         let mut bounds = vec![[0_u32; 2]; SLOTS];
         for leading in 0..1_u64 << (SLOT_BITS + CUT_BITS) {
-            let word = Word(leading << (64 - SLOT_BITS - CUT_BITS));
-            let low = sampler.table.block(word, &mut Stuck(0)) as usize;
-            let high = sampler.table.block(word, &mut Stuck(u64::MAX)) as usize;
+            let word = AttemptBits(leading << (64 - SLOT_BITS - CUT_BITS));
+            let low = sampler.table.block(word, &mut ConstantRng(0)) as usize;
+            let high = sampler.table.block(word, &mut ConstantRng(u64::MAX)) as usize;
             if low == high {
                 bounds[low].iter_mut().for_each(|count| *count += 1);
             } else {
@@ -173,7 +175,7 @@ fn slots_have_the_blocks_exact_probabilities() {
             }
         }
         let width = 2.0_f64.powi((squared.ilog2() as i32 - 10).div_euclid(2));
-        let width = if kind == Kind::Discrete { width.max(1.0) } else { width };
+        let width = if kind == GaussianKind::Discrete { width.max(1.0) } else { width };
         let weight = |j: usize| (-(j as f64 * width).powi(2) / (2.0 * squared as f64)).exp();
         let blocks = (186.0 * squared as f64).sqrt() / width;
         let total: f64 = (0..=blocks as usize).map(weight).sum();
@@ -189,10 +191,10 @@ fn slots_have_the_blocks_exact_probabilities() {
 #[test]
 fn every_machine_proposes_the_same() {
     let mut random = key_stream([4; 32], 0);
-    for kind in [Kind::Rounded, Kind::Discrete] {
+    for kind in [GaussianKind::Rounded, GaussianKind::Discrete] {
         for squared in [1, 1000, 1 << 40, 1 << 58] {
-            let sampler = Sampler::new(kind, variance(squared)).unwrap();
-            let mut batch = Batch::EMPTY;
+            let sampler = GaussianSampler::new(kind, variance(squared)).unwrap();
+            let mut batch = AttemptBatch::EMPTY;
             for _ in 0..20 {
                 batch.fill(&sampler.table, &mut random);
                 batch.propose(&sampler.table);
@@ -204,24 +206,26 @@ fn every_machine_proposes_the_same() {
     }
 }
 
-/// Noise regenerated after a restart must be identical. Any change to the stream must increment [`STREAM`],
+/// Noise regenerated after a restart must be identical. Any change to the stream must increment [`STREAM_VERSION`],
 /// so that runs in progress are refused.
 #[test]
 fn the_stream_is_that_of_its_version() {
     let mut digest = 0_u64;
-    for (kind, squared) in [(Kind::Rounded, 9), (Kind::Discrete, 1 << 20), (Kind::Rounded, 1 << 52)] {
-        let sampler = Sampler::new(kind, variance(squared)).unwrap();
+    for (kind, squared) in
+        [(GaussianKind::Rounded, 9), (GaussianKind::Discrete, 1 << 20), (GaussianKind::Rounded, 1 << 52)]
+    {
+        let sampler = GaussianSampler::new(kind, variance(squared)).unwrap();
         let mut sum = vec![0; 20_000];
-        Key::new([3; 32]).release(1).noise_shard(&sampler, 0, 0, &mut sum, 1);
+        NoiseKey::new([3; 32]).release(1).noise_shard(&sampler, 0, 0, &mut sum, 1);
         digest = sum.iter().fold(digest, |digest, x| digest.wrapping_mul(0x100_0000_01b3) ^ *x as u64);
     }
-    assert_eq!((STREAM, digest), (2, 16_110_314_759_906_176_134));
+    assert_eq!((STREAM_VERSION, digest), (2, 16_110_314_759_906_176_134));
 }
 
 #[test]
 fn shards_may_be_done_in_any_order() {
-    let sampler = Sampler::new(Kind::Rounded, variance(1 << 20)).unwrap();
-    let key = Key::new([5; 32]).release(3);
+    let sampler = GaussianSampler::new(GaussianKind::Rounded, variance(1 << 20)).unwrap();
+    let key = NoiseKey::new([5; 32]).release(3);
     let mut forward = vec![9_i64; 2 * SHARD + 100];
     let mut backward = forward.clone();
     for (shard, part) in shards(&mut forward) {
@@ -238,12 +242,12 @@ fn shards_may_be_done_in_any_order() {
     let mut other = vec![9; 50];
     key.noise_shard(&sampler, 2, 0, &mut other, 1 << 10);
     assert_ne!(forward[..50], other[..]);
-    assert_eq!(format!("{:?} {:?}", Key::new([1; 32]), key), "Key(secret) ReleaseKey(secret)");
+    assert_eq!(format!("{:?} {:?}", NoiseKey::new([1; 32]), key), "Key(secret) ReleaseKey(secret)");
 }
 
 #[test]
 fn equal_seeds_give_equal_noise_and_streams_differ() {
-    let sampler = Sampler::new(Kind::Rounded, variance(1 << 20)).unwrap();
+    let sampler = GaussianSampler::new(GaussianKind::Rounded, variance(1 << 20)).unwrap();
     let draw = |seed, stream| {
         let mut sum = [100_i64; 50];
         sampler.add_noise(&mut sum, &mut key_stream([seed; 32], stream));
@@ -254,7 +258,7 @@ fn equal_seeds_give_equal_noise_and_streams_differ() {
     assert_ne!(draw(1, 2), draw(2, 2));
     let one = sampler.sample(&mut key_stream([1; 32], 2));
     assert!(one.unsigned_abs() <= 14 << 10);
-    assert_eq!((sampler.kind(), sampler.variance()), (Kind::Rounded, 1 << 20));
-    let message = Sampler::new(Kind::Rounded, variance(u64::MAX)).unwrap_err().to_string();
+    assert_eq!((sampler.kind(), sampler.variance()), (GaussianKind::Rounded, 1 << 20));
+    let message = GaussianSampler::new(GaussianKind::Rounded, variance(u64::MAX)).unwrap_err().to_string();
     assert!(message.contains("from 1 to 2^60"), "{message}");
 }

@@ -6,7 +6,7 @@
 //! stochastically until an integer norm bound holds, adds its noise share, and reduces the result modulo
 //! `2^modulus_bits`. The aggregator centres the sum and rotates it back.
 //!
-//! [`Shares::plan`] chooses the finest grid on which the sum overflows the ring with probability at most
+//! [`NoiseShares::plan`] chooses the finest grid on which the sum overflows the ring with probability at most
 //! [`OVERFLOW`] per round. An overflow would corrupt the result, but would not weaken privacy.
 //!
 //! Noise shares do not support secret sampling. Consider a Poisson cohort of K clients, of which at least L
@@ -31,7 +31,7 @@ use crate::{
     distributed::{integer_l1, rounded_norm},
     parameters::require,
     rotation::{Rotation, padded},
-    sampler::{Kind, ReleaseKey, SHARD, Sampler, Skellam, skellam},
+    sampler::{GaussianKind, GaussianSampler, ReleaseKey, SHARD, SkellamSampler, skellam},
 };
 
 /// Maximum probability that a round's sum overflows the ring.
@@ -79,7 +79,7 @@ impl Default for ModulusBits {
 
 /// The distribution of the noise shares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Law {
+pub enum ShareDistribution {
     /// Discrete Gaussian.
     DiscreteGaussian,
     /// Skellam.
@@ -88,9 +88,9 @@ pub enum Law {
 
 /// The requirements from which a plan for noise shares is computed.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Wanted {
+pub struct ShareRequirements {
     /// Distribution of the noise.
-    pub law: Law,
+    pub law: ShareDistribution,
     /// Maximum L2 norm of a contribution.
     pub clip_norm: ClipNorm,
     /// Number of elements in a contribution.
@@ -105,8 +105,8 @@ pub struct Wanted {
 
 /// The grid, modulus and noise variance of a run with noise shares.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Shares {
-    wanted: Wanted,
+pub struct NoiseShares {
+    wanted: ShareRequirements,
     /// Base-2 logarithm of the quantum.
     exponent: i32,
     /// Largest squared norm of a rounded contribution, in squared quanta.
@@ -120,16 +120,16 @@ fn exp2(exponent: i32) -> f64 {
     2.0_f64.powi(exponent)
 }
 
-impl Shares {
+impl NoiseShares {
     /// Chooses the finest grid that the modulus allows. The minimum number of shares gives at least the
     /// multiplier `noise`.
-    pub fn plan(wanted: Wanted, noise: NoiseMultiplier) -> Self {
+    pub fn plan(wanted: ShareRequirements, noise: NoiseMultiplier) -> Self {
         let grids = (0..=FINEST).rev().map(|bits| Self::on_grid(wanted, noise, bits));
         let coarsest = Self::on_grid(wanted, noise, 0);
         grids.into_iter().find(|shares| shares.fits).unwrap_or(coarsest)
     }
 
-    fn on_grid(wanted: Wanted, noise: NoiseMultiplier, bits: i32) -> Self {
+    fn on_grid(wanted: ShareRequirements, noise: NoiseMultiplier, bits: i32) -> Self {
         let exponent = wanted.clip_norm.get().log2().floor() as i32 - bits;
         let norm = wanted.clip_norm.get() / exp2(exponent);
         let dimensions = padded(wanted.parameters.get() as usize) as u64;
@@ -141,7 +141,8 @@ impl Shares {
         let aligned = (norm * most).powi(2) / dimensions as f64;
         let deviations = (2.0 * (2.0 * dimensions as f64 / OVERFLOW).ln()).sqrt();
         let reach = deviations * (aligned + most * (variance + 0.25)).sqrt();
-        let tabled = wanted.law == Law::DiscreteGaussian || variance <= skellam::MOST_VARIANCE as f64;
+        let tabled =
+            wanted.law == ShareDistribution::DiscreteGaussian || variance <= skellam::MOST_VARIANCE as f64;
         let fits = tabled && reach < exp2(u32::from(wanted.modulus_bits) as i32 - 1);
         let variance = NonZeroU64::new(variance.min(exp2(60)) as u64).unwrap_or(NonZeroU64::MIN);
         Self { wanted, exponent, square: square as u64, variance, fits }
@@ -203,14 +204,14 @@ impl Shares {
         let variance = self.variance.get() as f64;
         let shares = self.least();
         Ok(match self.wanted.law {
-            Law::DiscreteGaussian => Mechanism::DistributedDiscreteGaussian {
+            ShareDistribution::DiscreteGaussian => Mechanism::DistributedDiscreteGaussian {
                 shares,
                 deviation: Positive::new(variance.sqrt())?,
                 dimensions,
                 l1,
                 l2,
             },
-            Law::Skellam => {
+            ShareDistribution::Skellam => {
                 Mechanism::Skellam { variance: Positive::new(shares.get() as f64 * variance)?, l1, l2 }
             }
         })
@@ -222,17 +223,19 @@ impl Shares {
     /// # Errors
     /// Fails if the variance is outside the sampler's range, which cannot happen for a
     /// [checked](Self::checked) plan.
-    pub fn noise(&self) -> Result<Noise, ParameterError> {
+    pub fn noise(&self) -> Result<ShareSampler, ParameterError> {
         let error = ParameterError {
             parameter: "noise_multiplier",
             value: self.variance.get() as f64,
             expected: "a variance of a share within the sampler's bounds",
         };
         Ok(match self.wanted.law {
-            Law::DiscreteGaussian => {
-                Noise::DiscreteGaussian(Sampler::new(Kind::Discrete, self.variance).map_err(|_| error)?)
+            ShareDistribution::DiscreteGaussian => ShareSampler::DiscreteGaussian(
+                GaussianSampler::new(GaussianKind::Discrete, self.variance).map_err(|_| error)?,
+            ),
+            ShareDistribution::Skellam => {
+                ShareSampler::Skellam(SkellamSampler::new(self.variance).map_err(|_| error)?)
             }
-            Law::Skellam => Noise::Skellam(Skellam::new(self.variance).map_err(|_| error)?),
         })
     }
 
@@ -245,7 +248,7 @@ impl Shares {
         &self,
         contribution: &[f32],
         rotation: Rotation,
-        noise: &Noise,
+        noise: &ShareSampler,
         key: &ReleaseKey,
     ) -> Result<Vec<f32>, NotFinite> {
         let integers = self.integers(contribution, rotation, noise, key)?;
@@ -264,7 +267,7 @@ impl Shares {
         &self,
         contribution: &[f32],
         rotation: Rotation,
-        noise: &Noise,
+        noise: &ShareSampler,
         key: &ReleaseKey,
     ) -> Result<Vec<i64>, NotFinite> {
         let mut quanta = self.rounded(contribution, rotation, key)?;
@@ -281,12 +284,12 @@ impl Shares {
     ///
     /// # Panics
     /// Panics if the length differs from that of a client's integers.
-    pub fn reduce(&self, sum: &mut [i64], clients: usize) -> Result<(), Impossible> {
+    pub fn reduce(&self, sum: &mut [i64], clients: usize) -> Result<(), InvalidShareError> {
         assert_eq!(sum.len(), self.length(), "shares: lengths differ");
         let norm = sum.iter().map(|x| (*x as f64).powi(2)).sum::<f64>().sqrt();
-        let most = self.longest() * clients as f64;
+        let most = self.max_message_norm() * clients as f64;
         if norm > most {
-            return Err(Impossible::TooLong { norm, most });
+            return Err(InvalidShareError::TooLong { norm, most });
         }
         for x in sum {
             *x = self.centred(*x);
@@ -343,18 +346,18 @@ impl Shares {
     ///
     /// # Panics
     /// Panics if the lengths differ.
-    pub fn add(&self, sum: &mut [i64], sent: &[f32]) -> Result<(), Impossible> {
+    pub fn add(&self, sum: &mut [i64], sent: &[f32]) -> Result<(), InvalidShareError> {
         assert_eq!(sum.len(), sent.len(), "shares: lengths differ");
         let half = exp2(u32::from(self.wanted.modulus_bits) as i32 - 1) as f32;
         let whole = |x: &f32| x.fract() == 0.0 && (-half..half).contains(x);
         if let Some(index) = sent.iter().position(|x| !whole(x)) {
             let bits = self.wanted.modulus_bits.into();
-            return Err(Impossible::NotInRing { index, value: sent[index], bits });
+            return Err(InvalidShareError::NotInRing { index, value: sent[index], bits });
         }
         let norm = sent.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>().sqrt();
-        let most = self.longest();
+        let most = self.max_message_norm();
         if norm > most {
-            return Err(Impossible::TooLong { norm, most });
+            return Err(InvalidShareError::TooLong { norm, most });
         }
         for (sum, x) in sum.iter_mut().zip(sent) {
             *sum = self.centred(*sum + *x as i64);
@@ -362,7 +365,7 @@ impl Shares {
         Ok(())
     }
 
-    fn longest(&self) -> f64 {
+    fn max_message_norm(&self) -> f64 {
         let deviation = (self.variance.get() as f64).sqrt();
         // Double the 14 deviations of a Gaussian, because Skellam tails are slightly heavier at small
         // variances.
@@ -386,14 +389,14 @@ const ROUNDING: u32 = 1;
 
 /// A sampler for one client's noise share.
 #[derive(Debug, Clone)]
-pub enum Noise {
+pub enum ShareSampler {
     /// Discrete Gaussian.
-    DiscreteGaussian(Sampler),
+    DiscreteGaussian(GaussianSampler),
     /// Skellam.
-    Skellam(Skellam),
+    Skellam(SkellamSampler),
 }
 
-impl Noise {
+impl ShareSampler {
     fn add(&self, sum: &mut [i64], random: &mut impl Rng) {
         match self {
             Self::DiscreteGaussian(sampler) => sampler.add_noise(sum, random),
@@ -404,7 +407,7 @@ impl Noise {
 
 /// Why a client's message cannot be a valid contribution plus noise.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
-pub enum Impossible {
+pub enum InvalidShareError {
     /// An element is not an integer in the ring.
     #[error("element {index} is {value}, expected a whole number of at most {bits} bits with its sign")]
     NotInRing {
@@ -437,6 +440,28 @@ fn round(x: &[f32], quanta: &mut [i64], random: &mut impl Rng) {
 fn square(quanta: &[i64]) -> u128 {
     quanta.iter().map(|x| u128::from(x.unsigned_abs()).pow(2)).sum()
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ShareDistribution`")]
+pub use self::ShareDistribution as Law;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ShareRequirements`")]
+pub type Wanted = ShareRequirements;
+
+#[doc(hidden)]
+#[deprecated(note = "use `NoiseShares`")]
+pub type Shares = NoiseShares;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ShareSampler`")]
+pub use self::ShareSampler as Noise;
+
+#[doc(hidden)]
+#[deprecated(note = "use `InvalidShareError`")]
+pub use self::InvalidShareError as Impossible;
 
 #[cfg(test)]
 mod tests;

@@ -5,18 +5,18 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    Adjacency, Event, Ledger, Mu, Probability, Sampling, Unit,
+    Adjacency, Mu, PrivacyEvent, PrivacyLedger, PrivacyUnit, Probability, Sampling,
     accountants::report,
     audit::{distinguish, refutes},
-    sampler::Key,
+    sampler::NoiseKey,
 };
 
 fn n(number: u64) -> NonZeroU64 {
     NonZeroU64::new(number).unwrap()
 }
 
-fn wanted(law: Law, parameters: u64, least: u64, most: u64, bits: u32) -> Wanted {
-    Wanted {
+fn wanted(law: ShareDistribution, parameters: u64, least: u64, most: u64, bits: u32) -> ShareRequirements {
+    ShareRequirements {
         law,
         clip_norm: ClipNorm::new(0.7).unwrap(),
         parameters: n(parameters),
@@ -31,14 +31,14 @@ fn z(multiplier: f64) -> NoiseMultiplier {
 }
 
 fn key(number: u64) -> ReleaseKey {
-    Key::new([5; 32]).release(number)
+    NoiseKey::new([5; 32]).release(number)
 }
 
 #[test]
 fn a_sum_comes_back_with_noise_of_the_promised_size() {
-    for law in [Law::DiscreteGaussian, Law::Skellam] {
+    for law in [ShareDistribution::DiscreteGaussian, ShareDistribution::Skellam] {
         for bits in [14, 20, 24] {
-            let shares = Shares::plan(wanted(law, 300, 8, 10, bits), z(2.0)).checked().unwrap();
+            let shares = NoiseShares::plan(wanted(law, 300, 8, 10, bits), z(2.0)).checked().unwrap();
             let (noise, rotation) = (shares.noise().unwrap(), Rotation::new(7));
             let mut exact = vec![0.0_f64; 300];
             let mut sum = vec![0; shares.length()];
@@ -68,9 +68,9 @@ fn a_sum_comes_back_with_noise_of_the_promised_size() {
 
 #[test]
 fn a_sum_that_nobody_has_reduced_before_has_the_same_bits() {
-    for law in [Law::DiscreteGaussian, Law::Skellam] {
+    for law in [ShareDistribution::DiscreteGaussian, ShareDistribution::Skellam] {
         // With as much noise as the ring can hold, individual integers wrap around.
-        let shares = Shares::plan(wanted(law, 300, 1, 10, 16), z(4.0)).checked().unwrap();
+        let shares = NoiseShares::plan(wanted(law, 300, 1, 10, 16), z(4.0)).checked().unwrap();
         let (noise, rotation) = (shares.noise().unwrap(), Rotation::new(7));
         let (mut seen, mut hidden) = (vec![0; shares.length()], vec![0; shares.length()]);
         for client in 0..10 {
@@ -84,22 +84,25 @@ fn a_sum_that_nobody_has_reduced_before_has_the_same_bits() {
         shares.reduce(&mut narrow, 10).unwrap();
         assert_eq!([&hidden, &narrow], [&seen; 2], "{law:?}");
         let masked = vec![i64::MIN / 3; shares.length()];
-        assert!(matches!(shares.reduce(&mut masked.clone(), 10), Err(Impossible::TooLong { .. })));
+        assert!(matches!(shares.reduce(&mut masked.clone(), 10), Err(InvalidShareError::TooLong { .. })));
     }
 }
 
 #[test]
 fn more_bits_are_a_finer_grid_and_too_few_are_refused() {
-    let on = |bits| Shares::plan(wanted(Law::DiscreteGaussian, 8000, 900, 1000, bits), z(10.0));
+    let on =
+        |bits| NoiseShares::plan(wanted(ShareDistribution::DiscreteGaussian, 8000, 900, 1000, bits), z(10.0));
     let (coarse, fine) = (on(16).checked().unwrap(), on(24).checked().unwrap());
     assert!(fine.quantum() <= coarse.quantum() / 200.0);
     // The factor by which rounding inflates the norm.
-    let inflation = |shares: &Shares| shares.norm() * shares.quantum() / 0.7;
+    let inflation = |shares: &NoiseShares| shares.norm() * shares.quantum() / 0.7;
     assert!(inflation(&fine) < 1.001 && inflation(&coarse) > inflation(&fine), "{coarse:?}");
     let error = on(8).checked().unwrap_err().to_string();
     assert!(error.contains("`modulus_bits` is 8, expected more bits"), "{error}");
     assert!(on(24).variance().get() >= 4 && on(8).variance().get() >= 4);
-    let skellam = Shares::plan(wanted(Law::Skellam, 8000, 900, 1000, 24), z(10.0)).checked().unwrap();
+    let skellam = NoiseShares::plan(wanted(ShareDistribution::Skellam, 8000, 900, 1000, 24), z(10.0))
+        .checked()
+        .unwrap();
     assert!(skellam.variance().get() <= skellam::MOST_VARIANCE);
     for bits in [0, 7, 25] {
         assert_eq!(ModulusBits::try_from(bits), Err(ModulusError(bits)));
@@ -108,7 +111,9 @@ fn more_bits_are_a_finer_grid_and_too_few_are_refused() {
 
 #[test]
 fn what_cannot_be_a_share_is_not_added() {
-    let shares = Shares::plan(wanted(Law::DiscreteGaussian, 3, 2, 3, 12), z(1.0)).checked().unwrap();
+    let shares = NoiseShares::plan(wanted(ShareDistribution::DiscreteGaussian, 3, 2, 3, 12), z(1.0))
+        .checked()
+        .unwrap();
     let mut sum = vec![1; 4];
     let mut refuse = |sent: [f32; 4]| shares.add(&mut sum, &sent).unwrap_err().to_string();
     assert!(refuse([0.0, 0.5, 0.0, 0.0]).contains("element 1 is 0.5"));
@@ -127,7 +132,7 @@ fn what_cannot_be_a_share_is_not_added() {
 
 #[test]
 fn numbers_wrap_around_and_back() {
-    let shares = Shares::plan(wanted(Law::DiscreteGaussian, 4, 1, 4, 12), z(1.0));
+    let shares = NoiseShares::plan(wanted(ShareDistribution::DiscreteGaussian, 4, 1, 4, 12), z(1.0));
     assert_eq!(
         [2047, 2048, -2048, -2049, 4096, 0].map(|x| shares.centred(x)),
         [2047, -2048, -2048, 2047, 0, 0]
@@ -143,8 +148,8 @@ proptest! {
         x in prop::collection::vec(prop_oneof![-1e3_f32..1e3, Just(0.0), Just(1e-30), Just(1e30)], 1..200),
         bits in 12..24_u32, seed: u64,
     ) {
-        let wanted = wanted(Law::DiscreteGaussian, x.len() as u64, 4, 5, bits);
-        let shares = Shares::plan(wanted, z(0.5));
+        let wanted = wanted(ShareDistribution::DiscreteGaussian, x.len() as u64, 4, 5, bits);
+        let shares = NoiseShares::plan(wanted, z(0.5));
         let quanta = shares.rounded(&x, Rotation::new(seed), &key(seed)).unwrap();
         prop_assert!(square(&quanta) <= u128::from(shares.square));
     }
@@ -152,11 +157,11 @@ proptest! {
 
 /// Returns scores from runs of the real mechanism, with or without a canary whose contribution is five times
 /// the clipping norm. `noise` scales the variance of the shares, and `clips` enables clipping.
-fn scores(canary: bool, law: Law, noise: f64, clips: bool) -> Vec<f64> {
+fn scores(canary: bool, law: ShareDistribution, noise: f64, clips: bool) -> Vec<f64> {
     let wanted = wanted(law, 4, 3, 3, 18);
-    let sound = Shares::plan(wanted, z(1.0)).checked().unwrap();
+    let sound = NoiseShares::plan(wanted, z(1.0)).checked().unwrap();
     let weak = n((sound.variance.get() as f64 * noise) as u64);
-    let mut used = Shares { variance: weak, ..sound };
+    let mut used = NoiseShares { variance: weak, ..sound };
     if !clips {
         used.wanted.clip_norm = ClipNorm::new(1e9).unwrap();
         used.square = u64::MAX;
@@ -170,7 +175,7 @@ fn scores(canary: bool, law: Law, noise: f64, clips: bool) -> Vec<f64> {
                 let last = client == 2;
                 let long = if last && canary { [3.5, 0.0, 0.0, 0.0] } else { [0.0; 4] };
                 let other = [0.0, 0.3, 0.1 * client as f32, 0.0];
-                let key = Key::new([if canary { 1 } else { 2 }; 32]).release(3 * run + client);
+                let key = NoiseKey::new([if canary { 1 } else { 2 }; 32]).release(3 * run + client);
                 let x = if last { long } else { other };
                 let sent = used.message(&x, rotation, &sampler, &key).unwrap();
                 sum.iter_mut().zip(&sent).for_each(|(sum, x)| *sum = used.centred(*sum + *x as i64));
@@ -187,11 +192,11 @@ fn the_audit_passes_sound_shares_and_catches_half_the_noise_and_a_missing_clip()
         distinguish(&with, &without, 1e-5, Probability::new(0.99).unwrap()).unwrap()
     };
     let claimed = Mu::new(1.0).unwrap();
-    for law in [Law::DiscreteGaussian, Law::Skellam] {
-        let shares = Shares::plan(wanted(law, 4, 3, 3, 18), z(1.0));
-        let mut ledger = Ledger::new(Unit::Client, Adjacency::ZeroOut);
+    for law in [ShareDistribution::DiscreteGaussian, ShareDistribution::Skellam] {
+        let shares = NoiseShares::plan(wanted(law, 4, 3, 3, 18), z(1.0));
+        let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
         let mechanism = shares.mechanism().unwrap();
-        ledger.record(Event { mechanism, sampling: Sampling::Everyone, count: n(1) }).unwrap();
+        ledger.record(PrivacyEvent { mechanism, sampling: Sampling::Everyone, count: n(1) }).unwrap();
         let epsilon = report::epsilon(&ledger, 1e-5, 1).epsilon;
         let sound = ask(law, 1.0, true);
         assert!(!refutes(sound, claimed) && sound.epsilon <= epsilon && sound.mu > 0.7, "{law:?} {sound:?}");

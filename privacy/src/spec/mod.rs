@@ -7,15 +7,16 @@ mod plan;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Plan;
-pub use plan::{NoisePlan, PlanError, RunFacts};
+pub use plan::{NoisePlan, PlanError, RunDimensions};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Accountant, Adjacency, Budget, ClipNorm, NoiseMultiplier, Positive, Probability, Sampling, Unit,
+    Accountant, Adjacency, ClipNorm, NoiseMultiplier, Positive, PrivacyBudget, PrivacyUnit, Probability,
+    Sampling,
     adaptive::QuantileClip,
     metrics::MetricsSpec,
-    shares::{Law, ModulusBits},
-    strategy::Factor,
+    shares::{ModulusBits, ShareDistribution},
+    strategy::ToeplitzFactor,
 };
 
 /// The differential privacy mechanism.
@@ -46,10 +47,10 @@ impl MechanismKind {
     }
 
     /// Returns the distribution of the noise shares, if this is a distributed mechanism.
-    pub fn law(self) -> Option<Law> {
+    pub fn law(self) -> Option<ShareDistribution> {
         match self {
-            Self::Skellam => Some(Law::Skellam),
-            Self::DistributedDiscreteGaussian => Some(Law::DiscreteGaussian),
+            Self::Skellam => Some(ShareDistribution::Skellam),
+            Self::DistributedDiscreteGaussian => Some(ShareDistribution::DiscreteGaussian),
             _ => None,
         }
     }
@@ -57,7 +58,7 @@ impl MechanismKind {
 
 /// How the amount of noise is specified.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Noise {
+pub enum NoiseLevel {
     /// A fixed noise multiplier. The resulting ε is reported.
     Multiplier(NoiseMultiplier),
     /// A target ε. The noise is the smallest that achieves it at the run's δ.
@@ -67,7 +68,7 @@ pub enum Noise {
 /// A limit on how often one client takes part, for runs that do not rely on secret sampling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cap {
+pub struct ParticipationCap {
     /// Maximum number of rounds in which one client takes part.
     pub most: std::num::NonZeroU64,
     /// Minimum distance, in rounds, between two participations of one client. Default: 1, which allows
@@ -90,7 +91,7 @@ pub enum StrategyKind {
     /// Matrix factorisation with a lower-triangular Toeplitz matrix.
     Toeplitz {
         /// Coefficients of the Toeplitz matrix.
-        factor: Factor,
+        factor: ToeplitzFactor,
     },
 }
 
@@ -136,7 +137,7 @@ impl Clipping {
 /// How the privacy budget is enforced during the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stop {
+pub enum StopRule {
     /// Accounts for a schedule in which the noise of all rounds is fixed before the run.
     #[default]
     Schedule,
@@ -148,22 +149,22 @@ pub enum Stop {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "RawSpec", into = "RawSpec")]
 pub struct PrivacySpec {
-    pub(crate) unit: Unit,
+    pub(crate) unit: PrivacyUnit,
     pub(crate) adjacency: Adjacency,
     pub(crate) mechanism: MechanismKind,
     pub(crate) clip_norm: ClipNorm,
     pub(crate) clipping: Clipping,
-    pub(crate) noise: Noise,
+    pub(crate) noise: NoiseLevel,
     pub(crate) delta: f64,
     pub(crate) sampling: Sampling,
-    pub(crate) participation: Option<Cap>,
+    pub(crate) participation: Option<ParticipationCap>,
     pub(crate) strategy: Option<StrategyKind>,
     pub(crate) adaptive: Option<AdaptiveSpec>,
     pub(crate) metrics: Option<MetricsSpec>,
     pub(crate) least_shares: Option<std::num::NonZeroU64>,
     pub(crate) modulus_bits: Option<ModulusBits>,
     pub(crate) accountant: Option<Accountant>,
-    pub(crate) stop: Stop,
+    pub(crate) stop: StopRule,
     pub(crate) hidden_state: bool,
 }
 
@@ -172,7 +173,7 @@ pub struct PrivacySpec {
 #[serde(deny_unknown_fields)]
 struct RawSpec {
     /// The unit of privacy: `record` for `dp_sgd`, and `client` for all other mechanisms.
-    unit: Unit,
+    unit: PrivacyUnit,
     /// The definition of neighbouring datasets.
     adjacency: Adjacency,
     /// The mechanism that adds the noise.
@@ -197,7 +198,7 @@ struct RawSpec {
     accountant: Option<Accountant>,
     /// How the budget is enforced during the run. Default: `schedule`.
     #[serde(default)]
-    stop: Stop,
+    stop: StopRule,
     /// Declares that only the last model is observed. Budget enforcement never relies on this. Only with
     /// `local_gaussian`. Default: `false`.
     #[serde(default)]
@@ -215,7 +216,7 @@ struct RawSpec {
     sampling: Option<Sampling>,
     /// Limit on how often one client takes part. Required for `dp_ftrl`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    participation: Option<Cap>,
+    participation: Option<ParticipationCap>,
     /// How noise is correlated across rounds. Required for `dp_ftrl`, and not allowed otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     strategy: Option<StrategyKind>,
@@ -230,7 +231,7 @@ struct RawSpec {
 
 /// An error in the `[privacy]` section.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum SpecError {
+pub enum PrivacySpecError {
     /// A value is out of range.
     #[error(transparent)]
     Parameter(#[from] crate::ParameterError),
@@ -244,20 +245,20 @@ pub enum SpecError {
     },
 }
 
-fn wrong<T>(key: &'static str, expected: &'static str) -> Result<T, SpecError> {
-    Err(SpecError::Key { key, expected })
+fn wrong<T>(key: &'static str, expected: &'static str) -> Result<T, PrivacySpecError> {
+    Err(PrivacySpecError::Key { key, expected })
 }
 
 impl TryFrom<RawSpec> for PrivacySpec {
-    type Error = SpecError;
+    type Error = PrivacySpecError;
 
-    fn try_from(raw: RawSpec) -> Result<Self, SpecError> {
+    fn try_from(raw: RawSpec) -> Result<Self, PrivacySpecError> {
         let noise = match (raw.noise_multiplier, raw.epsilon) {
-            (Some(multiplier), None) => Noise::Multiplier(multiplier),
-            (None, Some(epsilon)) => Noise::Epsilon(Budget::new(epsilon, raw.delta)?.epsilon()),
+            (Some(multiplier), None) => NoiseLevel::Multiplier(multiplier),
+            (None, Some(epsilon)) => NoiseLevel::Epsilon(PrivacyBudget::new(epsilon, raw.delta)?.epsilon()),
             _ => return wrong("noise_multiplier", "give either `noise_multiplier` or `epsilon`, not both"),
         };
-        Budget::new(1.0, raw.delta)?;
+        PrivacyBudget::new(1.0, raw.delta)?;
         if raw.delta == 0.0 {
             return wrong("delta", "a number above 0: Gaussian noise has no guarantee at δ = 0");
         }
@@ -298,8 +299,8 @@ impl TryFrom<RawSpec> for PrivacySpec {
 impl From<PrivacySpec> for RawSpec {
     fn from(spec: PrivacySpec) -> Self {
         let (noise_multiplier, epsilon) = match spec.noise {
-            Noise::Multiplier(multiplier) => (Some(multiplier), None),
-            Noise::Epsilon(epsilon) => (None, Some(epsilon)),
+            NoiseLevel::Multiplier(multiplier) => (Some(multiplier), None),
+            NoiseLevel::Epsilon(epsilon) => (None, Some(epsilon)),
         };
         let implied = spec.participation.is_some() && spec.sampling == Sampling::Everyone;
         let sampling = if implied { None } else { Some(spec.sampling) };
@@ -328,7 +329,7 @@ impl From<PrivacySpec> for RawSpec {
 
 impl PrivacySpec {
     /// Returns the unit of privacy.
-    pub fn unit(&self) -> Unit {
+    pub fn unit(&self) -> PrivacyUnit {
         self.unit
     }
 
@@ -353,7 +354,7 @@ impl PrivacySpec {
     }
 
     /// Returns the noise multiplier or the target ε.
-    pub fn noise(&self) -> Noise {
+    pub fn noise(&self) -> NoiseLevel {
         self.noise
     }
 
@@ -368,7 +369,7 @@ impl PrivacySpec {
     }
 
     /// Returns the limit on how often one client takes part.
-    pub fn participation(&self) -> Option<Cap> {
+    pub fn participation(&self) -> Option<ParticipationCap> {
         self.participation
     }
 
@@ -398,14 +399,14 @@ impl PrivacySpec {
         self.modulus_bits.unwrap_or_default()
     }
 
-    fn check(&self) -> Result<(), SpecError> {
+    fn check(&self) -> Result<(), PrivacySpecError> {
         self.check_unit()?;
         self.check_strategy()?;
         self.check_shares()?;
         self.check_rest()
     }
 
-    fn check_unit(&self) -> Result<(), SpecError> {
+    fn check_unit(&self) -> Result<(), PrivacySpecError> {
         use MechanismKind as Kind;
         let everyone = self.sampling == Sampling::Everyone;
         // DP-SGD may combine both: the cap limits a client's rounds, and sampling selects records within
@@ -422,7 +423,7 @@ impl PrivacySpec {
                 "with a `participation` cap rounds are fixed: `zero_out` or `replace_one`",
             );
         }
-        let record = self.unit == Unit::Record;
+        let record = self.unit == PrivacyUnit::Record;
         match self.mechanism {
             Kind::DpSgd if !record => {
                 return wrong("unit", "`dp_sgd` protects one record: `unit = \"record\"`");
@@ -451,7 +452,7 @@ impl PrivacySpec {
         Ok(())
     }
 
-    fn check_strategy(&self) -> Result<(), SpecError> {
+    fn check_strategy(&self) -> Result<(), PrivacySpecError> {
         use MechanismKind as Kind;
         match (self.mechanism, &self.strategy) {
             (Kind::DpFtrl, None) => {
@@ -474,7 +475,7 @@ impl PrivacySpec {
         Ok(())
     }
 
-    fn check_shares(&self) -> Result<(), SpecError> {
+    fn check_shares(&self) -> Result<(), PrivacySpecError> {
         let shares = self.mechanism.law().is_some();
         if shares != self.least_shares.is_some() {
             return wrong(
@@ -506,7 +507,7 @@ impl PrivacySpec {
         Ok(())
     }
 
-    fn check_rest(&self) -> Result<(), SpecError> {
+    fn check_rest(&self) -> Result<(), PrivacySpecError> {
         use MechanismKind as Kind;
         if self.mechanism == Kind::CentralDiscreteGaussian && self.participation.is_some() {
             return wrong(
@@ -526,7 +527,7 @@ impl PrivacySpec {
                 "the quantile is taken over whole-update norms; use `clipping = \"flat\"`",
             );
         }
-        if self.stop == Stop::Filter && self.accountant.is_some_and(|a| a != Accountant::Rdp) {
+        if self.stop == StopRule::Filter && self.accountant.is_some_and(|a| a != Accountant::Rdp) {
             return wrong("accountant", "a filter sums Rényi divergences: `rdp`, or leave it out");
         }
         if self.hidden_state && self.mechanism != Kind::LocalGaussian {
@@ -538,6 +539,27 @@ impl PrivacySpec {
         Ok(())
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `NoiseLevel`")]
+pub use self::NoiseLevel as Noise;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParticipationCap`")]
+pub type Cap = ParticipationCap;
+
+#[doc(hidden)]
+#[deprecated(note = "use `StopRule`")]
+pub use self::StopRule as Stop;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PrivacySpecError`")]
+pub use self::PrivacySpecError as SpecError;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use plan::RunFacts;
 
 #[cfg(test)]
 mod tests;

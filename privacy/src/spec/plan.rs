@@ -3,23 +3,23 @@
 
 use std::num::NonZeroU64;
 
-use super::{MechanismKind, Noise, PrivacySpec, SpecError, Stop, StrategyKind};
+use super::{MechanismKind, NoiseLevel, PrivacySpec, PrivacySpecError, StopRule, StrategyKind};
 use crate::{
-    Budget, Event, Gate, Grid, Ledger, LedgerError, Mechanism, NoiseMultiplier, ParameterError, Positive,
-    Report, Rule, Sampling,
+    BudgetGate, CompositionRule, EpsilonReport, LedgerError, Mechanism, NoiseMultiplier, ParameterError,
+    Positive, PrivacyBudget, PrivacyEvent, PrivacyLedger, QuantisationGrid, Sampling,
     accountants::{
         calibrate::{self, CalibrationError},
-        filter::Filter,
-        report::{self, Refusal},
+        filter::PrivacyFilter,
+        report::{self, AccountingError},
     },
     adaptive::{AdaptiveClip, QuantileClip},
-    shares::{Shares, Wanted},
-    strategy::{Factor, MOST_ROUNDS, Participation, Strategy},
+    shares::{NoiseShares, ShareRequirements},
+    strategy::{MOST_ROUNDS, NoiseStrategy, Participation, ToeplitzFactor},
 };
 
 /// The dimensions of a run that its privacy plan depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RunFacts {
+pub struct RunDimensions {
     /// Number of rounds.
     pub rounds: NonZeroU64,
     /// Total number of elements in one contribution, over all its vectors.
@@ -39,22 +39,22 @@ pub struct NoisePlan {
     /// metrics share the budget.
     pub update_noise: NoiseMultiplier,
     /// The quantisation grid for the initial clipping norm.
-    pub grid: Grid,
+    pub grid: QuantisationGrid,
     /// The event charged once, before the first round.
-    pub before: Option<Event>,
+    pub before: Option<PrivacyEvent>,
     /// The event charged for each round.
-    pub each_round: Option<Event>,
+    pub each_round: Option<PrivacyEvent>,
     /// If workers add the noise: the event that a worker charges to its local ledger for each round that it
     /// takes part in.
-    pub own: Option<Event>,
+    pub own: Option<PrivacyEvent>,
     /// How the noise is correlated across rounds. DP-FTRL only.
-    pub strategy: Option<Strategy>,
+    pub strategy: Option<NoiseStrategy>,
     /// The grid, modulus and variance of the noise shares. Distributed mechanisms only.
-    pub shares: Option<Shares>,
+    pub shares: Option<NoiseShares>,
     /// The gate that enforces the budget, or `None` if the section sets no target ε.
-    pub gate: Option<Gate>,
+    pub gate: Option<BudgetGate>,
     /// The ε of the whole run at the section's δ, starting from an empty ledger.
-    pub whole: Report,
+    pub whole: EpsilonReport,
 }
 
 /// Why a privacy plan could not be computed.
@@ -62,7 +62,7 @@ pub struct NoisePlan {
 pub enum PlanError {
     /// The section's keys are inconsistent with the run.
     #[error(transparent)]
-    Spec(#[from] SpecError),
+    Spec(#[from] PrivacySpecError),
     /// A value is out of range.
     #[error(transparent)]
     Parameter(#[from] ParameterError),
@@ -74,7 +74,7 @@ pub enum PlanError {
     Calibration(#[from] CalibrationError),
     /// A privacy filter cannot account for this run.
     #[error("a privacy filter cannot account for this run: {0}")]
-    Refusal(#[from] Refusal),
+    Refusal(#[from] AccountingError),
     /// The requested accountant does not support this mechanism.
     #[error("the accountant `{name}` does not support this mechanism; leave `accountant` out")]
     Silent {
@@ -89,13 +89,13 @@ impl PrivacySpec {
     /// # Errors
     /// Fails if the combination of settings is unsupported, the modulus is too small, or no noise achieves
     /// the target ε.
-    pub fn plan(&self, facts: RunFacts) -> Result<NoisePlan, PlanError> {
-        let grid = Grid::new(self.clip_norm, facts.parameters)?;
+    pub fn plan(&self, facts: RunDimensions) -> Result<NoisePlan, PlanError> {
+        let grid = QuantisationGrid::new(self.clip_norm, facts.parameters)?;
         let noise_multiplier = match self.noise {
-            Noise::Multiplier(multiplier) => multiplier,
-            Noise::Epsilon(epsilon) => {
-                let budget = Budget::new(epsilon, self.delta)?;
-                calibrate::noise(budget, self.calibrates(), |z| self.ledger(z, grid, facts))?
+            NoiseLevel::Multiplier(multiplier) => multiplier,
+            NoiseLevel::Epsilon(epsilon) => {
+                let budget = PrivacyBudget::new(epsilon, self.delta)?;
+                calibrate::noise(budget, self.calibration_accountant(), |z| self.ledger(z, grid, facts))?
             }
         };
         let ledger = self.ledger(noise_multiplier, grid, facts)?;
@@ -108,12 +108,14 @@ impl PrivacySpec {
         };
         let [before, each_round] = self.events(noise_multiplier, grid, facts)?;
         let gate = match self.noise {
-            Noise::Epsilon(epsilon) => Some(self.gate(Budget::new(epsilon, self.delta)?, &ledger)?),
-            Noise::Multiplier(_) => None,
+            NoiseLevel::Epsilon(epsilon) => {
+                Some(self.gate(PrivacyBudget::new(epsilon, self.delta)?, &ledger)?)
+            }
+            NoiseLevel::Multiplier(_) => None,
         };
-        let shares = self.shares(noise_multiplier, facts).map(Shares::checked).transpose()?;
+        let shares = self.shares(noise_multiplier, facts).map(NoiseShares::checked).transpose()?;
         let strategy = (self.mechanism == MechanismKind::DpFtrl).then(|| self.correlation(facts));
-        let own = self.own(noise_multiplier, facts);
+        let own = self.worker_event(noise_multiplier, facts);
         Ok(NoisePlan {
             noise_multiplier,
             update_noise,
@@ -130,56 +132,65 @@ impl PrivacySpec {
 
     /// Returns the accountant for calibration. A filter converts at one Rényi order, so it must be calibrated
     /// with the Rényi accountant to match exactly.
-    fn calibrates(&self) -> Option<crate::Accountant> {
-        if self.stop == Stop::Filter { Some(crate::Accountant::Rdp) } else { self.accountant }
+    fn calibration_accountant(&self) -> Option<crate::Accountant> {
+        if self.stop == StopRule::Filter { Some(crate::Accountant::Rdp) } else { self.accountant }
     }
 
-    fn report(&self, ledger: &Ledger) -> Result<Report, PlanError> {
-        let Some(accountant) = self.calibrates() else { return Ok(report::epsilon(ledger, self.delta, 1)) };
+    fn report(&self, ledger: &PrivacyLedger) -> Result<EpsilonReport, PlanError> {
+        let Some(accountant) = self.calibration_accountant() else {
+            return Ok(report::epsilon(ledger, self.delta, 1));
+        };
         match accountant.epsilon(ledger, self.delta, 1) {
-            Ok(epsilon) => Ok(Report { epsilon, accountant }),
+            Ok(epsilon) => Ok(EpsilonReport { epsilon, accountant }),
             Err(_) => Err(PlanError::Silent { name: accountant.name() }),
         }
     }
 
-    fn gate(&self, budget: Budget, ledger: &Ledger) -> Result<Gate, PlanError> {
+    fn gate(&self, budget: PrivacyBudget, ledger: &PrivacyLedger) -> Result<BudgetGate, PlanError> {
         let rule = match self.stop {
-            Stop::Schedule => Rule::Schedule { accountant: self.accountant },
-            Stop::Filter => Rule::Filter { measure: Filter::best_order(ledger, self.delta)? },
+            StopRule::Schedule => CompositionRule::Schedule { accountant: self.accountant },
+            StopRule::Filter => {
+                CompositionRule::Filter { measure: PrivacyFilter::best_order(ledger, self.delta)? }
+            }
         };
-        Ok(Gate { budget, rule })
+        Ok(BudgetGate { budget, rule })
     }
 
-    fn ledger(&self, z: NoiseMultiplier, grid: Grid, facts: RunFacts) -> Result<Ledger, CalibrationError> {
-        let mut ledger = Ledger::new(self.unit, self.adjacency);
+    fn ledger(
+        &self,
+        z: NoiseMultiplier,
+        grid: QuantisationGrid,
+        facts: RunDimensions,
+    ) -> Result<PrivacyLedger, CalibrationError> {
+        let mut ledger = PrivacyLedger::new(self.unit, self.adjacency);
         let [before, each_round] = self.events(z, grid, facts)?;
         if let Some(event) = before {
             ledger.record(event)?;
         }
         if let Some(event) = each_round {
             let count = event.count.saturating_mul(facts.rounds);
-            ledger.record(Event { count, ..event })?;
+            ledger.record(PrivacyEvent { count, ..event })?;
         }
         Ok(ledger)
     }
 
     /// Returns the event that a worker charges for each round, if it adds the noise itself.
-    fn own(&self, noise_multiplier: NoiseMultiplier, facts: RunFacts) -> Option<Event> {
+    fn worker_event(&self, noise_multiplier: NoiseMultiplier, facts: RunDimensions) -> Option<PrivacyEvent> {
         let (sampling, count) = match self.mechanism {
             MechanismKind::DpSgd => (self.sampling, facts.local_steps),
             MechanismKind::LocalGaussian => (Sampling::Everyone, NonZeroU64::MIN),
             _ => return None,
         };
-        Some(Event { mechanism: Mechanism::Gaussian { noise_multiplier }, sampling, count })
+        Some(PrivacyEvent { mechanism: Mechanism::Gaussian { noise_multiplier }, sampling, count })
     }
 
     /// Returns the event charged before the first round and the event charged for each round.
     fn events(
         &self,
         z: NoiseMultiplier,
-        grid: Grid,
-        facts: RunFacts,
-    ) -> Result<[Option<Event>; 2], ParameterError> {
+        grid: QuantisationGrid,
+        facts: RunDimensions,
+    ) -> Result<[Option<PrivacyEvent>; 2], ParameterError> {
         if self.participation.is_some() && self.mechanism != MechanismKind::DpSgd {
             let rounds = facts.rounds.get();
             let most = "at most 2^24 with a `participation` cap";
@@ -190,23 +201,24 @@ impl PrivacySpec {
             // Charge in advance for all steps of all rounds in which a record's client may take part.
             let rounds = cap.most.min(facts.rounds);
             let mechanism = Mechanism::Gaussian { noise_multiplier: z };
-            let event = Event { mechanism, sampling: self.sampling, count: steps.saturating_mul(rounds) };
+            let event =
+                PrivacyEvent { mechanism, sampling: self.sampling, count: steps.saturating_mul(rounds) };
             return Ok([Some(event), None]);
         }
         if self.participation.is_some() {
             let mechanism = Mechanism::Correlated { noise_multiplier: z, strategy: self.correlation(facts) };
-            let event = Event { mechanism, sampling: Sampling::Everyone, count: NonZeroU64::MIN };
+            let event = PrivacyEvent { mechanism, sampling: Sampling::Everyone, count: NonZeroU64::MIN };
             return Ok([Some(event), None]);
         }
         let mechanism = self.round_mechanism(z, grid, facts)?;
-        Ok([None, Some(Event { mechanism, sampling: self.sampling, count: steps })])
+        Ok([None, Some(PrivacyEvent { mechanism, sampling: self.sampling, count: steps })])
     }
 
     fn round_mechanism(
         &self,
         z: NoiseMultiplier,
-        grid: Grid,
-        facts: RunFacts,
+        grid: QuantisationGrid,
+        facts: RunDimensions,
     ) -> Result<Mechanism, ParameterError> {
         if let Some(shares) = self.shares(z, facts) {
             return shares.mechanism();
@@ -228,8 +240,8 @@ impl PrivacySpec {
     }
 
     /// Returns the plan for the noise shares, if the mechanism is distributed.
-    fn shares(&self, noise: NoiseMultiplier, facts: RunFacts) -> Option<Shares> {
-        let wanted = Wanted {
+    fn shares(&self, noise: NoiseMultiplier, facts: RunDimensions) -> Option<NoiseShares> {
+        let wanted = ShareRequirements {
             law: self.mechanism.law()?,
             clip_norm: self.clip_norm,
             parameters: facts.parameters,
@@ -237,22 +249,25 @@ impl PrivacySpec {
             most: facts.clients,
             modulus_bits: self.modulus_bits.unwrap_or_default(),
         };
-        Some(Shares::plan(wanted, noise))
+        Some(NoiseShares::plan(wanted, noise))
     }
 
     /// Returns the noise strategy of a run with a participation cap. The default is independent noise in each
     /// round.
-    fn correlation(&self, facts: RunFacts) -> Strategy {
+    fn correlation(&self, facts: RunDimensions) -> NoiseStrategy {
         let rounds = facts.rounds;
         let (most, separation) =
             self.participation.map_or((rounds, NonZeroU64::MIN), |cap| (cap.most, cap.separation));
         let participation = Participation { rounds, most: most.min(rounds), separation };
         match &self.strategy {
-            Some(StrategyKind::Tree) => Strategy::Tree { longest: rounds },
+            Some(StrategyKind::Tree) => NoiseStrategy::Tree { longest: rounds },
             Some(StrategyKind::Toeplitz { factor }) => {
-                Strategy::Toeplitz { factor: factor.clone(), participation }
+                NoiseStrategy::Toeplitz { factor: factor.clone(), participation }
             }
-            None => Strategy::Toeplitz { factor: Factor::Banded { coefficients: vec![1.0] }, participation },
+            None => NoiseStrategy::Toeplitz {
+                factor: ToeplitzFactor::Banded { coefficients: vec![1.0] },
+                participation,
+            },
         }
     }
 
@@ -260,7 +275,7 @@ impl PrivacySpec {
     ///
     /// # Errors
     /// Fails if the expected number of clients is out of range.
-    pub fn adaptive_clip(&self, facts: RunFacts) -> Result<Option<AdaptiveClip>, ParameterError> {
+    pub fn adaptive_clip(&self, facts: RunDimensions) -> Result<Option<AdaptiveClip>, ParameterError> {
         let expected = Positive::new(facts.clients.get() as f64)?;
         let start = |spec: super::AdaptiveSpec| {
             AdaptiveClip::new(spec.rule(), self.clip_norm, expected, spec.count_noise)
@@ -268,3 +283,9 @@ impl PrivacySpec {
         Ok(self.adaptive.map(start))
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RunDimensions`")]
+pub type RunFacts = RunDimensions;

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 
 use super::*;
-use crate::{Ledger, Mechanism, accountants::report};
+use crate::{Mechanism, PrivacyLedger, accountants::report};
 
 const BASE: &str = r#"
 unit = "client"
@@ -15,9 +15,9 @@ delta = 1e-5
 sampling = { kind = "poisson", rate = 0.05 }
 "#;
 
-fn facts() -> RunFacts {
+fn facts() -> RunDimensions {
     let n = |n| NonZeroU64::new(n).unwrap();
-    RunFacts { rounds: n(100), parameters: n(1000), clients: n(50), local_steps: n(20) }
+    RunDimensions { rounds: n(100), parameters: n(1000), clients: n(50), local_steps: n(20) }
 }
 
 fn parse(text: &str) -> Result<PrivacySpec, String> {
@@ -75,14 +75,14 @@ fn every_mechanism_survives_a_round_trip_and_keeps_to_its_epsilon() {
         assert_eq!(serde_json::from_str::<PrivacySpec>(&json).unwrap(), spec);
         let plan = spec.plan(facts()).unwrap_or_else(|error| panic!("{text}: {error}"));
         // Recompute the total cost from the plan's events.
-        let mut ledger = Ledger::new(spec.unit(), spec.adjacency());
+        let mut ledger = PrivacyLedger::new(spec.unit(), spec.adjacency());
         plan.before.iter().for_each(|event| ledger.record(event.clone()).unwrap());
         for _ in 0..facts().rounds.get() {
             plan.each_round.iter().for_each(|event| ledger.record(event.clone()).unwrap());
         }
         let spent = report::epsilon(&ledger, 1e-5, 1);
         assert!(spent.epsilon <= plan.whole.epsilon * (1.0 + 1e-9), "{spent:?} {plan:?}");
-        if let Noise::Epsilon(epsilon) = spec.noise() {
+        if let NoiseLevel::Epsilon(epsilon) = spec.noise() {
             assert!(plan.whole.epsilon <= epsilon && plan.whole.epsilon > 0.995 * epsilon, "{text} {plan:?}");
             let gate = plan.gate.unwrap();
             assert!(gate.epsilon(&ledger).epsilon <= epsilon * (1.0 + 1e-9), "{text} {plan:?}");

@@ -3,13 +3,14 @@
 
 use crate::common::{cases, close, number, positive, whole};
 use privacy::long_run::{
-    Assumption, Local, LongRunError, Round, Run, Schedule, Threat, interpolated, published, strongly_convex,
+    Assumption, LocalTraining, LongRunError, NoisyRun, RoundSensitivity, StepSizeSchedule, ThreatModel,
+    interpolated, published, strongly_convex,
 };
 use proptest::prelude::*;
 use serde_json::Value;
 
-fn local(case: &Value, clip: &str, smoothness: &str) -> Local {
-    Local {
+fn local(case: &Value, clip: &str, smoothness: &str) -> LocalTraining {
+    LocalTraining {
         clip: positive(number(case, clip)),
         clients: whole(case, "m") as u32,
         steps: whole(case, "K") as u32,
@@ -18,8 +19,8 @@ fn local(case: &Value, clip: &str, smoothness: &str) -> Local {
     }
 }
 
-fn run(case: &Value, rounds: Vec<Round>) -> Run {
-    Run { rounds, noise: positive(number(case, "sigma")), clients: whole(case, "m") as u32 }
+fn run(case: &Value, rounds: Vec<RoundSensitivity>) -> NoisyRun {
+    NoisyRun { rounds, noise: positive(number(case, "sigma")), clients: whole(case, "m") as u32 }
 }
 
 #[test]
@@ -28,20 +29,20 @@ fn noisy_fed_avg() {
         let local = local(&case, "V", "L");
         let rounds = whole(&case, "T") as u32;
         let schedule = match case["schedule"].as_str().unwrap() {
-            "constant" => Schedule::Constant,
-            "cyclic" => Schedule::Cyclic,
-            "stage" => Schedule::Stage,
-            "continuous" => Schedule::Continuous,
+            "constant" => StepSizeSchedule::Constant,
+            "cyclic" => StepSizeSchedule::Cyclic,
+            "stage" => StepSizeSchedule::Stage,
+            "continuous" => StepSizeSchedule::Continuous,
             other => panic!("{other}"),
         };
         let run = run(&case, local.fed_avg(schedule, rounds));
-        let composed = run.composition(Threat::EveryModel).unwrap();
+        let composed = run.composition(ThreatModel::EveryModel).unwrap();
         close(&case, composed.get(), number(&case, "mu_gdp_composition"), 1e-9);
         close(&case, composed.epsilon(1e-5), number(&case, "eps_composition_delta1e_5"), 1e-9);
-        let hidden = run.last_model(Threat::LastModelOnly, Assumption::None).unwrap();
+        let hidden = run.last_model(ThreatModel::LastModelOnly, Assumption::None).unwrap();
         close(&case, hidden.get(), number(&case, "mu_gdp_shifted_interp_optimal"), 1e-9);
         assert!(hidden.get() <= composed.get() * (1.0 + 1e-12), "{case}");
-        for threat in [Threat::EveryModel, Threat::EveryUpload] {
+        for threat in [ThreatModel::EveryModel, ThreatModel::EveryUpload] {
             assert_eq!(run.last_model(threat, Assumption::None), Err(LongRunError::ModelsAreSeen));
         }
         let printed = published::fed_avg(local, schedule, run.noise, rounds);
@@ -64,7 +65,7 @@ fn noisy_fed_prox() {
         let rounds = whole(&case, "T") as u32;
         let run = run(&case, local.fed_prox(alpha, rounds).unwrap());
         close(&case, run.rounds[0].moved, number(&case, "gamma"), 1e-9);
-        let composed = run.composition(Threat::EveryModel).unwrap();
+        let composed = run.composition(ThreatModel::EveryModel).unwrap();
         close(&case, composed.get(), number(&case, "mu_gdp_composition"), 1e-9);
         close(&case, composed.get(), number(&case, "true_mu_for_linear_losses"), 1e-9);
         let theirs = published::fed_prox(local, alpha, run.noise, rounds);
@@ -86,13 +87,13 @@ fn strongly_convex_losses() {
         close(&case, rounds[0].growth, number(&case, "c"), 1e-9);
         close(&case, rounds[0].moved, number(&case, "gamma"), 1e-9);
         let run = run(&case, rounds);
-        let hidden = run.last_model(Threat::LastModelOnly, assumption).unwrap();
+        let hidden = run.last_model(ThreatModel::LastModelOnly, assumption).unwrap();
         close(&case, hidden.get(), number(&case, "mu_gdp"), 1e-9);
-        let composed = run.composition(Threat::EveryModel).unwrap();
+        let composed = run.composition(ThreatModel::EveryModel).unwrap();
         close(&case, composed.get(), number(&case, "mu_gdp_composition"), 1e-9);
     }
     let case = &cases(&["fl_strongly_convex_gdp"])[0];
-    let fast = Local { learning_rate: positive(1.9), ..local(case, "S_half", "L") };
+    let fast = LocalTraining { learning_rate: positive(1.9), ..local(case, "S_half", "L") };
     let assumption = Assumption::StronglyConvex { convexity: positive(0.5), proximal: None };
     let message = strongly_convex(fast, assumption, 1).unwrap_err().to_string();
     assert!(message.contains("at most 2/(convexity + smoothness)"), "{message}");
@@ -105,7 +106,8 @@ fn pooling_adjacent_violators() {
         |case: &Value, field: &str| -> Vec<f64> { serde_json::from_value(case[field].clone()).unwrap() };
     for case in cases(&["shifted_interp_pava"]) {
         let pairs = list(&case, "rho").into_iter().zip(list(&case, "gamma"));
-        let rounds: Vec<Round> = pairs.map(|(growth, moved)| Round { moved, growth }).collect();
+        let rounds: Vec<RoundSensitivity> =
+            pairs.map(|(growth, moved)| RoundSensitivity { moved, growth }).collect();
         let square = interpolated(&rounds, number(&case, "d0"));
         close(&case, square, number(&case, "H2"), 1e-9);
     }
@@ -114,11 +116,11 @@ fn pooling_adjacent_violators() {
 #[test]
 fn a_bounded_set_of_models() {
     for case in cases(&["shifted_interp_bounded_domain"]) {
-        let round = Round { moved: number(&case, "gamma"), growth: number(&case, "rho") };
+        let round = RoundSensitivity { moved: number(&case, "gamma"), growth: number(&case, "rho") };
         let rounds = vec![round; whole(&case, "T") as usize];
-        let run = Run { rounds, noise: positive(1.0), clients: 1 };
+        let run = NoisyRun { rounds, noise: positive(1.0), clients: 1 };
         let assumption = Assumption::Projected { diameter: positive(number(&case, "D")) };
-        let mu = run.last_model(Threat::LastModelOnly, assumption).unwrap().get();
+        let mu = run.last_model(ThreatModel::LastModelOnly, assumption).unwrap().get();
         // The reference searches only up to 400 rounds, whereas this implementation searches further.
         assert!(mu * mu <= number(&case, "H2") * (1.0 + 1e-9), "{mu}: {case}");
         assert!(mu * mu >= number(&case, "H2") * (1.0 - 1e-9), "{mu}: {case}");
@@ -148,7 +150,7 @@ fn two_rounds(first: f64) -> f64 {
 
 #[test]
 fn two_rounds_with_linear_losses_leak_more_than_was_published() {
-    let local = Local {
+    let local = LocalTraining {
         clip: positive(1.0),
         clients: 100,
         steps: 10,
@@ -160,14 +162,14 @@ fn two_rounds_with_linear_losses_leak_more_than_was_published() {
     // deviation.
     let deviation = (2.0_f64 / 100.0).sqrt();
     let leaked = (two_rounds(1.0) - two_rounds(-1.0)).abs() / deviation;
-    let theirs = published::fed_avg(local, Schedule::Constant, noise, 2).unwrap();
+    let theirs = published::fed_avg(local, StepSizeSchedule::Constant, noise, 2).unwrap();
     assert!((leaked - 0.282_842_712_474_619).abs() < 1e-12, "{leaked}");
     assert!((theirs - 0.258_557_679_301).abs() < 1e-9, "{theirs}");
     assert!(theirs < 0.92 * leaked);
-    let run = Run { rounds: local.fed_avg(Schedule::Constant, 2), noise, clients: 100 };
+    let run = NoisyRun { rounds: local.fed_avg(StepSizeSchedule::Constant, 2), noise, clients: 100 };
     for mu in [
-        run.composition(Threat::EveryModel).unwrap(),
-        run.last_model(Threat::LastModelOnly, Assumption::None).unwrap(),
+        run.composition(ThreatModel::EveryModel).unwrap(),
+        run.last_model(ThreatModel::LastModelOnly, Assumption::None).unwrap(),
     ] {
         assert!(mu.get() >= leaked * (1.0 - 1e-12), "{mu:?}");
     }
@@ -175,16 +177,20 @@ fn two_rounds_with_linear_losses_leak_more_than_was_published() {
 
 #[test]
 fn single_uploads_are_hidden_by_the_noise_of_one_client() {
-    let run = Run { rounds: vec![Round { moved: 0.01, growth: 1.0 }; 4], noise: positive(2.0), clients: 25 };
-    let mean = run.composition(Threat::EveryModel).unwrap().get();
+    let run = NoisyRun {
+        rounds: vec![RoundSensitivity { moved: 0.01, growth: 1.0 }; 4],
+        noise: positive(2.0),
+        clients: 25,
+    };
+    let mean = run.composition(ThreatModel::EveryModel).unwrap().get();
     assert!((mean - 0.01 * 2.0 * 5.0 / 2.0).abs() < 1e-15);
     // The client's own upload moves by m·γ under noise σ.
-    let upload = run.composition(Threat::EveryUpload).unwrap().get();
+    let upload = run.composition(ThreatModel::EveryUpload).unwrap().get();
     assert!((upload - 25.0 * 0.01 * 2.0 / 2.0).abs() < 1e-12, "{upload}");
 }
 
 /// Computes the same minimum independently, by coordinate descent over the distances `z ≥ 0`.
-fn by_descent(rounds: &[Round], start: f64) -> f64 {
+fn by_descent(rounds: &[RoundSensitivity], start: f64) -> f64 {
     let last = rounds.len();
     let mut z = vec![0.0; last + 1];
     z[0] = start;
@@ -214,7 +220,7 @@ proptest! {
         rounds in prop::collection::vec((0.05..1.0, 0.5..1.6), 2..9),
         start in prop_oneof![Just(0.0), 0.1..2.0],
     ) {
-        let rounds: Vec<Round> = rounds.into_iter().map(|(moved, growth)| Round { moved, growth }).collect();
+        let rounds: Vec<RoundSensitivity> = rounds.into_iter().map(|(moved, growth)| RoundSensitivity { moved, growth }).collect();
         let (pooled, descended) = (interpolated(&rounds, start), by_descent(&rounds, start));
         prop_assert!((pooled / descended - 1.0).abs() < 1e-8, "{pooled} {descended}");
         let composed: f64 = rounds.iter().map(|round| round.moved * round.moved).sum();

@@ -9,7 +9,7 @@ use opendp::{
     measures::ZeroConcentratedDivergence,
     metrics::L2Distance,
 };
-use privacy::sampler::{Key, Kind, Sampler};
+use privacy::sampler::{GaussianKind, GaussianSampler, NoiseKey};
 
 const DRAWS: usize = 8_000;
 
@@ -45,9 +45,9 @@ fn score(a: &[i64], b: &[i64], deviation: f64) -> f64 {
 fn both_samplers_draw_from_one_law() {
     for deviation in [1_u64, 3, 40, 1 << 16] {
         let variance = NonZeroU64::new(deviation * deviation).unwrap();
-        let sampler = Sampler::new(Kind::Discrete, variance).unwrap();
+        let sampler = GaussianSampler::new(GaussianKind::Discrete, variance).unwrap();
         let mut ours = vec![0_i64; DRAWS];
-        Key::new([11; 32]).release(deviation).noise_shard(&sampler, 0, 0, &mut ours, 1);
+        NoiseKey::new([11; 32]).release(deviation).noise_shard(&sampler, 0, 0, &mut ours, 1);
         let deviation = deviation as f64;
         let (theirs, rho) = oracle(deviation);
         // OpenDP's generator cannot be seeded. A limit of 6 standard deviations gives a false alarm with

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 
 use crate::common::{count, gaussian, laplace, ledger, poisson, positive, probability};
 use privacy::{
-    Accountant, Adjacency, Event, Ledger, Mechanism, Sampling,
+    Accountant, Adjacency, Mechanism, PrivacyEvent, PrivacyLedger, Sampling,
     accountants::{pld, rdp, report},
 };
 use proptest::prelude::*;
@@ -35,10 +35,10 @@ fn adjacency() -> impl Strategy<Value = Adjacency> {
 }
 
 /// Builds a ledger from `releases`, which `adjacency` must support.
-fn covered(adjacency: Adjacency, releases: &[Release]) -> Ledger {
-    let mut ledger = Ledger::new(privacy::Unit::Client, adjacency);
+fn covered(adjacency: Adjacency, releases: &[Release]) -> PrivacyLedger {
+    let mut ledger = PrivacyLedger::new(privacy::PrivacyUnit::Client, adjacency);
     for (mechanism, sampling, times) in releases {
-        let event = Event { mechanism: mechanism.clone(), sampling: *sampling, count: count(*times) };
+        let event = PrivacyEvent { mechanism: mechanism.clone(), sampling: *sampling, count: count(*times) };
         ledger.record(event).unwrap();
     }
     ledger
@@ -63,10 +63,10 @@ proptest! {
         prop_assert_eq!(report::epsilon(&one, 1e-6, 1), report::epsilon(&other, 1e-6, 1));
         prop_assert_eq!(rdp::epsilon(&one, 1e-6, 1), rdp::epsilon(&other, 1e-6, 1));
         // Splitting equal events into many entries must not matter either.
-        let mut split = Ledger::new(privacy::Unit::Client, adjacency);
+        let mut split = PrivacyLedger::new(privacy::PrivacyUnit::Client, adjacency);
         for event in one.events() {
             for _ in 0..event.count.get() {
-                split.record(Event { count: NonZeroU64::MIN, ..event.clone() }).unwrap();
+                split.record(PrivacyEvent { count: NonZeroU64::MIN, ..event.clone() }).unwrap();
             }
         }
         prop_assert_eq!(report::epsilon(&one, 1e-6, 1), report::epsilon(&split, 1e-6, 1));
@@ -76,9 +76,9 @@ proptest! {
     fn every_release_costs(releases in releases(), more in release(), adjacency in adjacency()) {
         let before = covered(adjacency, &releases);
         let after = covered(adjacency, &[releases, vec![more]].concat());
-        let cost = |ledger: &Ledger| rdp::epsilon(ledger, 1e-6, 1).unwrap().epsilon;
+        let cost = |ledger: &PrivacyLedger| rdp::epsilon(ledger, 1e-6, 1).unwrap().epsilon;
         prop_assert!(cost(&after) >= cost(&before) * (1.0 - 1e-7));
-        let least = |ledger: &Ledger| report::epsilon(ledger, 1e-6, 1).epsilon;
+        let least = |ledger: &PrivacyLedger| report::epsilon(ledger, 1e-6, 1).epsilon;
         prop_assert!(least(&after) >= least(&before) * (1.0 - 2e-3));
     }
 
@@ -108,7 +108,7 @@ proptest! {
         };
         let one = at(z, q, rounds);
         for accountant in [Accountant::Rdp, Accountant::Pld] {
-            let epsilon = |ledger: &Ledger, delta: f64, group| accountant.epsilon(ledger, delta, group).unwrap();
+            let epsilon = |ledger: &PrivacyLedger, delta: f64, group| accountant.epsilon(ledger, delta, group).unwrap();
             let base = epsilon(&one, 1e-6, 1);
             let slack = 1.0 - 1e-3;
             prop_assert!(epsilon(&at(1.1 * z, q, rounds), 1e-6, 1) <= base / slack);

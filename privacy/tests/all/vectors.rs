@@ -5,7 +5,7 @@ use crate::common::{
     sampled_gaussian, whole,
 };
 use privacy::{
-    Accountant, Adjacency, Budget, Ledger, Mechanism, Sampling,
+    Accountant, Adjacency, Mechanism, PrivacyBudget, PrivacyLedger, Sampling,
     accountants::{contour, gaussian as closed_form, gaussian::Mu, pld, pure, rdp, report, zcdp},
 };
 use serde_json::Value;
@@ -89,7 +89,7 @@ fn renyi_divergences_of_the_sampled_gaussian() {
     }
 }
 
-fn fixed_size(population: u64, sample: u64, sigma: f64, steps: u64) -> Ledger {
+fn fixed_size(population: u64, sample: u64, sigma: f64, steps: u64) -> PrivacyLedger {
     // The reference's multiplier is relative to the replace-one sensitivity, and Starling's is relative to
     // the clipping norm.
     let sampling = Sampling::FixedSize { population: count(population), sample: count(sample) };
@@ -146,13 +146,13 @@ fn gaussian_closed_forms() {
         close(&case, closed_form::mu(&sampled_gaussian(&case), 1).unwrap().get(), number(&case, "mu"), 1e-12);
     }
     for case in cases(&["calibrate_gaussian_single"]) {
-        let budget = Budget::new(number(&case, "eps"), number(&case, "delta")).unwrap();
+        let budget = PrivacyBudget::new(number(&case, "eps"), number(&case, "delta")).unwrap();
         close(&case, closed_form::noise(budget).unwrap().get(), number(&case, "sigma_exact"), 1e-9);
     }
 }
 
 /// Checks that the PLD accountant and the overall report agree with dp-accounting's PLD and with each other.
-fn mixed(case: &Value, ledger: &Ledger, group: u32) {
+fn mixed(case: &Value, ledger: &PrivacyLedger, group: u32) {
     let (delta, theirs) = (number(case, "delta"), number(case, "dpa_pld_eps"));
     let tolerance = f64::max(2e-3, 1e-3 * theirs);
     let ours = pld::epsilon(ledger, delta, group).unwrap();
@@ -296,11 +296,11 @@ fn concentrated_privacy() {
 
 #[test]
 fn calibration() {
-    use privacy::{Unit, accountants::calibrate::GaussianRun};
+    use privacy::{PrivacyUnit, accountants::calibrate::GaussianRun};
     for case in cases(&["calibrate_poisson_gaussian"]) {
-        let budget = Budget::new(number(&case, "eps"), number(&case, "delta")).unwrap();
+        let budget = PrivacyBudget::new(number(&case, "eps"), number(&case, "delta")).unwrap();
         let plan = GaussianRun {
-            unit: Unit::Client,
+            unit: PrivacyUnit::Client,
             adjacency: Adjacency::AddRemove,
             sampling: poisson(number(&case, "q")),
             rounds: count(whole(&case, "steps")),
@@ -317,13 +317,13 @@ fn calibration() {
 
 #[test]
 fn trees() {
-    use privacy::strategy::Strategy;
+    use privacy::strategy::NoiseStrategy;
     for case in cases(&["tree_single_epoch"]) {
         let steps = &case["steps"];
         let longest = steps
             .as_u64()
             .unwrap_or_else(|| steps.as_array().unwrap().iter().map(|n| n.as_u64().unwrap()).max().unwrap());
-        let strategy = Strategy::Tree { longest: count(longest) };
+        let strategy = NoiseStrategy::Tree { longest: count(longest) };
         assert_eq!(u64::from(strategy.depth()), whole(&case, "depth"));
         let noise_multiplier = noise(number(&case, "sigma"));
         let mechanism = Mechanism::Correlated { noise_multiplier, strategy };
@@ -338,7 +338,7 @@ fn trees() {
 
 #[test]
 fn square_root_factorisations() {
-    use privacy::strategy::{Factor, Participation, Strategy};
+    use privacy::strategy::{NoiseStrategy, Participation, ToeplitzFactor};
     for case in cases(&["toeplitz_sqrt_mf"]) {
         let (rounds, most) = (whole(&case, "n"), whole(&case, "max_part"));
         let participation = Participation {
@@ -346,19 +346,20 @@ fn square_root_factorisations() {
             most: count(most),
             separation: count(whole(&case, "min_sep")),
         };
-        let strategy = Strategy::Toeplitz { factor: Factor::SquareRoot, participation };
+        let strategy = NoiseStrategy::Toeplitz { factor: ToeplitzFactor::SquareRoot, participation };
         close(&case, strategy.sensitivity(), number(&case, "sens"), 1e-9);
         close(&case, strategy.error(), number(&case, "row_rms"), 1e-9);
         close(&case, strategy.sensitivity() * strategy.error(), number(&case, "rmse_factor"), 1e-9);
-        let independent = Factor::banded(vec![1.0]).unwrap();
-        let independent = Strategy::Toeplitz { factor: independent, participation };
+        let independent = ToeplitzFactor::banded(vec![1.0]).unwrap();
+        let independent = NoiseStrategy::Toeplitz { factor: independent, participation };
         let factor = independent.sensitivity() * independent.error();
         close(&case, factor, number(&case, "independent_noise_rmse"), 1e-9);
-        let last = *Factor::SquareRoot.coefficients(rounds as usize).last().unwrap();
+        let last = *ToeplitzFactor::SquareRoot.coefficients(rounds as usize).last().unwrap();
         assert!(last > 0.0 && last < 1.0);
-        let tree = Strategy::Tree { longest: count(rounds) };
+        let tree = NoiseStrategy::Tree { longest: count(rounds) };
         assert_eq!(u64::from(tree.depth()), whole(&case, "tree_depth"));
-        let squares = Factor::SquareRoot.coefficients(rounds as usize).iter().map(|c| c * c).sum::<f64>();
+        let squares =
+            ToeplitzFactor::SquareRoot.coefficients(rounds as usize).iter().map(|c| c * c).sum::<f64>();
         close(&case, squares.sqrt(), number(&case, "row_max"), 1e-9);
     }
 }

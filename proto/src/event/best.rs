@@ -1,7 +1,7 @@
 //! The best round of a run, as reported in metrics records and events.
 
-use super::{Metrics, RunEvent};
-use algorithms::evaluation::{ACCURACY, Criterion, LOSS, Scored, TRAIN_LOSS};
+use super::{RoundMetrics, RunEvent};
+use algorithms::evaluation::{ACCURACY, BestMetric, LOSS, RoundScore, TRAIN_LOSS};
 use serde::{Deserialize, Serialize};
 use spec::EvaluationSpec;
 
@@ -18,16 +18,16 @@ pub struct BestRound {
 
 impl BestRound {
     /// Creates the record of a round selected by `criterion`.
-    pub fn new(criterion: &Criterion, found: Scored) -> Self {
+    pub fn new(criterion: &BestMetric, found: RoundScore) -> Self {
         Self { round: found.round, metric: criterion.metric.clone(), value: found.value }
     }
 }
 
-impl Metrics {
+impl RoundMetrics {
     /// Returns the value of the metric named by the run file's `best`. It comes from federated evaluation if
     /// the run uses it, and otherwise from the coordinator's evaluation. Returns `None` if the round was not
     /// evaluated or `best` is not set.
-    pub fn judged_by(&self, evaluation: &EvaluationSpec) -> Option<f64> {
+    pub fn selection_metric(&self, evaluation: &EvaluationSpec) -> Option<f64> {
         match (evaluation.best.as_ref()?.metric.as_str(), evaluation.federated) {
             (TRAIN_LOSS, _) => self.train_loss,
             (LOSS, true) => self.federated_loss,
@@ -40,7 +40,7 @@ impl Metrics {
 
     /// Returns a warning event if this is the first evaluation and it lacks the metric named by `best`.
     /// Either the name is misspelt or the model does not report that metric.
-    pub fn missing(&self, evaluation: &EvaluationSpec) -> Option<RunEvent> {
+    pub fn missing_metric_event(&self, evaluation: &EvaluationSpec) -> Option<RunEvent> {
         let metric = &evaluation.best.as_ref()?.metric;
         let usual = if evaluation.federated {
             [(LOSS, self.federated_loss), (ACCURACY, self.federated_accuracy)]
@@ -55,5 +55,21 @@ impl Metrics {
             metric: metric.clone(),
             measured,
         })
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl RoundMetrics {
+    #[doc(hidden)]
+    #[deprecated(note = "use `selection_metric`")]
+    pub fn judged_by(&self, evaluation: &EvaluationSpec) -> Option<f64> {
+        Self::selection_metric(self, evaluation)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `missing_metric_event`")]
+    pub fn missing(&self, evaluation: &EvaluationSpec) -> Option<RunEvent> {
+        Self::missing_metric_event(self, evaluation)
     }
 }

@@ -5,8 +5,8 @@ mod best;
 pub use best::BestRound;
 
 use crate::digest::Digest;
-pub use algorithms::evaluation::Spread;
-use algorithms::evaluation::{Calibration, Confusion};
+pub use algorithms::evaluation::ClientSpread;
+use algorithms::evaluation::{CalibrationEstimate, ConfusionMatrix};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -193,7 +193,7 @@ pub enum RunEvent {
     /// A round's record in `metrics.jsonl`, published once its evaluation finishes.
     RoundMetrics {
         /// The metrics record.
-        metrics: Box<Metrics>,
+        metrics: Box<RoundMetrics>,
     },
     /// The first evaluation did not report the metric named by the run file's `best`.
     MetricMissing {
@@ -314,7 +314,7 @@ impl RunEvent {
 
 /// The metrics of one round, stored as one line of `metrics.jsonl`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Metrics {
+pub struct RoundMetrics {
     /// Zero-based round number.
     pub round: u64,
     /// Seconds from opening to commit.
@@ -343,7 +343,7 @@ pub struct Metrics {
     pub eval_metrics: BTreeMap<String, f64>,
     /// Distribution of each custom metric across workers, with equal weight per worker.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub client_metrics: BTreeMap<String, Spread>,
+    pub client_metrics: BTreeMap<String, ClientSpread>,
     /// Per-worker scores, for workers whose owners allow them to be shown by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub by_worker: BTreeMap<String, WorkerScores>,
@@ -361,12 +361,12 @@ pub struct Metrics {
     pub epsilon: Option<f64>,
     /// Staleness and arrival rate of updates. Present only in asynchronous runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub asynchronous: Option<Asynchrony>,
+    pub asynchronous: Option<AsyncMetrics>,
     /// Digest of the model after the round.
     pub model_digest: Digest,
 }
 
-impl Metrics {
+impl RoundMetrics {
     /// Creates a record that has only a round number and a model digest.
     pub fn new(round: u64, model_digest: Digest) -> Self {
         Self {
@@ -399,18 +399,18 @@ impl Metrics {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClientScores {
     /// Distribution of accuracy, with equal weight per worker.
-    pub accuracy: Spread,
+    pub accuracy: ClientSpread,
     /// Distribution of mean loss, with equal weight per worker.
-    pub loss: Spread,
+    pub loss: ClientSpread,
     /// Scores of the personalised models, if the run has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub personal: Option<PersonalScores>,
     /// Top-1 calibration over all predictions, if the run asks for details.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub calibration: Option<Calibration>,
+    pub calibration: Option<CalibrationEstimate>,
     /// Counts of (label, prediction) over all predictions, if the run asks for details.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub confusion: Option<Confusion>,
+    pub confusion: Option<ConfusionMatrix>,
     /// Area under the ROC curve of each class over all predictions, if the run asks for details and has few
     /// classes. An entry is null if the class had only positive or only negative examples.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -424,7 +424,7 @@ pub struct WorkerScores {
     pub metrics: BTreeMap<String, f64>,
     /// Counts of (label, prediction), if the run asks for details and has few classes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub confusion: Option<Confusion>,
+    pub confusion: Option<ConfusionMatrix>,
     /// Area under the ROC curve of each class, reported together with `confusion`. An entry is null if the
     /// class had only positive or only negative examples.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -439,9 +439,9 @@ pub struct PersonalScores {
     /// Mean loss over all predictions.
     pub mean_loss: f64,
     /// Distribution of accuracy, with equal weight per worker.
-    pub accuracy: Spread,
+    pub accuracy: ClientSpread,
     /// Distribution of mean loss, with equal weight per worker.
-    pub loss: Spread,
+    pub loss: ClientSpread,
 }
 
 /// Scores of an averaged model (`ema` or `swa`).
@@ -455,7 +455,7 @@ pub struct AverageMetrics {
 
 /// Staleness and arrival rate of the updates in one model version of an asynchronous run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Asynchrony {
+pub struct AsyncMetrics {
     /// Histogram of `(staleness, number of updates)`, sorted by staleness.
     pub staleness: Vec<(u64, usize)>,
     /// Mean staleness.
@@ -467,3 +467,16 @@ pub struct Asynchrony {
     /// Updates accepted per second while the version was open.
     pub updates_per_s: f64,
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundMetrics`")]
+pub type Metrics = RoundMetrics;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AsyncMetrics`")]
+pub type Asynchrony = AsyncMetrics;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use algorithms::evaluation::Spread;

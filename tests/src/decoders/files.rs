@@ -1,20 +1,20 @@
 //! Fuzz targets for file decoders: identities, client state and datasets.
 
-use super::Reader;
+use super::InputReader;
 use crate::memory_dir;
 use algorithms::Vectors;
 use data::{
-    Both, Dataset, FolderKey, Sheet, Source, Split, TableKeys, TableSource, TextKey,
-    formats::{cifar_binary::CifarBinary, idx::Idx, parquet::Parquet},
+    DataSource, Dataset, FolderKey, ParsedTable, Split, TableOptions, TableSource, TextKey, TrainTestSplit,
+    formats::{cifar_binary::CifarBinary, idx::IdxSource, parquet::ParquetSource},
 };
-use identity::{Authority, Bundle, Role, Validity};
+use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use proto::{
     digest::Digest,
     names::{RunId, WorkerName},
 };
 use spec::{
     DataSpec, PartitionSpec,
-    schema::{Schema, Site, agree_on},
+    schema::{Schema, SiteDescription, negotiate_schema},
 };
 use std::{
     fs::{self, Permissions},
@@ -22,7 +22,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use worker::client_state::{Facts, Pending, States};
+use worker::client_state::{ClientStateStore, PendingUpload, UpdateMetadata};
 
 fn put(path: &Path, bytes: &[u8]) {
     fs::create_dir_all(path.parent().expect("a file lies in a folder")).expect("the folder is ours");
@@ -30,7 +30,7 @@ fn put(path: &Path, bytes: &[u8]) {
 }
 
 /// Loads the train and test splits, and checks that any split that loads is usable.
-fn load(source: &Source, sequence: usize) -> bool {
+fn load(source: &DataSource, sequence: usize) -> bool {
     let mut accepted = false;
     for split in [Split::Train, Split::Test] {
         if let Ok(data) = source.load(split, sequence) {
@@ -51,13 +51,13 @@ pub(super) fn bundle(data: &[u8]) -> bool {
     // A key file that other users can read is rejected before it is parsed.
     fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("the folder is ours");
     let mut accepted = false;
-    if let Ok(Some(bundle)) = Bundle::load(&file) {
+    if let Ok(Some(bundle)) = IdentityBundle::load(&file) {
         accepted = true;
         bundle.save(&file).expect("the folder is ours");
-        let again = Bundle::load(&file).expect("it was just written").expect("it is there");
+        let again = IdentityBundle::load(&file).expect("it was just written").expect("it is there");
         assert_eq!(again.identity(), bundle.identity());
     }
-    let authority = Authority::load(&file);
+    let authority = CertificateAuthority::load(&file);
     if let Ok(authority) = &authority {
         assert_eq!(authority.certificate_pem().matches("BEGIN").count(), 1);
     }
@@ -74,18 +74,18 @@ pub(super) fn state(data: &[u8]) -> bool {
     let mut bytes = content.to_vec();
     if first & 1 == 0 {
         bytes.truncate(content.len().saturating_sub(32));
-        let digest = Digest::of(&bytes);
+        let digest = Digest::hash(&bytes);
         bytes.extend_from_slice(&digest.0);
     }
     let dir = memory_dir();
     let file = dir.path().join(format!("runs/{RUN}.state"));
     put(&file, &bytes);
-    let mut states = States::open(dir.path(), &worker).expect("the folder is ours");
+    let mut states = ClientStateStore::open(dir.path(), &worker).expect("the folder is ours");
     match states.get(&run, "scaffold", true).map(|durable| durable.clone()) {
         Ok(read) => {
             states.save(&run).expect("the folder is ours");
             drop(states);
-            let mut again = States::open(dir.path(), &worker).expect("the folder is ours");
+            let mut again = ClientStateStore::open(dir.path(), &worker).expect("the folder is ours");
             let again = again.get(&run, "scaffold", true).expect("it was just written");
             // Compare the debug output, because elements may be NaN.
             assert_eq!(format!("{again:?}"), format!("{read:?}"));
@@ -109,7 +109,7 @@ fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
 
 /// Fuzzes MNIST's IDX format. The input is split into an images file and a labels file.
 pub(super) fn idx(data: &[u8]) -> bool {
-    let mut input = Reader(data);
+    let mut input = InputReader(data);
     let how = input.byte();
     let cut = usize::from(u16::from_le_bytes(input.array()));
     let (images, labels) = input.0.split_at(cut.min(input.0.len()));
@@ -119,7 +119,7 @@ pub(super) fn idx(data: &[u8]) -> bool {
         put(&dir.path().join(format!("{split}-images-idx3-ubyte{ending}")), images);
         put(&dir.path().join(format!("{split}-labels-idx1-ubyte{ending}")), labels);
     }
-    load(&Source::Idx(Idx { path: dir.path().into(), ..Idx::default() }), 1)
+    load(&DataSource::Idx(IdxSource { path: dir.path().into(), ..IdxSource::default() }), 1)
 }
 
 /// Fuzzes CIFAR's binary format.
@@ -144,7 +144,7 @@ pub(super) fn cifar(data: &[u8]) -> bool {
         put(&dir.path().join(file), data);
     }
     load(
-        &Source::CifarBinary(CifarBinary {
+        &DataSource::CifarBinary(CifarBinary {
             path: dir.path().into(),
             classes: Some(classes),
             ..CifarBinary::default()
@@ -160,7 +160,7 @@ pub(super) fn parquet(data: &[u8]) -> bool {
         put(&dir.path().join(format!("{split}-00000-of-00001.parquet")), data);
     }
     let path: PathBuf = dir.path().into();
-    load(&Source::Parquet(Parquet { path, ..Parquet::default() }), 1)
+    load(&DataSource::Parquet(ParquetSource { path, ..ParquetSource::default() }), 1)
 }
 
 /// Fuzzes the image folder reader, using the input for every image.
@@ -170,7 +170,7 @@ pub(super) fn images(data: &[u8]) -> bool {
         put(&dir.path().join(file), data);
     }
     load(
-        &Source::Folder {
+        &DataSource::Folder {
             path: dir.path().into(),
             key: FolderKey::default(),
             size: None,
@@ -188,7 +188,7 @@ pub(super) fn csv(data: &[u8]) -> bool {
     let path = dir.path().join("table.csv");
     put(&path, data);
     let header = how & 1 == 0;
-    let source = Source::Csv {
+    let source = DataSource::Csv {
         path,
         test: None,
         label: if header { "label".into() } else { "0".into() },
@@ -209,9 +209,12 @@ pub(super) fn table(data: &[u8]) -> bool {
     // Select the `seen` column if there is one, to exercise date parsing.
     let has_dates = data.windows(4).any(|word| word == b"seen");
     let only = if has_dates { vec!["seen".to_owned()] } else { Vec::new() };
-    let source =
-        Source::Table(TableSource { path, test: None, keys: TableKeys { only, ..TableKeys::default() } });
-    let Ok(Both { train, .. }) = source.load_both(&DataSpec::default()) else { return false };
+    let source = DataSource::Table(TableSource {
+        path,
+        test: None,
+        keys: TableOptions { only, ..TableOptions::default() },
+    });
+    let Ok(TrainTestSplit { train, .. }) = source.load_both(&DataSpec::default()) else { return false };
     let schema = train.schema().cloned();
     assert!(schema.is_some() && !train.is_empty());
     let run = DataSpec { schema, ..DataSpec::default() };
@@ -227,8 +230,8 @@ pub(super) fn schema(data: &[u8]) -> bool {
         assert_eq!(Schema::from_json(&schema.to_json()).as_ref(), Ok(&schema));
         return true;
     }
-    let Ok(site) = serde_json::from_str::<Site>(&text) else { return false };
-    site.check().is_ok() && agree_on(vec![site]).is_ok()
+    let Ok(site) = serde_json::from_str::<SiteDescription>(&text) else { return false };
+    site.check().is_ok() && negotiate_schema(vec![site]).is_ok()
 }
 
 /// Fuzzes the text reader. The first byte sets the window length and whether to partition by speaker.
@@ -238,7 +241,7 @@ pub(super) fn text(data: &[u8]) -> bool {
     let path = dir.path().join("text.txt");
     put(&path, data);
     let key = if how & 1 == 1 { TextKey::Speaker } else { TextKey::None };
-    load(&Source::Text { path, key, encoding: None }, usize::from(how >> 1))
+    load(&DataSource::Text { path, key, encoding: None }, usize::from(how >> 1))
 }
 
 /// Fuzzes the LEAF reader. The first byte sets the sequence length.
@@ -247,7 +250,7 @@ pub(super) fn leaf(data: &[u8]) -> bool {
     let dir = memory_dir();
     let path = dir.path().join("all_data.json");
     put(&path, data);
-    load(&Source::Leaf { path }, usize::from(*length))
+    load(&DataSource::Leaf { path }, usize::from(*length))
 }
 
 /// Fuzzes the partition file reader, on a dataset of twelve examples.
@@ -256,7 +259,7 @@ pub(super) fn division(data: &[u8]) -> bool {
     let path = dir.path().join("clients");
     put(&path, data);
     let division = PartitionSpec::File { path: path.to_string_lossy().into_owned() };
-    let examples = Dataset::of_labels(vec![0; 12]);
+    let examples = Dataset::from_labels(vec![0; 12]);
     let Ok(parts) = data::partition(&examples, &division, 2, 0) else { return false };
     assert!(parts.iter().all(|part| !part.is_empty() && part.iter().all(|example| *example < 12)));
     true
@@ -282,10 +285,10 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
         "table" => [vec![a_table("", ",", "."), a_table("Report\n\n", ";", ",")], files_in("table")].concat(),
         "schema" => {
             let table = a_table("", ",", ".");
-            let keys = TableKeys::default();
-            let sheet = Sheet::read(table, &keys).expect("a table");
-            let told = sheet.judge(&keys).expect("a table").describe("a");
-            let schema = agree_on(vec![Site::Table(told.clone())]).expect("one site agrees").schema;
+            let keys = TableOptions::default();
+            let sheet = ParsedTable::read(table, &keys).expect("a table");
+            let told = sheet.infer_types(&keys).expect("a table").describe("a");
+            let schema = negotiate_schema(vec![SiteDescription::Table(told.clone())]).expect("one site agrees").schema;
             let letters = br#"{"site":"a","characters":"\n abc\u00e4\u00df"}"#.to_vec();
             vec![schema.to_json().into_bytes(), serde_json::to_vec(&told).expect("JSON"), letters]
         }
@@ -329,9 +332,9 @@ fn a_table(title: &str, separator: &str, decimal: &str) -> Vec<u8> {
 }
 
 fn bundles() -> Vec<Vec<u8>> {
-    let valid = Validity { from: 1_000_000_000, until: 4_000_000_000 };
-    let authority = Authority::create("fuzz", valid).expect("an authority");
-    let bundle = Bundle::issue(&authority, Role::Worker, WORKER, &[], valid).expect("an identity");
+    let valid = ValidityPeriod { from: 1_000_000_000, until: 4_000_000_000 };
+    let authority = CertificateAuthority::create("fuzz", valid).expect("an authority");
+    let bundle = IdentityBundle::issue(&authority, Role::Worker, WORKER, &[], valid).expect("an identity");
     let dir = memory_dir();
     let files = ["authority.pem", "identity.pem"].map(|name| dir.path().join(name));
     authority.save(&files[0]).expect("the folder is ours");
@@ -342,16 +345,16 @@ fn bundles() -> Vec<Vec<u8>> {
 fn a_state() -> Vec<u8> {
     let (run, worker): (RunId, WorkerName) = (name(RUN), name(WORKER));
     let dir = memory_dir();
-    let mut states = States::open(dir.path(), &worker).expect("the folder is ours");
+    let mut states = ClientStateStore::open(dir.path(), &worker).expect("the folder is ours");
     let vectors = |value: f32| Vectors::from([("c".to_owned(), Arc::new(vec![value; 5]))]);
     let durable = states.get(&run, "scaffold", true).expect("there is no file yet");
     durable.state = vectors(1.0);
     durable.round = Some(3);
-    durable.pending = Some(Pending {
+    durable.pending = Some(PendingUpload {
         round: 4,
-        basis: Digest::of(b"basis"),
-        facts: Facts { examples: 10, steps: 5, lr: 0.1, train_loss: 0.5, seconds: 1.0 },
-        digest: Digest::of(b"upload"),
+        basis: Digest::hash(b"basis"),
+        facts: UpdateMetadata { examples: 10, steps: 5, lr: 0.1, train_loss: 0.5, seconds: 1.0 },
+        digest: Digest::hash(b"upload"),
         upload: vectors(2.0),
         next: vectors(3.0),
     });

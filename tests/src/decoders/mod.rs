@@ -4,8 +4,8 @@
 //! No decoder may panic, and accepted input must survive a round trip. Where a checksum would reject almost
 //! every input, the entry point corrects it so that the code behind it is exercised.
 
+mod compressed;
 mod files;
-mod packed;
 mod revocations;
 mod wire;
 
@@ -19,7 +19,7 @@ pub const DECODERS: &[(&str, Decoder)] = &[
     ("chunks", wire::chunks),
     ("messages", wire::messages),
     ("header", wire::header),
-    ("compressed", packed::compressed),
+    ("compressed", compressed::compressed),
     ("assignment", wire::assignment),
     ("run_toml", wire::run_toml),
     ("run_json", wire::run_json),
@@ -54,13 +54,15 @@ pub fn decoder(name: &str) -> Decoder {
 pub fn samples(name: &str) -> Vec<Vec<u8>> {
     match name {
         "run_toml" | "run_json" | "assignment" => wire::samples(name),
-        "token" => vec![identity::Token::create(identity::Fingerprint::of(b"a")).text().into_bytes()],
+        "token" => {
+            vec![identity::Token::create(identity::Fingerprint::from_certificate(b"a")).text().into_bytes()]
+        }
         "revocations" => vec![revocations::sample()],
         "event" => wire::events(),
         "bundle" | "state" | "idx" | "cifar" | "parquet" | "images" | "csv" | "table" | "schema" | "text"
         | "leaf" | "division" => files::samples(name),
         "messages" => wire::an_upload(),
-        "compressed" => packed::samples(),
+        "compressed" => compressed::samples(),
         "names" => vec![b"worker-1".to_vec()],
         // Algorithm index, no corruption flags, round, examples and steps. The remaining fields read as zero.
         "header" => vec![[&[0; 10][..], &[5, 1, 0, 0, 0]].concat()],
@@ -84,9 +86,9 @@ pub fn write_samples(folder: &std::path::Path) -> std::io::Result<()> {
 }
 
 /// Reads values from the front of a byte slice, and yields zeros once it is exhausted.
-struct Reader<'a>(&'a [u8]);
+struct InputReader<'a>(&'a [u8]);
 
-impl Reader<'_> {
+impl InputReader<'_> {
     fn array<const N: usize>(&mut self) -> [u8; N] {
         let mut array = [0; N];
         let taken = self.0.len().min(N);

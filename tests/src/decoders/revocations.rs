@@ -2,7 +2,7 @@
 //! each input with the authority's key.
 
 use crate::memory_dir;
-use identity::{Authority, Revocations, Role, Validity};
+use identity::{CertificateAuthority, RevocationList, Role, ValidityPeriod};
 use std::{fmt::Write, sync::LazyLock};
 use tokio_rustls::rustls::{
     SignatureScheme,
@@ -14,8 +14,9 @@ use tokio_rustls::rustls::{
 /// Start of a list's last line.
 const SIGNATURE: &str = "signature ";
 
-static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| {
-    Authority::create("fuzz", Validity::lasting(1_000, 1 << 32)).expect("the library makes authorities")
+static AUTHORITY: LazyLock<CertificateAuthority> = LazyLock::new(|| {
+    CertificateAuthority::create("fuzz", ValidityPeriod::lasting(1_000, 1 << 32))
+        .expect("the library makes authorities")
 });
 
 static SIGNER: LazyLock<Box<dyn Signer>> = LazyLock::new(|| {
@@ -34,8 +35,8 @@ pub(super) fn list(data: &[u8]) -> bool {
     if first & 1 == 0 {
         text = signed(text.rsplit_once(SIGNATURE).map_or(&text, |(body, _)| body));
     }
-    let Ok(list) = Revocations::read(&text, AUTHORITY.certificate()) else { return false };
-    assert_eq!(Revocations::read(list.text(), AUTHORITY.certificate()), Ok(list));
+    let Ok(list) = RevocationList::read(&text, AUTHORITY.certificate()) else { return false };
+    assert_eq!(RevocationList::read(list.text(), AUTHORITY.certificate()), Ok(list));
     true
 }
 
@@ -49,7 +50,7 @@ fn signed(body: &str) -> String {
 
 /// Returns a valid list that revokes two peers.
 pub(super) fn sample() -> Vec<u8> {
-    let revoke = |list: &Revocations, name| AUTHORITY.revoke(list, Role::Peer, name, 2_000);
-    let list = revoke(&Revocations::default(), "p1").and_then(|list| revoke(&list, "p2"));
+    let revoke = |list: &RevocationList, name| AUTHORITY.revoke(list, Role::Peer, name, 2_000);
+    let list = revoke(&RevocationList::default(), "p1").and_then(|list| revoke(&list, "p2"));
     [&[0], list.expect("the library signs").text().as_bytes()].concat()
 }

@@ -1,24 +1,24 @@
 //! Fuzz targets for input from the network or from an operator.
 
-use super::Reader;
+use super::InputReader;
 use algorithms::rules::RULES;
 use bytes::Bytes;
-use coordinator::access::audit::Entry;
+use coordinator::access::audit::AuditRecord;
 use futures::FutureExt as _;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use proto::{
-    chunk::{Assembler, bytes_of, chunk, chunks as cut},
+    chunk::{ChunkAssembler, bytes_of, chunk, chunks as cut},
     digest::Digest,
-    event::{Metrics, RunEvent},
-    messages::{Framed as _, Messages},
+    event::{RoundMetrics, RunEvent},
+    messages::{FramedMessage as _, MessageStream},
     names::{RunId, WorkerName},
     spec::{RunSpec, SpecError},
     v1::{self, coordinator_message::Body},
 };
 use std::sync::Arc;
 use tonic::Status;
-use worker::message::Command;
+use worker::message::CoordinatorCommand;
 
 const SPEC: &str = "name='fuzz'\nrounds=3\n[model]\nkind='flat'\nparameters=40\n[data]\nname='digits'\n";
 /// Number of elements in the test vectors.
@@ -26,9 +26,9 @@ const LENGTH: usize = 40;
 
 /// Fuzzes chunk reassembly with arbitrary offsets, sizes and checksums, most of them valid.
 pub(super) fn chunks(data: &[u8]) -> bool {
-    let mut input = Reader(data);
+    let mut input = InputReader(data);
     let announced = Digest(input.array());
-    let mut assembler = Assembler::new(LENGTH, announced);
+    let mut assembler = ChunkAssembler::new(LENGTH, announced);
     let mut whole: Vec<u8> = Vec::new();
     while !input.0.is_empty() {
         let how = input.byte();
@@ -49,7 +49,7 @@ pub(super) fn chunks(data: &[u8]) -> bool {
     let received = assembler.received();
     assert_eq!(received, whole.len() as u64);
     let Ok(values) = assembler.finish() else { return false };
-    assert!(complete && Digest::of(&whole) == announced);
+    assert!(complete && Digest::hash(&whole) == announced);
     let again: Vec<u8> =
         cut(vec![bytes_of(&Arc::new(values))], 0).flat_map(|chunk| chunk.data.to_vec()).collect();
     assert_eq!(again, whole);
@@ -58,7 +58,7 @@ pub(super) fn chunks(data: &[u8]) -> bool {
 
 /// Fuzzes the gRPC decoder with an upload split into HTTP/2 frames of an arbitrary size.
 pub(super) fn messages(data: &[u8]) -> bool {
-    let mut input = Reader(data);
+    let mut input = InputReader(data);
     let size = 1 + usize::from(input.byte());
     let Some(read) = read_upload(input.0, size) else { return false };
     let again: Vec<u8> = read.iter().flat_map(|message| message.clone().frames().concat()).collect();
@@ -71,7 +71,7 @@ fn read_upload(bytes: &[u8], size: usize) -> Option<Vec<v1::UploadRequest>> {
     let frames: Vec<Result<_, Status>> =
         bytes.chunks(size).map(|part| Ok(Frame::data(Bytes::copy_from_slice(part)))).collect();
     let body = tonic::body::Body::new(StreamBody::new(futures::stream::iter(frames)));
-    let mut arriving = Messages::<v1::UploadRequest>::of_request(body, 4_096);
+    let mut arriving = MessageStream::<v1::UploadRequest>::from_request(body, 4_096);
     let mut read = Vec::new();
     loop {
         match arriving.message().now_or_never().expect("every frame is there") {
@@ -97,7 +97,7 @@ pub(super) fn an_upload() -> Vec<Vec<u8>> {
 
 /// Fuzzes update validation with a malformed header and payload, and aggregates any update that passes.
 pub(super) fn header(data: &[u8]) -> bool {
-    let mut input = Reader(data);
+    let mut input = InputReader(data);
     let rule = &RULES[usize::from(input.byte()) % RULES.len()];
     let algorithm = (rule.make)(&algorithms::Params::default()).expect("an empty section is valid");
     let spec = RunSpec::from_toml(SPEC).expect("the run file is valid");
@@ -142,23 +142,23 @@ pub(super) fn header(data: &[u8]) -> bool {
         header.seconds = 1.0;
     }
     let values: Vec<f32> = (0..count).map(|_| f32::from_le_bytes(input.array())).collect();
-    let announced = if how & 32 == 32 { input.bytes(32) } else { Digest::of_vector(&values).0.to_vec() };
+    let announced = if how & 32 == 32 { input.bytes(32) } else { Digest::hash_vector(&values).0.to_vec() };
     header.digest = announced;
-    let Ok(facts) = coordinator::vet(&header, &values, &spec, algorithm.as_ref(), LENGTH) else {
+    let Ok(facts) = coordinator::validate_upload(&header, &values, &spec, algorithm.as_ref(), LENGTH) else {
         return false;
     };
     assert!(values.iter().all(|value| value.is_finite()));
     let mut accumulators = algorithms::fold::accumulators(algorithm.as_ref(), LENGTH);
-    coordinator::fold(&mut accumulators, &due, &values, &facts);
+    coordinator::accumulate(&mut accumulators, &due, &values, &facts);
     true
 }
 
 /// Fuzzes the worker's parsing of assignments and evaluation requests.
 pub(super) fn assignment(data: &[u8]) -> bool {
-    let mut input = Reader(data);
+    let mut input = InputReader(data);
     let how = input.byte();
     let run = input.byte();
-    let vector = |input: &mut Reader<'_>| {
+    let vector = |input: &mut InputReader<'_>| {
         let name = usize::from(input.byte() % 16);
         let digest = usize::from(input.byte() % 40);
         v1::VectorRef { name: input.text(name), digest: input.bytes(digest), length: input.word() }
@@ -196,13 +196,13 @@ pub(super) fn assignment(data: &[u8]) -> bool {
     };
     matches!(
         worker::message::read(v1::CoordinatorMessage { body: Some(body) }),
-        Ok(Some(Command::Assign(_) | Command::Evaluate(_)))
+        Ok(Some(CoordinatorCommand::Assign(_) | CoordinatorCommand::Evaluate(_)))
     )
 }
 
 /// Checks that a parsed run file survives a JSON round trip, or that its error has a message. Returns whether
 /// it parsed.
-fn same(read: Result<RunSpec, SpecError>) -> bool {
+fn round_trips(read: Result<RunSpec, SpecError>) -> bool {
     match read {
         Ok(spec) => {
             let text = spec.to_json();
@@ -219,12 +219,12 @@ fn same(read: Result<RunSpec, SpecError>) -> bool {
 
 /// Fuzzes the TOML form of a run file.
 pub(super) fn run_toml(data: &[u8]) -> bool {
-    std::str::from_utf8(data).is_ok_and(|text| same(RunSpec::from_toml(text)))
+    std::str::from_utf8(data).is_ok_and(|text| round_trips(RunSpec::from_toml(text)))
 }
 
 /// Fuzzes the JSON form of a run file, which is sent to workers and stored.
 pub(super) fn run_json(data: &[u8]) -> bool {
-    std::str::from_utf8(data).is_ok_and(|text| same(RunSpec::from_json(text)))
+    std::str::from_utf8(data).is_ok_and(|text| round_trips(RunSpec::from_json(text)))
 }
 
 /// Fuzzes the parsing of worker names, run ids and digests.
@@ -266,8 +266,8 @@ pub(super) fn event(data: &[u8]) -> bool {
         let again: RunEvent = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
         assert_eq!(serde_json::to_string(&again).expect("an event is text"), text);
     }
-    let _ = serde_json::from_slice::<Metrics>(data);
-    let _ = serde_json::from_slice::<Entry>(data);
+    let _ = serde_json::from_slice::<RoundMetrics>(data);
+    let _ = serde_json::from_slice::<AuditRecord>(data);
     event.is_ok()
 }
 
@@ -291,7 +291,7 @@ pub(super) fn samples(name: &str) -> Vec<Vec<u8>> {
 
 /// Returns valid event log records.
 pub(super) fn events() -> Vec<Vec<u8>> {
-    let digest = Digest::of(b"a");
+    let digest = Digest::hash(b"a");
     let events = [
         RunEvent::Submitted { name: "a".into() },
         RunEvent::RoundOpened { round: 3, cohort: vec!["a".into(), "b".into()], deadline_s: 60 },
@@ -313,5 +313,5 @@ pub(super) fn a_transfer() -> Vec<Vec<u8>> {
     let payload = [7; LENGTH * 4];
     let (head, tail) = payload.split_at(100);
     let piece = |bytes: &[u8]| [&[15, bytes.len() as u8][..], bytes].concat();
-    vec![[&Digest::of(&payload).0[..], &piece(head), &piece(tail)].concat()]
+    vec![[&Digest::hash(&payload).0[..], &piece(head), &piece(tail)].concat()]
 }

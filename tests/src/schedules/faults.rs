@@ -5,7 +5,7 @@ use crate::schedules::{Millis, ScheduleError};
 /// The faults injected into a run. Probabilities are per message and rates are per minute. Worker rates apply
 /// to each worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Faults {
+pub struct FaultRates {
     /// Maximum message delay in milliseconds. It also applies after the other faults stop.
     pub delay_ms: Millis,
     /// Probability of losing a message. Losing a session message breaks the connection, as in TCP, unless
@@ -48,7 +48,7 @@ pub struct Faults {
     pub until: Millis,
 }
 
-impl Faults {
+impl FaultRates {
     /// A network with delays and nothing else.
     pub const CALM: Self = Self {
         delay_ms: 40,
@@ -126,7 +126,7 @@ impl Faults {
 
 /// The permanent misbehaviour of a Byzantine worker. Its session is valid, so it is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Vice {
+pub enum ByzantineBehaviour {
     /// Uploads NaN.
     NotANumber,
     /// Uploads infinity.
@@ -155,7 +155,7 @@ pub enum Vice {
     Evaluation,
 }
 
-impl Vice {
+impl ByzantineBehaviour {
     /// All behaviours.
     pub const ALL: [Self; 13] = [
         Self::NotANumber,

@@ -1,7 +1,7 @@
 //! Planted defects in the simulated drivers, each paired with the invariants that must detect it. This shows
 //! that no invariant is vacuous.
 
-use crate::schedules::{Profile, Schedule, run};
+use crate::schedules::{FaultProfile, Schedule, run};
 
 /// A planted defect in the code between a real state machine and its environment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub enum Mutation {
 
 /// A planted defect and the invariants that detect it.
 #[derive(Debug, Clone, Copy)]
-pub struct Trap {
+pub struct PlantedDefect {
     /// The defect.
     pub mutation: Mutation,
     /// Description of the defect.
@@ -113,12 +113,12 @@ const fn trap(
     about: &'static str,
     profile: &'static str,
     caught_by: &'static [&'static str],
-) -> Trap {
-    Trap { mutation, about, profile, caught_by }
+) -> PlantedDefect {
+    PlantedDefect { mutation, about, profile, caught_by }
 }
 
 /// Every mutation.
-pub const TRAPS: &[Trap] = &[
+pub const PLANTED_DEFECTS: &[PlantedDefect] = &[
     trap(Mutation::CommitEarly, "client state kept without confirmation", "hostile", &["confirmed"]),
     trap(Mutation::UploadBeforeSave, "upload before the pending state is durable", "hostile", &["balance"]),
     trap(
@@ -195,8 +195,8 @@ const TRIES: u64 = 120;
 
 /// Runs `algorithm` with the defect planted. Returns the first seed that violates an invariant, and that
 /// invariant's name.
-pub fn spring(trap: &Trap, algorithm: &str) -> Option<(u64, &'static str)> {
-    let profile = Profile::named(trap.profile)?;
+pub fn detect_defect(trap: &PlantedDefect, algorithm: &str) -> Option<(u64, &'static str)> {
+    let profile = FaultProfile::named(trap.profile)?;
     (0..TRIES).find_map(|seed| {
         let schedule = Schedule { mutation: trap.mutation, ..profile.schedule(algorithm, seed) };
         Some((seed, run(&schedule).ok()?.violation?.invariant))

@@ -2,7 +2,7 @@
 
 use algorithms::{
     LocalRun, Vector,
-    local::{LocalPlan, LocalSteps, StepSize},
+    local::{LocalPlan, LocalSteps, StepSettings},
     seed,
 };
 use std::convert::Infallible;
@@ -19,8 +19,8 @@ pub(crate) struct Quadratic {
 impl Quadratic {
     /// Generates a client's objective deterministically from the seed and its name.
     pub(crate) fn new(seed: u64, name: &str, dimension: usize) -> Self {
-        let key = seed::derive(seed, "objective", &[seed::word(name)]);
-        let draw = |purpose, k| seed::unit(seed::derive(key, purpose, &[k]));
+        let key = seed::derive(seed, "objective", &[seed::hash_name(name)]);
+        let draw = |purpose, k| seed::unit_interval(seed::derive(key, purpose, &[k]));
         let all = 0..dimension as u64;
         Self {
             a: all.clone().map(|k| 0.5 + draw("a", k) as f32).collect(),
@@ -38,7 +38,7 @@ impl Quadratic {
         lr: f32,
         noise: f32,
     ) -> LocalRun {
-        let size = StepSize { lr, weight_decay: 0.001, clip: Some(10.0), compat: false };
+        let size = StepSettings { lr, weight_decay: 0.001, clip: Some(10.0), compat: false };
         let mut local_steps = LocalSteps::new(model, plan, size);
         let gap = |w: &[f32], k: usize| w[k] - self.b[k] - noise;
         let loss = |w: &[f32]| (0..w.len()).map(|k| 0.5 * f64::from(self.a[k] * gap(w, k) * gap(w, k))).sum();

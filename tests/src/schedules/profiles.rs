@@ -1,13 +1,13 @@
 //! Named fault profiles. A profile, an algorithm and a seed identify a run, so one command can replay any
 //! failure.
 
-use crate::schedules::{Faults, Millis, NoiseSetting, Schedule, Vice};
-use algorithms::{seed, staleness::Staleness};
+use crate::schedules::{ByzantineBehaviour, FaultRates, Millis, NoiseSetting, Schedule};
+use algorithms::{seed, staleness::StalenessWeight};
 use proto::spec::AsyncSpec;
 
 /// A named family of fault schedules.
 #[derive(Debug, Clone, Copy)]
-pub struct Profile {
+pub struct FaultProfile {
     /// Name used to select the profile.
     pub name: &'static str,
     /// Description of the faults.
@@ -15,7 +15,7 @@ pub struct Profile {
     make: fn(&str, u64) -> Schedule,
 }
 
-impl Profile {
+impl FaultProfile {
     /// The schedule for an algorithm and a seed.
     pub fn schedule(&self, algorithm: &str, seed: u64) -> Schedule {
         Schedule { profile: self.name, ..(self.make)(algorithm, seed) }
@@ -28,62 +28,62 @@ impl Profile {
 }
 
 /// Every profile.
-pub const PROFILES: &[Profile] = &[
-    Profile {
+pub const PROFILES: &[FaultProfile] = &[
+    FaultProfile {
         name: "hostile",
         about: "lost, late and repeated messages, broken connections, crashes, pauses",
         make: Schedule::hostile,
     },
-    Profile {
+    FaultProfile {
         name: "silent",
         about: "the same, losses go unnoticed, messages of a session overtake each other",
-        make: |algorithm, seed| with(algorithm, seed, Faults { silent: true, reorder: 0.05, ..HOSTILE }),
+        make: |algorithm, seed| with(algorithm, seed, FaultRates { silent: true, reorder: 0.05, ..HOSTILE }),
     },
-    Profile {
+    FaultProfile {
         name: "impatient",
         about: "the same with so short deadlines that substitutes are asked all the time",
         make: |algorithm, seed| {
-            let faults = Faults { silent: seed % 2 == 1, ..HOSTILE };
+            let faults = FaultRates { silent: seed % 2 == 1, ..HOSTILE };
             Schedule { deadline_s: 3, rejoin_s: 2, ..with(algorithm, seed, faults) }
         },
     },
-    Profile {
+    FaultProfile {
         name: "partitioned",
         about: "partitions in one direction or both, on a network that is good otherwise",
         make: |algorithm, seed| {
-            with(algorithm, seed, Faults { partitions: 6.0, down_ms: 12_000, until: UNTIL, ..LIGHT })
+            with(algorithm, seed, FaultRates { partitions: 6.0, down_ms: 12_000, until: UNTIL, ..LIGHT })
         },
     },
-    Profile {
+    FaultProfile {
         name: "slow",
         about: "trainings that take longer than the deadline, and some that hang",
-        make: |algorithm, seed| with(algorithm, seed, Faults { slow: 2.0, stuck: 1.5, ..LIGHT }),
+        make: |algorithm, seed| with(algorithm, seed, FaultRates { slow: 2.0, stuck: 1.5, ..LIGHT }),
     },
-    Profile {
+    FaultProfile {
         name: "disks",
         about: "disks that fail for a while on both sides, workers that lose theirs",
         make: |algorithm, seed| {
-            let disks = Faults { full_disks: 1.0, disk_losses: 0.3, store_failures: 3.0, ..HOSTILE };
+            let disks = FaultRates { full_disks: 1.0, disk_losses: 0.3, store_failures: 3.0, ..HOSTILE };
             with(algorithm, seed, disks)
         },
     },
-    Profile {
+    FaultProfile {
         name: "power",
         about: "syncs that fail once, and a coordinator whose machine loses power",
         make: |algorithm, seed| {
-            with(algorithm, seed, Faults { sync_failures: 3.0, coordinator_crashes: 4.0, ..HOSTILE })
+            with(algorithm, seed, FaultRates { sync_failures: 3.0, coordinator_crashes: 4.0, ..HOSTILE })
         },
     },
-    Profile {
+    FaultProfile {
         name: "byzantine",
         about: "three of nine workers are Byzantine, under light faults",
         make: byzantine,
     },
-    Profile {
+    FaultProfile {
         name: "everything",
         about: "all of it at once",
         make: |algorithm, seed| {
-            let faults = Faults {
+            let faults = FaultRates {
                 reorder: 0.02,
                 partitions: 2.0,
                 slow: 0.7,
@@ -96,51 +96,55 @@ pub const PROFILES: &[Profile] = &[
             Schedule { faults, ..byzantine(algorithm, seed) }
         },
     },
-    Profile {
+    FaultProfile {
         name: "private",
         about: "clipped sums with noise, cohorts drawn in secret, a coordinator that crashes all the time",
         make: |_, seed| Schedule { cohort: None, min_updates: 1, ..private(NoiseSetting::CENTRAL, seed) },
     },
-    Profile {
+    FaultProfile {
         name: "restored",
         about: "private runs whose coordinator is put back from an older copy",
         make: restored,
     },
-    Profile {
+    FaultProfile {
         name: "correlated",
         about: "the same with noise that is correlated over rounds (DP-FTRL) and a cap on a worker's rounds",
         make: correlated,
     },
-    Profile {
+    FaultProfile {
         name: "shares",
         about: "noise that workers add together, workers and coordinator that crash all the time",
         make: |_, seed| {
-            let base = Schedule { cohort: None, min_updates: 3, ..hurried(NoiseSetting::SHARED, seed) };
+            let base = Schedule {
+                cohort: None,
+                min_updates: 3,
+                ..private_with_worker_crashes(NoiseSetting::SHARED, seed)
+            };
             // Every other pair of seeds uses deadlines so short that few shares arrive.
             if seed / 2 % 2 == 0 { base } else { Schedule { deadline_s: 3, rejoin_s: 2, ..base } }
         },
     },
-    Profile {
+    FaultProfile {
         name: "ledgers",
         about: "local noise charged to each worker's ledger, with the same crashes",
-        make: |_, seed| hurried(NoiseSetting::LOCAL, seed),
+        make: |_, seed| private_with_worker_crashes(NoiseSetting::LOCAL, seed),
     },
-    Profile {
+    FaultProfile {
         name: "buffered",
         about: "asynchronous training (FedBuff, FedAsync) under varied faults",
         make: buffered,
     },
-    Profile { name: "full", about: "everybody takes part in every round, whatever fails", make: full },
-    Profile {
+    FaultProfile { name: "full", about: "everybody takes part in every round, whatever fails", make: full },
+    FaultProfile {
         name: "everybody",
         about: "the same, and a round cannot do without anybody",
         make: |algorithm, seed| Schedule { min_updates: 6, ..full(algorithm, seed) },
     },
 ];
 
-const HOSTILE: Faults = Faults::HOSTILE;
+const HOSTILE: FaultRates = FaultRates::HOSTILE;
 const UNTIL: Millis = 60_000;
-const LIGHT: Faults = Faults {
+const LIGHT: FaultRates = FaultRates {
     delay_ms: 200,
     drop: 0.01,
     duplicate: 0.05,
@@ -149,16 +153,16 @@ const LIGHT: Faults = Faults {
     coordinator_crashes: 0.7,
     down_ms: 4_000,
     until: UNTIL,
-    ..Faults::CALM
+    ..FaultRates::CALM
 };
 
-fn with(algorithm: &str, seed: u64, faults: Faults) -> Schedule {
+fn with(algorithm: &str, seed: u64, faults: FaultRates) -> Schedule {
     Schedule { faults, ..Schedule::hostile(algorithm, seed) }
 }
 
 /// Returns a schedule with one of these mechanisms and frequent coordinator crashes.
 fn private(settings: &[NoiseSetting], seed: u64) -> Schedule {
-    let faults = Faults { coordinator_crashes: 6.0, store_failures: 1.5, ..HOSTILE };
+    let faults = FaultRates { coordinator_crashes: 6.0, store_failures: 1.5, ..HOSTILE };
     let setting = settings[seed as usize % settings.len()];
     Schedule { private: Some(setting), evaluate_every: 0, ..with("fedavg", seed, faults) }
 }
@@ -168,7 +172,7 @@ fn private(settings: &[NoiseSetting], seed: u64) -> Schedule {
 fn restored(_: &str, seed: u64) -> Schedule {
     let base = Schedule { cohort: None, min_updates: 1, ..private(NoiseSetting::CENTRAL, seed) };
     // Disable crashes. Workers report missing rounds in any order, and a crash could hide some of them.
-    let faults = Faults { coordinator_crashes: 0.0, restores: 4.0, ..base.faults };
+    let faults = FaultRates { coordinator_crashes: 0.0, restores: 4.0, ..base.faults };
     Schedule { faults, ..base }
 }
 
@@ -186,21 +190,24 @@ fn correlated(_: &str, seed: u64) -> Schedule {
 }
 
 /// Returns a private schedule that adds frequent worker crashes and occasional full disks.
-fn hurried(settings: &[NoiseSetting], seed: u64) -> Schedule {
+fn private_with_worker_crashes(settings: &[NoiseSetting], seed: u64) -> Schedule {
     let base = private(settings, seed);
-    let faults = Faults { worker_crashes: 4.0, full_disks: 0.5, ..base.faults };
+    let faults = FaultRates { worker_crashes: 4.0, full_disks: 0.5, ..base.faults };
     Schedule { faults, ..base }
 }
 
 /// Returns a schedule with three Byzantine workers, whose behaviours depend on the seed.
 fn byzantine(algorithm: &str, seed: u64) -> Schedule {
-    let draw = |n| Vice::ALL[(seed::derive(seed, "vice", &[n]) % Vice::ALL.len() as u64) as usize];
+    let draw = |n| {
+        ByzantineBehaviour::ALL
+            [(seed::derive(seed, "vice", &[n]) % ByzantineBehaviour::ALL.len() as u64) as usize]
+    };
     Schedule { workers: 9, byzantine: (0..3).map(draw).collect(), ..with(algorithm, seed, LIGHT) }
 }
 
 /// Returns an asynchronous schedule. The seed cycles through FedBuff, FedAsync and several sets of faults.
 fn buffered(_: &str, seed: u64) -> Schedule {
-    let staleness = Staleness::default();
+    let staleness = StalenessWeight::default();
     let max_staleness = if seed.is_multiple_of(5) { 2 } else { 20 };
     let concurrency = [None, Some(4), Some(2)][(seed / 2 % 3) as usize];
     let (section, rounds) = if seed.is_multiple_of(2) {
@@ -211,9 +218,9 @@ fn buffered(_: &str, seed: u64) -> Schedule {
     };
     let algorithm = if seed % 4 == 2 { "fedadam" } else { "fedavg" };
     let faults = match seed / 2 % 4 {
-        0 => Faults { coordinator_crashes: 5.0, store_failures: 1.5, ..HOSTILE },
-        1 => Faults { silent: true, reorder: 0.05, partitions: 2.0, ..HOSTILE },
-        2 => Faults { slow: 2.0, stuck: 1.5, ..LIGHT },
+        0 => FaultRates { coordinator_crashes: 5.0, store_failures: 1.5, ..HOSTILE },
+        1 => FaultRates { silent: true, reorder: 0.05, partitions: 2.0, ..HOSTILE },
+        2 => FaultRates { slow: 2.0, stuck: 1.5, ..LIGHT },
         _ => LIGHT,
     };
     let base = if seed / 2 % 4 == 3 { byzantine(algorithm, seed) } else { with(algorithm, seed, faults) };
@@ -237,7 +244,7 @@ fn buffered(_: &str, seed: u64) -> Schedule {
 /// Returns a schedule in which every worker recovers in time and training is deterministic. The model must
 /// then match a run without faults.
 fn full(algorithm: &str, seed: u64) -> Schedule {
-    let faults = Faults { partitions: 2.0, store_failures: 1.5, ..HOSTILE };
+    let faults = FaultRates { partitions: 2.0, store_failures: 1.5, ..HOSTILE };
     Schedule {
         cohort: None,
         min_workers: 6,

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 /// Events ordered by time. Ties are broken by insertion order, which keeps runs deterministic.
 #[derive(Debug)]
-pub(crate) struct Queue<T> {
+pub(crate) struct EventQueue<T> {
     waiting: BTreeMap<(Millis, u64), T>,
     sequence: u64,
 }
 
-impl<T> Default for Queue<T> {
+impl<T> Default for EventQueue<T> {
     fn default() -> Self {
         Self { waiting: BTreeMap::new(), sequence: 0 }
     }
 }
 
-impl<T> Queue<T> {
+impl<T> EventQueue<T> {
     /// Adds an event.
     pub(crate) fn push(&mut self, at: Millis, event: T) {
         self.sequence += 1;
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn time_first_then_order_of_pushing() {
-        let mut queue = Queue::default();
+        let mut queue = EventQueue::default();
         for (at, event) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b')] {
             queue.push(at, event);
         }

@@ -10,7 +10,7 @@ const TRAIL: usize = 40;
 
 /// A durably committed round.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Committed {
+pub struct CommittedRound {
     /// The round, from 0.
     pub round: u64,
     /// Time at which the round became durable.
@@ -101,15 +101,15 @@ pub struct Violation {
 
 /// One simulated run.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Report {
+pub struct ScheduleReport {
     /// The schedule's seed.
     pub seed: u64,
     /// The schedule's profile and algorithm, for replaying it.
     pub origin: (&'static str, String),
     /// Every committed round, in order of commit.
-    pub rounds: Vec<Committed>,
+    pub rounds: Vec<CommittedRound>,
     /// Committed rounds that were lost in a restore.
-    pub undone: Vec<Committed>,
+    pub undone: Vec<CommittedRound>,
     /// The server's vectors at the end.
     pub server: Vectors,
     /// Time at which the run finished, or `None` if it did not.
@@ -126,7 +126,7 @@ pub struct Report {
     pub trail: VecDeque<String>,
 }
 
-impl Report {
+impl ScheduleReport {
     pub(crate) fn new(schedule: &Schedule) -> Self {
         Self {
             seed: schedule.seed,
@@ -144,7 +144,7 @@ impl Report {
     }
 
     pub(crate) fn note(&mut self, at: Millis, line: &str) {
-        self.trace = seed::mix(self.trace ^ at ^ seed::word(line));
+        self.trace = seed::mix(self.trace ^ at ^ seed::hash_name(line));
         if self.trail.len() == TRAIL {
             self.trail.pop_front();
         }

@@ -1,6 +1,6 @@
 //! A schedule: the configuration and faults that fully determine a simulated run.
 
-use crate::schedules::{Faults, Millis, Mutation, NoiseSetting, Vice};
+use crate::schedules::{ByzantineBehaviour, FaultRates, Millis, Mutation, NoiseSetting};
 use algorithms::Params;
 use proto::spec::{AsyncSpec, RunSpec, SpecError};
 
@@ -47,7 +47,7 @@ pub struct Schedule {
     /// Virtual workers, the byzantine ones included.
     pub workers: usize,
     /// Byzantine behaviours, assigned to the first workers in order.
-    pub byzantine: Vec<Vice>,
+    pub byzantine: Vec<ByzantineBehaviour>,
     /// Length of the model.
     pub dimension: usize,
     /// Local steps of a worker in a round.
@@ -73,13 +73,13 @@ pub struct Schedule {
     /// Largest difference between two trainings of the same round.
     pub noise: f32,
     /// Faults of the run.
-    pub faults: Faults,
+    pub faults: FaultRates,
     /// A deliberate defect.
     pub mutation: Mutation,
 }
 
 impl Schedule {
-    /// Six workers, four of them in a cohort, eight rounds, under [`Faults::HOSTILE`].
+    /// Six workers, four of them in a cohort, eight rounds, under [`FaultRates::HOSTILE`].
     pub fn hostile(algorithm: &str, seed: u64) -> Self {
         Self {
             profile: "hostile",
@@ -100,7 +100,7 @@ impl Schedule {
             asynchronous: None,
             private: None,
             noise: 0.5,
-            faults: Faults::HOSTILE,
+            faults: FaultRates::HOSTILE,
             mutation: Mutation::None,
         }
     }
@@ -110,7 +110,12 @@ impl Schedule {
     /// the full deadline if a worker never responds.
     pub fn bound(&self) -> Millis {
         let deadline = self.deadline_s * 1_000;
-        let silent = |vice: &Vice| matches!(vice, Vice::Mute | Vice::Rounds | Vice::Evaluation);
+        let silent = |vice: &ByzantineBehaviour| {
+            matches!(
+                vice,
+                ByzantineBehaviour::Mute | ByzantineBehaviour::Rounds | ByzantineBehaviour::Evaluation
+            )
+        };
         let waiting = if self.byzantine.iter().any(silent) { deadline + 10_000 } else { 0 };
         let round = 5_000 + 10 * self.faults.delay_ms + waiting;
         self.faults.until + 30_000 + self.rejoin_s * 1_000 + 2 * deadline + self.rounds * round

@@ -7,26 +7,26 @@ use proto::{
     v1::{RunCommand, RunState},
 };
 use starling_tests::{
-    federation::{Federation, Trainer, Worker},
-    operator::PATIENCE,
-    relay::Relay,
-    toy::{Own, Toy},
+    federation::{TestFederation, TestWorker, TrainerKind},
+    operator::TEST_TIMEOUT,
+    relay::TestRelay,
+    stub_trainers::{CustomModelTrainer, ShrinkTrainer},
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use worker::{
     Config,
     consent::{self, ReviewState},
-    policy::{AllowedRuns, Policy},
-    secure::Secure,
+    policy::{AllowedRuns, SitePolicy},
+    secure::SecureConfig,
 };
 
 fn require_approval(config: &mut Config) {
-    config.policy = Some(Policy { runs: AllowedRuns::Approved, min_records: 1, ..Policy::default() });
+    config.policy = Some(SitePolicy { runs: AllowedRuns::Approved, min_records: 1, ..SitePolicy::default() });
 }
 
-fn toy() -> Trainer {
-    Trainer::Toy(Toy::default())
+fn toy() -> TrainerKind {
+    TrainerKind::Toy(ShrinkTrainer::default())
 }
 
 /// `cohort` holds the keys of `[cohort]` and any further sections.
@@ -37,7 +37,7 @@ fn flat(rounds: u64, cohort: &str) -> String {
 }
 
 /// Returns the worker configuration that its owner's commands would use.
-fn owner(federation: &Federation, worker: &str) -> Config {
+fn owner(federation: &TestFederation, worker: &str) -> Config {
     let mut config = Config::new(worker.parse().unwrap());
     config.state_dir = federation.workers_dir().join(worker);
     require_approval(&mut config);
@@ -45,7 +45,7 @@ fn owner(federation: &Federation, worker: &str) -> Config {
 }
 
 async fn until<T>(what: &str, mut found: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(value) = found().await {
             return value;
@@ -62,13 +62,13 @@ fn pending_id(owner: &Config, run: &str) -> Option<String> {
         .map(|review| review.id)
 }
 
-async fn approve(federation: &Federation, worker: &str, run: &str) {
+async fn approve(federation: &TestFederation, worker: &str, run: &str) {
     let owner = owner(federation, worker);
     let id = until("no request is pending", async || pending_id(&owner, run)).await;
     consent::approve(&owner, &id).unwrap();
 }
 
-async fn await_reason(federation: &mut Federation, run: &str, text: &str) {
+async fn await_reason(federation: &mut TestFederation, run: &str, text: &str) {
     let shows = async || federation.operator.show(run).await.summary.filter(|run| run.reason.contains(text));
     until(text, shows).await;
 }
@@ -83,19 +83,20 @@ fn cohorts(events: &[RunEvent]) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_waits_for_each_owner_and_an_extension_asks_again() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     federation.add("a", toy());
     federation.add_with("b", toy(), require_approval);
     let dir = federation.workers_dir();
-    let relay = Relay::start(&dir, "north", ([127, 0, 0, 1], 0).into(), federation.coordinator.address).await;
-    let _relayed = Worker::start_with(relay.address, &dir, "north.c", toy(), require_approval);
-    federation.connected(3).await;
+    let relay =
+        TestRelay::start(&dir, "north", ([127, 0, 0, 1], 0).into(), federation.coordinator.address).await;
+    let _relayed = TestWorker::start_with(relay.address, &dir, "north.c", toy(), require_approval);
+    federation.wait_for_workers(3).await;
     let waiting = federation.operator.submit(&flat(1, "")).await;
     let run = federation.operator.submit(&flat(2, "")).await;
     await_reason(&mut federation, &run, "waiting for approval by the owners of b, north.c").await;
     approve(&federation, "north.c", &run).await;
     consent::refuse(&owner(&federation, "b"), &run).unwrap();
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     assert_eq!(cohorts(&events), ["a north.c"; 2]);
     assert!(events.contains(&RunEvent::ApprovalPending { worker: "b".into() }));
     assert!(events.iter().any(|event| matches!(event, RunEvent::RunRefused { worker, .. } if worker == "b")));
@@ -117,11 +118,12 @@ async fn a_run_waits_for_each_owner_and_an_extension_asks_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_the_deadline_a_run_starts_without_the_undecided_who_may_join_and_withdraw() {
-    let mut federation = Federation::start().await;
-    let slow = Trainer::Toy(Toy { pause: Duration::from_millis(20), ..Toy::default() });
+    let mut federation = TestFederation::start().await;
+    let slow =
+        TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_millis(20), ..ShrinkTrainer::default() });
     federation.add("a", slow);
     federation.add_with("b", slow, require_approval);
-    federation.connected(2).await;
+    federation.wait_for_workers(2).await;
     let run = federation.operator.submit(&flat(1_000_000, "deadline_s=1\n")).await;
     let has_cohort = |size: usize, after: u64| move |event: &RunEvent| matches!(event, RunEvent::RoundOpened { round, cohort, .. } if cohort.len() == size && *round >= after);
     assert_eq!(cohorts(&federation.operator.watch(&run, has_cohort(1, 0)).await), ["a"]);
@@ -135,8 +137,8 @@ async fn after_the_deadline_a_run_starts_without_the_undecided_who_may_join_and_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn decisions_survive_restarts_and_cover_the_tensors_of_a_custom_model() {
-    let mut federation = Federation::start().await;
-    let own = Trainer::Own(Own::new("cnn", 1.0));
+    let mut federation = TestFederation::start().await;
+    let own = TrainerKind::Own(CustomModelTrainer::new("cnn", 1.0));
     federation.add_with("a", own, require_approval);
     federation.add_with("b", own, require_approval);
     let spec = "name='r'\nrounds=1\nmodel={kind='external',name='cnn'}\ncohort={min_workers=2}\n";
@@ -153,13 +155,13 @@ async fn decisions_survive_restarts_and_cover_the_tensors_of_a_custom_model() {
         "no weights have left"
     );
     approve(&federation, "b", &run).await;
-    assert_eq!(cohorts(&federation.operator.finished(&run).await), ["a b"]);
+    assert_eq!(cohorts(&federation.operator.wait_until_finished(&run).await), ["a b"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_owner_to_approve_a_secure_run_is_in_its_first_round() {
-    let mut federation = Federation::start().await;
-    let mask = |config: &mut Config| config.secure = Some(Secure::new(FederationSecret([7; 32])));
+    let mut federation = TestFederation::start().await;
+    let mask = |config: &mut Config| config.secure = Some(SecureConfig::new(FederationSecret([7; 32])));
     for name in ["a", "b", "c"] {
         federation.add_with(name, toy(), mask);
     }
@@ -167,8 +169,8 @@ async fn the_last_owner_to_approve_a_secure_run_is_in_its_first_round() {
         mask(config);
         require_approval(config);
     });
-    federation.connected(4).await;
+    federation.wait_for_workers(4).await;
     let run = federation.operator.submit(&flat(1, "min_workers=3\n[secure]\n[evaluation]\nevery=0\n")).await;
     approve(&federation, "d", &run).await;
-    assert_eq!(cohorts(&federation.operator.finished(&run).await), ["a b c d"]);
+    assert_eq!(cohorts(&federation.operator.wait_until_finished(&run).await), ["a b c d"]);
 }

@@ -5,25 +5,26 @@
 mod example;
 
 use masks::FederationSecret;
-use starling_tests::federation::Federation;
-use worker::secure::Secure;
+use starling_tests::federation::TestFederation;
+use worker::secure::SecureConfig;
 
 const RUN: &str = "name='rings'\nrounds=12\n[model]\nkind='external'\nname='rings'\n[algorithm]\nkind='scaffold'\n\
     [local]\nepochs=2\nbatch=20\nlr=0.2\n[cohort]\nmin_workers=3\n[evaluation]\nfederated=true\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candle_model_trains_in_a_federation_with_masks_or_without() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     for name in ["site-1", "site-2", "site-3"] {
         let mut config = worker::Config::new(name.parse().unwrap());
         config.coordinator = format!("http://{}", federation.coordinator.address);
         config.state_dir = federation.workers_dir().join(name);
-        config.secure = Some(Secure { required: false, ..Secure::new(FederationSecret([7; 32])) });
+        config.secure =
+            Some(SecureConfig { required: false, ..SecureConfig::new(FederationSecret([7; 32])) });
         tokio::spawn(example::serve(config, std::future::pending()));
     }
-    federation.connected(3).await;
+    federation.wait_for_workers(3).await;
     let run = federation.operator.submit(RUN).await;
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     let metrics = federation.operator.metrics(&run).await;
     let last = metrics.last().unwrap().federated_accuracy.unwrap();
     assert!(last > 0.85, "{last}");
@@ -31,6 +32,6 @@ async fn a_candle_model_trains_in_a_federation_with_masks_or_without() {
     let names: Vec<&str> = header.tensors.iter().map(|tensor| tensor.name.as_str()).collect();
     assert_eq!(names, ["hidden.bias", "hidden.weight", "out.bias", "out.weight"]);
     let masked = federation.operator.submit(&RUN.replace("[evaluation]\nfederated=true", "[secure]")).await;
-    federation.operator.finished(&masked).await;
+    federation.operator.wait_until_finished(&masked).await;
     assert_eq!(federation.operator.digests(&masked).await, federation.operator.digests(&run).await);
 }

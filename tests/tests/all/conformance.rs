@@ -4,9 +4,9 @@
 
 use algorithms::{
     Algorithm, LocalRun, MODEL, Params, RoundFacts, Rule, Vector, Vectors,
-    fold::{Accumulator, UploadFacts, accumulators},
-    fresh_server,
-    local::{LocalSteps, StepSize},
+    fold::{Accumulator, UploadMetadata, accumulators},
+    initial_server_state,
+    local::{LocalSteps, StepSettings},
     make,
     rules::RULES,
 };
@@ -217,7 +217,7 @@ fn equal_input_gives_equal_output() {
 fn a_fresh_server_does_not_move_by_nothing() {
     each(|rule, algorithm| {
         let w = some_vector(4).as_ref().clone();
-        let mut server = fresh_server(algorithm, Arc::new(w.clone()));
+        let mut server = initial_server_state(algorithm, Arc::new(w.clone()));
         let nothing = accumulators(algorithm, D)
             .into_iter()
             .map(|fold| (fold.fold().into.to_owned(), Arc::new(vec![0.0; fold.length()])));
@@ -251,7 +251,7 @@ fn global_gradient_norm(w: &[f32]) -> f32 {
 }
 
 fn round(algorithm: &dyn Algorithm, server: &mut Vectors, states: &mut [Vectors]) {
-    let size = StepSize { lr: LR, weight_decay: 0.0, clip: None, compat: false };
+    let size = StepSettings { lr: LR, weight_decay: 0.0, clip: None, compat: false };
     let mut folds = accumulators(algorithm, D);
     let down = sent_down(algorithm, server);
     for (client, state) in states.iter_mut().enumerate() {
@@ -269,7 +269,7 @@ fn round(algorithm: &dyn Algorithm, server: &mut Vectors, states: &mut [Vectors]
         *state = finished.next;
         for fold in &mut folds {
             let from = finished.upload[fold.fold().from].clone();
-            fold.accumulate(&from, &UploadFacts { examples: 50, steps: STEPS, lr: LR });
+            fold.accumulate(&from, &UploadMetadata { examples: 50, steps: STEPS, lr: LR });
         }
     }
     let mean = folds
@@ -281,7 +281,7 @@ fn round(algorithm: &dyn Algorithm, server: &mut Vectors, states: &mut [Vectors]
 #[test]
 fn everybody_on_a_quadratic_gets_near_its_minimum() {
     each(|rule, algorithm| {
-        let mut server = fresh_server(algorithm, Arc::new(vec![0.0; D]));
+        let mut server = initial_server_state(algorithm, Arc::new(vec![0.0; D]));
         let mut states = vec![Vectors::new(); CLIENTS];
         let before = global_gradient_norm(&server[MODEL]);
         // Adagrad-style step sizes shrink over time, so convergence needs many rounds.

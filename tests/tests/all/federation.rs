@@ -8,8 +8,8 @@ use proto::{
     v1::{RunCommand, RunState},
 };
 use starling_tests::{
-    federation::{Federation, Trainer, Worker},
-    toy::Toy,
+    federation::{TestFederation, TestWorker, TrainerKind},
+    stub_trainers::ShrinkTrainer,
 };
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
@@ -31,12 +31,12 @@ fn flat(name: &str, algorithm: &str, rounds: u64, seed: u64, workers: usize) -> 
     )
 }
 
-fn toy(pause_ms: u64) -> Trainer {
-    Trainer::Toy(Toy { pause: Duration::from_millis(pause_ms), ..Toy::default() })
+fn toy(pause_ms: u64) -> TrainerKind {
+    TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_millis(pause_ms), ..ShrinkTrainer::default() })
 }
 
-async fn toys(count: usize, pause_ms: u64) -> Federation {
-    let mut federation = Federation::start().await;
+async fn toys(count: usize, pause_ms: u64) -> TestFederation {
+    let mut federation = TestFederation::start().await;
     for index in 0..count {
         federation.add(&format!("w{index}"), toy(pause_ms));
     }
@@ -47,34 +47,34 @@ async fn toys(count: usize, pause_ms: u64) -> Federation {
 async fn undisturbed(spec: &str, workers: usize) -> Vec<Digest> {
     let mut federation = toys(workers, 0).await;
     let run = federation.operator.submit(spec).await;
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     federation.operator.digests(&run).await
 }
 
 /// Runs FedAvg and SCAFFOLD concurrently and returns their model digests.
 async fn train(order: &[usize], threads: usize, apart_ms: u64, seed: u64) -> [Vec<Digest>; 2] {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let cohort = "[cohort]\nmin_workers=3\n";
     let fedavg = digits("fedavg", "fedavg", seed, cohort).replace("'mlp'\nhidden=[16]", "'lenet'");
     let fedavg = federation.operator.submit(&fedavg).await;
     let scaffold = federation.operator.submit(&digits("scaffold", "scaffold", seed, cohort)).await;
-    federation.add_shares(order, threads, apart_ms).await;
-    federation.operator.finished(&fedavg).await;
-    federation.operator.finished(&scaffold).await;
+    federation.add_sharded_workers(order, threads, apart_ms).await;
+    federation.operator.wait_until_finished(&fedavg).await;
+    federation.operator.wait_until_finished(&scaffold).await;
     [federation.operator.digests(&fedavg).await, federation.operator.digests(&scaffold).await]
 }
 
 /// Returns the model digests of a run in which eight workers send different multi-chunk updates.
 async fn with_upload_memory(upload_memory_mib: usize) -> Vec<Digest> {
     let limits = coordinator::Config { upload_memory_mib, ..coordinator::Config::default() };
-    let mut federation = Federation::start_with(&limits).await;
+    let mut federation = TestFederation::start_with(&limits).await;
     for index in 0..8_u8 {
-        let toy = Toy { shrink: 0.01 * f32::from(index), ..Toy::default() };
-        federation.add(&format!("w{index}"), Trainer::Toy(toy));
+        let toy = ShrinkTrainer { shrink: 0.01 * f32::from(index), ..ShrinkTrainer::default() };
+        federation.add(&format!("w{index}"), TrainerKind::Toy(toy));
     }
     let spec = flat("large", "fedavg", 3, 1, 8).replace("parameters=1000", "parameters=600000");
     let run = federation.operator.submit(&spec).await;
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     federation.operator.digests(&run).await
 }
 
@@ -98,14 +98,14 @@ async fn one_seed_gives_one_model_whatever_the_order_and_the_threads() {
 }
 
 async fn cohorts(order: [usize; 4]) -> Vec<Vec<String>> {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let spec = flat("draw", "fedavg", 8, 5, 4) + "size=2\n";
     let run = federation.operator.submit(&spec).await;
     for index in order {
         federation.add(&format!("w{index}"), toy(0));
         sleep(Duration::from_millis(20)).await;
     }
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     let opened = events.into_iter().filter_map(|event| match event {
         RunEvent::RoundOpened { cohort, .. } => Some(cohort),
         _ => None,
@@ -126,7 +126,7 @@ async fn a_killed_worker_comes_back_and_the_run_gives_the_same_models() {
     let spec = flat("killed", "scaffold", 6, 3, 3);
     let mut federation = toys(3, 60).await;
     let run = federation.operator.submit(&spec).await;
-    federation.operator.committed(&run, 1).await;
+    federation.operator.wait_for_commit(&run, 1).await;
     sleep(Duration::from_millis(20)).await;
     federation.workers.remove(1).kill().await;
     while federation.operator.worker("w1").await.unwrap().connected {
@@ -135,7 +135,7 @@ async fn a_killed_worker_comes_back_and_the_run_gives_the_same_models() {
     // The other workers have finished by now, so this round or the next must wait for the killed one.
     sleep(Duration::from_millis(150)).await;
     federation.add("w1", toy(60));
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     let back = |event: &RunEvent| matches!(event, RunEvent::WorkerReturned { worker, .. } if worker == "w1");
     assert!(events.iter().any(back), "{events:#?}");
     assert_eq!(federation.operator.digests(&run).await, undisturbed(&spec, 3).await);
@@ -146,11 +146,11 @@ async fn a_restarted_coordinator_goes_on_and_the_run_gives_the_same_models() {
     let spec = flat("restarted", "feddyn", 30, 4, 2);
     let mut federation = toys(2, 60).await;
     let run = federation.operator.submit(&spec).await;
-    federation.operator.committed(&run, 1).await;
+    federation.operator.wait_for_commit(&run, 1).await;
     sleep(Duration::from_millis(20)).await;
     let mut federation = federation.restart_coordinator().await;
     assert!((2..30).contains(&federation.operator.digests(&run).await.len()), "in the middle of the run");
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     assert_eq!(federation.operator.digests(&run).await, undisturbed(&spec, 2).await);
 }
 
@@ -160,34 +160,34 @@ async fn runs_share_workers_and_obey_their_operator() {
     let operator = &mut federation.operator;
     let long = operator.submit(&flat("long", "fedavg", 1_000, 1, 2)).await;
     let paused = operator.submit(&flat("paused", "scaffold", 5, 2, 2)).await;
-    operator.committed(&paused, 0).await;
+    operator.wait_for_commit(&paused, 0).await;
     operator.control(&paused, RunCommand::Pause).await;
     // Let any commit in progress finish.
     sleep(Duration::from_millis(150)).await;
     let before = operator.digests(&paused).await;
     let beside = operator.submit(&flat("beside", "feddyn", 3, 3, 2)).await;
-    operator.finished(&beside).await;
+    operator.wait_until_finished(&beside).await;
     assert_eq!(operator.state(&paused).await, RunState::Paused);
     assert_eq!(operator.digests(&paused).await, before, "no round is committed while a run is paused");
     operator.control(&paused, RunCommand::Resume).await;
-    operator.finished(&paused).await;
+    operator.wait_until_finished(&paused).await;
     assert_eq!(operator.state(&long).await, RunState::Running);
     operator.control(&long, RunCommand::Cancel).await;
     let events = operator.watch(&long, RunEvent::is_last).await;
     assert_eq!(events.last(), Some(&RunEvent::Cancelled {}));
     assert_eq!(operator.state(&long).await, RunState::Cancelled);
     let after = operator.submit(&flat("after", "fedavg", 2, 4, 2)).await;
-    operator.finished(&after).await;
+    operator.wait_until_finished(&after).await;
     assert_eq!(operator.digests(&paused).await, undisturbed(&flat("paused", "scaffold", 5, 2, 2), 2).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn models_are_evaluated_here_and_there_and_can_be_taken_away() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let rest = "[cohort]\nmin_workers=2\n[evaluation]\nfederated=true\ndetails=true\n";
     let run = federation.operator.submit(&digits("evaluated", "fedavg", 1, rest)).await;
-    federation.add_shares(&[0, 1], 1, 0).await;
-    let events = federation.operator.finished(&run).await;
+    federation.add_sharded_workers(&[0, 1], 1, 0).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     let published = events.iter().filter(|event| matches!(event, RunEvent::RoundMetrics { .. })).count();
     let metrics = federation.operator.metrics(&run).await;
     assert_eq!((published, metrics.len()), (3, 3));
@@ -213,7 +213,7 @@ async fn models_are_evaluated_here_and_there_and_can_be_taken_away() {
         assert!(calibration.low <= calibration.ece && calibration.ece <= calibration.high, "{calibration:?}");
     }
     let (header, model) = federation.operator.export(&run).await.unwrap();
-    assert_eq!(Digest::of_vector(&model), metrics[2].model_digest);
+    assert_eq!(Digest::hash_vector(&model), metrics[2].model_digest);
     assert_eq!(header.round, Some(2));
     let elements: u64 = header.tensors.iter().map(|tensor| tensor.shape.iter().product::<u64>()).sum();
     assert_eq!((elements, model.len()), (784 * 16 + 16 + 16 * 10 + 10, elements as usize));
@@ -221,36 +221,37 @@ async fn models_are_evaluated_here_and_there_and_can_be_taken_away() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_worker_holds_is_not_sent_again() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     for name in ["w0", "w1"] {
-        federation.add(name, Trainer::Toy(Toy { shrink: 0.0, pause: Duration::from_millis(5) }));
+        federation
+            .add(name, TrainerKind::Toy(ShrinkTrainer { shrink: 0.0, pause: Duration::from_millis(5) }));
     }
     let operator = &mut federation.operator;
     let down =
-        |lines: Vec<proto::event::Metrics>| lines.iter().map(|line| line.bytes_down).collect::<Vec<_>>();
+        |lines: Vec<proto::event::RoundMetrics>| lines.iter().map(|line| line.bytes_down).collect::<Vec<_>>();
     let first = operator.submit(&flat("first", "fedavg", 10_000, 1, 2)).await;
-    operator.committed(&first, 2).await;
+    operator.wait_for_commit(&first, 2).await;
     assert_eq!(down(operator.metrics(&first).await)[..3], [8_000, 0, 0], "the model does not change");
     let second = operator.submit(&flat("second", "fedavg", 2, 1, 2)).await;
-    operator.finished(&second).await;
+    operator.wait_until_finished(&second).await;
     assert_eq!(down(operator.metrics(&second).await), [0, 0], "it is the first run's model");
     let other = operator.submit(&flat("other", "fedavg", 2, 2, 2)).await;
-    operator.finished(&other).await;
+    operator.wait_until_finished(&other).await;
     assert_eq!(down(operator.metrics(&other).await), [8_000, 0], "another model");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_algorithm_goes_over_the_wire() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let mut runs = Vec::new();
     for rule in RULES {
         let spec =
             digits(rule.name, rule.name, 1, "[cohort]\nmin_workers=2\n").replace("rounds=3", "rounds=2");
         runs.push(federation.operator.submit(&spec).await);
     }
-    federation.add_shares(&[0, 1], 1, 0).await;
+    federation.add_sharded_workers(&[0, 1], 1, 0).await;
     for run in runs {
-        let events = federation.operator.finished(&run).await;
+        let events = federation.operator.wait_until_finished(&run).await;
         let refused = |event: &RunEvent| {
             matches!(event, RunEvent::UpdateRejected { .. } | RunEvent::WorkerDeclined { .. })
         };
@@ -273,7 +274,7 @@ async fn runs_that_commit_together_keep_their_vectors() {
         runs.push(federation.operator.submit(&flat(&format!("r{seed}"), "scaffold", 8, seed, 2)).await);
     }
     for run in &runs {
-        federation.operator.finished(run).await;
+        federation.operator.wait_until_finished(run).await;
     }
     // After a restart, every vector must be read from disk.
     let mut federation = federation.restart_coordinator().await;
@@ -281,29 +282,29 @@ async fn runs_that_commit_together_keep_their_vectors() {
         let last = federation.operator.digests(run).await.pop();
         let exported = federation.operator.export(run).await;
         let (_, model) = exported.unwrap_or_else(|status| panic!("{run}: {status}"));
-        assert_eq!(Some(Digest::of_vector(&model)), last, "{run}");
+        assert_eq!(Some(Digest::hash_vector(&model)), last, "{run}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_may_come_before_its_coordinator() {
-    let gone = Federation::start().await;
+    let gone = TestFederation::start().await;
     let address = gone.coordinator.address;
     gone.coordinator.stop().await;
     let dir = tempfile::tempdir().unwrap();
-    let _worker = Worker::start(address, dir.path(), "early", toy(0));
+    let _worker = TestWorker::start(address, dir.path(), "early", toy(0));
     sleep(Duration::from_millis(300)).await;
     let coordinator =
-        starling_tests::federation::Coordinator::start(&dir.path().join("coordinator"), address).await;
+        starling_tests::federation::TestCoordinator::start(&dir.path().join("coordinator"), address).await;
     let mut operator = coordinator.operator();
     let run = operator.submit(&flat("late", "fedavg", 2, 1, 1)).await;
-    operator.finished(&run).await;
+    operator.wait_until_finished(&run).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_that_diverges_at_every_worker_ends_long_before_its_deadline() {
-    let mut federation = Federation::start().await;
-    federation.add("w0", Trainer::Engine { share: (0, 1), threads: 1 });
+    let mut federation = TestFederation::start().await;
+    federation.add("w0", TrainerKind::Engine { share: (0, 1), threads: 1 });
     let spec = "name='far'\nrounds=3\n[model]\nkind='linear'\n[data]\nname='digits'\n\
         [local]\nbatch=20\nlr=1e6\n[cohort]\ndeadline_s=600\n";
     let run = federation.operator.submit(spec).await;
@@ -317,12 +318,12 @@ async fn a_run_that_diverges_at_every_worker_ends_long_before_its_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_run_goes_on_after_its_last_round_once_the_cause_is_mended() {
-    let mut federation = Federation::start().await;
-    let engine = Trainer::Engine { share: (0, 1), threads: 1 };
+    let mut federation = TestFederation::start().await;
+    let engine = TrainerKind::Engine { share: (0, 1), threads: 1 };
     federation.add("w0", engine);
     let run = federation.operator.submit(&digits("mended", "scaffold", 1, "[cohort]\nmin_workers=1\n")).await;
     let undisturbed = {
-        federation.operator.finished(&run).await;
+        federation.operator.wait_until_finished(&run).await;
         federation.operator.digests(&run).await
     };
     // The stub trainer declines every model except `flat`.
@@ -345,7 +346,7 @@ async fn a_name_that_several_runs_have_is_answered_with_their_ids() {
     let mut federation = toys(1, 0).await;
     for _ in 0..2 {
         let run = federation.operator.submit(&flat("twice", "fedavg", 1, 1, 1)).await;
-        federation.operator.finished(&run).await;
+        federation.operator.wait_until_finished(&run).await;
     }
     let refused = federation.operator.export("twice").await.expect_err("nobody knows which");
     let want = "2 runs are called `twice`; name one by its id: twice-1 (finished), twice-2 (finished)";

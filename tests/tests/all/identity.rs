@@ -1,8 +1,10 @@
 //! Tests authentication over TLS. Unknown, impersonating and revoked clients must be rejected with the right
 //! reason, without disturbing the run.
 
-use coordinator::access::audit::{Entry, digest};
-use identity::{Authority, Bundle, Outward, Role, SigningRequest, Tcp, Token, Validity};
+use coordinator::access::audit::{AuditRecord, digest};
+use identity::{
+    CertificateAuthority, IdentityBundle, ProxyDialer, Role, SigningRequest, TcpDialer, Token, ValidityPeriod,
+};
 use proto::{
     limits,
     v1::{
@@ -11,9 +13,9 @@ use proto::{
     },
 };
 use starling_tests::{
-    host::Host,
-    peer::{Peer, hello},
-    toy::Toy,
+    model_host::TestModelHost,
+    scripted_worker::{ScriptedWorker, hello},
+    stub_trainers::ShrinkTrainer,
 };
 use std::{
     net::SocketAddr,
@@ -31,7 +33,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, transport::Channel};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
-use worker::access::{Route, enrol};
+use worker::access::{CoordinatorRoute, enrol};
 
 const DAY: u64 = 24 * 3600;
 /// Timeout for anything that a test waits for.
@@ -42,35 +44,37 @@ fn now() -> u64 {
 }
 
 /// A coordinator with a certificate authority. It stops when dropped.
-struct Site {
+struct TlsCoordinator {
     address: SocketAddr,
-    authority: Authority,
+    authority: CertificateAuthority,
     dir: TempDir,
     stop: CancellationToken,
     task: JoinHandle<Result<(), coordinator::ServeError>>,
 }
 
-impl Drop for Site {
+impl Drop for TlsCoordinator {
     fn drop(&mut self) {
         self.stop.cancel();
         self.task.abort();
     }
 }
 
-impl Site {
-    async fn start(authority_s: u64, change: impl FnOnce(&mut coordinator::Tls)) -> Self {
+impl TlsCoordinator {
+    async fn start(authority_s: u64, change: impl FnOnce(&mut coordinator::TlsConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create("test", Validity::lasting(now(), authority_s)).unwrap();
+        let authority =
+            CertificateAuthority::create("test", ValidityPeriod::lasting(now(), authority_s)).unwrap();
         let file = dir.path().join("authority.pem");
         authority.save(&file).unwrap();
-        let mut tls = coordinator::Tls::new(file);
+        let mut tls = coordinator::TlsConfig::new(file);
         change(&mut tls);
         let data_dir = dir.path().join("data");
         let config = coordinator::Config { data_dir, tls: Some(tls), ..coordinator::Config::default() };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let serving = coordinator::serve(config, Arc::new(Host), listener, stop.clone().cancelled_owned());
+        let serving =
+            coordinator::serve(config, Arc::new(TestModelHost), listener, stop.clone().cancelled_owned());
         Self { address, authority, dir, stop, task: tokio::spawn(serving) }
     }
 
@@ -82,18 +86,21 @@ impl Site {
         self.dir.path().join(name)
     }
 
-    fn issue(&self, role: Role, name: &str) -> Bundle {
-        Bundle::issue(&self.authority, role, name, &[], Validity::lasting(now(), DAY)).unwrap()
+    fn issue(&self, role: Role, name: &str) -> IdentityBundle {
+        IdentityBundle::issue(&self.authority, role, name, &[], ValidityPeriod::lasting(now(), DAY)).unwrap()
     }
 
-    async fn channel(&self, bundle: &Bundle) -> Channel {
-        let (route, _) = Route::known(&self.url(), Arc::new(Tcp), bundle).unwrap();
+    async fn channel(&self, bundle: &IdentityBundle) -> Channel {
+        let (route, _) =
+            CoordinatorRoute::with_certificate(&self.url(), Arc::new(TcpDialer), bundle).unwrap();
         route.endpoint().unwrap().connect_with_connector(route.connector()).await.unwrap()
     }
 
     /// Connects without a client certificate.
     async fn anonymous(&self) -> Channel {
-        let route = Route::newcomer(&self.url(), Arc::new(Tcp), self.authority.fingerprint()).unwrap();
+        let route =
+            CoordinatorRoute::for_enrolment(&self.url(), Arc::new(TcpDialer), self.authority.fingerprint())
+                .unwrap();
         route.endpoint().unwrap().connect_with_connector(route.connector()).await.unwrap()
     }
 
@@ -135,13 +142,13 @@ impl Client {
         self.access.revoke_identity(request).await.unwrap().into_inner()
     }
 
-    async fn audit(&mut self) -> Vec<Entry> {
+    async fn audit(&mut self) -> Vec<AuditRecord> {
         let mut entries =
             self.access.read_audit(v1::ReadAuditRequest { from: 0 }).await.unwrap().into_inner();
-        let mut all: Vec<Entry> = Vec::new();
+        let mut all: Vec<AuditRecord> = Vec::new();
         let mut before = String::new();
         while let Some(line) = entries.message().await.unwrap() {
-            let entry: Entry = serde_json::from_str(&line.body).unwrap();
+            let entry: AuditRecord = serde_json::from_str(&line.body).unwrap();
             assert_eq!((entry.previous.as_str(), digest(&line.body)), (before.as_str(), line.digest.clone()));
             before = line.digest;
             all.push(entry);
@@ -157,7 +164,7 @@ fn refused<T>(result: Result<T, Status>, code: Code, want: &str) {
 
 #[tokio::test]
 async fn nobody_is_answered_without_a_certificate_but_about_health() {
-    let site = Site::start(DAY, |_| {}).await;
+    let site = TlsCoordinator::start(DAY, |_| {}).await;
     let channel = site.anonymous().await;
     let mut client = Client::new(channel.clone());
     let want = "needs a certificate";
@@ -167,7 +174,11 @@ async fn nobody_is_answered_without_a_certificate_but_about_health() {
     refused(client.access.create_token(token).await, Code::Unauthenticated, want);
     let renewal = v1::RenewRequest { request: Vec::new() };
     refused(client.access.renew(renewal).await, Code::Unauthenticated, want);
-    refused(Peer::over(channel.clone(), "w", hello("w")).await, Code::Unauthenticated, want);
+    refused(
+        ScriptedWorker::from_channel(channel.clone(), "w", hello("w")).await,
+        Code::Unauthenticated,
+        want,
+    );
     let mut health = HealthClient::new(channel);
     for service in ["", "starling.v1.Fleet", "starling.v1.Operator", "starling.v1.Access"] {
         let request = HealthCheckRequest { service: service.into() };
@@ -177,7 +188,7 @@ async fn nobody_is_answered_without_a_certificate_but_about_health() {
 
 #[tokio::test]
 async fn a_role_is_what_its_holder_may_do() {
-    let site = Site::start(DAY, |_| {}).await;
+    let site = TlsCoordinator::start(DAY, |_| {}).await;
     let worker = site.channel(&site.issue(Role::Worker, "w")).await;
     let mut client = Client::new(worker.clone());
     refused(client.runs().await, Code::PermissionDenied, "worker `w` may not do this");
@@ -186,12 +197,16 @@ async fn a_role_is_what_its_holder_may_do() {
     assert_eq!(observer.runs().await.unwrap().len(), 0);
     refused(observer.submit(1).await, Code::PermissionDenied, "observer `o`");
     let operator = site.channel(&site.issue(Role::Operator, "p")).await;
-    refused(Peer::over(operator.clone(), "w", hello("w")).await, Code::PermissionDenied, "it is for: worker");
+    refused(
+        ScriptedWorker::from_channel(operator.clone(), "w", hello("w")).await,
+        Code::PermissionDenied,
+        "it is for: worker",
+    );
     let mut admin = Client::new(operator);
     admin.submit(1).await.unwrap();
 
     // A worker may not use another name, in either its `Hello` or its uploads.
-    let mut posing = Peer::over(worker.clone(), "other", hello("other")).await.unwrap();
+    let mut posing = ScriptedWorker::from_channel(worker.clone(), "other", hello("other")).await.unwrap();
     match posing.next().await {
         Ok(Body::Refusal(refusal)) => {
             assert_eq!(refusal.code(), ErrorCode::Forbidden);
@@ -202,7 +217,7 @@ async fn a_role_is_what_its_holder_may_do() {
         }
         other => panic!("{other:?}"),
     }
-    let mut honest = Peer::over(worker, "w", hello("w")).await.unwrap();
+    let mut honest = ScriptedWorker::from_channel(worker, "w", hello("w")).await.unwrap();
     assert!(matches!(honest.next().await, Ok(Body::Welcome(_))));
     let header =
         v1::UploadHeader { run: "a-1".into(), worker: "other".into(), ..v1::UploadHeader::default() };
@@ -217,27 +232,27 @@ async fn a_role_is_what_its_holder_may_do() {
 
     // A relay may act only for workers whose names start with its own.
     let relay = site.channel(&site.issue(Role::Relay, "north")).await;
-    let mut its = Peer::over(relay.clone(), "north.1", hello("north.1")).await.unwrap();
+    let mut its = ScriptedWorker::from_channel(relay.clone(), "north.1", hello("north.1")).await.unwrap();
     assert!(matches!(its.next().await, Ok(Body::Welcome(_))));
-    let mut posing = Peer::over(relay, "other", hello("other")).await.unwrap();
+    let mut posing = ScriptedWorker::from_channel(relay, "other", hello("other")).await.unwrap();
     let answer = posing.next().await;
     assert!(
         matches!(&answer, Ok(Body::Refusal(refusal)) if refusal.detail.contains("`north.`")),
         "{answer:?}"
     );
 
-    let denied: Vec<Entry> =
+    let denied: Vec<AuditRecord> =
         admin.audit().await.into_iter().filter(|entry| entry.outcome.contains("may not")).collect();
     assert!(denied.iter().any(|entry| entry.who == "worker w" && entry.subject.ends_with("SubmitRun")));
 }
 
 #[tokio::test]
 async fn a_token_lets_one_machine_join_once() {
-    let site = Site::start(DAY, |_| {}).await;
+    let site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut admin = site.admin().await;
     let join = |token: &Token, name: &str, file: &str| {
         let (token, name, file, url) = (token.clone(), name.to_owned(), site.file(file), site.url());
-        async move { enrol(&url, Arc::new(Tcp), &token, &name, &file).await }
+        async move { enrol(&url, Arc::new(TcpDialer), &token, &name, &file).await }
     };
     let token = admin.token(v1::Role::Worker, "w1", 60).await;
     refused(join(&token, "another", "a.pem").await, Code::PermissionDenied, "the token is for worker `w1`");
@@ -283,7 +298,7 @@ async fn a_token_lets_one_machine_join_once() {
 
 #[tokio::test]
 async fn guessing_tokens_is_slowed_down() {
-    let site = Site::start(DAY, |tls| tls.enrolments_per_minute = 3).await;
+    let site = TlsCoordinator::start(DAY, |tls| tls.enrolments_per_minute = 3).await;
     let mut client = AccessClient::new(site.anonymous().await);
     let file = site.file("x.pem");
     let request = SigningRequest::open(&file).unwrap().der().unwrap();
@@ -298,41 +313,44 @@ async fn guessing_tokens_is_slowed_down() {
 
 #[tokio::test]
 async fn a_revocation_ends_live_streams_and_the_next_attempts() {
-    let site = Site::start(DAY, |_| {}).await;
+    let site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut admin = site.admin().await;
     let bundle = site.issue(Role::Worker, "w");
-    let mut peer = Peer::over(site.channel(&bundle).await, "w", hello("w")).await.unwrap();
+    let mut peer = ScriptedWorker::from_channel(site.channel(&bundle).await, "w", hello("w")).await.unwrap();
     assert!(matches!(peer.next().await, Ok(Body::Welcome(_))));
     let spare = admin.token(v1::Role::Worker, "w", 60).await;
     assert_eq!(admin.revoke("w").await.connections, 1);
     peer.next().await.expect_err("the stream is ended");
-    let again = Peer::over(site.channel(&bundle).await, "w", hello("w")).await;
+    let again = ScriptedWorker::from_channel(site.channel(&bundle).await, "w", hello("w")).await;
     refused(again, Code::Unauthenticated, "was revoked");
     let mut access = AccessClient::new(site.channel(&bundle).await);
     let request = SigningRequest::open(&site.file("w.pem")).unwrap().der().unwrap();
     refused(access.renew(v1::RenewRequest { request }).await, Code::Unauthenticated, "was revoked");
-    let unused = enrol(&site.url(), Arc::new(Tcp), &spare, "w", &site.file("spare.pem")).await;
+    let unused = enrol(&site.url(), Arc::new(TcpDialer), &spare, "w", &site.file("spare.pem")).await;
     assert!(unused.unwrap_err().to_string().contains("not known"), "unused tokens end, too");
     // With a new token, the machine may enrol again under the same name.
     let token = admin.token(v1::Role::Worker, "w", 60).await;
-    let back = enrol(&site.url(), Arc::new(Tcp), &token, "w", &site.file("back.pem")).await.unwrap();
+    let back = enrol(&site.url(), Arc::new(TcpDialer), &token, "w", &site.file("back.pem")).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    let mut peer = Peer::over(site.channel(&back).await, "w", hello("w")).await.unwrap();
+    let mut peer = ScriptedWorker::from_channel(site.channel(&back).await, "w", hello("w")).await.unwrap();
     assert!(matches!(peer.next().await, Ok(Body::Welcome(_))));
 }
 
 #[tokio::test]
 async fn ended_and_foreign_certificates_are_refused_by_name() {
-    let site = Site::start(DAY, |_| {}).await;
-    let other = Authority::create("other", Validity::lasting(now(), DAY)).unwrap();
-    let past = Validity { from: now() - 100, until: now() - 10 };
-    let expired = Bundle::issue(&site.authority, Role::Operator, "late", &[], past).unwrap();
-    let trusting = Bundle::issue(&other, Role::Operator, "mallory", &[], Validity::lasting(now(), DAY));
+    let site = TlsCoordinator::start(DAY, |_| {}).await;
+    let other = CertificateAuthority::create("other", ValidityPeriod::lasting(now(), DAY)).unwrap();
+    let past = ValidityPeriod { from: now() - 100, until: now() - 10 };
+    let expired = IdentityBundle::issue(&site.authority, Role::Operator, "late", &[], past).unwrap();
+    let trusting =
+        IdentityBundle::issue(&other, Role::Operator, "mallory", &[], ValidityPeriod::lasting(now(), DAY));
     // This client trusts the right authority but presents a certificate from a different one.
-    let tls =
-        identity::client(identity::Current::new(&trusting.unwrap()).unwrap(), site.authority.certificate());
-    let foreign = identity::Connector::new(Arc::new(Tcp), Some(tls.unwrap()));
-    let (late, _) = Route::known(&site.url(), Arc::new(Tcp), &expired).unwrap();
+    let tls = identity::client(
+        identity::CurrentCertificate::new(&trusting.unwrap()).unwrap(),
+        site.authority.certificate(),
+    );
+    let foreign = identity::Connector::new(Arc::new(TcpDialer), Some(tls.unwrap()));
+    let (late, _) = CoordinatorRoute::with_certificate(&site.url(), Arc::new(TcpDialer), &expired).unwrap();
     for (connector, want) in
         [(late.connector(), &["CertificateExpired"][..]), (foreign, &["UnknownCA", "DecryptError"])]
     {
@@ -354,15 +372,15 @@ fn chain(error: &dyn std::error::Error) -> String {
 /// Also checks that workers enrol automatically, train over TLS and outlive their first certificates.
 #[tokio::test]
 async fn certificates_are_renewed_before_they_end() {
-    let site = Site::start(DAY, |tls| tls.certificate_s = 3).await;
+    let site = TlsCoordinator::start(DAY, |tls| tls.certificate_s = 3).await;
     let mut admin = site.admin().await;
     let mut config = worker::Config::new("w".parse().unwrap());
     config.coordinator = site.url();
     config.state_dir = site.file("w");
-    config.datasets.insert("digits".into(), starling_tests::host::digits());
+    config.datasets.insert("digits".into(), starling_tests::model_host::digits());
     config.token = Some(admin.token(v1::Role::Worker, "w", 60).await);
     let pause = Duration::from_millis(400);
-    let toy = Toy { pause, ..Toy::default() };
+    let toy = ShrinkTrainer { pause, ..ShrinkTrainer::default() };
     let task = tokio::spawn(worker::run(config.clone(), Box::new(toy), std::future::pending()));
     let run = admin.submit(20).await.unwrap().id;
     let deadline = Instant::now() + PATIENCE + PATIENCE;
@@ -377,7 +395,7 @@ async fn certificates_are_renewed_before_they_end() {
     }
     let renewals = admin.audit().await.iter().filter(|entry| entry.subject == "worker `w`").count();
     assert!(renewals >= 2, "20 rounds of 0.4 s took more than two certificates of 3 s, {renewals} renewals");
-    let held = Bundle::load(&config.identity_file()).unwrap().unwrap();
+    let held = IdentityBundle::load(&config.identity_file()).unwrap().unwrap();
     assert!(held.identity().not_after > now());
     task.abort();
     // The coordinator's own first certificate has also expired by now.
@@ -389,7 +407,7 @@ async fn certificates_are_renewed_before_they_end() {
 
 #[tokio::test]
 async fn health_tells_when_the_authority_has_ended() {
-    let site = Site::start(3, |tls| tls.certificate_s = 2).await;
+    let site = TlsCoordinator::start(3, |tls| tls.certificate_s = 2).await;
     let mut health = HealthClient::new(site.anonymous().await);
     let request = HealthCheckRequest { service: "starling.v1.Fleet".into() };
     let mut states = health.watch(request).await.unwrap().into_inner();
@@ -400,7 +418,7 @@ async fn health_tells_when_the_authority_has_ended() {
 
 #[tokio::test]
 async fn health_tells_of_a_drain_before_the_connection_ends() {
-    let mut site = Site::start(DAY, |_| {}).await;
+    let mut site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut health = HealthClient::new(site.anonymous().await);
     let request = HealthCheckRequest { service: String::new() };
     let mut states = health.watch(request).await.unwrap().into_inner();
@@ -415,7 +433,7 @@ async fn health_tells_of_a_drain_before_the_connection_ends() {
 
 #[tokio::test]
 async fn open_watches_hear_of_the_end_and_do_not_hold_it_up() {
-    let mut site = Site::start(DAY, |_| {}).await;
+    let mut site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut health = HealthClient::new(site.anonymous().await);
     let request = |service: &str| HealthCheckRequest { service: service.into() };
     let mut known = health.watch(request("starling.v1.Fleet")).await.unwrap().into_inner();
@@ -465,13 +483,13 @@ async fn proxy(to: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
 
 #[tokio::test]
 async fn workers_and_operators_come_through_a_proxy() {
-    let site = Site::start(DAY, |tls| tls.hosts = vec!["coordinator.invalid".into()]).await;
+    let site = TlsCoordinator::start(DAY, |tls| tls.hosts = vec!["coordinator.invalid".into()]).await;
     let (proxy, asked) = proxy(site.address).await;
     let through =
-        |user: &str| Arc::new(Outward::through(&format!("http://{user}@{proxy}"), "intern.invalid"));
+        |user: &str| Arc::new(ProxyDialer::through(&format!("http://{user}@{proxy}"), "intern.invalid"));
     let url = "https://coordinator.invalid:7077";
     let operator = site.issue(Role::Operator, "admin");
-    let (route, _) = Route::known(url, through("ann:secret"), &operator).unwrap();
+    let (route, _) = CoordinatorRoute::with_certificate(url, through("ann:secret"), &operator).unwrap();
     let channel = route.endpoint().unwrap().connect_with_connector(route.connector()).await.unwrap();
     let mut admin = Client::new(channel);
     assert_eq!(admin.runs().await.unwrap().len(), 0);
@@ -486,7 +504,7 @@ async fn workers_and_operators_come_through_a_proxy() {
 
 #[tokio::test]
 async fn noise_is_answered_with_an_alert_and_hung_up_on() {
-    let site = Site::start(DAY, |_| {}).await;
+    let site = TlsCoordinator::start(DAY, |_| {}).await;
     for noise in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 600], b"\x16\x03\x01\x00\x05\x01\x00\x00\x01\x00"] {
         let mut stream = TcpStream::connect(site.address).await.unwrap();
         stream.write_all(noise).await.unwrap();
@@ -501,7 +519,7 @@ async fn noise_is_answered_with_an_alert_and_hung_up_on() {
 
 #[tokio::test]
 async fn a_flood_of_connections_keeps_nobody_out() {
-    let site = Site::start(DAY, |_| {}).await;
+    let site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut admin = site.admin().await;
     // Open more silent connections than there are handshake slots.
     let mut flood = Vec::new();
@@ -512,19 +530,22 @@ async fn a_flood_of_connections_keeps_nobody_out() {
     let began = Instant::now();
     let bundle = site.issue(Role::Worker, "w");
     let channel = loop {
-        let (route, _) = Route::known(&site.url(), Arc::new(Tcp), &bundle).unwrap();
+        let (route, _) =
+            CoordinatorRoute::with_certificate(&site.url(), Arc::new(TcpDialer), &bundle).unwrap();
         match route.endpoint().unwrap().connect_with_connector(route.connector()).await {
             Ok(channel) => break channel,
             Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
         }
     };
-    let mut peer = Peer::over(channel, "w", hello("w")).await.unwrap();
+    let mut peer = ScriptedWorker::from_channel(channel, "w", hello("w")).await.unwrap();
     assert!(matches!(peer.next().await, Ok(Body::Welcome(_))));
     assert!(began.elapsed() < limits::HANDSHAKE * 3, "{:?}", began.elapsed());
     // Idle anonymous connections may occupy only a limited number of slots.
     let mut quiet = Vec::new();
     for _ in 0..limits::CONNECTIONS_ANONYMOUS * 2 {
-        let route = Route::newcomer(&site.url(), Arc::new(Tcp), site.authority.fingerprint()).unwrap();
+        let route =
+            CoordinatorRoute::for_enrolment(&site.url(), Arc::new(TcpDialer), site.authority.fingerprint())
+                .unwrap();
         quiet.push(route.endpoint().unwrap().connect_with_connector(route.connector()).await);
     }
     assert_eq!(admin.runs().await.unwrap().len(), 0);

@@ -1,11 +1,11 @@
 //! Tests an authenticated peer that impersonates another. Every such message must be rejected, its gossip
 //! about third parties must not redirect them, and the run must continue.
 
-use identity::{Authority, Validity};
+use identity::{CertificateAuthority, ValidityPeriod};
 use proto::{peers, spec::RunSpec, v1};
 use starling_tests::{
-    asker::Asker,
-    honest::{Honest, bundle},
+    honest_peer::{HonestPeer, bundle},
+    peer_client::PeerStatusClient,
 };
 use std::{
     net::SocketAddr,
@@ -13,19 +13,19 @@ use std::{
 };
 use tokio::{net::TcpListener, time::sleep};
 use tonic::{Code, Status};
-use worker::peer::{ConnectionKind, Ended};
+use worker::peer::{ConnectionKind, PeerExit};
 
 const RUN: &str = "name='impostors'\nmode='decentralised'\nrounds=60\nseed=5\n[model]\nkind='flat'\n\
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\
     [topology]\nkind='ring'\nnodes=2\nretry_ms=300\nevict_after_s=10.0\n";
 
 /// A malicious member of the run.
-struct Liar {
-    asker: Asker,
+struct Impostor {
+    asker: PeerStatusClient,
     run: Vec<u8>,
 }
 
-impl Liar {
+impl Impostor {
     /// Sends a datagram in chitchat's format that lists peers by name, generation and address.
     async fn rumour(
         &self,
@@ -65,7 +65,7 @@ fn refused(answer: Result<(), Status>, what: &str) {
 }
 
 /// Sends every kind of message that has a sender field, in the victim's name.
-async fn speak_as(liar: &Liar, to: SocketAddr, victim: v1::PeerMember, me: v1::PeerMember) {
+async fn speak_as(liar: &Impostor, to: SocketAddr, victim: v1::PeerMember, me: v1::PeerMember) {
     let run = || liar.run.clone();
     let mut client = liar.asker.client(to);
     let question = v1::MeetRequest { run: run(), member: Some(victim) };
@@ -100,14 +100,17 @@ async fn speak_as(liar: &Liar, to: SocketAddr, victim: v1::PeerMember, me: v1::P
 async fn nobody_speaks_in_the_name_of_another_peer() {
     let dir = tempfile::tempdir().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let authority = Authority::create("test", Validity::lasting(now, 3600)).unwrap();
-    let a = Honest::start(RUN, dir.path(), &authority, "a", &[]).await;
-    let b = Honest::start(RUN, dir.path(), &authority, "b", &[a.address]).await;
-    let asker = Asker::new(&bundle(&authority, "mallory"));
+    let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(now, 3600)).unwrap();
+    let a = HonestPeer::start(RUN, dir.path(), &authority, "a", &[]).await;
+    let b = HonestPeer::start(RUN, dir.path(), &authority, "b", &[a.address]).await;
+    let asker = PeerStatusClient::new(&bundle(&authority, "mallory"));
     let spec = RunSpec::from_toml(RUN).unwrap();
-    let liar = Liar { asker, run: blake3_of(&spec) };
+    let liar = Impostor { asker, run: blake3_of(&spec) };
     let begun = |status: &v1::PeerStatusReply| status.round >= 2;
-    let (at_a, at_b) = (liar.asker.until(a.address, begun).await, liar.asker.until(b.address, begun).await);
+    let (at_a, at_b) = (
+        liar.asker.wait_for_status(a.address, begun).await,
+        liar.asker.wait_for_status(b.address, begun).await,
+    );
 
     speak_as(&liar, a.address, at_b.member.unwrap(), at_a.member.unwrap()).await;
 
@@ -137,16 +140,16 @@ async fn nobody_speaks_in_the_name_of_another_peer() {
     right.peer_status(v1::PeerStatusRequest {}).await.unwrap();
 
     for peer in [a, b] {
-        let status = liar.asker.until(peer.address, |status| status.phase == "finished").await;
+        let status = liar.asker.wait_for_status(peer.address, |status| status.phase == "finished").await;
         assert_eq!(status.members.len(), 2, "{status:?}");
         assert!(status.balanced && status.members.iter().all(|member| member.live), "{status:?}");
-        assert_eq!(status.member.unwrap().id, peers::id_of(&status.name));
+        assert_eq!(status.member.unwrap().id, peers::peer_id(&status.name));
         peer.stop.cancel();
-        assert_eq!(peer.task.await.unwrap().unwrap(), Ended::Stopped);
+        assert_eq!(peer.task.await.unwrap().unwrap(), PeerExit::Stopped);
     }
 }
 
 /// Returns the digest of the run file, by which peers identify their run.
 fn blake3_of(spec: &RunSpec) -> Vec<u8> {
-    proto::digest::Digest::of(spec.to_json().as_bytes()).0.to_vec()
+    proto::digest::Digest::hash(spec.to_json().as_bytes()).0.to_vec()
 }

@@ -3,25 +3,25 @@
 
 use algorithms::{
     Algorithm, LocalRun, Vectors,
-    fold::{UploadFacts, accumulators_of},
-    fresh_server,
-    ring::{Integers, Ring},
+    fold::{UploadMetadata, accumulators_of},
+    initial_server_state,
+    ring::{IntegerEncoding, RingVector},
 };
-use coordinator::private::{PrivateAggregator, Secret, Sum};
+use coordinator::private::{PrivateAggregator, QuantisedSum, RoundSecret};
 use masks::FederationSecret;
-use privacy::{Journal, sampler::Key};
+use privacy::{PrivacyJournal, sampler::NoiseKey};
 use proto::event::RunEvent;
 use spec::RunSpec;
 use starling_tests::{
-    federation::{Federation, Trainer},
-    toy::Bowl,
+    federation::{TestFederation, TrainerKind},
+    stub_trainers::QuadraticTrainer,
 };
 use std::{sync::Arc, time::Duration};
 use training::{
-    ClientRound, LocalNoise, LocalResult, PrivacyPlan, RoundScale, ShareMaker, TrainError, TrainJob,
-    UploadPrivacy, integers,
+    ClientRound, LocalNoise, LocalResult, NoiseShareEncoder, PrivacyPlan, RoundScale, TrainError, TrainJob,
+    UploadPrivacy, integer_encoding,
 };
-use worker::{ledger::Ledgers, secure::Secure};
+use worker::{ledger::PrivacyLedgers, secure::SecureConfig};
 
 const D: usize = 70;
 const ROUND: u64 = 2;
@@ -59,11 +59,11 @@ fn update(
     algorithm: &dyn Algorithm,
     aggregator: &PrivateAggregator,
     worker: u64,
-) -> (Vectors, UploadFacts, f64) {
-    let maker = ShareMaker::of(spec, algorithm, D).unwrap();
-    let plan = PrivacyPlan::of(spec, algorithm, D).unwrap().filter(PrivacyPlan::is_alone);
-    let noise = plan.map(|plan| LocalNoise::new(Arc::new(plan), Key::new([worker as u8; 32])));
-    let key = Key::new([worker as u8 + 100; 32]).release(0);
+) -> (Vectors, UploadMetadata, f64) {
+    let maker = NoiseShareEncoder::for_run(spec, algorithm, D).unwrap();
+    let plan = PrivacyPlan::for_run(spec, algorithm, D).unwrap().filter(PrivacyPlan::is_local);
+    let noise = plan.map(|plan| LocalNoise::new(Arc::new(plan), NoiseKey::new([worker as u8; 32])));
+    let key = NoiseKey::new([worker as u8 + 100; 32]).release(0);
     let clip_norm = spec.has_central_noise().then(|| aggregator.start().unwrap().norm);
     let privacy = UploadPrivacy {
         maker: maker.as_ref(),
@@ -82,19 +82,19 @@ fn update(
             loss: 0.5,
         })
     };
-    let down = fresh_server(algorithm, Arc::new(vec![0.5; D]));
+    let down = initial_server_state(algorithm, Arc::new(vec![0.5; D]));
     let done = client.run(down, &Vectors::new(), &mut train, &mut |_| ()).unwrap();
-    let facts = UploadFacts { examples: done.told.examples, steps: done.told.steps, lr: 0.1 };
+    let facts = UploadMetadata { examples: done.told.examples, steps: done.told.steps, lr: 0.1 };
     (done.vectors.payload, facts, done.told.train_loss)
 }
 
-fn release(spec: &RunSpec, aggregator: &PrivateAggregator, sum: Sum) -> Vectors {
+fn release(spec: &RunSpec, aggregator: &PrivateAggregator, sum: QuantisedSum) -> Vectors {
     if aggregator.has_shares() {
         return aggregator.release_shares(&sum, 0.1, spec.rotation(ROUND)).unwrap();
     }
     let mut state = aggregator.start().unwrap();
-    state.stream = state.stream.map(|_| Secret::new([4; 32]));
-    aggregator.release(&mut state, sum, ROUND, 0.1, &Secret::new([3; 32])).unwrap()
+    state.stream = state.stream.map(|_| RoundSecret::new([4; 32]));
+    aggregator.release(&mut state, sum, ROUND, 0.1, &RoundSecret::new([3; 32])).unwrap()
 }
 
 /// Returns the round's means when the coordinator sees each update, and when it sees only their integer sum.
@@ -103,7 +103,7 @@ fn means(mechanism: [&str; 3]) -> [Vectors; 2] {
         ["", "[secure]\n"].map(|secure| Arc::new(RunSpec::from_toml(&run_file(mechanism, secure)).unwrap()));
     let algorithm = open.make_algorithm().unwrap();
     let algorithm = algorithm.as_ref();
-    let aggregator = PrivateAggregator::of(&open, algorithm, D).unwrap().unwrap();
+    let aggregator = PrivateAggregator::from_spec(&open, algorithm, D).unwrap().unwrap();
     let state = aggregator.start().unwrap();
     let mut hidden = vec![0_i64; secure.ring_length(algorithm, D)];
     for worker in 0..WORKERS {
@@ -129,8 +129,8 @@ fn means(mechanism: [&str; 3]) -> [Vectors; 2] {
             fold.accumulate(&upload[fold.fold().from], &facts);
         }
     }
-    let (hidden, totals) = Ring::Wide
-        .decode(&secure.folds(algorithm), &shapes, Integers::Wide(hidden), WORKERS as usize)
+    let (hidden, totals) = IntegerEncoding::Wide
+        .decode(&secure.folds(algorithm), &shapes, RingVector::Wide(hidden), WORKERS as usize)
         .unwrap();
     assert_eq!((totals.examples, totals.train_loss), (WORKERS, None), "nobody has paid for more");
     let seen = seen.into_iter().map(|fold| (fold.fold().into.to_owned(), Arc::new(fold.mean().unwrap())));
@@ -148,15 +148,15 @@ fn every_mechanism_has_the_means_of_a_round_without_masks() {
 
 /// Configures a worker to support secure aggregation without requiring it.
 fn mask(config: &mut worker::Config) {
-    config.secure = Some(Secure { required: false, ..Secure::new(FederationSecret([7; 32])) });
+    config.secure = Some(SecureConfig { required: false, ..SecureConfig::new(FederationSecret([7; 32])) });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_masked_run_costs_what_it_costs_without_masks_and_noise_against_the_coordinator_each_worker() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     for index in 0..WORKERS {
-        let bowl = Bowl { centre: index as f32, pause: Duration::ZERO };
-        federation.add_with(&format!("w{index}"), Trainer::Bowl(bowl), mask);
+        let bowl = QuadraticTrainer { centre: index as f32, pause: Duration::ZERO };
+        federation.add_with(&format!("w{index}"), TrainerKind::Bowl(bowl), mask);
     }
     for mechanism in MECHANISMS {
         let mut costs = Vec::new();
@@ -165,14 +165,15 @@ async fn a_masked_run_costs_what_it_costs_without_masks_and_noise_against_the_co
                 continue;
             }
             let run = federation.operator.submit(&run_file(mechanism, secure)).await;
-            let events = federation.operator.finished(&run).await;
+            let events = federation.operator.wait_until_finished(&run).await;
             assert!(!events.iter().any(|event| matches!(event, RunEvent::RoundVoid { .. })), "{events:#?}");
             let lines = federation.operator.metrics(&run).await;
             assert!(lines.iter().all(|line| (line.participants, line.train_loss) == (4, None)), "{lines:?}");
-            let journal = Journal::parse(&federation.operator.ledger("digits").await.unwrap()).unwrap();
+            let journal =
+                PrivacyJournal::parse(&federation.operator.ledger("digits").await.unwrap()).unwrap();
             costs.push((journal.ledger().events().to_vec(), lines[4].epsilon));
             federation.operator.reset("digits", "the next run").await.unwrap();
-            let own = Ledgers::open(&federation.workers_dir().join("w0")).unwrap();
+            let own = PrivacyLedgers::open(&federation.workers_dir().join("w0")).unwrap();
             let paid: u64 = own.journals().map(|journal| journal.rounds(&run)).sum();
             let is_against_all =
                 mechanism[0] == "local_gaussian" || (mechanism[2] == SHARES && !secure.is_empty());
@@ -184,18 +185,18 @@ async fn a_masked_run_costs_what_it_costs_without_masks_and_noise_against_the_co
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_that_noise_each_step_mask_what_comes_of_it() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     for index in 0..3 {
-        let trainer = Trainer::Engine { share: (index, 3), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, 3), threads: 1 };
         federation.add_with(&format!("w{index}"), trainer, mask);
     }
     let spec = "name='steps'\nrounds=3\nmodel={kind='linear'}\ndata={name='digits'}\nlocal={steps=3,lr=0.1}\n\
                 cohort={min_workers=3}\n[secure]\n[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\n\
                 clip_norm=1.0\ndelta=1e-5\nnoise_multiplier=1.0\nsampling={kind='poisson',rate=0.2}\n";
     let run = federation.operator.submit(spec).await;
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     let lines = federation.operator.metrics(&run).await;
     assert!(lines.iter().all(|line| (line.participants, line.train_loss) == (3, None)), "{lines:?}");
-    let own = Ledgers::open(&federation.workers_dir().join("w0")).unwrap();
+    let own = PrivacyLedgers::open(&federation.workers_dir().join("w0")).unwrap();
     assert_eq!(own.journals().map(|journal| journal.rounds(&run)).collect::<Vec<_>>(), [3]);
 }

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use futures::future::join_all;
 use masks::{
-    FederationSecret, Identity, Introduction, MaskKey, Participant, UploadSecret, VouchingKey,
-    participant::{Action, Event, Owner, Record},
+    FederationSecret, KeyAnnouncement, MaskKey, Participant, UploadSecret, WorkerKeys, WorkerSigningKey,
+    participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use proto::{
     MASKS, NARROW_SUMS,
@@ -16,10 +16,10 @@ use proto::{
     v1::{self, ElementType, RunCommand, coordinator_message::Body, worker_message::Body as Said},
 };
 use starling_tests::{
-    federation::{Federation, Trainer},
-    operator::PATIENCE,
-    peer::{Judged, Peer, Upload, hello},
-    toy::{Bowl, Toy},
+    federation::{TestFederation, TrainerKind},
+    operator::TEST_TIMEOUT,
+    scripted_worker::{RawUpload, ScriptedWorker, UploadOutcome, hello},
+    stub_trainers::{QuadraticTrainer, ShrinkTrainer},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::time::sleep;
-use worker::secure::{Coworkers, Secure};
+use worker::secure::{KnownWorkers, SecureConfig};
 
 const NAMES: [&str; 3] = ["w0", "w1", "w2"];
 const SECRET: FederationSecret = FederationSecret([7; 32]);
@@ -37,7 +37,7 @@ const PARAMETERS: usize = 20;
 
 /// Configures a worker to support secure aggregation without requiring it.
 fn mask(config: &mut worker::Config) {
-    config.secure = Some(Secure { required: false, ..Secure::new(SECRET) });
+    config.secure = Some(SecureConfig { required: false, ..SecureConfig::new(SECRET) });
 }
 
 /// Returns a run file for a flat model with secure aggregation. `rest` continues the `[cohort]` section.
@@ -50,9 +50,9 @@ fn flat(rounds: u64, rest: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn personal_parts_change_no_model_when_updates_are_masked() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     for (index, name) in NAMES.into_iter().enumerate() {
-        let trainer = Trainer::Engine { share: (index, NAMES.len()), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, NAMES.len()), threads: 1 };
         federation.add_with(name, trainer, mask);
     }
     for (algorithm, personal) in
@@ -66,7 +66,7 @@ async fn personal_parts_change_no_model_when_updates_are_masked() {
         let mut digests = Vec::new();
         for secure in ["", "[secure]\n"] {
             let run = federation.operator.submit(&format!("{spec}{secure}")).await;
-            federation.operator.finished(&run).await;
+            federation.operator.wait_until_finished(&run).await;
             digests.push(federation.operator.digests(&run).await);
         }
         assert_eq!(digests[0], digests[1], "{algorithm}");
@@ -75,11 +75,11 @@ async fn personal_parts_change_no_model_when_updates_are_masked() {
 }
 
 /// Starts three workers with different optima and 10 examples each.
-async fn bowls() -> Federation {
-    let mut federation = Federation::start().await;
+async fn bowls() -> TestFederation {
+    let mut federation = TestFederation::start().await;
     for (index, name) in NAMES.into_iter().enumerate() {
-        let bowl = Bowl { centre: index as f32, pause: Duration::ZERO };
-        federation.add_with(name, Trainer::Bowl(bowl), mask);
+        let bowl = QuadraticTrainer { centre: index as f32, pause: Duration::ZERO };
+        federation.add_with(name, TrainerKind::Bowl(bowl), mask);
     }
     federation
 }
@@ -90,21 +90,21 @@ async fn sums_of_32_bits_give_the_models_of_a_run_without_masks_where_their_boun
     let mut digests = BTreeSet::new();
     for section in ["", "[secure]\n", "[secure]\nbits=32\nrange=4.0\nweight=10\n"] {
         let run = federation.operator.submit(&flat(3, "").replace("[secure]\n", section)).await;
-        federation.operator.finished(&run).await;
+        federation.operator.wait_until_finished(&run).await;
         digests.insert(federation.operator.digests(&run).await);
     }
     assert_eq!(digests.len(), 1, "{digests:?}");
 }
 
 /// Waits until the run's status reason contains `text`.
-async fn says(federation: &mut Federation, run: &str, text: &str) {
+async fn wait_for_reason(federation: &mut TestFederation, run: &str, text: &str) {
     let start = Instant::now();
     loop {
         let reason = federation.operator.show(run).await.summary.expect("a summary").reason;
         if reason.contains(text) {
             return;
         }
-        assert!(start.elapsed() < PATIENCE, "{reason}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "{reason}");
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -122,7 +122,7 @@ async fn an_update_that_does_not_fit_into_32_bits_is_declined_without_its_magnit
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_knows_no_sums_of_32_bits_is_not_asked_for_them() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let section = "[secure]\nbits=32\nrange=1.0\nweight=10\n";
     let run = federation.operator.submit(&flat(3, "").replace("[secure]\n", section)).await;
     let Said::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
@@ -132,20 +132,20 @@ async fn a_worker_that_knows_no_sums_of_32_bits_is_not_asked_for_them() {
         datasets: vec!["digits".to_owned()],
         ..hello
     };
-    let _peer = Peer::open(federation.coordinator.address, "site", Said::Hello(hello)).await;
-    says(&mut federation, &run, "has no `narrow-sums`").await;
+    let _peer = ScriptedWorker::open(federation.coordinator.address, "site", Said::Hello(hello)).await;
+    wait_for_reason(&mut federation, &run, "has no `narrow-sums`").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_waits_for_a_worker_that_does_not_introduce_itself() {
-    let mut federation = Federation::start().await;
-    let _silent = Peer::join_masking(federation.coordinator.address, "silent").await;
+    let mut federation = TestFederation::start().await;
+    let _silent = ScriptedWorker::join_masking(federation.coordinator.address, "silent").await;
     for name in NAMES {
-        federation.add_with(name, Trainer::Toy(Toy::default()), mask);
+        federation.add_with(name, TrainerKind::Toy(ShrinkTrainer::default()), mask);
     }
-    federation.connected(4).await;
+    federation.wait_for_workers(4).await;
     let run = federation.operator.submit(&flat(2, "deadline_s=6\n")).await;
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     assert!(!events.iter().any(|event| matches!(event, RunEvent::RoundVoid { .. })), "{events:#?}");
 }
 
@@ -158,25 +158,25 @@ fn copy(from: &Path, to: &Path) {
 async fn a_restored_backup_goes_on_after_the_rounds_that_workers_have_behind_them() {
     const ROUNDS: usize = 30;
     for kind in ["fedavg", "scaffold"] {
-        let mut federation = Federation::start().await;
+        let mut federation = TestFederation::start().await;
         for (index, name) in NAMES.into_iter().enumerate() {
-            let bowl = Bowl { centre: index as f32, pause: Duration::from_millis(30) };
-            federation.add_with(name, Trainer::Bowl(bowl), mask);
+            let bowl = QuadraticTrainer { centre: index as f32, pause: Duration::from_millis(30) };
+            federation.add_with(name, TrainerKind::Bowl(bowl), mask);
         }
         let spec = flat(ROUNDS as u64, &format!("[algorithm]\nkind='{kind}'\n"));
         let run = federation.operator.submit(&spec).await;
-        federation.operator.committed(&run, 1).await;
+        federation.operator.wait_for_commit(&run, 1).await;
         let backup = federation.workers_dir().with_file_name("backup");
         let mut federation = federation.restart_coordinator_after(|folder| copy(folder, &backup)).await;
         let known = federation.operator.metrics(&run).await.len() as u64;
-        federation.operator.committed(&run, known + 1).await;
+        federation.operator.wait_for_commit(&run, known + 1).await;
         let mut federation = federation
             .restart_coordinator_after(|folder| {
                 fs::remove_dir_all(folder).expect("the folder is there");
                 copy(&backup, folder);
             })
             .await;
-        federation.operator.finished(&run).await;
+        federation.operator.wait_until_finished(&run).await;
         let lines = federation.operator.metrics(&run).await;
         let void = lines.iter().filter(|line| line.participants == 0).count();
         assert_eq!(lines.len(), ROUNDS, "{kind}");
@@ -188,23 +188,23 @@ async fn a_restored_backup_goes_on_after_the_rounds_that_workers_have_behind_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_backup_sums_no_round_up_twice_although_its_run_had_ended_meanwhile() {
     const ROUNDS: usize = 30;
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     for (index, name) in NAMES.into_iter().enumerate() {
-        let bowl = Bowl { centre: index as f32, pause: Duration::from_millis(30) };
-        federation.add_with(name, Trainer::Bowl(bowl), mask);
+        let bowl = QuadraticTrainer { centre: index as f32, pause: Duration::from_millis(30) };
+        federation.add_with(name, TrainerKind::Bowl(bowl), mask);
     }
     let run = federation.operator.submit(&flat(ROUNDS as u64, "")).await;
-    federation.operator.committed(&run, 1).await;
+    federation.operator.wait_for_commit(&run, 1).await;
     let backup = federation.workers_dir().with_file_name("backup");
     let mut federation = federation.restart_coordinator_after(|folder| copy(folder, &backup)).await;
     let known = federation.operator.metrics(&run).await.len();
-    federation.operator.committed(&run, known as u64 + 1).await;
+    federation.operator.wait_for_commit(&run, known as u64 + 1).await;
     federation.operator.control(&run, RunCommand::Cancel).await;
     let summed = federation.operator.metrics(&run).await.len();
     let keys = NAMES.map(|name| federation.workers_dir().join(format!("{name}/secure/{run}.key")));
     let start = Instant::now();
     while keys.iter().any(|key| key.exists()) {
-        assert!(start.elapsed() < PATIENCE, "workers keep their keys");
+        assert!(start.elapsed() < TEST_TIMEOUT, "workers keep their keys");
         sleep(Duration::from_millis(20)).await;
     }
     let mut federation = federation
@@ -213,7 +213,7 @@ async fn a_restored_backup_sums_no_round_up_twice_although_its_run_had_ended_mea
             copy(&backup, folder);
         })
         .await;
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     let members: Vec<_> =
         federation.operator.metrics(&run).await.iter().map(|line| line.participants).collect();
     assert!(summed > known && members[known..summed].iter().all(|members| *members == 0), "{members:?}");
@@ -223,38 +223,39 @@ async fn a_restored_backup_sums_no_round_up_twice_although_its_run_had_ended_mea
 /// Announces a worker's keys, which are derived from `key`, and uploads an all-zero update. Returns the round
 /// once the worker is asked to help unmask, or else the response that it got.
 async fn upload_and_fall_silent(
-    peer: &mut Peer,
+    peer: &mut ScriptedWorker,
     name: &str,
     key: u8,
     federation: FederationSecret,
 ) -> Result<u64, String> {
-    let keys = || (MaskKey::new([key; 32]), VouchingKey::new(&[key + 1; 32]));
+    let keys = || (MaskKey::new([key; 32]), WorkerSigningKey::new(&[key + 1; 32]));
     let (mask_key, vouching_key) = keys();
-    let identity = Identity { name: name.to_owned(), mask_key, vouching_key, federation };
-    let owner = Owner { least: 3, keys: BTreeMap::new(), is_closed: false };
-    let mut participant = Participant::new(identity, owner, Record::default());
+    let identity = WorkerKeys { name: name.to_owned(), mask_key, vouching_key, federation };
+    let owner = GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false };
+    let mut participant = Participant::new(identity, owner, ParticipantRecord::default());
     let mut lr = 0.0;
     loop {
         match peer.next().await.expect("the session lives") {
             Body::Introduce(v1::Introduce { run }) => {
                 let (mask_key, vouching_key) = keys();
-                let introduction = Introduction::new(&run, name, &mask_key, &vouching_key);
-                peer.say(Said::Introduction(secure::introduce(&run, &introduction))).await;
+                let introduction = KeyAnnouncement::new(&run, name, &mask_key, &vouching_key);
+                peer.send_message(Said::Introduction(secure::introduction_message(&run, &introduction)))
+                    .await;
             }
             Body::Assignment(assignment) => lr = assignment.lr,
             Body::Mask(told) => {
-                let circle = secure::circle(&told).expect("a circle");
+                let circle = secure::parse_masking_group(&told).expect("a circle");
                 let (round, task) = (told.round, circle.terms().task);
                 let mut words = vec![0_i64; circle.terms().length as usize];
-                participant.handle(Event::Members(Box::new(circle)));
-                let trained = Event::Trained { round, task, secret: UploadSecret([key + 2; 32]) };
-                let Some(Action::Upload { masked, .. }) = participant.handle(trained).pop() else {
+                participant.handle(ParticipantEvent::Members(Box::new(circle)));
+                let trained = ParticipantEvent::Trained { round, task, secret: UploadSecret([key + 2; 32]) };
+                let Some(ParticipantAction::Upload { masked, .. }) = participant.handle(trained).pop() else {
                     panic!("{name} uploads nothing")
                 };
                 masked.masks.apply(0, &mut words);
                 let upload = masked_upload(&told, name, lr, &words, &masked.sealed);
                 let judged = peer.send(upload).await.0;
-                if judged != Judged::Applied {
+                if judged != UploadOutcome::Applied {
                     return Err(format!("{judged:?}"));
                 }
             }
@@ -265,7 +266,7 @@ async fn upload_and_fall_silent(
     }
 }
 
-fn masked_upload(told: &v1::Mask, worker: &str, lr: f32, words: &[i64], sealed: &[u8]) -> Upload {
+fn masked_upload(told: &v1::Mask, worker: &str, lr: f32, words: &[i64], sealed: &[u8]) -> RawUpload {
     let shape = |name: &str, length: usize, element: ElementType| v1::VectorShape {
         name: name.to_owned(),
         length: length as u64,
@@ -281,20 +282,20 @@ fn masked_upload(told: &v1::Mask, worker: &str, lr: f32, words: &[i64], sealed: 
             shape(RING, words.len(), ElementType::Ring64),
             shape(SEALED, sealed.len() / 4, ElementType::Packed),
         ],
-        digest: Digest::of(&bytes).0.to_vec(),
+        digest: Digest::hash(&bytes).0.to_vec(),
         examples: 1,
         steps: 1,
         lr,
         ..v1::UploadHeader::default()
     };
-    Upload { header, chunks: chunks(vec![Bytes::from(bytes)], 0).collect() }
+    RawUpload { header, chunks: chunks(vec![Bytes::from(bytes)], 0).collect() }
 }
 
 /// Runs three workers that upload for a round but do not help to unmask it.
-async fn close_in_vain(federation: &Federation, key: u8) -> Vec<u64> {
+async fn close_in_vain(federation: &TestFederation, key: u8) -> Vec<u64> {
     let address = federation.coordinator.address;
     let silent = NAMES.into_iter().zip(0..).map(|(name, index)| async move {
-        let mut peer = Peer::join_masking(address, name).await;
+        let mut peer = ScriptedWorker::join_masking(address, name).await;
         upload_and_fall_silent(&mut peer, name, key + 10 * index, SECRET).await.expect("it is asked to help")
     });
     join_all(silent).await
@@ -302,7 +303,7 @@ async fn close_in_vain(federation: &Federation, key: u8) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_round_is_not_summed_up_a_second_time_when_its_run_has_failed_meanwhile() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&flat(9, "")).await;
     assert_eq!(close_in_vain(&federation, 20).await, [0; 3]);
     let mut federation = federation
@@ -326,8 +327,8 @@ async fn a_round_is_not_summed_up_a_second_time_when_its_run_has_failed_meanwhil
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
-    let mut federation = Federation::start().await;
-    let toy = Trainer::Toy(Toy { pause: Duration::from_secs(4), ..Toy::default() });
+    let mut federation = TestFederation::start().await;
+    let toy = TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_secs(4), ..ShrinkTrainer::default() });
     for name in NAMES {
         federation.add_with(name, toy, mask);
     }
@@ -335,7 +336,7 @@ async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
     let start = Instant::now();
     let mut told = BTreeSet::new();
     while told.is_empty() {
-        assert!(start.elapsed() < PATIENCE, "no worker says that it trains");
+        assert!(start.elapsed() < TEST_TIMEOUT, "no worker says that it trains");
         sleep(Duration::from_millis(20)).await;
         let cohort = federation.operator.show(&run).await.cohort;
         told =
@@ -349,26 +350,26 @@ async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
     federation.add_with(NAMES[0], toy, mask);
     let start = Instant::now();
     while key.exists() {
-        assert!(start.elapsed() < PATIENCE, "the key is still there");
+        assert!(start.elapsed() < TEST_TIMEOUT, "the key is still there");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_was_set_up_anew_is_waited_for_until_the_others_trust_it() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     for name in NAMES {
-        federation.add_with(name, Trainer::Toy(Toy::default()), mask);
+        federation.add_with(name, TrainerKind::Toy(ShrinkTrainer::default()), mask);
     }
     let run = federation.operator.submit(&flat(1, "")).await;
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     federation.workers.remove(2).kill().await;
     // A thread of the killed worker may still write.
     while fs::remove_dir_all(federation.workers_dir().join("w2")).is_err() {
         sleep(Duration::from_millis(20)).await;
     }
-    federation.add_with("w2", Trainer::Toy(Toy::default()), mask);
-    federation.connected(3).await;
+    federation.add_with("w2", TrainerKind::Toy(ShrinkTrainer::default()), mask);
+    federation.wait_for_workers(3).await;
     let run = federation.operator.submit(&flat(2, "deadline_s=10\n")).await;
     let start = Instant::now();
     loop {
@@ -376,24 +377,24 @@ async fn a_worker_that_was_set_up_anew_is_waited_for_until_the_others_trust_it()
         if reason.contains("decline it: w0, w1: ") && reason.contains("starling worker trust w2") {
             break;
         }
-        assert!(start.elapsed() < PATIENCE, "{reason}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "{reason}");
         sleep(Duration::from_millis(20)).await;
     }
     for name in ["w0", "w1"] {
-        Coworkers::new(&federation.workers_dir().join(name)).trust("w2").expect("another key was shown");
+        KnownWorkers::new(&federation.workers_dir().join(name)).trust("w2").expect("another key was shown");
     }
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     assert!(!events.iter().any(|event| matches!(event, RunEvent::RoundVoid { .. })), "{events:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_with_another_secret_is_told() {
-    let mut federation = Federation::start().await;
-    let toy = Toy { pause: Duration::from_millis(300), ..Toy::default() };
+    let mut federation = TestFederation::start().await;
+    let toy = ShrinkTrainer { pause: Duration::from_millis(300), ..ShrinkTrainer::default() };
     for name in &NAMES[1..] {
-        federation.add_with(name, Trainer::Toy(toy), mask);
+        federation.add_with(name, TrainerKind::Toy(toy), mask);
     }
-    let mut peer = Peer::join_masking(federation.coordinator.address, NAMES[0]).await;
+    let mut peer = ScriptedWorker::join_masking(federation.coordinator.address, NAMES[0]).await;
     federation.operator.submit(&flat(1, "")).await;
     let told = upload_and_fall_silent(&mut peer, NAMES[0], 20, FederationSecret([8; 32])).await.unwrap_err();
     // The last worker to upload is rejected immediately.

@@ -3,14 +3,15 @@
 
 use algorithms::{
     Algorithm, LocalRun, MODEL, Vector, Vectors,
-    fold::{Accumulator, UploadFacts, Weighting, accumulators},
+    fold::{Accumulator, UploadMetadata, Weighting, accumulators},
     rules::RULES,
 };
 use masks::{
-    Circle, Closing, FederationSecret, Identity, Introduction, MaskKey, Masked, Masks, Opening, Participant,
-    Sealed, Terms, UploadSecret, VouchingKey, Width, bundle,
-    closing::{Action as Order, Event as Heard},
-    participant::{Action, Event, Owner, Record},
+    FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, Masks, Participant, RoundParameters,
+    ShareRequest, UnmaskingPhase, UploadMasking, UploadSecret, UploadTrailer, WordWidth, WorkerKeys,
+    WorkerSigningKey, bundle,
+    closing::{UnmaskingAction as Order, UnmaskingEvent as Heard},
+    participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,64 +19,67 @@ const D: usize = 5;
 const NAMES: [&str; 4] = ["ann", "bob", "cat", "dan"];
 const RUN: &str = "heart-1";
 
-fn identity(worker: usize) -> Identity {
+fn identity(worker: usize) -> WorkerKeys {
     let key = |purpose: u8| [purpose + worker as u8; 32];
-    Identity {
+    WorkerKeys {
         name: NAMES[worker].into(),
         mask_key: MaskKey::new(key(10)),
-        vouching_key: VouchingKey::new(&key(20)),
+        vouching_key: WorkerSigningKey::new(&key(20)),
         federation: FederationSecret([1; 32]),
     }
 }
 
 /// Returns each worker's masks, and the masks that remain on the sum when the last worker never uploads.
-fn masked(length: usize) -> (Vec<Masked>, Masks) {
+fn masked(length: usize) -> (Vec<UploadMasking>, Masks) {
     let introduce = |worker: usize| {
         let identity = identity(worker);
-        Introduction::new(RUN, &identity.name, &identity.mask_key, &identity.vouching_key)
+        KeyAnnouncement::new(RUN, &identity.name, &identity.mask_key, &identity.vouching_key)
     };
-    let (width, length) = (Width::Bits64, length as u64);
-    let terms = Terms { run: RUN.into(), round: 0, task: [0; 32], width, length, min_updates: 2 };
-    let circle = Circle::new(terms, (0..NAMES.len()).map(introduce).collect()).unwrap();
-    let owner = Owner { least: 3, keys: BTreeMap::new(), is_closed: false };
-    let worker = |at: usize| Participant::new(identity(at), owner.clone(), Record::default());
+    let (width, length) = (WordWidth::Bits64, length as u64);
+    let terms = RoundParameters { run: RUN.into(), round: 0, task: [0; 32], width, length, min_updates: 2 };
+    let circle = MaskingGroup::new(terms, (0..NAMES.len()).map(introduce).collect()).unwrap();
+    let owner = GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false };
+    let worker = |at: usize| Participant::new(identity(at), owner.clone(), ParticipantRecord::default());
     let mut workers: Vec<Participant> = (0..NAMES.len()).map(worker).collect();
     let mut uploads = Vec::new();
     for (at, worker) in workers.iter_mut().enumerate() {
-        worker.handle(Event::Members(Box::new(circle.clone())));
-        let trained = Event::Trained { round: 0, task: [0; 32], secret: UploadSecret([30 + at as u8; 32]) };
+        worker.handle(ParticipantEvent::Members(Box::new(circle.clone())));
+        let trained =
+            ParticipantEvent::Trained { round: 0, task: [0; 32], secret: UploadSecret([30 + at as u8; 32]) };
         if at + 1 == NAMES.len() {
             continue;
         }
-        let Some(Action::Upload { masked, .. }) = worker.handle(trained).pop() else { panic!("no upload") };
+        let Some(ParticipantAction::Upload { masked, .. }) = worker.handle(trained).pop() else {
+            panic!("no upload")
+        };
         uploads.push(*masked);
     }
     let masks = open(&circle, &mut workers, &uploads);
     (uploads, masks)
 }
 
-fn open(circle: &Circle, workers: &mut [Participant], uploads: &[Masked]) -> Masks {
-    let sealed = uploads.iter().map(|masked| Sealed::read(circle, &masked.sealed).unwrap());
-    let sealed: BTreeMap<usize, Sealed<'_>> = sealed.enumerate().collect();
+fn open(circle: &MaskingGroup, workers: &mut [Participant], uploads: &[UploadMasking]) -> Masks {
+    let sealed = uploads.iter().map(|masked| UploadTrailer::read(circle, &masked.sealed).unwrap());
+    let sealed: BTreeMap<usize, UploadTrailer<'_>> = sealed.enumerate().collect();
     let receipts: BTreeMap<_, _> = sealed.iter().map(|(at, sealed)| (*at, sealed.receipt())).collect();
     let salts: BTreeMap<_, _> = receipts.iter().map(|(at, receipt)| (*at, receipt.salt)).collect();
-    let mut closing = Closing::new(circle.clone(), receipts).unwrap();
+    let mut closing = UnmaskingPhase::new(circle.clone(), receipts).unwrap();
     let mut orders: Vec<Order> =
         (0..workers.len()).flat_map(|helper| closing.handle(Heard::Joined(helper))).collect();
     while let Some(order) = orders.pop() {
         let (helper, event) = match order {
-            Order::AskVote(helper) => (helper, Event::Close { round: 0, salts: salts.clone() }),
+            Order::AskVote(helper) => (helper, ParticipantEvent::Close { round: 0, salts: salts.clone() }),
             Order::AskShares { helper, votes } => {
                 let set = salts.keys().copied().collect();
-                let opening = Opening { set, votes, sealed: bundle(circle, helper, &sealed) };
-                (helper, Event::Open { round: 0, opening })
+                let opening = ShareRequest { set, votes, sealed: bundle(circle, helper, &sealed) };
+                (helper, ParticipantEvent::Open { round: 0, opening })
             }
             Order::Unmask(masks) => return masks,
             other => panic!("{other:?}"),
         };
         orders.extend(closing.handle(match workers[helper].handle(event).pop() {
-            Some(Action::Vote { signature, .. }) => Heard::Voted { helper, signature },
-            Some(Action::Reveal { shares, .. }) => Heard::Revealed { helper, shares },
+            Some(ParticipantAction::Vote { signature, .. }) => Heard::Voted { helper, signature },
+            Some(ParticipantAction::Reveal { shares, .. }) => Heard::Revealed { helper, shares },
             other => panic!("{other:?}"),
         }));
     }
@@ -86,8 +90,8 @@ fn some_vector(salt: usize) -> Vector {
     Arc::new((0..D).map(|k| ((k * 7 + salt * 3) % 11) as f32 * 0.1 + 0.05).collect())
 }
 
-fn facts(worker: usize) -> UploadFacts {
-    UploadFacts { examples: 17 * worker as u64 + 3, steps: 4, lr: 0.1 }
+fn facts(worker: usize) -> UploadMetadata {
+    UploadMetadata { examples: 17 * worker as u64 + 3, steps: 4, lr: 0.1 }
 }
 
 /// Update of a worker after a few local steps.
@@ -126,7 +130,7 @@ fn means(algorithm: &dyn Algorithm, sum: &[i64], workers: usize) -> Vec<Vec<f32>
         let (own, rest) = words.split_at(fold.length());
         words = rest;
         for _ in 0..times {
-            fold.parts(&UploadFacts { examples, steps: 1, lr: 1.0 }).0.copy_from_slice(own);
+            fold.begin_parallel_add(&UploadMetadata { examples, steps: 1, lr: 1.0 }).0.copy_from_slice(own);
         }
         fold.mean().unwrap()
     };

@@ -1,11 +1,11 @@
 //! Tests observers of a decentralised run. They can see every peer, but cannot act as a peer, move mass or
 //! delay the run.
 
-use identity::{Authority, Bundle, Role, Validity};
+use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use proto::{peers, spec::RunSpec, v1};
 use starling_tests::{
-    asker::{Asker, PATIENCE},
-    honest::Honest,
+    honest_peer::HonestPeer,
+    peer_client::{PeerStatusClient, STATUS_TIMEOUT},
 };
 use std::{
     net::SocketAddr,
@@ -13,15 +13,15 @@ use std::{
 };
 use tokio::{task::JoinHandle, time::sleep};
 use tonic::{Code, Status};
-use worker::peer::Ended;
+use worker::peer::PeerExit;
 
 const RUN: &str = "name='observed'\nmode='decentralised'\nrounds=40\nseed=5\n[model]\nkind='flat'\n\
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\
     [topology]\nkind='ring'\nnodes=2\nretry_ms=300\nevict_after_s=20.0\n";
 
-fn bundle(authority: &Authority, role: Role, name: &str) -> Bundle {
+fn bundle(authority: &CertificateAuthority, role: Role, name: &str) -> IdentityBundle {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    Bundle::issue(authority, role, name, &[], Validity::lasting(now, 3_600)).unwrap()
+    IdentityBundle::issue(authority, role, name, &[], ValidityPeriod::lasting(now, 3_600)).unwrap()
 }
 
 fn refused<T>(answer: Result<T, Status>, what: &str) {
@@ -31,9 +31,9 @@ fn refused<T>(answer: Result<T, Status>, what: &str) {
 }
 
 /// Sends every peer message as an observer, under both its own name and the victim's.
-async fn try_everything(asker: &Asker, to: SocketAddr, run: &[u8], victim: v1::PeerMember) {
+async fn try_everything(asker: &PeerStatusClient, to: SocketAddr, run: &[u8], victim: v1::PeerMember) {
     let mut client = asker.client(to);
-    let own = v1::PeerMember { id: peers::id_of("olga"), incarnation: 1 };
+    let own = v1::PeerMember { id: peers::peer_id("olga"), incarnation: 1 };
     for from in [own, victim] {
         let question = v1::MeetRequest { run: run.to_vec(), member: Some(from) };
         refused(client.meet(question).await, "a question");
@@ -74,14 +74,14 @@ async fn try_everything(asker: &Asker, to: SocketAddr, run: &[u8], victim: v1::P
 async fn an_observer_sees_everything_and_is_nobody() {
     let dir = tempfile::tempdir().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let authority = Authority::create("test", Validity::lasting(now, 3_600)).unwrap();
-    let a = Honest::start(RUN, dir.path(), &authority, "a", &[]).await;
-    let b = Honest::start(RUN, dir.path(), &authority, "b", &[a.address]).await;
-    let observer = Asker::new(&bundle(&authority, Role::Observer, "olga"));
+    let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(now, 3_600)).unwrap();
+    let a = HonestPeer::start(RUN, dir.path(), &authority, "a", &[]).await;
+    let b = HonestPeer::start(RUN, dir.path(), &authority, "b", &[a.address]).await;
+    let observer = PeerStatusClient::new(&bundle(&authority, Role::Observer, "olga"));
     let run = RunSpec::from_toml(RUN).unwrap().to_json();
-    let run = proto::digest::Digest::of(run.as_bytes()).0.to_vec();
+    let run = proto::digest::Digest::hash(run.as_bytes()).0.to_vec();
 
-    let found = observer.until(a.address, |status| status.round >= 2).await;
+    let found = observer.wait_for_status(a.address, |status| status.round >= 2).await;
     let victim = found.members.iter().find(|member| member.name == "b").unwrap().member.unwrap();
     assert_eq!(found.members.len(), 2, "{found:?}");
     try_everything(&observer, a.address, &run, victim).await;
@@ -102,20 +102,20 @@ async fn an_observer_sees_everything_and_is_nobody() {
         drop(gone);
     }
     // The run must not wait for observers or count them as members, and its mass must be unchanged.
-    let operator = Asker::new(&bundle(&authority, Role::Operator, "anna"));
+    let operator = PeerStatusClient::new(&bundle(&authority, Role::Operator, "anna"));
     let sum =
         |ends: &[v1::PeerStatusReply], of: fn(&v1::PeerStatusReply) -> f64| ends.iter().map(of).sum::<f64>();
     let began = Instant::now();
     let ends = loop {
         let mut ends = Vec::new();
         for peer in [&a, &b] {
-            ends.push(operator.until(peer.address, |status| status.phase == "finished").await);
+            ends.push(operator.wait_for_status(peer.address, |status| status.phase == "finished").await);
         }
         // The last shares may still be on their way.
         if sum(&ends, |end| end.holding) == 2.0 {
             break ends;
         }
-        assert!(began.elapsed() < PATIENCE, "{ends:?}");
+        assert!(began.elapsed() < STATUS_TIMEOUT, "{ends:?}");
         sleep(Duration::from_millis(50)).await;
     };
     crowd.iter().for_each(JoinHandle::abort);
@@ -127,11 +127,11 @@ async fn an_observer_sees_everything_and_is_nobody() {
         assert!(!names.contains(&"olga") && end.members.iter().all(|member| member.live), "{end:?}");
     }
     // An observer sees the same status as an operator, possibly slightly older.
-    let seen = observer.until(a.address, |status| status.phase == "finished").await;
+    let seen = observer.wait_for_status(a.address, |status| status.phase == "finished").await;
     let operators = operator.status(a.address).await.unwrap();
     assert_eq!((seen.w, seen.holding, seen.members.len()), (operators.w, operators.holding, 2));
     for peer in [a, b] {
         peer.stop.cancel();
-        assert_eq!(peer.task.await.unwrap().unwrap(), Ended::Stopped);
+        assert_eq!(peer.task.await.unwrap().unwrap(), PeerExit::Stopped);
     }
 }

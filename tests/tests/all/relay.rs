@@ -2,13 +2,13 @@
 //! if a relay fails, and must reject runs that relays cannot support.
 
 use algorithms::rules::RULES;
-use proto::{digest::Digest, event::Metrics, v1::coordinator_message::Body};
+use proto::{digest::Digest, event::RoundMetrics, v1::coordinator_message::Body};
 use starling_tests::{
-    federation::{Federation, Trainer, Worker},
-    operator::{PATIENCE, channel},
-    peer::{Peer, hello},
-    relay::Relay,
-    toy::Bowl,
+    federation::{TestFederation, TestWorker, TrainerKind},
+    operator::{TEST_TIMEOUT, channel},
+    relay::TestRelay,
+    scripted_worker::{ScriptedWorker, hello},
+    stub_trainers::QuadraticTrainer,
 };
 use std::{net::SocketAddr, time::Duration};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -26,32 +26,32 @@ const RELAYS: [&str; 2] = ["north", "south"];
 
 /// A federation whose workers connect either directly or through two relays.
 struct Regions {
-    federation: Federation,
-    relays: Vec<Relay>,
+    federation: TestFederation,
+    relays: Vec<TestRelay>,
 }
 
 impl Regions {
-    async fn start(each: usize, is_flat: bool, trainer: impl Fn(usize) -> Trainer) -> Self {
-        let mut federation = Federation::start().await;
+    async fn start(each: usize, is_flat: bool, trainer: impl Fn(usize) -> TrainerKind) -> Self {
+        let mut federation = TestFederation::start().await;
         let (above, dir) = (federation.coordinator.address, federation.workers_dir());
         let mut relays = Vec::new();
         for (region, relay) in RELAYS.into_iter().enumerate() {
             let mut address = above;
             if !is_flat {
-                relays.push(Relay::start(&dir, relay, ([127, 0, 0, 1], 0).into(), above).await);
+                relays.push(TestRelay::start(&dir, relay, ([127, 0, 0, 1], 0).into(), above).await);
                 address = relays[region].address;
             }
             for index in region * each..(region + 1) * each {
                 let name = format!("{relay}.{index}");
-                federation.workers.push(Worker::start(address, &dir, &name, trainer(index)));
+                federation.workers.push(TestWorker::start(address, &dir, &name, trainer(index)));
             }
         }
-        federation.connected(2 * each).await;
+        federation.wait_for_workers(2 * each).await;
         Self { federation, relays }
     }
 
     /// Runs the specifications, several at a time, and returns their metrics records.
-    async fn train(&mut self, specs: &[String]) -> Vec<Vec<Metrics>> {
+    async fn train(&mut self, specs: &[String]) -> Vec<Vec<RoundMetrics>> {
         let operator = &mut self.federation.operator;
         let mut lines = Vec::new();
         for some in specs.chunks(6) {
@@ -60,7 +60,7 @@ impl Regions {
                 runs.push(operator.submit(spec).await);
             }
             for run in runs {
-                operator.finished(&run).await;
+                operator.wait_until_finished(&run).await;
                 lines.push(operator.metrics(&run).await);
             }
         }
@@ -68,11 +68,11 @@ impl Regions {
     }
 }
 
-fn share(index: usize, of: usize) -> Trainer {
-    Trainer::Engine { share: (index, of), threads: 1 }
+fn share(index: usize, of: usize) -> TrainerKind {
+    TrainerKind::Engine { share: (index, of), threads: 1 }
 }
 
-fn digests(lines: &[Vec<Metrics>]) -> Vec<Vec<Digest>> {
+fn digests(lines: &[Vec<RoundMetrics>]) -> Vec<Vec<Digest>> {
     lines.iter().map(|lines| lines.iter().map(|line| line.model_digest).collect()).collect()
 }
 
@@ -82,12 +82,12 @@ async fn every_algorithm_gives_the_models_of_the_flat_federation() {
     let flat = Regions::start(2, true, |index| share(index, 4)).await.train(&specs).await;
     let relayed = Regions::start(2, false, |index| share(index, 4)).await.train(&specs).await;
     for ((rule, flat), relayed) in RULES.iter().zip(&flat).zip(&relayed) {
-        let seen = |lines: &[Metrics]| -> Vec<(Digest, usize, Option<f64>)> {
+        let seen = |lines: &[RoundMetrics]| -> Vec<(Digest, usize, Option<f64>)> {
             lines.iter().map(|line| (line.model_digest, line.participants, line.train_loss)).collect()
         };
         assert_eq!(seen(relayed), seen(flat), "{}", rule.name);
     }
-    let down = |lines: &[Vec<Metrics>]| lines.iter().flatten().map(|line| line.bytes_down).sum::<u64>();
+    let down = |lines: &[Vec<RoundMetrics>]| lines.iter().flatten().map(|line| line.bytes_down).sum::<u64>();
     let (relayed, flat) = (down(&relayed), down(&flat));
     assert!(relayed * 10 < flat * 6, "a relay fetches for both of its workers: {relayed}, {flat}");
 }
@@ -102,27 +102,27 @@ async fn a_relay_that_is_killed_counts_nobody_twice_and_forgets_nobody() {
         runs.push(regions.federation.operator.submit(spec).await);
     }
     for (at, pause_ms) in [(1, 0), (3, 7)] {
-        regions.federation.operator.committed(&runs[1], at).await;
+        regions.federation.operator.wait_for_commit(&runs[1], at).await;
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         let relay = regions.relays.remove(0);
         let address = relay.address;
         relay.kill().await;
         let (dir, above) = (regions.federation.workers_dir(), regions.federation.coordinator.address);
-        regions.relays.insert(0, Relay::start(&dir, RELAYS[0], address, above).await);
+        regions.relays.insert(0, TestRelay::start(&dir, RELAYS[0], address, above).await);
     }
-    regions.federation.operator.committed(&runs[1], 5).await;
+    regions.federation.operator.wait_for_commit(&runs[1], 5).await;
     regions.federation = regions.federation.crash_coordinator().await;
     let mut relayed = Vec::new();
     for run in &runs {
-        regions.federation.operator.finished(run).await;
+        regions.federation.operator.wait_until_finished(run).await;
         relayed.push(regions.federation.operator.metrics(run).await);
     }
     assert!(relayed.iter().flatten().all(|line| line.participants == 6), "{relayed:?}");
     assert_eq!(digests(&relayed), digests(&flat));
 }
 
-fn bowl(index: usize) -> Trainer {
-    Trainer::Bowl(Bowl { centre: index as f32, pause: Duration::from_millis(1) })
+fn bowl(index: usize) -> TrainerKind {
+    TrainerKind::Bowl(QuadraticTrainer { centre: index as f32, pause: Duration::from_millis(1) })
 }
 
 /// Returns a run file for a flat model.
@@ -146,7 +146,7 @@ async fn updates_that_cannot_be_added_up_go_through_one_by_one() {
     let flat = Regions::start(2, true, bowl).await.train(&specs).await;
     let relayed = Regions::start(2, false, bowl).await.train(&specs).await;
     assert_eq!(digests(&relayed), digests(&flat));
-    let scores = |lines: &[Vec<Metrics>]| -> Vec<_> {
+    let scores = |lines: &[Vec<RoundMetrics>]| -> Vec<_> {
         lines[4].iter().map(|line| (line.federated_loss, line.federated_accuracy)).collect()
     };
     assert!(scores(&flat).iter().all(|(loss, _)| loss.is_some()));
@@ -155,7 +155,7 @@ async fn updates_that_cannot_be_added_up_go_through_one_by_one() {
 
 /// Returns the history id that a connecting worker receives.
 async fn history(address: SocketAddr, name: &str) -> u64 {
-    let mut peer = Peer::open(address, name, hello(name)).await;
+    let mut peer = ScriptedWorker::open(address, name, hello(name)).await;
     match peer.next().await {
         Ok(Body::Welcome(welcome)) => welcome.history,
         other => panic!("{name} is not welcome: {other:?}"),
@@ -176,7 +176,7 @@ async fn a_run_whose_noise_the_coordinator_adds_is_refused_behind_relays() {
                 [cohort]\npopulation=4\nmin_workers=3\n[privacy]\nunit='client'\nadjacency='zero_out'\n\
                 mechanism='central_gaussian'\nclip_norm=0.5\ndelta=1e-5\nepsilon=4.0\n\
                 sampling={kind='poisson',rate=0.5}\n";
-    let why = regions.federation.operator.refused(spec).await;
+    let why = regions.federation.operator.expect_rejection(spec).await;
     assert!(why.contains("privacy.mechanism") && why.contains("relay"), "{why}");
 }
 
@@ -188,7 +188,7 @@ async fn updates_that_a_relay_refuses_lead_to_quarantine() {
     let spec = flat_vector("faulty", "[vetting]\nmax_norm=10000.0\nquarantine_after=2\n");
     let operator = &mut regions.federation.operator;
     let run = operator.submit(&spec.replace("rounds=3", "rounds=6")).await;
-    operator.finished(&run).await;
+    operator.wait_until_finished(&run).await;
     let faulty = operator.worker("north.0").await.expect("it was connected");
     assert!(faulty.quarantined && faulty.rejected == 2, "{faulty:?}");
     let others = operator.workers().await.into_iter().filter(|worker| worker.quarantined).count();
@@ -207,7 +207,7 @@ async fn a_relay_serves_as_long_as_its_coordinator_does() {
             regions.federation = regions.federation.crash_coordinator().await;
         }
         loop {
-            let next = tokio::time::timeout(PATIENCE, told.message()).await.expect("it is told in time");
+            let next = tokio::time::timeout(TEST_TIMEOUT, told.message()).await.expect("it is told in time");
             let status = next.expect("the relay lives").expect("the relay lives").status;
             if (status == 1) == serving {
                 break;

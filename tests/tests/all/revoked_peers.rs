@@ -1,11 +1,11 @@
 //! Tests revoking a peer's certificate during a run. Its connections close, it is evicted as if it had
 //! crashed, and the other peers continue without losing mass.
 
-use identity::{Authority, Bundle, Revocations, Role, Validity};
+use identity::{CertificateAuthority, IdentityBundle, RevocationList, Role, ValidityPeriod};
 use proto::v1;
 use starling_tests::{
-    asker::{Asker, PATIENCE},
-    honest::Honest,
+    honest_peer::HonestPeer,
+    peer_client::{PeerStatusClient, STATUS_TIMEOUT},
 };
 use std::{
     net::SocketAddr,
@@ -14,7 +14,7 @@ use std::{
 };
 use tokio::time::sleep;
 use tonic::Code;
-use worker::peer::Ended;
+use worker::peer::PeerExit;
 
 const RUN: &str = "name='revoked'\nmode='decentralised'\nrounds=120\nseed=5\n[model]\nkind='flat'\n\
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\
@@ -24,7 +24,11 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-async fn revoke(operator: &Asker, at: SocketAddr, list: &Revocations) -> Result<u64, tonic::Status> {
+async fn revoke(
+    operator: &PeerStatusClient,
+    at: SocketAddr,
+    list: &RevocationList,
+) -> Result<u64, tonic::Status> {
     let request = v1::RevokeRequest { revocations: list.text().to_owned() };
     operator.client(at).revoke(request).await.map(|reply| reply.into_inner().number)
 }
@@ -38,54 +42,54 @@ fn at_work(status: &v1::PeerStatusReply) -> bool {
     status.round >= 3 && live(status).len() == 3
 }
 
-struct Scene {
+struct RevocationFixture {
     dir: tempfile::TempDir,
-    authority: Authority,
-    operator: Asker,
+    authority: CertificateAuthority,
+    operator: PeerStatusClient,
 }
 
-impl Scene {
+impl RevocationFixture {
     fn new() -> Self {
-        let authority = Authority::create("test", Validity::lasting(now(), 3600)).unwrap();
-        let validity = Validity::lasting(now(), 3600);
-        let operator = Bundle::issue(&authority, Role::Operator, "o", &[], validity).unwrap();
-        Self { dir: tempfile::tempdir().unwrap(), operator: Asker::new(&operator), authority }
+        let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(now(), 3600)).unwrap();
+        let validity = ValidityPeriod::lasting(now(), 3600);
+        let operator = IdentityBundle::issue(&authority, Role::Operator, "o", &[], validity).unwrap();
+        Self { dir: tempfile::tempdir().unwrap(), operator: PeerStatusClient::new(&operator), authority }
     }
 
     fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    async fn start(&self, name: &str, bootstrap: &[SocketAddr], list: Option<PathBuf>) -> Honest {
-        Honest::start_with(RUN, self.path(), &self.authority, name, bootstrap, list).await
+    async fn start(&self, name: &str, bootstrap: &[SocketAddr], list: Option<PathBuf>) -> HonestPeer {
+        HonestPeer::start_with(RUN, self.path(), &self.authority, name, bootstrap, list).await
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
-    let scene = Scene::new();
+    let scene = RevocationFixture::new();
     let a = scene.start("a", &[], None).await;
     let b = scene.start("b", &[a.address], None).await;
     let c = scene.start("c", &[a.address], None).await;
     for peer in [&a, &b, &c] {
-        scene.operator.until(peer.address, at_work).await;
+        scene.operator.wait_for_status(peer.address, at_work).await;
     }
-    let thief = Asker::new(&Bundle::load(&scene.path().join("c.pem")).unwrap().unwrap());
+    let thief = PeerStatusClient::new(&IdentityBundle::load(&scene.path().join("c.pem")).unwrap().unwrap());
     thief.status(a.address).await.unwrap();
 
     // A list that the authority did not sign is rejected, even from an operator.
-    let stranger = Authority::create("test", Validity::lasting(now(), 3600)).unwrap();
-    let forged = stranger.revoke(&Revocations::default(), Role::Peer, "b", now()).unwrap();
+    let stranger = CertificateAuthority::create("test", ValidityPeriod::lasting(now(), 3600)).unwrap();
+    let forged = stranger.revoke(&RevocationList::default(), Role::Peer, "b", now()).unwrap();
     let refused = revoke(&scene.operator, a.address, &forged).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 
     // A signed list given to one peer reaches all of them, and closes open connections.
-    let list = scene.authority.revoke(&Revocations::default(), Role::Peer, "c", now()).unwrap();
+    let list = scene.authority.revoke(&RevocationList::default(), Role::Peer, "c", now()).unwrap();
     assert_eq!(revoke(&scene.operator, a.address, &list).await.unwrap(), 1);
     for peer in [&a, &b] {
         let without = |status: &v1::PeerStatusReply| live(status) == ["a", "b"] || live(status) == ["b", "a"];
-        let began = scene.operator.until(peer.address, without).await.round;
-        scene.operator.until(peer.address, |status| status.round > began + 5).await;
+        let began = scene.operator.wait_for_status(peer.address, without).await.round;
+        scene.operator.wait_for_status(peer.address, |status| status.round > began + 5).await;
         let began = Instant::now();
         loop {
             let refused = thief.status(peer.address).await.unwrap_err();
@@ -94,14 +98,14 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
                 break;
             }
             // The connection was cut in the middle of a call. The next call gets the reason.
-            assert!(began.elapsed() < PATIENCE, "{refused}");
+            assert!(began.elapsed() < STATUS_TIMEOUT, "{refused}");
         }
     }
     // The revoked peer is no longer contacted and its messages are ignored, so it stays evicted.
     sleep(Duration::from_secs(2)).await;
     let mut sums = [0.0; 2];
     for peer in [&a, &b] {
-        let status = scene.operator.until(peer.address, |status| status.phase == "finished").await;
+        let status = scene.operator.wait_for_status(peer.address, |status| status.phase == "finished").await;
         assert_eq!(live(&status).len(), 2, "{status:?}");
         assert!(status.balanced);
         sums = [sums[0] + status.holding, sums[1] + status.account];
@@ -110,7 +114,7 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
 
     // With a certificate that was issued later, it may come back.
     c.stop.cancel();
-    assert_eq!(c.task.await.unwrap().unwrap(), Ended::Stopped);
+    assert_eq!(c.task.await.unwrap().unwrap(), PeerExit::Stopped);
     std::fs::remove_file(scene.path().join("c.pem")).unwrap();
     while now() <= list.until(Role::Peer, "c").unwrap() {
         sleep(Duration::from_millis(100)).await;
@@ -118,31 +122,31 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
     std::fs::remove_dir_all(scene.path().join("c")).unwrap();
     let c = scene.start("c", &[a.address], None).await;
     for peer in [&a, &b, &c] {
-        scene.operator.until(peer.address, |status| live(status).len() == 3).await;
+        scene.operator.wait_for_status(peer.address, |status| live(status).len() == 3).await;
     }
     for peer in [a, b, c] {
         peer.stop.cancel();
-        assert_eq!(peer.task.await.unwrap().unwrap(), Ended::Stopped);
+        assert_eq!(peer.task.await.unwrap().unwrap(), PeerExit::Stopped);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_list_is_read_again_when_it_changes_and_kept_over_a_restart() {
-    let scene = Scene::new();
+    let scene = RevocationFixture::new();
     let file = scene.path().join("revoked.txt");
-    let nobody = scene.authority.revoke(&Revocations::default(), Role::Peer, "x", now()).unwrap();
+    let nobody = scene.authority.revoke(&RevocationList::default(), Role::Peer, "x", now()).unwrap();
     std::fs::write(&file, nobody.text()).unwrap();
     let a = scene.start("a", &[], None).await;
     let b = scene.start("b", &[a.address], Some(file.clone())).await;
     let c = scene.start("c", &[a.address], None).await;
     for peer in [&a, &b, &c] {
-        scene.operator.until(peer.address, at_work).await;
+        scene.operator.wait_for_status(peer.address, at_work).await;
     }
     let list = scene.authority.revoke(&nobody, Role::Peer, "c", now()).unwrap();
     std::fs::write(&file, list.text()).unwrap();
     // `a` has no list file and learns of the revocation from `b`.
     for peer in [&a, &b] {
-        scene.operator.until(peer.address, |status| live(status).len() == 2).await;
+        scene.operator.wait_for_status(peer.address, |status| live(status).len() == 2).await;
     }
     // A file that is damaged meanwhile changes nothing.
     std::fs::write(&file, list.text().replace("peer c", "peer a")).unwrap();
@@ -151,8 +155,8 @@ async fn a_list_is_read_again_when_it_changes_and_kept_over_a_restart() {
     a.stop.cancel();
     a.task.await.unwrap().unwrap();
     let a = scene.start("a", &[b.address], None).await;
-    let thief = Asker::new(&Bundle::load(&scene.path().join("c.pem")).unwrap().unwrap());
-    scene.operator.until(a.address, |status| status.phase != "meeting").await;
+    let thief = PeerStatusClient::new(&IdentityBundle::load(&scene.path().join("c.pem")).unwrap().unwrap());
+    scene.operator.wait_for_status(a.address, |status| status.phase != "meeting").await;
     let refused = thief.status(a.address).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
     // A peer refuses to start if it is on the list, or if the list is corrupt.
@@ -165,6 +169,6 @@ async fn a_list_is_read_again_when_it_changes_and_kept_over_a_restart() {
     assert!(revoked.to_string().contains("peer `c` was revoked"), "{revoked}");
     for peer in [a, b] {
         peer.stop.cancel();
-        assert_eq!(peer.task.await.unwrap().unwrap(), Ended::Stopped);
+        assert_eq!(peer.task.await.unwrap().unwrap(), PeerExit::Stopped);
     }
 }

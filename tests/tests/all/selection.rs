@@ -3,28 +3,28 @@
 use data::Split;
 use proto::{
     event::{BestRound, RunEvent},
-    model::{FirstModel, ModelParts},
+    model::{InitialModelData, ModelParts},
     spec::RunSpec,
     v1::{ExportRequest, RunState},
 };
-use simulation::training::{self, Outcome, Setup, Stop};
+use simulation::training::{self, SimulationOutcome, SimulationSetup, StopSignal};
 use starling_tests::{
-    federation::{Federation, Trainer},
-    host::digits,
-    toy::Own,
+    federation::{TestFederation, TrainerKind},
+    model_host::digits,
+    stub_trainers::CustomModelTrainer,
 };
 use std::time::Duration;
 
 const CLIENTS: usize = 4;
 
 /// Submits a run whose weights start at 8 and halve each round. They reach the optimum of 1 after round 2.
-async fn submit_halving(federation: &mut Federation, name: &str) -> String {
+async fn submit_halving(federation: &mut TestFederation, name: &str) -> String {
     for worker in ["site-1", "site-2"] {
-        federation.add(worker, Trainer::Own(Own::new("cnn", 1.0)));
+        federation.add(worker, TrainerKind::Own(CustomModelTrainer::new("cnn", 1.0)));
     }
-    let parts = ModelParts { tensors: Own::tensors(), ..ModelParts::default() };
-    let first = FirstModel { parts, weights: vec![8.0; 8], ..FirstModel::default() };
-    let weights = federation.operator.offer(first).await.expect("a possible model");
+    let parts = ModelParts { tensors: CustomModelTrainer::tensors(), ..ModelParts::default() };
+    let first = InitialModelData { parts, weights: vec![8.0; 8], ..InitialModelData::default() };
+    let weights = federation.operator.upload_weights(first).await.expect("a possible model");
     let text = format!(
         "name='{name}'\nrounds=30\n[model]\nkind='external'\nname='cnn'\n[cohort]\nmin_workers=2\n[evaluation]\n\
          federated=true\nbest={{metric='distance',goal='min'}}\nstop={{after=2}}\n"
@@ -34,9 +34,9 @@ async fn submit_halving(federation: &mut Federation, name: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_stops_when_a_metric_of_its_models_own_gets_no_better() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let run = submit_halving(&mut federation, "halving").await;
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     let best = BestRound { round: 2, metric: "distance".into(), value: 0.0 };
     let Some(RunEvent::Finished { rounds: 5, reason: Some(reason), best: Some(found), .. }) = events.last()
     else {
@@ -53,21 +53,21 @@ async fn a_run_stops_when_a_metric_of_its_models_own_gets_no_better() {
     let summary = federation.operator.show(&run).await.summary.expect("a run has a summary");
     assert_eq!((summary.state(), summary.committed, &summary.reason), (RunState::Finished, 5, reason));
     let request = ExportRequest { run: run.clone(), best: true, ..ExportRequest::default() };
-    let (header, w) = federation.operator.exported(request.clone()).await.expect("it is kept");
+    let (header, w) = federation.operator.export_vector(request.clone()).await.expect("it is kept");
     assert_eq!((header.round, header.best.map(|best| best.round), w), (Some(2), Some(2), vec![1.0; 8]));
     let mut federation = federation.restart_coordinator().await;
-    assert_eq!(federation.operator.exported(request).await.expect("it is still kept").1, [1.0; 8]);
+    assert_eq!(federation.operator.export_vector(request).await.expect("it is still kept").1, [1.0; 8]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_coordinator_that_dies_again_and_again_finds_the_same_round() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let run = submit_halving(&mut federation, "dying").await;
     for round in 0..4 {
-        federation.operator.committed(&run, round).await;
+        federation.operator.wait_for_commit(&run, round).await;
         federation = federation.crash_coordinator().await;
     }
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     let Some(RunEvent::Finished { rounds, best: Some(best), .. }) = events.last() else {
         panic!("{:?}", events.last())
     };
@@ -85,9 +85,9 @@ fn spec(name: &str, evaluation: &str) -> String {
     )
 }
 
-fn simulated(text: &str) -> Outcome {
+fn simulated(text: &str) -> SimulationOutcome {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let setup = Setup {
+    let setup = SimulationSetup {
         spec: RunSpec::from_toml(text).expect("a run file"),
         clients: CLIENTS,
         train: digits().load(Split::Train, 80).expect("digits are drawn"),
@@ -98,7 +98,7 @@ fn simulated(text: &str) -> Outcome {
         checkpoint: Duration::ZERO,
         memory: 1 << 30,
         reproducible_noise: false,
-        stop: Stop::default(),
+        stop: StopSignal::default(),
         own: None,
         answers: None,
     };
@@ -107,7 +107,7 @@ fn simulated(text: &str) -> Outcome {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_simulation_stops_after_the_same_round_with_the_same_best_model() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let runs = [
         ("central", "best={metric='loss'}\nstop={after=2,by=0.2}", true),
         ("workers", "central=false\nfederated=true\nbest={metric='accuracy'}\nstop={after=1,by=0.1}", true),
@@ -119,13 +119,13 @@ async fn a_simulation_stops_after_the_same_round_with_the_same_best_model() {
         ids.push(federation.operator.submit(&spec(name, evaluation)).await);
     }
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add(&training::client_name(index), trainer);
     }
-    federation.operator.committed(&ids[0], 1).await;
+    federation.operator.wait_for_commit(&ids[0], 1).await;
     let mut federation = federation.crash_coordinator().await;
     for ((name, evaluation, early), run) in runs.into_iter().zip(ids) {
-        federation.operator.finished(&run).await;
+        federation.operator.wait_until_finished(&run).await;
         let alone = simulated(&spec(name, evaluation));
         let digests: Vec<_> = alone.lines.iter().map(|line| line.metrics.model_digest).collect();
         assert_eq!(federation.operator.digests(&run).await, digests, "{name}");
@@ -137,7 +137,7 @@ async fn a_simulation_stops_after_the_same_round_with_the_same_best_model() {
         );
         let best = alone.best.expect("rounds were evaluated");
         let request = ExportRequest { run: run.clone(), best: true, ..ExportRequest::default() };
-        let (header, w) = federation.operator.exported(request).await.expect("it is kept");
+        let (header, w) = federation.operator.export_vector(request).await.expect("it is kept");
         let real = header.best.expect("it says so");
         assert_eq!(real.round, best.found.round, "{name}");
         assert!((real.value - best.found.value).abs() < 1e-6, "{name}: {} {}", real.value, best.found.value);

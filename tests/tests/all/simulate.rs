@@ -3,14 +3,14 @@
 
 use data::{Dataset, Split};
 use masks::FederationSecret;
-use proto::{digest::Digest, event::Metrics, spec::RunSpec};
-use simulation::training::{self, Outcome, Setup, Stop};
+use proto::{digest::Digest, event::RoundMetrics, spec::RunSpec};
+use simulation::training::{self, SimulationOutcome, SimulationSetup, StopSignal};
 use starling_tests::{
-    federation::{Federation, Trainer},
-    host::digits,
+    federation::{TestFederation, TrainerKind},
+    model_host::digits,
 };
 use std::time::Duration;
-use worker::secure::Secure;
+use worker::secure::SecureConfig;
 
 const CLIENTS: usize = 4;
 
@@ -26,17 +26,17 @@ fn simulated(spec: &str, threads: usize) -> Vec<Digest> {
     lines(spec, threads).iter().map(|line| line.model_digest).collect()
 }
 
-fn lines(spec: &str, threads: usize) -> Vec<Metrics> {
-    judged(spec, threads, None).lines.into_iter().map(|line| line.metrics).collect()
+fn lines(spec: &str, threads: usize) -> Vec<RoundMetrics> {
+    simulate_with_test_set(spec, threads, None).lines.into_iter().map(|line| line.metrics).collect()
 }
 
-fn simulate(spec: &str, threads: usize) -> Outcome {
-    judged(spec, threads, None)
+fn simulate(spec: &str, threads: usize) -> SimulationOutcome {
+    simulate_with_test_set(spec, threads, None)
 }
 
-fn judged(spec: &str, threads: usize, test: Option<Dataset>) -> Outcome {
+fn simulate_with_test_set(spec: &str, threads: usize, test: Option<Dataset>) -> SimulationOutcome {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let setup = Setup {
+    let setup = SimulationSetup {
         spec: RunSpec::from_toml(spec).expect("a run file"),
         clients: CLIENTS,
         train: digits().load(Split::Train, 80).expect("digits are drawn"),
@@ -47,7 +47,7 @@ fn judged(spec: &str, threads: usize, test: Option<Dataset>) -> Outcome {
         checkpoint: Duration::from_secs(5),
         memory: 1 << 30,
         reproducible_noise: false,
-        stop: Stop::default(),
+        stop: StopSignal::default(),
         own: None,
         answers: None,
     };
@@ -56,7 +56,7 @@ fn judged(spec: &str, threads: usize, test: Option<Dataset>) -> Outcome {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_simulation_is_the_federation_without_sockets() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     // These cover no client state, client state, and state that the server sends back.
     let kinds = ["fedavg", "scaffold", "afedpd"];
     let mut runs = Vec::new();
@@ -64,11 +64,11 @@ async fn a_simulation_is_the_federation_without_sockets() {
         runs.push(federation.operator.submit(&spec(kind)).await);
     }
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add(&training::client_name(index), trainer);
     }
     for (kind, run) in kinds.into_iter().zip(runs) {
-        federation.operator.finished(&run).await;
+        federation.operator.wait_until_finished(&run).await;
         let real = federation.operator.digests(&run).await;
         assert_eq!(real.len(), 4);
         for threads in [1, 2] {
@@ -79,16 +79,16 @@ async fn a_simulation_is_the_federation_without_sockets() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn averages_and_grown_batches_are_the_same_bits_in_both() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let keys = "epochs=2\ngrowth={kind='step',every=2,factor=2.0,max=30}\naccumulate=2";
     let text = spec("fedavg").replace("epochs=2", keys)
         + "[average]\nema={decay=0.8,start=1}\nswa={start=0,every=2}\n";
     let run = federation.operator.submit(&text).await;
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add(&training::client_name(index), trainer);
     }
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     let alone = simulate(&text, 2);
     let digests: Vec<Digest> = alone.lines.iter().map(|line| line.metrics.model_digest).collect();
     assert_eq!(federation.operator.digests(&run).await, digests);
@@ -104,7 +104,7 @@ async fn averages_and_grown_batches_are_the_same_bits_in_both() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compressed_updates_are_the_same_bytes_in_both() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let runs = [
         ("fedavg", "kind='low-rank'\nrank=1", 0.2),
         ("scaffold", "kind='top-k'\nratio=0.05", 0.1),
@@ -118,11 +118,11 @@ async fn compressed_updates_are_the_same_bytes_in_both() {
         ids.push(federation.operator.submit(&compressed(run)).await);
     }
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add(&training::client_name(index), trainer);
     }
     for (run, id) in runs.into_iter().zip(ids) {
-        federation.operator.finished(&id).await;
+        federation.operator.wait_until_finished(&id).await;
         let real = federation.operator.metrics(&id).await;
         let (alone, plain) = (lines(&compressed(run), 2), lines(&spec(run.0), 2));
         for ((real, alone), plain) in real.iter().zip(&alone).zip(&plain) {
@@ -136,7 +136,7 @@ async fn compressed_updates_are_the_same_bytes_in_both() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn personal_models_are_the_same_in_both() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let evaluation = "[evaluation]\ncentral=false\nfederated=true\nmatched=true\ndetails=true\n";
     let runs = [
         ("ditto", spec("ditto").replace("kind='ditto'", "kind='ditto'\nbase='scaffold'\npersonal_epochs=1")),
@@ -164,18 +164,20 @@ async fn personal_models_are_the_same_in_both() {
         ids.push(federation.operator.submit(spec).await);
     }
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add(&training::client_name(index), trainer);
     }
-    let typo =
-        federation.operator.refused(&format!("{}[personal]\ntensors=['fc9.*']\n", spec("fedavg"))).await;
+    let typo = federation
+        .operator
+        .expect_rejection(&format!("{}[personal]\ntensors=['fc9.*']\n", spec("fedavg")))
+        .await;
     assert!(typo.contains("personal.tensors") && typo.contains("`fc9.*`; it has fc1.bias"), "{typo}");
     let held_out = digits().load(Split::Test, 80).expect("digits are drawn");
     for ((name, spec), id) in runs.iter().zip(ids) {
-        federation.operator.finished(&id).await;
+        federation.operator.wait_until_finished(&id).await;
         let real = federation.operator.metrics(&id).await;
-        let alone = judged(spec, 2, Some(held_out.clone())).lines;
-        let alone: Vec<Metrics> = alone.into_iter().map(|line| line.metrics).collect();
+        let alone = simulate_with_test_set(spec, 2, Some(held_out.clone())).lines;
+        let alone: Vec<RoundMetrics> = alone.into_iter().map(|line| line.metrics).collect();
         assert_eq!(real.len(), 4, "{name}");
         for (real, alone) in real.iter().zip(&alone) {
             assert_eq!(real.model_digest, alone.model_digest, "{name}");
@@ -210,7 +212,7 @@ async fn personal_models_are_the_same_in_both() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn combiners_are_the_same_bits_in_both() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let sections = [
         ("kind='mean'", ""),
         ("kind='norm-bounded'\nbound=0.01", ""),
@@ -225,17 +227,18 @@ async fn combiners_are_the_same_bits_in_both() {
     for section in sections {
         ids.push(federation.operator.submit(&combined(section)).await);
     }
-    let refused = federation.operator.refused(&format!("{plain}[attack]\nkind='alie'\nfraction=0.2\n")).await;
+    let refused =
+        federation.operator.expect_rejection(&format!("{plain}[attack]\nkind='alie'\nfraction=0.2\n")).await;
     assert!(refused.contains("starling simulate"), "{refused}");
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add(&training::client_name(index), trainer);
     }
-    federation.operator.committed(&ids[5], 1).await;
+    federation.operator.wait_for_commit(&ids[5], 1).await;
     let mut federation = federation.restart_coordinator().await;
     let mut seen = std::collections::BTreeSet::new();
     for (section, id) in sections.into_iter().zip(ids) {
-        federation.operator.finished(&id).await;
+        federation.operator.wait_until_finished(&id).await;
         let real = federation.operator.digests(&id).await;
         assert_eq!(simulated(&combined(section), 2), real, "{section:?}");
         assert!(seen.insert(real[3]), "{section:?} is like another");
@@ -244,7 +247,7 @@ async fn combiners_are_the_same_bits_in_both() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn samplers_draw_the_same_in_both() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let samplers = ["with-replacement'", "size-weighted'", "power-of-choice',candidates=3"];
     let sampled = |kind: &str| {
         spec("fedavg")
@@ -255,16 +258,16 @@ async fn samplers_draw_the_same_in_both() {
     for kind in samplers {
         ids.push(federation.operator.submit(&sampled(kind)).await);
     }
-    let refused = federation.operator.refused(&sampled("diverse',candidates=3")).await;
+    let refused = federation.operator.expect_rejection(&sampled("diverse',candidates=3")).await;
     assert!(refused.contains("labels"), "{refused}");
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add(&training::client_name(index), trainer);
     }
-    federation.operator.committed(&ids[2], 2).await;
+    federation.operator.wait_for_commit(&ids[2], 2).await;
     let mut federation = federation.restart_coordinator().await;
     for (kind, id) in samplers.into_iter().zip(ids) {
-        federation.operator.finished(&id).await;
+        federation.operator.wait_until_finished(&id).await;
         let real = federation.operator.metrics(&id).await;
         let alone = lines(&sampled(kind), 2);
         for (real, alone) in real.iter().zip(&alone) {
@@ -282,7 +285,7 @@ async fn samplers_draw_the_same_in_both() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn masked_updates_that_keep_common_places_are_small_and_train() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let runs = [("fedavg", ""), ("scaffold", "unbiased=true\n")];
     let compressed = |(kind, keys): (&str, &str)| {
         format!("{}[secure]\n[compression]\nkind='random-k'\nratio=0.1\n{keys}", spec(kind))
@@ -292,13 +295,14 @@ async fn masked_updates_that_keep_common_places_are_small_and_train() {
         ids.push(federation.operator.submit(&compressed(run)).await);
     }
     for index in 0..CLIENTS {
-        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        let trainer = TrainerKind::Engine { share: (index, CLIENTS), threads: 1 };
         federation.add_with(&training::client_name(index), trainer, |config| {
-            config.secure = Some(Secure { required: false, ..Secure::new(FederationSecret([7; 32])) });
+            config.secure =
+                Some(SecureConfig { required: false, ..SecureConfig::new(FederationSecret([7; 32])) });
         });
     }
     for (run, id) in runs.into_iter().zip(ids) {
-        federation.operator.finished(&id).await;
+        federation.operator.wait_until_finished(&id).await;
         let real = federation.operator.metrics(&id).await;
         let losses: Vec<f64> = real.iter().filter_map(|line| line.train_loss).collect();
         assert!(losses.len() == 4 && losses[3] < losses[0], "{run:?}: {losses:?}");

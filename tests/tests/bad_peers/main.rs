@@ -3,7 +3,7 @@
 
 use bytes::{Buf, BufMut};
 use proto::{
-    chunk::Assembler,
+    chunk::ChunkAssembler,
     digest::Digest,
     event::RunEvent,
     limits,
@@ -13,10 +13,10 @@ use proto::{
     },
 };
 use starling_tests::{
-    federation::{Federation, Trainer},
-    operator::{PATIENCE, channel},
-    peer::{Judged, Peer, Upload, hello, offer, send},
-    toy::{Bowl, Toy},
+    federation::{TestFederation, TrainerKind},
+    operator::{TEST_TIMEOUT, channel},
+    scripted_worker::{RawUpload, ScriptedWorker, UploadOutcome, hello, offer, send},
+    stub_trainers::{QuadraticTrainer, ShrinkTrainer},
 };
 use std::{
     fs,
@@ -41,16 +41,16 @@ fn flat(rounds: usize, parameters: usize, rest: &str) -> String {
     )
 }
 
-type Case = (&'static str, fn(Upload) -> Upload, RejectReason);
+type Case = (&'static str, fn(RawUpload) -> RawUpload, RejectReason);
 
 /// Replaces one element of the upload with `value`.
-fn with(upload: Upload, value: f32) -> Upload {
+fn with(upload: RawUpload, value: f32) -> RawUpload {
     let mut values = vec![0.001; LENGTH];
     values[LENGTH / 2] = value;
     upload.with_values(&values)
 }
 
-fn change(mut upload: Upload, how: impl Fn(&mut Upload)) -> Upload {
+fn change(mut upload: RawUpload, how: impl Fn(&mut RawUpload)) -> RawUpload {
     how(&mut upload);
     upload
 }
@@ -101,17 +101,17 @@ fn peak_mib() -> u64 {
 
 /// Checks that each case is rejected, in its own round alongside an honest worker.
 async fn each_is_refused(cases: &[Case], vetting: &str) {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let rest = format!("min_workers=2\n[vetting]\nquarantine_after=0\n{vetting}");
     let run = federation.operator.submit(&flat(cases.len(), LENGTH, &rest)).await;
-    federation.add("honest", Trainer::Toy(Toy::default()));
-    let mut liar = Peer::join(federation.coordinator.address, "liar").await;
+    federation.add("honest", TrainerKind::Toy(ShrinkTrainer::default()));
+    let mut liar = ScriptedWorker::join(federation.coordinator.address, "liar").await;
     for (what, falsify, reason) in cases {
         let assignment = liar.assignment().await;
         let upload = falsify(liar.update(&assignment, &[0.001; LENGTH]));
-        assert_eq!(liar.send(upload).await.0, Judged::Rejected(*reason), "{what}");
+        assert_eq!(liar.send(upload).await.0, UploadOutcome::Rejected(*reason), "{what}");
     }
-    let events = federation.operator.finished(&run).await;
+    let events = federation.operator.wait_until_finished(&run).await;
     let labels: Vec<String> = events
         .into_iter()
         .filter_map(|event| match event {
@@ -132,14 +132,14 @@ async fn bad_values_are_refused() {
 }
 
 /// Encodes ten of 1,000 elements as `top-k` does: a format byte, indices, values and three bytes of padding.
-fn packed(mut upload: Upload, falsify: fn(&mut Vec<u8>)) -> Upload {
+fn packed(mut upload: RawUpload, falsify: fn(&mut Vec<u8>)) -> RawUpload {
     let positions = (0..10_u32).flat_map(u32::to_le_bytes);
     let values = [0.001_f32; 10].into_iter().flat_map(f32::to_le_bytes);
     let mut bytes: Vec<u8> = std::iter::once(0).chain(positions).chain(values).chain([0; 3]).collect();
     falsify(&mut bytes);
     upload.header.vectors[0].length = 21;
     upload.header.vectors[0].element = v1::ElementType::Packed.into();
-    upload.header.digest = Digest::of(&bytes).0.to_vec();
+    upload.header.digest = Digest::hash(&bytes).0.to_vec();
     upload.with_bytes(0, bytes)
 }
 
@@ -167,14 +167,14 @@ async fn a_worker_that_cannot_send_what_the_run_needs_is_not_asked() {
         (Vec::new(), "[compression]\nkind='int8'\n", LENGTH as u64 + 32),
         (compression, "[personal]\ntensors=['head']\n", LENGTH as u64 * 2),
     ] {
-        let mut federation = Federation::start().await;
+        let mut federation = TestFederation::start().await;
         let Said::Hello(greeting) = hello("old") else { panic!("a greeting is a Hello") };
         let old = v1::Hello { capabilities, ..greeting };
-        let mut old = Peer::open(federation.coordinator.address, "old", Said::Hello(old)).await;
+        let mut old = ScriptedWorker::open(federation.coordinator.address, "old", Said::Hello(old)).await;
         assert!(matches!(old.next().await, Ok(Body::Welcome(_))));
         let run = federation.operator.submit(&flat(2, LENGTH, section)).await;
-        federation.add("new", Trainer::Bowl(Bowl { centre: 0.5, pause: Duration::ZERO }));
-        federation.operator.finished(&run).await;
+        federation.add("new", TrainerKind::Bowl(QuadraticTrainer { centre: 0.5, pause: Duration::ZERO }));
+        federation.operator.wait_until_finished(&run).await;
         let lines = federation.operator.metrics(&run).await;
         assert!(lines.iter().all(|line| line.participants == 1 && line.bytes_up <= most), "{lines:?}");
     }
@@ -209,10 +209,10 @@ async fn bad_transfers_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_header_in_place_of_a_chunk_is_refused() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&flat(1, LENGTH, "min_workers=2\n")).await;
-    federation.add("honest", Trainer::Toy(Toy::default()));
-    let mut liar = Peer::join(federation.coordinator.address, "liar").await;
+    federation.add("honest", TrainerKind::Toy(ShrinkTrainer::default()));
+    let mut liar = ScriptedWorker::join(federation.coordinator.address, "liar").await;
     let assignment = liar.assignment().await;
     let header = liar.update(&assignment, &[0.001; LENGTH]).header;
     let (out, mut replies, first) = offer(&mut liar.fleet, header.clone()).await;
@@ -222,7 +222,7 @@ async fn a_header_in_place_of_a_chunk_is_refused() {
         Reply::Verdict(verdict) => assert_eq!(verdict.reason(), RejectReason::Chunk),
         other @ Reply::Ready(_) => panic!("{other:?}"),
     }
-    federation.operator.finished(&run).await;
+    federation.operator.wait_until_finished(&run).await;
     // Send a first message that is not a header.
     let (out, queue) = tokio::sync::mpsc::channel(1);
     out.send(UploadRequest { body: None }).await.unwrap();
@@ -233,11 +233,11 @@ async fn a_header_in_place_of_a_chunk_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_addressees_are_told_and_an_update_is_counted_once() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&flat(2, LENGTH, "min_workers=2\n")).await;
     let address = federation.coordinator.address;
-    let mut a = Peer::join(address, "a").await;
-    let mut b = Peer::join(address, "b").await;
+    let mut a = ScriptedWorker::join(address, "a").await;
+    let mut b = ScriptedWorker::join(address, "b").await;
     let assignment = a.assignment().await;
     let good = a.update(&assignment, &[0.01; LENGTH]);
     let strange: &[Case] = &[
@@ -248,19 +248,19 @@ async fn wrong_addressees_are_told_and_an_update_is_counted_once() {
         ("nameless", |u| change(u, |u| u.header.worker.clear()), RejectReason::NotAssigned),
     ];
     for (what, falsify, reason) in strange {
-        assert_eq!(a.send(falsify(good.clone())).await.0, Judged::Rejected(*reason), "{what}");
+        assert_eq!(a.send(falsify(good.clone())).await.0, UploadOutcome::Rejected(*reason), "{what}");
     }
-    assert_eq!(a.send(good.clone()).await, (Judged::Applied, Some(0)));
-    assert_eq!(a.send(good.clone()).await, (Judged::Duplicate, None));
+    assert_eq!(a.send(good.clone()).await, (UploadOutcome::Applied, Some(0)));
+    assert_eq!(a.send(good.clone()).await, (UploadOutcome::Duplicate, None));
     // A second upload is a duplicate regardless of its content.
-    assert_eq!(a.send(good.clone().with_values(&[0.5; LENGTH])).await.0, Judged::Duplicate);
-    b.obey().await;
-    federation.operator.committed(&run, 0).await;
-    assert_eq!(a.send(good.clone()).await.0, Judged::Duplicate, "committed");
-    a.obey().await;
-    b.obey().await;
-    federation.operator.finished(&run).await;
-    assert_eq!(a.send(good).await.0, Judged::Rejected(RejectReason::StaleRound), "two rounds late");
+    assert_eq!(a.send(good.clone().with_values(&[0.5; LENGTH])).await.0, UploadOutcome::Duplicate);
+    b.complete_round().await;
+    federation.operator.wait_for_commit(&run, 0).await;
+    assert_eq!(a.send(good.clone()).await.0, UploadOutcome::Duplicate, "committed");
+    a.complete_round().await;
+    b.complete_round().await;
+    federation.operator.wait_until_finished(&run).await;
+    assert_eq!(a.send(good).await.0, UploadOutcome::Rejected(RejectReason::StaleRound), "two rounds late");
     for line in federation.operator.metrics(&run).await {
         assert_eq!(line.participants, 2, "{line:?}");
     }
@@ -268,33 +268,33 @@ async fn wrong_addressees_are_told_and_an_update_is_counted_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_faults_lead_to_quarantine_and_an_operator_out_of_it() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let spec = flat(5, LENGTH, "min_workers=2\n[vetting]\nquarantine_after=3\n");
     let run = federation.operator.submit(&spec).await;
     let address = federation.coordinator.address;
-    let mut liar = Peer::join(address, "liar").await;
-    let mut honest = Peer::join(address, "honest").await;
+    let mut liar = ScriptedWorker::join(address, "liar").await;
+    let mut honest = ScriptedWorker::join(address, "honest").await;
     let mut last = None;
     for _ in 0..3 {
         let assignment = liar.assignment().await;
         let bad = with(liar.update(&assignment, &[0.001; LENGTH]), f32::NAN);
-        assert_eq!(liar.send(bad.clone()).await.0, Judged::Rejected(RejectReason::NotFinite));
+        assert_eq!(liar.send(bad.clone()).await.0, UploadOutcome::Rejected(RejectReason::NotFinite));
         last = Some(bad);
-        honest.obey().await;
+        honest.complete_round().await;
     }
     assert!(liar.notice().await.contains("quarantined"));
-    assert_eq!(liar.send(last.unwrap()).await.0, Judged::Rejected(RejectReason::Quarantined));
+    assert_eq!(liar.send(last.unwrap()).await.0, UploadOutcome::Rejected(RejectReason::Quarantined));
     assert!(federation.operator.worker("liar").await.unwrap().quarantined);
-    federation.operator.committed(&run, 2).await;
+    federation.operator.wait_for_commit(&run, 2).await;
     assert!(!federation.operator.release("liar").await.quarantined);
     assert!(liar.notice().await.contains("released"));
-    honest.obey().await;
+    honest.complete_round().await;
     let assignment = liar.assignment().await;
     assert_eq!(assignment.round, 4);
-    honest.obey().await;
+    honest.complete_round().await;
     let good = liar.update(&assignment, &[0.001; LENGTH]);
-    assert_eq!(liar.send(good).await.0, Judged::Applied);
-    let events = federation.operator.finished(&run).await;
+    assert_eq!(liar.send(good).await.0, UploadOutcome::Applied);
+    let events = federation.operator.wait_until_finished(&run).await;
     let cohorts: Vec<usize> = events
         .iter()
         .filter_map(|event| match event {
@@ -309,7 +309,7 @@ async fn repeated_faults_lead_to_quarantine_and_an_operator_out_of_it() {
 async fn refused(address: SocketAddr, name: &str, version: u32) -> ErrorCode {
     let Said::Hello(greeting) = hello(name) else { panic!("hello greets") };
     let greeting = v1::Hello { protocol_version: version, ..greeting };
-    let mut peer = Peer::open(address, name, Said::Hello(greeting)).await;
+    let mut peer = ScriptedWorker::open(address, name, Said::Hello(greeting)).await;
     let Ok(Body::Refusal(refusal)) = peer.next().await else { panic!("{name:?} is welcome") };
     assert!(!refusal.detail.is_empty());
     assert!(peer.next().await.is_err(), "a refusal ends the stream");
@@ -318,29 +318,29 @@ async fn refused(address: SocketAddr, name: &str, version: u32) -> ErrorCode {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_greetings_are_refused() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let address = federation.coordinator.address;
-    let mut rude = Peer::open(address, "rude", Said::Heartbeat(Heartbeat { sequence: 0 })).await;
+    let mut rude = ScriptedWorker::open(address, "rude", Said::Heartbeat(Heartbeat { sequence: 0 })).await;
     assert_eq!(rude.next().await.unwrap_err().code(), Code::InvalidArgument);
     assert_eq!(refused(address, "old", 0).await, ErrorCode::Incompatible);
     for bad in ["", "../x", "a b", &"x".repeat(65)] {
         assert_eq!(refused(address, bad, 1).await, ErrorCode::Name, "{bad}");
     }
-    let _first = Peer::join(address, "twice").await;
+    let _first = ScriptedWorker::join(address, "twice").await;
     assert_eq!(refused(address, "twice", 1).await, ErrorCode::Name);
     assert!(federation.operator.worker("twice").await.unwrap().connected);
     // A newer worker is answered with the coordinator's protocol version.
     let Said::Hello(greeting) = hello("new") else { panic!("hello greets") };
     let newer = v1::Hello { protocol_version: 99, capabilities: vec!["later".into()], ..greeting };
-    let mut newer = Peer::open(address, "new", Said::Hello(newer)).await;
+    let mut newer = ScriptedWorker::open(address, "new", Said::Hello(newer)).await;
     let Ok(Body::Welcome(welcome)) = newer.next().await else { panic!("not welcome") };
     assert_eq!(welcome.protocol_version, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_session_is_ended_within_5_seconds() {
-    let mut federation = Federation::start().await;
-    let mut silent = Peer::open(federation.coordinator.address, "silent", hello("silent")).await;
+    let mut federation = TestFederation::start().await;
+    let mut silent = ScriptedWorker::open(federation.coordinator.address, "silent", hello("silent")).await;
     let began = Instant::now();
     assert!(matches!(silent.next().await, Ok(Body::Welcome(_))));
     while federation.operator.worker("silent").await.unwrap().connected {
@@ -350,12 +350,12 @@ async fn a_silent_session_is_ended_within_5_seconds() {
     assert!((Duration::from_secs(3)..Duration::from_millis(5_500)).contains(&after), "after {after:?}");
     assert!(silent.next().await.is_err(), "the stream ended");
     // The name is free again.
-    let _again = Peer::join(federation.coordinator.address, "silent").await;
+    let _again = ScriptedWorker::join(federation.coordinator.address, "silent").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn noise_on_the_port_disturbs_nobody() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let address = federation.coordinator.address;
     let run = federation.operator.submit(&flat(5, LENGTH, "")).await;
     let mut noise = Vec::new();
@@ -369,16 +369,19 @@ async fn noise_on_the_port_disturbs_nobody() {
         let _ = stream.write_all(&bytes);
         noise.push(stream);
     }
-    federation.add("honest", Trainer::Toy(Toy { pause: Duration::from_millis(10), ..Toy::default() }));
-    federation.operator.finished(&run).await;
+    federation.add(
+        "honest",
+        TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_millis(10), ..ShrinkTrainer::default() }),
+    );
+    federation.operator.wait_until_finished(&run).await;
     assert!(federation.operator.worker("honest").await.unwrap().connected);
 }
 
 /// A codec that sends raw bytes in a gRPC envelope.
 #[derive(Debug, Clone, Copy, Default)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = ();
     type Encoder = Self;
@@ -393,7 +396,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -403,7 +406,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = ();
     type Error = Status;
 
@@ -418,13 +421,14 @@ async fn answer(address: SocketAddr, call: &str, bytes: Vec<u8>) -> Status {
     let mut grpc = tonic::client::Grpc::new(channel(address));
     grpc.ready().await.expect("the connection is open");
     let request = tonic::Request::new(tokio_stream::iter([bytes]));
-    let called = timeout(PATIENCE, grpc.streaming(request, call.parse().expect("the path of a call"), Raw));
+    let called =
+        timeout(TEST_TIMEOUT, grpc.streaming(request, call.parse().expect("the path of a call"), RawCodec));
     let mut replies = match called.await.expect("every call is answered") {
         Ok(replies) => replies.into_inner(),
         Err(status) => return status,
     };
     loop {
-        match timeout(PATIENCE, replies.message()).await.expect("every stream ends") {
+        match timeout(TEST_TIMEOUT, replies.message()).await.expect("every stream ends") {
             Ok(Some(())) => {}
             Ok(None) => panic!("{call}: the stream ended without a reason"),
             Err(status) => return status,
@@ -434,23 +438,24 @@ async fn answer(address: SocketAddr, call: &str, bytes: Vec<u8>) -> Status {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_in_every_call_is_refused_with_a_reason() {
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let address = federation.coordinator.address;
     let run = federation.operator.submit(&flat(5, LENGTH, "")).await;
     let others = ["/starling.v1.Peers/", "/starling.v1.Provider/"];
-    for call in proto::calls().into_iter().filter(|call| !others.iter().any(|other| call.starts_with(other)))
+    for call in
+        proto::rpc_paths().into_iter().filter(|call| !others.iter().any(|other| call.starts_with(other)))
     {
         let status = answer(address, &call, vec![0xff; 100]).await;
         assert!(status.message().contains("decode"), "{call}: {status:?}");
         let status = answer(address, &call, vec![0; limits::MESSAGE_BYTES + 1]).await;
         assert_eq!(status.code(), Code::OutOfRange, "{call}: {status:?}");
     }
-    federation.add("honest", Trainer::Toy(Toy::default()));
-    federation.operator.finished(&run).await;
+    federation.add("honest", TrainerKind::Toy(ShrinkTrainer::default()));
+    federation.operator.wait_until_finished(&run).await;
 }
 
 /// Sends the header and two chunks, then disappears like a killed process.
-fn begin_upload(address: SocketAddr, upload: Upload) {
+fn begin_upload(address: SocketAddr, upload: RawUpload) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime of its own");
     let alive = runtime.block_on(async move {
@@ -471,10 +476,10 @@ fn begin_upload(address: SocketAddr, upload: Upload) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_whose_connection_breaks_goes_on_where_it_stopped() {
     const LONG: usize = 300_000;
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&flat(1, LONG, "")).await;
     let address = federation.coordinator.address;
-    let mut peer = Peer::join(address, "unlucky").await;
+    let mut peer = ScriptedWorker::join(address, "unlucky").await;
     let assignment = peer.assignment().await;
     let values: Vec<f32> = (0..LONG).map(|i| (i % 97) as f32 * 1e-3).collect();
     let upload = peer.update(&assignment, &values);
@@ -484,8 +489,8 @@ async fn an_upload_whose_connection_breaks_goes_on_where_it_stopped() {
     tokio::task::spawn_blocking(move || begin_upload(address, first)).await.unwrap();
     sleep(Duration::from_millis(200)).await;
     let (judged, offset) = send(&mut peer.fleet, upload).await;
-    assert_eq!((judged, offset), (Judged::Applied, Some(sizes[0] + sizes[1])));
-    federation.operator.finished(&run).await;
+    assert_eq!((judged, offset), (UploadOutcome::Applied, Some(sizes[0] + sizes[1])));
+    federation.operator.wait_until_finished(&run).await;
     let line = federation.operator.metrics(&run).await.remove(0);
     assert_eq!((line.participants, line.rejected, line.bytes_up), (1, 0, LONG as u64 * 4));
 }
@@ -501,10 +506,11 @@ fn open_files_in(folder: &Path) -> usize {
 async fn an_upload_that_breaks_after_the_end_of_its_run_leaves_no_file() {
     const LONG: usize = 300_000;
     let limits = coordinator::Config { upload_memory_mib: 0, ..coordinator::Config::default() };
-    let mut federation = Federation::start_with(&limits).await;
+    let mut federation = TestFederation::start_with(&limits).await;
     let run = federation.operator.submit(&flat(1, LONG, "min_workers=2\n")).await;
     let address = federation.coordinator.address;
-    let mut peers = [Peer::join(address, "in-memory").await, Peer::join(address, "in-a-file").await];
+    let mut peers =
+        [ScriptedWorker::join(address, "in-memory").await, ScriptedWorker::join(address, "in-a-file").await];
     let mut calls = Vec::new();
     for peer in &mut peers {
         let assignment = peer.assignment().await;
@@ -518,7 +524,7 @@ async fn an_upload_that_breaks_after_the_end_of_its_run_leaves_no_file() {
     federation.operator.control(&run, v1::RunCommand::Cancel).await;
     federation.operator.watch(&run, |event| *event == RunEvent::Cancelled {}).await;
     drop(calls);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while open_files_in(&spool) > 0 {
         assert!(Instant::now() < deadline, "the file stays open");
         sleep(Duration::from_millis(10)).await;
@@ -528,14 +534,14 @@ async fn an_upload_that_breaks_after_the_end_of_its_run_leaves_no_file() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fetch_gives_exactly_what_is_asked_for() {
     const LONG: usize = 300_000;
-    let mut federation = Federation::start().await;
+    let mut federation = TestFederation::start().await;
     federation.operator.submit(&flat(1, LONG, "")).await;
-    let mut peer = Peer::join(federation.coordinator.address, "reader").await;
+    let mut peer = ScriptedWorker::join(federation.coordinator.address, "reader").await;
     let assignment = peer.assignment().await;
     let model = &assignment.vectors[0];
     let fetch =
         |offset: u64| v1::FetchRequest { digest: model.digest.clone(), offset, run: assignment.run.clone() };
-    let mut assembler = Assembler::new(LONG, Digest::from_bytes(&model.digest).unwrap());
+    let mut assembler = ChunkAssembler::new(LONG, Digest::from_bytes(&model.digest).unwrap());
     let mut chunks = peer.fleet.fetch(fetch(0)).await.unwrap().into_inner();
     assembler.push(&chunks.message().await.unwrap().unwrap()).unwrap();
     drop(chunks);

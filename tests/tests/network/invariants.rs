@@ -1,6 +1,6 @@
 //! Invariants of every scenario, checked from the event log and the metrics alone.
 
-use crate::scene::Outcome;
+use crate::scenario::Outcome;
 use proto::event::RunEvent;
 use std::collections::BTreeSet;
 

@@ -15,22 +15,22 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
-mod bad;
 mod invariants;
 mod network;
 mod peers;
-mod scene;
+mod scenario;
 mod schedule;
+mod slow_workers;
 
-use scene::{Outcome, play};
-use schedule::{Fault, Pace, Schedule};
+use scenario::{Outcome, run_scenario};
+use schedule::{Fault, RoundPolicy, Schedule};
 use std::collections::BTreeSet;
 
 /// Number of seeds for each round policy.
 const SEEDS: u64 = 10;
 
 fn sound(schedule: &Schedule) -> Outcome {
-    let outcome = play(schedule).unwrap_or_else(|why| panic!("{why}"));
+    let outcome = run_scenario(schedule).unwrap_or_else(|why| panic!("{why}"));
     let checks = [invariants::monotone, invariants::once, invariants::no_fault];
     for check in checks {
         let found = check(&outcome);
@@ -41,8 +41,8 @@ fn sound(schedule: &Schedule) -> Outcome {
 
 /// Runs every seed for one round policy, checks the invariants, and returns the schedules with their
 /// outcomes.
-fn survives(pace: Pace) -> Vec<(Schedule, Outcome)> {
-    let all = (0..SEEDS).map(|seed| Schedule::of(seed, pace));
+fn survives(pace: RoundPolicy) -> Vec<(Schedule, Outcome)> {
+    let all = (0..SEEDS).map(|seed| Schedule::from_seed(seed, pace));
     let all: Vec<_> = all.map(|schedule| (schedule.clone(), sound(&schedule))).collect();
     let met: BTreeSet<Fault> =
         all.iter().flat_map(|(_, outcome)| outcome.played.iter().map(|step| step.fault)).collect();
@@ -52,8 +52,8 @@ fn survives(pace: Pace) -> Vec<(Schedule, Outcome)> {
 
 #[test]
 fn faults_leave_no_trace_in_the_models() {
-    for (schedule, outcome) in survives(Pace::Everybody) {
-        let calm = sound(&schedule.calm());
+    for (schedule, outcome) in survives(RoundPolicy::Everybody) {
+        let calm = sound(&schedule.without_faults());
         assert!(calm.seconds < outcome.seconds, "the faults cost no time");
         let same = invariants::undisturbed(&outcome, &calm);
         assert_eq!(same, Ok(()), "seed {}: {:#?}", schedule.seed, outcome.played);
@@ -62,7 +62,7 @@ fn faults_leave_no_trace_in_the_models() {
 
 #[test]
 fn rounds_close_without_those_who_are_late() {
-    let all = survives(Pace::Impatient);
+    let all = survives(RoundPolicy::Impatient);
     let short = |outcome: &Outcome| outcome.metrics.iter().any(|line| line.participants < schedule::WORKERS);
     let missed = all.iter().filter(|(_, outcome)| short(outcome)).count();
     println!("somebody was missed under {missed} of {} seeds", all.len());
@@ -71,7 +71,7 @@ fn rounds_close_without_those_who_are_late() {
 
 #[test]
 fn a_seed_gives_the_same_models_again() {
-    let schedule = Schedule::of(4, Pace::Everybody);
+    let schedule = Schedule::from_seed(4, RoundPolicy::Everybody);
     let (first, second) = (sound(&schedule), sound(&schedule));
     assert_eq!(invariants::undisturbed(&second, &first), Ok(()));
     // Identical logs are likely but not guaranteed. See the module documentation.

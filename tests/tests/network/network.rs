@@ -10,9 +10,9 @@ use turmoil::net::{TcpListener, TcpStream};
 pub(crate) const PORT: u16 = 7077;
 
 /// A listening socket of a simulated host.
-pub(crate) struct Port(TcpListener);
+pub(crate) struct SimListener(TcpListener);
 
-impl Port {
+impl SimListener {
     /// Binds the coordinator's port on all addresses of the calling host.
     pub(crate) async fn bind() -> io::Result<Self> {
         Self::bind_at(PORT).await
@@ -24,7 +24,7 @@ impl Port {
     }
 }
 
-impl Listen for Port {
+impl Listen for SimListener {
     type Io = TcpStream;
 
     async fn accept(&mut self) -> io::Result<(Self::Io, SocketAddr)> {
@@ -34,9 +34,9 @@ impl Listen for Port {
 
 /// Opens sockets from the calling simulated host.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Cable;
+pub(crate) struct SimDialer;
 
-impl Dial for Cable {
+impl Dial for SimDialer {
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
         Box::pin(async move {
             let stream = TcpStream::connect((host.as_str(), port)).await?;

@@ -11,7 +11,7 @@ const SAFETY_MS: u64 = 20_000;
 
 /// Whether rounds wait for late workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum RoundPolicy {
     /// Every round waits for all workers, so the models must match a fault-free run.
     Everybody,
     /// Rounds close without late workers.
@@ -39,7 +39,7 @@ pub(crate) enum Fault {
 
 /// A fault with its time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Step {
+pub(crate) struct TimedFault {
     /// Start time, in virtual milliseconds after the run was submitted.
     pub(crate) from: u64,
     /// End time, on the same clock.
@@ -50,7 +50,7 @@ pub(crate) struct Step {
     pub(crate) fault: Fault,
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for TimedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { from, until, worker, fault } = self;
         write!(f, "{from:>6} to {until:>6} ms  {fault:?}")?;
@@ -62,19 +62,19 @@ impl fmt::Display for Step {
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule {
     pub(crate) seed: u64,
-    pub(crate) pace: Pace,
+    pub(crate) pace: RoundPolicy,
     pub(crate) algorithm: &'static str,
     /// Whether to use mutual TLS, as deployments do. Its handshakes use unseeded randomness.
     pub(crate) tls: bool,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<TimedFault>,
 }
 
-struct Dice {
+struct SeededRng {
     key: u64,
     draws: u64,
 }
 
-impl Dice {
+impl SeededRng {
     fn below(&mut self, low: u64, high: u64) -> u64 {
         self.draws += 1;
         low + seed::mix(self.key ^ seed::mix(self.draws)) % (high - low)
@@ -83,11 +83,11 @@ impl Dice {
 
 impl Schedule {
     /// Generates the schedule for a seed.
-    pub(crate) fn of(seed: u64, pace: Pace) -> Self {
+    pub(crate) fn from_seed(seed: u64, pace: RoundPolicy) -> Self {
         let algorithm = ["scaffold", "feddyn", "fedavg"][(seed / 2 % 3) as usize];
         let mut steps = Vec::new();
         for worker in 0..WORKERS {
-            let mut dice = Dice { key: seed::derive(seed, "faults", &[worker as u64]), draws: 0 };
+            let mut dice = SeededRng { key: seed::derive(seed, "faults", &[worker as u64]), draws: 0 };
             // A worker's faults do not overlap, because the simulated network supports one fault per link at
             // a time.
             let mut from = dice.below(300, 6_000);
@@ -96,15 +96,15 @@ impl Schedule {
                     [Fault::Partition, Fault::Mute, Fault::Deaf, Fault::Hold, Fault::Slow, Fault::Crash];
                 let fault = KINDS[dice.below(0, 6) as usize];
                 let until = from + dice.below(200, 7_000);
-                steps.push(Step { from, until, worker, fault });
+                steps.push(TimedFault { from, until, worker, fault });
                 from = until + dice.below(300, 6_000);
             }
         }
-        let mut dice = Dice { key: seed::derive(seed, "coordinator", &[]), draws: 0 };
+        let mut dice = SeededRng { key: seed::derive(seed, "coordinator", &[]), draws: 0 };
         let mut from = dice.below(1_000, 8_000);
         while from < SAFETY_MS {
             let until = from + dice.below(100, 3_000);
-            steps.push(Step { from, until, worker: 0, fault: Fault::CoordinatorCrash });
+            steps.push(TimedFault { from, until, worker: 0, fault: Fault::CoordinatorCrash });
             from = until + dice.below(4_000, 12_000);
         }
         steps.sort_by_key(|step| step.from);
@@ -112,7 +112,7 @@ impl Schedule {
     }
 
     /// Returns the same schedule without faults.
-    pub(crate) fn calm(&self) -> Self {
+    pub(crate) fn without_faults(&self) -> Self {
         Self { steps: Vec::new(), ..self.clone() }
     }
 
@@ -124,8 +124,8 @@ impl Schedule {
     /// The run file.
     pub(crate) fn spec(&self) -> String {
         let cohort = match self.pace {
-            Pace::Everybody => "min_updates=3\ndeadline_s=600\nrejoin_s=600\n",
-            Pace::Impatient => "min_updates=1\ndeadline_s=2\nrejoin_s=1\n",
+            RoundPolicy::Everybody => "min_updates=3\ndeadline_s=600\nrejoin_s=600\n",
+            RoundPolicy::Impatient => "min_updates=1\ndeadline_s=2\nrejoin_s=1\n",
         };
         let Self { seed, algorithm, .. } = self;
         format!(

@@ -1,12 +1,13 @@
 //! Runs seeded fault schedules against the real state machines, for every algorithm with client state.
 //! Planted defects confirm that the invariants can fail.
 
-mod lying;
+mod malicious_coordinator;
 mod registry;
 mod regressions;
 
 use starling_tests::schedules::{
-    Faults, Incidents, PROFILES, Profile, Report, Schedule, TRAPS, Vice, invariants, run, spring, stateful,
+    ByzantineBehaviour, FaultProfile, FaultRates, Incidents, PLANTED_DEFECTS, PROFILES, Schedule,
+    ScheduleReport, detect_defect, invariants, run, stateful_algorithms,
 };
 
 /// Number of seeds per profile, spread over the algorithms.
@@ -16,7 +17,7 @@ fn profile(name: &str) -> &'static Profile {
     Profile::named(name).unwrap_or_else(|| panic!("no profile `{name}`"))
 }
 
-fn sound(schedule: &Schedule) -> Report {
+fn run_and_check(schedule: &Schedule) -> ScheduleReport {
     let report = run(schedule).expect("the schedule is valid");
     assert!(report.violation.is_none(), "{}", report.explain());
     report
@@ -24,10 +25,10 @@ fn sound(schedule: &Schedule) -> Report {
 
 /// Runs all seeds of a profile and returns the fault counts, so that tests can check that faults occurred.
 fn survives(name: &str) -> Incidents {
-    let (mut total, rules) = (Incidents::default(), stateful());
+    let (mut total, rules) = (Incidents::default(), stateful_algorithms());
     for seed in 0..SEEDS {
         let algorithm = rules[seed as usize % rules.len()];
-        total.add(&sound(&profile(name).schedule(algorithm, seed)).incidents);
+        total.add(&run_and_check(&profile(name).schedule(algorithm, seed)).incidents);
     }
     total
 }
@@ -128,12 +129,12 @@ fn rounds_that_cannot_do_without_anybody() {
 #[test]
 fn faults_leave_no_trace_in_the_model() {
     let mut total = Incidents::default();
-    for algorithm in stateful().into_iter().chain(["fedavg"]) {
+    for algorithm in stateful_algorithms().into_iter().chain(["fedavg"]) {
         for seed in 0..60 {
             let schedule = profile("full").schedule(algorithm, seed);
-            let disturbed = sound(&schedule);
+            let disturbed = run_and_check(&schedule);
             total.add(&disturbed.incidents);
-            let calm = sound(&Schedule { faults: Faults::CALM, ..schedule });
+            let calm = run_and_check(&Schedule { faults: FaultRates::CALM, ..schedule });
             assert_eq!(calm.incidents, Incidents::default());
             let checked = invariants::undisturbed(&disturbed, &calm);
             assert_eq!(checked, Ok(()), "{}", disturbed.explain());
@@ -146,10 +147,10 @@ fn faults_leave_no_trace_in_the_model() {
 #[test]
 fn a_missing_worker_leaves_a_trace() {
     // Confirm that the comparison is sensitive: training noise or a missing worker must change the model.
-    let schedule = Schedule { faults: Faults::CALM, ..profile("full").schedule("scaffold", 3) };
-    let calm = sound(&schedule);
-    let noisy = sound(&Schedule { noise: 1e-3, ..schedule.clone() });
-    let fewer = sound(&Schedule { workers: 5, min_workers: 5, ..schedule });
+    let schedule = Schedule { faults: FaultRates::CALM, ..profile("full").schedule("scaffold", 3) };
+    let calm = run_and_check(&schedule);
+    let noisy = run_and_check(&Schedule { noise: 1e-3, ..schedule.clone() });
+    let fewer = run_and_check(&Schedule { workers: 5, min_workers: 5, ..schedule });
     assert!(invariants::undisturbed(&noisy, &calm).is_err());
     assert!(invariants::undisturbed(&fewer, &calm).is_err());
 }
@@ -157,11 +158,11 @@ fn a_missing_worker_leaves_a_trace() {
 #[test]
 fn equal_seeds_give_equal_bytes() {
     for profile in PROFILES {
-        for algorithm in stateful() {
-            let first = sound(&profile.schedule(algorithm, 1));
-            let second = sound(&profile.schedule(algorithm, 1));
+        for algorithm in stateful_algorithms() {
+            let first = run_and_check(&profile.schedule(algorithm, 1));
+            let second = run_and_check(&profile.schedule(algorithm, 1));
             assert_eq!(invariants::replay(&first, &second), Ok(()));
-            let other = sound(&profile.schedule(algorithm, 1_001));
+            let other = run_and_check(&profile.schedule(algorithm, 1_001));
             assert!(invariants::replay(&first, &other).is_err());
         }
     }
@@ -170,9 +171,9 @@ fn equal_seeds_give_equal_bytes() {
 #[test]
 fn deliberate_defects_are_caught() {
     // These algorithms mirror all client state on the server, which exposes a lost or duplicated state.
-    for trap in TRAPS {
+    for trap in PLANTED_DEFECTS {
         for algorithm in ["scaffold", "feddyn"] {
-            let found = spring(trap, algorithm);
+            let found = detect_defect(trap, algorithm);
             let caught = found.is_some_and(|(_, invariant)| trap.caught_by.contains(&invariant));
             assert!(caught, "{algorithm}: {:?} gave {found:?}, expected {:?}", trap.mutation, trap.caught_by);
         }
@@ -181,8 +182,8 @@ fn deliberate_defects_are_caught() {
 
 #[test]
 fn a_failure_says_how_to_replay_it() {
-    let trap = &TRAPS[0];
-    let (seed, _) = spring(trap, "scaffold").expect("the defect is found");
+    let trap = &PLANTED_DEFECTS[0];
+    let (seed, _) = detect_defect(trap, "scaffold").expect("the defect is found");
     let mutation = trap.mutation;
     let report = run(&Schedule { mutation, ..profile(trap.profile).schedule("scaffold", seed) }).unwrap();
     let text = report.explain();
@@ -200,7 +201,9 @@ fn a_wrong_schedule_is_refused_by_name() {
         run(&schedule).unwrap_err().to_string()
     };
     assert!(message(|s| s.workers = 0).contains("workers"));
-    assert!(message(|s| s.byzantine = vec![Vice::Mute; 7]).contains("7 byzantine workers of 6"));
+    assert!(
+        message(|s| s.byzantine = vec![ByzantineBehaviour::Mute; 7]).contains("7 byzantine workers of 6")
+    );
     assert!(message(|s| s.faults.drop = 1.5).contains("faults.drop"));
     assert!(message(|s| s.faults.cuts = f64::NAN).contains("faults.cuts"));
     assert!(message(|s| s.rounds = 0).contains("rounds"));

@@ -3,11 +3,11 @@
 //! survive crashes, retries and lost messages.
 
 use algorithms::rules::RULES;
-use starling_tests::schedules::{Faults, Profile, Report, Schedule, invariants, run};
+use starling_tests::schedules::{FaultProfile, FaultRates, Schedule, ScheduleReport, invariants, run};
 
 const SEEDS: u64 = 30;
 
-fn sound(schedule: &Schedule) -> Report {
+fn sound(schedule: &Schedule) -> ScheduleReport {
     let report = run(schedule).expect("the schedule is valid");
     assert!(report.violation.is_none(), "{}\n{}", schedule.algorithm.0, report.explain());
     report
@@ -47,7 +47,7 @@ fn faults_leave_no_trace_in_the_model_of_any_algorithm() {
             let full = Profile::named("full").expect("the profile of runs that lose nobody");
             let schedule = full.schedule(rule.name, seed);
             let disturbed = sound(&schedule);
-            let calm = sound(&Schedule { faults: Faults::CALM, ..schedule });
+            let calm = sound(&Schedule { faults: FaultRates::CALM, ..schedule });
             assert_eq!(invariants::undisturbed(&disturbed, &calm), Ok(()), "{}", rule.name);
         }
     }

@@ -1,7 +1,7 @@
 //! Regression tests for seeds that once failed. After fixing a defect found by `main.rs` or the soak test,
 //! add its seed here.
 
-use starling_tests::schedules::{Profile, run};
+use starling_tests::schedules::{FaultProfile, run};
 
 /// Defects, each with the profile, algorithm and seed that showed it.
 const REGRESSIONS: &[(&str, &str, &str, u64)] = &[

@@ -793,8 +793,8 @@ fn unsafe_code_is_in_the_kernels(files: &[File]) -> Vec<String> {
             "crates/engine/src/",
             "crates/keystream/src/",
             "crates/simd/src/",
-            "cli/src/memory.rs",
-            "crates/training/src/objective/process/memory.rs",
+            "cli/src/allocator.rs",
+            "crates/training/src/objective/process/shared_memory.rs",
             "crates/training/tests/memory/main.rs",
         ];
         let kernels = kernels.iter().any(|at| file.path.starts_with(at));

@@ -4,7 +4,7 @@
 //! refusal therefore reveals nothing about the site's records and can be sent in full. [`crate::budget`]
 //! checks afterwards whether enough privacy budget remains.
 
-use crate::{Config, consent, memory, policy::Policy, secure};
+use crate::{Config, consent, memory, policy::SitePolicy, secure};
 use privacy::spec::MechanismKind;
 use proto::{names::RunId, v1::DeclineReason};
 use spec::{ExternalModel, PartitionSpec, RunSpec};
@@ -32,14 +32,14 @@ impl JobKind {
 /// Why a job is declined. It never depends on the site's records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
-pub struct Refusal {
+pub struct JobRefusal {
     /// Category that is reported to the coordinator.
     pub reason: DeclineReason,
     /// Message that states the problem and the next step.
     pub detail: String,
 }
 
-impl Refusal {
+impl JobRefusal {
     fn new(reason: DeclineReason, detail: impl std::fmt::Display) -> Self {
         Self { reason, detail: detail.to_string() }
     }
@@ -47,7 +47,7 @@ impl Refusal {
 
 /// The result of admitting a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Admitted {
+pub struct AdmittedJob {
     /// Public key that signed the run file, if the policy requires a signature.
     pub submitter: Option<String>,
 }
@@ -56,9 +56,9 @@ pub struct Admitted {
 ///
 /// # Errors
 /// Returns the refusal from the first check that fails.
-pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<Admitted, Refusal> {
+pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
     check_run(config, spec)?;
-    config.rules.check(spec, run).map_err(|error| Refusal::new(DeclineReason::Rule, error))?;
+    config.rules.check(spec, run).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
     match kind {
         JobKind::Schema => check_schema_request(config, spec)?,
         JobKind::InitialWeights => check_initial_weights(config, spec)?,
@@ -67,36 +67,37 @@ pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Res
     }
     // Check consent last, so that the owner is not asked about a run that would be refused anyway.
     let consented = consent::check(config, run, spec);
-    Ok(Admitted { submitter: consented.map_err(|why| Refusal::new(DeclineReason::Privacy, why))? })
+    Ok(AdmittedJob { submitter: consented.map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))? })
 }
 
 /// Runs the checks of [`admit`] that apply to every job of a run, regardless of who submitted or approved it.
 ///
 /// # Errors
 /// Returns the refusal from the first check that fails.
-pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), Refusal> {
-    let invalid = |error| Refusal::new(DeclineReason::Spec, error);
+pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    let invalid = |error| JobRefusal::new(DeclineReason::Spec, error);
     spec.clone().for_coordinator().map_err(invalid)?;
-    secure::admit(spec, config.secure.as_ref()).map_err(|why| Refusal::new(DeclineReason::Secure, why))?;
+    secure::admit(spec, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))?;
     let policy = config.effective_policy();
     if let Some(model) = spec.external() {
         check_options(&policy, model)?;
     } else if let Some(source) = config.datasets.get(&spec.data.name) {
-        source.check_columns(&spec.data).map_err(|error| Refusal::new(DeclineReason::Data, error))?;
+        source.check_columns(&spec.data).map_err(|error| JobRefusal::new(DeclineReason::Data, error))?;
     }
     if let Some(ledger) = config.budgeted_ledger(spec) {
         check_budgeted(config, spec, &ledger)?;
     }
     check_records_per_update(&policy, spec)?;
-    let limit = memory::limit_bytes(&policy.memory).map_err(|why| Refusal::new(DeclineReason::Model, why))?;
-    training::memory::check_run(spec, limit).map_err(|error| Refusal::new(DeclineReason::Model, error))
+    let limit =
+        memory::limit_bytes(&policy.memory).map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
+    training::memory::check_run(spec, limit).map_err(|error| JobRefusal::new(DeclineReason::Model, error))
 }
 
-fn require(holds: bool, detail: impl FnOnce() -> String) -> Result<(), Refusal> {
-    if holds { Ok(()) } else { Err(Refusal::new(DeclineReason::Privacy, detail())) }
+fn require(holds: bool, detail: impl FnOnce() -> String) -> Result<(), JobRefusal> {
+    if holds { Ok(()) } else { Err(JobRefusal::new(DeclineReason::Privacy, detail())) }
 }
 
-fn check_options(policy: &Policy, model: &ExternalModel) -> Result<(), Refusal> {
+fn check_options(policy: &SitePolicy, model: &ExternalModel) -> Result<(), JobRefusal> {
     let Some(allowed) = policy.model(&model.name).and_then(|limits| limits.options.as_ref()) else {
         return Ok(());
     };
@@ -109,7 +110,7 @@ fn check_options(policy: &Policy, model: &ExternalModel) -> Result<(), Refusal> 
         };
         let detail =
             format!("`model.options` sets {key:?} to {value}, but this site's policy allows {detail}");
-        return Err(Refusal::new(DeclineReason::Privacy, detail));
+        return Err(JobRefusal::new(DeclineReason::Privacy, detail));
     }
     Ok(())
 }
@@ -121,7 +122,7 @@ fn is_same_value(a: &serde_json::Value, b: &serde_json::Value) -> bool {
 
 /// Checks a run on data with a privacy budget. Noise added by this worker must cover every result that the
 /// data influences.
-fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), Refusal> {
+fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), JobRefusal> {
     require(spec.charges_workers(), || {
         format!(
             "this worker's owner has set a privacy budget for `{ledger}`, so that it takes part only in runs whose \
@@ -129,12 +130,15 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), R
         )
     })?;
     let source = config.datasets.get(&spec.data.name).filter(|_| spec.external().is_none());
-    require(spec.data.schema.is_some() || !source.is_some_and(data::Source::measures), || {
-        format!(
-            "`{ledger}` has a privacy budget, so its classes and scale cannot be measured; give `[data.schema]` in \
+    require(
+        spec.data.schema.is_some() || !source.is_some_and(data::DataSource::measures_normalisation),
+        || {
+            format!(
+                "`{ledger}` has a privacy budget, so its classes and scale cannot be measured; give `[data.schema]` in \
              the run file (`starling schema` writes one)"
-        )
-    })?;
+            )
+        },
+    )?;
     let is_per_record =
         spec.privacy.as_ref().is_some_and(|privacy| privacy.mechanism() == MechanismKind::DpSgd);
     let depends_on_records = matches!(
@@ -153,7 +157,7 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), R
 
 /// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
 /// after loading.
-fn check_records_per_update(policy: &Policy, spec: &RunSpec) -> Result<(), Refusal> {
+fn check_records_per_update(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
     let Some(steps) = spec.local.steps.filter(|_| !spec.charges_workers()) else { return Ok(()) };
     // Batches never shrink, so the first round has the fewest records.
     let records = u64::from(steps).saturating_mul(spec.batch(0) as u64);
@@ -166,7 +170,7 @@ fn check_records_per_update(policy: &Policy, spec: &RunSpec) -> Result<(), Refus
     })
 }
 
-fn check_schema_request(config: &Config, spec: &RunSpec) -> Result<(), Refusal> {
+fn check_schema_request(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     let name = &spec.data.name;
     require(spec.asks_for_schema(), || "the run needs no statistics of this worker's data".to_owned())?;
     if config.describes_data {
@@ -175,10 +179,10 @@ fn check_schema_request(config: &Config, spec: &RunSpec) -> Result<(), Refusal> 
     let detail = format!(
         "this worker sends no statistics of `{name}` (`describes_data = false`); give `[data.schema]` in the run file"
     );
-    Err(Refusal::new(DeclineReason::Data, detail))
+    Err(JobRefusal::new(DeclineReason::Data, detail))
 }
 
-fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), Refusal> {
+fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     let cause = match config.budgeted_ledger(spec) {
         Some(ledger) => format!("`{ledger}` has a privacy budget and they may depend on its records"),
         None if config.effective_policy().initial_weights => return Ok(()),
@@ -187,14 +191,14 @@ fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), Refusal>
     let detail = format!(
         "this worker sends no initial weights, because {cause}; submit the run with `--weights FILE`"
     );
-    Err(Refusal::new(DeclineReason::Privacy, detail))
+    Err(JobRefusal::new(DeclineReason::Privacy, detail))
 }
 
 /// Checks an evaluation job. Data with a privacy budget never passes, because private runs have no federated
 /// evaluation.
-fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), Refusal> {
+fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     let masked = secure::admit_evaluation(spec, config.secure.as_ref());
-    masked.map_err(|why| Refusal::new(DeclineReason::Secure, why))?;
+    masked.map_err(|why| JobRefusal::new(DeclineReason::Secure, why))?;
     require(spec.evaluation.federated && spec.privacy.is_none(), || {
         "the run file does not set `evaluation.federated`, so this worker sends no scores".to_owned()
     })

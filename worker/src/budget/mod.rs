@@ -11,12 +11,12 @@
 
 use crate::{
     Config,
-    ledger::{LedgerFault, Ledgers, Payment, describe_spent},
+    ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, describe_spent},
 };
 use privacy::{
-    Accountant, Budget, Event, Gate, Journal, Ledger, Rule,
+    Accountant, BudgetGate, CompositionRule, PrivacyBudget, PrivacyEvent, PrivacyJournal, PrivacyLedger,
     accountants::{
-        filter::{Filter, Measure},
+        filter::{CostMeasure, PrivacyFilter},
         report,
     },
 };
@@ -38,7 +38,7 @@ const RENEWAL_SECONDS: u64 = 3600;
 #[derive(Debug, Clone, PartialEq)]
 pub struct RunCost {
     /// Cost of one round. Its only gate is the run file's own limit, if it sets one.
-    pub round: Payment,
+    pub round: PrivacyCharge,
     /// Rounds in which the worker may have to take part.
     pub rounds: u64,
     /// Whether the run trains a custom model.
@@ -47,16 +47,16 @@ pub struct RunCost {
 
 /// A worker's ledgers with their budgets and reservations.
 #[derive(Debug)]
-pub struct Budgets {
-    ledgers: Ledgers,
-    limits: BTreeMap<String, Budget>,
-    plans: Plans,
+pub struct PrivacyBudgets {
+    ledgers: PrivacyLedgers,
+    limits: BTreeMap<String, PrivacyBudget>,
+    plans: BudgetPlans,
     file: PathBuf,
 }
 
 /// Content of `plans.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Plans {
+struct BudgetPlans {
     /// Ledgers that were named by a run, which an earlier release allowed. Their spending counts against
     /// every custom model.
     inherited: BTreeSet<String>,
@@ -74,39 +74,39 @@ struct LedgerPlan {
 /// How an owner's budget is enforced.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct BudgetRule {
-    gate: Gate,
+    gate: BudgetGate,
     /// The only mechanism and sampling that the gate is valid for. `None` allows any.
-    only: Option<Event>,
+    only: Option<PrivacyEvent>,
 }
 
 /// Rounds that an admitted run may still release.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Reservation {
-    event: Event,
+    event: PrivacyEvent,
     rounds: u64,
     /// Limits set by the run file. Later runs must not cause them to be exceeded.
-    gates: Vec<Gate>,
+    gates: Vec<BudgetGate>,
     /// Unix time of the last renewal.
     renewed: u64,
 }
 
-impl Budgets {
+impl PrivacyBudgets {
     /// Opens the ledgers of a worker's state directory, whose lock the caller holds.
     ///
     /// # Errors
     /// If a file cannot be read or is damaged.
-    pub fn open(config: &Config) -> Result<Self, LedgerFault> {
-        let ledgers = Ledgers::open(&config.state_dir)?;
+    pub fn open(config: &Config) -> Result<Self, LedgerError> {
+        let ledgers = PrivacyLedgers::open(&config.state_dir)?;
         let file = ledgers.folder().join(FILE);
-        let failed = |error| LedgerFault::Io { path: file.clone(), error };
+        let failed = |error| LedgerError::Io { path: file.clone(), error };
         let plans = match std::fs::read(&file) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| failed(error.into()))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let configured = config.ledger_names();
                 let names = ledgers.journals().map(|journal| journal.dataset().to_owned());
-                Plans {
+                BudgetPlans {
                     inherited: names.filter(|name| !configured.contains(name)).collect(),
-                    ..Plans::default()
+                    ..BudgetPlans::default()
                 }
             }
             Err(error) => return Err(failed(error)),
@@ -117,10 +117,10 @@ impl Budgets {
     /// Reserves budget for all rounds of a run, unless it is already reserved. `now` is Unix time.
     ///
     /// # Errors
-    /// Returns [`LedgerFault::Refused`] if the run exceeds the budget. The message gives the amount spent and
+    /// Returns [`LedgerError::Refused`] if the run exceeds the budget. The message gives the amount spent and
     /// how many rounds would fit.
-    pub fn reserve(&mut self, cost: &RunCost, now: u64) -> Result<(), LedgerFault> {
-        let Payment { dataset, run, event, gates, .. } = &cost.round;
+    pub fn reserve(&mut self, cost: &RunCost, now: u64) -> Result<(), LedgerError> {
+        let PrivacyCharge { dataset, run, event, gates, .. } = &cost.round;
         let is_reserved =
             self.plans.ledgers.get(dataset).is_some_and(|plan| plan.reservations.contains_key(run));
         if cost.is_custom && !is_reserved {
@@ -129,8 +129,8 @@ impl Budgets {
             }
         }
         // Reject a run whose privacy unit or adjacency differs from the ledger's.
-        self.ledgers.admit(&Payment { gates: Vec::new(), ..cost.round.clone() })?;
-        let empty = Journal::open(dataset, cost.round.unit, cost.round.adjacency);
+        self.ledgers.admit(&PrivacyCharge { gates: Vec::new(), ..cost.round.clone() })?;
+        let empty = PrivacyJournal::open(dataset, cost.round.unit, cost.round.adjacency);
         let journal = self.ledgers.journal(dataset).unwrap_or(&empty);
         let budget = self.limits.get(dataset).copied();
         let mut plan = self.current_plan(journal, budget, now);
@@ -151,7 +151,7 @@ impl Budgets {
                 if let (None, Some(budget)) = (&plan.rule, budget) {
                     plan.rule = Some(BudgetRule::choose(budget, journal.ledger(), &whole)?);
                 }
-                plan.check(journal, &wanted, &whole).map_err(LedgerFault::Refused)?;
+                plan.check(journal, &wanted, &whole).map_err(LedgerError::Refused)?;
             }
         }
         plan.reservations.insert(run.clone(), wanted);
@@ -164,8 +164,8 @@ impl Budgets {
     /// is not covered by the reservation.
     ///
     /// # Errors
-    /// Returns [`LedgerFault::Refused`] if the round does not fit.
-    pub fn admit_round(&self, round: &Payment) -> Result<(), LedgerFault> {
+    /// Returns [`LedgerError::Refused`] if the round does not fit.
+    pub fn admit_round(&self, round: &PrivacyCharge) -> Result<(), LedgerError> {
         self.ledgers.admit(&self.with_budget(round))
     }
 
@@ -174,12 +174,12 @@ impl Budgets {
     ///
     /// # Errors
     /// Fails if the budget is insufficient or the ledger cannot be written. The upload must then not be sent.
-    pub fn pay(&mut self, cost: &RunCost, digest: &str, delta: f64, now: u64) -> Result<f64, LedgerFault> {
+    pub fn charge(&mut self, cost: &RunCost, digest: &str, delta: f64, now: u64) -> Result<f64, LedgerError> {
         let round = &cost.round;
-        if !self.ledgers.is_paid(round, digest) {
+        if !self.ledgers.is_charged(round, digest) {
             // A pending upload can survive a restart that changed the budget, so check the reservation again.
             self.reserve(cost, now)?;
-            self.ledgers.pay(&self.with_budget(round), digest)?;
+            self.ledgers.charge(&self.with_budget(round), digest)?;
         }
         let journal = self.ledgers.journal(&round.dataset);
         Ok(journal.map_or(0.0, |journal| report::epsilon(journal.ledger(), delta, 1).epsilon))
@@ -189,7 +189,7 @@ impl Budgets {
     ///
     /// # Errors
     /// Fails if the change cannot be written. The reservation then expires later.
-    pub fn release(&mut self, run: &str) -> Result<(), LedgerFault> {
+    pub fn release(&mut self, run: &str) -> Result<(), LedgerError> {
         let mut plans = self.plans.clone();
         for plan in plans.ledgers.values_mut() {
             plan.reservations.remove(run);
@@ -198,7 +198,7 @@ impl Budgets {
     }
 
     /// Returns a ledger's stored plan, without the parts invalidated by a reset, a new budget or expiry.
-    fn current_plan(&self, journal: &Journal, budget: Option<Budget>, now: u64) -> LedgerPlan {
+    fn current_plan(&self, journal: &PrivacyJournal, budget: Option<PrivacyBudget>, now: u64) -> LedgerPlan {
         let resets = journal.resets();
         let stored = self.plans.ledgers.get(journal.dataset());
         let is_valid = |plan: &&LedgerPlan| {
@@ -210,14 +210,14 @@ impl Budgets {
         plan
     }
 
-    fn with_budget(&self, round: &Payment) -> Payment {
+    fn with_budget(&self, round: &PrivacyCharge) -> PrivacyCharge {
         let rule = self.plans.ledgers.get(&round.dataset).and_then(|plan| plan.rule.as_ref());
         let mut payment = round.clone();
         payment.gates.extend(rule.map(|rule| rule.gate));
         payment
     }
 
-    fn save(&mut self, plans: Plans) -> Result<(), LedgerFault> {
+    fn save(&mut self, plans: BudgetPlans) -> Result<(), LedgerError> {
         let write = || {
             let folder = self.ledgers.folder();
             std::fs::create_dir_all(folder)?;
@@ -225,7 +225,7 @@ impl Budgets {
             let text = serde_json::to_vec(&plans)?;
             files::replace_file(&self.file, files::SHARED, |out| out.write_all(&text))
         };
-        write().map_err(|error| LedgerFault::Io { path: self.file.clone(), error })?;
+        write().map_err(|error| LedgerError::Io { path: self.file.clone(), error })?;
         self.plans = plans;
         Ok(())
     }
@@ -233,17 +233,23 @@ impl Budgets {
 
 impl Reservation {
     /// Returns the cost of the run's uncharged rounds, or `None` if there are none.
-    fn remaining(&self, journal: &Journal, run: &str) -> Option<Event> {
+    fn remaining(&self, journal: &PrivacyJournal, run: &str) -> Option<PrivacyEvent> {
         let rounds = NonZeroU64::new(self.rounds.saturating_sub(journal.rounds(run)))?;
-        Some(Event { count: self.event.count.saturating_mul(rounds), ..self.event.clone() })
+        Some(PrivacyEvent { count: self.event.count.saturating_mul(rounds), ..self.event.clone() })
     }
 }
 
 impl LedgerPlan {
     /// Checks that `whole`, the cost of the run `wanted`, fits on top of past spending and other runs'
     /// reservations.
-    fn check(&self, journal: &Journal, wanted: &Reservation, whole: &Event) -> Result<(), String> {
-        let spent = |gate: &Gate| describe_spent(journal.dataset(), journal.ledger(), gate.budget.delta());
+    fn check(
+        &self,
+        journal: &PrivacyJournal,
+        wanted: &Reservation,
+        whole: &PrivacyEvent,
+    ) -> Result<(), String> {
+        let spent =
+            |gate: &BudgetGate| describe_spent(journal.dataset(), journal.ledger(), gate.budget.delta());
         if let Some(BudgetRule { gate, only: Some(only) }) = &self.rule
             && (&only.mechanism, only.sampling) != (&whole.mechanism, whole.sampling)
         {
@@ -279,7 +285,8 @@ impl LedgerPlan {
                 self.reservations.keys().cloned().collect::<Vec<_>>().join(", ")
             )
         };
-        let method = if matches!(gate.rule, Rule::Filter { .. }) { " under a Rényi filter" } else { "" };
+        let method =
+            if matches!(gate.rule, CompositionRule::Filter { .. }) { " under a Rényi filter" } else { "" };
         let is_own_limit =
             wanted.gates.contains(gate) && self.rule.as_ref().is_none_or(|rule| rule.gate != *gate);
         let advice = match fit {
@@ -301,10 +308,18 @@ impl LedgerPlan {
 
 impl BudgetRule {
     /// Chooses the rule for a ledger that has none. `whole` is the total cost of the requesting run.
-    fn choose(budget: Budget, ledger: &Ledger, whole: &Event) -> Result<Self, LedgerFault> {
-        let filter = |measure| Self { gate: Gate { budget, rule: Rule::Filter { measure } }, only: None };
-        let fallback = Measure::of(budget).map_err(|error| LedgerFault::Refused(error.to_string()))?;
-        let empty = Ledger::new(ledger.unit(), ledger.adjacency());
+    fn choose(
+        budget: PrivacyBudget,
+        ledger: &PrivacyLedger,
+        whole: &PrivacyEvent,
+    ) -> Result<Self, LedgerError> {
+        let filter = |measure| Self {
+            gate: BudgetGate { budget, rule: CompositionRule::Filter { measure } },
+            only: None,
+        };
+        let fallback =
+            CostMeasure::from_budget(budget).map_err(|error| LedgerError::Refused(error.to_string()))?;
+        let empty = PrivacyLedger::new(ledger.unit(), ledger.adjacency());
         // Use the first release, which was chosen before any result was seen. The requesting run may be
         // adaptive.
         if let Some(first) = ledger.events().first() {
@@ -313,23 +328,37 @@ impl BudgetRule {
         let orders = [order_for_whole_budget(budget, &empty, whole), best_order(budget, &empty, whole)];
         let fitting =
             orders.into_iter().flatten().map(filter).find(|rule| !rule.gate.would_exceed(ledger, whole));
-        let tightest = Gate { budget, rule: Rule::Schedule { accountant: None } };
+        let tightest = BudgetGate { budget, rule: CompositionRule::Schedule { accountant: None } };
         Ok(fitting.unwrap_or(Self { gate: tightest, only: Some(whole.clone()) }))
     }
 }
 
 /// Returns the best Rényi order for a budget that is spent entirely on releases like `event`.
-fn order_for_whole_budget(budget: Budget, empty: &Ledger, event: &Event) -> Option<Measure> {
-    let step = Event { count: NonZeroU64::MIN, ..event.clone() };
-    let gate = Gate { budget, rule: Rule::Schedule { accountant: Some(Accountant::Rdp) } };
+fn order_for_whole_budget(
+    budget: PrivacyBudget,
+    empty: &PrivacyLedger,
+    event: &PrivacyEvent,
+) -> Option<CostMeasure> {
+    let step = PrivacyEvent { count: NonZeroU64::MIN, ..event.clone() };
+    let gate = BudgetGate { budget, rule: CompositionRule::Schedule { accountant: Some(Accountant::Rdp) } };
     let count = NonZeroU64::new(gate.rounds(empty, &step).ok()?)?;
-    best_order(budget, empty, &Event { count, ..step })
+    best_order(budget, empty, &PrivacyEvent { count, ..step })
 }
 
-fn best_order(budget: Budget, empty: &Ledger, event: &Event) -> Option<Measure> {
+fn best_order(budget: PrivacyBudget, empty: &PrivacyLedger, event: &PrivacyEvent) -> Option<CostMeasure> {
     let mut planned = empty.clone();
     planned.record(event.clone()).ok()?;
-    Filter::best_order(&planned, budget.delta()).ok()
+    PrivacyFilter::best_order(&planned, budget.delta()).ok()
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl PrivacyBudgets {
+    #[doc(hidden)]
+    #[deprecated(note = "use `charge`")]
+    pub fn pay(&mut self, cost: &RunCost, digest: &str, delta: f64, now: u64) -> Result<f64, LedgerError> {
+        Self::charge(self, cost, digest, delta, now)
+    }
 }
 
 #[cfg(test)]

@@ -1,31 +1,31 @@
 //! Tests budget reservation for whole runs, using real ledger files.
 
 use super::*;
-use privacy::{Adjacency, Mechanism, NoiseMultiplier, Probability, Sampling, Unit};
+use privacy::{Adjacency, Mechanism, NoiseMultiplier, PrivacyUnit, Probability, Sampling};
 use std::path::Path;
 
 const DELTA: f64 = 1e-5;
 /// With this multiplier, 4 rounds of 5 steps at a rate of 0.1 cost ε = 2.000 by dp-accounting's PLD accountant.
 const NOISE: f64 = 1.36213;
 
-fn open(folder: &Path, epsilon: f64) -> Budgets {
+fn open(folder: &Path, epsilon: f64) -> PrivacyBudgets {
     let text =
         format!("name = 'w'\nbudgets.ward = {{ epsilon = {epsilon:?}, delta = 1e-5 }}\n[policy.model.ward]");
     let config = Config { state_dir: folder.to_owned(), ..toml::from_str(&text).unwrap() };
-    Budgets::open(&config).unwrap()
+    PrivacyBudgets::open(&config).unwrap()
 }
 
 fn cost(run: &str, rounds: u64, noise: f64) -> RunCost {
-    let event = Event {
+    let event = PrivacyEvent {
         mechanism: Mechanism::Gaussian { noise_multiplier: NoiseMultiplier::new(noise).unwrap() },
         sampling: Sampling::Poisson { rate: Probability::new(0.1).unwrap() },
         count: NonZeroU64::new(5).unwrap(),
     };
-    let round = Payment {
+    let round = PrivacyCharge {
         dataset: "ward".into(),
         run: run.into(),
         round: 1,
-        unit: Unit::Record,
+        unit: PrivacyUnit::Record,
         adjacency: Adjacency::ZeroOut,
         event,
         gates: Vec::new(),
@@ -34,17 +34,17 @@ fn cost(run: &str, rounds: u64, noise: f64) -> RunCost {
 }
 
 /// Charges these rounds of a run and returns the ledger's ε.
-fn train(budgets: &mut Budgets, cost: &RunCost, rounds: std::ops::RangeInclusive<u64>) -> f64 {
+fn train(budgets: &mut PrivacyBudgets, cost: &RunCost, rounds: std::ops::RangeInclusive<u64>) -> f64 {
     let pay = |round| {
-        let cost = RunCost { round: Payment { round, ..cost.round.clone() }, ..cost.clone() };
+        let cost = RunCost { round: PrivacyCharge { round, ..cost.round.clone() }, ..cost.clone() };
         budgets.reserve(&cost, 0).unwrap();
         budgets.admit_round(&cost.round).unwrap();
-        budgets.pay(&cost, &format!("digest-{round}"), DELTA, 0).unwrap()
+        budgets.charge(&cost, &format!("digest-{round}"), DELTA, 0).unwrap()
     };
     rounds.map(pay).fold(0.0, f64::max)
 }
 
-fn refusal(budgets: &mut Budgets, cost: &RunCost, now: u64) -> String {
+fn refusal(budgets: &mut PrivacyBudgets, cost: &RunCost, now: u64) -> String {
     budgets.reserve(cost, now).unwrap_err().to_string()
 }
 
@@ -102,16 +102,16 @@ fn after_a_run_that_needed_the_tightest_accountant_no_other_mechanism_is_admitte
 #[test]
 fn amounts_spent_under_a_name_that_a_run_chose_are_kept() {
     let folder = tempfile::tempdir().unwrap();
-    let mut earlier = Ledgers::open(folder.path()).unwrap();
+    let mut earlier = PrivacyLedgers::open(folder.path()).unwrap();
     for round in 1..=4 {
-        let payment = Payment { dataset: "chosen".into(), round, ..cost("old-1", 4, NOISE).round };
-        earlier.pay(&payment, "digest").unwrap();
+        let payment = PrivacyCharge { dataset: "chosen".into(), round, ..cost("old-1", 4, NOISE).round };
+        earlier.charge(&payment, "digest").unwrap();
     }
     for _ in 0..2 {
         let text = refusal(&mut open(folder.path(), 2.5), &cost("r-2", 4, NOISE), 0);
         assert!(text.contains("`ward` holds ε = 2.00") || text.contains("`ward` holds ε = 1.99"), "{text}");
     }
-    let mut ledgers = Ledgers::open(folder.path()).unwrap();
+    let mut ledgers = PrivacyLedgers::open(folder.path()).unwrap();
     assert_eq!(["chosen", "ward"].map(|name| ledgers.journal(name).unwrap().rounds("old-1")), [4, 4]);
     ledgers.reset("ward", "new records").unwrap();
     let spent = train(&mut open(folder.path(), 2.5), &cost("r-2", 4, NOISE), 1..=4);

@@ -4,7 +4,7 @@
 //! The reader treats the file as untrusted. The file size bounds every allocation. A file that is corrupt,
 //! has a newer version or belongs to another worker gives a specific error.
 
-use super::{Durable, Facts, Pending};
+use super::{DurableClientState, PendingUpload, UpdateMetadata};
 use algorithms::Vectors;
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ const DIGEST_BYTES: u64 = 32;
 /// The worker, run and algorithm that a client state belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Owner {
+pub struct StateOwner {
     /// Worker name.
     pub worker: String,
     /// Run id.
@@ -33,7 +33,7 @@ pub struct Owner {
 
 /// Error in reading a client state file.
 #[derive(Debug, thiserror::Error)]
-pub enum FileError {
+pub enum StateFileError {
     /// An I/O operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -56,7 +56,7 @@ pub enum FileError {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Header {
-    owner: Owner,
+    owner: StateOwner,
     round: Option<u64>,
     state: Vec<(String, u64)>,
     pending: Option<PendingHeader>,
@@ -67,7 +67,7 @@ struct Header {
 struct PendingHeader {
     round: u64,
     basis: Digest,
-    facts: Facts,
+    facts: UpdateMetadata,
     digest: Digest,
     upload: Vec<(String, u64)>,
     next: Vec<(String, u64)>,
@@ -81,7 +81,7 @@ fn shapes(vectors: &Vectors) -> Vec<(String, u64)> {
 ///
 /// # Errors
 /// Returns the writer's errors.
-pub fn write(to: &mut impl Write, owner: &Owner, durable: &Durable) -> io::Result<()> {
+pub fn write(to: &mut impl Write, owner: &StateOwner, durable: &DurableClientState) -> io::Result<()> {
     let pending = durable.pending.as_ref().map(|pending| PendingHeader {
         round: pending.round,
         basis: pending.basis,
@@ -113,15 +113,19 @@ pub fn write(to: &mut impl Write, owner: &Owner, durable: &Durable) -> io::Resul
 ///
 /// # Errors
 /// Fails if the file is unreadable or corrupt, has a newer version, or belongs to another owner.
-pub fn read(from: &mut impl Read, size: u64, owner: &Owner) -> Result<Durable, FileError> {
-    let mut input = Input { from, hasher: blake3::Hasher::new(), left: size };
+pub fn read(
+    from: &mut impl Read,
+    size: u64,
+    owner: &StateOwner,
+) -> Result<DurableClientState, StateFileError> {
+    let mut input = HashingReader { from, hasher: blake3::Hasher::new(), left: size };
     let magic: [u8; 16] = input.array("its first bytes")?;
     if &magic != MAGIC {
-        return Err(FileError::Damaged("it is not a client state file".into()));
+        return Err(StateFileError::Damaged("it is not a client state file".into()));
     }
     let version = u32::from_le_bytes(input.array("its version")?);
     if version != VERSION {
-        return Err(FileError::Version(version));
+        return Err(StateFileError::Version(version));
     }
     let header = input.header()?;
     let lengths = [&header.state].into_iter().chain(header.pending.iter().flat_map(|p| [&p.upload, &p.next]));
@@ -133,63 +137,63 @@ pub fn read(from: &mut impl Read, size: u64, owner: &Owner) -> Result<Durable, F
     if elements != Some(input.left) {
         let expected = elements.map_or_else(|| "impossibly many".into(), |bytes| bytes.to_string());
         let left = input.left;
-        return Err(FileError::Damaged(format!("{left} bytes after the header, expected {expected}")));
+        return Err(StateFileError::Damaged(format!("{left} bytes after the header, expected {expected}")));
     }
     let state = input.vectors(&header.state)?;
     let pending = header.pending.map(|header| input.pending(header)).transpose()?;
     let computed = *input.hasher.finalize().as_bytes();
     let stored: [u8; 32] = input.array("its checksum")?;
     if stored != computed {
-        return Err(FileError::Damaged("the checksum is wrong".into()));
+        return Err(StateFileError::Damaged("the checksum is wrong".into()));
     }
     if header.owner != *owner {
-        return Err(FileError::Foreign { found: describe(&header.owner), expected: describe(owner) });
+        return Err(StateFileError::Foreign { found: describe(&header.owner), expected: describe(owner) });
     }
-    Ok(Durable { state, round: header.round, pending })
+    Ok(DurableClientState { state, round: header.round, pending })
 }
 
-fn describe(owner: &Owner) -> String {
+fn describe(owner: &StateOwner) -> String {
     format!("worker {}, run {}, algorithm {}", owner.worker, owner.run, owner.algorithm)
 }
 
-struct Input<'a, R> {
+struct HashingReader<'a, R> {
     from: &'a mut R,
     hasher: blake3::Hasher,
     /// Number of bytes that remain to be read.
     left: u64,
 }
 
-impl<R: Read> Input<'_, R> {
-    fn bytes(&mut self, into: &mut [u8], what: &str) -> Result<(), FileError> {
+impl<R: Read> HashingReader<'_, R> {
+    fn bytes(&mut self, into: &mut [u8], what: &str) -> Result<(), StateFileError> {
         self.left = self
             .left
             .checked_sub(into.len() as u64)
-            .ok_or_else(|| FileError::Damaged(format!("it ends within {what}")))?;
+            .ok_or_else(|| StateFileError::Damaged(format!("it ends within {what}")))?;
         self.from.read_exact(into).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => FileError::Damaged(format!("it ends within {what}")),
-            _ => FileError::Io(error),
+            io::ErrorKind::UnexpectedEof => StateFileError::Damaged(format!("it ends within {what}")),
+            _ => StateFileError::Io(error),
         })?;
         self.hasher.update(into);
         Ok(())
     }
 
-    fn array<const N: usize>(&mut self, what: &str) -> Result<[u8; N], FileError> {
+    fn array<const N: usize>(&mut self, what: &str) -> Result<[u8; N], StateFileError> {
         let mut array = [0; N];
         self.bytes(&mut array, what)?;
         Ok(array)
     }
 
-    fn header(&mut self) -> Result<Header, FileError> {
+    fn header(&mut self) -> Result<Header, StateFileError> {
         let length = u32::from_le_bytes(self.array("its header")?);
         if length > HEADER_BYTES {
-            return Err(FileError::Damaged(format!("a header of {length} bytes")));
+            return Err(StateFileError::Damaged(format!("a header of {length} bytes")));
         }
         let mut text = vec![0; length as usize];
         self.bytes(&mut text, "its header")?;
-        serde_json::from_slice(&text).map_err(|error| FileError::Damaged(format!("header: {error}")))
+        serde_json::from_slice(&text).map_err(|error| StateFileError::Damaged(format!("header: {error}")))
     }
 
-    fn vectors(&mut self, shapes: &[(String, u64)]) -> Result<Vectors, FileError> {
+    fn vectors(&mut self, shapes: &[(String, u64)]) -> Result<Vectors, StateFileError> {
         let mut vectors = Vectors::new();
         for (name, length) in shapes {
             // The sum of the lengths was checked against the size of the file.
@@ -200,13 +204,23 @@ impl<R: Read> Input<'_, R> {
         Ok(vectors)
     }
 
-    fn pending(&mut self, header: PendingHeader) -> Result<Pending, FileError> {
+    fn pending(&mut self, header: PendingHeader) -> Result<PendingUpload, StateFileError> {
         let PendingHeader { round, basis, facts, digest, upload, next } = header;
         let upload = self.vectors(&upload)?;
         let next = self.vectors(&next)?;
-        Ok(Pending { round, basis, facts, digest, upload, next })
+        Ok(PendingUpload { round, basis, facts, digest, upload, next })
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `StateOwner`")]
+pub type Owner = StateOwner;
+
+#[doc(hidden)]
+#[deprecated(note = "use `StateFileError`")]
+pub use self::StateFileError as FileError;
 
 #[cfg(test)]
 mod tests {
@@ -214,8 +228,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn owner() -> Owner {
-        Owner { worker: "w".into(), run: "r-1".into(), algorithm: "scaffold".into() }
+    fn owner() -> StateOwner {
+        StateOwner { worker: "w".into(), run: "r-1".into(), algorithm: "scaffold".into() }
     }
 
     fn bytes() -> Vec<u8> {
@@ -224,14 +238,14 @@ mod tests {
         bytes
     }
 
-    fn parse(bytes: &[u8]) -> Result<Durable, FileError> {
+    fn parse(bytes: &[u8]) -> Result<DurableClientState, StateFileError> {
         read(&mut &bytes[..], bytes.len() as u64, &owner())
     }
 
     #[test]
     fn a_state_survives_the_file() {
         assert_eq!(parse(&bytes()).unwrap(), durable());
-        let empty = Durable::default();
+        let empty = DurableClientState::default();
         let mut file = Vec::new();
         write(&mut file, &owner(), &empty).unwrap();
         assert_eq!(parse(&file).unwrap(), empty);
@@ -262,19 +276,19 @@ mod tests {
     fn every_truncation_and_every_addition_is_an_error() {
         let good = bytes();
         for length in 0..good.len() {
-            assert!(matches!(parse(&good[..length]), Err(FileError::Damaged(_))), "{length} bytes");
+            assert!(matches!(parse(&good[..length]), Err(StateFileError::Damaged(_))), "{length} bytes");
         }
         assert!(parse(&[good.as_slice(), &[0]].concat()).is_err());
     }
 
     #[test]
     fn the_state_of_another_worker_is_named() {
-        let other = Owner { worker: "other".into(), ..owner() };
+        let other = StateOwner { worker: "other".into(), ..owner() };
         let error = read(&mut &bytes()[..], bytes().len() as u64, &other).unwrap_err().to_string();
         assert!(error.contains("worker w,") && error.contains("worker other,"), "{error}");
         let mut newer = bytes();
         newer[16] = 9;
-        assert!(matches!(parse(&newer), Err(FileError::Version(9))));
+        assert!(matches!(parse(&newer), Err(StateFileError::Version(9))));
     }
 
     proptest! {

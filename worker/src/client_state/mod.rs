@@ -8,8 +8,8 @@
 mod file;
 mod store;
 
-pub use file::{FileError, Owner, read as read_file, write as write_file};
-pub use store::{StateError, States, lock};
+pub use file::{StateFileError, StateOwner, read as read_file, write as write_file};
+pub use store::{ClientStateStore, StateError, lock};
 
 use algorithms::{
     Vectors,
@@ -20,7 +20,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// Metadata that is sent with an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Facts {
+pub struct UpdateMetadata {
     /// Number of training examples, used as the worker's aggregation weight.
     pub examples: u64,
     /// Number of local steps.
@@ -42,13 +42,13 @@ fn number_or_unknown<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error
 /// An upload that the coordinator has not confirmed yet, with the client state that follows if it is
 /// accepted.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Pending {
+pub struct PendingUpload {
     /// Round number.
     pub round: u64,
     /// Digest of all inputs that the upload depends on (`Assignment::basis`).
     pub basis: Digest,
     /// Metadata that is sent with the upload.
-    pub facts: Facts,
+    pub facts: UpdateMetadata,
     /// BLAKE3 digest of the payload.
     pub digest: Digest,
     /// Vectors to upload.
@@ -59,18 +59,18 @@ pub struct Pending {
 
 /// The client state of one run.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Durable {
+pub struct DurableClientState {
     /// Committed state, which is consistent with the coordinator's. An empty map means all zeros.
     pub state: Vectors,
     /// Last round in which this worker's update was aggregated.
     pub round: Option<u64>,
     /// Upload that is awaiting confirmation.
-    pub pending: Option<Pending>,
+    pub pending: Option<PendingUpload>,
 }
 
 /// How to handle an assignment, given the client state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AssignmentAction {
     /// Train from `state`.
     Train,
     /// This round's upload already exists, so resend the same bytes.
@@ -84,9 +84,9 @@ pub enum Verdict {
     },
 }
 
-impl Durable {
+impl DurableClientState {
     /// Applies or discards the pending upload after `round` is committed. Returns whether anything changed.
-    pub fn closed(&mut self, round: u64, included: bool) -> bool {
+    pub fn on_round_committed(&mut self, round: u64, included: bool) -> bool {
         match self.pending.take() {
             Some(pending) if pending.round == round => {
                 if included {
@@ -105,7 +105,13 @@ impl Durable {
     ///
     /// `committed` is the last round in which the coordinator aggregated this worker's update. If `stateful`
     /// is false, the algorithm has no client state that could be lost.
-    pub fn assigned(&mut self, round: u64, basis: Digest, committed: Option<u64>, stateful: bool) -> Verdict {
+    pub fn on_assignment(
+        &mut self,
+        round: u64,
+        basis: Digest,
+        committed: Option<u64>,
+        stateful: bool,
+    ) -> AssignmentAction {
         match self.pending.take() {
             Some(pending) if Some(pending.round) == committed => self.promote(pending),
             // Keep the upload only if its basis matches. Another basis means that the coordinator was rolled
@@ -114,26 +120,76 @@ impl Durable {
             _ => {}
         }
         if stateful && self.round != committed {
-            return Verdict::Lost { ours: self.round };
+            return AssignmentAction::Lost { ours: self.round };
         }
         match (&self.pending, committed) {
-            (_, Some(counted)) if counted >= round => Verdict::Counted,
-            (Some(_), _) => Verdict::Offer,
-            (None, _) => Verdict::Train,
+            (_, Some(counted)) if counted >= round => AssignmentAction::Counted,
+            (Some(_), _) => AssignmentAction::Offer,
+            (None, _) => AssignmentAction::Train,
         }
     }
 
     /// Clears the algorithm's state when the run resets all clients, but keeps the personalised parts. A
     /// pending upload with this `basis` was made after the reset and is kept.
-    pub fn begin_anew(&mut self, basis: Digest) {
+    pub fn reset_shared_state(&mut self, basis: Digest) {
         self.pending.take_if(|pending| pending.basis != basis);
         self.state.retain(|name, _| [PERSONAL, OWN, OWN_BUFFERS].contains(&name.as_str()));
         self.round = None;
     }
 
-    fn promote(&mut self, pending: Pending) {
+    fn promote(&mut self, pending: PendingUpload) {
         self.state = pending.next;
         self.round = Some(pending.round);
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `UpdateMetadata`")]
+pub type Facts = UpdateMetadata;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PendingUpload`")]
+pub type Pending = PendingUpload;
+
+#[doc(hidden)]
+#[deprecated(note = "use `DurableClientState`")]
+pub type Durable = DurableClientState;
+
+#[doc(hidden)]
+#[deprecated(note = "use `AssignmentAction`")]
+pub use self::AssignmentAction as Verdict;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use file::{FileError, Owner};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use store::States;
+
+impl DurableClientState {
+    #[doc(hidden)]
+    #[deprecated(note = "use `on_round_committed`")]
+    pub fn closed(&mut self, round: u64, included: bool) -> bool {
+        Self::on_round_committed(self, round, included)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `on_assignment`")]
+    pub fn assigned(
+        &mut self,
+        round: u64,
+        basis: Digest,
+        committed: Option<u64>,
+        stateful: bool,
+    ) -> AssignmentAction {
+        Self::on_assignment(self, round, basis, committed, stateful)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `reset_shared_state`")]
+    pub fn begin_anew(&mut self, basis: Digest) {
+        Self::reset_shared_state(self, basis);
     }
 }
 
@@ -146,87 +202,91 @@ pub(crate) mod tests {
         Vectors::from([(name.to_owned(), Arc::new(vec![value, -value, 0.5]))])
     }
 
-    pub(crate) fn pending(round: u64) -> Pending {
+    pub(crate) fn pending(round: u64) -> PendingUpload {
         let upload = vectors("delta", round as f32);
-        Pending {
+        PendingUpload {
             round,
             basis: basis(round),
-            facts: Facts { examples: 7, steps: 3, lr: 0.1, train_loss: 0.3, seconds: 1.5 },
-            digest: Digest::of_vector(&upload["delta"]),
+            facts: UpdateMetadata { examples: 7, steps: 3, lr: 0.1, train_loss: 0.3, seconds: 1.5 },
+            digest: Digest::hash_vector(&upload["delta"]),
             upload,
             next: vectors("c", 10.0 + round as f32),
         }
     }
 
     fn basis(round: u64) -> Digest {
-        Digest::of(&round.to_le_bytes())
+        Digest::hash(&round.to_le_bytes())
     }
 
     /// Returns a state with round 4 committed and round 6 pending.
-    pub(crate) fn durable() -> Durable {
-        Durable { state: vectors("c", 4.0), round: Some(4), pending: Some(pending(6)) }
+    pub(crate) fn durable() -> DurableClientState {
+        DurableClientState { state: vectors("c", 4.0), round: Some(4), pending: Some(pending(6)) }
     }
 
     #[test]
     fn a_confirmed_round_becomes_the_state() {
         let mut by_closure = durable();
-        assert!(by_closure.closed(6, true));
+        assert!(by_closure.on_round_committed(6, true));
         assert_eq!((by_closure.round, &by_closure.state), (Some(6), &vectors("c", 16.0)));
         let mut by_assignment = durable();
-        assert_eq!(by_assignment.assigned(9, basis(9), Some(6), true), Verdict::Train);
+        assert_eq!(by_assignment.on_assignment(9, basis(9), Some(6), true), AssignmentAction::Train);
         assert_eq!(by_assignment, by_closure);
     }
 
     #[test]
     fn a_round_that_did_not_count_leaves_the_state() {
-        let old = Durable { pending: None, ..durable() };
+        let old = DurableClientState { pending: None, ..durable() };
         let mut by_closure = durable();
-        assert!(by_closure.closed(6, false));
+        assert!(by_closure.on_round_committed(6, false));
         assert_eq!(by_closure, old);
         let mut by_assignment = durable();
-        assert_eq!(by_assignment.assigned(7, basis(7), Some(4), true), Verdict::Train);
+        assert_eq!(by_assignment.on_assignment(7, basis(7), Some(4), true), AssignmentAction::Train);
         assert_eq!(by_assignment, old);
     }
 
     #[test]
     fn closure_of_another_round_changes_nothing() {
         let mut state = durable();
-        assert!(!state.closed(5, true));
-        assert!(!state.closed(7, false));
+        assert!(!state.on_round_committed(5, true));
+        assert!(!state.on_round_committed(7, false));
         assert_eq!(state, durable());
     }
 
     #[test]
     fn the_same_round_again_offers_the_same_bytes() {
         let mut state = durable();
-        assert_eq!(state.assigned(6, basis(6), Some(4), true), Verdict::Offer);
+        assert_eq!(state.on_assignment(6, basis(6), Some(4), true), AssignmentAction::Offer);
         assert_eq!(state, durable());
-        assert_eq!(state.assigned(6, basis(1), Some(4), true), Verdict::Train);
+        assert_eq!(state.on_assignment(6, basis(1), Some(4), true), AssignmentAction::Train);
         assert_eq!(state.pending, None);
     }
 
     #[test]
     fn lost_state_is_found_on_either_side() {
-        let lost = |mut state: Durable, committed| state.assigned(9, basis(9), committed, true);
-        assert_eq!(lost(Durable::default(), Some(6)), Verdict::Lost { ours: None });
-        assert_eq!(lost(durable(), Some(5)), Verdict::Lost { ours: Some(4) });
-        assert_eq!(lost(durable(), None), Verdict::Lost { ours: Some(4) });
-        assert_eq!(lost(Durable::default(), None), Verdict::Train);
-        assert_eq!(Durable::default().assigned(9, basis(9), Some(6), false), Verdict::Train);
+        let lost =
+            |mut state: DurableClientState, committed| state.on_assignment(9, basis(9), committed, true);
+        assert_eq!(lost(DurableClientState::default(), Some(6)), AssignmentAction::Lost { ours: None });
+        assert_eq!(lost(durable(), Some(5)), AssignmentAction::Lost { ours: Some(4) });
+        assert_eq!(lost(durable(), None), AssignmentAction::Lost { ours: Some(4) });
+        assert_eq!(lost(DurableClientState::default(), None), AssignmentAction::Train);
+        assert_eq!(
+            DurableClientState::default().on_assignment(9, basis(9), Some(6), false),
+            AssignmentAction::Train
+        );
     }
 
     #[test]
     fn a_state_of_void_rounds_gives_way_to_an_empty_one_but_for_personal_parts() {
         let mut state = durable();
         state.state.extend(vectors(OWN, 3.0));
-        state.begin_anew(basis(5));
-        assert_eq!(state, Durable { state: vectors(OWN, 3.0), ..Durable::default() });
-        assert_eq!(state.assigned(5, basis(5), None, true), Verdict::Train);
-        state.pending = Some(Pending { basis: basis(5), ..pending(5) });
-        state.begin_anew(basis(5));
+        state.reset_shared_state(basis(5));
+        assert_eq!(state, DurableClientState { state: vectors(OWN, 3.0), ..DurableClientState::default() });
+        assert_eq!(state.on_assignment(5, basis(5), None, true), AssignmentAction::Train);
+        state.pending = Some(PendingUpload { basis: basis(5), ..pending(5) });
+        state.reset_shared_state(basis(5));
         assert_eq!(
-            state.assigned(5, basis(5), None, true),
-            Verdict::Offer,
+            state.on_assignment(5, basis(5), None, true),
+            AssignmentAction::Offer,
             "it was made with the empty state"
         );
     }
@@ -234,8 +294,11 @@ pub(crate) mod tests {
     #[test]
     fn a_round_that_already_counted_is_not_trained_again() {
         let mut state = durable();
-        assert_eq!(state.assigned(6, basis(6), Some(6), true), Verdict::Counted);
+        assert_eq!(state.on_assignment(6, basis(6), Some(6), true), AssignmentAction::Counted);
         assert_eq!(state.round, Some(6));
-        assert_eq!(Durable::default().assigned(6, basis(6), Some(6), false), Verdict::Counted);
+        assert_eq!(
+            DurableClientState::default().on_assignment(6, basis(6), Some(6), false),
+            AssignmentAction::Counted
+        );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Files are replaced atomically. An unreadable file is left in place for the site owner to inspect.
 
-use super::{Durable, FileError, Owner, file};
+use super::{DurableClientState, StateFileError, StateOwner, file};
 use crate::WorkerError;
 use algorithms::Vectors;
 use proto::names::{RunId, WorkerName};
@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Retention period for the state of a finished run.
-const ASIDE: Duration = Duration::from_hours(30 * 24);
+const ARCHIVE_RETENTION: Duration = Duration::from_hours(30 * 24);
 /// File extension for the state of a finished run.
 const FINISHED: &str = "finished";
 
@@ -31,7 +31,7 @@ pub enum StateError {
         /// Path of the state file.
         path: PathBuf,
         /// Underlying error.
-        error: FileError,
+        error: StateFileError,
     },
     /// The state could not be written, so nothing was uploaded.
     #[error("client state {} cannot be written: {error}", path.display())]
@@ -44,22 +44,22 @@ pub enum StateError {
 }
 
 #[derive(Debug, Default)]
-struct Record {
-    durable: Durable,
+struct StateEntry {
+    durable: DurableClientState,
     /// Owner to record in the file. `None` if the state is not persisted.
-    owner: Option<Owner>,
+    owner: Option<StateOwner>,
 }
 
 /// The client states of one worker.
 #[derive(Debug)]
-pub struct States {
+pub struct ClientStateStore {
     runs: PathBuf,
     worker: WorkerName,
-    records: BTreeMap<RunId, Record>,
+    records: BTreeMap<RunId, StateEntry>,
     _lock: File,
 }
 
-impl States {
+impl ClientStateStore {
     /// Opens a state directory and locks it until the value is dropped.
     ///
     /// # Errors
@@ -84,9 +84,14 @@ impl States {
     }
 
     /// Returns a run's state. If `stateful`, the first call loads it from disk.
-    pub fn get(&mut self, run: &RunId, algorithm: &str, stateful: bool) -> Result<&mut Durable, StateError> {
+    pub fn get(
+        &mut self,
+        run: &RunId,
+        algorithm: &str,
+        stateful: bool,
+    ) -> Result<&mut DurableClientState, StateError> {
         if !self.records.contains_key(run) {
-            let record = if stateful { self.read(run, algorithm)? } else { Record::default() };
+            let record = if stateful { self.read(run, algorithm)? } else { StateEntry::default() };
             self.records.insert(run.clone(), record);
         }
         Ok(&mut self.records.entry(run.clone()).or_default().durable)
@@ -103,7 +108,7 @@ impl States {
     /// On failure the in-memory state is discarded, because an upload that is not on disk must not be sent.
     /// The next assignment reloads the file.
     pub fn save(&mut self, run: &RunId) -> Result<(), StateError> {
-        let Some(Record { durable, owner: Some(owner) }) = self.records.get(run) else { return Ok(()) };
+        let Some(StateEntry { durable, owner: Some(owner) }) = self.records.get(run) else { return Ok(()) };
         let path = self.path(run);
         let written = files::replace_file(&path, files::SECRET, |out| file::write(out, owner, durable));
         if written.is_err() {
@@ -115,9 +120,14 @@ impl States {
     /// Applies a committed round to the state in memory and on disk.
     ///
     /// A run that is not loaded is reconciled by its next assignment, which carries the same information.
-    pub fn closed(&mut self, run: &RunId, round: u64, included: bool) -> Result<bool, StateError> {
+    pub fn on_round_committed(
+        &mut self,
+        run: &RunId,
+        round: u64,
+        included: bool,
+    ) -> Result<bool, StateError> {
         let Some(record) = self.records.get_mut(run) else { return Ok(false) };
-        let changed = record.durable.closed(round, included);
+        let changed = record.durable.on_round_committed(round, included);
         if changed {
             self.save(run)?;
         }
@@ -128,11 +138,11 @@ impl States {
     pub fn forget(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
         let path = self.path(run);
-        absent_is_fine(fs::remove_file(&path)).map_err(|error| StateError::Write { path, error })
+        ignore_not_found(fs::remove_file(&path)).map_err(|error| StateError::Write { path, error })
     }
 
-    /// Archives the state of a finished run for [`ASIDE`], because the run may be extended.
-    pub fn put_aside(&mut self, run: &RunId) -> Result<(), StateError> {
+    /// Archives the state of a finished run for [`ARCHIVE_RETENTION`], because the run may be extended.
+    pub fn archive(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
         let path = self.path(run);
         let aside = path.with_extension(FINISHED);
@@ -140,7 +150,7 @@ impl States {
             File::options().append(true).open(&path)?.set_modified(SystemTime::now())?;
             fs::rename(&path, &aside)
         };
-        absent_is_fine(put())
+        ignore_not_found(put())
             .and_then(|()| self.drop_old(SystemTime::now()))
             .map_err(|error| StateError::Write { path, error })
     }
@@ -150,8 +160,8 @@ impl States {
         for entry in fs::read_dir(&self.runs)? {
             let path = entry?.path();
             let age = now.duration_since(fs::metadata(&path)?.modified()?).unwrap_or_default();
-            if path.extension().is_some_and(|extension| extension == FINISHED) && age > ASIDE {
-                absent_is_fine(fs::remove_file(path))?;
+            if path.extension().is_some_and(|extension| extension == FINISHED) && age > ARCHIVE_RETENTION {
+                ignore_not_found(fs::remove_file(path))?;
             }
         }
         Ok(())
@@ -161,9 +171,12 @@ impl States {
         self.runs.join(format!("{run}.state"))
     }
 
-    fn read(&self, run: &RunId, algorithm: &str) -> Result<Record, StateError> {
-        let owner =
-            Owner { worker: self.worker.to_string(), run: run.to_string(), algorithm: algorithm.to_owned() };
+    fn read(&self, run: &RunId, algorithm: &str) -> Result<StateEntry, StateError> {
+        let owner = StateOwner {
+            worker: self.worker.to_string(),
+            run: run.to_string(),
+            algorithm: algorithm.to_owned(),
+        };
         let path = self.path(run);
         let aside = path.with_extension(FINISHED);
         if !path.exists() && aside.exists() {
@@ -172,18 +185,18 @@ impl States {
         }
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let durable = match opened {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Durable::default()),
-            Err(error) => Err(FileError::Io(error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DurableClientState::default()),
+            Err(error) => Err(StateFileError::Io(error)),
             Ok((size, file)) => file::read(&mut BufReader::with_capacity(1 << 20, file), size, &owner),
         };
         match durable {
-            Ok(durable) => Ok(Record { durable, owner: Some(owner) }),
+            Ok(durable) => Ok(StateEntry { durable, owner: Some(owner) }),
             Err(error) => Err(StateError::Read { path, error }),
         }
     }
 }
 
-fn absent_is_fine(done: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(done: io::Result<()>) -> io::Result<()> {
     done.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
@@ -204,9 +217,29 @@ pub fn lock(dir: &Path) -> Result<File, WorkerError> {
     Ok(lock)
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ClientStateStore`")]
+pub type States = ClientStateStore;
+
+impl ClientStateStore {
+    #[doc(hidden)]
+    #[deprecated(note = "use `on_round_committed`")]
+    pub fn closed(&mut self, run: &RunId, round: u64, included: bool) -> Result<bool, StateError> {
+        Self::on_round_committed(self, run, round, included)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `archive`")]
+    pub fn put_aside(&mut self, run: &RunId) -> Result<(), StateError> {
+        Self::archive(self, run)
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::super::{Verdict, tests::*};
+    use super::super::{AssignmentAction, tests::*};
     use super::*;
     use proto::digest::Digest;
 
@@ -214,11 +247,11 @@ mod tests {
         "r-1".parse().unwrap()
     }
 
-    fn open(dir: &Path) -> States {
-        States::open(dir, &"w".parse().unwrap()).unwrap()
+    fn open(dir: &Path) -> ClientStateStore {
+        ClientStateStore::open(dir, &"w".parse().unwrap()).unwrap()
     }
 
-    fn filled(dir: &Path) -> States {
+    fn filled(dir: &Path) -> ClientStateStore {
         let mut states = open(dir);
         *states.get(&run(), "scaffold", true).unwrap() = durable();
         states.save(&run()).unwrap();
@@ -232,20 +265,20 @@ mod tests {
         let mut states = open(dir.path());
         let found = states.get(&run(), "scaffold", true).unwrap();
         assert_eq!(*found, durable());
-        assert_eq!(found.assigned(6, pending(6).basis, Some(4), true), Verdict::Offer);
+        assert_eq!(found.on_assignment(6, pending(6).basis, Some(4), true), AssignmentAction::Offer);
     }
 
     #[test]
     fn a_crash_before_the_pending_write_trains_again() {
         let dir = tempfile::tempdir().unwrap();
         let mut states = open(dir.path());
-        *states.get(&run(), "scaffold", true).unwrap() = Durable { pending: None, ..durable() };
+        *states.get(&run(), "scaffold", true).unwrap() = DurableClientState { pending: None, ..durable() };
         states.save(&run()).unwrap();
         states.get(&run(), "scaffold", true).unwrap().pending = Some(pending(6));
         drop(states);
         let mut states = open(dir.path());
         let found = states.get(&run(), "scaffold", true).unwrap();
-        assert_eq!(found.assigned(6, pending(6).basis, Some(4), true), Verdict::Train);
+        assert_eq!(found.on_assignment(6, pending(6).basis, Some(4), true), AssignmentAction::Train);
     }
 
     #[test]
@@ -257,7 +290,7 @@ mod tests {
         let mut states = open(dir.path());
         assert!(!beside.exists());
         assert_eq!(*states.get(&run(), "scaffold", true).unwrap(), durable());
-        assert!(states.closed(&run(), 6, true).unwrap());
+        assert!(states.on_round_committed(&run(), 6, true).unwrap());
         drop(states);
         let mut states = open(dir.path());
         assert_eq!(states.get(&run(), "scaffold", true).unwrap().round, Some(6));
@@ -275,7 +308,7 @@ mod tests {
         fs::rename(&away, &runs).unwrap();
         let found = states.get(&run(), "scaffold", true).unwrap();
         assert_eq!(*found, durable(), "as the disk has it");
-        assert!(states.closed(&run(), 6, true).unwrap());
+        assert!(states.on_round_committed(&run(), 6, true).unwrap());
     }
 
     #[test]
@@ -301,7 +334,7 @@ mod tests {
         let mut states = open(dir.path());
         states.get(&run(), "fedavg", false).unwrap().pending = Some(pending(0));
         states.save(&run()).unwrap();
-        states.closed(&run(), 0, true).unwrap();
+        states.on_round_committed(&run(), 0, true).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("runs")).unwrap().count(), 0);
     }
 
@@ -310,12 +343,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut states = filled(dir.path());
         let before = states.get(&run(), "scaffold", true).unwrap().clone();
-        states.put_aside(&run()).unwrap();
-        states.put_aside(&run()).unwrap();
+        states.archive(&run()).unwrap();
+        states.archive(&run()).unwrap();
         assert!(!states.path(&run()).exists());
         assert_eq!(*states.get(&run(), "scaffold", true).unwrap(), before);
-        states.put_aside(&run()).unwrap();
-        states.drop_old(SystemTime::now() + ASIDE * 2).unwrap();
+        states.archive(&run()).unwrap();
+        states.drop_old(SystemTime::now() + ARCHIVE_RETENTION * 2).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("runs")).unwrap().count(), 0);
     }
 
@@ -323,12 +356,15 @@ mod tests {
     fn one_process_at_a_time_and_no_file_after_the_end() {
         let dir = tempfile::tempdir().unwrap();
         let mut states = filled(dir.path());
-        let error = States::open(dir.path(), &"w".parse().unwrap()).unwrap_err().to_string();
+        let error = ClientStateStore::open(dir.path(), &"w".parse().unwrap()).unwrap_err().to_string();
         assert!(error.contains("another worker"), "{error}");
         states.forget(&run()).unwrap();
         states.forget(&run()).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("runs")).unwrap().count(), 0);
         let fresh = states.get(&run(), "scaffold", true).unwrap();
-        assert_eq!(fresh.assigned(9, Digest::of(b""), Some(6), true), Verdict::Lost { ours: None });
+        assert_eq!(
+            fresh.on_assignment(9, Digest::hash(b""), Some(6), true),
+            AssignmentAction::Lost { ours: None }
+        );
     }
 }

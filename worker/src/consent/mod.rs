@@ -17,17 +17,17 @@ mod summary;
 mod tests;
 mod verdict;
 
-pub(crate) use offers::Offers;
-pub use review::{Review, ReviewError, ReviewState, Submitter, approve, list, refuse};
+pub(crate) use offers::RunOffers;
+pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
 pub use store::StoreError;
-pub use summary::Summary;
+pub use summary::RunSummary;
 pub(crate) use verdict::unplanned_job;
 
 use crate::{Config, policy::AllowedRuns};
 use identity::SubmitterKey;
 use proto::{approval::covers, names::RunId, spec::RunSpec, v1::RunSignature};
-use store::{Request, Store};
-use verdict::{Verdict, decide};
+use store::{ConsentRequest, ConsentStore};
+use verdict::{ConsentVerdict, decide};
 
 /// Sent instead of a [`StoreError`], which names paths of the site.
 const STORE_FAILED: &str = "this worker cannot read or write its owner's approvals; its log has the details";
@@ -61,57 +61,65 @@ pub fn check(config: &Config, run: &RunId, spec: &RunSpec) -> Result<Option<Stri
     if !is_required(config) {
         return Ok(None);
     }
-    let stored = Store::new(&config.state_dir).request(run);
+    let stored = ConsentStore::new(&config.state_dir).request(run);
     let signature = stored.and_then(|request| request.signature);
-    match consider(config, run, spec, signature, Origin::Job) {
-        Verdict::Accepted { submitter } => Ok(submitter.map(|key| key.to_string())),
-        Verdict::Pending => Err(format!(
+    match decide_and_store(config, run, spec, signature, RequestOrigin::Job) {
+        ConsentVerdict::Accepted { submitter } => Ok(submitter.map(|key| key.to_string())),
+        ConsentVerdict::Pending => Err(format!(
             "run {run} waits for the approval of this site's owner, who can review it with `starling worker pending`"
         )),
-        Verdict::Refused(reason) => Err(reason),
+        ConsentVerdict::Refused(reason) => Err(reason),
     }
 }
 
 /// The message in which a worker learns of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Origin {
+enum RequestOrigin {
     Offer,
     Job,
 }
 
 /// Decides on a run, and stores the request unless its signature rules it out.
-fn consider(
+fn decide_and_store(
     config: &Config,
     run: &RunId,
     spec: &RunSpec,
     signature: Option<RunSignature>,
-    origin: Origin,
-) -> Verdict {
+    origin: RequestOrigin,
+) -> ConsentVerdict {
     let policy = config.effective_policy();
     let submitter = match verdict::check_signature(&policy, spec, signature.as_ref()) {
         Ok(submitter) => submitter,
-        Err(reason) => return Verdict::Refused(reason),
+        Err(reason) => return ConsentVerdict::Refused(reason),
     };
-    let store = Store::new(&config.state_dir);
+    let store = ConsentStore::new(&config.state_dir);
     let decided = store.decision(run).and_then(|decision| {
         let verdict = decide(&policy, spec, submitter, decision.as_ref());
-        if origin == Origin::Offer || verdict == Verdict::Pending {
-            keep_request(&store, Request::new(run, spec, signature, origin == Origin::Offer), &verdict)?;
+        if origin == RequestOrigin::Offer || verdict == ConsentVerdict::Pending {
+            store_request(
+                &store,
+                ConsentRequest::new(run, spec, signature, origin == RequestOrigin::Offer),
+                &verdict,
+            )?;
         }
         Ok(verdict)
     });
     decided.unwrap_or_else(|error| {
         tracing::error!(%run, %error, "the run is refused");
-        Verdict::Refused(STORE_FAILED.to_owned())
+        ConsentVerdict::Refused(STORE_FAILED.to_owned())
     })
 }
 
 /// Stores a request. If the coordinator has only filled in derived settings, the request keeps its id,
 /// because the owner may be reviewing it.
-fn keep_request(store: &Store, new: Request, verdict: &Verdict) -> Result<(), StoreError> {
+fn store_request(
+    store: &ConsentStore,
+    new: ConsentRequest,
+    verdict: &ConsentVerdict,
+) -> Result<(), StoreError> {
     let Some(old) = store.request(&new.run).filter(|old| covers(&old.spec, &new.spec)) else {
         store.save_request(&new)?;
-        if *verdict == Verdict::Pending {
+        if *verdict == ConsentVerdict::Pending {
             tracing::warn!(run = %new.run, "a run waits for your approval: see `starling worker pending`");
         }
         return Ok(());
@@ -120,5 +128,5 @@ fn keep_request(store: &Store, new: Request, verdict: &Verdict) -> Result<(), St
     if old.signature == new.signature && old.is_offered == is_offered {
         return Ok(());
     }
-    store.save_request(&Request { signature: new.signature, is_offered, ..old })
+    store.save_request(&ConsentRequest { signature: new.signature, is_offered, ..old })
 }

@@ -2,14 +2,14 @@
 //! blocking I/O on the state directory.
 
 use super::{
-    Origin, consider,
-    store::{FileVersion, Store, StoreError},
-    verdict::{Verdict, check_signature},
+    RequestOrigin, decide_and_store,
+    store::{ConsentStore, FileVersion, StoreError},
+    verdict::{ConsentVerdict, check_signature},
 };
 use crate::{
     Config, admission,
     message::RunOffer,
-    session::{ConsentWork, Event},
+    session::{ConsentWork, SessionEvent},
 };
 use proto::{
     names::RunId,
@@ -25,27 +25,27 @@ const OFFERS_MAX: usize = super::store::REQUESTS_MAX;
 
 /// The offers of the current session.
 #[derive(Debug)]
-pub(crate) struct Offers {
+pub(crate) struct RunOffers {
     config: Arc<Config>,
-    store: Store,
+    store: ConsentStore,
     /// The version of each run's offer, if the owner's decision can change the answer to it.
     versions: BTreeMap<RunId, u64>,
     /// Last observed version of each decision file.
     decisions: BTreeMap<RunId, FileVersion>,
 }
 
-impl Offers {
+impl RunOffers {
     pub(crate) fn new(config: Arc<Config>) -> Self {
-        let store = Store::new(&config.state_dir);
+        let store = ConsentStore::new(&config.state_dir);
         let decisions = store.decision_versions().unwrap_or_default();
         Self { config, store, versions: BTreeMap::new(), decisions }
     }
 
     /// Handles one consent work item and returns the resulting session events.
-    pub(crate) fn handle(&mut self, work: ConsentWork) -> Vec<Event> {
+    pub(crate) fn handle(&mut self, work: ConsentWork) -> Vec<SessionEvent> {
         match work {
             ConsentWork::Connected => self.versions.clear(),
-            ConsentWork::Offered(offer) => return vec![Event::Answered(self.answer(*offer))],
+            ConsentWork::Offered(offer) => return vec![SessionEvent::Answered(self.answer(*offer))],
             // An older coordinator fails a run that is declined. Keep the request, so that the run can be
             // approved and resumed.
             ConsentWork::Ended(run) if !self.versions.contains_key(&run) => {}
@@ -67,16 +67,16 @@ impl Offers {
         let verdict = match allowed {
             Ok(spec) => {
                 self.versions.insert(run.clone(), version);
-                consider(&self.config, &run, &spec, signature, Origin::Offer)
+                decide_and_store(&self.config, &run, &spec, signature, RequestOrigin::Offer)
             }
             // The configuration forbids the run, so do not ask the owner.
             Err(reason) => {
                 tracing::warn!(%run, reason, "the run is refused");
                 self.drop_request(&run);
-                Verdict::Refused(reason)
+                ConsentVerdict::Refused(reason)
             }
         };
-        wire(&run, version, verdict)
+        to_offer_answer(&run, version, verdict)
     }
 
     fn drop_request(&mut self, run: &RunId) {
@@ -87,7 +87,7 @@ impl Offers {
     }
 
     /// Returns the events that follow from the owner's decisions since the last call.
-    pub(crate) fn poll(&mut self) -> Vec<Event> {
+    pub(crate) fn poll(&mut self) -> Vec<SessionEvent> {
         // Ignore an unreadable folder here. Jobs and offers report it.
         let Ok(current) = self.store.decision_versions() else { return Vec::new() };
         let before = std::mem::replace(&mut self.decisions, current);
@@ -96,16 +96,19 @@ impl Offers {
         changed.into_iter().flat_map(|run| self.follow_decision(run)).collect()
     }
 
-    fn follow_decision(&self, run: &RunId) -> Vec<Event> {
+    fn follow_decision(&self, run: &RunId) -> Vec<SessionEvent> {
         let is_approved = matches!(self.store.decision(run), Ok(Some(decision)) if decision.is_approved);
-        let mut events = Vec::from_iter((!is_approved).then(|| Event::Withdrawn(run.clone())));
+        let mut events = Vec::from_iter((!is_approved).then(|| SessionEvent::Withdrawn(run.clone())));
         let Some(request) = self.store.request(run) else { return events };
         if let Some(version) = self.versions.get(run) {
-            let verdict = consider(&self.config, run, &request.spec, request.signature, Origin::Offer);
-            events.push(Event::Answered(wire(run, *version, verdict)));
+            let verdict =
+                decide_and_store(&self.config, run, &request.spec, request.signature, RequestOrigin::Offer);
+            events.push(SessionEvent::Answered(to_offer_answer(run, *version, verdict)));
         } else if is_approved && !request.is_offered {
             // Force a reconnect, which makes a coordinator that sends no offers repeat its job.
-            events.push(Event::Lost(format!("run {run} was approved, and the coordinator has to ask again")));
+            events.push(SessionEvent::Lost(format!(
+                "run {run} was approved, and the coordinator has to ask again"
+            )));
         }
         events
     }
@@ -120,11 +123,11 @@ impl Offers {
     }
 }
 
-fn wire(run: &RunId, version: u64, verdict: Verdict) -> OfferAnswer {
+fn to_offer_answer(run: &RunId, version: u64, verdict: ConsentVerdict) -> OfferAnswer {
     let (state, detail) = match verdict {
-        Verdict::Accepted { .. } => (ApprovalState::Accepted, String::new()),
-        Verdict::Pending => (ApprovalState::Pending, String::new()),
-        Verdict::Refused(reason) => (ApprovalState::Refused, reason),
+        ConsentVerdict::Accepted { .. } => (ApprovalState::Accepted, String::new()),
+        ConsentVerdict::Pending => (ApprovalState::Pending, String::new()),
+        ConsentVerdict::Refused(reason) => (ApprovalState::Refused, reason),
     };
     OfferAnswer { run: run.to_string(), version, state: state.into(), detail }
 }

@@ -3,17 +3,17 @@
 
 use super::{
     is_required,
-    store::{Decision, Request, Store, StoreError},
-    verdict::{Verdict, check_signature, decide, is_listed, signer},
+    store::{ConsentDecision, ConsentRequest, ConsentStore, StoreError},
+    verdict::{ConsentVerdict, check_signature, decide, is_listed, signer},
 };
-use crate::{Config, policy::Policy};
+use crate::{Config, policy::SitePolicy};
 use proto::{names::RunId, spec::RunSpec};
 use serde::Serialize;
 use std::path::PathBuf;
 
 /// A request to join a run, as shown to the site owner.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Review {
+pub struct ConsentReview {
     /// Identifies the run together with its exact settings.
     pub id: String,
     /// Run id.
@@ -93,23 +93,23 @@ pub enum ReviewError {
 }
 
 /// Lists the requests of active runs and the owner's decisions, oldest first.
-pub fn list(config: &Config) -> Result<Vec<Review>, ReviewError> {
-    let mut reviews: Vec<Review> = load(config)?.into_iter().map(|(_, review)| review).collect();
+pub fn list(config: &Config) -> Result<Vec<ConsentReview>, ReviewError> {
+    let mut reviews: Vec<ConsentReview> = load(config)?.into_iter().map(|(_, review)| review).collect();
     reviews.sort_by(|a, b| (a.received, &a.run).cmp(&(b.received, &b.run)));
     Ok(reviews)
 }
 
 /// Approves the request with this id, even if it was refused before.
-pub fn approve(config: &Config, id: &str) -> Result<Review, ReviewError> {
+pub fn approve(config: &Config, id: &str) -> Result<ConsentReview, ReviewError> {
     record_decision(config, id, true)
 }
 
 /// Refuses the request with this id, or the run with this id. This withdraws any approval of the run.
-pub fn refuse(config: &Config, id: &str) -> Result<Review, ReviewError> {
+pub fn refuse(config: &Config, id: &str) -> Result<ConsentReview, ReviewError> {
     record_decision(config, id, false)
 }
 
-fn record_decision(config: &Config, id: &str, is_approved: bool) -> Result<Review, ReviewError> {
+fn record_decision(config: &Config, id: &str, is_approved: bool) -> Result<ConsentReview, ReviewError> {
     let all = load(config)?;
     let by_id = all.iter().find(|(_, review)| review.id == id);
     let by_run = all.iter().find(|(request, _)| request.run.as_str() == id);
@@ -120,12 +120,12 @@ fn record_decision(config: &Config, id: &str, is_approved: bool) -> Result<Revie
         (Some(found), _) | (None, Some(found)) => found.clone(),
         (None, None) => return Err(ReviewError::Unknown(id.to_owned())),
     };
-    Store::new(&config.state_dir).save_decision(&Decision { is_approved, request })?;
-    Ok(Review { state: decided(is_approved), ..review })
+    ConsentStore::new(&config.state_dir).save_decision(&ConsentDecision { is_approved, request })?;
+    Ok(ConsentReview { state: decided(is_approved), ..review })
 }
 
 /// Loads the requests that have no applicable decision, followed by the decided ones.
-fn load(config: &Config) -> Result<Vec<(Request, Review)>, ReviewError> {
+fn load(config: &Config) -> Result<Vec<(ConsentRequest, ConsentReview)>, ReviewError> {
     if !is_required(config) {
         return Err(ReviewError::NotRequired);
     }
@@ -133,14 +133,14 @@ fn load(config: &Config) -> Result<Vec<(Request, Review)>, ReviewError> {
         return Err(ReviewError::NoStateDir(config.state_dir.clone()));
     }
     let policy = config.effective_policy();
-    let store = Store::new(&config.state_dir);
+    let store = ConsentStore::new(&config.state_dir);
     let decisions = store.decisions()?;
     let undecided = store.requests()?.into_iter().filter_map(|request| {
         // The list of submitters may have changed since the request was stored.
         let submitter = check_signature(&policy, &request.spec, request.signature.as_ref()).ok()?;
         let decision = decisions.iter().find(|decision| decision.request.run == request.run);
         match decide(&policy, &request.spec, submitter, decision) {
-            Verdict::Pending => Some((request, ReviewState::Pending)),
+            ConsentVerdict::Pending => Some((request, ReviewState::Pending)),
             _ if decision.is_none() => Some((request, ReviewState::Approved)),
             _ => None,
         }
@@ -157,9 +157,9 @@ fn decided(is_approved: bool) -> ReviewState {
     if is_approved { ReviewState::Approved } else { ReviewState::Refused }
 }
 
-fn review(policy: &Policy, request: &Request, state: ReviewState) -> Review {
+fn review(policy: &SitePolicy, request: &ConsentRequest, state: ReviewState) -> ConsentReview {
     let key = request.signature.as_ref().and_then(|signature| signer(&request.spec, signature));
-    Review {
+    ConsentReview {
         id: request.id(),
         run: request.run.clone(),
         state,

@@ -31,7 +31,7 @@ pub struct StoreError {
 
 /// A run that a coordinator wants this site to take part in.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Request {
+pub(super) struct ConsentRequest {
     pub(super) run: RunId,
     pub(super) spec: RunSpec,
     pub(super) signature: Option<RunSignature>,
@@ -41,7 +41,7 @@ pub(super) struct Request {
     pub(super) received: u64,
 }
 
-impl Request {
+impl ConsentRequest {
     pub(super) fn new(
         run: &RunId,
         spec: &RunSpec,
@@ -55,7 +55,7 @@ impl Request {
     /// Returns a hash of the run's id and specification. The owner approves this id, and thus exactly what
     /// was shown.
     pub(super) fn id(&self) -> String {
-        let mut id = Digest::of(format!("{}\n{}", self.run, self.spec.to_json()).as_bytes()).to_string();
+        let mut id = Digest::hash(format!("{}\n{}", self.run, self.spec.to_json()).as_bytes()).to_string();
         id.truncate(ID_DIGITS);
         id
     }
@@ -63,9 +63,9 @@ impl Request {
 
 /// The owner's latest decision on a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Decision {
+pub(super) struct ConsentDecision {
     pub(super) is_approved: bool,
-    pub(super) request: Request,
+    pub(super) request: ConsentRequest,
 }
 
 /// A file's modification time and inode, which change whenever it is replaced.
@@ -73,13 +73,13 @@ pub(super) type FileVersion = (SystemTime, u64);
 
 /// The consent files of one worker.
 #[derive(Debug, Clone)]
-pub(super) struct Store {
+pub(super) struct ConsentStore {
     state_dir: PathBuf,
     requests: PathBuf,
     decisions: PathBuf,
 }
 
-impl Store {
+impl ConsentStore {
     pub(super) fn new(state_dir: &Path) -> Self {
         let folder = state_dir.join("consent");
         Self {
@@ -91,20 +91,20 @@ impl Store {
 
     /// Reads a run's stored request. An unreadable file counts as absent, and the next offer or job replaces
     /// it.
-    pub(super) fn request(&self, run: &RunId) -> Option<Request> {
+    pub(super) fn request(&self, run: &RunId) -> Option<ConsentRequest> {
         read(&file(&self.requests, run)).ok().flatten()
     }
 
     /// Reads all requests. Unlike [`Self::request`], this fails on an unreadable file.
-    pub(super) fn requests(&self) -> Result<Vec<Request>, StoreError> {
+    pub(super) fn requests(&self) -> Result<Vec<ConsentRequest>, StoreError> {
         read_all(&self.requests)
     }
 
-    pub(super) fn decision(&self, run: &RunId) -> Result<Option<Decision>, StoreError> {
+    pub(super) fn decision(&self, run: &RunId) -> Result<Option<ConsentDecision>, StoreError> {
         read(&file(&self.decisions, run))
     }
 
-    pub(super) fn decisions(&self) -> Result<Vec<Decision>, StoreError> {
+    pub(super) fn decisions(&self) -> Result<Vec<ConsentDecision>, StoreError> {
         read_all(&self.decisions)
     }
 
@@ -114,7 +114,7 @@ impl Store {
     }
 
     /// Stores a request, and removes the oldest others beyond the limits.
-    pub(super) fn save_request(&self, request: &Request) -> Result<(), StoreError> {
+    pub(super) fn save_request(&self, request: &ConsentRequest) -> Result<(), StoreError> {
         self.write(&self.requests, &request.run, request)?;
         let mut stored = entries(&self.requests)?;
         stored.sort_by_key(|(run, metadata)| std::cmp::Reverse((*run == request.run, version(metadata))));
@@ -134,7 +134,7 @@ impl Store {
         unless_absent(fs::remove_file(&path), &path).map(drop)
     }
 
-    pub(super) fn save_decision(&self, decision: &Decision) -> Result<(), StoreError> {
+    pub(super) fn save_decision(&self, decision: &ConsentDecision) -> Result<(), StoreError> {
         self.write(&self.decisions, &decision.request.run, decision)
     }
 

@@ -6,12 +6,12 @@
 
 use super::verdict::{asks_for_scores, asks_for_weights};
 use crate::Config;
-use data::{Source, TableKeys};
+use data::{DataSource, TableOptions};
 use privacy::{
-    PrivacySpec, Unit,
-    spec::{MechanismKind, Noise},
+    PrivacySpec, PrivacyUnit,
+    spec::{MechanismKind, NoiseLevel},
 };
-use proto::spec::{ModelSpec, RunSpec, schema::Content};
+use proto::spec::{ModelSpec, RunSpec, schema::SchemaContent};
 
 /// Maximum characters shown of a name and of a custom model's options.
 const NAME_CHARS: usize = 100;
@@ -19,7 +19,7 @@ const OPTIONS_CHARS: usize = 2_000;
 
 /// A description of a run's effect on this site, in sentences that are safe to print on a terminal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Summary {
+pub struct RunSummary {
     /// The model and the algorithm.
     pub trains: String,
     /// Data that the run would read.
@@ -28,7 +28,7 @@ pub struct Summary {
     pub sends: Vec<String>,
 }
 
-impl Summary {
+impl RunSummary {
     /// Describes a run at the site with this configuration.
     pub fn new(config: &Config, spec: &RunSpec) -> Self {
         Self { trains: trains(spec), reads: reads(config, spec), sends: sends(config, spec) }
@@ -42,7 +42,7 @@ fn trains(spec: &RunSpec) -> String {
         let fields = serde_json::to_value(&spec.model).unwrap_or_default();
         format!("the built-in model {}", quote(fields["kind"].as_str().unwrap_or_default()))
     };
-    let origin = if spec.algorithm.is_own() { "the submitter's own algorithm" } else { "the algorithm" };
+    let origin = if spec.algorithm.is_custom() { "the submitter's own algorithm" } else { "the algorithm" };
     format!("{model} with {origin} {}", quote(&spec.algorithm.label()))
 }
 
@@ -71,17 +71,17 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
     };
     let mut lines = vec![format!("The data set {name}, {place}.")];
     match (spec.data.schema.as_ref().map(proto::spec::schema::Schema::content), source) {
-        (Some(Content::Table(table)), _) => {
-            let keys = if let Source::Table(table) = source { Some(&table.keys) } else { None };
+        (Some(SchemaContent::Table(table)), _) => {
+            let keys = if let DataSource::Table(table) = source { Some(&table.keys) } else { None };
             let columns: Vec<String> =
                 table.columns.iter().map(|column| column_name(&column.name, keys)).collect();
             lines.push(format!("Input columns: {}.", columns.join(", ")));
             lines.push(format!("Label column: {}.", column_name(&table.label.name, keys)));
         }
-        (Some(Content::Images(_)), _) => lines.push("The images and their classes.".to_owned()),
-        (Some(Content::Text(_)), _) => lines.push("The whole text.".to_owned()),
-        (None, Source::Table(table)) => lines.extend(open_columns(&table.keys)),
-        (None, Source::Csv { label, .. }) => {
+        (Some(SchemaContent::Images(_)), _) => lines.push("The images and their classes.".to_owned()),
+        (Some(SchemaContent::Text(_)), _) => lines.push("The whole text.".to_owned()),
+        (None, DataSource::Table(table)) => lines.extend(open_columns(&table.keys)),
+        (None, DataSource::Csv { label, .. }) => {
             lines.push(format!("All columns. Label column: {}.", quote(label)));
         }
         (None, _) => lines.push("All examples and their labels.".to_owned()),
@@ -90,7 +90,7 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
 }
 
 /// Formats a schema column, adding its local name if the owner has mapped it.
-fn column_name(name: &str, keys: Option<&TableKeys>) -> String {
+fn column_name(name: &str, keys: Option<&TableOptions>) -> String {
     match keys.and_then(|keys| keys.columns.get(name)) {
         Some(local) => format!("{} (your {})", quote(name), quote(local)),
         None => quote(name),
@@ -98,7 +98,7 @@ fn column_name(name: &str, keys: Option<&TableKeys>) -> String {
 }
 
 /// Describes the table columns that a run without a schema can read.
-fn open_columns(keys: &TableKeys) -> [String; 2] {
+fn open_columns(keys: &TableOptions) -> [String; 2] {
     let list = |names: &[String]| names.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ");
     let allowed =
         if keys.only.is_empty() { "any column".to_owned() } else { format!("any of {}", list(&keys.only)) };
@@ -118,8 +118,8 @@ fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
     let policy = config.effective_policy();
     let ledger = config.budgeted_ledger(spec).unwrap_or_default();
     let budget = config.budgets.get(&ledger);
-    let can_describe =
-        config.describes_data && config.datasets.get(&spec.data.name).is_some_and(Source::can_tell);
+    let can_describe = config.describes_data
+        && config.datasets.get(&spec.data.name).is_some_and(DataSource::negotiates_schema);
     let mut lines = Vec::new();
     if spec.asks_for_schema() && can_describe && budget.is_none() {
         lines.push(
@@ -177,9 +177,9 @@ fn updates(spec: &RunSpec) -> String {
 fn protection(spec: &RunSpec) -> String {
     let noise = if spec.has_local_noise() {
         "This worker adds noise before an update leaves."
-    } else if spec.has_shares() && spec.secure.is_some() {
+    } else if spec.has_noise_shares() && spec.secure.is_some() {
         "This worker adds a share of the noise, which protects only the sum."
-    } else if spec.has_shares() {
+    } else if spec.has_noise_shares() {
         "This worker adds only a share of the noise, which does not protect its update from the coordinator."
     } else if spec.has_central_noise() {
         "No noise is added at this site. The coordinator is trusted to add it later."
@@ -187,7 +187,7 @@ fn protection(spec: &RunSpec) -> String {
         "No noise is added."
     };
     let masks = if spec.secure.is_some() {
-        format!("Updates are masked: the coordinator sees only sums of at least {}.", spec.least_updates())
+        format!("Updates are masked: the coordinator sees only sums of at least {}.", spec.required_updates())
     } else if spec.has_local_noise() {
         "Updates are not masked.".to_owned()
     } else {
@@ -200,12 +200,12 @@ fn protection(spec: &RunSpec) -> String {
 
 fn guarantee(spec: &RunSpec, privacy: &PrivacySpec) -> String {
     let unit = match privacy.unit() {
-        Unit::Record => "each record",
-        Unit::Client => "this site's data as a whole",
+        PrivacyUnit::Record => "each record",
+        PrivacyUnit::Client => "this site's data as a whole",
     };
     let amount = match privacy.noise() {
-        Noise::Epsilon(epsilon) => format!("ε = {epsilon}"),
-        Noise::Multiplier(multiplier) => match epsilon_of_multiplier(spec, privacy) {
+        NoiseLevel::Epsilon(epsilon) => format!("ε = {epsilon}"),
+        NoiseLevel::Multiplier(multiplier) => match epsilon_of_multiplier(spec, privacy) {
             Some(epsilon) => format!("ε = {:.2}", (epsilon * 100.0).ceil() / 100.0),
             None => format!("noise multiplier {} (the run file sets no limit on ε)", multiplier.get()),
         },

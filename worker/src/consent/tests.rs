@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     message::RunOffer,
-    policy::Policy,
-    session::{ConsentWork, Event},
+    policy::SitePolicy,
+    session::{ConsentWork, SessionEvent},
 };
 use identity::SigningKey;
 use proto::v1::ApprovalState;
@@ -29,7 +29,7 @@ fn run(id: &str) -> RunId {
 fn site(runs: AllowedRuns) -> (TempDir, Config) {
     let folder = tempfile::tempdir().unwrap();
     let text = "name='w'\n[data.ward]\nkind='table'\npath='ward.csv'\nleave_out=['patient']\n";
-    let policy = Some(Policy { runs, ..Policy::default() });
+    let policy = Some(SitePolicy { runs, ..SitePolicy::default() });
     let config = Config { state_dir: folder.path().to_owned(), policy, ..toml::from_str(text).unwrap() };
     (folder, config)
 }
@@ -44,19 +44,19 @@ fn sign(key: &SigningKey, text: &str) -> RunSignature {
 }
 
 fn offer(
-    offers: &mut Offers,
+    offers: &mut RunOffers,
     id: &str,
     text: &str,
     signature: Option<RunSignature>,
 ) -> (ApprovalState, String) {
     let offer = RunOffer { run: run(id), spec: Ok(spec(text)), signature, version: 7 };
     match offers.handle(ConsentWork::Offered(Box::new(offer))).as_slice() {
-        [Event::Answered(answer)] if answer.version == 7 => (answer.state(), answer.detail.clone()),
+        [SessionEvent::Answered(answer)] if answer.version == 7 => (answer.state(), answer.detail.clone()),
         other => panic!("{other:?}"),
     }
 }
 
-fn pending(config: &Config) -> Vec<Review> {
+fn pending(config: &Config) -> Vec<ConsentReview> {
     list(config).unwrap().into_iter().filter(|review| review.state == ReviewState::Pending).collect()
 }
 
@@ -107,7 +107,7 @@ fn only_a_listed_signature_of_these_settings_is_accepted() {
     let (folder, mut config) = site(AllowedRuns::All);
     let [anna, eve] = ["anna", "eve"].map(|name| new_key(&folder, name));
     config.policy.as_mut().unwrap().submitters = vec![anna.public().to_string()];
-    let mut offers = Offers::new(Arc::new(config.clone()));
+    let mut offers = RunOffers::new(Arc::new(config.clone()));
     let longer = WARD.replace("rounds=3", "rounds=4");
     for (signature, expected) in [
         (None, "no signature"),
@@ -139,7 +139,7 @@ fn only_a_listed_signature_of_these_settings_is_accepted() {
 #[test]
 fn decisions_change_the_answer_and_ended_runs_leave_the_list() {
     let (_folder, config) = site(AllowedRuns::Approved);
-    let mut offers = Offers::new(Arc::new(config.clone()));
+    let mut offers = RunOffers::new(Arc::new(config.clone()));
     for id in ["ward-1", "ward-2", "ward-3"] {
         assert_eq!(offer(&mut offers, id, WARD, None).0, ApprovalState::Pending);
     }
@@ -147,13 +147,13 @@ fn decisions_change_the_answer_and_ended_runs_leave_the_list() {
     approve(&config, &pending(&config)[0].id).unwrap();
     let events = offers.poll();
     assert!(
-        matches!(&events[..], [Event::Answered(a)] if a.state() == ApprovalState::Accepted),
+        matches!(&events[..], [SessionEvent::Answered(a)] if a.state() == ApprovalState::Accepted),
         "{events:?}"
     );
     refuse(&config, "ward-1").unwrap();
     let events = offers.poll();
     assert!(
-        matches!(&events[..], [Event::Withdrawn(_), Event::Answered(a)] if a.state() == ApprovalState::Refused),
+        matches!(&events[..], [SessionEvent::Withdrawn(_), SessionEvent::Answered(a)] if a.state() == ApprovalState::Refused),
         "{events:?}"
     );
 
@@ -165,13 +165,13 @@ fn decisions_change_the_answer_and_ended_runs_leave_the_list() {
     offers.prune().unwrap();
     let [old] = &pending(&config)[..] else { panic!("{:?}", pending(&config)) };
     approve(&config, &old.id).unwrap();
-    assert!(matches!(&offers.poll()[..], [Event::Lost(why)] if why.contains("old-1")));
+    assert!(matches!(&offers.poll()[..], [SessionEvent::Lost(why)] if why.contains("old-1")));
 }
 
 #[test]
 fn the_owner_is_not_asked_about_a_run_that_the_configuration_forbids() {
     let (_folder, config) = site(AllowedRuns::Approved);
-    let mut offers = Offers::new(Arc::new(config.clone()));
+    let mut offers = RunOffers::new(Arc::new(config.clone()));
     let (state, detail) =
         offer(&mut offers, "ward-1", &format!("{WARD}{}", SCHEMA.replace("smoker", "patient")), None);
     assert!(state == ApprovalState::Refused && detail.contains("patient"), "{detail}");
@@ -242,7 +242,7 @@ fn the_summary_says_what_is_read_and_what_leaves() {
         (custom.to_owned(), &["{\"width\":8}", "Initial weights"], &["Statistics"]),
     ];
     for (run_file, present, absent) in cases {
-        let Summary { reads, sends, .. } = Summary::new(&config, &spec(&run_file));
+        let RunSummary { reads, sends, .. } = RunSummary::new(&config, &spec(&run_file));
         let text = [reads, sends].concat().join("\n");
         assert!(present.iter().all(|part| text.contains(part)), "{present:?}\n{text}");
         assert!(!absent.iter().any(|part| text.contains(part)), "{absent:?}\n{text}");
@@ -257,7 +257,7 @@ fn text_from_the_run_file_cannot_change_the_display() {
     let custom =
         format!("name='c'\nrounds=1\n[model]\nkind='external'\nname='cnn'\noptions={{x={hostile}}}\n");
     for run_file in [table, custom] {
-        let text = Summary::new(&config, &spec(&run_file)).reads.concat();
+        let text = RunSummary::new(&config, &spec(&run_file)).reads.concat();
         assert!(text.is_ascii() && !text.contains(char::is_control) && text.contains("202e"), "{text}");
     }
 }

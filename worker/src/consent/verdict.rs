@@ -1,16 +1,16 @@
 //! Consent rules, as pure functions of the policy, the run and the owner's decision.
 
-use super::store::Decision;
+use super::store::ConsentDecision;
 use crate::{
-    message::Command,
-    policy::{AllowedRuns, Policy},
+    message::CoordinatorCommand,
+    policy::{AllowedRuns, SitePolicy},
 };
 use identity::SubmitterKey;
 use proto::{approval::covers, limits::SIGNED_SPEC_BYTES, spec::RunSpec, v1::RunSignature};
 
 /// Whether the site takes part in a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ConsentVerdict {
     /// The site takes part. `submitter` is the listed key that signed the run.
     Accepted { submitter: Option<SubmitterKey> },
     /// The owner has to decide.
@@ -27,13 +27,13 @@ pub(super) fn signer(spec: &RunSpec, signature: &RunSignature) -> Option<Submitt
     (is_valid && covers(&RunSpec::from_json(&signature.spec).ok()?, spec)).then_some(key)
 }
 
-pub(super) fn is_listed(policy: &Policy, key: SubmitterKey) -> bool {
+pub(super) fn is_listed(policy: &SitePolicy, key: SubmitterKey) -> bool {
     policy.submitters.iter().any(|listed| listed.parse() == Ok(key))
 }
 
 /// Applies `policy.submitters`, and returns the listed key that has signed the run.
 pub(super) fn check_signature(
-    policy: &Policy,
+    policy: &SitePolicy,
     spec: &RunSpec,
     signature: Option<&RunSignature>,
 ) -> Result<Option<SubmitterKey>, String> {
@@ -59,20 +59,20 @@ pub(super) fn check_signature(
 
 /// Applies the owner's decision to a run that has passed the signature check.
 pub(super) fn decide(
-    policy: &Policy,
+    policy: &SitePolicy,
     spec: &RunSpec,
     submitter: Option<SubmitterKey>,
-    decision: Option<&Decision>,
-) -> Verdict {
+    decision: Option<&ConsentDecision>,
+) -> ConsentVerdict {
     let needs_approval = policy.runs == AllowedRuns::Approved;
     // Where runs need no approval, a changed run must not escape its refusal.
-    let applies = |decision: &&Decision| !needs_approval || covers(&decision.request.spec, spec);
+    let applies = |decision: &&ConsentDecision| !needs_approval || covers(&decision.request.spec, spec);
     match decision.filter(applies) {
-        Some(Decision { is_approved: false, .. }) => {
-            Verdict::Refused("this site's owner has refused the run".to_owned())
+        Some(ConsentDecision { is_approved: false, .. }) => {
+            ConsentVerdict::Refused("this site's owner has refused the run".to_owned())
         }
-        None if needs_approval => Verdict::Pending,
-        _ => Verdict::Accepted { submitter },
+        None if needs_approval => ConsentVerdict::Pending,
+        _ => ConsentVerdict::Accepted { submitter },
     }
 }
 
@@ -88,18 +88,20 @@ pub(super) fn asks_for_weights(spec: &RunSpec) -> bool {
 
 /// Returns a refusal if the job's own run file does not call for the job. Such a job would release something
 /// that the owner was not shown and the submitter did not sign.
-pub(crate) fn unplanned_job(command: &Command) -> Option<Command> {
+pub(crate) fn unplanned_job(command: &CoordinatorCommand) -> Option<CoordinatorCommand> {
     let (run, round, what) = match command {
-        Command::Assign(job) if job.round >= job.spec.rounds => (&job.run, job.round, "this round"),
-        Command::Evaluate(job) if !asks_for_scores(&job.spec) || job.round >= job.spec.rounds => {
+        CoordinatorCommand::Assign(job) if job.round >= job.spec.rounds => {
+            (&job.run, job.round, "this round")
+        }
+        CoordinatorCommand::Evaluate(job) if !asks_for_scores(&job.spec) || job.round >= job.spec.rounds => {
             (&job.run, job.round, "this evaluation")
         }
-        Command::Open(job) if !job.spec.asks_for_schema() && !asks_for_weights(&job.spec) => {
+        CoordinatorCommand::Open(job) if !job.spec.asks_for_schema() && !asks_for_weights(&job.spec) => {
             (&job.run, 0, "statistics or initial weights")
         }
         _ => return None,
     };
     let detail =
         format!("the run file does not call for {what}, so the owner's consent does not cover the job");
-    Some(Command::Unusable { run: run.clone(), round, detail })
+    Some(CoordinatorCommand::Unusable { run: run.clone(), round, detail })
 }

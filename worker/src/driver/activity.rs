@@ -2,12 +2,12 @@
 
 use crate::{
     Config,
-    message::Say,
+    message::OutgoingMessage,
     provider,
-    session::{Action, Work},
+    session::{JobSpec, SessionAction},
 };
-use identity::Current;
-use page::{metrics, process::Usage, view};
+use identity::CurrentCertificate;
+use page::{metrics, process::ResourceUsage, view};
 use std::{
     path::PathBuf,
     sync::{
@@ -18,9 +18,9 @@ use std::{
 
 /// Counters of a worker's activity since it started.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(super) struct ActivityCounters {
     /// The worker's client certificate, once it has one.
-    pub(super) certificate: OnceLock<Arc<Current>>,
+    pub(super) certificate: OnceLock<Arc<CurrentCertificate>>,
     sessions: AtomicU64,
     trainings: AtomicU64,
     evaluations: AtomicU64,
@@ -30,25 +30,28 @@ pub(super) struct Activity {
     state_dir: PathBuf,
 }
 
-impl Activity {
+impl ActivityCounters {
     pub(super) fn new(config: &Config) -> Self {
         let providers = config.providers.keys().cloned().collect();
         Self { providers, state_dir: config.state_dir.clone(), ..Self::default() }
     }
 
     fn queries(&self) -> Vec<(String, u64)> {
-        let used = |name: &String| Some((name.clone(), provider::used_openly(&self.state_dir, name).ok()?));
+        let used =
+            |name: &String| Some((name.clone(), provider::public_query_count(&self.state_dir, name).ok()?));
         self.providers.iter().filter_map(used).collect()
     }
 
     /// Updates the counters for an action of the session state machine.
-    pub(super) fn note(&self, action: &Action) {
+    pub(super) fn record(&self, action: &SessionAction) {
         let counter = match action {
-            Action::Up => &self.sessions,
+            SessionAction::Up => &self.sessions,
             // Do not count private runs, whose privacy guarantee may rely on participation being secret.
-            Action::Begin(_, Work::Train(assignment)) if assignment.spec.privacy.is_none() => &self.trainings,
-            Action::Begin(_, Work::Evaluate(_)) => &self.evaluations,
-            Action::Send(Say::Decline { .. }) => &self.declined,
+            SessionAction::Begin(_, JobSpec::Train(assignment)) if assignment.spec.privacy.is_none() => {
+                &self.trainings
+            }
+            SessionAction::Begin(_, JobSpec::Evaluate(_)) => &self.evaluations,
+            SessionAction::Send(OutgoingMessage::Decline { .. }) => &self.declined,
             _ => return,
         };
         counter.fetch_add(1, Ordering::Relaxed);
@@ -57,7 +60,7 @@ impl Activity {
     /// Renders the metrics in Prometheus format.
     pub(super) fn metrics(&self, connected: bool) -> String {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        metrics::of_worker(&view::Worker {
+        metrics::encode_worker(&view::WorkerView {
             version: proto::build_info::version().to_owned(),
             connected,
             sessions: count(&self.sessions),
@@ -65,7 +68,7 @@ impl Activity {
             declined: count(&self.declined),
             queries: self.queries(),
             certificate: self.certificate.get().and_then(|shown| shown.identity()).map(Into::into),
-            usage: Usage::of_this_process(),
+            usage: ResourceUsage::of_this_process(),
         })
     }
 }

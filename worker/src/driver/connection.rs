@@ -1,13 +1,13 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
-use super::{Tagged, jobs::Described, witness::Witness};
+use super::{TaggedEvent, jobs::DescribableDatasets, rollback_detection::RoundHistory};
 use crate::{
     Config,
-    access::Route,
+    access::CoordinatorRoute,
     consent,
-    message::{self, Command, Say},
+    message::{self, CoordinatorCommand, OutgoingMessage},
     secure::has_keys,
-    session::Event,
+    session::SessionEvent,
     transfer::channel,
 };
 use proto::{
@@ -23,64 +23,64 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// Runs one connection until it ends, then reports the loss. Sets `is_arriving` whenever part of a message
 /// arrives.
-pub(super) async fn hold(
-    route: Route,
+pub(super) async fn run_connection(
+    route: CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    events: mpsc::Sender<Tagged>,
-    witness: Arc<Witness>,
+    events: mpsc::Sender<TaggedEvent>,
+    witness: Arc<RoundHistory>,
     is_arriving: Arc<AtomicBool>,
     id: u64,
 ) {
-    let why = match talk(&route, queue, &events, &witness, &is_arriving, id).await {
+    let why = match read_session(&route, queue, &events, &witness, &is_arriving, id).await {
         Ok(()) => "the coordinator closed the session".to_owned(),
         Err(why) => why,
     };
-    let _ = events.send((Some(id), Event::Lost(why))).await;
+    let _ = events.send((Some(id), SessionEvent::Lost(why))).await;
 }
 
-async fn talk(
-    route: &Route,
+async fn read_session(
+    route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
-    events: &mpsc::Sender<Tagged>,
-    witness: &Arc<Witness>,
+    events: &mpsc::Sender<TaggedEvent>,
+    witness: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
     id: u64,
 ) -> Result<(), String> {
     let failed = |status: tonic::Status| format!("{:?}: {}", status.code(), status.message());
-    let mut fleet = channel::session(route, Arc::clone(is_arriving)).await?;
-    let _ = events.send((Some(id), Event::Opened)).await;
+    let mut fleet = channel::connect_session(route, Arc::clone(is_arriving)).await?;
+    let _ = events.send((Some(id), SessionEvent::Opened)).await;
     let mut messages = fleet.session(ReceiverStream::new(queue)).await.map_err(failed)?.into_inner();
     while let Some(message) = messages.message().await.map_err(failed)? {
         // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
-        if witness.hear(&message) {
+        if witness.observe(&message) {
             let witness = Arc::clone(witness);
             spawn_blocking(move || witness.save());
         }
         let command = match message::read(message) {
             Ok(Some(command)) => command,
             // An ignored message still shows that the coordinator is alive.
-            Ok(None) => Command::Heartbeat,
+            Ok(None) => CoordinatorCommand::Heartbeat,
             Err(error) => {
                 tracing::warn!(%error, "ignoring an invalid message from the coordinator");
-                Command::Heartbeat
+                CoordinatorCommand::Heartbeat
             }
         };
-        let _ = events.send((Some(id), Event::Received(command))).await;
+        let _ = events.send((Some(id), SessionEvent::Received(command))).await;
     }
     Ok(())
 }
 
 /// Converts an outgoing session message to protobuf.
-pub(super) fn wire(
-    say: &Say,
+pub(super) fn to_worker_message(
+    say: &OutgoingMessage,
     config: &Config,
     models: &[v1::ModelOffer],
-    described: &Described,
-    witness: &Witness,
+    described: &DescribableDatasets,
+    witness: &RoundHistory,
 ) -> WorkerMessage {
     let body = match say {
-        Say::Hello => Body::Hello(v1::Hello {
+        OutgoingMessage::Hello => Body::Hello(v1::Hello {
             protocol_version: PROTOCOL_VERSION,
             capabilities: capabilities(config),
             worker: config.name.to_string(),
@@ -89,11 +89,11 @@ pub(super) fn wire(
             models: models.to_vec(),
             described: described.needy.clone(),
             describable: described.others.clone(),
-            heard: heard(config, witness),
+            heard: observed_runs(config, witness),
         }),
-        Say::Heartbeat { sequence } => Body::Heartbeat(v1::Heartbeat { sequence: *sequence }),
-        Say::Answer(answer) => Body::Answer(answer.clone()),
-        Say::Decline { run, round, reason, detail } => Body::Decline(v1::Decline {
+        OutgoingMessage::Heartbeat { sequence } => Body::Heartbeat(v1::Heartbeat { sequence: *sequence }),
+        OutgoingMessage::Answer(answer) => Body::Answer(answer.clone()),
+        OutgoingMessage::Decline { run, round, reason, detail } => Body::Decline(v1::Decline {
             run: run.to_string(),
             round: *round,
             reason: (*reason).into(),
@@ -105,8 +105,8 @@ pub(super) fn wire(
 }
 
 /// Lists the rounds seen in each run, and whether this worker holds keys that it deletes when the run ends.
-fn heard(config: &Config, witness: &Witness) -> Vec<v1::HeardRun> {
-    let mut heard = witness.heard();
+fn observed_runs(config: &Config, witness: &RoundHistory) -> Vec<v1::HeardRun> {
+    let mut heard = witness.observed_runs();
     if config.secure.is_some() {
         for heard in &mut heard {
             heard.has_keys = has_keys(&config.state_dir, &heard.run);

@@ -1,10 +1,10 @@
 //! The task that answers offers of runs and watches for the owner's decisions. It is separate from the jobs, so that
 //! neither waits for the other.
 
-use super::Tagged;
+use super::TaggedEvent;
 use crate::{
     Config,
-    consent::{self, Offers},
+    consent::{self, RunOffers},
     session::ConsentWork,
 };
 use std::{sync::Arc, time::Duration};
@@ -24,17 +24,21 @@ const OFFERS_DUE: Duration = Duration::from_secs(30);
 /// Starts the task if the owner requires approval or a signature. It ends when the sender is dropped.
 pub(super) fn start(
     config: &Arc<Config>,
-    events: &mpsc::Sender<Tagged>,
+    events: &mpsc::Sender<TaggedEvent>,
     tasks: &mut JoinSet<()>,
 ) -> Option<mpsc::Sender<ConsentWork>> {
     consent::is_required(config).then(|| {
         let (sender, queue) = mpsc::channel(QUEUE);
-        tasks.spawn(serve(Offers::new(Arc::clone(config)), queue, events.clone()));
+        tasks.spawn(serve(RunOffers::new(Arc::clone(config)), queue, events.clone()));
         sender
     })
 }
 
-async fn serve(mut offers: Offers, mut queue: mpsc::Receiver<ConsentWork>, events: mpsc::Sender<Tagged>) {
+async fn serve(
+    mut offers: RunOffers,
+    mut queue: mpsc::Receiver<ConsentWork>,
+    events: mpsc::Sender<TaggedEvent>,
+) {
     let mut poll = interval(POLL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut prune_at = None;

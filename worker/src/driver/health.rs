@@ -4,8 +4,8 @@
 //! The status comes from the same watch channel that the transfers use, so it always matches the worker's
 //! behaviour.
 
-use super::activity::Activity;
-use crate::{ConfigError, transfer::Live};
+use super::activity::ActivityCounters;
+use crate::{ConfigError, transfer::LiveSession};
 use page::http::with_metrics;
 use std::{net::SocketAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
@@ -25,8 +25,8 @@ const CALLS: u32 = 16;
 /// Fails if the address cannot be bound.
 pub(super) async fn serve(
     address: SocketAddr,
-    line: watch::Receiver<Option<Live>>,
-    activity: Arc<Activity>,
+    line: watch::Receiver<Option<LiveSession>>,
+    activity: Arc<ActivityCounters>,
 ) -> Result<AbortOnDropHandle<()>, ConfigError> {
     let listener = TcpListener::bind(address).await.map_err(|error| ConfigError {
         key: "health",
@@ -53,7 +53,7 @@ pub(super) async fn serve(
     Ok(AbortOnDropHandle::new(tokio::spawn(both)))
 }
 
-async fn follow(mut line: watch::Receiver<Option<Live>>, told: watch::Sender<bool>) {
+async fn follow(mut line: watch::Receiver<Option<LiveSession>>, told: watch::Sender<bool>) {
     loop {
         told.send_replace(line.borrow_and_update().is_some());
         if line.changed().await.is_err() {

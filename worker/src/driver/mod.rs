@@ -8,29 +8,30 @@ mod connection;
 mod consent;
 mod health;
 mod jobs;
-mod report;
+mod progress;
+mod rollback_detection;
 mod secure;
 #[cfg(test)]
 mod tests;
-mod witness;
 
 use crate::{
     Config, Trainers, WorkerError,
-    access::{self, Membership, Route},
-    client_state::States,
-    message::Command,
-    session::{Action, ConsentWork, Event, JobId, Level, Session, Time, Token},
-    transfer::{Line, Live, channel},
+    access::{self, CoordinatorRoute, Membership},
+    client_state::ClientStateStore,
+    message::CoordinatorCommand,
+    session::{ConsentWork, JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
+    transfer::{LiveSession, SessionWatch, channel},
 };
-use activity::Activity;
+use activity::ActivityCounters;
 use futures::future::BoxFuture;
-use identity::{Dial, Outward};
-use jobs::{Account, Described, Descriptions, Jobs, Order};
+use identity::{Dial, ProxyDialer};
+use jobs::{DataDescriber, DescribableDatasets, JobRequest, JobRunner, PrivacyAccount};
 use proto::{
     limits::SESSION_QUEUE,
     v1::{self, WorkerMessage},
 };
-use secure::SecureOrders;
+use rollback_detection::RoundHistory;
+use secure::SecureWorkSender;
 use std::{
     collections::{BTreeSet, VecDeque},
     sync::{
@@ -46,18 +47,17 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use training::{
-    Offer, Train,
+    OfferedModel, Train,
     objective::{Objective, ObjectiveTrainer},
 };
-use witness::Witness;
 
 /// Time that a stopping worker waits for the current training step and any write of client state.
-const GRACE: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the queue of events for the state machine.
 const EVENTS: usize = 64;
 
 /// An event and the id of the connection that produced it, if any.
-type Tagged = (Option<u64>, Event);
+type TaggedEvent = (Option<u64>, SessionEvent);
 
 /// Runs a worker with the built-in engine until `shutdown` completes.
 ///
@@ -94,7 +94,7 @@ pub async fn run(
     trainer: Box<dyn Train>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), WorkerError> {
-    run_on(config, trainer, Arc::new(Outward::from_environment()), shutdown).await
+    run_on(config, trainer, Arc::new(ProxyDialer::from_environment()), shutdown).await
 }
 
 /// Runs a worker like [`run`], opening its connections with `dial`.
@@ -137,11 +137,11 @@ async fn run_until(
     config.check()?;
     let config =
         config.bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?;
-    let states = States::open(&config.state_dir, &config.name)?;
-    let account = Account::open(&config)?;
+    let states = ClientStateStore::open(&config.state_dir, &config.name)?;
+    let account = PrivacyAccount::open(&config)?;
     let (line, listening) = watch::channel(None);
-    let secure = secure::open(&config, &Line(listening.clone()))?;
-    let activity = Arc::new(Activity::new(&config));
+    let secure = secure::open(&config, &SessionWatch(listening.clone()))?;
+    let activity = Arc::new(ActivityCounters::new(&config));
     let _health = match config.health {
         Some(address) => Some(health::serve(address, listening.clone(), Arc::clone(&activity)).await?),
         None => None,
@@ -155,15 +155,15 @@ async fn run_until(
         let _ = activity.certificate.set(certificate);
     }
     let route = membership.route.clone();
-    let _renewing = AbortOnDropHandle::new(tokio::spawn(Membership::keep(membership)));
-    let witness = Arc::new(Witness::open(&config.state_dir, &config.coordinator));
+    let _renewing = AbortOnDropHandle::new(tokio::spawn(Membership::renew_forever(membership)));
+    let witness = Arc::new(RoundHistory::open(&config.state_dir, &config.coordinator));
     let config = Arc::new(config);
     let (events, inbox) = mpsc::channel(EVENTS);
     let (orders, received) = mpsc::channel(1);
     let mut tasks = JoinSet::new();
-    let offer = |offer: Offer| v1::ModelOffer { name: offer.name, can: offer.can };
+    let offer = |offer: OfferedModel| v1::ModelOffer { name: offer.name, can: offer.can };
     let models = trainer.offers().into_iter().map(offer).collect();
-    let descriptions = Descriptions::new(&config);
+    let descriptions = DataDescriber::new(&config);
     // Listing the data sets reads text files, so it runs on a blocking thread.
     let asked = descriptions.clone();
     let described = spawn_blocking(move || asked.names()).await;
@@ -175,9 +175,10 @@ async fn run_until(
     let session = Session::new(&config.name).until_done(config.until_done).masking(masking.is_some());
     let consent = consent::start(&config, &events, &mut tasks);
     let session = session.requiring_consent(consent.is_some());
-    let jobs = Jobs::new(&config, Line(listening), trainer, states, account, descriptions, masking);
+    let jobs =
+        JobRunner::new(&config, SessionWatch(listening), trainer, states, account, descriptions, masking);
     tasks.spawn(jobs.serve(received, events.clone()));
-    let mut driver = Driver {
+    let mut driver = SessionDriver {
         config,
         models,
         described,
@@ -196,7 +197,7 @@ async fn run_until(
         job: None,
         timers: BTreeSet::new(),
         frames: 0,
-        own: VecDeque::from([Event::Start]),
+        own: VecDeque::from([SessionEvent::Start]),
         began: Instant::now(),
     };
     let result = driver.drive(inbox, &stop).await;
@@ -204,7 +205,7 @@ async fn run_until(
     result
 }
 
-struct Connection {
+struct SessionConnection {
     id: u64,
     out: mpsc::Sender<WorkerMessage>,
     task: AbortHandle,
@@ -212,47 +213,47 @@ struct Connection {
     is_arriving: Arc<AtomicBool>,
 }
 
-struct Driver {
+struct SessionDriver {
     config: Arc<Config>,
     /// Custom models that each hello message offers.
     models: Vec<v1::ModelOffer>,
     /// Data sets that the worker can describe.
-    described: Described,
-    route: Route,
+    described: DescribableDatasets,
+    route: CoordinatorRoute,
     session: Session,
-    activity: Arc<Activity>,
+    activity: Arc<ActivityCounters>,
     /// Record of committed rounds, which lets the coordinator detect a rollback.
-    witness: Arc<Witness>,
-    line: watch::Sender<Option<Live>>,
-    events: mpsc::Sender<Tagged>,
-    orders: mpsc::Sender<Order>,
+    witness: Arc<RoundHistory>,
+    line: watch::Sender<Option<LiveSession>>,
+    events: mpsc::Sender<TaggedEvent>,
+    orders: mpsc::Sender<JobRequest>,
     /// Queue for secure aggregation work. `None` if the worker cannot mask.
-    secure: Option<SecureOrders>,
+    secure: Option<SecureWorkSender>,
     /// Queue for consent work. `None` if the owner requires neither approval nor a signature.
     consent: Option<mpsc::Sender<ConsentWork>>,
     tasks: JoinSet<()>,
-    connection: Option<Connection>,
+    connection: Option<SessionConnection>,
     /// Number of connections opened so far.
     opened: u64,
     job: Option<(JobId, CancellationToken)>,
-    timers: BTreeSet<(Time, Token)>,
+    timers: BTreeSet<(Time, TimerToken)>,
     /// Number of vector frames that had arrived when the last timer fired.
     frames: u64,
     /// Events that resulted directly from actions and are waiting to be handled.
-    own: VecDeque<Event>,
+    own: VecDeque<SessionEvent>,
     began: Instant,
 }
 
-impl Driver {
+impl SessionDriver {
     async fn drive(
         &mut self,
-        mut inbox: mpsc::Receiver<Tagged>,
+        mut inbox: mpsc::Receiver<TaggedEvent>,
         stop: &CancellationToken,
     ) -> Result<(), WorkerError> {
         loop {
             while let Some(event) = self.own.pop_front() {
                 for action in self.session.handle(event, self.began.elapsed()) {
-                    if let Action::Exit(result) = action {
+                    if let SessionAction::Exit(result) = action {
                         let coordinator = self.config.coordinator.clone();
                         return result.map_err(|why| WorkerError::Refused { coordinator, detail: why.0 });
                     }
@@ -264,7 +265,7 @@ impl Driver {
             // Handle messages before timers, so that a queued heartbeat prevents a timeout.
             let event = tokio::select! {
                 biased;
-                () = stop.cancelled() => Event::Stop,
+                () = stop.cancelled() => SessionEvent::Stop,
                 Some((from, event)) = inbox.recv() => {
                     if from.is_some() && from != self.connection.as_ref().map(|connection| connection.id) {
                         continue;
@@ -273,13 +274,13 @@ impl Driver {
                 }
                 () = sleep_until(due), if timer.is_some() => match self.timers.pop_first() {
                     Some((_, token)) => {
-                        self.listen();
-                        Event::Fired(token)
+                        self.count_traffic_as_heartbeat();
+                        SessionEvent::Fired(token)
                     }
                     None => continue,
                 },
                 Some(ended) = self.tasks.join_next() => {
-                    sound(ended)?;
+                    check_task_result(ended)?;
                     continue;
                 }
             };
@@ -289,71 +290,77 @@ impl Driver {
 
     /// Treats incoming vector data or part of a long message as a heartbeat. On a slow link, the real
     /// heartbeats are queued behind that data.
-    fn listen(&mut self) {
+    fn count_traffic_as_heartbeat(&mut self) {
         let frames = self.line.borrow().as_ref().map_or(0, |live| live.vectors.frames());
         let has_vectors = std::mem::replace(&mut self.frames, frames) < frames;
         let connection = self.connection.as_ref();
         let has_message =
             connection.is_some_and(|connection| connection.is_arriving.swap(false, Ordering::Relaxed));
         if (has_vectors || has_message) && self.session.is_connected() {
-            self.own.push_back(Event::Received(Command::Heartbeat));
+            self.own.push_back(SessionEvent::Received(CoordinatorCommand::Heartbeat));
         }
     }
 
-    fn perform(&mut self, action: Action) {
-        self.activity.note(&action);
+    fn perform(&mut self, action: SessionAction) {
+        self.activity.record(&action);
         match action {
-            Action::Connect => self.connect(),
-            Action::Disconnect => {
+            SessionAction::Connect => self.connect(),
+            SessionAction::Disconnect => {
                 self.line.send_replace(None);
                 if let Some(connection) = self.connection.take() {
                     connection.task.abort();
                 }
             }
-            Action::Up => self.up(),
-            Action::Send(say) => {
-                let message =
-                    connection::wire(&say, &self.config, &self.models, &self.described, &self.witness);
+            SessionAction::Up => self.publish_connection(),
+            SessionAction::Send(say) => {
+                let message = connection::to_worker_message(
+                    &say,
+                    &self.config,
+                    &self.models,
+                    &self.described,
+                    &self.witness,
+                );
                 if let Some(connection) = &self.connection
                     && connection.out.try_send(message).is_err()
                 {
-                    self.own.push_back(Event::Lost("the connection no longer accepts messages".into()));
+                    self.own
+                        .push_back(SessionEvent::Lost("the connection no longer accepts messages".into()));
                 }
             }
-            Action::Arm { token, at } => {
+            SessionAction::Arm { token, at } => {
                 self.timers.insert((at, token));
             }
-            Action::Begin(id, work) => {
+            SessionAction::Begin(id, work) => {
                 let cancel = CancellationToken::new();
                 self.job = Some((id, cancel.clone()));
-                if self.orders.try_send(Order { id, work, cancel }).is_err() {
+                if self.orders.try_send(JobRequest { id, work, cancel }).is_err() {
                     tracing::error!("a second job was started before the first had ended");
                 }
             }
-            Action::Cancel(id) => {
+            SessionAction::Cancel(id) => {
                 if let Some((_, cancel)) = self.job.as_ref().filter(|(running, _)| *running == id) {
                     cancel.cancel();
                 }
             }
-            Action::Secure(work) => {
+            SessionAction::Secure(work) => {
                 if let Some(secure) = &self.secure {
-                    secure.give(work);
+                    secure.submit(work);
                 }
             }
-            Action::Consent(work) => {
+            SessionAction::Consent(work) => {
                 if self.consent.as_ref().is_some_and(|consent| consent.try_send(work).is_err()) {
-                    self.own.push_back(Event::Lost(
+                    self.own.push_back(SessionEvent::Lost(
                         "the coordinator offers runs faster than they can be stored".into(),
                     ));
                 }
             }
-            Action::Log(Level::Info, text) => {
+            SessionAction::Log(LogLevel::Info, text) => {
                 tracing::info!(coordinator = self.config.coordinator, "{text}");
             }
-            Action::Log(Level::Warn, text) => {
+            SessionAction::Log(LogLevel::Warn, text) => {
                 tracing::warn!(coordinator = self.config.coordinator, "{text}");
             }
-            Action::Exit(_) => {}
+            SessionAction::Exit(_) => {}
         }
     }
 
@@ -362,7 +369,7 @@ impl Driver {
         let id = self.opened;
         let (out, queue) = mpsc::channel(SESSION_QUEUE);
         let is_arriving = Arc::<AtomicBool>::default();
-        let task = self.tasks.spawn(connection::hold(
+        let task = self.tasks.spawn(connection::run_connection(
             self.route.clone(),
             queue,
             self.events.clone(),
@@ -370,16 +377,16 @@ impl Driver {
             Arc::clone(&is_arriving),
             id,
         ));
-        self.connection = Some(Connection { id, out, task, is_arriving });
+        self.connection = Some(SessionConnection { id, out, task, is_arriving });
     }
 
-    fn up(&mut self) {
+    fn publish_connection(&mut self) {
         let Some(connection) = &self.connection else { return };
-        match channel::vectors(&self.route) {
+        match channel::vector_client(&self.route) {
             Ok(vectors) => {
-                self.line.send_replace(Some(Live { vectors, out: connection.out.clone() }));
+                self.line.send_replace(Some(LiveSession { vectors, out: connection.out.clone() }));
             }
-            Err(error) => self.own.push_back(Event::Lost(error.to_string())),
+            Err(error) => self.own.push_back(SessionEvent::Lost(error.to_string())),
         }
     }
 
@@ -389,14 +396,14 @@ impl Driver {
         tasks.spawn_blocking(move || witness.save());
         drop((orders, secure, consent, events, line));
         let all = async { while tasks.join_next().await.is_some() {} };
-        if timeout(GRACE, all).await.is_err() {
-            tracing::warn!("a training step did not end within {} s", GRACE.as_secs());
+        if timeout(SHUTDOWN_TIMEOUT, all).await.is_err() {
+            tracing::warn!("a training step did not end within {} s", SHUTDOWN_TIMEOUT.as_secs());
         }
     }
 }
 
 /// Converts a task's panic into an error. Normal completion and abortion are expected.
-fn sound(ended: Result<(), JoinError>) -> Result<(), WorkerError> {
+fn check_task_result(ended: Result<(), JoinError>) -> Result<(), WorkerError> {
     match ended {
         Err(error) if error.is_panic() => Err(WorkerError::Internal(error.to_string())),
         _ => Ok(()),

@@ -4,17 +4,17 @@
 //! One task answers the coordinator. Jobs share its keys and commitments, and wait for it to accept their
 //! round's masking group before they send an update.
 
-use super::{jobs::Ended, witness::Witness};
+use super::{jobs::JobError, rollback_detection::RoundHistory};
 use crate::{
     config::Config,
     message::{SecureRequest, SecureStep},
-    secure::{SecureFault, SecureRounds},
+    secure::{SecureAggregationError, SecureRounds},
     session::SecureWork,
-    transfer::Line,
+    transfer::SessionWatch,
 };
 use proto::{
     names::RunId,
-    secure::{self, Pieces},
+    secure::{self, OpenAssembler},
     v1::{self, DeclineReason, WorkerMessage, worker_message::Body},
 };
 use std::{
@@ -31,50 +31,55 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 const STEPS: usize = 64;
 
 /// For each run, the last round whose masking group was announced, and whether the group was accepted.
-type Met = BTreeMap<RunId, (u64, bool)>;
+type GroupDecisions = BTreeMap<RunId, (u64, bool)>;
 
 /// A job's handle to the secure aggregation keys and commitments.
 #[derive(Debug, Clone)]
-pub(super) struct Masking {
+pub(super) struct MaskingHandle {
     rounds: Arc<Mutex<SecureRounds>>,
-    met: watch::Receiver<Met>,
+    met: watch::Receiver<GroupDecisions>,
 }
 
 /// Sends secure aggregation work from the driver to the responder task.
-pub(super) struct SecureOrders {
-    met: Arc<watch::Sender<Met>>,
+pub(super) struct SecureWorkSender {
+    met: Arc<watch::Sender<GroupDecisions>>,
     steps: mpsc::Sender<SecureWork>,
 }
 
 /// The task that answers the coordinator's secure aggregation requests.
-pub(super) struct SecureDesk {
+pub(super) struct SecureResponder {
     rounds: Arc<Mutex<SecureRounds>>,
-    met: Arc<watch::Sender<Met>>,
-    line: Line,
+    met: Arc<watch::Sender<GroupDecisions>>,
+    line: SessionWatch,
     steps: mpsc::Receiver<SecureWork>,
-    pieces: Pieces,
+    pieces: OpenAssembler,
 }
 
 /// Opens the keys and commitments. Returns `None` if the owner has not configured secure aggregation.
 pub(super) fn open(
     config: &Config,
-    line: &Line,
-) -> Result<Option<(Masking, SecureOrders, SecureDesk)>, SecureFault> {
+    line: &SessionWatch,
+) -> Result<Option<(MaskingHandle, SecureWorkSender, SecureResponder)>, SecureAggregationError> {
     let Some(settings) = &config.secure else { return Ok(None) };
     let rounds = SecureRounds::open(&config.state_dir, &config.name, settings)?;
     let rounds = Arc::new(Mutex::new(rounds));
-    let (told, met) = watch::channel(Met::new());
+    let (told, met) = watch::channel(GroupDecisions::new());
     let told = Arc::new(told);
     let (orders, steps) = mpsc::channel(STEPS);
-    let pieces = Pieces::default();
-    let desk =
-        SecureDesk { rounds: Arc::clone(&rounds), met: Arc::clone(&told), line: line.clone(), steps, pieces };
-    Ok(Some((Masking { rounds, met }, SecureOrders { met: told, steps: orders }, desk)))
+    let pieces = OpenAssembler::default();
+    let desk = SecureResponder {
+        rounds: Arc::clone(&rounds),
+        met: Arc::clone(&told),
+        line: line.clone(),
+        steps,
+        pieces,
+    };
+    Ok(Some((MaskingHandle { rounds, met }, SecureWorkSender { met: told, steps: orders }, desk)))
 }
 
-impl SecureOrders {
+impl SecureWorkSender {
     /// Forwards work to the responder, preserving its order.
-    pub(super) fn give(&self, work: SecureWork) {
+    pub(super) fn submit(&self, work: SecureWork) {
         if let SecureWork::Assigned { run } = &work {
             // Clear an earlier rejection immediately, because the next job checks it when it starts.
             self.met.send_modify(|met| met.retain(|of, (_, accepted)| of != run || *accepted));
@@ -84,26 +89,26 @@ impl SecureOrders {
     }
 }
 
-impl Masking {
+impl MaskingHandle {
     /// Runs `work` with the keys and commitments on a blocking thread.
-    pub(super) async fn with<T: Send + 'static>(
+    pub(super) async fn with_rounds<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut SecureRounds) -> Result<T, SecureFault> + Send + 'static,
-    ) -> Result<T, Ended> {
-        blocking(&self.rounds, work).await.ok_or(Ended::Cancelled)?.map_err(Ended::from)
+        work: impl FnOnce(&mut SecureRounds) -> Result<T, SecureAggregationError> + Send + 'static,
+    ) -> Result<T, JobError> {
+        blocking(&self.rounds, work).await.ok_or(JobError::Cancelled)?.map_err(JobError::from)
     }
 
     /// Waits until a round's masking group is accepted. If it is rejected, the responder notifies the
     /// coordinator.
-    pub(super) async fn accepted(&mut self, run: &RunId, round: u64) -> Result<(), Ended> {
-        let is_told = |met: &Met| met.get(run).is_some_and(|(told, _)| *told == round);
-        let met = self.met.wait_for(is_told).await.map_err(|_| Ended::Cancelled)?;
-        if met[run].1 { Ok(()) } else { Err(Ended::Cancelled) }
+    pub(super) async fn wait_for_group(&mut self, run: &RunId, round: u64) -> Result<(), JobError> {
+        let is_told = |met: &GroupDecisions| met.get(run).is_some_and(|(told, _)| *told == round);
+        let met = self.met.wait_for(is_told).await.map_err(|_| JobError::Cancelled)?;
+        if met[run].1 { Ok(()) } else { Err(JobError::Cancelled) }
     }
 
     /// Returns a child token that is also cancelled if the round's masking group is rejected, which avoids
     /// wasted training. The watch ends when the handle is dropped.
-    pub(super) fn unless_refused(
+    pub(super) fn cancel_on_rejection(
         &self,
         run: &RunId,
         round: u64,
@@ -114,7 +119,7 @@ impl Masking {
         let run = run.clone();
         let refused = token.clone();
         let watching = tokio::spawn(async move {
-            if masking.accepted(&run, round).await.is_err() {
+            if masking.wait_for_group(&run, round).await.is_err() {
                 refused.cancel();
             }
         });
@@ -122,8 +127,8 @@ impl Masking {
     }
 }
 
-impl From<SecureFault> for Ended {
-    fn from(fault: SecureFault) -> Self {
+impl From<SecureAggregationError> for JobError {
+    fn from(fault: SecureAggregationError) -> Self {
         Self::Declined(DeclineReason::Secure, fault.to_string())
     }
 }
@@ -140,27 +145,30 @@ async fn blocking<T: Send + 'static>(
     done.await.inspect_err(|error| tracing::error!(%error, "a step of secure aggregation failed")).ok()
 }
 
-impl SecureDesk {
+impl SecureResponder {
     /// Answers requests until the channel closes. `witness` supplies the current coordinator's history id.
-    pub(super) async fn serve(mut self, witness: Arc<Witness>) {
+    pub(super) async fn serve(mut self, witness: Arc<RoundHistory>) {
         while let Some(work) = self.steps.recv().await {
             match work {
                 SecureWork::Assigned { .. } => {}
                 SecureWork::Step(request) => self.answer(request, witness.history()).await,
                 SecureWork::Closed { run, round } => {
-                    self.note(move |rounds| rounds.closed(&run, round)).await;
+                    self.persist(move |rounds| rounds.on_round_committed(&run, round)).await;
                 }
                 SecureWork::Over { run } => {
                     self.met.send_modify(|met| {
                         met.remove(&run);
                     });
-                    self.note(move |rounds| rounds.over(&run)).await;
+                    self.persist(move |rounds| rounds.on_run_ended(&run)).await;
                 }
             }
         }
     }
 
-    async fn note(&self, work: impl FnOnce(&mut SecureRounds) -> Result<(), SecureFault> + Send + 'static) {
+    async fn persist(
+        &self,
+        work: impl FnOnce(&mut SecureRounds) -> Result<(), SecureAggregationError> + Send + 'static,
+    ) {
         if let Some(Err(error)) = blocking(&self.rounds, work).await {
             tracing::warn!(%error, "cannot save the secure aggregation state");
         }
@@ -175,7 +183,7 @@ impl SecureDesk {
         let of = run.clone();
         let is_members = matches!(step, SecureStep::Mask(_));
         let answered = blocking(&self.rounds, move |rounds| {
-            rounds.serve(history);
+            rounds.set_history(history);
             answer(rounds, &of, round, step)
         });
         let Some(answer) = answered.await else { return };
@@ -199,35 +207,42 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
     let name = run.to_string();
     match step {
         SecureStep::Introduce => Some(match rounds.introduce(run) {
-            Ok(introduction) => Body::Introduction(secure::introduce(run.as_str(), &introduction)),
-            Err(error) => Body::Decline(decline(run, 0, objection(rounds, run, 0, &error))),
+            Ok(introduction) => Body::Introduction(secure::introduction_message(run.as_str(), &introduction)),
+            Err(error) => Body::Decline(decline(run, 0, log_objection(rounds, run, 0, &error))),
         }),
         SecureStep::Mask(told) => {
-            let met =
-                secure::circle(&told).map_err(SecureFault::from).and_then(|circle| rounds.meet(run, circle));
+            let met = secure::parse_masking_group(&told)
+                .map_err(SecureAggregationError::from)
+                .and_then(|circle| rounds.accept_group(run, circle));
             met.err().map(|error| {
                 let last = rounds.last(run);
                 let can_settle = error.can_settle();
                 Body::Decline(v1::Decline {
                     last,
                     can_settle,
-                    ..decline(run, round, objection(rounds, run, round, &error))
+                    ..decline(run, round, log_objection(rounds, run, round, &error))
                 })
             })
         }
         SecureStep::Close(told) => {
-            let salts = secure::salts(&told).map_err(SecureFault::from);
+            let salts = secure::salts(&told).map_err(SecureAggregationError::from);
             let voted = salts.and_then(|salts| rounds.vote(run, round, salts));
-            let objection =
-                voted.as_ref().err().map(|error| objection(rounds, run, round, error)).unwrap_or_default();
+            let objection = voted
+                .as_ref()
+                .err()
+                .map(|error| log_objection(rounds, run, round, error))
+                .unwrap_or_default();
             let signature = voted.unwrap_or_default();
             let last = rounds.last(run);
             Some(Body::Vote(v1::Vote { run: name, round, signature, objection, last }))
         }
         SecureStep::Open(told) => {
-            let revealed = rounds.reveal(run, round, secure::opening(told));
-            let objection =
-                revealed.as_ref().err().map(|error| objection(rounds, run, round, error)).unwrap_or_default();
+            let revealed = rounds.reveal(run, round, secure::parse_opening(told));
+            let objection = revealed
+                .as_ref()
+                .err()
+                .map(|error| log_objection(rounds, run, round, error))
+                .unwrap_or_default();
             let shares = revealed.unwrap_or_default();
             let last = rounds.last(run);
             Some(Body::Shares(v1::Shares { run: name, round, shares, objection, last }))
@@ -236,9 +251,14 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
 }
 
 /// Returns the reason for declining a step and logs it for the owner, unless it repeats the previous reason.
-fn objection(rounds: &mut SecureRounds, run: &RunId, round: u64, error: &SecureFault) -> String {
+fn log_objection(
+    rounds: &mut SecureRounds,
+    run: &RunId,
+    round: u64,
+    error: &SecureAggregationError,
+) -> String {
     let detail = error.to_string();
-    if rounds.is_news(&detail) {
+    if rounds.is_new_objection(&detail) {
         tracing::warn!(%run, round, detail, "declining this step of secure aggregation");
     }
     detail

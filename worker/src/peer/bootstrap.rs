@@ -4,20 +4,20 @@
 //! sponsor). An evicted peer uses the same requests to rejoin.
 
 use super::{
-    begin_alike::FirstMarks,
     context::PeerContext,
     failure_detector::FailureDetector,
+    initial_hashes::InitialTensorHashes,
     log_limiter::LogLimiter,
     net::ConnectionKind,
-    serve::{Ask, Input},
+    serve::{NodeInput, NodeRequest},
 };
-use gossip::machine::{Machine, MachineError, Member, Membership};
+use gossip::machine::{MachineError, Member, Membership, PeerMachine};
 use proto::{
-    chunk::Assembler,
+    chunk::ChunkAssembler,
     digest::Digest,
     limits::{CALL, STALL},
     peers,
-    spec::Mixing,
+    spec::MixingSpec,
     v1::{self, export_message::Body},
 };
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
@@ -27,10 +27,10 @@ use tokio::{
 };
 
 /// Interval between polls of the other peers while waiting for the run to start.
-const PAUSE: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Initial state of a peer that has nothing stored.
-pub(super) struct Start {
+pub(super) struct InitialPeerState {
     pub(super) me: Member,
     pub(super) membership: Membership,
     pub(super) round: u64,
@@ -38,39 +38,39 @@ pub(super) struct Start {
     pub(super) model: Option<Vec<f32>>,
 }
 
-impl Start {
+impl InitialPeerState {
     /// Creates the mixing state machine. `initial` is the run's initial model.
     pub(super) fn machine(
         self,
-        mixing: &Mixing,
+        mixing: &MixingSpec,
         initial: &Arc<Vec<f32>>,
-    ) -> Result<Machine<f32>, MachineError> {
+    ) -> Result<PeerMachine<f32>, MachineError> {
         let Self { me, membership, round, model } = self;
         let model = model.map_or_else(|| Arc::clone(initial), Arc::new);
-        let machine = Machine::begin(mixing.config.clone(), me, membership, round, model)?;
-        Ok(machine.from_origin(initial).with_own(mixing.beside()))
+        let machine = PeerMachine::begin(mixing.config.clone(), me, membership, round, model)?;
+        Ok(machine.from_origin(initial).with_custom_algorithm(mixing.extra_vectors()))
     }
 }
 
 /// Makes the requests with which a peer founds or joins a run.
-pub(super) struct Bootstrap<'a> {
+pub(super) struct PeerBootstrap<'a> {
     pub(super) context: &'a PeerContext,
-    pub(super) first: FirstMarks,
+    pub(super) first: InitialTensorHashes,
 }
 
-impl Bootstrap<'_> {
+impl PeerBootstrap<'_> {
     /// Waits until enough peers have met or a running peer admits this one. Answers other peers' requests
     /// while waiting.
     pub(super) async fn begin(
         &self,
         me: Member,
         detector: &FailureDetector,
-        inputs: &mut mpsc::Receiver<Input>,
-    ) -> Start {
+        inputs: &mut mpsc::Receiver<NodeInput>,
+    ) -> InitialPeerState {
         let answering = async {
             while let Some(input) = inputs.recv().await {
-                if let Input::Ask(ask) = input {
-                    self.not_begun(ask, me);
+                if let NodeInput::Ask(ask) = input {
+                    self.answer_before_start(ask, me);
                 }
             }
         };
@@ -82,13 +82,13 @@ impl Bootstrap<'_> {
     }
 
     /// Returns a membership that contains only this peer.
-    pub(super) fn alone(&self, me: Member) -> Membership {
+    pub(super) fn sole_membership(&self, me: Member) -> Membership {
         let mut alone = Membership::new([me]);
-        alone.weigh(me, self.context.examples);
+        alone.set_examples(me, self.context.examples);
         alone
     }
 
-    async fn meet(&self, mut me: Member, detector: &FailureDetector) -> Start {
+    async fn meet(&self, mut me: Member, detector: &FailureDetector) -> InitialPeerState {
         let nodes = self.context.mixing.nodes;
         let mut told = 0;
         let refusals = LogLimiter::default();
@@ -100,25 +100,25 @@ impl Bootstrap<'_> {
                 tracing::info!(met = told, of = nodes, names = names.join(", "), "meeting");
             }
             for (name, address) in live.iter().filter(|(name, _)| **name != self.context.name) {
-                let Some(reply) = self.ask(name, address, me).await else { continue };
+                let Some(reply) = self.query_peer(name, address, me).await else { continue };
                 let begun = reply.membership.filter(|_| reply.begun);
                 let Some(Ok(mut membership)) = begun.map(peers::read_membership) else { continue };
                 if membership.is_live(me) {
-                    return Start { me, membership, round: 0, model: None };
+                    return InitialPeerState { me, membership, round: 0, model: None };
                 }
                 tracing::info!(sponsor = name, round = reply.round, "the run has begun: joining it");
-                if let Some((round, model)) = self.sponsor(name, address, me).await {
+                if let Some((round, model)) = self.fetch_from_sponsor(name, address, me).await {
                     me = me.max(membership.next(me.id));
-                    membership.merge(&self.alone(me));
-                    return Start { me, membership, round, model: Some(model) };
+                    membership.merge(&self.sole_membership(me));
+                    return InitialPeerState { me, membership, round, model: Some(model) };
                 }
             }
             if live.len() >= nodes
                 && let Some(membership) = self.founders(&live, me, &refusals).await
             {
-                return Start { me, membership, round: 0, model: None };
+                return InitialPeerState { me, membership, round: 0, model: None };
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -130,9 +130,9 @@ impl Bootstrap<'_> {
         me: Member,
         refusals: &LogLimiter,
     ) -> Option<Membership> {
-        let mut membership = self.alone(me);
+        let mut membership = self.sole_membership(me);
         for (name, address) in live.iter().filter(|(name, _)| **name != self.context.name) {
-            let reply = self.ask(name, address, me).await?;
+            let reply = self.query_peer(name, address, me).await?;
             let theirs = peers::read_membership(reply.membership?).ok()?;
             // That peer has started meanwhile, so the run already has a membership.
             if reply.begun {
@@ -143,19 +143,24 @@ impl Bootstrap<'_> {
                     "{difference}; all peers must start from the same model: create the module in a function, or give all the same \
                      `weights`"
                 );
-                refusals.tell(name, &why);
+                refusals.log(name, &why);
                 return None;
             }
-            let id = peers::id_of(name);
+            let id = peers::peer_id(name);
             let member = theirs.live().into_iter().find(|member| member.id == id)?;
             membership.admit(member);
-            membership.weigh(member, theirs.examples(member));
+            membership.set_examples(member, theirs.examples(member));
         }
         Some(membership)
     }
 
     /// Asks the peer with this name and address for the state of the run.
-    pub(super) async fn ask(&self, name: &str, address: &SocketAddr, me: Member) -> Option<v1::MeetReply> {
+    pub(super) async fn query_peer(
+        &self,
+        name: &str,
+        address: &SocketAddr,
+        me: Member,
+    ) -> Option<v1::MeetReply> {
         let request =
             v1::MeetRequest { run: self.context.shared.run.to_vec(), member: Some(peers::member(me)) };
         let mut client =
@@ -175,14 +180,14 @@ impl Bootstrap<'_> {
     ///
     /// The other peers advance during the download. Starting at the model's own round would mean training all
     /// the missed rounds alone.
-    pub(super) async fn sponsor(
+    pub(super) async fn fetch_from_sponsor(
         &self,
         name: &str,
         address: &SocketAddr,
         me: Member,
     ) -> Option<(u64, Vec<f32>)> {
         let model = self.model(name, address).await?;
-        let reply = self.ask(name, address, me).await?;
+        let reply = self.query_peer(name, address, me).await?;
         Some((reply.round, model))
     }
 
@@ -200,7 +205,7 @@ impl Bootstrap<'_> {
             tracing::warn!(%address, parameters = announced.length, expected = length, "the sponsor's model has a different size");
             return None;
         }
-        let mut assembler = Assembler::new(length, Digest::from_bytes(&announced.digest).ok()?);
+        let mut assembler = ChunkAssembler::new(length, Digest::from_bytes(&announced.digest).ok()?);
         while !assembler.is_complete() {
             let Some(Body::Chunk(chunk)) = next().await?.body else { return None };
             assembler.push(&chunk).ok()?;
@@ -209,15 +214,15 @@ impl Bootstrap<'_> {
     }
 
     /// Answers a request that arrives before this peer has started the run.
-    fn not_begun(&self, ask: Ask, me: Member) {
+    fn answer_before_start(&self, ask: NodeRequest, me: Member) {
         match ask {
-            Ask::Leave => {}
-            Ask::Meet(reply) => {
-                let membership = Some(peers::membership(&self.alone(me)));
-                let first_marks = self.first.marks();
+            NodeRequest::Leave => {}
+            NodeRequest::Meet(reply) => {
+                let membership = Some(peers::membership(&self.sole_membership(me)));
+                let first_marks = self.first.hashes();
                 let _ = reply.send(v1::MeetReply { begun: false, membership, round: 0, first_marks });
             }
-            Ask::Status(reply) => {
+            NodeRequest::Status(reply) => {
                 let status = v1::PeerStatusReply {
                     name: self.context.name.clone(),
                     phase: "meeting".to_owned(),
@@ -225,7 +230,7 @@ impl Bootstrap<'_> {
                 };
                 let _ = reply.send(status);
             }
-            Ask::Model(reply) => drop(reply.send(None)),
+            NodeRequest::Model(reply) => drop(reply.send(None)),
         }
     }
 }

@@ -1,21 +1,24 @@
 //! Supports a custom model's buffers, such as BatchNorm statistics, by appending them to the weight vector.
 
-use algorithms::buffered::BUFFERS;
+use algorithms::model_buffers::BUFFERS;
 use spec::RunSpec;
 use std::sync::Arc;
-use training::{EvaluateJob, LocalResult, Measured, Opened, Report, Scores, Train, TrainError, TrainJob};
+use training::{
+    EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, ProgressCallback, Train,
+    TrainError, TrainJob,
+};
 
 /// A trainer whose model vector ends with the buffers. Optimiser steps update the weights, the forward pass
 /// updates the buffers, and gossip mixes both.
-pub(super) struct WithBuffers {
+pub(super) struct BufferedTrainer {
     trainer: Box<dyn Train>,
     trained: usize,
 }
 
-impl WithBuffers {
+impl BufferedTrainer {
     /// Wraps a trainer and appends the buffers in `opened` to its tensors. A model without buffers is not
     /// wrapped.
-    pub(super) fn around(trainer: Box<dyn Train>, opened: &mut Opened) -> Box<dyn Train> {
+    pub(super) fn wrap(trainer: Box<dyn Train>, opened: &mut InitialModel) -> Box<dyn Train> {
         if opened.buffers.is_empty() {
             return trainer;
         }
@@ -31,12 +34,12 @@ impl WithBuffers {
     }
 }
 
-impl Train for WithBuffers {
+impl Train for BufferedTrainer {
     fn prepare(&mut self, spec: &RunSpec) -> Result<usize, TrainError> {
         self.trainer.prepare(spec)
     }
 
-    fn train(&mut self, job: &TrainJob, report: Report<'_>) -> Result<LocalResult, TrainError> {
+    fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
         let (model, buffers) = self.split(&job.model);
         let mut plan = job.plan.clone();
         for vector in [&mut plan.offset, &mut plan.shift].into_iter().flatten() {
@@ -52,11 +55,19 @@ impl Train for WithBuffers {
         Ok(result)
     }
 
-    fn evaluate(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Scores, TrainError> {
+    fn evaluate(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationScores, TrainError> {
         Ok(self.measure(job, report)?.scores)
     }
 
-    fn measure(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Measured, TrainError> {
+    fn measure(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationResult, TrainError> {
         let (model, buffers) = self.split(&job.model);
         self.trainer.measure(&EvaluateJob { spec: Arc::clone(&job.spec), model, buffers }, report)
     }
@@ -66,7 +77,7 @@ impl Train for WithBuffers {
 ///
 /// # Errors
 /// Names the conflicting setting and the alternatives.
-pub(super) fn check_buffers(spec: &RunSpec, opened: &Opened) -> Result<(), String> {
+pub(super) fn check_buffers(spec: &RunSpec, opened: &InitialModel) -> Result<(), String> {
     let Some((name, _)) = opened.buffers.first() else { return Ok(()) };
     let mixing = spec.mixing().ok();
     let compresses = mixing.as_ref().is_some_and(|mixing| mixing.compressor.is_some());

@@ -4,13 +4,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Interval between liveness checks.
-const LOOK: Duration = Duration::from_millis(250);
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between membership messages, each of which goes to one peer.
-const SPREAD: Duration = Duration::from_secs(1);
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The clock of one process.
 #[derive(Debug)]
-pub(super) struct Clock {
+pub(super) struct PeerClock {
     /// Unix time in milliseconds at process start. `began` is the same moment on the monotonic clock.
     wall: u64,
     began: Instant,
@@ -22,7 +22,7 @@ pub(super) struct Clock {
     turn: usize,
 }
 
-impl Clock {
+impl PeerClock {
     /// Creates a clock that reads `wall` (Unix milliseconds) at the instant `began`.
     pub(super) fn new(wall: u64, began: Instant) -> Self {
         let now = Instant::now();
@@ -41,7 +41,7 @@ impl Clock {
     }
 
     /// Returns whether the wake-up time has passed, and clears it if so.
-    pub(super) fn wakes(&mut self) -> bool {
+    pub(super) fn take_due_wakeup(&mut self) -> bool {
         let due = self.wake.is_some_and(|at| at <= self.now());
         if due {
             self.wake = None;
@@ -52,12 +52,12 @@ impl Clock {
     /// Returns how long to sleep before something may be due.
     pub(super) fn pause(&self) -> Duration {
         let due = self.wake.map(|at| Duration::from_millis(at.saturating_sub(self.now()).max(1)));
-        due.unwrap_or(LOOK).min(LOOK)
+        due.unwrap_or(LIVENESS_INTERVAL).min(LIVENESS_INTERVAL)
     }
 
     /// Returns whether a liveness check is due, and restarts the interval if so.
-    pub(super) fn is_look_due(&mut self) -> bool {
-        let due = self.looked.elapsed() > LOOK;
+    pub(super) fn is_liveness_check_due(&mut self) -> bool {
+        let due = self.looked.elapsed() > LIVENESS_INTERVAL;
         if due {
             self.looked = Instant::now();
         }
@@ -66,7 +66,7 @@ impl Clock {
 
     /// Returns the next rotation index if a membership message is due.
     pub(super) fn next_turn(&mut self) -> Option<usize> {
-        if self.spread.elapsed() <= SPREAD {
+        if self.spread.elapsed() <= MEMBERSHIP_INTERVAL {
             return None;
         }
         self.spread = Instant::now();

@@ -1,11 +1,11 @@
 //! Schema of the peer configuration: the peer's identity, its run and how to find other peers.
 
-use crate::{ConfigError, Share, rules::Rules};
-use data::Source;
+use crate::{ConfigError, DataShard, custom_algorithms::AlgorithmPolicy};
+use data::DataSource;
 use proto::names::WorkerName;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
-use training::objective::Command;
+use training::objective::ProcessCommand;
 
 /// A peer's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -44,20 +44,20 @@ pub struct Config {
     pub threads: usize,
     /// The peer's data sets, by the name that runs use.
     #[serde(default, rename = "data")]
-    pub datasets: BTreeMap<String, Source>,
+    pub datasets: BTreeMap<String, DataSource>,
     /// Custom models, by the name that runs use. Each one runs in a process that the peer starts.
     #[serde(default, rename = "model", skip_serializing_if = "BTreeMap::is_empty")]
-    pub models: BTreeMap<String, Command>,
+    pub models: BTreeMap<String, ProcessCommand>,
     /// Custom algorithms that this peer is allowed to run.
     #[serde(default)]
-    pub rules: Rules,
+    pub rules: AlgorithmPolicy,
     /// Safetensors file with the initial weights, which must be the same on all peers. Defaults to the
     /// model's own initial weights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weights: Option<PathBuf>,
     /// This peer's shard when a run partitions one data set among peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub share: Option<Share>,
+    pub share: Option<DataShard>,
     /// Exits once all peers have completed all rounds. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub until_done: bool,
@@ -83,7 +83,7 @@ impl Config {
         if let Some(address) = self.bootstrap.iter().find(bad) {
             return wrong("bootstrap", format!("`{address}`"), "HOST:PORT");
         }
-        if let Some(Share { index, of }) = self.share
+        if let Some(DataShard { index, of }) = self.share
             && index >= of
         {
             return wrong("share", format!("index {index} of {of}"), "an index below `of`");
@@ -133,7 +133,7 @@ mod tests {
             let error = Config { bootstrap: vec![wrong.into()], ..config() }.check().unwrap_err().to_string();
             assert!(error.contains(wrong) && error.contains("HOST:PORT"), "{error}");
         }
-        let error = Config { share: Some(Share { index: 2, of: 2 }), ..config() }.check().unwrap_err();
+        let error = Config { share: Some(DataShard { index: 2, of: 2 }), ..config() }.check().unwrap_err();
         assert!(error.to_string().contains("index 2 of 2"));
         assert!(serde_json::from_str::<Config>(r#"{"name":"p","run":"r","identity":"i","dat":{}}"#).is_err());
     }

@@ -1,16 +1,16 @@
 //! Immutable information about a peer and its run, shared by all parts of the peer.
 
-use super::{net::Net, serve::Shared};
-use proto::spec::{Mixing, RunSpec};
+use super::{net::PeerConnections, serve::SharedPeerState};
+use proto::spec::{MixingSpec, RunSpec};
 use std::sync::Arc;
 
 /// A peer's name, run and connections.
 pub(super) struct PeerContext {
     pub(super) name: String,
     pub(super) spec: Arc<RunSpec>,
-    pub(super) mixing: Mixing,
-    pub(super) net: Net,
-    pub(super) shared: Arc<Shared>,
+    pub(super) mixing: MixingSpec,
+    pub(super) net: PeerConnections,
+    pub(super) shared: Arc<SharedPeerState>,
     /// Number of training examples if updates are weighted by examples, otherwise 0.
     pub(super) examples: u64,
     /// The run's initial model if compression uses it as the origin of public copies, otherwise empty.

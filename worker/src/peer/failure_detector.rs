@@ -8,8 +8,8 @@
 //! sent in these calls. The alternative, foca, has a licence that `deny.toml` does not allow.
 
 use super::{
-    net::{ConnectionKind, Net},
-    sender_check::{OwnAddresses, Refused},
+    net::{ConnectionKind, PeerConnections},
+    sender_check::{GossipRejection, SelfReportedAddresses},
 };
 use anyhow::Context;
 use async_trait::async_trait;
@@ -34,7 +34,7 @@ const PHI: f64 = 10.0;
 /// Capacity of the queue of received datagrams.
 const QUEUE: usize = 256;
 /// Timeout after which an undelivered datagram is dropped.
-const LOST: Duration = Duration::from_secs(3);
+const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A datagram and its sender's address.
 pub(super) type Datagram = (SocketAddr, Vec<u8>);
@@ -42,23 +42,28 @@ pub(super) type Datagram = (SocketAddr, Vec<u8>);
 /// The failure detector of one peer.
 pub(super) struct FailureDetector {
     handle: ChitchatHandle,
-    own_addresses: OwnAddresses,
+    own_addresses: SelfReportedAddresses,
     me: (String, SocketAddr),
 }
 
 /// Queue for datagrams received from other peers.
 #[derive(Clone)]
-pub(super) struct Inbox {
+pub(super) struct DatagramInbox {
     queue: mpsc::Sender<Datagram>,
-    own_addresses: OwnAddresses,
+    own_addresses: SelfReportedAddresses,
 }
 
-impl Inbox {
+impl DatagramInbox {
     /// Accepts a datagram from the peer whose certificate has this name.
     ///
     /// # Errors
     /// Fails if the datagram is malformed or claims another sender.
-    pub(super) fn receive(&self, name: &str, address: SocketAddr, datagram: Vec<u8>) -> Result<(), Refused> {
+    pub(super) fn receive(
+        &self,
+        name: &str,
+        address: SocketAddr,
+        datagram: Vec<u8>,
+    ) -> Result<(), GossipRejection> {
         self.own_addresses.check(name, address, &datagram)?;
         // Drop the datagram if the queue is full. The protocol tolerates loss.
         let _ = self.queue.try_send((address, datagram));
@@ -84,7 +89,10 @@ pub(super) struct DetectorConfig {
 
 impl FailureDetector {
     /// Starts the detector and returns it with the inbox for received datagrams.
-    pub(super) async fn start(peer: DetectorConfig, net: Net) -> Result<(Self, Inbox), String> {
+    pub(super) async fn start(
+        peer: DetectorConfig,
+        net: PeerConnections,
+    ) -> Result<(Self, DatagramInbox), String> {
         let (queue, heard) = mpsc::channel(QUEUE);
         let me = (peer.name.clone(), peer.address);
         let config = ChitchatConfig {
@@ -103,10 +111,11 @@ impl FailureDetector {
             catchup_callback: None,
             extra_liveness_predicate: None,
         };
-        let calls = Calls { net, run: peer.run.to_vec(), own: peer.address, heard: Mutex::new(Some(heard)) };
+        let calls =
+            GrpcTransport { net, run: peer.run.to_vec(), own: peer.address, heard: Mutex::new(Some(heard)) };
         let handle = spawn_chitchat(config, Vec::new(), &calls).await.map_err(|error| error.to_string())?;
-        let own_addresses = OwnAddresses::default();
-        let inbox = Inbox { queue, own_addresses: own_addresses.clone() };
+        let own_addresses = SelfReportedAddresses::default();
+        let inbox = DatagramInbox { queue, own_addresses: own_addresses.clone() };
         Ok((Self { handle, own_addresses, me }, inbox))
     }
 
@@ -135,31 +144,31 @@ impl FailureDetector {
 }
 
 /// A chitchat transport that sends datagrams as gRPC calls.
-struct Calls {
-    net: Net,
+struct GrpcTransport {
+    net: PeerConnections,
     run: Vec<u8>,
     own: SocketAddr,
     heard: Mutex<Option<mpsc::Receiver<Datagram>>>,
 }
 
-struct Open {
-    net: Net,
+struct GrpcSocket {
+    net: PeerConnections,
     run: Vec<u8>,
     own: SocketAddr,
     heard: mpsc::Receiver<Datagram>,
 }
 
 #[async_trait]
-impl Transport for Calls {
+impl Transport for GrpcTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner).take();
         let heard = heard.context("the transport is opened once")?;
-        Ok(Box::new(Open { net: self.net.clone(), run: self.run.clone(), own: self.own, heard }))
+        Ok(Box::new(GrpcSocket { net: self.net.clone(), run: self.run.clone(), own: self.own, heard }))
     }
 }
 
 #[async_trait]
-impl Socket for Open {
+impl Socket for GrpcSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let request = v1::RumourRequest {
             run: self.run.clone(),
@@ -169,7 +178,7 @@ impl Socket for Open {
         // Accept any peer at this address, because the expected name is not known here.
         let Ok(mut client) = self.net.client(&to.to_string(), ConnectionKind::Small) else { return Ok(()) };
         // Ignore delivery failures, as for any datagram.
-        tokio::spawn(async move { drop(timeout(LOST, client.rumour(request)).await) });
+        tokio::spawn(async move { drop(timeout(SEND_TIMEOUT, client.rumour(request)).await) });
         Ok(())
     }
 

@@ -1,7 +1,10 @@
 //! Accepts connections from peers and operators, performs the TLS handshake with a timeout, and identifies
 //! the caller.
 
-use identity::{Bundle, Current, Handshakes, Identity, IdentityError, Listen, Revoked, Socket};
+use identity::{
+    CurrentCertificate, HandshakeLimits, Identity, IdentityBundle, IdentityError, Listen, SharedRevocations,
+    Socket,
+};
 use proto::limits;
 use rustls::ServerConfig;
 use std::{
@@ -22,7 +25,7 @@ use tonic::{Request, Status, transport::server::Connected};
 const READY: usize = 64;
 
 /// A connection that is authenticated by a client certificate.
-pub(super) struct Connection {
+pub(super) struct AuthenticatedConnection {
     io: Pin<Box<dyn Socket>>,
     who: Arc<Identity>,
 }
@@ -40,18 +43,18 @@ pub(super) fn caller<T>(request: &Request<T>) -> Result<Arc<Identity>, Status> {
 ///
 /// # Errors
 /// Fails if the bundle cannot be used.
-pub(super) fn tls(bundle: &Bundle) -> Result<Arc<ServerConfig>, IdentityError> {
-    identity::server(Current::new(bundle)?, bundle.authority())
+pub(super) fn tls(bundle: &IdentityBundle) -> Result<Arc<ServerConfig>, IdentityError> {
+    identity::server(CurrentCertificate::new(bundle)?, bundle.authority())
 }
 
 /// Accepts connections until the handle is dropped.
 pub(super) fn incoming(
     listener: impl Listen,
     tls: Arc<ServerConfig>,
-    revoked: &Revoked,
-) -> (ReceiverStream<io::Result<Connection>>, AbortOnDropHandle<()>) {
+    revoked: &SharedRevocations,
+) -> (ReceiverStream<io::Result<AuthenticatedConnection>>, AbortOnDropHandle<()>) {
     let (sender, ready) = mpsc::channel(READY);
-    let handshakes = Handshakes { at_once: limits::HANDSHAKES, within: limits::HANDSHAKE };
+    let handshakes = HandshakeLimits { at_once: limits::HANDSHAKES, within: limits::HANDSHAKE };
     let revoked = revoked.clone();
     let open = move |io, _| open(io, Arc::clone(&tls), revoked.clone());
     let complain = |why: &str| tracing::warn!("{why}");
@@ -59,18 +62,22 @@ pub(super) fn incoming(
     (ReceiverStream::new(ready), AbortOnDropHandle::new(tokio::spawn(accepting)))
 }
 
-async fn open(io: impl Socket, tls: Arc<ServerConfig>, revoked: Revoked) -> Result<Connection, String> {
-    let (io, who) = identity::secure(io, tls).await.map_err(|error| error.to_string())?;
+async fn open(
+    io: impl Socket,
+    tls: Arc<ServerConfig>,
+    revoked: SharedRevocations,
+) -> Result<AuthenticatedConnection, String> {
+    let (io, who) = identity::accept_tls(io, tls).await.map_err(|error| error.to_string())?;
     let who = who.ok_or("the client presented no certificate")?;
     // A revoked caller may connect, so that it learns of the revocation when each of its calls is rejected.
     let io: Pin<Box<dyn Socket>> = match revoked.check(&who) {
         Ok(()) => Box::pin(revoked.guard(io, who.clone())),
         Err(_) => io,
     };
-    Ok(Connection { io, who: Arc::new(who) })
+    Ok(AuthenticatedConnection { io, who: Arc::new(who) })
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for AuthenticatedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -80,9 +87,9 @@ impl AsyncRead for Connection {
     }
 }
 
-identity::writes_to!(Connection, io);
+identity::writes_to!(AuthenticatedConnection, io);
 
-impl Connected for Connection {
+impl Connected for AuthenticatedConnection {
     type ConnectInfo = Arc<Identity>;
 
     fn connect_info(&self) -> Self::ConnectInfo {

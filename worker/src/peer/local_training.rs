@@ -2,11 +2,11 @@
 
 use super::{
     context::PeerContext,
-    private::PeerPrivacy,
-    work::{self, Job, LocalSummary, Outcome, PeerUpdate},
+    peer_privacy::PeerPrivacy,
+    training_job::{self, JobOutcome, LocalSummary, PeerTrainingJob, PeerUpdate},
 };
 use crate::WorkerError;
-use gossip::machine::{Done, Machine};
+use gossip::machine::{PeerMachine, TrainResult};
 use std::{
     panic::resume_unwind,
     sync::{Arc, Mutex},
@@ -32,8 +32,8 @@ pub(super) struct LocalTraining {
     jobs: JoinSet<()>,
     cancel: CancellationToken,
     /// Results from the job. The channel can be unbounded because a job sends at most two.
-    results: mpsc::UnboundedReceiver<Outcome>,
-    teller: mpsc::UnboundedSender<Outcome>,
+    results: mpsc::UnboundedReceiver<JobOutcome>,
+    teller: mpsc::UnboundedSender<JobOutcome>,
     /// Incarnation counter. Results from an earlier incarnation are discarded.
     life: u64,
     /// Mixing step that is waiting for the trainer.
@@ -77,7 +77,7 @@ impl LocalTraining {
     ///
     /// # Errors
     /// Fails if the job panicked.
-    pub(super) async fn next(&mut self) -> Result<Outcome, WorkerError> {
+    pub(super) async fn next(&mut self) -> Result<JobOutcome, WorkerError> {
         loop {
             tokio::select! {
                 biased;
@@ -90,13 +90,13 @@ impl LocalTraining {
     }
 
     /// Queues training for a mixing step, and starts it if the trainer is idle.
-    pub(super) fn want(&mut self, step: u64, machine: &mut Machine<f32>) {
+    pub(super) fn request_step(&mut self, step: u64, machine: &mut PeerMachine<f32>) {
         self.wanted = Some(step);
         self.start(machine);
     }
 
     /// Starts the queued training if there is any and the trainer is idle.
-    pub(super) fn start(&mut self, machine: &mut Machine<f32>) {
+    pub(super) fn start(&mut self, machine: &mut PeerMachine<f32>) {
         let Some(step) = self.wanted.filter(|_| self.trainer.is_some()) else { return };
         let repeats = self.context.mixing.repeats;
         let round = step / repeats;
@@ -109,16 +109,16 @@ impl LocalTraining {
         let Some(request) = machine.train_request() else { return };
         let Some(mut trainer) = self.trainer.take() else { return };
         self.wanted = None;
-        self.hand_out(trainer.as_mut(), machine);
+        self.recycle_buffers(trainer.as_mut(), machine);
         let spec = &self.context.spec;
         let every = spec.evaluation.every;
         let evaluate = every > 0 && (round.is_multiple_of(every) || round == spec.rounds);
         let measured = round > 0 && (std::mem::take(&mut self.is_sponsored) || self.summary.is_some());
-        let job = Job {
+        let job = PeerTrainingJob {
             life: self.life,
             step,
             request,
-            own: machine.own_request(),
+            own: machine.custom_request(),
             measure: measured.then_some(evaluate),
             train: (round < spec.rounds).then_some(round),
             last_end: self.last_end.clone(),
@@ -129,7 +129,7 @@ impl LocalTraining {
         self.spawn(job, trainer);
     }
 
-    fn spawn(&mut self, job: Job, trainer: Box<dyn Train>) {
+    fn spawn(&mut self, job: PeerTrainingJob, trainer: Box<dyn Train>) {
         let teller = self.teller.clone();
         let pace = self.pace;
         let run = move || {
@@ -152,14 +152,14 @@ impl LocalTraining {
     }
 
     /// Recycles the last round's allocations for training and for incoming vectors.
-    fn hand_out(&self, trainer: &mut dyn Train, machine: &mut Machine<f32>) {
+    fn recycle_buffers(&self, trainer: &mut dyn Train, machine: &mut PeerMachine<f32>) {
         if let Some(memory) = machine.spare() {
             trainer.reuse(memory);
         }
         let shared = &self.context.shared;
-        while shared.wants_memory() {
+        while shared.needs_spare_buffer() {
             let Some(memory) = machine.spare() else { break };
-            shared.keep_memory(memory);
+            shared.add_spare_buffer(memory);
         }
     }
 
@@ -169,7 +169,7 @@ impl LocalTraining {
         let done = vec![0.0; self.context.parameters()].into();
         let summary = LocalSummary { sketch: Vec::new(), loss: 0.0 };
         let trained = Ok(Some(PeerUpdate { done, end: None, summary }));
-        drop(self.teller.send(Outcome::Done { life: self.life, step, trained, trainer }));
+        drop(self.teller.send(JobOutcome::Done { life: self.life, step, trained, trainer }));
     }
 
     /// Takes the trainer back from a job.
@@ -179,7 +179,7 @@ impl LocalTraining {
 
     /// Stores the data that the next local run and this round's report need, and returns the result for the
     /// state machine.
-    pub(super) fn keep(&mut self, step: u64, trained: PeerUpdate) -> Done<f32> {
+    pub(super) fn store_result(&mut self, step: u64, trained: PeerUpdate) -> TrainResult<f32> {
         let PeerUpdate { done, end, summary } = trained;
         if let Some(end) = end {
             self.last_end = Some(Arc::new(end));
@@ -212,7 +212,7 @@ impl LocalTraining {
 
     /// Returns the total ε that this peer has spent, in private runs.
     pub(super) fn epsilon(&self) -> Option<f64> {
-        self.private.as_ref().map(|private| work::lock(private).epsilon())
+        self.private.as_ref().map(|private| training_job::lock(private).epsilon())
     }
 
     /// Resets the training state for a new incarnation.

@@ -10,7 +10,7 @@ use std::{
 use tokio::time::Instant;
 
 /// Minimum interval between log lines about one caller.
-const PAUSE: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of tracked callers. Callers need a certificate, so there are few.
 const CALLERS: usize = 1_024;
 
@@ -20,10 +20,10 @@ pub(super) struct LogLimiter(Mutex<BTreeMap<String, (Instant, u64)>>);
 
 impl LogLimiter {
     /// Records a rejection. If it should be logged, returns the number suppressed since the last log line.
-    pub(super) fn note(&self, who: &str, now: Instant) -> Option<u64> {
+    pub(super) fn record(&self, who: &str, now: Instant) -> Option<u64> {
         let mut callers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((since, kept)) = callers.get_mut(who) {
-            if now.duration_since(*since) < PAUSE {
+            if now.duration_since(*since) < LOG_INTERVAL {
                 *kept += 1;
                 return None;
             }
@@ -38,8 +38,8 @@ impl LogLimiter {
     }
 
     /// Logs a rejection, unless one was logged recently for the same caller.
-    pub(super) fn tell(&self, who: &str, why: &str) {
-        if let Some(more) = self.note(who, Instant::now()) {
+    pub(super) fn log(&self, who: &str, why: &str) {
+        if let Some(more) = self.record(who, Instant::now()) {
             tracing::warn!(who, why, more, "refused");
         }
     }
@@ -53,15 +53,19 @@ mod tests {
     fn a_flood_is_one_line_and_a_number() {
         let refusals = LogLimiter::default();
         let began = Instant::now();
-        assert_eq!(refusals.note("a", began), Some(0));
+        assert_eq!(refusals.record("a", began), Some(0));
         for _ in 0..5_000 {
-            assert_eq!(refusals.note("a", began + PAUSE / 2), None);
+            assert_eq!(refusals.record("a", began + LOG_INTERVAL / 2), None);
         }
-        assert_eq!(refusals.note("b", began + PAUSE / 2), Some(0), "another caller is not the first one's");
-        assert_eq!(refusals.note("a", began + PAUSE), Some(5_000));
-        assert_eq!(refusals.note("a", began + 2 * PAUSE), Some(0));
+        assert_eq!(
+            refusals.record("b", began + LOG_INTERVAL / 2),
+            Some(0),
+            "another caller is not the first one's"
+        );
+        assert_eq!(refusals.record("a", began + LOG_INTERVAL), Some(5_000));
+        assert_eq!(refusals.record("a", began + 2 * LOG_INTERVAL), Some(0));
         for caller in 0..2 * CALLERS {
-            refusals.note(&format!("c{caller}"), began);
+            refusals.record(&format!("c{caller}"), began);
         }
         assert_eq!(refusals.0.lock().unwrap().len(), CALLERS);
     }

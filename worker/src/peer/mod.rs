@@ -12,90 +12,92 @@
 //! 6. `store` and `slots`: persistent state.
 //! 7. `round_log`: metrics.
 
-mod begin_alike;
 mod bootstrap;
 mod buffers;
 mod clock;
+mod completion;
 mod config;
 mod context;
-mod digests;
+mod custom_round;
+mod digest_cache;
 mod failure_detector;
-mod finish;
-mod form;
+mod initial_hashes;
 mod listen;
 mod local_training;
 mod log_limiter;
+mod membership;
 mod net;
 mod node;
 mod outbox;
-mod own_round;
 mod partition_recovery;
+mod peer_privacy;
 mod peer_round;
-mod private;
 mod reachability;
 mod receipt_log;
-mod revoke;
+mod revocation;
 mod round_log;
 mod sender_check;
 mod serve;
-mod shared;
-mod slots;
+mod shared_state;
 mod status;
 mod store;
-mod watch;
-mod work;
+mod training_job;
+mod vector_slots;
+mod wire_format;
 
 pub use config::Config;
-pub use form::Form;
-pub use net::{ConnectionKind, Net, NetError};
-pub use node::Ended;
-pub use own_round::OwnRound;
+pub use custom_round::CustomPeerRound;
+pub use net::{ConnectionKind, NetError, PeerConnections};
+pub use node::PeerExit;
 pub use peer_round::{PeerRound, answer, difference_seed};
-pub use receipt_log::{Receipt, SEEN};
+pub use receipt_log::{ReceiptEntry, SEEN};
+pub use wire_format::WireFormat;
 
 use crate::{Trainers, WorkerError};
-use begin_alike::FirstMarks;
-use bootstrap::Bootstrap;
-use buffers::WithBuffers;
-use clock::Clock;
+use bootstrap::PeerBootstrap;
+use buffers::BufferedTrainer;
+use clock::PeerClock;
+use completion::CompletionTracker;
 use context::PeerContext;
 use failure_detector::{DetectorConfig, FailureDetector};
-use finish::Finish;
 use futures::future::BoxFuture;
-use gossip::machine::{Machine, Member};
-use identity::{AnyListener, Bundle, Dial, IdentityError, Listen, Revoked, Role, Tcp};
+use gossip::machine::{Member, PeerMachine};
+use identity::{
+    AnyListener, Dial, IdentityBundle, IdentityError, Listen, Role, SharedRevocations, TcpDialer,
+};
+use initial_hashes::InitialTensorHashes;
 use local_training::LocalTraining;
-use node::Node;
+use node::PeerNode;
 use outbox::Outbox;
 use partition_recovery::PartitionRecovery;
-use private::PeerPrivacy;
+use peer_privacy::PeerPrivacy;
 use proto::{
     limits, peers,
-    spec::{Mixing, RunSpec},
+    spec::{MixingSpec, RunSpec},
     v1::{self, peers_server::PeersServer},
 };
 use reachability::Reachability;
 use receipt_log::ReceiptLog;
-use revoke::RevocationLists;
+use revocation::RevocationLists;
 use round_log::RoundLog;
-use serve::{Input, Service, Shared};
-use status::Description;
+use serve::{NodeInput, PeerService, SharedPeerState};
+use status::RunDescription;
 use std::{
     io,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use store::Store;
+use store::PeerStore;
 use tokio::{net::TcpListener, sync::mpsc, time::Instant};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::transport::Server;
-use training::{Opened, Train};
+use training::{InitialModel, Train};
 
 /// Capacity of the node's event queue.
 const EVENTS: usize = 64;
 /// Time that a stopping peer waits for the current training step.
-const GRACE: Duration = Duration::from_secs(8);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs a peer with a built-in or custom model, until `stop` is cancelled or the peer leaves the run. `spec`
 /// is the parsed run file.
@@ -107,7 +109,7 @@ pub async fn run_with_engine(
     spec: RunSpec,
     listener: TcpListener,
     stop: CancellationToken,
-) -> Result<Ended, WorkerError> {
+) -> Result<PeerExit, WorkerError> {
     let made = config.clone();
     let trainers = tokio::task::spawn_blocking(move || Trainers::for_peer(&made, None, None)).await;
     let trainers = trainers.map_err(|error| WorkerError::Internal(error.to_string()))??;
@@ -140,14 +142,14 @@ pub async fn run(
     listener: TcpListener,
     trainer: Box<dyn Train>,
     stop: CancellationToken,
-) -> Result<Ended, WorkerError> {
+) -> Result<PeerExit, WorkerError> {
     let unusable = |error: io::Error| WorkerError::StateDir {
         path: config.state_dir.clone(),
         problem: error.to_string(),
     };
     let address = config.advertise.map_or_else(|| listener.local_addr(), Ok).map_err(unusable)?;
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let place = PeerEnvironment { listener, address, dial: Arc::new(Tcp), wall, pace: Duration::ZERO };
+    let place = PeerEnvironment { listener, address, dial: Arc::new(TcpDialer), wall, pace: Duration::ZERO };
     run_in(config, spec, place, trainer, stop).await
 }
 
@@ -161,7 +163,7 @@ pub async fn run_in<L: Listen>(
     place: PeerEnvironment<L>,
     trainer: Box<dyn Train>,
     stop: CancellationToken,
-) -> Result<Ended, WorkerError> {
+) -> Result<PeerExit, WorkerError> {
     let PeerEnvironment { listener, address, dial, wall, pace } = place;
     let listener = AnyListener::new(listener);
     start(config, spec, PeerEnvironment { listener, address, dial, wall, pace }, trainer, stop).await
@@ -174,75 +176,77 @@ fn start(
     place: PeerEnvironment<AnyListener>,
     trainer: Box<dyn Train>,
     stop: CancellationToken,
-) -> BoxFuture<'static, Result<Ended, WorkerError>> {
-    Box::pin(take_part(config, spec, place, trainer, stop))
+) -> BoxFuture<'static, Result<PeerExit, WorkerError>> {
+    Box::pin(run_peer(config, spec, place, trainer, stop))
 }
 
-async fn take_part(
+async fn run_peer(
     config: Config,
     spec: RunSpec,
     place: PeerEnvironment<AnyListener>,
     trainer: Box<dyn Train>,
     stop: CancellationToken,
-) -> Result<Ended, WorkerError> {
+) -> Result<PeerExit, WorkerError> {
     let PeerEnvironment { listener, address, dial, wall, pace } = place;
     let began = Instant::now();
     config.check()?;
     config.rules.check_peer(&spec).map_err(|refusal| WorkerError::Run(refusal.to_string()))?;
     let mixing = spec.mixing().map_err(|error| WorkerError::Run(error.to_string()))?;
-    let topology = look_at(&mixing, spec.rounds)?;
+    let topology = check_topology(&mixing, spec.rounds)?;
     let bundle = bundle(&config)?;
     let unusable = |problem| WorkerError::StateDir { path: config.state_dir.clone(), problem };
-    let store = Arc::new(Store::open(&config.state_dir).map_err(unusable)?);
+    let store = Arc::new(PeerStore::open(&config.state_dir).map_err(unusable)?);
     let run: [u8; 32] = *blake3::hash(spec.to_json().as_bytes()).as_bytes();
     let stored = store.load(run).map_err(unusable)?;
     let wrong = |detail| WorkerError::Identity { file: config.identity.clone(), detail };
-    let revoked = Revoked::default();
-    let net = Net::new(&bundle, dial).map_err(|error| wrong(error.to_string()))?.except(revoked.clone());
+    let revoked = SharedRevocations::default();
+    let net = PeerConnections::new(&bundle, dial)
+        .map_err(|error| wrong(error.to_string()))?
+        .except(revoked.clone());
     let name = config.name.to_string();
     let bootstrap = config.bootstrap.clone();
     let detector = DetectorConfig { name: name.clone(), generation: wall, run, address, bootstrap };
     let detector = FailureDetector::start(detector, net.clone()).await;
     let (detector, inbox) = detector.map_err(WorkerError::Internal)?;
-    let shared = Arc::new(Shared::new(run, bundle.authority().clone(), revoked));
+    let shared = Arc::new(SharedPeerState::new(run, bundle.authority().clone(), revoked));
     let own = bundle.identity().clone();
     let kept = store.path("revoked");
     let revocations = RevocationLists::read(config.revoked.clone(), kept, own, Arc::clone(&shared))?;
     shared.revoked.check(bundle.identity()).map_err(|error| wrong(error.to_string()))?;
     let (sender, mut inputs) = mpsc::channel(EVENTS);
     let last_status = serve::StatusCache::default();
-    let service = Service { shared: Arc::clone(&shared), node: sender, inbox, last_status };
+    let service = PeerService { shared: Arc::clone(&shared), node: sender, inbox, last_status };
     let _serving = serve(service, listener, &bundle).map_err(|error| wrong(error.to_string()))?;
     let spec = Arc::new(spec);
-    let (opened, trainer) = opened(trainer, &spec).await?;
-    let Opened { tensors, initial, examples, .. } = opened;
+    let (opened, trainer) = open_model(trainer, &spec).await?;
+    let InitialModel { tensors, initial, examples, .. } = opened;
     let _ = shared.form.set(form(&mixing, &tensors)?);
-    let private = promise(&config, &spec, initial.len(), stored.is_none()).map_err(WorkerError::Run)?;
+    let private = open_privacy(&config, &spec, initial.len(), stored.is_none()).map_err(WorkerError::Run)?;
     let mut receipts = receipt_log(&config, &spec, &mixing)?;
     let tensors = tensors.into_iter().map(|(name, shape)| v1::Tensor { name, shape }).collect();
     let initial = Arc::new(initial);
     let examples = if mixing.config.weighted { examples } else { 0 };
     let origin = if mixing.compressor.is_some() { Arc::clone(&initial) } else { Arc::default() };
     let context = Arc::new(PeerContext { name, spec, mixing, net, shared, examples, origin });
-    let description = Description { context: Arc::clone(&context), tensors, topology };
+    let description = RunDescription { context: Arc::clone(&context), tensors, topology };
     let (machine, last_end, is_sponsored) = if let Some(record) = stored {
         tracing::info!("resuming from the stored state");
         (
-            Machine::resume(context.mixing.config.clone(), record.machine),
+            PeerMachine::resume(context.mixing.config.clone(), record.machine),
             record.last_end.map(|end| end.shared()),
             false,
         )
     } else {
-        let first = FirstMarks::of(&description.tensors, &initial);
-        let me = Member { id: peers::id_of(&context.name), incarnation: wall };
-        let bootstrap = Bootstrap { context: &context, first };
+        let first = InitialTensorHashes::new(&description.tensors, &initial);
+        let me = Member { id: peers::peer_id(&context.name), incarnation: wall };
+        let bootstrap = PeerBootstrap { context: &context, first };
         let start = tokio::select! {
             biased;
-            () = stop.cancelled() => return Ok(Ended::Stopped),
+            () = stop.cancelled() => return Ok(PeerExit::Stopped),
             start = bootstrap.begin(me, &detector, &mut inputs) => start,
         };
         if let (Some(receipts), Some(_)) = (&mut receipts, &start.model) {
-            receipts.sponsored(start.round)?;
+            receipts.record_sponsor(start.round)?;
         }
         let is_sponsored = start.model.is_some();
         (start.machine(&context.mixing, &initial), None, is_sponsored)
@@ -250,9 +254,9 @@ async fn take_part(
     // Release this reference, so that the state machine can update its model in place.
     drop(initial);
     let patience = Duration::from_secs_f64(context.mixing.evict_after_s);
-    let node = Node {
+    let node = PeerNode {
         machine: machine.map_err(|error| WorkerError::Internal(error.to_string()))?,
-        clock: Clock::new(wall, began),
+        clock: PeerClock::new(wall, began),
         outbox: Outbox::new(context.net.clone(), &context.shared),
         training: LocalTraining::new(Arc::clone(&context), trainer, private, pace, last_end, is_sponsored),
         round_log: RoundLog::new(
@@ -265,52 +269,56 @@ async fn take_part(
         revocations,
         recovery: PartitionRecovery::default(),
         description,
-        finish: config.until_done.then(Finish::default),
+        finish: config.until_done.then(CompletionTracker::default),
         leaving: false,
         store,
         context,
     };
-    live(node, inputs, stop).await
+    run_node(node, inputs, stop).await
 }
 
-async fn live(
-    node: Node,
-    inputs: mpsc::Receiver<Input>,
+async fn run_node(
+    node: PeerNode,
+    inputs: mpsc::Receiver<NodeInput>,
     stop: CancellationToken,
-) -> Result<Ended, WorkerError> {
+) -> Result<PeerExit, WorkerError> {
     let stopping = stop.clone();
     tokio::select! {
         biased;
         ended = node.run(inputs, stop) => ended,
-        () = async { stopping.cancelled().await; tokio::time::sleep(GRACE).await } => {
-            tracing::warn!("a training step did not end within {} s", GRACE.as_secs());
-            Ok(Ended::Stopped)
+        () = async { stopping.cancelled().await; tokio::time::sleep(SHUTDOWN_TIMEOUT).await } => {
+            tracing::warn!("a training step did not end within {} s", SHUTDOWN_TIMEOUT.as_secs());
+            Ok(PeerExit::Stopped)
         }
     }
 }
 
 /// Builds the run's initial model and returns it with its trainer.
-async fn opened(
+async fn open_model(
     mut trainer: Box<dyn Train>,
     spec: &Arc<RunSpec>,
-) -> Result<(Opened, Box<dyn Train>), WorkerError> {
+) -> Result<(InitialModel, Box<dyn Train>), WorkerError> {
     let run = Arc::clone(spec);
     let spec = Arc::clone(spec);
     let opened = tokio::task::spawn_blocking(move || (trainer.open(&spec), trainer)).await;
     let (opened, trainer) = opened.map_err(|error| WorkerError::Internal(error.to_string()))?;
     let mut opened = opened.map_err(|error| WorkerError::Training(error.to_string()))?;
     buffers::check_buffers(&run, &opened).map_err(WorkerError::Run)?;
-    let trainer = WithBuffers::around(trainer, &mut opened);
+    let trainer = BufferedTrainer::wrap(trainer, &mut opened);
     Ok((opened, trainer))
 }
 
 /// Opens the log of received vectors, which only private runs have.
-fn receipt_log(config: &Config, spec: &RunSpec, mixing: &Mixing) -> Result<Option<ReceiptLog>, WorkerError> {
+fn receipt_log(
+    config: &Config,
+    spec: &RunSpec,
+    mixing: &MixingSpec,
+) -> Result<Option<ReceiptLog>, WorkerError> {
     if spec.privacy.is_none() {
         return Ok(None);
     }
     let ledgers = config.ledger_dir.as_ref().unwrap_or(&config.state_dir);
-    let started = Receipt::Started {
+    let started = ReceiptEntry::Started {
         peer: config.name.to_string(),
         run: spec.name.clone(),
         ledgers: std::path::absolute(ledgers).unwrap_or_else(|_| ledgers.clone()),
@@ -319,14 +327,14 @@ fn receipt_log(config: &Config, spec: &RunSpec, mixing: &Mixing) -> Result<Optio
 }
 
 /// Builds the wire format of the run's vectors.
-fn form(mixing: &Mixing, tensors: &[(String, Vec<u64>)]) -> Result<Form, WorkerError> {
+fn form(mixing: &MixingSpec, tensors: &[(String, Vec<u64>)]) -> Result<WireFormat, WorkerError> {
     let shape = |(_, shape): &(String, Vec<u64>)| shape.iter().map(|side| *side as usize).collect();
     let shapes: Vec<Vec<usize>> = tensors.iter().map(shape).collect();
-    Form::new(mixing, &shapes).map_err(|error| WorkerError::Run(error.to_string()))
+    WireFormat::new(mixing, &shapes).map_err(|error| WorkerError::Run(error.to_string()))
 }
 
 /// Validates the topology and returns its report as JSON, for status requests.
-fn look_at(mixing: &Mixing, rounds: u64) -> Result<String, WorkerError> {
+fn check_topology(mixing: &MixingSpec, rounds: u64) -> Result<String, WorkerError> {
     let report = mixing.report(rounds);
     tracing::info!("topology of the run\n{}", report.to_string().trim_end());
     if !report.accepted() {
@@ -336,7 +344,7 @@ fn look_at(mixing: &Mixing, rounds: u64) -> Result<String, WorkerError> {
 }
 
 /// Opens the noise sampler and ledgers of a private run. A new run must fit the remaining budget.
-fn promise(
+fn open_privacy(
     config: &Config,
     spec: &RunSpec,
     length: usize,
@@ -354,9 +362,9 @@ fn promise(
     Ok(Some(Arc::new(Mutex::new(private))))
 }
 
-fn bundle(config: &Config) -> Result<Bundle, WorkerError> {
+fn bundle(config: &Config) -> Result<IdentityBundle, WorkerError> {
     let wrong = |detail: String| WorkerError::Identity { file: config.identity.clone(), detail };
-    let bundle = Bundle::load(&config.identity).map_err(|error| wrong(error.to_string()))?;
+    let bundle = IdentityBundle::load(&config.identity).map_err(|error| wrong(error.to_string()))?;
     let make = "there is no certificate; let the holder of the authority run `starling ca peer`";
     let bundle = bundle.ok_or_else(|| wrong(make.into()))?;
     let holder = bundle.identity();
@@ -367,9 +375,9 @@ fn bundle(config: &Config) -> Result<Bundle, WorkerError> {
 }
 
 fn serve(
-    service: Service,
+    service: PeerService,
     listener: AnyListener,
-    bundle: &Bundle,
+    bundle: &IdentityBundle,
 ) -> Result<AbortOnDropHandle<()>, IdentityError> {
     let (incoming, accepting) = listen::incoming(listener, listen::tls(bundle)?, &service.shared.revoked);
     let peers = PeersServer::new(service)
@@ -391,3 +399,20 @@ fn serve(
         }
     })))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use wire_format::Form;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use net::Net;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use node::Ended;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use custom_round::OwnRound;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use receipt_log::Receipt;

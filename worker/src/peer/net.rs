@@ -6,8 +6,10 @@
 //! A certificate contains the authority, role and name. Its host name is always `peer.starling`, because peer
 //! addresses change. A peer's id is the hash of its name.
 
-use identity::{Bundle, Connector, Current, Dial, IdentityError, PEER_HOST, Revoked, Role};
-use proto::{limits, line::PacedChannel, v1::peers_client::PeersClient};
+use identity::{
+    Connector, CurrentCertificate, Dial, IdentityBundle, IdentityError, PEER_HOST, Role, SharedRevocations,
+};
+use proto::{limits, pacing::PacedChannel, v1::peers_client::PeersClient};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
@@ -16,10 +18,10 @@ use std::{
 use tonic::transport::Endpoint;
 
 /// Timeout for establishing a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of cached connections. Addresses come from other peers, so fake ones must not accumulate.
-const KEPT: usize = 4_096;
+const MAX_CONNECTIONS: usize = 4_096;
 
 /// Purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,31 +44,32 @@ pub enum NetError {
 }
 
 /// Cache key: the address, the connection kind and the name that the remote certificate must have.
-type Key = (String, ConnectionKind, Option<String>);
+type ConnectionKey = (String, ConnectionKind, Option<String>);
 
 /// Connections to peers, opened when they are first used.
 #[derive(Debug, Clone)]
-pub struct Net {
+pub struct PeerConnections {
     connector: Connector,
-    known: Arc<Mutex<BTreeMap<Key, PacedChannel>>>,
+    known: Arc<Mutex<BTreeMap<ConnectionKey, PacedChannel>>>,
 }
 
-impl Net {
+impl PeerConnections {
     /// Creates a connection pool that authenticates with `bundle`, as a peer or an operator.
     ///
     /// # Errors
     /// Fails if the bundle cannot be used.
-    pub fn new(bundle: &Bundle, dial: Arc<dyn Dial>) -> Result<Self, NetError> {
-        let tls = Current::new(bundle).and_then(|current| identity::client(current, bundle.authority()));
+    pub fn new(bundle: &IdentityBundle, dial: Arc<dyn Dial>) -> Result<Self, NetError> {
+        let tls =
+            CurrentCertificate::new(bundle).and_then(|current| identity::client(current, bundle.authority()));
         let tls = tls.map_err(NetError::Bundle)?;
-        let connector = Connector::new(dial, Some(tls)).named(PEER_HOST);
+        let connector = Connector::new(dial, Some(tls)).with_server_name(PEER_HOST);
         Ok(Self { connector, known: Arc::default() })
     }
 
     /// Refuses connections to peers with revoked certificates.
     #[must_use]
-    pub fn except(self, revoked: Revoked) -> Self {
-        Self { connector: self.connector.except(revoked), ..self }
+    pub fn except(self, revoked: SharedRevocations) -> Self {
+        Self { connector: self.connector.with_revocations(revoked), ..self }
     }
 
     /// Returns a client for any peer at `HOST:PORT`.
@@ -92,11 +95,11 @@ impl Net {
         address: &str,
         connection_kind: ConnectionKind,
     ) -> Result<PeersClient<PacedChannel>, NetError> {
-        let connector = self.connector.clone().to(Role::Peer, name);
+        let connector = self.connector.clone().with_expected_identity(Role::Peer, name);
         self.open(connector, (address.to_owned(), connection_kind, Some(name.to_owned())))
     }
 
-    fn open(&self, connector: Connector, key: Key) -> Result<PeersClient<PacedChannel>, NetError> {
+    fn open(&self, connector: Connector, key: ConnectionKey) -> Result<PeersClient<PacedChannel>, NetError> {
         let address = &key.0;
         let connection_kind = key.1;
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -104,17 +107,21 @@ impl Net {
             return Ok(client(channel.clone()));
         }
         let endpoint = Endpoint::from_shared(format!("https://{address}")).map_err(NetError::Address)?;
-        let mut endpoint =
-            endpoint.connect_timeout(CONNECT).http2_keep_alive_interval(limits::SILENCE).keep_alive_timeout(
-                if connection_kind == ConnectionKind::Vectors { limits::PONG } else { limits::SILENCE },
-            );
+        let mut endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(limits::SILENCE)
+            .keep_alive_timeout(if connection_kind == ConnectionKind::Vectors {
+                limits::PONG
+            } else {
+                limits::SILENCE
+            });
         if connection_kind == ConnectionKind::Vectors {
             endpoint = endpoint
                 .initial_stream_window_size(limits::WINDOW_BYTES)
                 .initial_connection_window_size(limits::WINDOW_BYTES);
         }
         let channel = PacedChannel::from(endpoint.connect_with_connector_lazy(connector));
-        if known.len() >= KEPT {
+        if known.len() >= MAX_CONNECTIONS {
             known.clear();
         }
         known.insert(key, channel.clone());
@@ -127,3 +134,9 @@ fn client(channel: PacedChannel) -> PeersClient<PacedChannel> {
         .max_decoding_message_size(limits::MESSAGE_BYTES)
         .max_encoding_message_size(limits::MESSAGE_BYTES)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerConnections`")]
+pub type Net = PeerConnections;

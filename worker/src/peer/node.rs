@@ -5,23 +5,23 @@
 //! which is in `watch`.
 
 use super::{
-    clock::Clock,
+    clock::PeerClock,
+    completion::CompletionTracker,
     context::PeerContext,
-    finish::Finish,
     local_training::LocalTraining,
     outbox::Outbox,
     partition_recovery::PartitionRecovery,
     reachability::Reachability,
     receipt_log::ReceiptLog,
-    revoke::RevocationLists,
-    round_log::{Own, RoundLog},
-    serve::{Ask, Input},
-    status::Description,
-    store::{Record, Store},
-    work::{ModelSummary, Outcome},
+    revocation::RevocationLists,
+    round_log::{LocalRoundMetrics, RoundLog},
+    serve::{NodeInput, NodeRequest},
+    status::RunDescription,
+    store::{PeerStateRecord, PeerStore},
+    training_job::{JobOutcome, ModelSummary},
 };
 use crate::WorkerError;
-use gossip::machine::{Action, Body, Envelope, Event, Machine, Phase};
+use gossip::machine::{Envelope, MessageBody, PeerAction, PeerEvent, PeerMachine, RoundPhase};
 use proto::{peers, v1};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
@@ -35,11 +35,11 @@ use tokio_util::sync::CancellationToken;
 const FAREWELL: Duration = Duration::from_secs(1);
 
 /// A peer that has joined the run.
-pub(super) struct Node {
+pub(super) struct PeerNode {
     pub(super) context: Arc<PeerContext>,
-    pub(super) machine: Machine<f32>,
-    pub(super) store: Arc<Store>,
-    pub(super) clock: Clock,
+    pub(super) machine: PeerMachine<f32>,
+    pub(super) store: Arc<PeerStore>,
+    pub(super) clock: PeerClock,
     pub(super) outbox: Outbox,
     pub(super) training: LocalTraining,
     pub(super) round_log: RoundLog,
@@ -48,16 +48,16 @@ pub(super) struct Node {
     pub(super) reachability: Reachability,
     pub(super) revocations: RevocationLists,
     pub(super) recovery: PartitionRecovery,
-    pub(super) description: Description,
+    pub(super) description: RunDescription,
     /// Detects the end of the run. With `None`, the peer runs until it is stopped.
-    pub(super) finish: Option<Finish>,
+    pub(super) finish: Option<CompletionTracker>,
     /// Whether an operator has asked this peer to leave the run.
     pub(super) leaving: bool,
 }
 
 /// Reason why a peer exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum PeerExit {
     /// The peer was stopped and its state is kept.
     Stopped,
     /// The peer left the run and handed over its model and push-sum weight.
@@ -66,44 +66,44 @@ pub enum Ended {
     Done,
 }
 
-impl Node {
+impl PeerNode {
     /// Runs the event loop until the peer is stopped, leaves or finishes.
     pub(super) async fn run(
         mut self,
-        mut inputs: mpsc::Receiver<Input>,
+        mut inputs: mpsc::Receiver<NodeInput>,
         stop: CancellationToken,
-    ) -> Result<Ended, WorkerError> {
-        self.look().await?;
-        self.drive(Event::Start).await?;
+    ) -> Result<PeerExit, WorkerError> {
+        self.check_liveness().await?;
+        self.drive(PeerEvent::Start).await?;
         let ended = loop {
             let pause = self.clock.pause();
             tokio::select! {
                 biased;
-                () = stop.cancelled() => break Ended::Stopped,
-                outcome = self.training.next() => self.worked(outcome?).await?,
-                Some(input) = inputs.recv() => self.input(input).await?,
+                () = stop.cancelled() => break PeerExit::Stopped,
+                outcome = self.training.next() => self.handle_training_outcome(outcome?).await?,
+                Some(input) = inputs.recv() => self.handle_input(input).await?,
                 () = sleep(pause) => {}
             }
-            if self.clock.wakes() {
-                self.drive(Event::Tick).await?;
+            if self.clock.take_due_wakeup() {
+                self.drive(PeerEvent::Tick).await?;
             }
-            if self.clock.is_look_due() {
-                self.look().await?;
+            if self.clock.is_liveness_check_due() {
+                self.check_liveness().await?;
                 if self.is_done_everywhere() {
                     tracing::info!("all peers have done all rounds");
-                    break Ended::Done;
+                    break PeerExit::Done;
                 }
             }
             if self.recovery.is_evicted() && !self.leaving {
-                self.come_back().await?;
+                self.rejoin().await?;
             }
             // A peer that was evicted while leaving also exits, because the others have already fenced its
             // push-sum weight.
-            if self.leaving && (self.recovery.is_evicted() || self.machine.phase() == Phase::Over) {
+            if self.leaving && (self.recovery.is_evicted() || self.machine.phase() == RoundPhase::Over) {
                 // Let the last messages go out, then delete the state so that a restart is a new incarnation.
                 sleep(FAREWELL).await;
                 let _ = std::fs::remove_file(self.store.path("state"));
-                break Ended::Left;
+                break PeerExit::Left;
             }
         };
         drop(inputs);
@@ -111,40 +111,40 @@ impl Node {
         Ok(ended)
     }
 
-    async fn input(&mut self, input: Input) -> Result<(), WorkerError> {
+    async fn handle_input(&mut self, input: NodeInput) -> Result<(), WorkerError> {
         match input {
-            Input::Message(Envelope { from, body: Body::Membership(theirs), .. }, _) => {
-                self.hear_membership(from, theirs).await
+            NodeInput::Message(Envelope { from, body: MessageBody::Membership(theirs), .. }, _) => {
+                self.receive_view(from, theirs).await
             }
-            Input::Message(envelope, bytes) => {
+            NodeInput::Message(envelope, bytes) => {
                 self.round_log.receive(bytes);
                 if let Some(receipts) = &mut self.receipts {
-                    receipts.heard(&envelope, &self.machine)?;
+                    receipts.record_message(&envelope, &self.machine)?;
                 }
                 let from = envelope.from;
                 let missed = self.machine.missed(&envelope);
-                self.drive(Event::Received(envelope)).await?;
-                self.follow(from, missed).await
+                self.drive(PeerEvent::Received(envelope)).await?;
+                self.rejoin_if_behind(from, missed).await
             }
-            Input::Report(report) => {
+            NodeInput::Report(report) => {
                 self.round_log.report(&report);
-                self.round_log.settle(Instant::now());
+                self.round_log.flush_ready(Instant::now());
                 Ok(())
             }
-            Input::Ask(Ask::Leave) => {
+            NodeInput::Ask(NodeRequest::Leave) => {
                 self.leaving = true;
-                self.drive(Event::Leave).await
+                self.drive(PeerEvent::Leave).await
             }
-            Input::Ask(ask) => {
+            NodeInput::Ask(ask) => {
                 self.answer(ask);
                 Ok(())
             }
         }
     }
 
-    fn answer(&self, ask: Ask) {
+    fn answer(&self, ask: NodeRequest) {
         match ask {
-            Ask::Meet(reply) => {
+            NodeRequest::Meet(reply) => {
                 let membership = Some(peers::membership(self.machine.membership()));
                 let _ = reply.send(v1::MeetReply {
                     begun: true,
@@ -153,44 +153,50 @@ impl Node {
                     first_marks: Vec::new(),
                 });
             }
-            Ask::Status(reply) => {
+            NodeRequest::Status(reply) => {
                 let last = self.round_log.last.as_deref();
                 drop(reply.send(self.description.status(&self.machine, &self.reachability, last)));
             }
-            Ask::Model(reply) => {
+            NodeRequest::Model(reply) => {
                 let rounds = self.context.rounds_done(self.machine.round());
                 let model = self.machine.model();
                 let _ = reply.send(model.map(|model| (self.description.header(rounds, &model), model)));
             }
-            Ask::Leave => {}
+            NodeRequest::Leave => {}
         }
     }
 
     /// Handles one event: runs the state machine, persists its state, and then performs its actions.
-    pub(super) async fn drive(&mut self, event: Event<f32>) -> Result<(), WorkerError> {
+    pub(super) async fn drive(&mut self, event: PeerEvent<f32>) -> Result<(), WorkerError> {
         let settles = match &event {
-            Event::Trained { .. } | Event::Membership(_) | Event::Leave | Event::Start => true,
-            Event::Received(envelope) => {
-                matches!(envelope.body, Body::Transfer(_) | Body::Verdict { .. } | Body::Membership(_))
+            PeerEvent::Trained { .. } | PeerEvent::Membership(_) | PeerEvent::Leave | PeerEvent::Start => {
+                true
             }
-            Event::Suspected { .. } | Event::Tick => false,
+            PeerEvent::Received(envelope) => {
+                matches!(
+                    envelope.body,
+                    MessageBody::Transfer(_) | MessageBody::Verdict { .. } | MessageBody::Membership(_)
+                )
+            }
+            PeerEvent::Suspected { .. } | PeerEvent::Tick => false,
         };
         let held = self.machine.holding();
         let actions = self.machine.handle(event, self.clock.now());
-        let decided = actions.iter().any(|action| !matches!(action, Action::WakeAt(_) | Action::Ignored(_)));
+        let decided =
+            actions.iter().any(|action| !matches!(action, PeerAction::WakeAt(_) | PeerAction::Ignored(_)));
         // Check this for every event, because a leaving peer hands over everything as soon as it is allowed
         // to.
         let moved = self.machine.holding() != held
-            || actions.iter().any(|action| !matches!(action, Action::WakeAt(_) | Action::Send(_)));
+            || actions.iter().any(|action| !matches!(action, PeerAction::WakeAt(_) | PeerAction::Send(_)));
         // Never persist an evicted state. After a crash, the peer resumes from the previous state and learns
         // of the eviction again.
-        let evicted = actions.contains(&Action::Evicted);
+        let evicted = actions.contains(&PeerAction::Evicted);
         if !evicted && (moved || settles && decided) {
             self.save().await?;
         }
         self.context.shared.note_settled(self.machine.settled());
         for action in actions {
-            self.act(action);
+            self.perform(action);
         }
         Ok(())
     }
@@ -201,45 +207,46 @@ impl Node {
         let last_end = self.training.last_end().map(Into::into);
         let store = Arc::clone(&self.store);
         let shared = Arc::clone(&self.context.shared);
-        let written = spawn_blocking(move || store.save(Record { run, machine, last_end }, &shared.digests));
+        let written =
+            spawn_blocking(move || store.save(PeerStateRecord { run, machine, last_end }, &shared.digests));
         let written = written.await.map_err(|error| error.to_string()).flatten();
         written.map_err(|problem| WorkerError::StateDir { path: self.store.path("state"), problem })
     }
 
-    fn act(&mut self, action: Action<f32>) {
+    fn perform(&mut self, action: PeerAction<f32>) {
         match action {
-            Action::Send(envelope) => self.outbox.send(envelope),
-            Action::Train { round } => self.training.want(round, &mut self.machine),
-            Action::WakeAt(at) => self.clock.wake_at(Some(at)),
-            Action::Epoch { number, account, fallback } => {
+            PeerAction::Send(envelope) => self.outbox.send(envelope),
+            PeerAction::Train { round } => self.training.request_step(round, &mut self.machine),
+            PeerAction::WakeAt(at) => self.clock.wake_at(Some(at)),
+            PeerAction::Epoch { number, account, fallback } => {
                 let members = self.machine.membership().live().len();
                 let account = account.value();
                 tracing::info!(epoch = number, members, account, "membership changed");
                 if let Some(why) = fallback {
                     tracing::warn!(why, "falling back to a ring topology");
                 }
-                self.tell_everybody();
+                self.broadcast_view();
             }
-            Action::Evicted => self.recovery.evict(),
-            Action::Left => self.farewell(),
-            Action::Ignored(what) => tracing::warn!(what, "ignored"),
+            PeerAction::Evicted => self.recovery.evict(),
+            PeerAction::Left => self.announce_departure(),
+            PeerAction::Ignored(what) => tracing::warn!(what, "ignored"),
         }
     }
 
-    async fn worked(&mut self, outcome: Outcome) -> Result<(), WorkerError> {
+    async fn handle_training_outcome(&mut self, outcome: JobOutcome) -> Result<(), WorkerError> {
         match outcome {
-            Outcome::Measured { life, step, measured } => {
+            JobOutcome::Measured { life, step, measured } => {
                 if self.training.is_current(life) {
                     self.report(step, measured);
                 }
             }
-            Outcome::Done { life, step, trained, trainer } => {
+            JobOutcome::Done { life, step, trained, trainer } => {
                 self.training.take_back(trainer);
                 let trained = trained.map_err(|error| WorkerError::Training(error.to_string()))?;
                 match trained.filter(|_| self.training.is_current(life)) {
                     Some(trained) => {
-                        let done = self.training.keep(step, trained);
-                        self.drive(Event::Trained { round: step, done }).await?;
+                        let done = self.training.store_result(step, trained);
+                        self.drive(PeerEvent::Trained { round: step, done }).await?;
                     }
                     None if self.finished() => {
                         tracing::info!(rounds = self.context.spec.rounds, "all rounds are done");
@@ -263,8 +270,8 @@ impl Node {
         let report = v1::PeerReport {
             from: Some(peers::member(self.machine.me())),
             round,
-            mass: peers::units(self.machine.mass()),
-            holding: peers::units(self.machine.holding()),
+            mass: peers::mass_units(self.machine.mass()),
+            holding: peers::mass_units(self.machine.holding()),
             account: i64::try_from(self.machine.account().units()).unwrap_or(i64::MAX),
             epoch: self.machine.membership().epoch(),
             model: bytes(&sketch),
@@ -274,10 +281,10 @@ impl Node {
         let members: BTreeSet<u64> =
             self.machine.membership().live().iter().map(|member| member.id).collect();
         for id in members.iter().filter(|id| **id != self.machine.me().id) {
-            self.outbox.tell(*id, v1::tell_request::Body::Report(report.clone()));
+            self.outbox.send_control(*id, v1::tell_request::Body::Report(report.clone()));
         }
-        let own = Own {
-            lap: self.round_log.lap(self.outbox.sent()),
+        let own = LocalRoundMetrics {
+            lap: self.round_log.end_round(self.outbox.sent()),
             train_loss: summary.map(|summary| summary.loss),
             scores,
             digest,
@@ -286,9 +293,9 @@ impl Node {
             w: self.machine.mass().value(),
             epsilon: self.training.epsilon(),
         };
-        self.round_log.done(round, own);
+        self.round_log.record_local(round, own);
         self.round_log.report(&report);
-        self.round_log.settle(Instant::now());
+        self.round_log.flush_ready(Instant::now());
         tracing::info!(round, of = self.context.spec.rounds, "round done");
     }
 
@@ -305,3 +312,9 @@ impl Node {
         finish.is_done_everywhere(&self.context, &self.machine, &self.reachability)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerExit`")]
+pub use self::PeerExit as Ended;

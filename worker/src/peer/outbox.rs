@@ -5,14 +5,14 @@
 //! resumes from the bytes that already arrived.
 
 use super::{
-    form::words,
     log_limiter::LogLimiter,
-    net::{ConnectionKind, Net},
-    serve::Shared as About,
+    net::{ConnectionKind, PeerConnections},
+    serve::SharedPeerState as About,
+    wire_format::wire_words,
 };
 use bytes::Bytes;
 use futures::{StreamExt, future, stream};
-use gossip::machine::{Body, Envelope, Payload};
+use gossip::machine::{Envelope, MessageBody, Payload};
 use proto::{
     chunk::chunks,
     digest::Digest,
@@ -43,7 +43,7 @@ const PAUSE: Duration = Duration::from_millis(150);
 
 /// Recent call results for a peer, which indicate whether it is reachable.
 #[derive(Default)]
-struct Calls {
+struct CallHistory {
     /// Time since which all calls have failed, if they have.
     silent_since: Option<Instant>,
     /// Start time of the last successful call.
@@ -51,18 +51,18 @@ struct Calls {
 }
 
 #[derive(Default)]
-struct Silence(Mutex<Calls>);
+struct SilenceTracker(Mutex<CallHistory>);
 
-impl Silence {
-    fn lock(&self) -> MutexGuard<'_, Calls> {
+impl SilenceTracker {
+    fn lock(&self) -> MutexGuard<'_, CallHistory> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the result of a call that started at `began`.
-    fn note(&self, began: Instant, got_through: bool) {
+    fn record_call(&self, began: Instant, got_through: bool) {
         let mut calls = self.lock();
         if got_through {
-            *calls = Calls { silent_since: None, answered: calls.answered.max(Some(began)) };
+            *calls = CallHistory { silent_since: None, answered: calls.answered.max(Some(began)) };
         } else {
             calls.silent_since = Some(calls.silent_since.map_or(began, |since| since.min(began)));
         }
@@ -71,13 +71,13 @@ impl Silence {
 
 /// A failed attempt to send a vector.
 #[derive(Debug)]
-struct FailedTry {
+struct FailedAttempt {
     why: String,
     /// Whether the receiver had started accepting the vector when the attempt failed.
     is_halfway: bool,
 }
 
-impl FailedTry {
+impl FailedAttempt {
     /// Returns the time from which this failure shows the peer to be unreachable. An interrupted transfer
     /// counts only from its failure, because the receiver has usually just restarted.
     fn silent_since(&self, began: Instant, failed: Instant) -> Instant {
@@ -85,7 +85,7 @@ impl FailedTry {
     }
 }
 
-impl From<String> for FailedTry {
+impl From<String> for FailedAttempt {
     fn from(why: String) -> Self {
         Self { why, is_halfway: false }
     }
@@ -97,37 +97,37 @@ fn answered(status: &Status) -> bool {
 }
 
 /// Queues and tasks for one peer.
-struct Mailbox {
-    silence: Arc<Silence>,
+struct PeerMailbox {
+    silence: Arc<SilenceTracker>,
     address: watch::Sender<String>,
     small: mpsc::Sender<v1::TellRequest>,
-    vectors: Arc<Vectors>,
+    vectors: Arc<VectorQueue>,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
 /// Outgoing vectors for one peer. A link has at most one transfer and one answer at a time.
 #[derive(Default)]
-struct Vectors {
-    waiting: Mutex<Waiting>,
+struct VectorQueue {
+    waiting: Mutex<QueuedVectors>,
     bell: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueuedVectors {
     /// The queued transfer and the queued answer, in that order.
     next: [Option<Envelope<f32>>; 2],
     /// The message that is being sent.
-    doing: Option<Key>,
+    doing: Option<MessageKey>,
 }
 
 /// Identifies a vector message: whether it is an answer, the sender's and receiver's incarnations, and its
 /// sequence number.
-type Key = (bool, u64, u64, u64);
+type MessageKey = (bool, u64, u64, u64);
 
-fn key(envelope: &Envelope<f32>) -> Option<Key> {
+fn key(envelope: &Envelope<f32>) -> Option<MessageKey> {
     let (kind, seq) = match &envelope.body {
-        Body::Transfer(transfer) => (false, transfer.seq),
-        Body::Verdict { seq, .. } => (true, *seq),
+        MessageBody::Transfer(transfer) => (false, transfer.seq),
+        MessageBody::Verdict { seq, .. } => (true, *seq),
         _ => return None,
     };
     Some((kind, envelope.from.incarnation, envelope.to.incarnation, seq))
@@ -135,16 +135,16 @@ fn key(envelope: &Envelope<f32>) -> Option<Key> {
 
 /// The outgoing queues for all peers.
 pub(super) struct Outbox {
-    net: Net,
+    net: PeerConnections,
     about: Arc<About>,
-    boxes: BTreeMap<u64, Mailbox>,
+    boxes: BTreeMap<u64, PeerMailbox>,
     /// Bytes of vectors and push-sum weights that were delivered.
     sent: Arc<AtomicU64>,
     refusals: Arc<LogLimiter>,
 }
 
 impl Outbox {
-    pub(super) fn new(net: Net, about: &Arc<About>) -> Self {
+    pub(super) fn new(net: PeerConnections, about: &Arc<About>) -> Self {
         Self {
             net,
             about: Arc::clone(about),
@@ -160,8 +160,8 @@ impl Outbox {
     }
 
     /// Sets or updates the address of a peer.
-    pub(super) fn locate(&mut self, name: &str, address: &str) {
-        let id = peers::id_of(name);
+    pub(super) fn set_address(&mut self, name: &str, address: &str) {
+        let id = peers::peer_id(name);
         if let Some(known) = self.boxes.get(&id) {
             known.address.send_if_modified(|old| {
                 let moved = old != address;
@@ -174,9 +174,9 @@ impl Outbox {
         }
         let (sender, place) = watch::channel(address.to_owned());
         let (small, queue) = mpsc::channel(QUEUE);
-        let vectors = Arc::<Vectors>::default();
-        let silence = Arc::<Silence>::default();
-        let line = Line {
+        let vectors = Arc::<VectorQueue>::default();
+        let silence = Arc::<SilenceTracker>::default();
+        let line = PeerLink {
             net: self.net.clone(),
             name: name.into(),
             place,
@@ -185,19 +185,19 @@ impl Outbox {
             refusals: Arc::clone(&self.refusals),
         };
         let telling = tell(line.clone(), queue);
-        let handing = hand(line, Arc::clone(&vectors), Arc::clone(&self.sent));
+        let handing = send_vectors(line, Arc::clone(&vectors), Arc::clone(&self.sent));
         let tasks = [tokio::spawn(telling), tokio::spawn(handing)].map(AbortOnDropHandle::new);
-        self.boxes.insert(id, Mailbox { silence, address: sender, small, vectors, _tasks: tasks });
+        self.boxes.insert(id, PeerMailbox { silence, address: sender, small, vectors, _tasks: tasks });
     }
 
     /// Returns how long calls to a peer have been failing.
-    pub(super) fn silent(&self, id: u64) -> Duration {
+    pub(super) fn silence_duration(&self, id: u64) -> Duration {
         let since = self.boxes.get(&id).and_then(|mailbox| mailbox.silence.lock().silent_since);
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the start time of the last call that a peer answered.
-    pub(super) fn answered(&self, id: u64) -> Option<Instant> {
+    pub(super) fn last_answered(&self, id: u64) -> Option<Instant> {
         self.boxes.get(&id).and_then(|mailbox| mailbox.silence.lock().answered)
     }
 
@@ -213,12 +213,12 @@ impl Outbox {
                     mailbox.vectors.bell.notify_one();
                 }
             }
-            _ => self.tell(envelope.to.id, v1::tell_request::Body::Message(message)),
+            _ => self.send_control(envelope.to.id, v1::tell_request::Body::Message(message)),
         }
     }
 
     /// Queues a control message.
-    pub(super) fn tell(&self, to: u64, body: v1::tell_request::Body) {
+    pub(super) fn send_control(&self, to: u64, body: v1::tell_request::Body) {
         if let Some(mailbox) = self.boxes.get(&to) {
             // A full queue means that the peer is unreachable. Dropped messages are repeated later.
             let run = self.about.run.to_vec();
@@ -227,7 +227,7 @@ impl Outbox {
     }
 }
 
-async fn tell(line: Line, mut queue: mpsc::Receiver<v1::TellRequest>) {
+async fn tell(line: PeerLink, mut queue: mpsc::Receiver<v1::TellRequest>) {
     while let Some(request) = queue.recv().await {
         let address = line.place.borrow().clone();
         let Ok(mut client) = line.net.client_of(&line.name, &address, ConnectionKind::Small) else {
@@ -235,12 +235,13 @@ async fn tell(line: Line, mut queue: mpsc::Receiver<v1::TellRequest>) {
         };
         let began = Instant::now();
         let reply = timeout(CALL, client.tell(request)).await;
-        line.silence.note(began, matches!(&reply, Ok(reply) if reply.as_ref().err().is_none_or(answered)));
+        line.silence
+            .record_call(began, matches!(&reply, Ok(reply) if reply.as_ref().err().is_none_or(answered)));
         match reply {
             Ok(Ok(_)) => {}
             Ok(Err(status)) => {
                 if status.code() == Code::Unauthenticated {
-                    line.refusals.tell(&line.name, status.message());
+                    line.refusals.log(&line.name, status.message());
                 }
                 tracing::debug!(address, code = ?status.code(), why = status.message(), "a control message was not delivered");
                 sleep(PAUSE).await;
@@ -251,29 +252,29 @@ async fn tell(line: Line, mut queue: mpsc::Receiver<v1::TellRequest>) {
 }
 
 #[derive(Clone)]
-struct Line {
-    net: Net,
+struct PeerLink {
+    net: PeerConnections,
     name: Arc<str>,
     place: watch::Receiver<String>,
     about: Arc<About>,
-    silence: Arc<Silence>,
+    silence: Arc<SilenceTracker>,
     refusals: Arc<LogLimiter>,
 }
 
-async fn hand(line: Line, vectors: Arc<Vectors>, sent: Arc<AtomicU64>) {
+async fn send_vectors(line: PeerLink, vectors: Arc<VectorQueue>, sent: Arc<AtomicU64>) {
     loop {
         vectors.bell.notified().await;
         while let Some((envelope, key)) = take(&vectors) {
             for attempt in 0..TRIES {
                 let began = Instant::now();
-                match attempt_one(&line, &envelope).await {
+                match try_send_vector(&line, &envelope).await {
                     Ok(bytes) => {
-                        line.silence.note(began, true);
+                        line.silence.record_call(began, true);
                         sent.fetch_add(bytes, Ordering::Relaxed);
                         break;
                     }
                     Err(failed) => {
-                        line.silence.note(failed.silent_since(began, Instant::now()), false);
+                        line.silence.record_call(failed.silent_since(began, Instant::now()), false);
                         tracing::debug!(
                             to = envelope.to.id,
                             seq = key.3,
@@ -296,7 +297,7 @@ async fn hand(line: Line, vectors: Arc<Vectors>, sent: Arc<AtomicU64>) {
     }
 }
 
-fn take(vectors: &Vectors) -> Option<(Envelope<f32>, Key)> {
+fn take(vectors: &VectorQueue) -> Option<(Envelope<f32>, MessageKey)> {
     let mut waiting = vectors.waiting.lock().unwrap_or_else(PoisonError::into_inner);
     // Send answers first, because the other peer is waiting for them.
     let envelope = waiting.next[1].take().or_else(|| waiting.next[0].take())?;
@@ -306,17 +307,17 @@ fn take(vectors: &Vectors) -> Option<(Envelope<f32>, Key)> {
 }
 
 /// A vector's bytes, shared with the state machine's transfer ledger without copying.
-struct Shared(Payload<f32>);
+struct PayloadBytes(Payload<f32>);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for PayloadBytes {
     fn as_ref(&self) -> &[u8] {
-        bytemuck::cast_slice(words(&self.0))
+        bytemuck::cast_slice(wire_words(&self.0))
     }
 }
 
 /// Makes one attempt to send a vector. Returns the message's size in bytes, or 0 if the receiver already had
 /// it.
-async fn attempt_one(line: &Line, envelope: &Envelope<f32>) -> Result<u64, FailedTry> {
+async fn try_send_vector(line: &PeerLink, envelope: &Envelope<f32>) -> Result<u64, FailedAttempt> {
     let (message, payload) = peers::write(envelope);
     let Some(payload) = payload else { return Ok(0) };
     let mass = match &message.body {
@@ -325,10 +326,10 @@ async fn attempt_one(line: &Line, envelope: &Envelope<f32>) -> Result<u64, Faile
         }
         _ => false,
     };
-    let length = words(&payload).len() as u64;
+    let length = wire_words(&payload).len() as u64;
     let digest = match payload.words() {
-        Some(_) => Digest::of_vector(words(&payload)),
-        None => line.about.digests.of(&payload.vector().shared()),
+        Some(_) => Digest::hash_vector(wire_words(&payload)),
+        None => line.about.digests.get_or_compute(&payload.vector().shared()),
     };
     let bytes = length * 4 + if mass { 8 } else { 0 };
     let header = v1::HandHeader {
@@ -338,7 +339,7 @@ async fn attempt_one(line: &Line, envelope: &Envelope<f32>) -> Result<u64, Faile
         digest: digest.0.to_vec(),
     };
     let (start, started) = oneshot::channel();
-    let parts = vec![Bytes::from_owner(Shared(payload))];
+    let parts = vec![Bytes::from_owner(PayloadBytes(payload))];
     let vector =
         stream::once(started).filter_map(|offset| future::ready(offset.ok())).flat_map(move |offset| {
             stream::iter(
@@ -350,11 +351,11 @@ async fn attempt_one(line: &Line, envelope: &Envelope<f32>) -> Result<u64, Faile
     let client = line.net.client_of(&line.name, &address, ConnectionKind::Vectors);
     let mut client = client.map_err(|error| error.to_string())?;
     let call = timeout(CALL, client.hand(first.chain(vector))).await.map_err(|_| "no answer".to_owned())?;
-    let mut replies = call.map_err(|status| told(&status))?.into_inner();
+    let mut replies = call.map_err(|status| describe_status(&status))?.into_inner();
     let mut start = Some(start);
     loop {
         let reply = next_reply(&mut replies).await;
-        match reply.map_err(|why| FailedTry { why, is_halfway: start.is_none() })? {
+        match reply.map_err(|why| FailedAttempt { why, is_halfway: start.is_none() })? {
             Reply::Ready(ready) => {
                 let start = start.take().ok_or_else(|| "asked twice to start".to_owned())?;
                 start.send(ready.offset).map_err(|_| "the connection closed".to_owned())?;
@@ -369,11 +370,11 @@ async fn next_reply(replies: &mut Streaming<v1::HandReply>) -> Result<Reply, Str
     // Use a long timeout, because the reply only comes after the whole vector has crossed a possibly slow
     // link.
     let reply = timeout(STALL * 6, replies.message()).await.map_err(|_| "the transfer stalled".to_owned())?;
-    let reply = reply.map_err(|status| told(&status))?;
+    let reply = reply.map_err(|status| describe_status(&status))?;
     reply.and_then(|reply| reply.body).ok_or_else(|| "closed without a receipt".to_owned())
 }
 
-fn told(status: &Status) -> String {
+fn describe_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
@@ -386,9 +387,9 @@ mod tests {
         let began = Instant::now();
         let failed = began + STALL;
         let silent_since = |is_halfway| {
-            let silence = Silence::default();
-            let tried = FailedTry { why: "cut".into(), is_halfway };
-            silence.note(tried.silent_since(began, failed), false);
+            let silence = SilenceTracker::default();
+            let tried = FailedAttempt { why: "cut".into(), is_halfway };
+            silence.record_call(tried.silent_since(began, failed), false);
             silence.lock().silent_since
         };
         assert_eq!([true, false].map(silent_since), [Some(failed), Some(began)]);

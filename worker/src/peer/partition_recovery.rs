@@ -11,12 +11,12 @@
 //! finished.
 
 use super::{
-    begin_alike::FirstMarks,
-    bootstrap::Bootstrap,
+    bootstrap::PeerBootstrap,
     context::PeerContext,
-    reachability::{Contact, Reachability},
+    initial_hashes::InitialTensorHashes,
+    reachability::{PeerContact, Reachability},
 };
-use gossip::machine::{Machine, Member, Membership};
+use gossip::machine::{Member, Membership, PeerMachine};
 use proto::peers;
 use std::{
     cmp::{Ordering, Reverse},
@@ -28,17 +28,17 @@ use tokio::time::Instant;
 
 /// Minimum interval between replies to the same peer, which prevents reply loops, and between attempts to
 /// rejoin.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A rejoining peer that is more than this many rounds behind or ahead adopts a sponsor's model and round.
 /// Otherwise it catches up itself and keeps its training.
-const BEHIND: u64 = 5;
+const MAX_ROUND_LAG: u64 = 5;
 /// Time that an evicted peer spends looking for the others' round before it continues with its own model.
 /// News of the eviction may arrive before the failure detector counts any other peer as reachable.
-const SEARCH: Duration = Duration::from_secs(15);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reaction to another peer's view of the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum View {
+pub(super) enum ViewAction {
     /// Merge the view into this peer's view.
     Merge,
     /// The sender's view is outdated, so reply with this peer's view.
@@ -48,14 +48,14 @@ pub(super) enum View {
 }
 
 /// Compares the view of `me` with that of the sender `from`.
-pub(super) fn compare(me: Member, mine: &Membership, from: Member, theirs: &Membership) -> View {
+pub(super) fn compare_views(me: Member, mine: &Membership, from: Member, theirs: &Membership) -> ViewAction {
     // Compare by id, because they may only know an earlier incarnation of this peer.
     let given_up = theirs.all().any(|(member, gone)| member.id == me.id && gone);
     let against = (theirs.is_gone(me) && !mine.is_live(from)) || (given_up && mine.is_gone(from));
     match (against, mine.is_gone(from)) {
-        (true, _) if size(theirs).cmp(&size(mine)) == Ordering::Greater => View::Yield,
-        (true, _) | (_, true) => View::Answer,
-        _ => View::Merge,
+        (true, _) if size(theirs).cmp(&size(mine)) == Ordering::Greater => ViewAction::Yield,
+        (true, _) | (_, true) => ViewAction::Answer,
+        _ => ViewAction::Merge,
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) struct PartitionRecovery {
     /// Time at which each peer was last sent this peer's view.
     answered: BTreeMap<u64, Instant>,
     /// The most recent period in which this peer continued without an unreachable member.
-    apart: Option<Apart>,
+    apart: Option<PartitionPeriod>,
     /// Id of a peer that has advanced without this one.
     ahead: Option<u64>,
     /// Time of the last failed attempt to get a model or the others' round.
@@ -86,22 +86,22 @@ pub(super) struct PartitionRecovery {
 
 /// A range of rounds that a peer completed without an unreachable member, as on one side of a partition.
 #[derive(Debug)]
-struct Apart {
+struct PartitionPeriod {
     first: u64,
     last: u64,
     is_over: bool,
 }
 
-impl Apart {
+impl PartitionPeriod {
     /// Returns whether the catch-up period has ended by `round`. After a partition, a peer catches up itself
     /// so as to keep its training, for at most as many rounds as the partition lasted.
-    fn is_made_up(&self, round: u64) -> bool {
+    fn is_catch_up_over(&self, round: u64) -> bool {
         self.is_over && round > 2 * self.last - self.first
     }
 }
 
 /// Initial state of the incarnation that follows an eviction.
-pub(super) struct NextLife {
+pub(super) struct NextIncarnation {
     pub(super) me: Member,
     pub(super) membership: Membership,
     pub(super) round: u64,
@@ -129,7 +129,7 @@ impl PartitionRecovery {
 
     /// Returns whether this peer's view may be sent to `id` again, and records the time if so.
     pub(super) fn may_answer(&mut self, id: u64) -> bool {
-        let may = self.answered.get(&id).is_none_or(|at| at.elapsed() > PAUSE);
+        let may = self.answered.get(&id).is_none_or(|at| at.elapsed() > RETRY_INTERVAL);
         if may {
             self.answered.insert(id, Instant::now());
         }
@@ -137,16 +137,16 @@ impl PartitionRecovery {
     }
 
     /// Records whether this peer is running `round` without an unreachable member.
-    pub(super) fn go_on(&mut self, round: u64, is_apart: bool) {
-        self.apart = match self.apart.take().filter(|apart| !apart.is_made_up(round)) {
-            Some(apart) if is_apart => Some(Apart { last: round, is_over: false, ..apart }),
-            Some(apart) => Some(Apart { is_over: true, ..apart }),
-            None => is_apart.then_some(Apart { first: round, last: round, is_over: false }),
+    pub(super) fn record_round(&mut self, round: u64, is_apart: bool) {
+        self.apart = match self.apart.take().filter(|apart| !apart.is_catch_up_over(round)) {
+            Some(apart) if is_apart => Some(PartitionPeriod { last: round, is_over: false, ..apart }),
+            Some(apart) => Some(PartitionPeriod { is_over: true, ..apart }),
+            None => is_apart.then_some(PartitionPeriod { first: round, last: round, is_over: false }),
         };
     }
 
     /// Records that this peer has paused to wait for the network.
-    pub(super) fn stand_still(&mut self) {
+    pub(super) fn record_pause(&mut self) {
         self.apart = None;
     }
 
@@ -154,7 +154,7 @@ impl PartitionRecovery {
     /// If so, remembers `by` as the preferred sponsor.
     pub(super) fn is_left_behind(&mut self, round: u64, by: u64, missed: u64) -> bool {
         let is_left_behind =
-            missed > BEHIND && self.apart.as_ref().is_none_or(|apart| apart.is_made_up(round));
+            missed > MAX_ROUND_LAG && self.apart.as_ref().is_none_or(|apart| apart.is_catch_up_over(round));
         if is_left_behind {
             self.ahead = Some(by);
         }
@@ -164,13 +164,13 @@ impl PartitionRecovery {
     /// Builds the next incarnation of an evicted peer. It keeps its own model if it is still close to the
     /// others' round, and otherwise takes a sponsor's. Returns `None` if no peer can currently provide the
     /// round or a model.
-    pub(super) async fn next_life(
+    pub(super) async fn next_incarnation(
         &mut self,
         context: &PeerContext,
-        machine: &Machine<f32>,
+        machine: &PeerMachine<f32>,
         peers: &Reachability,
-    ) -> Option<NextLife> {
-        if self.failed.is_some_and(|at| at.elapsed() <= PAUSE) {
+    ) -> Option<NextIncarnation> {
+        if self.failed.is_some_and(|at| at.elapsed() <= RETRY_INTERVAL) {
             return None;
         }
         let old = machine.me();
@@ -182,9 +182,9 @@ impl PartitionRecovery {
         let mut is_sponsored = false;
         let mut is_model_missing = model.is_none();
         let mut is_answered = false;
-        let bootstrap = Bootstrap { context, first: FirstMarks::default() };
+        let bootstrap = PeerBootstrap { context, first: InitialTensorHashes::default() };
         for contact in self.sponsors(peers, old.id, &membership) {
-            let asked = bootstrap.ask(&contact.name, &contact.address, old).await;
+            let asked = bootstrap.query_peer(&contact.name, &contact.address, old).await;
             let Some(reply) = asked.filter(|reply| reply.begun) else { continue };
             if let Some(Ok(theirs)) = reply.membership.map(proto::peers::read_membership) {
                 me = me.max(theirs.next(old.id));
@@ -193,7 +193,7 @@ impl PartitionRecovery {
                     membership = theirs;
                 }
             }
-            let few = BEHIND * context.mixing.repeats;
+            let few = MAX_ROUND_LAG * context.mixing.repeats;
             // If some peer is known to be ahead, skip peers that are as far behind as this one.
             if self.ahead.is_some() && reply.round <= round + few {
                 continue;
@@ -203,7 +203,7 @@ impl PartitionRecovery {
                 is_model_missing = false;
                 break;
             }
-            let sponsored = bootstrap.sponsor(&contact.name, &contact.address, old).await;
+            let sponsored = bootstrap.fetch_from_sponsor(&contact.name, &contact.address, old).await;
             is_model_missing = sponsored.is_none();
             if let Some((theirs, sponsored)) = sponsored {
                 (round, model, is_sponsored) = (theirs, Some(Arc::new(sponsored)), true);
@@ -218,23 +218,23 @@ impl PartitionRecovery {
             self.failed = Some(Instant::now());
             return None;
         };
-        membership.merge(&bootstrap.alone(me));
+        membership.merge(&bootstrap.sole_membership(me));
         *self = Self { answered: std::mem::take(&mut self.answered), ..Self::default() };
-        Some(NextLife { me, membership, round, model, is_sponsored })
+        Some(NextIncarnation { me, membership, round, model, is_sponsored })
     }
 
     /// Returns whether to keep looking for the others' round. The first call starts the timer.
     fn is_searching(&mut self, now: Instant) -> bool {
-        now - *self.searching_since.get_or_insert(now) <= SEARCH
+        now - *self.searching_since.get_or_insert(now) <= SEARCH_TIMEOUT
     }
 
     /// Returns candidate sponsors in order: the peer known to be ahead, members of the side being rejoined,
     /// and then other evicted peers.
-    fn sponsors(&self, peers: &Reachability, me: u64, membership: &Membership) -> Vec<Contact> {
+    fn sponsors(&self, peers: &Reachability, me: u64, membership: &Membership) -> Vec<PeerContact> {
         let live: BTreeSet<u64> = membership.live().iter().map(|member| member.id).collect();
         let mut contacts = peers.others(me);
         contacts.sort_by_key(|contact| {
-            let id = peers::id_of(&contact.name);
+            let id = peers::peer_id(&contact.name);
             (self.ahead != Some(id), !live.contains(&id))
         });
         contacts
@@ -263,50 +263,54 @@ mod tests {
         let mut recovery = PartitionRecovery::default();
         assert_eq!([5, 6].map(|missed| recovery.is_left_behind(7, 1, missed)), [false, true]);
         for round in [10, 20, 30] {
-            recovery.go_on(round, true);
+            recovery.record_round(round, true);
         }
-        recovery.go_on(35, false);
+        recovery.record_round(35, false);
         let mut is_left_behind = |round| recovery.is_left_behind(round, 1, 40);
         assert_eq!([30, 50, 51].map(&mut is_left_behind), [false, false, true]);
-        recovery.go_on(60, true);
+        recovery.record_round(60, true);
         assert!(!recovery.is_left_behind(70, 1, 40), "another cut");
-        recovery.stand_still();
+        recovery.record_pause();
         assert!(recovery.is_left_behind(70, 1, 40));
     }
 
     #[test]
     fn an_evicted_peer_looks_for_the_others_before_it_goes_on_alone() {
         let (mut recovery, began) = (PartitionRecovery::default(), Instant::now());
-        let is_searching = [0, 1, 2, 3].map(|halves| recovery.is_searching(began + SEARCH / 2 * halves));
+        let is_searching =
+            [0, 1, 2, 3].map(|halves| recovery.is_searching(began + SEARCH_TIMEOUT / 2 * halves));
         assert_eq!(is_searching, [true, true, true, false]);
     }
 
     #[test]
     fn the_smaller_side_yields_and_news_are_merged() {
         let (large, small) = (view(&[3, 4]), view(&[0, 1, 2]));
-        assert_eq!(compare(member(3), &small, member(0), &large), View::Yield);
-        assert_eq!(compare(member(0), &large, member(3), &small), View::Answer);
+        assert_eq!(compare_views(member(3), &small, member(0), &large), ViewAction::Yield);
+        assert_eq!(compare_views(member(0), &large, member(3), &small), ViewAction::Answer);
         // If the sides are the same size, the one with the lowest id wins.
         let (low, high) = (view(&[2, 3, 4]), view(&[0, 1, 4]));
-        assert_eq!(compare(member(3), &high, member(0), &low), View::Yield);
-        assert_eq!(compare(member(0), &low, member(3), &high), View::Answer);
+        assert_eq!(compare_views(member(3), &high, member(0), &low), ViewAction::Yield);
+        assert_eq!(compare_views(member(0), &low, member(3), &high), ViewAction::Answer);
         // The same holds for a peer with a new incarnation that the other side has not seen.
         let (mut again, of_2) = (high.clone(), |incarnation| Member { id: 2, incarnation });
         again.evict(of_2(7));
         again.admit(of_2(8));
-        assert_eq!(compare(of_2(8), &again, member(0), &low), View::Yield);
-        assert_eq!(compare(member(0), &low, of_2(8), &again), View::Answer);
+        assert_eq!(compare_views(of_2(8), &again, member(0), &low), ViewAction::Yield);
+        assert_eq!(compare_views(member(0), &low, of_2(8), &again), ViewAction::Answer);
         // A peer evicted by its own side merges the view.
-        assert_eq!(compare(member(3), &view(&[]), member(0), &large), View::Merge);
+        assert_eq!(compare_views(member(3), &view(&[]), member(0), &large), ViewAction::Merge);
         // A peer that missed its eviction is sent the current view.
-        assert_eq!(compare(member(0), &large, member(3), &view(&[])), View::Answer);
+        assert_eq!(compare_views(member(0), &large, member(3), &view(&[])), ViewAction::Answer);
         // A peer that has already rejoined sends the view that it adopted.
         let mut back = large.clone();
         back.admit(Member { id: 4, incarnation: 8 });
-        assert_eq!(compare(member(0), &large, Member { id: 4, incarnation: 8 }, &back), View::Merge);
+        assert_eq!(
+            compare_views(member(0), &large, Member { id: 4, incarnation: 8 }, &back),
+            ViewAction::Merge
+        );
         // A new member of the other side is treated as part of that side.
         let mut joined = small.clone();
         joined.admit(member(9));
-        assert_eq!(compare(member(0), &large, member(9), &joined), View::Answer);
+        assert_eq!(compare_views(member(0), &large, member(9), &joined), ViewAction::Answer);
     }
 }

@@ -4,12 +4,12 @@
 
 use algorithms::{
     Vector,
-    local::{LocalPlan, Probe, Update},
+    local::{LocalPlan, LocalUpdateRule, Probe},
     seed,
 };
 use gossip::{
-    machine::{Done, Payload, TrainRequest},
-    rule::Local,
+    machine::{Payload, TrainRequest, TrainResult},
+    rule::LocalStepConfig,
 };
 use proto::spec::RunSpec;
 use std::fmt::Display;
@@ -22,7 +22,7 @@ pub struct PeerRound<'a> {
     /// Run specification.
     pub spec: &'a Arc<RunSpec>,
     /// The algorithm's local training settings.
-    pub local: &'a Local,
+    pub local: &'a LocalStepConfig,
     /// The training round.
     pub round: u64,
     /// Final weights of the last local run, for relaxed initialisation.
@@ -66,7 +66,7 @@ pub fn answer<E: Display>(
     steps: u64,
     origin: &[f32],
     pack: impl FnOnce(Vec<f32>) -> Result<Payload<f32>, E>,
-) -> Result<Done<f32>, TrainError> {
+) -> Result<TrainResult<f32>, TrainError> {
     let difference = request.difference(model, &change, origin).map(pack).transpose();
     let difference = difference.map_err(|why| TrainError::Training(format!("compression: {why}")))?;
     Ok(request.answer(change, step, steps, difference))
@@ -78,13 +78,13 @@ pub fn difference_seed(draw: u64, round: u64) -> u64 {
 }
 
 /// Converts a decentralised algorithm's local settings into a `LocalPlan`.
-fn plan(local: &Local) -> LocalPlan {
+fn plan(local: &LocalStepConfig) -> LocalPlan {
     LocalPlan {
         prox: local.prox as f32,
         probe: Probe::ascent(local.rho as f32),
         update: match local.momentum as f32 {
-            0.0 => Update::Sgd,
-            momentum => Update::HeavyBall { momentum },
+            0.0 => LocalUpdateRule::Sgd,
+            momentum => LocalUpdateRule::HeavyBall { momentum },
         },
         ..LocalPlan::default()
     }

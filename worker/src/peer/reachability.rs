@@ -8,7 +8,7 @@
 //! there is a witness: another peer that has answered since the silence began. Without a witness, this peer
 //! waits instead of finishing the run alone.
 
-use super::{failure_detector::FailureDetector, outbox::Outbox, serve::Shared};
+use super::{failure_detector::FailureDetector, outbox::Outbox, serve::SharedPeerState};
 use gossip::machine::{Member, Membership};
 use proto::peers;
 use std::{
@@ -19,7 +19,7 @@ use std::{
 use tokio::time::Instant;
 
 /// Duration of failed calls after which a peer is no longer waited for, even if gossip reports it alive.
-const SILENT: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that an isolated peer waits for the network before it assumes that the others are gone.
 const CUT_OFF_MAX: Duration = Duration::from_mins(10);
 /// Extra time before evicting a peer that this process has never reached, because it may have just started.
@@ -27,11 +27,11 @@ const GRACE: Duration = Duration::from_secs(15);
 
 /// Margin after the start of a silence. A call that started within it may have succeeded before the network
 /// failed.
-const DOUBT: Duration = Duration::from_secs(1);
+const WITNESS_MARGIN: Duration = Duration::from_secs(1);
 
 /// Name and address of a peer.
 #[derive(Debug, Clone)]
-pub(super) struct Contact {
+pub(super) struct PeerContact {
     pub(super) name: String,
     pub(super) address: SocketAddr,
 }
@@ -42,7 +42,7 @@ pub(super) struct Reachability {
     /// Time for which a peer may be unreachable before it is evicted.
     patience: Duration,
     /// Peers that have been seen at least once, by id.
-    contacts: BTreeMap<u64, Contact>,
+    contacts: BTreeMap<u64, PeerContact>,
     reachable: BTreeSet<u64>,
     /// Peers that have gone silent, and since when.
     missing: BTreeMap<u64, Instant>,
@@ -56,7 +56,7 @@ pub(super) struct Reachability {
 
 /// Returns whether another peer has answered a call that started well after `id` went silent.
 fn has_answered_since(since: Instant, id: u64, answers: &[(u64, Option<Instant>)]) -> bool {
-    let is_later = |at: &Option<Instant>| at.is_some_and(|at| at > since + DOUBT);
+    let is_later = |at: &Option<Instant>| at.is_some_and(|at| at > since + WITNESS_MARGIN);
     answers.iter().any(|(other, at)| *other != id && is_later(at))
 }
 
@@ -76,17 +76,17 @@ impl Reachability {
     }
 
     /// Gets the live peers from the failure detector and passes their addresses to the outbox.
-    pub(super) async fn refresh(&mut self, me: u64, shared: &Shared, outbox: &mut Outbox) {
+    pub(super) async fn refresh(&mut self, me: u64, shared: &SharedPeerState, outbox: &mut Outbox) {
         let mut live = self.detector.live().await;
         live.retain(|name, _| !shared.is_revoked(name));
         self.reachable.clear();
         for (name, address) in live {
-            let id = peers::id_of(&name);
+            let id = peers::peer_id(&name);
             self.reachable.insert(id);
             if id != me {
-                outbox.locate(&name, &address.to_string());
+                outbox.set_address(&name, &address.to_string());
             }
-            self.contacts.insert(id, Contact { name, address });
+            self.contacts.insert(id, PeerContact { name, address });
         }
     }
 
@@ -119,18 +119,23 @@ impl Reachability {
 
     /// Clears all suspicions and returns the peers that were suspected. While this peer is isolated, silence
     /// is no evidence against them.
-    pub(super) fn acquit(&mut self, others: &[Member]) -> Vec<u64> {
+    pub(super) fn clear_suspicions(&mut self, others: &[Member]) -> Vec<u64> {
         self.missing.clear();
         others.iter().map(|member| member.id).filter(|id| self.suspected.remove(id)).collect()
     }
 
     /// Updates the status of a member whose calls have failed for `silence`. Returns whether it is suspected,
     /// if that changed. A new suspicion requires a witness.
-    pub(super) fn review(&mut self, id: u64, silence: Duration, is_witnessed: bool) -> Option<bool> {
+    pub(super) fn update_suspicion(
+        &mut self,
+        id: u64,
+        silence: Duration,
+        is_witnessed: bool,
+    ) -> Option<bool> {
         if self.reachable.contains(&id) {
             self.missing.remove(&id);
             let why = "other peers report it alive, but calls to it fail";
-            let is_silent = silence > SILENT && (is_witnessed || self.suspected.contains(&id));
+            let is_silent = silence > SILENCE_TIMEOUT && (is_witnessed || self.suspected.contains(&id));
             return self.suspect(id, is_silent, why);
         }
         let since = *self.missing.entry(id).or_insert_with(Instant::now);
@@ -157,12 +162,12 @@ impl Reachability {
     }
 
     /// Returns whether any peer is suspected.
-    pub(super) fn suspects_somebody(&self) -> bool {
+    pub(super) fn has_suspects(&self) -> bool {
         !self.suspected.is_empty()
     }
 
     /// Returns whether a member has been missing long enough to be evicted, and stops tracking it if so.
-    pub(super) fn gives_up(&mut self, id: u64) -> bool {
+    pub(super) fn should_evict(&mut self, id: u64) -> bool {
         let Some(since) = self.missing.get(&id) else { return false };
         let grace = if self.contacts.contains_key(&id) { Duration::ZERO } else { GRACE };
         if since.elapsed() <= self.patience + grace {
@@ -182,7 +187,7 @@ impl Reachability {
 
     /// Returns a peer that is reachable but was evicted, and may have continued in another partition. `turn`
     /// rotates through such peers.
-    pub(super) fn given_up(&self, membership: &Membership, turn: usize) -> Option<Member> {
+    pub(super) fn reachable_evicted_peer(&self, membership: &Membership, turn: usize) -> Option<Member> {
         let there = |(member, gone): &(Member, bool)| *gone && self.reachable.contains(&member.id);
         let members: Vec<Member> = membership.all().filter(there).map(|(member, _)| member).collect();
         members.get(turn % members.len().max(1)).copied()
@@ -192,12 +197,12 @@ impl Reachability {
         self.reachable.contains(&id)
     }
 
-    pub(super) fn contact(&self, id: u64) -> Option<&Contact> {
+    pub(super) fn contact(&self, id: u64) -> Option<&PeerContact> {
         self.contacts.get(&id)
     }
 
     /// Returns the reachable peers other than `me`.
-    pub(super) fn others(&self, me: u64) -> Vec<Contact> {
+    pub(super) fn others(&self, me: u64) -> Vec<PeerContact> {
         let others = self.reachable.iter().filter(|id| **id != me);
         others.filter_map(|id| self.contacts.get(id).cloned()).collect()
     }
@@ -219,7 +224,7 @@ mod tests {
 
     #[test]
     fn only_who_has_answered_since_is_a_witness() {
-        let (cut, later) = (Instant::now(), Instant::now() + DOUBT * 2);
+        let (cut, later) = (Instant::now(), Instant::now() + WITNESS_MARGIN * 2);
         let is_witnessed = |answers: &[(u64, Option<Instant>)]| has_answered_since(cut, 1, answers);
         assert!(
             !is_witnessed(&[(1, None), (2, Some(cut)), (3, None)]),

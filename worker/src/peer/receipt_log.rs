@@ -5,7 +5,7 @@
 //! data.
 
 use crate::WorkerError;
-use gossip::machine::{Barrier, Body, Envelope, Machine, Verdict};
+use gossip::machine::{Envelope, MessageBody, PeerMachine, RoundBarrier, TransferVerdict};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{File, OpenOptions},
@@ -19,7 +19,7 @@ pub const SEEN: &str = "seen.jsonl";
 /// One entry of the receipt log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Receipt {
+pub enum ReceiptEntry {
     /// The peer has started.
     Started {
         /// Name of the peer.
@@ -51,16 +51,20 @@ pub(super) struct ReceiptLog {
 
 impl ReceiptLog {
     /// Opens the log for appending and writes the `started` entry.
-    pub(super) fn open(path: PathBuf, started: &Receipt, barrier: Barrier) -> Result<Self, WorkerError> {
+    pub(super) fn open(
+        path: PathBuf,
+        started: &ReceiptEntry,
+        barrier: RoundBarrier,
+    ) -> Result<Self, WorkerError> {
         let opened = OpenOptions::new().create(true).append(true).open(&path);
         let file = opened.map_err(|error| unusable(&path, &error))?;
-        let mut receipts = Self { file, path, in_step: barrier == Barrier::Synchronous };
-        receipts.note(started)?;
+        let mut receipts = Self { file, path, in_step: barrier == RoundBarrier::Synchronous };
+        receipts.append(started)?;
         Ok(receipts)
     }
 
     /// Appends an entry.
-    fn note(&mut self, seen: &Receipt) -> Result<(), WorkerError> {
+    fn append(&mut self, seen: &ReceiptEntry) -> Result<(), WorkerError> {
         let mut line =
             serde_json::to_string(seen).map_err(|error| WorkerError::Internal(error.to_string()))?;
         line.push('\n');
@@ -68,26 +72,34 @@ impl ReceiptLog {
     }
 
     /// Records that a sponsor's model was adopted at mixing step `at`.
-    pub(super) fn sponsored(&mut self, at: u64) -> Result<(), WorkerError> {
-        self.note(&Receipt::Vector { from: None, step: None, at })
+    pub(super) fn record_sponsor(&mut self, at: u64) -> Result<(), WorkerError> {
+        self.append(&ReceiptEntry::Vector { from: None, step: None, at })
     }
 
     /// Records a message if it carries a vector.
-    pub(super) fn heard(
+    pub(super) fn record_message(
         &mut self,
         envelope: &Envelope<f32>,
-        machine: &Machine<f32>,
+        machine: &PeerMachine<f32>,
     ) -> Result<(), WorkerError> {
         let at = machine.round();
         let step = match &envelope.body {
-            Body::Transfer(transfer) => Some(transfer.round),
-            Body::Verdict { verdict: Verdict::Answered(_), .. } => Some(at).filter(|_| self.in_step),
+            MessageBody::Transfer(transfer) => Some(transfer.round),
+            MessageBody::Verdict { verdict: TransferVerdict::Answered(_), .. } => {
+                Some(at).filter(|_| self.in_step)
+            }
             _ => return Ok(()),
         };
-        self.note(&Receipt::Vector { from: Some(envelope.from.id), step, at })
+        self.append(&ReceiptEntry::Vector { from: Some(envelope.from.id), step, at })
     }
 }
 
 fn unusable(path: &Path, error: &io::Error) -> WorkerError {
     WorkerError::StateDir { path: path.to_owned(), problem: error.to_string() }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ReceiptEntry`")]
+pub use self::ReceiptEntry as Receipt;

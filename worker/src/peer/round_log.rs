@@ -5,12 +5,12 @@
 
 use gossip::{
     Mass,
-    predict::Forecast,
-    sketch::{BUCKETS, gap, spread},
+    predict::ConsensusForecast,
+    sketch::{BUCKETS, mean_squared_spread, relative_sum_norm},
 };
 use proto::{
     digest::Digest,
-    spec::{Mixing, RunSpec},
+    spec::{MixingSpec, RunSpec},
     v1,
 };
 use serde::Serialize;
@@ -23,16 +23,16 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use training::Measured;
+use training::EvaluationResult;
 
 /// Number of past rounds whose reports are kept.
 const KEPT: u64 = 16;
 /// Maximum time that a record waits for the other peers' reports.
-const PATIENCE: Duration = Duration::from_secs(4);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// One round's record in `metrics.jsonl`.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Line {
+pub(super) struct PeerRoundMetrics {
     pub(super) round: u64,
     pub(super) seconds: f64,
     pub(super) epoch: u64,
@@ -70,7 +70,7 @@ pub(super) struct Line {
 
 /// Time and traffic of a round.
 #[derive(Debug, Clone)]
-pub(super) struct Lap {
+pub(super) struct RoundTraffic {
     ended: Instant,
     seconds: f64,
     /// Bytes of vectors and push-sum weights.
@@ -80,10 +80,10 @@ pub(super) struct Lap {
 
 /// This peer's own measurements of a round.
 #[derive(Debug, Clone)]
-pub(super) struct Own {
-    pub(super) lap: Lap,
+pub(super) struct LocalRoundMetrics {
+    pub(super) lap: RoundTraffic,
     pub(super) train_loss: Option<f64>,
-    pub(super) scores: Option<Measured>,
+    pub(super) scores: Option<EvaluationResult>,
     pub(super) digest: Digest,
     pub(super) epoch: u64,
     pub(super) members: BTreeSet<u64>,
@@ -92,7 +92,7 @@ pub(super) struct Own {
 }
 
 #[derive(Debug)]
-struct Report {
+struct ReceivedReport {
     mass: Mass,
     account: Mass,
     model: Vec<f32>,
@@ -103,11 +103,11 @@ struct Report {
 /// Collects unwritten rounds and recent reports from other peers.
 #[derive(Debug)]
 pub(super) struct RoundLog {
-    mixing: Mixing,
+    mixing: MixingSpec,
     spec: Arc<RunSpec>,
     file: PathBuf,
-    own: BTreeMap<u64, Own>,
-    reports: BTreeMap<u64, BTreeMap<u64, Report>>,
+    own: BTreeMap<u64, LocalRoundMetrics>,
+    reports: BTreeMap<u64, BTreeMap<u64, ReceivedReport>>,
     written: Option<u64>,
     /// Start time of the current round.
     opened: Instant,
@@ -115,13 +115,13 @@ pub(super) struct RoundLog {
     sent: u64,
     /// Bytes received in the current round.
     received: u64,
-    pub(super) last: Option<Box<Line>>,
+    pub(super) last: Option<Box<PeerRoundMetrics>>,
     /// Consensus forecast, with the set of members that it applies to.
-    forecast: Option<(BTreeSet<u64>, Forecast)>,
+    forecast: Option<(BTreeSet<u64>, ConsensusForecast)>,
 }
 
 impl RoundLog {
-    pub(super) fn new(mixing: Mixing, spec: Arc<RunSpec>, file: PathBuf) -> Self {
+    pub(super) fn new(mixing: MixingSpec, spec: Arc<RunSpec>, file: PathBuf) -> Self {
         Self {
             mixing,
             spec,
@@ -144,9 +144,9 @@ impl RoundLog {
 
     /// Ends the current round and starts the next. `sent` is the total bytes that this peer has sent in all
     /// rounds.
-    pub(super) fn lap(&mut self, sent: u64) -> Lap {
+    pub(super) fn end_round(&mut self, sent: u64) -> RoundTraffic {
         let ended = Instant::now();
-        let lap = Lap {
+        let lap = RoundTraffic {
             ended,
             seconds: ended.duration_since(self.opened).as_secs_f64(),
             bytes_sent: sent - self.sent,
@@ -178,11 +178,11 @@ impl RoundLog {
         self.reports
             .entry(report.round)
             .or_default()
-            .insert(from.id, Report { mass, account, model, change, correction });
+            .insert(from.id, ReceivedReport { mass, account, model, change, correction });
     }
 
     /// Records this peer's own measurements of a round.
-    pub(super) fn done(&mut self, round: u64, own: Own) {
+    pub(super) fn record_local(&mut self, round: u64, own: LocalRoundMetrics) {
         self.own.insert(round, own);
     }
 
@@ -192,16 +192,16 @@ impl RoundLog {
     }
 
     /// Writes the rounds that all members have reported or that have timed out.
-    pub(super) fn settle(&mut self, now: Instant) {
+    pub(super) fn flush_ready(&mut self, now: Instant) {
         while let Some((&round, own)) = self.own.first_key_value() {
             let known = self.reports.get(&round);
             let all = own.members.iter().all(|id| known.is_some_and(|known| known.contains_key(id)));
-            let waited = now.duration_since(own.lap.ended) > PATIENCE;
+            let waited = now.duration_since(own.lap.ended) > REPORT_TIMEOUT;
             if !all && !waited {
                 return;
             }
             let Some(own) = self.own.remove(&round) else { return };
-            let line = self.line(round, &own);
+            let line = self.build_record(round, &own);
             self.write(&line);
             self.written = Some(round);
             self.last = Some(Box::new(line));
@@ -210,30 +210,34 @@ impl RoundLog {
         }
     }
 
-    fn line(&mut self, round: u64, own: &Own) -> Line {
+    fn build_record(&mut self, round: u64, own: &LocalRoundMetrics) -> PeerRoundMetrics {
         let none = BTreeMap::new();
         let reports = self.reports.get(&round).unwrap_or(&none);
-        let live: Vec<&Report> =
+        let live: Vec<&ReceivedReport> =
             reports.iter().filter(|(id, _)| own.members.contains(id)).map(|(_, report)| report).collect();
         let models: Vec<Vec<f32>> = live.iter().map(|report| report.model.clone()).collect();
         let masses: Vec<f64> = live.iter().map(|report| report.mass.value()).collect();
-        let sum = |part: fn(&Report) -> Mass| live.iter().map(|report| part(report)).sum::<Mass>().value();
+        let sum =
+            |part: fn(&ReceivedReport) -> Mass| live.iter().map(|report| part(report)).sum::<Mass>().value();
         let mass = sum(|report| report.mass);
         let mass_published = sum(|report| report.account);
         let extreme = |start: f64, pick: fn(f64, f64) -> f64| masses.iter().copied().fold(start, pick);
-        Line {
+        PeerRoundMetrics {
             round,
             seconds: own.lap.seconds,
             epoch: own.epoch,
             members: own.members.len(),
             reports: live.len(),
             train_loss: own.train_loss,
-            eval_loss: own.scores.as_ref().and_then(Measured::loss),
-            eval_accuracy: own.scores.as_ref().and_then(Measured::accuracy),
+            eval_loss: own.scores.as_ref().and_then(EvaluationResult::loss),
+            eval_accuracy: own.scores.as_ref().and_then(EvaluationResult::accuracy),
             eval_metrics: own.scores.as_ref().map(|found| found.metrics.others()).unwrap_or_default(),
             bytes_sent: own.lap.bytes_sent,
             bytes_received: own.lap.bytes_received,
-            consensus_distance: models.iter().all(|model| !model.is_empty()).then(|| spread(&models)),
+            consensus_distance: models
+                .iter()
+                .all(|model| !model.is_empty())
+                .then(|| mean_squared_spread(&models)),
             mass,
             mass_published,
             w: own.w,
@@ -254,13 +258,13 @@ impl RoundLog {
         let changes = all.map(|reports| reports.values().map(|report| report.change.clone()).collect());
         if self.forecast.as_ref().is_none_or(|(of, _)| of != members) {
             let schedule = self.mixing.schedule().resized(members.len()).ok()?;
-            self.forecast = Some((members.clone(), Forecast::new(schedule, self.mixing.repeats)));
+            self.forecast = Some((members.clone(), ConsensusForecast::new(schedule, self.mixing.repeats)));
         }
         let (_, forecast) = self.forecast.as_mut()?;
         forecast.after(round, changes, |round| self.spec.lr(round).into())
     }
 
-    fn write(&self, line: &Line) {
+    fn write(&self, line: &PeerRoundMetrics) {
         let written = serde_json::to_string(line).map_err(|error| error.to_string()).and_then(|text| {
             let file = OpenOptions::new().create(true).append(true).open(&self.file);
             file.and_then(|mut file| writeln!(file, "{text}")).map_err(|error| error.to_string())
@@ -271,8 +275,8 @@ impl RoundLog {
     }
 }
 
-/// Computes [`Line::tracking_error`] if all members reported their corrections.
-fn tracking_error(live: &[&Report], members: usize) -> Option<f64> {
+/// Computes [`PeerRoundMetrics::tracking_error`] if all members reported their corrections.
+fn tracking_error(live: &[&ReceivedReport], members: usize) -> Option<f64> {
     let told: Vec<&[f32]> = live.iter().filter_map(|report| report.correction.as_deref()).collect();
-    (told.len() == members).then(|| gap(&told))
+    (told.len() == members).then(|| relative_sum_norm(&told))
 }

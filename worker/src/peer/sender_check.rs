@@ -15,9 +15,9 @@ const HEAD: usize = 4;
 
 /// The address that each peer last reported for itself, by name. There is at most one entry per certificate.
 #[derive(Clone, Default)]
-pub(super) struct OwnAddresses(Arc<Mutex<BTreeMap<String, SocketAddr>>>);
+pub(super) struct SelfReportedAddresses(Arc<Mutex<BTreeMap<String, SocketAddr>>>);
 
-impl OwnAddresses {
+impl SelfReportedAddresses {
     pub(super) fn known(&self) -> MutexGuard<'_, BTreeMap<String, SocketAddr>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -26,8 +26,13 @@ impl OwnAddresses {
     ///
     /// # Errors
     /// Fails if the datagram is malformed or claims another sender or address.
-    pub(super) fn check(&self, name: &str, address: SocketAddr, datagram: &[u8]) -> Result<(), Refused> {
-        let damaged = |error: anyhow::Error| Refused::Damaged(error.to_string());
+    pub(super) fn check(
+        &self,
+        name: &str,
+        address: SocketAddr,
+        datagram: &[u8],
+    ) -> Result<(), GossipRejection> {
+        let damaged = |error: anyhow::Error| GossipRejection::Damaged(error.to_string());
         let message = ChitchatMessage::deserialize(&mut { datagram }).map_err(damaged)?;
         if !matches!(message, ChitchatMessage::Syn { .. } | ChitchatMessage::SynAck { .. }) {
             return Ok(());
@@ -40,11 +45,11 @@ impl OwnAddresses {
                 self.known().insert(name.to_owned(), address);
                 Ok(())
             }
-            Some(told) => Err(Refused::Elsewhere { name: name.to_owned(), told, address }),
+            Some(told) => Err(GossipRejection::Elsewhere { name: name.to_owned(), told, address }),
             None => {
                 let mut names: Vec<String> = ids.iter().map(|id| format!("`{}`", id.node_id)).collect();
                 names.truncate(3);
-                Err(Refused::Impostor { name: name.to_owned(), of: names.join(", ") })
+                Err(GossipRejection::Impostor { name: name.to_owned(), of: names.join(", ") })
             }
         }
     }
@@ -52,7 +57,7 @@ impl OwnAddresses {
 
 /// Reason for rejecting a gossip message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refused {
+pub(super) enum GossipRejection {
     #[error("malformed gossip message: {0}")]
     Damaged(String),
     #[error("the certificate is that of peer `{name}`, but the gossip message lists only others: {of}")]
@@ -96,8 +101,8 @@ mod tests {
         bytes
     }
 
-    fn check(datagram: &[u8]) -> Result<(), Refused> {
-        OwnAddresses::default().check("a", HERE.parse().unwrap(), datagram)
+    fn check(datagram: &[u8]) -> Result<(), GossipRejection> {
+        SelfReportedAddresses::default().check("a", HERE.parse().unwrap(), datagram)
     }
 
     #[test]
@@ -105,7 +110,7 @@ mod tests {
         let other = "127.0.0.1:7002";
         assert_eq!(check(&syn(&[("a", 2, HERE)])), Ok(()));
         assert_eq!(check(&syn(&[("a", 1, other), ("a", 2, HERE), ("b", 7, other)])), Ok(()));
-        let own_addresses = OwnAddresses::default();
+        let own_addresses = SelfReportedAddresses::default();
         own_addresses.check("a", HERE.parse().unwrap(), &syn(&[("a", 2, HERE), ("b", 7, other)])).unwrap();
         let known = own_addresses.known().clone();
         assert_eq!(known, BTreeMap::from([("a".to_owned(), HERE.parse().unwrap())]), "`b` has not spoken");
@@ -116,13 +121,13 @@ mod tests {
     #[test]
     fn who_speaks_as_another_is_refused() {
         let refused = check(&syn(&[("b", 2, HERE)])).unwrap_err();
-        assert_eq!(refused, Refused::Impostor { name: "a".into(), of: "`b`".into() });
+        assert_eq!(refused, GossipRejection::Impostor { name: "a".into(), of: "`b`".into() });
         let refused = check(&syn(&[("a", 9, "127.0.0.1:7002"), ("a", 2, HERE)])).unwrap_err();
-        assert!(matches!(refused, Refused::Elsewhere { .. }), "{refused}");
-        assert!(matches!(check(&syn(&[])), Err(Refused::Impostor { .. })));
+        assert!(matches!(refused, GossipRejection::Elsewhere { .. }), "{refused}");
+        assert!(matches!(check(&syn(&[])), Err(GossipRejection::Impostor { .. })));
         let whole = syn(&[("a", 2, HERE)]);
         for cut in 0..whole.len() {
-            assert!(matches!(check(&whole[..cut]), Err(Refused::Damaged(_))), "{cut}");
+            assert!(matches!(check(&whole[..cut]), Err(GossipRejection::Damaged(_))), "{cut}");
         }
     }
 }

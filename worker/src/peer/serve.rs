@@ -1,13 +1,16 @@
 //! A peer's gRPC server. It checks the caller's certificate, the run and each vector's digest before passing
 //! a message to the node.
 
-pub(super) use super::shared::Shared;
-use super::{failure_detector::Inbox, form::Form, listen::caller, sender_check::Refused, shared::Partial};
+pub(super) use super::shared_state::SharedPeerState;
+use super::{
+    failure_detector::DatagramInbox, listen::caller, sender_check::GossipRejection,
+    shared_state::PartialTransfers, wire_format::WireFormat,
+};
 use futures::{Stream, StreamExt};
 use gossip::machine::{Envelope, Member};
 use identity::{Identity, Role};
 use proto::{
-    chunk::{Assembler, bytes_of, chunks},
+    chunk::{ChunkAssembler, bytes_of, chunks},
     digest::Digest,
     limits::STALL,
     peers,
@@ -29,17 +32,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// An external input to the node.
-pub(super) enum Input {
+pub(super) enum NodeInput {
     /// A message for the mixing state machine, and the size of its vector in bytes.
     Message(Envelope<f32>, u64),
     /// Report of another peer at the end of a round.
     Report(v1::PeerReport),
     /// A request from a peer or an operator.
-    Ask(Ask),
+    Ask(NodeRequest),
 }
 
 /// A request to the node, with the channel for its reply.
-pub(super) enum Ask {
+pub(super) enum NodeRequest {
     Meet(oneshot::Sender<v1::MeetReply>),
     Status(oneshot::Sender<v1::PeerStatusReply>),
     Model(oneshot::Sender<Option<(v1::ExportHeader, Arc<Vec<f32>>)>>),
@@ -48,10 +51,10 @@ pub(super) enum Ask {
 
 /// The gRPC service that other peers and operators call.
 #[derive(Clone)]
-pub(super) struct Service {
-    pub(super) shared: Arc<Shared>,
-    pub(super) node: mpsc::Sender<Input>,
-    pub(super) inbox: Inbox,
+pub(super) struct PeerService {
+    pub(super) shared: Arc<SharedPeerState>,
+    pub(super) node: mpsc::Sender<NodeInput>,
+    pub(super) inbox: DatagramInbox,
     /// Cached status for observers.
     pub(super) last_status: StatusCache,
 }
@@ -60,24 +63,24 @@ pub(super) struct Service {
 pub(super) type StatusCache = Arc<tokio::sync::Mutex<Option<(Instant, v1::PeerStatusReply)>>>;
 
 /// Time for which the cached status is reused.
-const FRESH: Duration = Duration::from_millis(200);
+const STATUS_CACHE_TTL: Duration = Duration::from_millis(200);
 
-type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 fn stopping<E>(_: E) -> Status {
     Status::unavailable("this peer is stopping")
 }
 
-impl Service {
+impl PeerService {
     /// Returns the caller's identity, or fails if its certificate is revoked.
     fn caller<T>(&self, request: &Request<T>) -> Result<Arc<Identity>, Status> {
         let who = caller(request)?;
         if let Err(why) = self.shared.revoked.check(&who) {
-            self.shared.refusals.tell(&who.to_string(), &why.to_string());
+            self.shared.refusals.log(&who.to_string(), &why.to_string());
             return Err(Status::unauthenticated(why.to_string()));
         }
         if who.role == Role::Peer {
-            self.shared.showed(&who);
+            self.shared.record_certificate(&who);
         }
         Ok(who)
     }
@@ -96,7 +99,7 @@ impl Service {
         if run == self.shared.run {
             return Ok(());
         }
-        self.shared.refusals.tell(&who.name, "it has another run file; all peers of a run need the same");
+        self.shared.refusals.log(&who.name, "it has another run file; all peers of a run need the same");
         Err(Status::failed_precondition("this peer has another run file; all peers of a run need the same"))
     }
 
@@ -111,18 +114,18 @@ impl Service {
 
     /// Accepts a revocation list and returns the number of the newest known list. The node forwards it later.
     fn revocations(&self, text: &str) -> Result<u64, Status> {
-        self.shared.heed(text).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        self.shared.apply_revocations(text).map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(self.shared.revoked.list().number())
     }
 
-    async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Result<T, Status> {
+    async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> NodeRequest) -> Result<T, Status> {
         let (reply, answer) = oneshot::channel();
-        self.node.send(Input::Ask(question(reply))).await.map_err(stopping)?;
+        self.node.send(NodeInput::Ask(question(reply))).await.map_err(stopping)?;
         answer.await.map_err(stopping)
     }
 
     /// Receives the vector that follows `header` and passes it to the node.
-    async fn take(
+    async fn receive_vector(
         &self,
         header: v1::HandHeader,
         who: &Identity,
@@ -138,7 +141,7 @@ impl Service {
             Some(Wire::Verdict(verdict)) => (true, verdict.seq),
             _ => return Err(wrong("this message has no vector")),
         };
-        let expected = self.form()?.length(peers::packed(&message));
+        let expected = self.form()?.length(peers::is_compressed(&message));
         let known =
             || self.shared.settled.lock().unwrap_or_else(PoisonError::into_inner).get(&sender).copied();
         // Skip the vector if it is a repeat, which the state machine answers by sequence number, or has the
@@ -167,25 +170,25 @@ impl Service {
         self.deliver(message, Some((vector, digest))).await
     }
 
-    fn partial(&self) -> MutexGuard<'_, Partial> {
+    fn partial(&self) -> MutexGuard<'_, PartialTransfers> {
         self.shared.partial.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn form(&self) -> Result<&Form, Status> {
+    fn form(&self) -> Result<&WireFormat, Status> {
         self.shared.form.get().ok_or_else(|| Status::unavailable("not ready yet"))
     }
 
     /// Returns the sender that a message names, after checking that it is the caller.
     fn sender(&self, named: Option<v1::PeerMember>, who: &Identity, what: &str) -> Result<Member, Status> {
         let from = peers::read_member(named).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if from.id == peers::id_of(&who.name) {
+        if from.id == peers::peer_id(&who.name) {
             return Ok(from);
         }
         let why = format!(
             "the certificate is that of {who}, but the {what} is in the name of member {:016x}",
             from.id
         );
-        self.shared.refusals.tell(&who.to_string(), &why);
+        self.shared.refusals.log(&who.to_string(), &why);
         Err(Status::permission_denied(why))
     }
 
@@ -198,24 +201,28 @@ impl Service {
         let vector = match words {
             None => Vec::new().into(),
             Some((words, digest)) => {
-                let made = self.form()?.payload(words, peers::packed(&message)).unwrap_or_else(|error| {
-                    tracing::warn!(%error, "received a vector that the run's compressor cannot decode");
-                    // Pass on an empty vector, which the state machine rejects permanently.
-                    Vec::new().into()
-                });
+                let made =
+                    self.form()?.payload(words, peers::is_compressed(&message)).unwrap_or_else(|error| {
+                        tracing::warn!(%error, "received a vector that the run's compressor cannot decode");
+                        // Pass on an empty vector, which the state machine rejects permanently.
+                        Vec::new().into()
+                    });
                 if made.words().is_none() && !made.is_empty() {
-                    self.shared.digests.know(&made.vector().shared(), digest);
+                    self.shared.digests.insert(&made.vector().shared(), digest);
                 }
                 made
             }
         };
         let envelope =
             peers::read(message, vector).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        self.node.send(Input::Message(envelope, bytes)).await.map_err(stopping)
+        self.node.send(NodeInput::Message(envelope, bytes)).await.map_err(stopping)
     }
 }
 
-async fn receive(requests: &mut Streaming<v1::HandRequest>, assembler: &mut Assembler) -> Result<(), Status> {
+async fn receive(
+    requests: &mut Streaming<v1::HandRequest>,
+    assembler: &mut ChunkAssembler,
+) -> Result<(), Status> {
     while !assembler.is_complete() {
         let next = timeout(STALL, requests.message()).await;
         match next.map_err(|_| Status::deadline_exceeded("timed out waiting for the next chunk"))?? {
@@ -230,14 +237,14 @@ async fn receive(requests: &mut Streaming<v1::HandRequest>, assembler: &mut Asse
 }
 
 #[tonic::async_trait]
-impl Peers for Service {
+impl Peers for PeerService {
     type HandStream = ReceiverStream<Result<v1::HandReply, Status>>;
-    type ModelStream = Outgoing<ExportMessage>;
+    type ModelStream = ResponseStream<ExportMessage>;
 
     async fn meet(&self, request: Request<v1::MeetRequest>) -> Result<Response<v1::MeetReply>, Status> {
         let who = self.peer(&request, |request| &request.run)?;
         self.sender(request.into_inner().member, &who, "question")?;
-        self.ask(Ask::Meet).await.map(Response::new)
+        self.ask(NodeRequest::Meet).await.map(Response::new)
     }
 
     async fn rumour(&self, request: Request<v1::RumourRequest>) -> Result<Response<v1::RumourReply>, Status> {
@@ -245,9 +252,9 @@ impl Peers for Service {
         let v1::RumourRequest { address, datagram, .. } = request.into_inner();
         let address = address.parse().map_err(|_| Status::invalid_argument("the address is not valid"))?;
         self.inbox.receive(&who.name, address, datagram).map_err(|refused| {
-            self.shared.refusals.tell(&who.to_string(), &refused.to_string());
+            self.shared.refusals.log(&who.to_string(), &refused.to_string());
             match refused {
-                Refused::Damaged(_) => Status::invalid_argument(refused.to_string()),
+                GossipRejection::Damaged(_) => Status::invalid_argument(refused.to_string()),
                 _ => Status::permission_denied(refused.to_string()),
             }
         })?;
@@ -263,7 +270,7 @@ impl Peers for Service {
             }
             Some(v1::tell_request::Body::Report(report)) => {
                 self.sender(report.from, &who, "report")?;
-                self.node.send(Input::Report(report)).await.map_err(stopping)?;
+                self.node.send(NodeInput::Report(report)).await.map_err(stopping)?;
             }
             Some(v1::tell_request::Body::Revocations(list)) => drop(self.revocations(&list)?),
             None => return Err(Status::invalid_argument("the message is empty")),
@@ -283,7 +290,7 @@ impl Peers for Service {
         tokio::spawn(async move {
             let done = match requests.message().await {
                 Ok(Some(v1::HandRequest { body: Some(Hand::Header(header)) })) => {
-                    service.take(header, &who, &mut requests, &replies).await
+                    service.receive_vector(header, &who, &mut requests, &replies).await
                 }
                 Ok(_) => Err(Status::invalid_argument("expected a header")),
                 Err(status) => Err(status),
@@ -297,7 +304,7 @@ impl Peers for Service {
     async fn model(&self, request: Request<v1::ModelRequest>) -> Result<Response<Self::ModelStream>, Status> {
         self.allowed(&request, &[Role::Peer, Role::Operator])?;
         let v1::ModelRequest { digest, offset } = request.into_inner();
-        let Some((header, model)) = self.ask(Ask::Model).await? else {
+        let Some((header, model)) = self.ask(NodeRequest::Model).await? else {
             return Err(Status::failed_precondition("this peer has no model at the moment"));
         };
         let same = header.model.as_ref().is_some_and(|model| model.digest == digest);
@@ -314,14 +321,14 @@ impl Peers for Service {
     ) -> Result<Response<v1::PeerStatusReply>, Status> {
         self.allowed(&request, &[Role::Peer, Role::Operator, Role::Observer])?;
         if caller(&request)?.role != Role::Observer {
-            return self.ask(Ask::Status).await.map(Response::new);
+            return self.ask(NodeRequest::Status).await.map(Response::new);
         }
         // Serve observers from the cache, so that their number does not affect the node's load.
         let mut seen = self.last_status.lock().await;
-        if let Some((_, status)) = seen.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+        if let Some((_, status)) = seen.as_ref().filter(|(at, _)| at.elapsed() < STATUS_CACHE_TTL) {
             return Ok(Response::new(status.clone()));
         }
-        let status = self.ask(Ask::Status).await?;
+        let status = self.ask(NodeRequest::Status).await?;
         *seen = Some((Instant::now(), status.clone()));
         Ok(Response::new(status))
     }
@@ -331,7 +338,7 @@ impl Peers for Service {
         request: Request<v1::LeaveRunRequest>,
     ) -> Result<Response<v1::LeaveRunReply>, Status> {
         self.allowed(&request, &[Role::Operator])?;
-        self.node.send(Input::Ask(Ask::Leave)).await.map_err(stopping)?;
+        self.node.send(NodeInput::Ask(NodeRequest::Leave)).await.map_err(stopping)?;
         Ok(Response::new(v1::LeaveRunReply {}))
     }
 

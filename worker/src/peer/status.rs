@@ -1,34 +1,34 @@
 //! Builds a peer's status reply and the header of its exported model.
 
-use super::{context::PeerContext, reachability::Reachability, round_log::Line};
-use gossip::machine::{Machine, Phase};
+use super::{context::PeerContext, reachability::Reachability, round_log::PeerRoundMetrics};
+use gossip::machine::{PeerMachine, RoundPhase};
 use proto::{peers, v1};
 use std::sync::Arc;
 
 /// Static information about the run and its model, used in status and export replies.
-pub(super) struct Description {
+pub(super) struct RunDescription {
     pub(super) context: Arc<PeerContext>,
     pub(super) tensors: Vec<v1::Tensor>,
     /// Report of the topology, as JSON.
     pub(super) topology: String,
 }
 
-impl Description {
+impl RunDescription {
     /// Builds the status reply. `last` is the latest metrics record.
     pub(super) fn status(
         &self,
-        machine: &Machine<f32>,
+        machine: &PeerMachine<f32>,
         reachability: &Reachability,
-        last: Option<&Line>,
+        last: Option<&PeerRoundMetrics>,
     ) -> v1::PeerStatusReply {
         let Self { context, topology, .. } = self;
         let round = context.rounds_done(machine.round());
         let phase = match machine.phase() {
-            Phase::Leaving => "leaving",
-            Phase::Over => "over",
+            RoundPhase::Leaving => "leaving",
+            RoundPhase::Over => "over",
             _ if round >= context.spec.rounds => "finished",
-            Phase::Training => "training",
-            Phase::Waiting { .. } => "waiting",
+            RoundPhase::Training => "training",
+            RoundPhase::Waiting { .. } => "waiting",
         };
         let members = machine.membership().all().map(|(member, gone)| {
             let address = reachability.contact(member.id).map(|contact| contact.address.to_string());
@@ -60,7 +60,7 @@ impl Description {
 
     /// Serialises a metrics record for other parties. In a private run, values that the privacy budget does
     /// not cover are removed.
-    fn redacted(&self, line: &Line) -> String {
+    fn redacted(&self, line: &PeerRoundMetrics) -> String {
         let mut line = line.clone();
         if self.context.spec.privacy.is_some() {
             (line.train_loss, line.eval_loss, line.eval_accuracy) = (None, None, None);
@@ -72,14 +72,14 @@ impl Description {
     /// Builds the export header for a model after `rounds` training rounds.
     pub(super) fn header(&self, rounds: u64, model: &Arc<Vec<f32>>) -> v1::ExportHeader {
         let Self { context, tensors, .. } = self;
-        let mut notes = context.spec.notes();
+        let mut notes = context.spec.model_metadata();
         v1::ExportHeader {
             run: context.spec.name.clone(),
             name: context.name.clone(),
             round: rounds.checked_sub(1),
             model: Some(v1::VectorRef {
                 name: algorithms::MODEL.to_owned(),
-                digest: context.shared.digests.of(model).0.to_vec(),
+                digest: context.shared.digests.get_or_compute(model).0.to_vec(),
                 length: model.len() as u64,
             }),
             tensors: tensors.clone(),

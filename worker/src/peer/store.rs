@@ -8,10 +8,10 @@
 //! one.
 
 use super::{
-    digests::Digests,
-    slots::{Slots, VectorLocation},
+    digest_cache::DigestCache,
+    vector_slots::{VectorLocation, VectorSlots},
 };
-use gossip::machine::{State, Vector};
+use gossip::machine::{CowVector, PeerState};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{self, File},
@@ -25,47 +25,47 @@ const DIGEST_BYTES: usize = 32;
 
 /// A peer's persistent state.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct PeerStateRecord {
     /// Digest of the run file's content.
     pub(super) run: [u8; 32],
-    pub(super) machine: State<f32>,
+    pub(super) machine: PeerState<f32>,
     /// Final weights of the last local run, for relaxed initialisation.
-    pub(super) last_end: Option<Vector<f32>>,
+    pub(super) last_end: Option<CowVector<f32>>,
 }
 
 /// The on-disk form of the record. Its vectors are removed, and `places` gives their locations in order.
 #[derive(Debug, Serialize, Deserialize)]
-struct Hollow {
+struct StoredRecord {
     run: [u8; 32],
-    machine: State<f32>,
-    last_end: Option<Vector<f32>>,
+    machine: PeerState<f32>,
+    last_end: Option<CowVector<f32>>,
     places: Vec<VectorLocation>,
 }
 
 /// Iterates over a record's vectors in a fixed order.
 fn vectors<'a>(
-    machine: &'a mut State<f32>,
-    last_end: &'a mut Option<Vector<f32>>,
-) -> impl Iterator<Item = &'a mut Vector<f32>> {
+    machine: &'a mut PeerState<f32>,
+    last_end: &'a mut Option<CowVector<f32>>,
+) -> impl Iterator<Item = &'a mut CowVector<f32>> {
     machine.vectors().into_iter().chain(last_end)
 }
 
 /// A peer's state directory, locked for the lifetime of this value.
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct PeerStore {
     dir: PathBuf,
-    slots: Mutex<Slots>,
+    slots: Mutex<VectorSlots>,
     _lock: File,
 }
 
-impl Store {
+impl PeerStore {
     /// Opens the directory, creating it if necessary.
     pub(super) fn open(dir: &Path) -> Result<Self, String> {
         fs::create_dir_all(dir).map_err(|error| error.to_string())?;
         let lock = File::create(dir.join("lock")).map_err(|error| error.to_string())?;
         lock.try_lock().map_err(|_| "another peer is using it; give each its own `state_dir`".to_owned())?;
         files::remove_partial(dir).map_err(|error| error.to_string())?;
-        let slots = Mutex::new(Slots::new(dir).map_err(|error| error.to_string())?);
+        let slots = Mutex::new(VectorSlots::new(dir).map_err(|error| error.to_string())?);
         Ok(Self { dir: dir.to_owned(), slots, _lock: lock })
     }
 
@@ -75,7 +75,7 @@ impl Store {
     }
 
     /// Loads the stored state, or returns `None` if there is none yet.
-    pub(super) fn load(&self, run: [u8; 32]) -> Result<Option<Record>, String> {
+    pub(super) fn load(&self, run: [u8; 32]) -> Result<Option<PeerStateRecord>, String> {
         let file = self.path("state");
         let bytes = match fs::read(&file) {
             Ok(bytes) => bytes,
@@ -85,13 +85,13 @@ impl Store {
         let wrong = |why: String| {
             format!("{}: {why}; remove it to rejoin the run as a new incarnation", file.display())
         };
-        let Hollow { run: of, mut machine, mut last_end, places } = read(&bytes).map_err(wrong)?;
+        let StoredRecord { run: of, mut machine, mut last_end, places } = read(&bytes).map_err(wrong)?;
         if of != run {
             let text = "it belongs to another run file; give each run its own `state_dir`";
             return Err(format!("{}: {text}", file.display()));
         }
         let mut slots = self.slots();
-        slots.named(&places);
+        slots.mark_current(&places);
         let empty: Vec<_> = vectors(&mut machine, &mut last_end).collect();
         if empty.len() != places.len() {
             return Err(wrong("it has the wrong number of vectors".into()));
@@ -99,29 +99,29 @@ impl Store {
         for (vector, place) in empty.into_iter().zip(places) {
             *vector = slots.read(place).map_err(wrong)?;
         }
-        Ok(Some(Record { run, machine, last_end }))
+        Ok(Some(PeerStateRecord { run, machine, last_end }))
     }
 
     /// Replaces the stored record atomically and durably.
-    pub(super) fn save(&self, record: Record, digests: &Digests) -> Result<(), String> {
+    pub(super) fn save(&self, record: PeerStateRecord, digests: &DigestCache) -> Result<(), String> {
         let told = |error: io::Error| error.to_string();
-        let Record { run, mut machine, mut last_end } = record;
+        let PeerStateRecord { run, mut machine, mut last_end } = record;
         let whole: Vec<_> = vectors(&mut machine, &mut last_end).map(std::mem::take).collect();
         let mut slots = self.slots();
-        let places = slots.keep(&whole, digests).map_err(told)?;
-        let hollow = Hollow { run, machine, last_end, places };
+        let places = slots.store(&whole, digests).map_err(told)?;
+        let hollow = StoredRecord { run, machine, last_end, places };
         let bytes = bytes(&hollow)?;
         files::replace_file(&self.path("state"), files::SECRET, |out| out.write_all(&bytes)).map_err(told)?;
-        slots.named(&hollow.places);
+        slots.mark_current(&hollow.places);
         Ok(())
     }
 
-    fn slots(&self) -> MutexGuard<'_, Slots> {
+    fn slots(&self) -> MutexGuard<'_, VectorSlots> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn read(bytes: &[u8]) -> Result<Hollow, String> {
+fn read(bytes: &[u8]) -> Result<StoredRecord, String> {
     let body = bytes.strip_prefix(MAGIC).ok_or("it is not a peer state file")?;
     let split = body.len().checked_sub(DIGEST_BYTES).ok_or("it is cut off")?;
     let (body, digest) = body.split_at(split);
@@ -131,7 +131,7 @@ fn read(bytes: &[u8]) -> Result<Hollow, String> {
     postcard::from_bytes(body).map_err(|error| format!("it cannot be read ({error})"))
 }
 
-fn bytes(record: &Hollow) -> Result<Vec<u8>, String> {
+fn bytes(record: &StoredRecord) -> Result<Vec<u8>, String> {
     let mut bytes = MAGIC.to_vec();
     bytes = postcard::to_extend(record, bytes).map_err(|error| error.to_string())?;
     let digest = blake3::hash(&bytes[MAGIC.len()..]);
@@ -143,45 +143,47 @@ fn bytes(record: &Hollow) -> Result<Vec<u8>, String> {
 mod tests {
     use super::*;
     use gossip::{
-        machine::{Barrier, Config, Event, Machine, Member, Membership, Method},
-        report::Mode,
+        machine::{
+            Member, Membership, MixingMethod, PeerEvent, PeerMachine, PeerMachineConfig, RoundBarrier,
+        },
+        report::MixingMode,
     };
     use std::sync::Arc;
 
-    fn machine(model: Vec<f32>) -> Machine<f32> {
+    fn machine(model: Vec<f32>) -> PeerMachine<f32> {
         let members = Membership::new((0..3).map(|id| Member { id, incarnation: 1 << 40 }));
-        let config = Config {
+        let config = PeerMachineConfig {
             topology: Arc::from(gossip::make("ring", &gossip::Params::new()).unwrap()),
-            mode: Mode::Push,
-            method: Method::default(),
+            mode: MixingMode::Push,
+            method: MixingMethod::default(),
             weighted: false,
-            barrier: Barrier::Synchronous,
+            barrier: RoundBarrier::Synchronous,
             seed: 1,
             w_min: 0.3,
             deadline_ms: None,
             retry_ms: 100,
         };
-        Machine::begin(config, members.live()[0], members, 0, model).unwrap()
+        PeerMachine::begin(config, members.live()[0], members, 0, model).unwrap()
     }
 
-    fn record(machine: &Machine<f32>) -> Record {
-        Record { run: [7; 32], machine: machine.state().clone(), last_end: Some(vec![3.0].into()) }
+    fn record(machine: &PeerMachine<f32>) -> PeerStateRecord {
+        PeerStateRecord { run: [7; 32], machine: machine.state().clone(), last_end: Some(vec![3.0].into()) }
     }
 
-    fn seen(record: &Record) -> String {
+    fn seen(record: &PeerStateRecord) -> String {
         format!("{record:?}")
     }
 
     #[test]
     fn a_record_survives_and_damage_is_noticed() {
         let folder = tempfile::tempdir().unwrap();
-        let store = Store::open(folder.path()).unwrap();
-        assert!(Store::open(folder.path()).unwrap_err().contains("another peer"));
+        let store = PeerStore::open(folder.path()).unwrap();
+        assert!(PeerStore::open(folder.path()).unwrap_err().contains("another peer"));
         assert!(store.load([7; 32]).unwrap().is_none());
         let mut machine = machine(vec![1.0, -2.0]);
         // Train once, so that the state includes transfers in flight.
-        machine.handle(Event::Trained { round: 0, done: vec![0.5, f32::MIN_POSITIVE].into() }, 5);
-        store.save(record(&machine), &Digests::default()).unwrap();
+        machine.handle(PeerEvent::Trained { round: 0, done: vec![0.5, f32::MIN_POSITIVE].into() }, 5);
+        store.save(record(&machine), &DigestCache::default()).unwrap();
         assert_eq!(seen(&store.load([7; 32]).unwrap().unwrap()), seen(&record(&machine)));
         assert!(store.load([8; 32]).unwrap_err().contains("another run file"));
         let text = fs::read(store.path("state")).unwrap();
@@ -198,7 +200,7 @@ mod tests {
     #[test]
     fn long_vectors_are_written_once_and_never_over_the_record_in_force() {
         let folder = tempfile::tempdir().unwrap();
-        let (store, digests) = (Store::open(folder.path()).unwrap(), Digests::default());
+        let (store, digests) = (PeerStore::open(folder.path()).unwrap(), DigestCache::default());
         let length = 20_000;
         let mut machine = machine((0..length).map(|k| k as f32).collect());
         let files = || {
@@ -211,12 +213,12 @@ mod tests {
         for round in 0..4_u64 {
             let before = seen(&store.load([7; 32]).unwrap().unwrap());
             let now = machine.clone();
-            machine.handle(Event::Trained { round: 0, done: vec![round as f32; length].into() }, 5);
+            machine.handle(PeerEvent::Trained { round: 0, done: vec![round as f32; length].into() }, 5);
             // Simulate a crash after writing the vectors but before the record. The old record must stay
             // intact.
             let mut state = machine.state().clone();
             let vectors: Vec<_> = state.vectors().into_iter().map(std::mem::take).collect();
-            store.slots().keep(&vectors, &digests).unwrap();
+            store.slots().store(&vectors, &digests).unwrap();
             assert_eq!(seen(&store.load([7; 32]).unwrap().unwrap()), before);
             store.save(record(&machine), &digests).unwrap();
             assert_eq!(seen(&store.load([7; 32]).unwrap().unwrap()), seen(&record(&machine)));
@@ -225,7 +227,7 @@ mod tests {
         }
         // Simulate a restart.
         drop(store);
-        let store = Store::open(folder.path()).unwrap();
+        let store = PeerStore::open(folder.path()).unwrap();
         let loaded = store.load([7; 32]).unwrap().unwrap();
         store.save(loaded, &digests).unwrap();
         let mut any = Vec::new();

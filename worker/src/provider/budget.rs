@@ -21,7 +21,7 @@ const BLOCK: u64 = 1_000;
 
 /// Numbers of queries that were sent or may have been sent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Count {
+struct QueryCount {
     /// Queries of all runs.
     queries: u64,
     /// Queries of runs that are not private.
@@ -31,22 +31,22 @@ struct Count {
 
 /// Budget of one provider.
 #[derive(Debug)]
-pub(super) struct Budget {
+pub(super) struct QueryBudget {
     name: String,
     file: PathBuf,
     limit: u64,
-    used: Count,
+    used: QueryCount,
     /// Count stored in the file, which is at least `used`.
-    reserved: Count,
+    reserved: QueryCount,
 }
 
 fn file(state_dir: &Path, provider: &str) -> PathBuf {
     state_dir.join(FOLDER).join(format!("{provider}.json"))
 }
 
-fn read(file: &Path) -> io::Result<Count> {
+fn read(file: &Path) -> io::Result<QueryCount> {
     match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Count::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(QueryCount::default()),
         read => Ok(serde_json::from_slice(&read?)?),
     }
 }
@@ -65,11 +65,11 @@ pub fn used(state_dir: &Path, provider: &str) -> io::Result<u64> {
 ///
 /// # Errors
 /// Fails if the file is unreadable or corrupt.
-pub(crate) fn used_openly(state_dir: &Path, provider: &str) -> io::Result<u64> {
+pub(crate) fn public_query_count(state_dir: &Path, provider: &str) -> io::Result<u64> {
     Ok(read(&file(state_dir, provider))?.open.next_multiple_of(BLOCK))
 }
 
-impl Budget {
+impl QueryBudget {
     /// Loads a provider's budget with the given `limit`.
     ///
     /// # Errors
@@ -93,12 +93,12 @@ impl Budget {
     /// Fails if they exceed the budget or the count cannot be stored. They must then not be sent.
     pub(super) fn take(&mut self, queries: u64, is_private: bool) -> Result<(), String> {
         self.admit(queries)?;
-        let due = Count {
+        let due = QueryCount {
             queries: self.used.queries + queries,
             open: self.used.open + if is_private { 0 } else { queries },
         };
         if due.queries > self.reserved.queries || due.open > self.reserved.open {
-            let reserved = Count {
+            let reserved = QueryCount {
                 queries: due.queries.saturating_add(BLOCK).min(self.limit),
                 open: due.open.next_multiple_of(BLOCK).max(self.reserved.open),
             };
@@ -111,7 +111,7 @@ impl Budget {
     }
 
     /// Refunds queries that were counted but never processed.
-    pub(super) fn give_back(&mut self, queries: u64, is_private: bool) {
+    pub(super) fn refund(&mut self, queries: u64, is_private: bool) {
         self.used.queries -= queries;
         self.used.open -= if is_private { 0 } else { queries };
     }
@@ -137,12 +137,12 @@ impl Budget {
         ))
     }
 
-    fn write(&self, count: Count) -> io::Result<()> {
+    fn write(&self, count: QueryCount) -> io::Result<()> {
         files::replace_file(&self.file, files::SHARED, |to| Ok(serde_json::to_writer(to, &count)?))
     }
 }
 
-impl Drop for Budget {
+impl Drop for QueryBudget {
     /// Refunds the unused part of the reserved block.
     fn drop(&mut self) {
         if self.used != self.reserved

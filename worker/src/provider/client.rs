@@ -9,11 +9,11 @@
 
 use super::{
     ProviderConfig,
-    budget::Budget,
-    exchange::{Ask, Exchange, Lost, Reply},
+    budget::QueryBudget,
+    transport::{ProviderRequest, ProviderResponse, ProviderTransport, RequestFailure},
 };
 use crate::Config;
-use engine::{Answers, Question, Unanswered};
+use engine::{QueryError, ScoreProvider, ScoreQuery};
 use spec::RunSpec;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,29 +30,29 @@ use tokio::{
 /// Maximum delay between retries if the provider does not specify one.
 const LONGEST_PAUSE: Duration = Duration::from_mins(1);
 /// Time that one call waits for a response, which bounds how late a cancellation is noticed.
-const MOMENT: Duration = Duration::from_millis(250);
+const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A worker's client for one provider.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct ModelProviderClient {
     name: String,
     worker: String,
     state_dir: PathBuf,
     config: ProviderConfig,
-    state: Mutex<State>,
+    state: Mutex<ProviderClientState>,
 }
 
 #[derive(Debug)]
-struct State {
-    exchange: Arc<Exchange>,
+struct ProviderClientState {
+    exchange: Arc<ProviderTransport>,
     runtime: Option<Runtime>,
     /// The request that is in flight.
-    sent: Option<Sent>,
+    sent: Option<InFlightRequest>,
     /// Whether the current run is private.
     is_private: bool,
     /// Loaded on the first query, when the worker holds the lock on its state directory.
-    budget: Option<Budget>,
-    comparison: Comparison,
+    budget: Option<QueryBudget>,
+    comparison: VersionedResponses,
     /// Digest of the current run.
     run: [u8; 32],
     /// Runs for which the repeatability check has been done.
@@ -67,14 +67,14 @@ struct State {
 
 /// A request that is in flight.
 #[derive(Debug)]
-struct Sent {
+struct InFlightRequest {
     id: String,
-    answer: JoinHandle<Result<Reply, Lost>>,
+    answer: JoinHandle<Result<ProviderResponse, RequestFailure>>,
 }
 
-/// Responses since [`Answers::begin`], which all come from one model version.
+/// Responses since [`ScoreProvider::begin`], which all come from one model version.
 #[derive(Debug, Default)]
-struct Comparison {
+struct VersionedResponses {
     answers: BTreeMap<String, Vec<f32>>,
     version: Option<String>,
     /// Whether a response came from a different model version.
@@ -83,7 +83,7 @@ struct Comparison {
     before: u32,
 }
 
-impl Client {
+impl ModelProviderClient {
     /// Creates a client without connecting.
     ///
     /// # Errors
@@ -99,13 +99,13 @@ impl Client {
             worker: config.name.to_string(),
             state_dir: config.state_dir.clone(),
             config: provider.clone(),
-            state: Mutex::new(State {
-                exchange: Arc::new(Exchange::new(name, provider, key.as_deref())?),
+            state: Mutex::new(ProviderClientState {
+                exchange: Arc::new(ProviderTransport::new(name, provider, key.as_deref())?),
                 runtime: None,
                 sent: None,
                 is_private: false,
                 budget: None,
-                comparison: Comparison::default(),
+                comparison: VersionedResponses::default(),
                 run: [0; 32],
                 tried: BTreeSet::new(),
                 is_repeating: false,
@@ -115,18 +115,22 @@ impl Client {
         })
     }
 
-    /// Returns the model version that has responded since [`Answers::begin`], if the provider reported one.
+    /// Returns the model version that has responded since [`ScoreProvider::begin`], if the provider reported one.
     pub(super) fn version(&self) -> Option<String> {
         self.with(|state| state.comparison.version.clone())
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
+    fn with<T>(&self, work: impl FnOnce(&mut ProviderClientState) -> T) -> T {
         work(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the scores for inputs that fit in one request.
-    fn request(&self, state: &mut State, question: Question<'_>) -> Result<Vec<f32>, Unanswered> {
-        let Question { inputs, shape: [channels, height, width], classes } = question;
+    fn request(
+        &self,
+        state: &mut ProviderClientState,
+        question: ScoreQuery<'_>,
+    ) -> Result<Vec<f32>, QueryError> {
+        let ScoreQuery { inputs, shape: [channels, height, width], classes } = question;
         let size = inputs.len() / (channels * height * width).max(1);
         let id = self.id(state, question);
         if let Some(known) = state.comparison.answers.get(&id) {
@@ -135,18 +139,18 @@ impl Client {
         if state.sent.as_ref().is_none_or(|sent| sent.id != id) {
             state.give_up();
             let shape = [size, channels, height, width];
-            let ask = Ask { request_id: id.clone(), shape, inputs: inputs.to_vec(), classes };
+            let ask = ProviderRequest { request_id: id.clone(), shape, inputs: inputs.to_vec(), classes };
             self.send(state, ask)?;
         }
         let reply = match state.receive() {
-            None => return Err(Unanswered::Wait { after: Duration::ZERO }),
+            None => return Err(QueryError::Wait { after: Duration::ZERO }),
             Some(Ok(reply)) => reply,
-            Some(Err(Lost::Free { why, after })) => {
-                state.give_back(self, size as u64)?;
-                return Err(state.later(after, why));
+            Some(Err(RequestFailure::Free { why, after })) => {
+                state.refund(self, size as u64)?;
+                return Err(state.schedule_retry(after, why));
             }
-            Some(Err(Lost::Counted { why, after })) => return Err(state.later(after, why)),
-            Some(Err(Lost::Refused(why))) => return Err(Unanswered::Refused(why)),
+            Some(Err(RequestFailure::Counted { why, after })) => return Err(state.schedule_retry(after, why)),
+            Some(Err(RequestFailure::Refused(why))) => return Err(QueryError::Refused(why)),
         };
         let is_whole = reply.scores.len() == size
             && reply
@@ -160,7 +164,7 @@ impl Client {
                 reply.scores.len(),
                 reply.scores.first().map_or(0, Vec::len)
             );
-            return Err(Unanswered::Refused(text));
+            return Err(QueryError::Refused(text));
         }
         state.failures = 0;
         let scores = reply.scores.concat();
@@ -172,31 +176,32 @@ impl Client {
     }
 
     /// Sends a request if the rate limit and the budget allow it.
-    fn send(&self, state: &mut State, ask: Ask) -> Result<(), Unanswered> {
+    fn send(&self, state: &mut ProviderClientState, ask: ProviderRequest) -> Result<(), QueryError> {
         let wait = state.free.saturating_duration_since(Instant::now());
         if !wait.is_zero() {
-            return Err(Unanswered::Wait { after: wait });
+            return Err(QueryError::Wait { after: wait });
         }
         if state.runtime.is_none() {
             let made = Builder::new_current_thread().enable_all().build();
-            let made = made.map_err(|error| state.later(None, format!("{}: {error}", self.name)))?;
+            let made = made.map_err(|error| state.schedule_retry(None, format!("{}: {error}", self.name)))?;
             state.runtime = Some(made);
         }
         let size = ask.shape[0];
         let is_private = state.is_private;
-        state.budget(self)?.take(size as u64, is_private).map_err(Unanswered::Refused)?;
+        state.budget(self)?.take(size as u64, is_private).map_err(QueryError::Refused)?;
         if let Some(rate) = self.config.per_minute {
             state.free = Instant::now() + Duration::from_secs_f64(size as f64 * 60.0 / f64::from(rate));
         }
         let exchange = Arc::clone(&state.exchange);
         let id = ask.request_id.clone();
         let asked = async move { exchange.ask(ask).await };
-        state.sent = state.runtime.as_ref().map(|runtime| Sent { id, answer: runtime.spawn(asked) });
+        state.sent =
+            state.runtime.as_ref().map(|runtime| InFlightRequest { id, answer: runtime.spawn(asked) });
         Ok(())
     }
 
-    fn id(&self, state: &State, question: Question<'_>) -> String {
-        let Question { inputs, shape: [channels, height, width], classes } = question;
+    fn id(&self, state: &ProviderClientState, question: ScoreQuery<'_>) -> String {
+        let ScoreQuery { inputs, shape: [channels, height, width], classes } = question;
         let mut hasher = blake3::Hasher::new_derive_key("starling 2026 request to a provider");
         hasher.update(self.worker.as_bytes()).update(&state.comparison.before.to_le_bytes());
         if state.is_repeating {
@@ -210,29 +215,29 @@ impl Client {
     }
 }
 
-impl State {
-    fn budget(&mut self, client: &Client) -> Result<&mut Budget, Unanswered> {
+impl ProviderClientState {
+    fn budget(&mut self, client: &ModelProviderClient) -> Result<&mut QueryBudget, QueryError> {
         if self.budget.is_none() {
-            let budget = Budget::open(&client.state_dir, &client.name, client.config.queries);
-            self.budget = Some(budget.map_err(Unanswered::Refused)?);
+            let budget = QueryBudget::open(&client.state_dir, &client.name, client.config.queries);
+            self.budget = Some(budget.map_err(QueryError::Refused)?);
         }
-        self.budget.as_mut().ok_or_else(|| Unanswered::Refused("no budget".into()))
+        self.budget.as_mut().ok_or_else(|| QueryError::Refused("no budget".into()))
     }
 
     /// Refunds a request that was never sent or was turned away.
-    fn give_back(&mut self, client: &Client, queries: u64) -> Result<(), Unanswered> {
+    fn refund(&mut self, client: &ModelProviderClient, queries: u64) -> Result<(), QueryError> {
         let is_private = self.is_private;
-        self.budget(client)?.give_back(queries, is_private);
+        self.budget(client)?.refund(queries, is_private);
         Ok(())
     }
 
     /// Waits briefly for the response. Returns `None` if it is still pending.
-    fn receive(&mut self) -> Option<Result<Reply, Lost>> {
+    fn receive(&mut self) -> Option<Result<ProviderResponse, RequestFailure>> {
         let runtime = self.runtime.as_ref()?;
         let sent = self.sent.as_mut()?;
-        let answer = runtime.block_on(async { timeout(MOMENT, &mut sent.answer).await }).ok()?;
+        let answer = runtime.block_on(async { timeout(POLL_TIMEOUT, &mut sent.answer).await }).ok()?;
         self.sent = None;
-        Some(answer.unwrap_or_else(|error| Err(Lost::counted(error.to_string()))))
+        Some(answer.unwrap_or_else(|error| Err(RequestFailure::counted(error.to_string()))))
     }
 
     /// Abandons the request in flight and closes its connection.
@@ -247,22 +252,22 @@ impl State {
 
     /// Schedules a retry after the provider's delay, or otherwise with exponential backoff (1, 2, 4 …
     /// seconds). Jitter shortens the backoff by up to half, so that workers do not retry together.
-    fn later(&mut self, after: Option<Duration>, why: String) -> Unanswered {
+    fn schedule_retry(&mut self, after: Option<Duration>, why: String) -> QueryError {
         let pause = Duration::from_secs(1 << self.failures.min(6)).min(LONGEST_PAUSE);
         self.failures += 1;
         let chance = f64::from(u32::from_le_bytes(identity::random())) / f64::from(u32::MAX);
-        Unanswered::Later { after: after.unwrap_or_else(|| pause.mul_f64(1.0 - chance / 2.0)), why }
+        QueryError::Later { after: after.unwrap_or_else(|| pause.mul_f64(1.0 - chance / 2.0)), why }
     }
 }
 
-impl Comparison {
+impl VersionedResponses {
     /// Stores a response, or fails if its model version differs from the earlier ones.
-    fn take(&mut self, id: String, version: Option<String>, scores: &[f32]) -> Result<(), Unanswered> {
+    fn take(&mut self, id: String, version: Option<String>, scores: &[f32]) -> Result<(), QueryError> {
         if let (Some(before), Some(now)) = (&self.version, &version)
             && before != now
         {
             self.is_torn = true;
-            return Err(Unanswered::Changed { before: before.clone(), now: now.clone() });
+            return Err(QueryError::Changed { before: before.clone(), now: now.clone() });
         }
         self.version = self.version.take().or(version);
         self.answers.insert(id, scores.to_vec());
@@ -270,7 +275,7 @@ impl Comparison {
     }
 }
 
-impl Drop for State {
+impl Drop for ProviderClientState {
     fn drop(&mut self) {
         // Shut down in the background, because blocking on a runtime is not allowed inside another one.
         if let Some(runtime) = self.runtime.take() {
@@ -279,12 +284,12 @@ impl Drop for State {
     }
 }
 
-impl Answers for Client {
-    fn serve(&self, run: &RunSpec) -> Result<(), Unanswered> {
+impl ScoreProvider for ModelProviderClient {
+    fn serve(&self, run: &RunSpec) -> Result<(), QueryError> {
         let name = &self.name;
         let data = &run.data.name;
         if !self.config.data.contains(data) {
-            return Err(Unanswered::Refused(format!(
+            return Err(QueryError::Refused(format!(
                 "examples of `{data}` may not go to the provider `{name}`; the worker's owner can allow it with `data` in \
                  [provider.{name}]"
             )));
@@ -297,10 +302,10 @@ impl Answers for Client {
     }
 
     fn give_up(&self) {
-        self.with(State::give_up);
+        self.with(ProviderClientState::give_up);
     }
 
-    fn scores(&self, question: Question<'_>) -> Result<Vec<f32>, Unanswered> {
+    fn scores(&self, question: ScoreQuery<'_>) -> Result<Vec<f32>, QueryError> {
         let cut: Option<Vec<f32>> = self
             .config
             .range
@@ -310,7 +315,7 @@ impl Answers for Client {
         self.with(|state| {
             let mut scores = Vec::new();
             for inputs in inputs.chunks(size * self.config.batch) {
-                scores.extend(self.request(state, Question { inputs, ..question })?);
+                scores.extend(self.request(state, ScoreQuery { inputs, ..question })?);
             }
             Ok(scores)
         })
@@ -318,11 +323,11 @@ impl Answers for Client {
 
     fn begin(&self) {
         self.with(|state| {
-            let Comparison { is_torn, before, .. } = state.comparison;
+            let VersionedResponses { is_torn, before, .. } = state.comparison;
             // Change the request ids, or a provider that caches by id would repeat the old version's
             // response.
             let before = if is_torn { before + 1 } else { 0 };
-            state.comparison = Comparison { before, ..Comparison::default() };
+            state.comparison = VersionedResponses { before, ..VersionedResponses::default() };
         });
     }
 
@@ -334,10 +339,10 @@ impl Answers for Client {
         self.with(|state| state.is_repeating = is_repeating);
     }
 
-    fn admit(&self, queries: u64) -> Result<(), Unanswered> {
+    fn admit(&self, queries: u64) -> Result<(), QueryError> {
         self.with(|state| match state.budget(self) {
-            Ok(budget) => budget.admit(queries).map_err(Unanswered::Refused),
-            Err(error) => Err(Unanswered::Refused(error.to_string())),
+            Ok(budget) => budget.admit(queries).map_err(QueryError::Refused),
+            Err(error) => Err(QueryError::Refused(error.to_string())),
         })
     }
 }

@@ -2,9 +2,12 @@
 
 use super::{
     ProviderConfig,
-    exchange::{ANSWER_BYTES, Ask, BEARER, LONGEST_WAIT, Lost, PATIENCE, Reply, connector, late, refused},
+    transport::{
+        ANSWER_BYTES, BEARER, LONGEST_WAIT, ProviderRequest, ProviderResponse, RESPONSE_TIMEOUT,
+        RequestFailure, connector, refused, timeout_message,
+    },
 };
-use crate::access::chain;
+use crate::access::format_error_chain;
 use identity::Connector;
 use proto::v1::{ScoreRequest, provider_client::ProviderClient};
 use std::{
@@ -25,7 +28,7 @@ use tonic::{
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// Address and connection of a provider.
-pub(super) struct Grpc {
+pub(super) struct GrpcProvider {
     name: String,
     endpoint: Endpoint,
     key: Option<MetadataValue<Ascii>>,
@@ -33,14 +36,14 @@ pub(super) struct Grpc {
     open: Mutex<Option<Channel>>,
 }
 
-impl fmt::Debug for Grpc {
+impl fmt::Debug for GrpcProvider {
     /// Omits the API key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Grpc").field("endpoint", &self.endpoint).finish_non_exhaustive()
     }
 }
 
-impl Grpc {
+impl GrpcProvider {
     /// Creates the transport without connecting.
     ///
     /// # Errors
@@ -58,11 +61,11 @@ impl Grpc {
     }
 
     /// Sends a request and waits for its scores.
-    pub(super) async fn ask(&self, ask: Ask) -> Result<Reply, Lost> {
-        let opened = timeout(PATIENCE, self.connection()).await;
-        let unopened = || format!("{}: no connection within {} s", self.name, PATIENCE.as_secs());
-        let channel = opened.unwrap_or_else(|_| Err(unopened())).map_err(Lost::free)?;
-        let Ask { request_id, shape, inputs, classes } = ask;
+    pub(super) async fn ask(&self, ask: ProviderRequest) -> Result<ProviderResponse, RequestFailure> {
+        let opened = timeout(RESPONSE_TIMEOUT, self.connection()).await;
+        let unopened = || format!("{}: no connection within {} s", self.name, RESPONSE_TIMEOUT.as_secs());
+        let channel = opened.unwrap_or_else(|_| Err(unopened())).map_err(RequestFailure::free)?;
+        let ProviderRequest { request_id, shape, inputs, classes } = ask;
         let most = ANSWER_BYTES + shape[0] * classes * size_of::<f32>();
         let mut client = ProviderClient::new(channel.clone()).max_decoding_message_size(most);
         let question = ScoreRequest {
@@ -72,16 +75,16 @@ impl Grpc {
             classes: classes as u64,
         };
         let mut request = Request::new(question);
-        request.set_timeout(PATIENCE);
+        request.set_timeout(RESPONSE_TIMEOUT);
         if let Some(key) = &self.key {
             request.metadata_mut().insert("authorization", key.clone());
         }
-        let answered = timeout(PATIENCE, client.score(request)).await;
-        let answer = answered.map_err(|_| Lost::counted(late(&self.name)))?;
-        let reply = answer.map_err(|status| self.lost(&status))?.into_inner();
+        let answered = timeout(RESPONSE_TIMEOUT, client.score(request)).await;
+        let answer = answered.map_err(|_| RequestFailure::counted(timeout_message(&self.name)))?;
+        let reply = answer.map_err(|status| self.classify_error(&status))?.into_inner();
         *self.open() = Some(channel);
         let scores = reply.scores.chunks(classes.max(1)).map(<[f32]>::to_vec).collect();
-        Ok(Reply { scores, version: reply.version })
+        Ok(ProviderResponse { scores, version: reply.version })
     }
 
     fn open(&self) -> MutexGuard<'_, Option<Channel>> {
@@ -97,22 +100,23 @@ impl Grpc {
             return Ok(channel);
         }
         let channel = self.endpoint.connect_with_connector(self.connector.clone()).await;
-        channel.map_err(|error| format!("{}: {}", self.name, chain(&error)))
+        channel.map_err(|error| format!("{}: {}", self.name, format_error_chain(&error)))
     }
 
     /// Classifies a gRPC error by whether to retry and whether it counts against the budget.
-    fn lost(&self, status: &Status) -> Lost {
+    fn classify_error(&self, status: &Status) -> RequestFailure {
         let why = format!("{} answers {:?}", self.name, status.code());
-        let after = status.metadata().get(PUSHBACK).and_then(|wait| wait.to_str().ok()).and_then(read_wait);
+        let after =
+            status.metadata().get(PUSHBACK).and_then(|wait| wait.to_str().ok()).and_then(parse_retry_delay);
         match status.code() {
-            Code::ResourceExhausted => Lost::Free { why, after },
+            Code::ResourceExhausted => RequestFailure::Free { why, after },
             Code::Unavailable
             | Code::DeadlineExceeded
             | Code::Internal
             | Code::Unknown
             | Code::Aborted
             | Code::Cancelled
-            | Code::DataLoss => Lost::Counted { why, after },
+            | Code::DataLoss => RequestFailure::Counted { why, after },
             _ => {
                 let key = self.key.as_ref().and_then(|key| key.to_str().ok());
                 refused(&self.name, why, status.message(), key)
@@ -123,7 +127,7 @@ impl Grpc {
 
 /// Parses a retry delay. Zero is ignored. So is a negative value, which only disables gRPC's built-in
 /// retries.
-fn read_wait(text: &str) -> Option<Duration> {
+fn parse_retry_delay(text: &str) -> Option<Duration> {
     let wait = Duration::from_millis(text.trim().parse().ok()?);
     Some(wait.min(LONGEST_WAIT)).filter(|wait| !wait.is_zero())
 }

@@ -9,7 +9,10 @@
 
 use super::{
     ProviderConfig,
-    exchange::{ANSWER_BYTES, Ask, BEARER, LONGEST_WAIT, Lost, PATIENCE, Reply, connector, late, refused},
+    transport::{
+        ANSWER_BYTES, BEARER, LONGEST_WAIT, ProviderRequest, ProviderResponse, RESPONSE_TIMEOUT,
+        RequestFailure, connector, refused, timeout_message,
+    },
 };
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
@@ -31,7 +34,7 @@ use tonic::codegen::Service;
 const SCORE_BYTES: usize = 32;
 
 /// An HTTP response with any status.
-struct Answer {
+struct HttpResponse {
     status: StatusCode,
     /// Retry delay, if the provider specified one.
     retry_after: Option<Duration>,
@@ -39,7 +42,7 @@ struct Answer {
 }
 
 /// Address and connection of a provider.
-pub(super) struct Http {
+pub(super) struct HttpProvider {
     name: String,
     uri: Uri,
     host: HeaderValue,
@@ -48,14 +51,14 @@ pub(super) struct Http {
     open: Mutex<Option<SendRequest<Full<Bytes>>>>,
 }
 
-impl fmt::Debug for Http {
+impl fmt::Debug for HttpProvider {
     /// Omits the API key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Http").field("uri", &self.uri).finish_non_exhaustive()
     }
 }
 
-impl Http {
+impl HttpProvider {
     /// Creates the transport without connecting.
     ///
     /// # Errors
@@ -75,21 +78,22 @@ impl Http {
     }
 
     /// Sends a request and waits for its scores.
-    pub(super) async fn ask(&self, ask: &Ask) -> Result<Reply, Lost> {
-        let json =
-            serde_json::to_vec(ask).map_err(|error| Lost::Refused(format!("{}: {error}", self.name)))?;
+    pub(super) async fn ask(&self, ask: &ProviderRequest) -> Result<ProviderResponse, RequestFailure> {
+        let json = serde_json::to_vec(ask)
+            .map_err(|error| RequestFailure::Refused(format!("{}: {error}", self.name)))?;
         let most = ANSWER_BYTES + ask.shape[0] * ask.classes * SCORE_BYTES;
         self.read(self.post(json, most).await?)
     }
 
     /// Posts a JSON body and reads a response of at most `most` bytes.
-    async fn post(&self, json: Vec<u8>, most: usize) -> Result<Answer, Lost> {
-        let opened = timeout(PATIENCE, self.connection()).await;
+    async fn post(&self, json: Vec<u8>, most: usize) -> Result<HttpResponse, RequestFailure> {
+        let opened = timeout(RESPONSE_TIMEOUT, self.connection()).await;
         let mut sender = opened
-            .unwrap_or_else(|_| Err(format!("no connection within {} s", PATIENCE.as_secs())))
-            .map_err(|why| Lost::free(format!("{}: {why}", self.name)))?;
-        let answered = timeout(PATIENCE, self.exchange(&mut sender, json, most)).await;
-        let answer = answered.unwrap_or_else(|_| Err(Lost::counted(late(&self.name))))?;
+            .unwrap_or_else(|_| Err(format!("no connection within {} s", RESPONSE_TIMEOUT.as_secs())))
+            .map_err(|why| RequestFailure::free(format!("{}: {why}", self.name)))?;
+        let answered = timeout(RESPONSE_TIMEOUT, self.exchange(&mut sender, json, most)).await;
+        let answer =
+            answered.unwrap_or_else(|_| Err(RequestFailure::counted(timeout_message(&self.name))))?;
         *self.open() = Some(sender);
         Ok(answer)
     }
@@ -118,8 +122,8 @@ impl Http {
         sender: &mut SendRequest<Full<Bytes>>,
         json: Vec<u8>,
         most: usize,
-    ) -> Result<Answer, Lost> {
-        let unsent = |error: &dyn fmt::Display| Lost::free(format!("{}: {error}", self.name));
+    ) -> Result<HttpResponse, RequestFailure> {
+        let unsent = |error: &dyn fmt::Display| RequestFailure::free(format!("{}: {error}", self.name));
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::post(path)
             .header(HOST, &self.host)
@@ -130,44 +134,48 @@ impl Http {
             request.headers_mut().insert(AUTHORIZATION, key.clone());
         }
         sender.ready().await.map_err(|error| unsent(&error))?;
-        let lost =
-            |error: &dyn fmt::Display| Lost::counted(format!("{}: the answer was lost: {error}", self.name));
+        let lost = |error: &dyn fmt::Display| {
+            RequestFailure::counted(format!("{}: the answer was lost: {error}", self.name))
+        };
         let response = sender.send_request(request).await.map_err(|error| {
             // A cancelled request was never sent, because the provider had already closed the connection.
             if error.is_canceled() { unsent(&error) } else { lost(&error) }
         })?;
         let status = response.status();
         let wait = response.headers().get(RETRY_AFTER);
-        let retry_after = wait.and_then(|wait| wait.to_str().ok()).and_then(read_wait);
+        let retry_after = wait.and_then(|wait| wait.to_str().ok()).and_then(parse_retry_delay);
         let body = match Limited::new(response.into_body(), most).collect().await {
             Ok(body) => body.to_bytes(),
             // An error status is enough without its body.
             Err(_) if !status.is_success() => Bytes::new(),
             Err(error) if error.is::<LengthLimitError>() => {
-                return Err(Lost::Refused(format!("{}: the answer is longer than {most} bytes", self.name)));
+                return Err(RequestFailure::Refused(format!(
+                    "{}: the answer is longer than {most} bytes",
+                    self.name
+                )));
             }
             Err(error) => return Err(lost(&error)),
         };
-        Ok(Answer { status, retry_after, body })
+        Ok(HttpResponse { status, retry_after, body })
     }
 
     /// Parses a successful response, or classifies a failed one.
-    fn read(&self, answer: Answer) -> Result<Reply, Lost> {
-        let Answer { status, retry_after: after, body } = answer;
+    fn read(&self, answer: HttpResponse) -> Result<ProviderResponse, RequestFailure> {
+        let HttpResponse { status, retry_after: after, body } = answer;
         let why = format!("{} answers {status}", self.name);
         if status.is_success() {
             return serde_json::from_slice(&body).map_err(|error| {
                 if error.is_eof() {
-                    return Lost::counted(format!("{}: the answer breaks off", self.name));
+                    return RequestFailure::counted(format!("{}: the answer breaks off", self.name));
                 }
                 // The error may quote the response, so it is only logged locally.
                 tracing::warn!(provider = self.name, %error, "cannot parse the provider's response");
-                Lost::Refused(format!("{}: the answer has no `scores` that can be read", self.name))
+                RequestFailure::Refused(format!("{}: the answer has no `scores` that can be read", self.name))
             });
         }
         match status.as_u16() {
-            429 => Err(Lost::Free { why, after }),
-            408 | 500..=599 => Err(Lost::Counted { why, after }),
+            429 => Err(RequestFailure::Free { why, after }),
+            408 | 500..=599 => Err(RequestFailure::Counted { why, after }),
             _ => {
                 let key = self.key.as_ref().and_then(|key| key.to_str().ok());
                 Err(refused(&self.name, why, &String::from_utf8_lossy(&body), key))
@@ -178,7 +186,7 @@ impl Http {
 
 /// Parses `Retry-After` as seconds or a date (RFC 9110, 10.2.3). Zero is ignored, because immediate retries
 /// would drain the budget.
-fn read_wait(text: &str) -> Option<Duration> {
+fn parse_retry_delay(text: &str) -> Option<Duration> {
     let date = || httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok();
     let wait = text.trim().parse().ok().map(Duration::from_secs).or_else(date)?;
     Some(wait.min(LONGEST_WAIT)).filter(|wait| !wait.is_zero())
@@ -190,12 +198,12 @@ mod tests {
 
     #[test]
     fn a_time_to_wait_is_a_number_or_a_date() {
-        assert_eq!(read_wait("7"), Some(Duration::from_secs(7)));
-        assert_eq!(read_wait("99999999999"), Some(LONGEST_WAIT));
+        assert_eq!(parse_retry_delay("7"), Some(Duration::from_secs(7)));
+        assert_eq!(parse_retry_delay("99999999999"), Some(LONGEST_WAIT));
         let soon = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(100));
-        assert!(read_wait(&soon).is_some_and(|wait| (90..=100).contains(&wait.as_secs())));
-        assert_eq!(read_wait("Sun, 06 Nov 1994 08:49:37 GMT"), None);
-        assert_eq!(read_wait("soon"), None);
-        assert_eq!(read_wait("0"), None);
+        assert!(parse_retry_delay(&soon).is_some_and(|wait| (90..=100).contains(&wait.as_secs())));
+        assert_eq!(parse_retry_delay("Sun, 06 Nov 1994 08:49:37 GMT"), None);
+        assert_eq!(parse_retry_delay("soon"), None);
+        assert_eq!(parse_retry_delay("0"), None);
     }
 }

@@ -5,20 +5,20 @@
 
 mod budget;
 mod client;
-mod exchange;
 mod grpc;
 mod http;
-mod patient;
+mod interactive_provider;
 #[cfg(test)]
 mod tests;
+mod transport;
 
+pub(crate) use budget::public_query_count;
 pub use budget::used;
-pub(crate) use budget::used_openly;
-pub(crate) use client::Client;
-pub use patient::{Patient, PatientError};
+pub(crate) use client::ModelProviderClient;
+pub use interactive_provider::{InteractiveProvider, InteractiveProviderError};
 
 use crate::{Config, ConfigError, config::is_loopback};
-use engine::Answers;
+use engine::ScoreProvider;
 use serde::{Deserialize, Serialize};
 use std::{cmp::Ordering, collections::BTreeMap, path::PathBuf, sync::Arc};
 use tonic::codegen::http::Uri;
@@ -26,7 +26,7 @@ use tonic::codegen::http::Uri;
 /// Protocol that a provider uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Protocol {
+pub enum ProviderProtocol {
     /// JSON over HTTP/1.1.
     #[default]
     Http,
@@ -41,8 +41,8 @@ pub struct ProviderConfig {
     /// URL of the provider's scoring endpoint.
     pub url: String,
     /// Protocol of the endpoint: `http` (the default) or `grpc`.
-    #[serde(default, skip_serializing_if = "is_usual")]
-    pub protocol: Protocol,
+    #[serde(default, skip_serializing_if = "is_default_protocol")]
+    pub protocol: ProviderProtocol,
     /// Data sets whose examples may be sent to this provider. The list stops a run's author from sending any
     /// other data there.
     pub data: Vec<String>,
@@ -69,8 +69,8 @@ pub struct ProviderConfig {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_usual(protocol: &Protocol) -> bool {
-    *protocol == Protocol::default()
+fn is_default_protocol(protocol: &ProviderProtocol) -> bool {
+    *protocol == ProviderProtocol::default()
 }
 
 fn default_batch() -> usize {
@@ -102,7 +102,7 @@ impl ProviderConfig {
             }
             _ => return wrong(format!("`url = \"{}\"`", self.url), "https://HOST:PORT/PATH"),
         }
-        if self.protocol == Protocol::Grpc && uri.is_some_and(|uri| uri.path() != "/") {
+        if self.protocol == ProviderProtocol::Grpc && uri.is_some_and(|uri| uri.path() != "/") {
             return wrong(
                 format!("`url = \"{}\"`", self.url),
                 "https://HOST:PORT without a path, since gRPC has its own",
@@ -122,12 +122,21 @@ impl ProviderConfig {
 ///
 /// # Errors
 /// Fails if an API key is missing or certificates cannot be read.
-pub(crate) fn clients(config: &Config) -> Result<BTreeMap<String, Arc<dyn Answers>>, String> {
+pub(crate) fn clients(config: &Config) -> Result<BTreeMap<String, Arc<dyn ScoreProvider>>, String> {
     let mut clients = BTreeMap::new();
     for (name, provider) in &config.providers {
-        let client = Client::new(name, provider, config);
+        let client = ModelProviderClient::new(name, provider, config);
         let client = client.map_err(|why| format!("provider `{name}`: {why}"))?;
-        clients.insert(name.clone(), Arc::new(client) as Arc<dyn Answers>);
+        clients.insert(name.clone(), Arc::new(client) as Arc<dyn ScoreProvider>);
     }
     Ok(clients)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ProviderProtocol`")]
+pub use self::ProviderProtocol as Protocol;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use interactive_provider::{Patient, PatientError};

@@ -20,7 +20,7 @@
 //! new history id. A coordinator can claim any history id. A change of history therefore replaces the mask
 //! key but erases no commitments, which apply again if their history returns.
 
-use masks::{Digest, MaskKey, VouchingKey, participant::Record};
+use masks::{Digest, MaskKey, WorkerSigningKey, participant::ParticipantRecord};
 use proto::names::RunId;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -35,7 +35,7 @@ use std::{
 const TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n# Keys and votes of starling. A copy of them that is put \
                    back could open a single update.\n";
 /// A run's keys are erased after this long without activity, in case the worker missed the end of the run.
-const SILENT: Duration = Duration::from_hours(30 * 24);
+const KEY_RETENTION: Duration = Duration::from_hours(30 * 24);
 const KEY: &str = "key";
 const RECORD: &str = "record";
 const NOISED: &str = "noised";
@@ -45,14 +45,14 @@ const NOISED_ENTRY: usize = 8 + 32 + 32;
 /// Error in reading or writing a key file.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {error}", path.display())]
-pub struct KeyFault {
+pub struct KeyFileError {
     /// Path of the file.
     path: PathBuf,
     /// Underlying error.
     error: io::Error,
 }
 
-impl KeyFault {
+impl KeyFileError {
     pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         |error| Self { path, error }
@@ -61,9 +61,9 @@ impl KeyFault {
 
 /// A worker's persistent commitments in one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Stored {
+pub(super) struct StoredCommitments {
     /// Last upload and last vote.
-    pub(super) record: Record,
+    pub(super) record: ParticipantRecord,
     /// Digest of the update that the upload secret was generated for. The secret never masks any other
     /// update.
     pub(super) update: Option<Digest>,
@@ -72,10 +72,10 @@ pub(super) struct Stored {
     pub(super) history: u64,
     /// Commitments that were made in runs of the same name under other histories.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    other_histories: BTreeMap<u64, Record>,
+    other_histories: BTreeMap<u64, ParticipantRecord>,
 }
 
-impl Stored {
+impl StoredCommitments {
     fn without_secret(self) -> Self {
         Self { record: self.record.without_secret(), update: None, ..self }
     }
@@ -90,7 +90,7 @@ pub(super) struct KeyFolder {
 
 impl KeyFolder {
     /// Opens the folder and completes any cleanup that a crash interrupted.
-    pub(super) fn open(state_dir: &Path) -> Result<Self, KeyFault> {
+    pub(super) fn open(state_dir: &Path) -> Result<Self, KeyFileError> {
         let runs = folder(state_dir);
         let open = || {
             fs::create_dir_all(&runs)?;
@@ -100,25 +100,25 @@ impl KeyFolder {
             // Write the tag before any key exists.
             if tag.exists() { Ok(()) } else { write(&tag, TAG.as_bytes()) }
         };
-        open().map_err(KeyFault::at(&runs))?;
+        open().map_err(KeyFileError::at(&runs))?;
         let folder = Self { vouching: vouching_file(state_dir), runs };
-        folder.drop_silent(SystemTime::now())?;
+        folder.erase_inactive_keys(SystemTime::now())?;
         Ok(folder)
     }
 
     /// Returns the identity key by which other workers recognise this one.
-    pub(super) fn vouching_key(&self) -> Result<VouchingKey, KeyFault> {
-        Ok(VouchingKey::new(&read_or_make(&self.vouching)?))
+    pub(super) fn vouching_key(&self) -> Result<WorkerSigningKey, KeyFileError> {
+        Ok(WorkerSigningKey::new(&read_or_generate(&self.vouching)?))
     }
 
     /// Reads a run's mask key, if there is one.
-    pub(super) fn mask_key(&self, run: &RunId) -> Result<Option<MaskKey>, KeyFault> {
+    pub(super) fn mask_key(&self, run: &RunId) -> Result<Option<MaskKey>, KeyFileError> {
         Ok(read_key(&self.path(run, KEY))?.map(MaskKey::new))
     }
 
     /// Returns the mask key for a run under this coordinator history. A new key is stored durably before it
     /// is used.
-    pub(super) fn make_mask_key(&self, run: &RunId, history: u64) -> Result<MaskKey, KeyFault> {
+    pub(super) fn make_mask_key(&self, run: &RunId, history: u64) -> Result<MaskKey, KeyFileError> {
         let path = self.path(run, KEY);
         if path.exists() && self.stored(run)?.history != history {
             // The existing key belongs to another history, whose run will never be reported as ended.
@@ -127,11 +127,11 @@ impl KeyFolder {
         if !path.exists() {
             self.begin(run, history)?;
         }
-        read_or_make(&path).map(MaskKey::new)
+        read_or_generate(&path).map(MaskKey::new)
     }
 
     /// Prepares the record for a new key. The commitments made under this history stay in force.
-    fn begin(&self, run: &RunId, history: u64) -> Result<(), KeyFault> {
+    fn begin(&self, run: &RunId, history: u64) -> Result<(), KeyFileError> {
         let before = self.stored(run)?.without_secret();
         if before.history == history {
             return self.store(run, &before);
@@ -147,7 +147,7 @@ impl KeyFolder {
             );
             other_histories.insert(before.history, before.record);
         }
-        self.store(run, &Stored { record, update: None, history, other_histories })
+        self.store(run, &StoredCommitments { record, update: None, history, other_histories })
     }
 
     /// Durably binds an update with a noise share to a masking group. Returns false if it is bound to another group.
@@ -157,43 +157,43 @@ impl KeyFolder {
         round: u64,
         update: &Digest,
         group: &Digest,
-    ) -> Result<bool, KeyFault> {
+    ) -> Result<bool, KeyFileError> {
         let path = self.path(run, NOISED);
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(KeyFault::at(&path))?,
+            read => read.map_err(KeyFileError::at(&path))?,
         };
         let (entries, []) = bytes.as_chunks::<NOISED_ENTRY>() else {
             let text =
                 format!("{} bytes, expected a multiple of {NOISED_ENTRY}; submit a new run", bytes.len());
-            return Err(KeyFault::at(&path)(io::Error::new(ErrorKind::InvalidData, text)));
+            return Err(KeyFileError::at(&path)(io::Error::new(ErrorKind::InvalidData, text)));
         };
         let key = [round.to_le_bytes().as_slice(), update].concat();
         if let Some(bound) = entries.iter().find_map(|entry| entry.strip_prefix(key.as_slice())) {
             return Ok(bound == group);
         }
-        write(&path, &[bytes.as_slice(), &key, group].concat()).map_err(KeyFault::at(&path))?;
+        write(&path, &[bytes.as_slice(), &key, group].concat()).map_err(KeyFileError::at(&path))?;
         Ok(true)
     }
 
-    pub(super) fn stored(&self, run: &RunId) -> Result<Stored, KeyFault> {
+    pub(super) fn stored(&self, run: &RunId) -> Result<StoredCommitments, KeyFileError> {
         let path = self.path(run, RECORD);
         let read = match fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Stored::default()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(StoredCommitments::default()),
             read => read.and_then(|bytes| serde_json::from_slice(&bytes).map_err(Into::into)),
         };
-        read.map_err(KeyFault::at(&path))
+        read.map_err(KeyFileError::at(&path))
     }
 
-    pub(super) fn store(&self, run: &RunId, stored: &Stored) -> Result<(), KeyFault> {
+    pub(super) fn store(&self, run: &RunId, stored: &StoredCommitments) -> Result<(), KeyFileError> {
         let path = self.path(run, RECORD);
         let bytes = serde_json::to_vec(stored).map_err(Into::into);
-        bytes.and_then(|bytes| write(&path, &bytes)).map_err(KeyFault::at(&path))
+        bytes.and_then(|bytes| write(&path, &bytes)).map_err(KeyFileError::at(&path))
     }
 
-    pub(super) fn erase_key(&self, run: &RunId) -> Result<(), KeyFault> {
+    pub(super) fn erase_key(&self, run: &RunId) -> Result<(), KeyFileError> {
         let path = self.path(run, KEY);
-        files::erase_file(&path).map_err(KeyFault::at(&path))
+        files::erase_file(&path).map_err(KeyFileError::at(&path))
     }
 
     fn path(&self, run: &RunId, extension: &str) -> PathBuf {
@@ -202,12 +202,12 @@ impl KeyFolder {
     }
 
     /// Erases the keys of runs that have been inactive for too long.
-    fn drop_silent(&self, now: SystemTime) -> Result<(), KeyFault> {
+    fn erase_inactive_keys(&self, now: SystemTime) -> Result<(), KeyFileError> {
         let is_silent = |path: &Path| {
             let changed = fs::metadata(path).and_then(|data| data.modified());
-            changed.is_ok_and(|changed| now.duration_since(changed).unwrap_or_default() > SILENT)
+            changed.is_ok_and(|changed| now.duration_since(changed).unwrap_or_default() > KEY_RETENTION)
         };
-        let entries = fs::read_dir(&self.runs).map_err(KeyFault::at(&self.runs))?;
+        let entries = fs::read_dir(&self.runs).map_err(KeyFileError::at(&self.runs))?;
         for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
             let is_key = path.extension().is_some_and(|extension| extension == KEY);
             let run = path.file_stem().and_then(|name| name.to_str()?.parse::<RunId>().ok());
@@ -241,31 +241,37 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     files::replace_file(path, files::SECRET, |out| out.write_all(bytes))
 }
 
-fn read_key(path: &Path) -> Result<Option<Digest>, KeyFault> {
+fn read_key(path: &Path) -> Result<Option<Digest>, KeyFileError> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        bytes => bytes.map_err(KeyFault::at(path))?,
+        bytes => bytes.map_err(KeyFileError::at(path))?,
     };
     let key = bytes.as_slice().try_into().map_err(|_| {
         let text =
             format!("a key of {} bytes, expected 32; put the right file back, or remove it", bytes.len());
         io::Error::new(ErrorKind::InvalidData, text)
     });
-    key.map(Some).map_err(KeyFault::at(path))
+    key.map(Some).map_err(KeyFileError::at(path))
 }
 
 /// Reads a key, generating it if it does not exist. If two processes race, both get the winner's key.
-pub(super) fn read_or_make(path: &Path) -> Result<Digest, KeyFault> {
+pub(super) fn read_or_generate(path: &Path) -> Result<Digest, KeyFileError> {
     if let Some(key) = read_key(path)? {
         return Ok(key);
     }
     let drawn: Digest = identity::random();
     match files::create_file(path, files::SECRET, |out| out.write_all(&drawn)) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-        made => made.map_err(KeyFault::at(path))?,
+        made => made.map_err(KeyFileError::at(path))?,
     }
     Ok(read_key(path)?.unwrap_or(drawn))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `KeyFileError`")]
+pub type KeyFault = KeyFileError;
 
 #[cfg(test)]
 mod tests {
@@ -279,9 +285,12 @@ mod tests {
         "heart.v1-1".parse().unwrap()
     }
 
-    fn stored() -> Stored {
-        let record = Record { voted: Some(Commitment { round: 4, to: [1; 32] }), ..Record::default() };
-        Stored { record, update: Some([2; 32]), history: HISTORY, ..Stored::default() }
+    fn stored() -> StoredCommitments {
+        let record = ParticipantRecord {
+            voted: Some(Commitment { round: 4, to: [1; 32] }),
+            ..ParticipantRecord::default()
+        };
+        StoredCommitments { record, update: Some([2; 32]), history: HISTORY, ..StoredCommitments::default() }
     }
 
     #[test]
@@ -315,7 +324,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folder = KeyFolder::open(dir.path()).unwrap();
         let mut keys = BTreeSet::new();
-        for (history, kept) in [(HISTORY, stored().record), (HISTORY + 1, Record::default())] {
+        for (history, kept) in [(HISTORY, stored().record), (HISTORY + 1, ParticipantRecord::default())] {
             keys.insert(*folder.make_mask_key(&run(), HISTORY).unwrap().public());
             folder.store(&run(), &stored()).unwrap();
             folder.erase_key(&run()).unwrap();
@@ -361,9 +370,9 @@ mod tests {
         let folder = KeyFolder::open(dir.path()).unwrap();
         folder.make_mask_key(&run(), HISTORY).unwrap();
         folder.store(&run(), &stored()).unwrap();
-        folder.drop_silent(SystemTime::now() + SILENT / 2).unwrap();
+        folder.erase_inactive_keys(SystemTime::now() + KEY_RETENTION / 2).unwrap();
         assert!(folder.mask_key(&run()).unwrap().is_some());
-        folder.drop_silent(SystemTime::now() + SILENT * 2).unwrap();
+        folder.erase_inactive_keys(SystemTime::now() + KEY_RETENTION * 2).unwrap();
         assert_eq!(
             (folder.mask_key(&run()).unwrap().is_none(), folder.stored(&run()).unwrap()),
             (true, stored().without_secret())

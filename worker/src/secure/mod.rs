@@ -1,25 +1,25 @@
 //! The worker's side of secure aggregation: the owner's settings, the keys and commitments on disk, and the
 //! protocol steps.
 //!
-//! The `masks` crate decides what may be signed and revealed. Suggested reading order: [`Secure`] (settings),
-//! `rounds` (protocol steps and persistence), `key_folder` (files and their retention), [`Coworkers`] (other
+//! The `masks` crate decides what may be signed and revealed. Suggested reading order: [`SecureConfig`] (settings),
+//! `rounds` (protocol steps and persistence), `key_folder` (files and their retention), [`KnownWorkers`] (other
 //! workers' keys) and `models` (detection of repeated models).
 
-mod coworkers;
 mod key_folder;
-mod models;
+mod known_workers;
 mod rounds;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod trained_models;
 
-pub use coworkers::{Coworker, Coworkers, TrustError};
-pub use key_folder::KeyFault;
-pub use rounds::{SecureFault, SecureRounds};
-pub use settings::Secure;
+pub use key_folder::KeyFileError;
+pub use known_workers::{KnownWorker, KnownWorkers, TrustError};
+pub use rounds::{SecureAggregationError, SecureRounds};
+pub use settings::SecureConfig;
 pub(crate) use settings::{NO_SECRET, admit, admit_evaluation};
 
-use masks::{Fingerprint, VouchingKey};
+use masks::{Fingerprint, WorkerSigningKey};
 use proto::names::RunId;
 use std::path::Path;
 
@@ -32,8 +32,22 @@ pub(crate) fn has_keys(state_dir: &Path, run: &str) -> bool {
 ///
 /// # Errors
 /// Fails if the key cannot be read or stored.
-pub fn fingerprint(state_dir: &Path) -> Result<Fingerprint, KeyFault> {
-    std::fs::create_dir_all(state_dir).map_err(KeyFault::at(state_dir))?;
-    let key = key_folder::read_or_make(&key_folder::vouching_file(state_dir))?;
-    Ok(Fingerprint(VouchingKey::new(&key).public()))
+pub fn fingerprint(state_dir: &Path) -> Result<Fingerprint, KeyFileError> {
+    std::fs::create_dir_all(state_dir).map_err(KeyFileError::at(state_dir))?;
+    let key = key_folder::read_or_generate(&key_folder::vouching_file(state_dir))?;
+    Ok(Fingerprint(WorkerSigningKey::new(&key).public()))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use known_workers::{Coworker, Coworkers};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use key_folder::KeyFault;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use rounds::SecureFault;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use settings::Secure;

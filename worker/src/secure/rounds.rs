@@ -5,26 +5,26 @@
 //! a run's latest round is kept in memory, and the coordinator resends it.
 
 use super::{
-    Secure,
-    coworkers::Coworkers,
-    key_folder::{KeyFault, KeyFolder},
-    models::TrainedModels,
+    SecureConfig,
+    key_folder::{KeyFileError, KeyFolder},
+    known_workers::KnownWorkers,
+    trained_models::TrainedModels,
 };
 use crate::ConfigError;
 use masks::{
-    Circle, Digest, Fingerprint, Identity, Introduction, Masked, Objection, Opening, Participant, Salt,
-    Signature, UploadSecret,
-    participant::{Action, Event, Owner},
+    Digest, Fingerprint, KeyAnnouncement, MaskingGroup, Participant, ProtocolRefusal, Salt, ShareRequest,
+    Signature, UploadMasking, UploadSecret, WorkerKeys,
+    participant::{GroupPolicy, ParticipantAction, ParticipantEvent},
 };
 use proto::names::{RunId, WorkerName};
 use std::{collections::BTreeMap, path::Path};
 
 /// Reason why a worker declines a step of a secure round.
 #[derive(Debug, thiserror::Error)]
-pub enum SecureFault {
+pub enum SecureAggregationError {
     /// The step could expose an individual update.
     #[error(transparent)]
-    Objection(#[from] Objection),
+    Objection(#[from] ProtocolRefusal),
     /// The coordinator's message is malformed.
     #[error(transparent)]
     Message(#[from] proto::secure::SecureError),
@@ -37,7 +37,7 @@ pub enum SecureFault {
     OtherKey(String),
     /// Keys or commitments cannot be read or stored.
     #[error("keys of secure aggregation: {0}")]
-    Disk(#[from] KeyFault),
+    Disk(#[from] KeyFileError),
     /// The owner's file of known workers cannot be used.
     #[error(transparent)]
     Known(#[from] ConfigError),
@@ -65,11 +65,11 @@ pub enum SecureFault {
     NoKey,
 }
 
-impl SecureFault {
+impl SecureAggregationError {
     /// Returns whether the owner can fix the problem while the round is open. Other workers' keys are
     /// reloaded for each step.
     pub fn can_settle(&self) -> bool {
-        matches!(self, Self::OtherKey(_) | Self::Known(_) | Self::Objection(Objection::Stranger { .. }))
+        matches!(self, Self::OtherKey(_) | Self::Known(_) | Self::Objection(ProtocolRefusal::Stranger { .. }))
     }
 }
 
@@ -77,11 +77,11 @@ impl SecureFault {
 #[derive(Debug)]
 pub struct SecureRounds {
     worker: WorkerName,
-    settings: Secure,
+    settings: SecureConfig,
     folder: KeyFolder,
-    coworkers: Coworkers,
+    coworkers: KnownWorkers,
     models: TrainedModels,
-    circles: BTreeMap<RunId, Circle>,
+    circles: BTreeMap<RunId, MaskingGroup>,
     /// History id of the current coordinator.
     history: u64,
     /// The last objection that was logged for the owner.
@@ -93,7 +93,11 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the keys or the file of known workers cannot be used.
-    pub fn open(state_dir: &Path, worker: &WorkerName, settings: &Secure) -> Result<Self, SecureFault> {
+    pub fn open(
+        state_dir: &Path,
+        worker: &WorkerName,
+        settings: &SecureConfig,
+    ) -> Result<Self, SecureAggregationError> {
         settings.read_known()?;
         let folder = KeyFolder::open(state_dir)?;
         folder.vouching_key()?;
@@ -101,7 +105,7 @@ impl SecureRounds {
             worker: worker.clone(),
             settings: settings.clone(),
             folder,
-            coworkers: Coworkers::new(state_dir),
+            coworkers: KnownWorkers::new(state_dir),
             models: TrainedModels::new(state_dir),
             circles: BTreeMap::new(),
             history: 0,
@@ -111,7 +115,7 @@ impl SecureRounds {
 
     /// Sets the coordinator history id for subsequent steps. Backups of a coordinator share its id, while
     /// another coordinator may reuse its run names.
-    pub fn serve(&mut self, history: u64) {
+    pub fn set_history(&mut self, history: u64) {
         self.history = history;
     }
 
@@ -119,17 +123,17 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the keys cannot be stored.
-    pub fn introduce(&self, run: &RunId) -> Result<Introduction, SecureFault> {
+    pub fn introduce(&self, run: &RunId) -> Result<KeyAnnouncement, SecureAggregationError> {
         let mask_key = self.folder.make_mask_key(run, self.history)?;
         let vouching_key = self.folder.vouching_key()?;
-        Ok(Introduction::new(run.as_str(), self.worker.as_str(), &mask_key, &vouching_key))
+        Ok(KeyAnnouncement::new(run.as_str(), self.worker.as_str(), &mask_key, &vouching_key))
     }
 
     /// Validates and accepts a round's masking group.
     ///
     /// # Errors
     /// Fails if the worker declines to take part with this group.
-    pub fn meet(&mut self, run: &RunId, circle: Circle) -> Result<(), SecureFault> {
+    pub fn accept_group(&mut self, run: &RunId, circle: MaskingGroup) -> Result<(), SecureAggregationError> {
         for member in circle.members() {
             member.worker.parse::<WorkerName>()?;
         }
@@ -140,14 +144,14 @@ impl SecureRounds {
     }
 
     /// Returns whether this objection differs from the last one logged, and remembers it.
-    pub fn is_news(&mut self, objection: &str) -> bool {
+    pub fn is_new_objection(&mut self, objection: &str) -> bool {
         let is_news = self.told != objection;
         objection.clone_into(&mut self.told);
         is_news
     }
 
     /// Returns the last round whose masking group was accepted.
-    pub fn met(&self, run: &RunId) -> Option<u64> {
+    pub fn last_accepted_round(&self, run: &RunId) -> Option<u64> {
         self.circles.get(run).map(|circle| circle.terms().round)
     }
 
@@ -156,10 +160,19 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the minimum is too low or the group was not accepted.
-    pub fn check_least(&self, run: &RunId, round: u64, needed: usize) -> Result<usize, SecureFault> {
-        let circle = self.circle(run, round)?;
-        let least = circle.least();
-        if least < needed { Err(SecureFault::Least { least, needed }) } else { Ok(circle.members().len()) }
+    pub fn check_min_updates(
+        &self,
+        run: &RunId,
+        round: u64,
+        needed: usize,
+    ) -> Result<usize, SecureAggregationError> {
+        let circle = self.masking_group(run, round)?;
+        let least = circle.min_set_size();
+        if least < needed {
+            Err(SecureAggregationError::Least { least, needed })
+        } else {
+            Ok(circle.members().len())
+        }
     }
 
     /// Binds an update that contains a noise share to the round's masking group. Call it before [`Self::mask`].
@@ -169,9 +182,14 @@ impl SecureRounds {
     ///
     /// # Errors
     /// If the update is bound to another group, or the binding cannot be stored.
-    pub fn bind_noise_share(&self, run: &RunId, round: u64, update: &Digest) -> Result<(), SecureFault> {
-        let is_bound = self.folder.bind_noised(run, round, update, self.circle(run, round)?.id())?;
-        if is_bound { Ok(()) } else { Err(SecureFault::ReusedNoise { round }) }
+    pub fn bind_noise_share(
+        &self,
+        run: &RunId,
+        round: u64,
+        update: &Digest,
+    ) -> Result<(), SecureAggregationError> {
+        let is_bound = self.folder.bind_noised(run, round, update, self.masking_group(run, round)?.id())?;
+        if is_bound { Ok(()) } else { Err(SecureAggregationError::ReusedNoise { round }) }
     }
 
     /// Returns the masks for the update with digest `update` and `length` integers. The same update always
@@ -186,22 +204,23 @@ impl SecureRounds {
         task: &Digest,
         update: Digest,
         length: usize,
-    ) -> Result<Masked, SecureFault> {
-        let circle = self.circle(run, round)?;
+    ) -> Result<UploadMasking, SecureAggregationError> {
+        let circle = self.masking_group(run, round)?;
         let found = length;
         let expected = circle.terms().length as usize;
         if found != expected {
-            return Err(Objection::Length { found, expected }.into());
+            return Err(ProtocolRefusal::Length { found, expected }.into());
         }
         if self.folder.stored(run)?.update == Some(update)
-            && let Some(Action::Upload { masked, .. }) = self.step(run, &circle, None, None)?
+            && let Some(ParticipantAction::Upload { masked, .. }) = self.step(run, &circle, None, None)?
         {
             return Ok(*masked);
         }
-        let trained = Event::Trained { round, task: *task, secret: UploadSecret(identity::random()) };
+        let trained =
+            ParticipantEvent::Trained { round, task: *task, secret: UploadSecret(identity::random()) };
         match self.step(run, &circle, Some(trained), Some(update))? {
-            Some(Action::Upload { masked, .. }) => Ok(*masked),
-            _ => Err(Objection::NoCircle { round }.into()),
+            Some(ParticipantAction::Upload { masked, .. }) => Ok(*masked),
+            _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
     }
 
@@ -214,8 +233,8 @@ impl SecureRounds {
         run: &RunId,
         round: u64,
         model: &proto::digest::Digest,
-    ) -> Result<(), SecureFault> {
-        if let Some((before, at)) = self.models.note(model, run, round)? {
+    ) -> Result<(), SecureAggregationError> {
+        if let Some((before, at)) = self.models.record(model, run, round)? {
             tracing::warn!(
                 %run,
                 round,
@@ -235,11 +254,11 @@ impl SecureRounds {
         run: &RunId,
         round: u64,
         salts: BTreeMap<usize, Salt>,
-    ) -> Result<Signature, SecureFault> {
-        let circle = self.circle(run, round)?;
-        match self.step(run, &circle, Some(Event::Close { round, salts }), None)? {
-            Some(Action::Vote { signature, .. }) => Ok(signature),
-            _ => Err(Objection::NoCircle { round }.into()),
+    ) -> Result<Signature, SecureAggregationError> {
+        let circle = self.masking_group(run, round)?;
+        match self.step(run, &circle, Some(ParticipantEvent::Close { round, salts }), None)? {
+            Some(ParticipantAction::Vote { signature, .. }) => Ok(signature),
+            _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
     }
 
@@ -247,11 +266,16 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the worker objects.
-    pub fn reveal(&mut self, run: &RunId, round: u64, opening: Opening) -> Result<Vec<u8>, SecureFault> {
-        let circle = self.circle(run, round)?;
-        match self.step(run, &circle, Some(Event::Open { round, opening }), None)? {
-            Some(Action::Reveal { shares, .. }) => Ok(shares),
-            _ => Err(Objection::NoCircle { round }.into()),
+    pub fn reveal(
+        &mut self,
+        run: &RunId,
+        round: u64,
+        opening: ShareRequest,
+    ) -> Result<Vec<u8>, SecureAggregationError> {
+        let circle = self.masking_group(run, round)?;
+        match self.step(run, &circle, Some(ParticipantEvent::Open { round, opening }), None)? {
+            Some(ParticipantAction::Reveal { shares, .. }) => Ok(shares),
+            _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
     }
 
@@ -259,9 +283,9 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the change cannot be written.
-    pub fn closed(&mut self, run: &RunId, round: u64) -> Result<(), SecureFault> {
+    pub fn on_round_committed(&mut self, run: &RunId, round: u64) -> Result<(), SecureAggregationError> {
         let Some(mut participant) = self.participant(run)? else { return Ok(()) };
-        self.perform(run, participant.handle(Event::RoundClosed { round }), None)?;
+        self.perform(run, participant.handle(ParticipantEvent::RoundClosed { round }), None)?;
         Ok(())
     }
 
@@ -269,10 +293,10 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the files cannot be erased.
-    pub fn over(&mut self, run: &RunId) -> Result<(), SecureFault> {
+    pub fn on_run_ended(&mut self, run: &RunId) -> Result<(), SecureAggregationError> {
         self.circles.remove(run);
         let Some(mut participant) = self.participant(run)? else { return Ok(()) };
-        self.perform(run, participant.handle(Event::RunOver), None)?;
+        self.perform(run, participant.handle(ParticipantEvent::RunOver), None)?;
         Ok(())
     }
 
@@ -281,15 +305,15 @@ impl SecureRounds {
         self.folder.stored(run).ok()?.record.last()
     }
 
-    fn circle(&self, run: &RunId, round: u64) -> Result<Circle, SecureFault> {
+    fn masking_group(&self, run: &RunId, round: u64) -> Result<MaskingGroup, SecureAggregationError> {
         let circle = self.circles.get(run).filter(|circle| circle.terms().round == round);
-        Ok(circle.cloned().ok_or(Objection::NoCircle { round })?)
+        Ok(circle.cloned().ok_or(ProtocolRefusal::NoCircle { round })?)
     }
 
     /// Loads a run's protocol participant from disk. Returns `None` if there is no mask key.
-    fn participant(&self, run: &RunId) -> Result<Option<Participant>, SecureFault> {
+    fn participant(&self, run: &RunId) -> Result<Option<Participant>, SecureAggregationError> {
         let Some(mask_key) = self.folder.mask_key(run)? else { return Ok(None) };
-        let identity = Identity {
+        let identity = WorkerKeys {
             name: self.worker.to_string(),
             mask_key,
             vouching_key: self.folder.vouching_key()?,
@@ -301,7 +325,7 @@ impl SecureRounds {
             Some(known) => known.into_iter().map(|(name, key)| (name, key.0)).collect(),
             None => self.coworkers.read()?.into_iter().map(|(name, met)| (name, met.key.0)).collect(),
         };
-        let owner = Owner { least: self.settings.least, keys, is_closed };
+        let owner = GroupPolicy { least: self.settings.least, keys, is_closed };
         Ok(Some(Participant::new(identity, owner, self.folder.stored(run)?.record)))
     }
 
@@ -310,12 +334,12 @@ impl SecureRounds {
     fn step(
         &self,
         run: &RunId,
-        circle: &Circle,
-        event: Option<Event>,
+        circle: &MaskingGroup,
+        event: Option<ParticipantEvent>,
         update: Option<Digest>,
-    ) -> Result<Option<Action>, SecureFault> {
-        let mut participant = self.participant(run)?.ok_or(SecureFault::NoKey)?;
-        let met = participant.handle(Event::Members(Box::new(circle.clone())));
+    ) -> Result<Option<ParticipantAction>, SecureAggregationError> {
+        let mut participant = self.participant(run)?.ok_or(SecureAggregationError::NoKey)?;
+        let met = participant.handle(ParticipantEvent::Members(Box::new(circle.clone())));
         let again = self.perform(run, met, None).map_err(|fault| self.explain(circle, fault))?;
         let Some(event) = event else { return Ok(again) };
         self.perform(run, participant.handle(event), update)
@@ -325,46 +349,108 @@ impl SecureRounds {
     fn perform(
         &self,
         run: &RunId,
-        actions: Vec<Action>,
+        actions: Vec<ParticipantAction>,
         update: Option<Digest>,
-    ) -> Result<Option<Action>, SecureFault> {
+    ) -> Result<Option<ParticipantAction>, SecureAggregationError> {
         let mut leaves = None;
         for action in actions {
             match action {
-                Action::Remember(newcomers) => {
+                ParticipantAction::Remember(newcomers) => {
                     self.coworkers.remember(&newcomers)?;
                     for (worker, key) in newcomers {
                         tracing::info!(%run, worker, key = %Fingerprint(key), "a worker that was not known before");
                     }
                 }
-                Action::Persist(record) => {
+                ParticipantAction::Persist(record) => {
                     let mut stored = self.folder.stored(run)?;
                     let kept = stored.update.filter(|_| record.secret.is_some());
                     (stored.record, stored.update) = (record, update.or(kept));
                     self.folder.store(run, &stored)?;
                 }
-                Action::EraseKey => self.folder.erase_key(run)?,
-                Action::Decline { objection, .. } | Action::Object { objection, .. } => {
+                ParticipantAction::EraseKey => self.folder.erase_key(run)?,
+                ParticipantAction::Decline { objection, .. }
+                | ParticipantAction::Object { objection, .. } => {
                     return Err(objection.into());
                 }
-                Action::Upload { .. } | Action::Vote { .. } | Action::Reveal { .. } => leaves = Some(action),
+                ParticipantAction::Upload { .. }
+                | ParticipantAction::Vote { .. }
+                | ParticipantAction::Reveal { .. } => leaves = Some(action),
             }
         }
         Ok(leaves)
     }
 
     /// Adds instructions for the owner to an error about a changed key.
-    fn explain(&self, circle: &Circle, fault: SecureFault) -> SecureFault {
-        let SecureFault::Objection(Objection::OtherKey { worker }) = &fault else { return fault };
+    fn explain(&self, circle: &MaskingGroup, fault: SecureAggregationError) -> SecureAggregationError {
+        let SecureAggregationError::Objection(ProtocolRefusal::OtherKey { worker }) = &fault else {
+            return fault;
+        };
         let member = circle.index(worker).map(|index| &circle.members()[index]);
         let Some(shown) = member.map(|member| Fingerprint(member.vouching_key)) else { return fault };
         if let Some(file) = &self.settings.known {
-            return SecureFault::OtherKey(format!(
+            return SecureAggregationError::OtherKey(format!(
                 "\"{worker}\" shows another key than {} has. If its owner confirms by telephone that its new key \
                  is {shown}, correct its line there. Until then this worker sends no update",
                 file.display()
             ));
         }
-        self.coworkers.refuse(worker, shown).map_or_else(SecureFault::Disk, SecureFault::OtherKey)
+        self.coworkers
+            .refuse(worker, shown)
+            .map_or_else(SecureAggregationError::Disk, SecureAggregationError::OtherKey)
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecureAggregationError`")]
+pub use self::SecureAggregationError as SecureFault;
+
+impl SecureRounds {
+    #[doc(hidden)]
+    #[deprecated(note = "use `set_history`")]
+    pub fn serve(&mut self, history: u64) {
+        Self::set_history(self, history);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `accept_group`")]
+    pub fn meet(&mut self, run: &RunId, circle: MaskingGroup) -> Result<(), SecureAggregationError> {
+        Self::accept_group(self, run, circle)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_new_objection`")]
+    pub fn is_news(&mut self, objection: &str) -> bool {
+        Self::is_new_objection(self, objection)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `last_accepted_round`")]
+    pub fn met(&self, run: &RunId) -> Option<u64> {
+        Self::last_accepted_round(self, run)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `check_min_updates`")]
+    pub fn check_least(
+        &self,
+        run: &RunId,
+        round: u64,
+        needed: usize,
+    ) -> Result<usize, SecureAggregationError> {
+        Self::check_min_updates(self, run, round, needed)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `on_round_committed`")]
+    pub fn closed(&mut self, run: &RunId, round: u64) -> Result<(), SecureAggregationError> {
+        Self::on_round_committed(self, run, round)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `on_run_ended`")]
+    pub fn over(&mut self, run: &RunId) -> Result<(), SecureAggregationError> {
+        Self::on_run_ended(self, run)
     }
 }

@@ -19,7 +19,7 @@ pub(crate) const NO_SECRET: &str = "the run has [secure], and this worker has no
 /// `[secure]` of a worker's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Secure {
+pub struct SecureConfig {
     /// Secret shared by the workers' owners. The coordinator's operator must not know it.
     pub secret: FederationSecret,
     /// File with the names and fingerprints of all workers that may share a round with this one. By default,
@@ -35,7 +35,7 @@ pub struct Secure {
     pub required: bool,
 }
 
-impl Secure {
+impl SecureConfig {
     /// Creates the settings with the default value of every optional key.
     pub fn new(secret: FederationSecret) -> Self {
         Self { secret, known: None, least: default_least(), required: true }
@@ -78,10 +78,10 @@ fn wrong_file(file: &Path, error: &str) -> ConfigError {
 }
 
 /// Checks a run against the owner's secure aggregation settings, and returns the reason for a refusal.
-pub(crate) fn admit(spec: &RunSpec, secure: Option<&Secure>) -> Result<(), String> {
+pub(crate) fn admit(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(), String> {
     match (spec.secure, secure) {
         (Some(_), None) => Err(NO_SECRET.into()),
-        (None, Some(Secure { required: true, .. })) => Err(
+        (None, Some(SecureConfig { required: true, .. })) => Err(
             "the run has no [secure], so that the coordinator would see this worker's updates, and its owner does not \
              allow that; add [secure] to the run file, or let the owner write `required = false` under [secure]"
                 .into(),
@@ -92,9 +92,9 @@ pub(crate) fn admit(spec: &RunSpec, secure: Option<&Secure>) -> Result<(), Strin
 }
 
 /// Rejects a run that would have too few noise shares after excluding those of possibly colluding workers.
-fn check_shares(spec: &RunSpec, Secure { least, .. }: &Secure) -> Result<(), String> {
+fn check_shares(spec: &RunSpec, SecureConfig { least, .. }: &SecureConfig) -> Result<(), String> {
     let shares = spec.privacy.as_ref().and_then(PrivacySpec::least_shares).map_or(0, NonZeroU64::get);
-    let updates = spec.least_updates();
+    let updates = spec.required_updates();
     let feared = least.saturating_sub(2);
     if updates as u64 >= shares + feared as u64 {
         return Ok(());
@@ -108,7 +108,7 @@ fn check_shares(spec: &RunSpec, Secure { least, .. }: &Secure) -> Result<(), Str
 
 /// Checks whether the worker may evaluate a model for a run. Secure runs may not, because a crafted model
 /// could query the data and scores are not masked.
-pub(crate) fn admit_evaluation(spec: &RunSpec, secure: Option<&Secure>) -> Result<(), String> {
+pub(crate) fn admit_evaluation(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(), String> {
     admit(spec, secure)?;
     if spec.secure.is_none() {
         return Ok(());
@@ -124,12 +124,18 @@ fn yes() -> bool {
     true
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecureConfig`")]
+pub type Secure = SecureConfig;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn secure() -> Secure {
-        Secure::new(FederationSecret([7; 32]))
+    fn secure() -> SecureConfig {
+        SecureConfig::new(FederationSecret([7; 32]))
     }
 
     fn run(secure: &str) -> RunSpec {
@@ -140,20 +146,20 @@ mod tests {
     #[test]
     fn the_secret_is_enough_and_is_in_no_log() {
         let text = format!("secret = \"{}\"", secure().secret.text());
-        let read: Secure = toml::from_str(&text).unwrap();
+        let read: SecureConfig = toml::from_str(&text).unwrap();
         assert_eq!((&read, read.least, read.required), (&secure(), 3, true));
         assert!(!format!("{read:?}").contains(&read.secret.text()));
     }
 
     #[test]
     fn a_word_is_no_secret() {
-        let error = toml::from_str::<Secure>("secret = \"hospitals\"").unwrap_err().to_string();
+        let error = toml::from_str::<SecureConfig>("secret = \"hospitals\"").unwrap_err().to_string();
         assert!(error.contains("`starling worker secret`"), "{error}");
     }
 
     #[test]
     fn a_sum_of_one_is_refused() {
-        let error = Secure { least: 1, ..secure() }.check().unwrap_err().to_string();
+        let error = SecureConfig { least: 1, ..secure() }.check().unwrap_err().to_string();
         assert!(error.contains("`secure.least` is 1; expected at least 2"), "{error}");
     }
 
@@ -161,7 +167,7 @@ mod tests {
     fn a_run_that_shows_updates_is_declined_unless_the_owner_allows_it() {
         let error = admit(&run(""), Some(&secure())).unwrap_err();
         assert!(error.contains("`required = false`"), "{error}");
-        assert_eq!(admit(&run(""), Some(&Secure { required: false, ..secure() })), Ok(()));
+        assert_eq!(admit(&run(""), Some(&SecureConfig { required: false, ..secure() })), Ok(()));
         assert_eq!(admit(&run(""), None), Ok(()));
     }
 
@@ -177,7 +183,7 @@ mod tests {
         let shares = "[secure]\n[cohort]\npopulation=6\nmin_updates=5\n[privacy]\nunit='client'\nleast_shares=3\n\
                       adjacency='zero_out'\nmechanism='skellam'\nclip_norm=1.0\nepsilon=2.0\ndelta=1e-5\n\
                       sampling={kind='everyone'}";
-        let with = |least| admit(&run(shares), Some(&Secure { least, ..secure() }));
+        let with = |least| admit(&run(shares), Some(&SecureConfig { least, ..secure() }));
         assert_eq!(with(4), Ok(()));
         let error = with(5).unwrap_err();
         assert!(error.contains("a sum of 5 updates") && error.contains("`secure.least` is 5"), "{error}");
@@ -194,7 +200,7 @@ mod tests {
     fn known_workers_are_read_from_their_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("known.toml");
-        let settings = Secure { known: Some(file.clone()), ..secure() };
+        let settings = SecureConfig { known: Some(file.clone()), ..secure() };
         let key = Fingerprint([9; 32]);
         std::fs::write(&file, format!("charite = \"{key}\"\n\"dul.wich\" = \"{key}\"\n")).unwrap();
         let known = settings.read_known().unwrap().unwrap();

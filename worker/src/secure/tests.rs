@@ -3,8 +3,8 @@
 
 use super::*;
 use masks::{
-    Circle, Digest, FederationSecret, Masked, Objection, Opening, Receipt, Salt, Sealed, Signature, Terms,
-    Width, bundle, unmask,
+    Digest, FederationSecret, MaskingGroup, ProtocolRefusal, RoundParameters, Salt, ShareRequest, Signature,
+    UploadMasking, UploadReceipt, UploadTrailer, WordWidth, bundle, unmask,
 };
 use proto::names::RunId;
 use std::{
@@ -22,8 +22,8 @@ fn run() -> RunId {
     "heart-1".parse().unwrap()
 }
 
-fn settings() -> Secure {
-    Secure::new(FederationSecret([9; 32]))
+fn settings() -> SecureConfig {
+    SecureConfig::new(FederationSecret([9; 32]))
 }
 
 struct Worker {
@@ -43,11 +43,11 @@ impl Worker {
         self.reopen(&settings());
     }
 
-    fn reopen(&mut self, settings: &Secure) {
+    fn reopen(&mut self, settings: &SecureConfig) {
         self.rounds = SecureRounds::open(self.dir.path(), &self.name.parse().unwrap(), settings).unwrap();
     }
 
-    fn mask(&mut self, round: u64, update: Digest) -> Result<Masked, SecureFault> {
+    fn mask(&mut self, round: u64, update: Digest) -> Result<UploadMasking, SecureAggregationError> {
         self.rounds.mask(&run(), round, &TASK, update, LENGTH)
     }
 }
@@ -56,41 +56,41 @@ fn workers() -> Vec<Worker> {
     NAMES.map(Worker::new).into()
 }
 
-fn circle_of(round: u64, workers: &[Worker], task: Digest) -> Circle {
-    let terms = Terms {
+fn circle_of(round: u64, workers: &[Worker], task: Digest) -> MaskingGroup {
+    let terms = RoundParameters {
         run: run().to_string(),
         round,
         task,
-        width: Width::Bits64,
+        width: WordWidth::Bits64,
         length: LENGTH as u64,
         min_updates: 2,
     };
     let members = workers.iter().map(|worker| worker.rounds.introduce(&run()).unwrap());
-    Circle::new(terms, members.collect()).unwrap()
+    MaskingGroup::new(terms, members.collect()).unwrap()
 }
 
 /// Has every worker accept the masking group of a round.
-fn meet(round: u64, workers: &mut [Worker]) -> Circle {
+fn meet(round: u64, workers: &mut [Worker]) -> MaskingGroup {
     let circle = circle_of(round, workers, TASK);
     for worker in workers {
-        worker.rounds.meet(&run(), circle.clone()).unwrap();
+        worker.rounds.accept_group(&run(), circle.clone()).unwrap();
     }
     circle
 }
 
-fn objection<T: std::fmt::Debug>(refused: Result<T, SecureFault>) -> Objection {
+fn objection<T: std::fmt::Debug>(refused: Result<T, SecureAggregationError>) -> ProtocolRefusal {
     match refused.unwrap_err() {
-        SecureFault::Objection(objection) => objection,
+        SecureAggregationError::Objection(objection) => objection,
         other => panic!("{other}"),
     }
 }
 
-fn salts(circle: &Circle, uploads: &[Masked]) -> BTreeMap<usize, Salt> {
+fn salts(circle: &MaskingGroup, uploads: &[UploadMasking]) -> BTreeMap<usize, Salt> {
     receipts(circle, uploads).into_iter().map(|(index, receipt)| (index, receipt.salt)).collect()
 }
 
-fn receipts(circle: &Circle, uploads: &[Masked]) -> BTreeMap<usize, Receipt> {
-    let receipt = |upload: &Masked| Sealed::read(circle, &upload.sealed).unwrap().receipt();
+fn receipts(circle: &MaskingGroup, uploads: &[UploadMasking]) -> BTreeMap<usize, UploadReceipt> {
+    let receipt = |upload: &UploadMasking| UploadTrailer::read(circle, &upload.sealed).unwrap().receipt();
     uploads.iter().map(receipt).enumerate().collect()
 }
 
@@ -111,17 +111,17 @@ fn a_round_is_opened_although_everybody_was_restarted_between_all_steps() {
     let mut votes = BTreeMap::<usize, Signature>::new();
     for (helper, worker) in workers.iter_mut().enumerate() {
         worker.restart();
-        worker.rounds.meet(&run(), circle.clone()).unwrap();
+        worker.rounds.accept_group(&run(), circle.clone()).unwrap();
         votes.insert(helper, worker.rounds.vote(&run(), 4, salts.clone()).unwrap());
     }
-    let sealed = |upload| Sealed::read(&circle, upload).unwrap();
+    let sealed = |upload| UploadTrailer::read(&circle, upload).unwrap();
     let parts = uploads.iter().map(|upload| sealed(&upload.sealed)).enumerate().collect();
     let mut shares = BTreeMap::new();
     for (helper, worker) in workers.iter_mut().enumerate() {
         worker.restart();
-        worker.rounds.meet(&run(), circle.clone()).unwrap();
+        worker.rounds.accept_group(&run(), circle.clone()).unwrap();
         let set = BTreeSet::from([0, 1, 2]);
-        let opening = Opening { set, votes: votes.clone(), sealed: bundle(&circle, helper, &parts) };
+        let opening = ShareRequest { set, votes: votes.clone(), sealed: bundle(&circle, helper, &parts) };
         shares.insert(helper, worker.rounds.reveal(&run(), 4, opening).unwrap());
     }
     unmask(&circle, &receipts(&circle, &uploads), &shares).unwrap().masks.apply(0, &mut sum);
@@ -134,7 +134,7 @@ fn an_update_has_the_same_bytes_after_a_restart() {
     let circle = meet(4, &mut workers);
     let sent = workers[0].mask(4, UPDATE).unwrap();
     workers[0].restart();
-    workers[0].rounds.meet(&run(), circle).unwrap();
+    workers[0].rounds.accept_group(&run(), circle).unwrap();
     assert_eq!(workers[0].mask(4, UPDATE).unwrap(), sent);
 }
 
@@ -152,11 +152,14 @@ fn a_group_of_three_gets_one_update_of_each_worker() {
     let mut workers = workers();
     let circle = meet(4, &mut workers);
     let sent = workers[0].mask(4, UPDATE).unwrap();
-    assert_eq!(objection(workers[0].mask(4, [2; 32])), Objection::SecondUpload { round: 4 });
+    assert_eq!(objection(workers[0].mask(4, [2; 32])), ProtocolRefusal::SecondUpload { round: 4 });
     assert_eq!(workers[0].mask(4, UPDATE).unwrap(), sent, "a retry is no second update");
-    workers[0].rounds.closed(&run(), 4).unwrap();
+    workers[0].rounds.on_round_committed(&run(), 4).unwrap();
     workers[0].restart();
-    assert_eq!(objection(workers[0].rounds.meet(&run(), circle)), Objection::SecondUpload { round: 4 });
+    assert_eq!(
+        objection(workers[0].rounds.accept_group(&run(), circle)),
+        ProtocolRefusal::SecondUpload { round: 4 }
+    );
     meet(5, &mut workers);
     workers[0].mask(5, UPDATE).unwrap();
 }
@@ -166,25 +169,29 @@ fn a_round_that_is_said_to_be_closed_is_not_masked_for_others() {
     let mut workers = workers();
     meet(4, &mut workers);
     workers[0].mask(4, UPDATE).unwrap();
-    workers[0].rounds.closed(&run(), 4).unwrap();
+    workers[0].rounds.on_round_committed(&run(), 4).unwrap();
     workers[0].restart();
     workers[2] = Worker::new("dulwich.2");
     let others = circle_of(4, &workers, TASK);
-    assert_eq!(objection(workers[0].rounds.meet(&run(), others)), Objection::AnotherCircle { round: 4 });
+    assert_eq!(
+        objection(workers[0].rounds.accept_group(&run(), others)),
+        ProtocolRefusal::AnotherCircle { round: 4 }
+    );
 }
 
 #[test]
 fn a_worker_votes_alike_after_a_restart_and_for_no_other_set() {
     let mut workers = workers();
     let circle = meet(4, &mut workers);
-    let uploads: Vec<Masked> = workers.iter_mut().map(|worker| worker.mask(4, UPDATE).unwrap()).collect();
+    let uploads: Vec<UploadMasking> =
+        workers.iter_mut().map(|worker| worker.mask(4, UPDATE).unwrap()).collect();
     let salts = salts(&circle, &uploads);
     let vote = workers[0].rounds.vote(&run(), 4, salts.clone()).unwrap();
     workers[0].restart();
-    workers[0].rounds.meet(&run(), circle).unwrap();
+    workers[0].rounds.accept_group(&run(), circle).unwrap();
     assert_eq!(workers[0].rounds.vote(&run(), 4, salts.clone()).unwrap(), vote);
     let other = salts.into_keys().map(|index| (index, [0; 16])).collect();
-    assert_eq!(objection(workers[0].rounds.vote(&run(), 4, other)), Objection::AnotherSet { round: 4 });
+    assert_eq!(objection(workers[0].rounds.vote(&run(), 4, other)), ProtocolRefusal::AnotherSet { round: 4 });
 }
 
 #[test]
@@ -195,22 +202,22 @@ fn nothing_leaves_that_is_not_on_the_disk() {
     // A directory in place of the record makes the write fail, even for root.
     fs::remove_file(&record).unwrap();
     fs::create_dir(&record).unwrap();
-    assert!(matches!(workers[0].mask(4, UPDATE), Err(SecureFault::Disk(_))));
+    assert!(matches!(workers[0].mask(4, UPDATE), Err(SecureAggregationError::Disk(_))));
 }
 
 #[test]
 fn an_update_of_another_model_does_not_leave() {
     let mut workers = workers();
     let circle = circle_of(4, &workers, [8; 32]);
-    workers[0].rounds.meet(&run(), circle).unwrap();
-    assert_eq!(objection(workers[0].mask(4, UPDATE)), Objection::AnotherTask { round: 4 });
+    workers[0].rounds.accept_group(&run(), circle).unwrap();
+    assert_eq!(objection(workers[0].mask(4, UPDATE)), ProtocolRefusal::AnotherTask { round: 4 });
 }
 
 #[test]
 fn without_members_no_update_leaves() {
     let mut workers = workers();
     meet(3, &mut workers);
-    assert_eq!(objection(workers[0].mask(4, UPDATE)), Objection::NoCircle { round: 4 });
+    assert_eq!(objection(workers[0].mask(4, UPDATE)), ProtocolRefusal::NoCircle { round: 4 });
 }
 
 #[test]
@@ -218,7 +225,7 @@ fn keys_are_erased_when_the_run_is_over() {
     let mut workers = workers();
     let circle = meet(4, &mut workers);
     workers[0].mask(4, UPDATE).unwrap();
-    workers[0].rounds.over(&run()).unwrap();
+    workers[0].rounds.on_run_ended(&run()).unwrap();
     let left: Vec<_> = fs::read_dir(workers[0].dir.path().join("secure"))
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
@@ -227,7 +234,7 @@ fn keys_are_erased_when_the_run_is_over() {
         left.into_iter().collect::<BTreeSet<_>>(),
         ["CACHEDIR.TAG", "heart-1.record"].map(Into::into).into()
     );
-    assert!(matches!(workers[0].rounds.meet(&run(), circle), Err(SecureFault::NoKey)));
+    assert!(matches!(workers[0].rounds.accept_group(&run(), circle), Err(SecureAggregationError::NoKey)));
 }
 
 #[test]
@@ -236,11 +243,14 @@ fn no_round_is_masked_twice_although_its_run_was_over_meanwhile() {
     meet(4, &mut workers);
     for worker in &mut workers {
         worker.mask(4, UPDATE).unwrap();
-        worker.rounds.over(&run()).unwrap();
+        worker.rounds.on_run_ended(&run()).unwrap();
         worker.restart();
     }
     let circle = circle_of(4, &workers, TASK);
-    assert_eq!(objection(workers[0].rounds.meet(&run(), circle)), Objection::AnotherCircle { round: 4 });
+    assert_eq!(
+        objection(workers[0].rounds.accept_group(&run(), circle)),
+        ProtocolRefusal::AnotherCircle { round: 4 }
+    );
     assert_eq!(workers[0].rounds.last(&run()), Some(4), "of which the coordinator is told");
     meet(5, &mut workers);
     workers[0].mask(5, UPDATE).unwrap();
@@ -254,9 +264,9 @@ fn a_run_of_another_coordinator_may_have_the_same_name() {
         for worker in &mut workers {
             worker.mask(4, UPDATE).unwrap();
             if has_heard_of_the_end {
-                worker.rounds.over(&run()).unwrap();
+                worker.rounds.on_run_ended(&run()).unwrap();
             }
-            worker.rounds.serve(1);
+            worker.rounds.set_history(1);
         }
         meet(0, &mut workers);
         workers[0].mask(0, UPDATE).unwrap();
@@ -274,17 +284,17 @@ fn another_history_replaces_the_mask_key_and_erases_no_commitment() {
     for history in [1, 2, 0] {
         for worker in &mut workers {
             worker.restart();
-            worker.rounds.serve(history);
+            worker.rounds.set_history(history);
         }
         assert!(keys.insert(circle_of(4, &workers, TASK).members()[1].mask_key), "history {history}");
-        let refused = objection(workers[1].rounds.meet(&run(), circle.clone()));
-        assert_eq!(refused, Objection::NotMyKeys { worker: "charite".into() });
+        let refused = objection(workers[1].rounds.accept_group(&run(), circle.clone()));
+        assert_eq!(refused, ProtocolRefusal::NotMyKeys { worker: "charite".into() });
     }
     let again = circle_of(4, &workers, TASK);
-    let refused = objection(workers[0].rounds.meet(&run(), again.clone()));
-    assert_eq!(refused, Objection::AnotherCircle { round: 4 });
-    workers[1].rounds.meet(&run(), again).unwrap();
-    assert_eq!(objection(workers[1].rounds.vote(&run(), 4, salts)), Objection::AnotherSet { round: 4 });
+    let refused = objection(workers[0].rounds.accept_group(&run(), again.clone()));
+    assert_eq!(refused, ProtocolRefusal::AnotherCircle { round: 4 });
+    workers[1].rounds.accept_group(&run(), again).unwrap();
+    assert_eq!(objection(workers[1].rounds.vote(&run(), 4, salts)), ProtocolRefusal::AnotherSet { round: 4 });
 }
 
 #[test]
@@ -296,12 +306,12 @@ fn a_noise_share_is_masked_for_one_group_under_any_history() {
     }
     meet(5, &mut workers);
     workers[0].rounds.bind_noise_share(&run(), 5, &[2; 32]).unwrap();
-    workers[0].rounds.over(&run()).unwrap();
+    workers[0].rounds.on_run_ended(&run()).unwrap();
     workers[0].restart();
-    workers[0].rounds.serve(1);
+    workers[0].rounds.set_history(1);
     meet(4, &mut workers);
     let refused = workers[0].rounds.bind_noise_share(&run(), 4, &UPDATE);
-    assert!(matches!(refused, Err(SecureFault::ReusedNoise { round: 4 })), "{refused:?}");
+    assert!(matches!(refused, Err(SecureAggregationError::ReusedNoise { round: 4 })), "{refused:?}");
     workers[0].rounds.bind_noise_share(&run(), 4, &[3; 32]).unwrap();
 }
 
@@ -311,13 +321,13 @@ fn another_key_under_a_known_name_is_refused_until_the_owner_trusts_it() {
     meet(4, &mut workers);
     workers[2] = Worker::new("dulwich");
     let circle = circle_of(5, &workers, TASK);
-    let told = workers[0].rounds.meet(&run(), circle.clone()).unwrap_err().to_string();
+    let told = workers[0].rounds.accept_group(&run(), circle.clone()).unwrap_err().to_string();
     assert!(
         told.contains("\"dulwich\" shows another key") && told.contains("starling worker trust dulwich"),
         "{told}"
     );
-    Coworkers::new(workers[0].dir.path()).trust("dulwich").unwrap();
-    workers[0].rounds.meet(&run(), circle).unwrap();
+    KnownWorkers::new(workers[0].dir.path()).trust("dulwich").unwrap();
+    workers[0].rounds.accept_group(&run(), circle).unwrap();
 }
 
 #[test]
@@ -327,30 +337,30 @@ fn an_owner_with_known_workers_meets_nobody_else() {
     let line =
         |worker: &Worker| format!("{} = \"{}\"\n", worker.name, fingerprint(worker.dir.path()).unwrap());
     fs::write(&file, line(&workers[1])).unwrap();
-    workers[0].reopen(&Secure { known: Some(file.clone()), ..settings() });
+    workers[0].reopen(&SecureConfig { known: Some(file.clone()), ..settings() });
     let circle = circle_of(4, &workers, TASK);
-    let refused = workers[0].rounds.meet(&run(), circle.clone());
-    assert_eq!(objection(refused), Objection::Stranger { worker: "dulwich".into() });
+    let refused = workers[0].rounds.accept_group(&run(), circle.clone());
+    assert_eq!(objection(refused), ProtocolRefusal::Stranger { worker: "dulwich".into() });
     fs::write(&file, [line(&workers[1]), line(&workers[2])].concat()).unwrap();
-    workers[0].rounds.meet(&run(), circle).unwrap();
+    workers[0].rounds.accept_group(&run(), circle).unwrap();
 }
 
 #[test]
 fn an_owner_who_fears_more_wants_a_larger_crowd() {
     let mut workers = workers();
-    workers[0].reopen(&Secure { least: 4, ..settings() });
+    workers[0].reopen(&SecureConfig { least: 4, ..settings() });
     let circle = circle_of(4, &workers, TASK);
-    let few = Objection::TooFew { members: 3, least: 3, floor: 4 };
-    assert_eq!(objection(workers[0].rounds.meet(&run(), circle)), few);
+    let few = ProtocolRefusal::TooFew { members: 3, least: 3, floor: 4 };
+    assert_eq!(objection(workers[0].rounds.accept_group(&run(), circle)), few);
 }
 
 #[test]
 fn a_name_that_is_a_command_is_refused() {
     let mut workers = workers();
     let terms = circle_of(4, &workers, TASK).terms().clone();
-    let (mask_key, vouching_key) = (masks::MaskKey::new([5; 32]), VouchingKey::new(&[5; 32]));
-    let evil = masks::Introduction::new(run().as_str(), "x; rm -r ~", &mask_key, &vouching_key);
+    let (mask_key, vouching_key) = (masks::MaskKey::new([5; 32]), WorkerSigningKey::new(&[5; 32]));
+    let evil = masks::KeyAnnouncement::new(run().as_str(), "x; rm -r ~", &mask_key, &vouching_key);
     let members = workers[..2].iter().map(|worker| worker.rounds.introduce(&run()).unwrap()).chain([evil]);
-    let circle = Circle::new(terms, members.collect()).unwrap();
-    assert!(matches!(workers[0].rounds.meet(&run(), circle), Err(SecureFault::Name(_))));
+    let circle = MaskingGroup::new(terms, members.collect()).unwrap();
+    assert!(matches!(workers[0].rounds.accept_group(&run(), circle), Err(SecureAggregationError::Name(_))));
 }

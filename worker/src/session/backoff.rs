@@ -14,7 +14,7 @@ pub const CAP: Duration = Duration::from_secs(10);
 /// `draw` varies the delay between calls with the same `attempt`.
 pub fn delay(key: u64, draw: u64, attempt: u32) -> Duration {
     let ceiling = BASE.saturating_mul(1 << attempt.min(16)).min(CAP);
-    let share = 1.0 - seed::unit(seed::derive(key, "backoff", &[draw]));
+    let share = 1.0 - seed::unit_interval(seed::derive(key, "backoff", &[draw]));
     ceiling.mul_f64(share).max(Duration::from_millis(1))
 }
 
@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn two_workers_do_not_come_back_together() {
-        let of = |name| delay(seed::word(name), 0, 3);
+        let of = |name| delay(seed::hash_name(name), 0, 3);
         assert_ne!(of("a"), of("b"));
         assert_eq!(of("a"), of("a"));
     }

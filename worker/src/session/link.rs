@@ -5,22 +5,22 @@
 //! does not reset the backoff. Otherwise a coordinator that fails on the first message would be retried in a
 //! tight loop.
 
-use super::{Action, Incompatible, Level, Time, backoff};
-use crate::message::{Command, Say};
+use super::{Incompatible, LogLevel, SessionAction, Time, backoff};
+use crate::message::{CoordinatorCommand, OutgoingMessage};
 use algorithms::seed;
 use proto::{PROTOCOL_OLDEST, PROTOCOL_VERSION, limits, names::WorkerName, v1::ErrorCode};
 use std::time::Duration;
 
 /// Timeout for opening a connection.
-const OPEN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the reply to Hello. A restarted coordinator must first read its store.
-const GREET: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Session duration after which the backoff is reset.
-const GOOD: Duration = Duration::from_secs(10);
+const STABLE_SESSION: Duration = Duration::from_secs(10);
 
 /// Purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Timer {
+pub enum TimerKind {
     /// Try to connect again.
     Retry,
     /// Connecting or the handshake timed out.
@@ -33,13 +33,13 @@ pub enum Timer {
 
 /// Identifies an armed timer. It becomes stale at the next state change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Token {
+pub struct TimerToken {
     generation: u64,
-    timer: Timer,
+    timer: TimerKind,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum State {
+enum LinkState {
     Disconnected,
     Connecting,
     Greeting,
@@ -49,8 +49,8 @@ enum State {
 
 /// The connection half of the session state machine.
 #[derive(Debug)]
-pub(super) struct Link {
-    state: State,
+pub(super) struct CoordinatorLink {
+    state: LinkState,
     generation: u64,
     /// Number of failures since the last stable session.
     attempt: u32,
@@ -59,51 +59,55 @@ pub(super) struct Link {
     key: u64,
 }
 
-impl Link {
+impl CoordinatorLink {
     pub(super) fn new(name: &WorkerName) -> Self {
-        let key = seed::word(name.as_str());
-        Self { state: State::Disconnected, generation: 0, attempt: 0, draws: 0, key }
+        let key = seed::hash_name(name.as_str());
+        Self { state: LinkState::Disconnected, generation: 0, attempt: 0, draws: 0, key }
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        matches!(self.state, State::Connected { .. })
+        matches!(self.state, LinkState::Connected { .. })
     }
 
-    pub(super) fn start(&mut self, now: Time, out: &mut Vec<Action>) {
-        if self.state == State::Disconnected && self.generation == 0 {
+    pub(super) fn start(&mut self, now: Time, out: &mut Vec<SessionAction>) {
+        if self.state == LinkState::Disconnected && self.generation == 0 {
             self.connect(now, out);
         }
     }
 
-    pub(super) fn opened(&mut self, now: Time, out: &mut Vec<Action>) {
-        if self.state == State::Connecting {
-            self.enter(State::Greeting);
-            out.push(Action::Send(Say::Hello));
-            self.arm(Timer::Deadline, now + GREET, out);
+    pub(super) fn opened(&mut self, now: Time, out: &mut Vec<SessionAction>) {
+        if self.state == LinkState::Connecting {
+            self.enter(LinkState::Greeting);
+            out.push(SessionAction::Send(OutgoingMessage::Hello));
+            self.arm(TimerKind::Deadline, now + HELLO_TIMEOUT, out);
         }
     }
 
-    pub(super) fn fired(&mut self, token: Token, now: Time, out: &mut Vec<Action>) {
+    pub(super) fn fired(&mut self, token: TimerToken, now: Time, out: &mut Vec<SessionAction>) {
         if token.generation != self.generation {
             return;
         }
         match (token.timer, &mut self.state) {
-            (Timer::Retry, State::Disconnected) => self.connect(now, out),
-            (Timer::Deadline, State::Connecting) => self.lost(&late("connection", OPEN), now, out),
-            (Timer::Deadline, State::Greeting) => self.lost(&late("answer to the greeting", GREET), now, out),
-            (Timer::Heartbeat, State::Connected { sequence, heartbeat, .. }) => {
-                out.push(Action::Send(Say::Heartbeat { sequence: *sequence }));
+            (TimerKind::Retry, LinkState::Disconnected) => self.connect(now, out),
+            (TimerKind::Deadline, LinkState::Connecting) => {
+                self.lost(&timeout_message("connection", CONNECT_TIMEOUT), now, out)
+            }
+            (TimerKind::Deadline, LinkState::Greeting) => {
+                self.lost(&timeout_message("answer to the greeting", HELLO_TIMEOUT), now, out)
+            }
+            (TimerKind::Heartbeat, LinkState::Connected { sequence, heartbeat, .. }) => {
+                out.push(SessionAction::Send(OutgoingMessage::Heartbeat { sequence: *sequence }));
                 *sequence += 1;
                 let next = now + *heartbeat;
-                self.arm(Timer::Heartbeat, next, out);
+                self.arm(TimerKind::Heartbeat, next, out);
             }
-            (Timer::Silence, State::Connected { heard, silence, .. }) => {
+            (TimerKind::Silence, LinkState::Connected { heard, silence, .. }) => {
                 let due = *heard + *silence;
                 let silence = *silence;
                 if due <= now {
-                    self.lost(&late("sign of life", silence), now, out);
+                    self.lost(&timeout_message("sign of life", silence), now, out);
                 } else {
-                    self.arm(Timer::Silence, due, out);
+                    self.arm(TimerKind::Silence, due, out);
                 }
             }
             _ => {}
@@ -111,21 +115,29 @@ impl Link {
     }
 
     /// Handles connection-level messages and returns the others for the scheduler.
-    pub(super) fn received(&mut self, command: Command, now: Time, out: &mut Vec<Action>) -> Option<Command> {
+    pub(super) fn received(
+        &mut self,
+        command: CoordinatorCommand,
+        now: Time,
+        out: &mut Vec<SessionAction>,
+    ) -> Option<CoordinatorCommand> {
         match (&mut self.state, command) {
-            (State::Greeting, Command::Welcome { version, heartbeat, silence }) => {
+            (LinkState::Greeting, CoordinatorCommand::Welcome { version, heartbeat, silence }) => {
                 self.welcomed(version, heartbeat, silence, now, out);
                 None
             }
-            (State::Greeting | State::Connected { .. }, Command::Refusal { code, detail }) => {
+            (
+                LinkState::Greeting | LinkState::Connected { .. },
+                CoordinatorCommand::Refusal { code, detail },
+            ) => {
                 self.refused(code, &detail, now, out);
                 None
             }
-            (State::Greeting, _) => {
+            (LinkState::Greeting, _) => {
                 self.lost("the coordinator sent a message before completing the handshake", now, out);
                 None
             }
-            (State::Connected { heard, .. }, command) => {
+            (LinkState::Connected { heard, .. }, command) => {
                 *heard = now;
                 Some(command)
             }
@@ -134,30 +146,32 @@ impl Link {
     }
 
     /// Drops a lost or timed-out connection and schedules a reconnect.
-    pub(super) fn lost(&mut self, why: &str, now: Time, out: &mut Vec<Action>) {
+    pub(super) fn lost(&mut self, why: &str, now: Time, out: &mut Vec<SessionAction>) {
         match self.state {
-            State::Disconnected | State::Stopped => return,
-            State::Connected { since, .. } if now.saturating_sub(since) >= GOOD => self.attempt = 0,
+            LinkState::Disconnected | LinkState::Stopped => return,
+            LinkState::Connected { since, .. } if now.saturating_sub(since) >= STABLE_SESSION => {
+                self.attempt = 0
+            }
             _ => {}
         }
         let wait = backoff::delay(self.key, self.draws, self.attempt);
         self.draws += 1;
         self.attempt = self.attempt.saturating_add(1);
-        self.enter(State::Disconnected);
-        out.push(Action::Disconnect);
+        self.enter(LinkState::Disconnected);
+        out.push(SessionAction::Disconnect);
         let text = format!("disconnected: {why}; trying again in {:.1} s", wait.as_secs_f64());
-        out.push(Action::Log(Level::Warn, text));
-        self.arm(Timer::Retry, now + wait, out);
+        out.push(SessionAction::Log(LogLevel::Warn, text));
+        self.arm(TimerKind::Retry, now + wait, out);
     }
 
-    pub(super) fn stop(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn stop(&mut self, out: &mut Vec<SessionAction>) {
         self.end(Ok(()), out);
     }
 
-    fn connect(&mut self, now: Time, out: &mut Vec<Action>) {
-        self.enter(State::Connecting);
-        out.push(Action::Connect);
-        self.arm(Timer::Deadline, now + OPEN, out);
+    fn connect(&mut self, now: Time, out: &mut Vec<SessionAction>) {
+        self.enter(LinkState::Connecting);
+        out.push(SessionAction::Connect);
+        self.arm(TimerKind::Deadline, now + CONNECT_TIMEOUT, out);
     }
 
     fn welcomed(
@@ -166,7 +180,7 @@ impl Link {
         heartbeat: Duration,
         silence: Duration,
         now: Time,
-        out: &mut Vec<Action>,
+        out: &mut Vec<SessionAction>,
     ) {
         if !(PROTOCOL_OLDEST..=PROTOCOL_VERSION).contains(&version) {
             let why = format!(
@@ -175,14 +189,14 @@ impl Link {
             return self.end(Err(Incompatible(why)), out);
         }
         let (heartbeat, silence) = periods(heartbeat, silence);
-        self.enter(State::Connected { since: now, heard: now, sequence: 0, heartbeat, silence });
-        out.push(Action::Up);
-        out.push(Action::Log(Level::Info, "connected".into()));
-        self.arm(Timer::Heartbeat, now + heartbeat, out);
-        self.arm(Timer::Silence, now + silence, out);
+        self.enter(LinkState::Connected { since: now, heard: now, sequence: 0, heartbeat, silence });
+        out.push(SessionAction::Up);
+        out.push(SessionAction::Log(LogLevel::Info, "connected".into()));
+        self.arm(TimerKind::Heartbeat, now + heartbeat, out);
+        self.arm(TimerKind::Silence, now + silence, out);
     }
 
-    fn refused(&mut self, code: ErrorCode, detail: &str, now: Time, out: &mut Vec<Action>) {
+    fn refused(&mut self, code: ErrorCode, detail: &str, now: Time, out: &mut Vec<SessionAction>) {
         let why = format!("refused ({}): {detail}", code.label());
         // Only incompatibility is permanent. A name in use usually belongs to this worker's previous
         // connection, and a draining coordinator will return.
@@ -192,25 +206,25 @@ impl Link {
         self.lost(&why, now, out);
     }
 
-    fn end(&mut self, result: Result<(), Incompatible>, out: &mut Vec<Action>) {
-        if self.state != State::Stopped {
-            self.enter(State::Stopped);
-            out.push(Action::Disconnect);
-            out.push(Action::Exit(result));
+    fn end(&mut self, result: Result<(), Incompatible>, out: &mut Vec<SessionAction>) {
+        if self.state != LinkState::Stopped {
+            self.enter(LinkState::Stopped);
+            out.push(SessionAction::Disconnect);
+            out.push(SessionAction::Exit(result));
         }
     }
 
-    fn enter(&mut self, state: State) {
+    fn enter(&mut self, state: LinkState) {
         self.state = state;
         self.generation += 1;
     }
 
-    fn arm(&self, timer: Timer, at: Time, out: &mut Vec<Action>) {
-        out.push(Action::Arm { token: Token { generation: self.generation, timer }, at });
+    fn arm(&self, timer: TimerKind, at: Time, out: &mut Vec<SessionAction>) {
+        out.push(SessionAction::Arm { token: TimerToken { generation: self.generation, timer }, at });
     }
 }
 
-fn late(what: &str, after: Duration) -> String {
+fn timeout_message(what: &str, after: Duration) -> String {
     format!("no {what} within {:.1} s", after.as_secs_f64())
 }
 
@@ -222,3 +236,13 @@ fn periods(heartbeat: Duration, silence: Duration) -> (Duration, Duration) {
     let silence = or(silence, limits::SILENCE).clamp(heartbeat * 2, Duration::from_mins(10));
     (heartbeat, silence)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TimerKind`")]
+pub use self::TimerKind as Timer;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TimerToken`")]
+pub type Token = TimerToken;

@@ -1,8 +1,8 @@
 //! The session state machine, which decides when to connect, when the coordinator counts as dead, and which
 //! job to run.
 //!
-//! It is pure: it takes events and the time and returns actions, without sockets, clocks or threads. [`Link`]
-//! manages the connection and [`Scheduler`] manages the jobs. They share no state, so a lost connection never
+//! It is pure: it takes events and the time and returns actions, without sockets, clocks or threads. [`CoordinatorLink`]
+//! manages the connection and [`JobScheduler`] manages the jobs. They share no state, so a lost connection never
 //! affects a running job. Training continues and the upload waits.
 
 pub mod backoff;
@@ -13,17 +13,17 @@ mod tests;
 
 use crate::{
     consent::unplanned_job,
-    message::{Command, RunOffer, Say, SecureRequest},
+    message::{CoordinatorCommand, OutgoingMessage, RunOffer, SecureRequest},
     secure::NO_SECRET,
 };
-use link::Link;
-pub use link::{Timer, Token};
+use link::CoordinatorLink;
+pub use link::{TimerKind, TimerToken};
 use proto::{
     names::{RunId, WorkerName},
     v1::{AbandonReason, DeclineReason, OfferAnswer},
 };
-use scheduler::Scheduler;
-pub use scheduler::{JobId, Work};
+use scheduler::JobScheduler;
+pub use scheduler::{JobId, JobSpec};
 use std::time::Duration;
 
 /// Monotonic time since the process started.
@@ -31,17 +31,17 @@ pub type Time = Duration;
 
 /// An input from the driver to the state machine.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Event {
+pub enum SessionEvent {
     /// The worker starts.
     Start,
     /// The connection is open and the handshake has not started.
     Opened,
     /// A message arrived from the coordinator.
-    Received(Command),
+    Received(CoordinatorCommand),
     /// The connection failed or ended.
     Lost(String),
     /// A timer fired. Stale tokens are ignored.
-    Fired(Token),
+    Fired(TimerToken),
     /// A job ended, whether or not it succeeded.
     Ended(JobId),
     /// The answer to an offer is ready, or the owner's decision has changed it.
@@ -54,15 +54,15 @@ pub enum Event {
 
 /// An instruction from the state machine to the driver.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action {
+pub enum SessionAction {
     /// Open a connection, then report `Opened` or `Lost`.
     Connect,
     /// Send this message on the connection.
-    Send(Say),
+    Send(OutgoingMessage),
     /// Set a timer.
     Arm {
         /// Token to report when the timer fires.
-        token: Token,
+        token: TimerToken,
         /// Time at which it fires.
         at: Time,
     },
@@ -71,7 +71,7 @@ pub enum Action {
     /// Drop the connection, if there is one. No further events from it may be delivered.
     Disconnect,
     /// Start a job and report `Ended` afterwards. Only one job runs at a time.
-    Begin(JobId, Work),
+    Begin(JobId, JobSpec),
     /// Cancel the running job. `Ended` must still be reported.
     Cancel(JobId),
     /// Perform secure aggregation work, concurrently with the running job.
@@ -79,7 +79,7 @@ pub enum Action {
     /// Perform consent work, concurrently with the running job.
     Consent(ConsentWork),
     /// Write a message to the worker's log.
-    Log(Level, String),
+    Log(LogLevel, String),
     /// Stop the worker. An error explains why reconnecting would not help.
     Exit(Result<(), Incompatible>),
 }
@@ -126,7 +126,7 @@ pub struct Incompatible(pub String);
 
 /// Severity of a log message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Level {
+pub enum LogLevel {
     /// Normal operation.
     Info,
     /// A problem that the worker can recover from.
@@ -136,8 +136,8 @@ pub enum Level {
 /// The worker's session state machine.
 #[derive(Debug)]
 pub struct Session {
-    link: Link,
-    scheduler: Scheduler,
+    link: CoordinatorLink,
+    scheduler: JobScheduler,
     until_done: bool,
     masks: bool,
     needs_consent: bool,
@@ -147,8 +147,8 @@ impl Session {
     /// Creates a worker's session. The name seeds the backoff jitter.
     pub fn new(name: &WorkerName) -> Self {
         Self {
-            link: Link::new(name),
-            scheduler: Scheduler::default(),
+            link: CoordinatorLink::new(name),
+            scheduler: JobScheduler::default(),
             until_done: false,
             masks: false,
             needs_consent: false,
@@ -179,42 +179,47 @@ impl Session {
     }
 
     /// Handles an event and returns the resulting actions. `now` must never decrease.
-    pub fn handle(&mut self, event: Event, now: Time) -> Vec<Action> {
+    pub fn handle(&mut self, event: SessionEvent, now: Time) -> Vec<SessionAction> {
         let mut out = Vec::new();
         match event {
-            Event::Start => self.link.start(now, &mut out),
-            Event::Opened => self.link.opened(now, &mut out),
-            Event::Lost(why) => self.link.lost(&why, now, &mut out),
-            Event::Fired(token) => self.link.fired(token, now, &mut out),
-            Event::Ended(id) => {
+            SessionEvent::Start => self.link.start(now, &mut out),
+            SessionEvent::Opened => self.link.opened(now, &mut out),
+            SessionEvent::Lost(why) => self.link.lost(&why, now, &mut out),
+            SessionEvent::Fired(token) => self.link.fired(token, now, &mut out),
+            SessionEvent::Ended(id) => {
                 self.scheduler.ended(id, &mut out);
                 if self.until_done && self.scheduler.is_done() {
-                    out.push(Action::Log(
-                        Level::Info,
+                    out.push(SessionAction::Log(
+                        LogLevel::Info,
                         "all of this worker's runs have ended; exiting".into(),
                     ));
                     self.link.stop(&mut out);
                 }
             }
-            Event::Received(command) => {
+            SessionEvent::Received(command) => {
                 if let Some(order) = self.link.received(command, now, &mut out) {
-                    self.obey(order, &mut out);
+                    self.handle_command(order, &mut out);
                 }
-                if self.needs_consent && out.contains(&Action::Up) {
-                    out.push(Action::Consent(ConsentWork::Connected));
+                if self.needs_consent && out.contains(&SessionAction::Up) {
+                    out.push(SessionAction::Consent(ConsentWork::Connected));
                 }
             }
             // Drop the answer if there is no session, because the next session repeats the offer.
-            Event::Answered(answer) => {
-                out.extend(self.is_connected().then_some(Action::Send(Say::Answer(answer))));
+            SessionEvent::Answered(answer) => {
+                out.extend(
+                    self.is_connected().then_some(SessionAction::Send(OutgoingMessage::Answer(answer))),
+                );
             }
-            Event::Withdrawn(run) => {
+            SessionEvent::Withdrawn(run) => {
                 // As for a paused run, client state is kept: the owner may approve the run again.
                 self.scheduler.abandon(&run, u64::MAX, AbandonReason::Paused, &mut out);
-                out.retain(|action| !matches!(action, Action::Log(..)));
-                out.push(Action::Log(Level::Info, format!("run {run}: refused by this site's owner")));
+                out.retain(|action| !matches!(action, SessionAction::Log(..)));
+                out.push(SessionAction::Log(
+                    LogLevel::Info,
+                    format!("run {run}: refused by this site's owner"),
+                ));
             }
-            Event::Stop => {
+            SessionEvent::Stop => {
                 self.scheduler.stop(&mut out);
                 self.link.stop(&mut out);
             }
@@ -222,47 +227,59 @@ impl Session {
         out
     }
 
-    fn obey(&mut self, order: Command, out: &mut Vec<Action>) {
+    fn handle_command(&mut self, order: CoordinatorCommand, out: &mut Vec<SessionAction>) {
         let order = if self.needs_consent { unplanned_job(&order).unwrap_or(order) } else { order };
         if self.needs_consent {
-            out.extend(consent_work(&order).map(Action::Consent));
+            out.extend(consent_work(&order).map(SessionAction::Consent));
         }
         if self.masks {
-            out.extend(secure_work(&order).map(Action::Secure));
+            out.extend(secure_work(&order).map(SessionAction::Secure));
         }
         match order {
-            Command::Assign(assignment) => self.scheduler.assign(*assignment, out),
-            Command::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
-            Command::Open(opening) => self.scheduler.open(*opening, out),
-            Command::Closed { run, round, included } => self.scheduler.closed(run, round, included, out),
-            Command::Abandon { run, round, reason } => self.scheduler.abandon(&run, round, reason, out),
-            Command::Notice(text) => {
-                out.push(Action::Log(Level::Warn, format!("notice from the coordinator: {text}")));
+            CoordinatorCommand::Assign(assignment) => self.scheduler.assign(*assignment, out),
+            CoordinatorCommand::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
+            CoordinatorCommand::Open(opening) => self.scheduler.open(*opening, out),
+            CoordinatorCommand::Closed { run, round, included } => {
+                self.scheduler.closed(run, round, included, out)
             }
-            Command::Unusable { run, round, detail } => {
+            CoordinatorCommand::Abandon { run, round, reason } => {
+                self.scheduler.abandon(&run, round, reason, out)
+            }
+            CoordinatorCommand::Notice(text) => {
+                out.push(SessionAction::Log(LogLevel::Warn, format!("notice from the coordinator: {text}")));
+            }
+            CoordinatorCommand::Unusable { run, round, detail } => {
                 let text = format!("declined round {round} of {run}: {detail}");
-                out.push(Action::Log(Level::Warn, text));
-                out.push(Action::Send(Say::Decline { run, round, reason: DeclineReason::Spec, detail }));
+                out.push(SessionAction::Log(LogLevel::Warn, text));
+                out.push(SessionAction::Send(OutgoingMessage::Decline {
+                    run,
+                    round,
+                    reason: DeclineReason::Spec,
+                    detail,
+                }));
             }
-            Command::Secure(SecureRequest { run, round, .. }) if !self.masks => {
+            CoordinatorCommand::Secure(SecureRequest { run, round, .. }) if !self.masks => {
                 let reason = DeclineReason::Secure;
                 let detail = NO_SECRET.to_owned();
-                out.push(Action::Log(Level::Warn, format!("declined round {round} of {run}: {detail}")));
-                out.push(Action::Send(Say::Decline { run, round, reason, detail }));
+                out.push(SessionAction::Log(
+                    LogLevel::Warn,
+                    format!("declined round {round} of {run}: {detail}"),
+                ));
+                out.push(SessionAction::Send(OutgoingMessage::Decline { run, round, reason, detail }));
             }
-            Command::Offer(_)
-            | Command::Secure(_)
-            | Command::Welcome { .. }
-            | Command::Refusal { .. }
-            | Command::Heartbeat => {}
+            CoordinatorCommand::Offer(_)
+            | CoordinatorCommand::Secure(_)
+            | CoordinatorCommand::Welcome { .. }
+            | CoordinatorCommand::Refusal { .. }
+            | CoordinatorCommand::Heartbeat => {}
         }
     }
 }
 
-fn consent_work(order: &Command) -> Option<ConsentWork> {
+fn consent_work(order: &CoordinatorCommand) -> Option<ConsentWork> {
     match order {
-        Command::Offer(offer) => Some(ConsentWork::Offered(offer.clone())),
-        Command::Abandon {
+        CoordinatorCommand::Offer(offer) => Some(ConsentWork::Offered(offer.clone())),
+        CoordinatorCommand::Abandon {
             run,
             reason: AbandonReason::Finished | AbandonReason::Cancelled | AbandonReason::Failed,
             ..
@@ -273,14 +290,16 @@ fn consent_work(order: &Command) -> Option<ConsentWork> {
 
 /// Returns the secure aggregation work that a command implies. Keys are erased whenever a run ends, including
 /// by failure.
-fn secure_work(order: &Command) -> Option<SecureWork> {
+fn secure_work(order: &CoordinatorCommand) -> Option<SecureWork> {
     match order {
-        Command::Assign(assignment) if assignment.spec.secure.is_some() => {
+        CoordinatorCommand::Assign(assignment) if assignment.spec.secure.is_some() => {
             Some(SecureWork::Assigned { run: assignment.run.clone() })
         }
-        Command::Secure(request) => Some(SecureWork::Step(request.clone())),
-        Command::Closed { run, round, .. } => Some(SecureWork::Closed { run: run.clone(), round: *round }),
-        Command::Abandon {
+        CoordinatorCommand::Secure(request) => Some(SecureWork::Step(request.clone())),
+        CoordinatorCommand::Closed { run, round, .. } => {
+            Some(SecureWork::Closed { run: run.clone(), round: *round })
+        }
+        CoordinatorCommand::Abandon {
             run,
             reason: AbandonReason::Finished | AbandonReason::Cancelled | AbandonReason::Failed,
             ..
@@ -288,3 +307,23 @@ fn secure_work(order: &Command) -> Option<SecureWork> {
         _ => None,
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SessionEvent`")]
+pub use self::SessionEvent as Event;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SessionAction`")]
+pub use self::SessionAction as Action;
+
+#[doc(hidden)]
+#[deprecated(note = "use `LogLevel`")]
+pub use self::LogLevel as Level;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use link::{Timer, Token};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use scheduler::Work;

@@ -5,8 +5,8 @@
 //! without an update, and training again would waste the round's remaining time. A job that is waiting for
 //! the connection resumes by itself.
 
-use super::{Action, Level};
-use crate::message::{Assignment, Evaluation, Opening};
+use super::{LogLevel, SessionAction};
+use crate::message::{Assignment, EvaluationAssignment, RunSetupRequest};
 use proto::{names::RunId, v1::AbandonReason};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,13 +19,13 @@ pub struct JobId(pub u64);
 
 /// The work that one job performs.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Work {
+pub enum JobSpec {
     /// Reconcile the client state, train unless an upload is pending, and upload.
     Train(Assignment),
     /// Evaluate and report.
-    Evaluate(Evaluation),
+    Evaluate(EvaluationAssignment),
     /// Send the run's initial weights or a description of the data.
-    Open(Opening),
+    Open(RunSetupRequest),
     /// Commit or discard the pending client state after a round.
     Settle {
         /// Run id.
@@ -50,7 +50,7 @@ pub enum Work {
     },
 }
 
-impl Work {
+impl JobSpec {
     /// Returns the round if this is a training job of the run `of`.
     fn training(&self, of: &RunId) -> Option<u64> {
         match self {
@@ -60,27 +60,27 @@ impl Work {
     }
 
     fn opens(&self, of: &RunId) -> bool {
-        matches!(self, Self::Open(Opening { run, .. }) if run == of)
+        matches!(self, Self::Open(RunSetupRequest { run, .. }) if run == of)
     }
 
     fn evaluates(&self, of: &RunId) -> bool {
-        matches!(self, Self::Evaluate(Evaluation { run, .. }) if run == of)
+        matches!(self, Self::Evaluate(EvaluationAssignment { run, .. }) if run == of)
     }
 }
 
 #[derive(Debug)]
-struct Current {
+struct RunningJob {
     id: JobId,
-    work: Work,
+    work: JobSpec,
     cancelled: bool,
 }
 
 /// The job half of the session state machine.
 #[derive(Debug, Default)]
-pub(super) struct Scheduler {
+pub(super) struct JobScheduler {
     issued: u64,
-    current: Option<Current>,
-    queue: VecDeque<Work>,
+    current: Option<RunningJob>,
+    queue: VecDeque<JobSpec>,
     /// Active runs that have assigned work to this worker.
     runs: BTreeSet<RunId>,
     /// Whether any of those runs has ended.
@@ -89,27 +89,27 @@ pub(super) struct Scheduler {
     finished: VecDeque<RunId>,
 }
 
-impl Scheduler {
+impl JobScheduler {
     /// Returns whether at least one run has assigned work and all such runs have ended.
     pub(super) fn is_done(&self) -> bool {
         self.any_over && self.runs.is_empty() && self.current.is_none()
     }
 
-    pub(super) fn assign(&mut self, assignment: Assignment, out: &mut Vec<Action>) {
+    pub(super) fn assign(&mut self, assignment: Assignment, out: &mut Vec<SessionAction>) {
         self.activate(&assignment.run);
-        if let Some(Current { work: Work::Train(running), cancelled: false, .. }) = &self.current
+        if let Some(RunningJob { work: JobSpec::Train(running), cancelled: false, .. }) = &self.current
             && running.same_work(&assignment)
         {
             return;
         }
         let run = assignment.run.clone();
         self.drop_work(out, |work| work.training(&run).is_some());
-        self.push(Work::Train(assignment), out);
+        self.push(JobSpec::Train(assignment), out);
     }
 
-    pub(super) fn evaluate(&mut self, evaluation: Evaluation, out: &mut Vec<Action>) {
+    pub(super) fn evaluate(&mut self, evaluation: EvaluationAssignment, out: &mut Vec<SessionAction>) {
         let run = evaluation.run.clone();
-        let work = Work::Evaluate(evaluation);
+        let work = JobSpec::Evaluate(evaluation);
         if self.current.as_ref().is_some_and(|current| !current.cancelled && current.work == work) {
             return;
         }
@@ -117,27 +117,33 @@ impl Scheduler {
         self.push(work, out);
         if self.finished.contains(&run) {
             // The evaluation loads data again, and the coordinator will not announce the run's end a second time.
-            self.push(Work::Forget { run, finished: true }, out);
+            self.push(JobSpec::Forget { run, finished: true }, out);
         }
     }
 
-    pub(super) fn open(&mut self, opening: Opening, out: &mut Vec<Action>) {
+    pub(super) fn open(&mut self, opening: RunSetupRequest, out: &mut Vec<SessionAction>) {
         self.activate(&opening.run);
-        let work = Work::Open(opening);
+        let work = JobSpec::Open(opening);
         let running = self.current.as_ref().filter(|current| !current.cancelled).map(|current| &current.work);
         if running != Some(&work) && !self.queue.contains(&work) {
             self.push(work, out);
         }
     }
 
-    pub(super) fn closed(&mut self, run: RunId, round: u64, included: bool, out: &mut Vec<Action>) {
+    pub(super) fn closed(&mut self, run: RunId, round: u64, included: bool, out: &mut Vec<SessionAction>) {
         self.drop_work(out, |work| work.training(&run).is_some_and(|training| training <= round));
-        self.push(Work::Settle { run, round, included }, out);
+        self.push(JobSpec::Settle { run, round, included }, out);
     }
 
-    pub(super) fn abandon(&mut self, run: &RunId, round: u64, reason: AbandonReason, out: &mut Vec<Action>) {
+    pub(super) fn abandon(
+        &mut self,
+        run: &RunId,
+        round: u64,
+        reason: AbandonReason,
+        out: &mut Vec<SessionAction>,
+    ) {
         let why = reason.label();
-        out.push(Action::Log(Level::Info, format!("run {run}: stopping round {round}: {why}")));
+        out.push(SessionAction::Log(LogLevel::Info, format!("run {run}: stopping round {round}: {why}")));
         // A finished run may still be evaluated.
         let cancelled = reason == AbandonReason::Cancelled;
         let over = cancelled || reason == AbandonReason::Finished;
@@ -150,22 +156,22 @@ impl Scheduler {
             self.finished.retain(|finished| finished != run);
             self.finished.extend((!cancelled).then(|| run.clone()));
             self.finished.drain(..self.finished.len().saturating_sub(FINISHED_MAX));
-            self.push(Work::Forget { run: run.clone(), finished: !cancelled }, out);
+            self.push(JobSpec::Forget { run: run.clone(), finished: !cancelled }, out);
         } else if reason == AbandonReason::Failed {
-            self.push(Work::Release { run: run.clone() }, out);
+            self.push(JobSpec::Release { run: run.clone() }, out);
         }
     }
 
-    pub(super) fn ended(&mut self, id: JobId, out: &mut Vec<Action>) {
+    pub(super) fn ended(&mut self, id: JobId, out: &mut Vec<SessionAction>) {
         if let Some(current) = self.current.take_if(|current| current.id == id) {
-            if let Work::Forget { run, .. } = &current.work {
+            if let JobSpec::Forget { run, .. } = &current.work {
                 self.any_over |= self.runs.remove(run);
             }
             self.next(out);
         }
     }
 
-    pub(super) fn stop(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn stop(&mut self, out: &mut Vec<SessionAction>) {
         self.queue.clear();
         self.drop_work(out, |_| true);
     }
@@ -176,30 +182,36 @@ impl Scheduler {
         self.finished.retain(|finished| finished != run);
     }
 
-    fn drop_work(&mut self, out: &mut Vec<Action>, which: impl Fn(&Work) -> bool) {
+    fn drop_work(&mut self, out: &mut Vec<SessionAction>, which: impl Fn(&JobSpec) -> bool) {
         self.queue.retain(|work| !which(work));
         if let Some(current) = &mut self.current
             && !current.cancelled
             && which(&current.work)
         {
             current.cancelled = true;
-            out.push(Action::Cancel(current.id));
+            out.push(SessionAction::Cancel(current.id));
         }
     }
 
-    fn push(&mut self, work: Work, out: &mut Vec<Action>) {
+    fn push(&mut self, work: JobSpec, out: &mut Vec<SessionAction>) {
         self.queue.push_back(work);
         self.next(out);
     }
 
-    fn next(&mut self, out: &mut Vec<Action>) {
+    fn next(&mut self, out: &mut Vec<SessionAction>) {
         if self.current.is_some() {
             return;
         }
         let Some(work) = self.queue.pop_front() else { return };
         self.issued += 1;
         let id = JobId(self.issued);
-        out.push(Action::Begin(id, work.clone()));
-        self.current = Some(Current { id, work, cancelled: false });
+        out.push(SessionAction::Begin(id, work.clone()));
+        self.current = Some(RunningJob { id, work, cancelled: false });
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `JobSpec`")]
+pub use self::JobSpec as Work;

@@ -3,10 +3,12 @@
 //! The trainers hold data for the runs that they serve. A worker does not always learn that a run has ended,
 //! so a background thread releases runs that have been idle for a long time.
 
-use crate::{Config, WorkerError, first_weights::begin_with, memory::limit_bytes, peer, provider};
-use algorithms::evaluation::Details;
+use crate::{
+    Config, WorkerError, initial_weights::load_initial_weights, memory::limit_bytes, peer, provider,
+};
+use algorithms::evaluation::EvaluationDetails;
 use data::Split;
-use proto::model::FirstModel;
+use proto::model::InitialModelData;
 use spec::RunSpec;
 use std::{
     collections::BTreeMap,
@@ -19,9 +21,9 @@ use std::{
     time::{Duration, Instant},
 };
 use training::{
-    EngineTrainer, EvaluateJob, LocalResult, Measured, Offer, Opened, Report, Scores, Train, TrainError,
-    TrainJob, memory,
-    objective::{Objective, ObjectiveTrainer, Process},
+    EngineTrainer, EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, OfferedModel,
+    ProgressCallback, Train, TrainError, TrainJob, memory,
+    objective::{ModelProcess, Objective, ObjectiveTrainer},
 };
 
 /// Model name that matches every run with a custom model.
@@ -38,7 +40,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 pub struct Trainers {
     pool: Arc<Mutex<TrainerPool>>,
     /// Initial weights that replace those of a peer's model.
-    first: Option<FirstModel>,
+    first: Option<InitialModelData>,
     /// The thread that releases idle runs, which ends when the sender is dropped. The first job starts it.
     sweeper: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
@@ -52,7 +54,7 @@ impl std::fmt::Debug for Trainers {
 /// The trainers, and the runs for which they may hold data.
 struct TrainerPool {
     engine: EngineTrainer,
-    custom: BTreeMap<String, ObjectiveTrainer<Process>>,
+    custom: BTreeMap<String, ObjectiveTrainer<ModelProcess>>,
     /// Memory limit for a job in bytes.
     memory_limit: u64,
     runs: BTreeMap<String, ActiveRun>,
@@ -150,7 +152,7 @@ fn lock(pool: &Mutex<TrainerPool>) -> MutexGuard<'_, TrainerPool> {
 
 /// A parent process that started this worker and serves a custom model.
 #[derive(Debug)]
-pub struct Parent {
+pub struct ParentProcess {
     /// Name of the model in run files. `None` matches any name.
     pub model: Option<String>,
     /// Socket connected to the parent process.
@@ -163,21 +165,21 @@ impl Trainers {
     ///
     /// # Errors
     /// Names the model and its problem.
-    pub fn start(config: &Config, parent: Option<Parent>) -> Result<Self, WorkerError> {
+    pub fn start(config: &Config, parent: Option<ParentProcess>) -> Result<Self, WorkerError> {
         let memory_limit = limit_bytes(&config.effective_policy().memory).map_err(WorkerError::Model)?;
         let mut custom = BTreeMap::new();
         let worker = config.name.as_str();
-        let mut add = |name: &str, process: Process| {
+        let mut add = |name: &str, process: ModelProcess| {
             let trainer = ObjectiveTrainer::new(name, process.with_memory_limit(memory_limit), worker);
             custom.insert(name.to_owned(), trainer.with_share(config.share));
         };
         for (name, command) in &config.models {
-            let process = Process::start(name, command.clone(), config.training_threads());
+            let process = ModelProcess::start(name, command.clone(), config.training_threads());
             add(name, process.map_err(|error| WorkerError::Model(error.to_string()))?);
         }
-        if let Some(Parent { model, line }) = parent {
+        if let Some(ParentProcess { model, line }) = parent {
             let name = model.as_deref().unwrap_or(ANY);
-            let process = Process::over(name, line, config.threads);
+            let process = ModelProcess::from_socket(name, line, config.threads);
             add(name, process.map_err(|error| WorkerError::Model(error.to_string()))?);
         }
         let providers = provider::clients(config).map_err(WorkerError::Model)?;
@@ -194,8 +196,8 @@ impl Trainers {
     /// Same as [`Self::start`].
     pub fn for_peer(
         config: &peer::Config,
-        parent: Option<Parent>,
-        first: Option<FirstModel>,
+        parent: Option<ParentProcess>,
+        first: Option<InitialModelData>,
     ) -> Result<Self, WorkerError> {
         let mut trainers = Self::start(&config.for_training(), parent)?;
         trainers.first = first;
@@ -241,7 +243,7 @@ impl Drop for Trainers {
 }
 
 impl Train for Trainers {
-    fn offers(&self) -> Vec<Offer> {
+    fn offers(&self) -> Vec<OfferedModel> {
         lock(&self.pool).custom.values().flat_map(Train::offers).collect()
     }
 
@@ -268,15 +270,15 @@ impl Train for Trainers {
         self.with(spec, |trainer| trainer.tensors(spec))
     }
 
-    fn train(&mut self, job: &TrainJob, report: Report<'_>) -> Result<LocalResult, TrainError> {
+    fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
         lock(&self.pool).check_custom_loop(job)?;
         self.with(&job.spec, |trainer| trainer.train(job, report))
     }
 
-    fn open(&mut self, spec: &RunSpec) -> Result<Opened, TrainError> {
+    fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
         let mut opened = self.with(spec, |trainer| trainer.open(spec))?;
         if let Some(first) = &self.first {
-            begin_with(first, &mut opened).map_err(TrainError::Model)?;
+            load_initial_weights(first, &mut opened).map_err(TrainError::Model)?;
         }
         Ok(opened)
     }
@@ -289,18 +291,36 @@ impl Train for Trainers {
         lock(&self.pool).engine.reuse(vector);
     }
 
-    fn evaluate(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Scores, TrainError> {
+    fn evaluate(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationScores, TrainError> {
         self.with(&job.spec, |trainer| trainer.evaluate(job, report))
     }
 
-    fn measure(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Measured, TrainError> {
+    fn measure(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationResult, TrainError> {
         self.with(&job.spec, |trainer| trainer.measure(job, report))
     }
 
-    fn details(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Details, TrainError> {
+    fn details(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationDetails, TrainError> {
         self.with(&job.spec, |trainer| trainer.details(job, report))
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParentProcess`")]
+pub type Parent = ParentProcess;
 
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,9 @@
 //! Tests the lifetime of a custom model's process and the release of idle runs.
 
 use super::*;
-use crate::policy::Policy;
+use crate::policy::SitePolicy;
 use std::{fs, path::Path};
-use training::objective::Command;
+use training::objective::ProcessCommand;
 
 /// A model that reads its data once, when its process starts, and notes its process id.
 const SCRIPT: &str = r#"
@@ -34,12 +34,15 @@ fn start(folder: &Path) -> Trainers {
     let python = std::env::var("STARLING_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let env =
         [("PYTHONPATH".to_owned(), concat!(env!("CARGO_MANIFEST_DIR"), "/../python").to_owned())].into();
-    let command =
-        Command { command: vec![python, "-c".into(), SCRIPT.into()], dir: Some(folder.to_owned()), env };
+    let command = ProcessCommand {
+        command: vec![python, "-c".into(), SCRIPT.into()],
+        dir: Some(folder.to_owned()),
+        env,
+    };
     let config = Config {
         models: [("m".to_owned(), command)].into(),
-        datasets: [("digits".to_owned(), data::Source::Digits { train: 10, test: 2, seed: 0 })].into(),
-        policy: Some(Policy { memory: "100 MB".to_owned(), ..Policy::default() }),
+        datasets: [("digits".to_owned(), data::DataSource::Digits { train: 10, test: 2, seed: 0 })].into(),
+        policy: Some(SitePolicy { memory: "100 MB".to_owned(), ..SitePolicy::default() }),
         ..Config::new("w".parse().unwrap())
     };
     Trainers::start(&config, None).unwrap()

@@ -9,14 +9,14 @@ use std::{
 
 /// Vectors by digest, kept while the latest assignment of any run refers to them.
 #[derive(Debug, Default)]
-pub struct Cache {
+pub struct VectorCache {
     vectors: BTreeMap<Digest, Vector>,
     named: BTreeMap<RunId, BTreeSet<Digest>>,
     /// Allocation of the last dropped vector, reused for the next download.
     spare: Vec<f32>,
 }
 
-impl Cache {
+impl VectorCache {
     /// Returns the vector if it is cached.
     pub fn get(&self, digest: &Digest) -> Option<Vector> {
         self.vectors.get(digest).cloned()
@@ -40,7 +40,7 @@ impl Cache {
     }
 
     /// Returns a buffer of `length` elements with unspecified content.
-    pub fn room(&mut self, length: usize) -> Vec<f32> {
+    pub fn take_buffer(&mut self, length: usize) -> Vec<f32> {
         let mut room = std::mem::take(&mut self.spare);
         room.resize(length, 0.0);
         room
@@ -63,6 +63,20 @@ impl Cache {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `VectorCache`")]
+pub type Cache = VectorCache;
+
+impl VectorCache {
+    #[doc(hidden)]
+    #[deprecated(note = "use `take_buffer`")]
+    pub fn room(&mut self, length: usize) -> Vec<f32> {
+        Self::take_buffer(self, length)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,8 +84,8 @@ mod tests {
     #[test]
     fn what_no_run_names_is_dropped() {
         let (a, b): (RunId, RunId) = ("a".parse().unwrap(), "b".parse().unwrap());
-        let [one, two] = [Digest::of(b"1"), Digest::of(b"2")];
-        let mut cache = Cache::default();
+        let [one, two] = [Digest::hash(b"1"), Digest::hash(b"2")];
+        let mut cache = VectorCache::default();
         cache.keep(&a, [one]);
         cache.keep(&b, [one]);
         cache.insert(one, Arc::new(vec![1.0]));
@@ -84,14 +98,14 @@ mod tests {
     #[test]
     fn the_memory_of_a_dropped_vector_is_used_again() {
         let run: RunId = "a".parse().unwrap();
-        let mut cache = Cache::default();
-        cache.keep(&run, [Digest::of(b"1")]);
+        let mut cache = VectorCache::default();
+        cache.keep(&run, [Digest::hash(b"1")]);
         let vector = vec![1.0; 9];
         let at = vector.as_ptr();
-        cache.insert(Digest::of(b"1"), Arc::new(vector));
-        cache.keep(&run, [Digest::of(b"2")]);
-        let room = cache.room(7);
+        cache.insert(Digest::hash(b"1"), Arc::new(vector));
+        cache.keep(&run, [Digest::hash(b"2")]);
+        let room = cache.take_buffer(7);
         assert_eq!((room.len(), room.as_ptr()), (7, at));
-        assert_eq!(cache.room(3), [0.0; 3], "given once");
+        assert_eq!(cache.take_buffer(3), [0.0; 3], "given once");
     }
 }

@@ -2,14 +2,14 @@
 
 use crate::{
     ConfigError,
-    access::{Route, chain},
+    access::{CoordinatorRoute, format_error_chain},
 };
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body_util::{BodyExt, StreamBody};
 use proto::{
     limits::{self, MESSAGE_BYTES},
-    line::PacedChannel,
-    messages::{Framed, Messages, data},
+    messages::{FramedMessage, MessageStream, data},
+    pacing::PacedChannel,
     v1::{Chunk, FetchRequest, UploadReply, UploadRequest, fleet_client::FleetClient},
 };
 use std::{
@@ -39,12 +39,15 @@ use tonic_prost::ProstCodec;
 ///
 /// # Errors
 /// Describes why the connection failed. The caller retries.
-pub(crate) async fn session(
-    route: &Route,
+pub(crate) async fn connect_session(
+    route: &CoordinatorRoute,
     is_arriving: Arc<AtomicBool>,
 ) -> Result<FleetClient<SessionChannel>, String> {
     let endpoint = route.endpoint().map_err(|error| error.to_string())?.keep_alive_while_idle(true);
-    let channel = endpoint.connect_with_connector(route.connector()).await.map_err(|error| chain(&error))?;
+    let channel = endpoint
+        .connect_with_connector(route.connector())
+        .await
+        .map_err(|error| format_error_chain(&error))?;
     Ok(FleetClient::new(SessionChannel { channel, is_arriving })
         .max_decoding_message_size(MESSAGE_BYTES)
         .max_encoding_message_size(MESSAGE_BYTES))
@@ -70,12 +73,12 @@ impl Service<http::Request<Body>> for SessionChannel {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let called = Service::call(&mut self.channel, request);
         let is_arriving = Arc::clone(&self.is_arriving);
-        Box::pin(async move { Ok(called.await?.map(|body| telling(body, is_arriving))) })
+        Box::pin(async move { Ok(called.await?.map(|body| signal_on_frame(body, is_arriving))) })
     }
 }
 
 /// Wraps a body so that each frame sets `is_arriving`.
-fn telling(body: Body, is_arriving: Arc<AtomicBool>) -> Body {
+fn signal_on_frame(body: Body, is_arriving: Arc<AtomicBool>) -> Body {
     Body::new(body.map_frame(move |frame| {
         is_arriving.store(true, Ordering::Relaxed);
         frame
@@ -86,24 +89,24 @@ fn telling(body: Body, is_arriving: Arc<AtomicBool>) -> Body {
 ///
 /// # Errors
 /// Fails if the address is invalid.
-pub(crate) fn vectors(route: &Route) -> Result<Vectors, ConfigError> {
+pub(crate) fn vector_client(route: &CoordinatorRoute) -> Result<VectorClient, ConfigError> {
     let endpoint = route
         .endpoint()?
         .initial_stream_window_size(limits::WINDOW_BYTES)
         .initial_connection_window_size(limits::WINDOW_BYTES)
         .max_frame_size(limits::FRAME_BYTES);
     let channel = PacedChannel::from(endpoint.connect_with_connector_lazy(route.connector()));
-    Ok(Vectors { channel, frames: Arc::default() })
+    Ok(VectorClient { channel, frames: Arc::default() })
 }
 
 /// Client for vector transfers, which avoids the copies of a generic codec (`proto::messages`).
 #[derive(Debug, Clone)]
-pub struct Vectors {
+pub struct VectorClient {
     channel: PacedChannel,
     frames: Arc<AtomicU64>,
 }
 
-impl Vectors {
+impl VectorClient {
     /// Returns the number of vector frames received so far.
     pub(crate) fn frames(&self) -> u64 {
         self.frames.load(Ordering::Relaxed)
@@ -113,9 +116,10 @@ impl Vectors {
     ///
     /// # Errors
     /// Returns the coordinator's error or a connection error.
-    pub(crate) async fn fetch(&mut self, request: FetchRequest) -> Result<Messages<Chunk>, Status> {
+    pub(crate) async fn fetch(&mut self, request: FetchRequest) -> Result<MessageStream<Chunk>, Status> {
         let response = self.call("/starling.v1.Fleet/Fetch", stream::iter([request])).await?;
-        Ok(Messages::of_response(response.into_body(), MESSAGE_BYTES).counting(Arc::clone(&self.frames)))
+        Ok(MessageStream::from_response(response.into_body(), MESSAGE_BYTES)
+            .counting(Arc::clone(&self.frames)))
     }
 
     /// Starts uploading an update.
@@ -133,7 +137,7 @@ impl Vectors {
         Ok(Streaming::new_response(decoder, body, status, None, Some(MESSAGE_BYTES)))
     }
 
-    async fn call<M: Framed + Send + 'static>(
+    async fn call<M: FramedMessage + Send + 'static>(
         &mut self,
         path: &'static str,
         messages: impl Stream<Item = M> + Send + 'static,
@@ -158,6 +162,12 @@ impl Vectors {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `VectorClient`")]
+pub type Vectors = VectorClient;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -167,7 +177,7 @@ mod tests {
         let asked = stream::iter([1, 2].map(|offset| FetchRequest { offset, ..FetchRequest::default() }));
         let frames = asked.flat_map(|message| stream::iter(data(message).map(Ok::<_, Status>)));
         let is_arriving = Arc::<AtomicBool>::default();
-        let mut body = telling(Body::new(StreamBody::new(frames)), Arc::clone(&is_arriving));
+        let mut body = signal_on_frame(Body::new(StreamBody::new(frames)), Arc::clone(&is_arriving));
         let mut told = Vec::new();
         while let Some(frame) = body.frame().await {
             frame.expect("nothing breaks");

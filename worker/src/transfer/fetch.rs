@@ -1,8 +1,8 @@
 //! Resumable vector downloads.
 
-use super::{Broken, Line, Live, Patience, TransferError};
+use super::{AttemptError, LiveSession, SessionWatch, TransferBackoff, TransferError};
 use algorithms::seed;
-use proto::{chunk::Assembler, digest::Digest, limits::STALL, v1::FetchRequest};
+use proto::{chunk::ChunkAssembler, digest::Digest, limits::STALL, v1::FetchRequest};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -16,22 +16,22 @@ const WHOLE_TRIES: u32 = 3;
 /// # Errors
 /// Fails if the coordinator does not have the vector or sends a different one.
 pub async fn fetch(
-    line: &mut Line,
+    line: &mut SessionWatch,
     run: &str,
     digest: Digest,
     room: Vec<f32>,
     report: &mut (dyn FnMut(u64) + Send),
 ) -> Result<Vec<f32>, TransferError> {
-    let mut patience = Patience::new(seed::word(&digest.to_string()));
+    let mut patience = TransferBackoff::new(seed::hash_name(&digest.to_string()));
     let mut damaged = 0;
     let length = room.len();
-    let mut assembler = Assembler::filling(room, digest);
+    let mut assembler = ChunkAssembler::filling(room, digest);
     loop {
         let live = line.live().await?;
         let tried = tokio::select! {
             biased;
             tried = attempt(live, run, &mut assembler, report) => tried,
-            () = line.fell() => Err(Broken::Again("the session was lost".into())),
+            () = line.session_ended() => Err(AttemptError::Again("the session was lost".into())),
         };
         let received = assembler.received();
         match tried {
@@ -43,24 +43,24 @@ pub async fn fetch(
                         return Err(TransferError::Damaged(format!("vector {digest}: {error}")));
                     }
                     tracing::warn!(%digest, %error, "the downloaded vector does not match its digest; fetching it again");
-                    assembler = Assembler::new(length, digest);
+                    assembler = ChunkAssembler::new(length, digest);
                 }
             },
-            Err(Broken::Refused(why)) => return Err(TransferError::Refused(why)),
-            Err(Broken::Again(why)) => {
+            Err(AttemptError::Refused(why)) => return Err(TransferError::Refused(why)),
+            Err(AttemptError::Again(why)) => {
                 tracing::warn!(%digest, received, why, "fetch interrupted, resuming");
-                sleep(patience.pause(received)).await;
+                sleep(patience.next_delay(received)).await;
             }
         }
     }
 }
 
 async fn attempt(
-    mut live: Live,
+    mut live: LiveSession,
     run: &str,
-    assembler: &mut Assembler,
+    assembler: &mut ChunkAssembler,
     report: &mut (dyn FnMut(u64) + Send),
-) -> Result<(), Broken> {
+) -> Result<(), AttemptError> {
     if assembler.is_complete() {
         return Ok(());
     }
@@ -71,12 +71,12 @@ async fn attempt(
     };
     let mut chunks = timeout(STALL, live.vectors.fetch(request)).await.map_err(|_| stalled(STALL))??;
     while let Some(chunk) = timeout(STALL, chunks.message()).await.map_err(|_| stalled(STALL))?? {
-        assembler.push(&chunk).map_err(|error| Broken::Again(error.to_string()))?;
+        assembler.push(&chunk).map_err(|error| AttemptError::Again(error.to_string()))?;
         report(assembler.received());
     }
-    if assembler.is_complete() { Ok(()) } else { Err(Broken::Again("the stream ended early".into())) }
+    if assembler.is_complete() { Ok(()) } else { Err(AttemptError::Again("the stream ended early".into())) }
 }
 
-fn stalled(after: Duration) -> Broken {
-    Broken::Again(format!("no data received for {} s", after.as_secs()))
+fn stalled(after: Duration) -> AttemptError {
+    AttemptError::Again(format!("no data received for {} s", after.as_secs()))
 }

@@ -9,13 +9,13 @@ pub(crate) mod channel;
 mod fetch;
 mod upload;
 
-pub use cache::Cache;
+pub use cache::VectorCache;
 pub use fetch::fetch;
 pub(crate) use upload::upload_bytes;
-pub use upload::{Offer, Verdict, upload};
+pub use upload::{UploadOutcome, VectorUpload, upload};
 
 use crate::session::backoff;
-use channel::Vectors;
+use channel::VectorClient;
 use proto::v1::WorkerMessage;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -23,33 +23,33 @@ use tonic::{Code, Status};
 
 /// The handles that transfers use while a session is up.
 #[derive(Debug, Clone)]
-pub struct Live {
+pub struct LiveSession {
     /// Client for vectors. It has its own connection, so that a full flow-control window never delays a
     /// heartbeat.
-    pub vectors: Vectors,
+    pub vectors: VectorClient,
     /// Queue for outgoing session messages.
     pub out: mpsc::Sender<WorkerMessage>,
 }
 
 /// Watches the current session, which the driver keeps up to date.
 #[derive(Debug, Clone)]
-pub struct Line(pub watch::Receiver<Option<Live>>);
+pub struct SessionWatch(pub watch::Receiver<Option<LiveSession>>);
 
 /// Error returned when the driver has stopped and no further session will start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the worker is stopping")]
-pub struct Stopping;
+pub struct WorkerStopping;
 
-impl Line {
+impl SessionWatch {
     /// Waits until a session is up. The session state machine keeps reconnecting, so this only fails on
     /// shutdown.
-    pub async fn live(&mut self) -> Result<Live, Stopping> {
-        let live = self.0.wait_for(Option::is_some).await.map_err(|_| Stopping)?;
-        live.clone().ok_or(Stopping)
+    pub async fn live(&mut self) -> Result<LiveSession, WorkerStopping> {
+        let live = self.0.wait_for(Option::is_some).await.map_err(|_| WorkerStopping)?;
+        live.clone().ok_or(WorkerStopping)
     }
 
     /// Completes when the session returned by the last call to `live` ends.
-    async fn fell(&mut self) {
+    async fn session_ended(&mut self) {
         let _ = self.0.changed().await;
     }
 }
@@ -65,19 +65,19 @@ pub enum TransferError {
     Damaged(String),
     /// The worker is stopping.
     #[error(transparent)]
-    Stopping(#[from] Stopping),
+    Stopping(#[from] WorkerStopping),
 }
 
 /// Reason why one transfer attempt failed.
 #[derive(Debug)]
-enum Broken {
+enum AttemptError {
     /// The failure is transient.
     Again(String),
     /// The failure is permanent.
     Refused(String),
 }
 
-impl From<Status> for Broken {
+impl From<Status> for AttemptError {
     fn from(status: Status) -> Self {
         let text = format!("{:?}: {}", status.code(), status.message());
         match status.code() {
@@ -93,20 +93,20 @@ impl From<Status> for Broken {
 
 /// Retry backoff that grows with each attempt that makes no progress.
 #[derive(Debug)]
-struct Patience {
+struct TransferBackoff {
     key: u64,
     tries: u64,
     attempt: u32,
     moved: u64,
 }
 
-impl Patience {
+impl TransferBackoff {
     fn new(key: u64) -> Self {
         Self { key, tries: 0, attempt: 0, moved: 0 }
     }
 
     /// Returns the delay after an attempt that reached byte offset `moved`.
-    fn pause(&mut self, moved: u64) -> Duration {
+    fn next_delay(&mut self, moved: u64) -> Duration {
         if moved > self.moved {
             (self.moved, self.attempt) = (moved, 0);
         }
@@ -116,6 +116,26 @@ impl Patience {
         pause
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LiveSession`")]
+pub type Live = LiveSession;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SessionWatch`")]
+pub use self::SessionWatch as Line;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerStopping`")]
+pub use self::WorkerStopping as Stopping;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use cache::Cache;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use upload::{Offer, Verdict};
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Tests that transfers over interrupted sockets resume correctly and deliver the original bytes.
 
 use super::*;
-use crate::testing::Coordinator;
+use crate::mock_coordinator::MockCoordinator;
 use algorithms::{Vector, Vectors};
 use proto::{chunk::bytes_of, digest::Digest, limits::CHUNK_BYTES, v1};
 use std::sync::Arc;
@@ -12,17 +12,17 @@ fn vector(length: usize) -> Vector {
     Arc::new((0..length).map(|i| (i as f32).sin()).collect())
 }
 
-fn live(coordinator: &Coordinator) -> Live {
-    let route = crate::access::Route::plain(&coordinator.address, Arc::new(identity::Tcp));
-    Live { vectors: channel::vectors(&route).unwrap(), out: mpsc::channel(1).0 }
+fn live(coordinator: &MockCoordinator) -> LiveSession {
+    let route = crate::access::CoordinatorRoute::plain(&coordinator.address, Arc::new(identity::TcpDialer));
+    LiveSession { vectors: channel::vector_client(&route).unwrap(), out: mpsc::channel(1).0 }
 }
 
-fn line(coordinator: &Coordinator) -> (watch::Sender<Option<Live>>, Line) {
+fn line(coordinator: &MockCoordinator) -> (watch::Sender<Option<LiveSession>>, SessionWatch) {
     let (up, line) = watch::channel(Some(live(coordinator)));
-    (up, Line(line))
+    (up, SessionWatch(line))
 }
 
-fn offer(vectors: &[(&str, &Vector)]) -> Offer {
+fn offer(vectors: &[(&str, &Vector)]) -> VectorUpload {
     let vectors: Vectors = vectors.iter().map(|(name, v)| ((*name).to_owned(), Arc::clone(v))).collect();
     let payload: Vec<u8> = vectors.values().flat_map(|vector| bytes_of(vector).to_vec()).collect();
     let shape = |(name, vector): (&String, &Vector)| v1::VectorShape {
@@ -34,21 +34,21 @@ fn offer(vectors: &[(&str, &Vector)]) -> Offer {
         run: "r".into(),
         worker: "w".into(),
         vectors: vectors.iter().map(shape).collect(),
-        digest: Digest::of(&payload).0.to_vec(),
+        digest: Digest::hash(&payload).0.to_vec(),
         ..v1::UploadHeader::default()
     };
-    Offer { header, vectors }
+    VectorUpload { header, vectors }
 }
 
 #[tokio::test]
 async fn a_broken_fetch_goes_on_where_it_stopped() {
-    let coordinator = Coordinator::start().await;
+    let coordinator = MockCoordinator::start().await;
     let sent = vector(300_000);
-    coordinator.hold(&sent);
+    coordinator.publish(&sent);
     coordinator.state().cut_fetch.extend([2, 0, 1]);
     let (_up, mut line) = line(&coordinator);
     let mut reports = Vec::new();
-    let digest = Digest::of_vector(&sent);
+    let digest = Digest::hash_vector(&sent);
     let got = fetch(&mut line, "run-1", digest, vec![f32::NAN; sent.len()], &mut |done| reports.push(done))
         .await
         .unwrap();
@@ -60,9 +60,9 @@ async fn a_broken_fetch_goes_on_where_it_stopped() {
 
 #[tokio::test]
 async fn what_cannot_be_fetched_is_an_error_at_once() {
-    let coordinator = Coordinator::start().await;
+    let coordinator = MockCoordinator::start().await;
     let (_up, mut line) = line(&coordinator);
-    let unknown = Digest::of(b"unknown");
+    let unknown = Digest::hash(b"unknown");
     let error = fetch(&mut line, "run-1", unknown, vec![0.0; 3], &mut |_| {}).await.unwrap_err();
     assert!(matches!(&error, TransferError::Refused(why) if why.contains("no such vector")), "{error}");
     let wrong = vector(3);
@@ -74,30 +74,30 @@ async fn what_cannot_be_fetched_is_an_error_at_once() {
 
 #[tokio::test]
 async fn a_broken_upload_goes_on_where_the_coordinator_wants_it() {
-    let coordinator = Coordinator::start().await;
+    let coordinator = MockCoordinator::start().await;
     let (a, b) = (vector(200_000), vector(100_001));
     coordinator.state().cut_upload.extend([3, 0]);
     let (_up, mut line) = line(&coordinator);
     let offer = offer(&[("a", &a), ("b", &b)]);
     let verdict = upload(&mut line, &offer, &mut |_| {}).await.unwrap();
-    assert_eq!(verdict, Verdict::Counted { again: false });
+    assert_eq!(verdict, UploadOutcome::Counted { again: false });
     let whole = [bytes_of(&a), bytes_of(&b)].concat();
     assert!(coordinator.state().payloads[&offer.header.digest] == whole, "other bytes");
     // Vector boundaries do not align with chunks. The third chunk ends within the first 800,000 bytes.
     assert_eq!(coordinator.state().asked, [0, 3 * CHUNK, 3 * CHUNK]);
     let again = upload(&mut line, &offer, &mut |_| {}).await.unwrap();
-    assert_eq!(again, Verdict::Counted { again: true });
+    assert_eq!(again, UploadOutcome::Counted { again: true });
     assert_eq!(coordinator.state().asked.len(), 3, "nothing was sent again");
 }
 
 #[tokio::test]
 async fn a_transfer_waits_for_the_session() {
-    let coordinator = Coordinator::start().await;
+    let coordinator = MockCoordinator::start().await;
     let sent = vector(10);
-    coordinator.hold(&sent);
+    coordinator.publish(&sent);
     let (up, line) = watch::channel(None);
-    let mut line = Line(line);
-    let digest = Digest::of_vector(&sent);
+    let mut line = SessionWatch(line);
+    let digest = Digest::hash_vector(&sent);
     let mut report = |_| {};
     let fetching = fetch(&mut line, "run-1", digest, vec![f32::NAN; sent.len()], &mut report);
     let connecting = async {
@@ -114,10 +114,10 @@ async fn a_transfer_waits_for_the_session() {
 
 #[test]
 fn pauses_start_over_when_something_moved() {
-    let mut patience = Patience::new(1);
+    let mut patience = TransferBackoff::new(1);
     for _ in 0..20 {
-        patience.pause(5);
+        patience.next_delay(5);
     }
     assert!(patience.attempt > 5);
-    assert!(patience.pause(6) <= Duration::from_millis(200));
+    assert!(patience.next_delay(6) <= Duration::from_millis(200));
 }

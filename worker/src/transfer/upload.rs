@@ -4,7 +4,7 @@
 //! Chunks are sliced from the vectors as HTTP/2 requests them, without copying or queueing. An interrupted
 //! upload is retried. The verdict is final, and the same bytes always get the same verdict.
 
-use super::{Broken, Line, Live, Patience, TransferError};
+use super::{AttemptError, LiveSession, SessionWatch, TransferBackoff, TransferError};
 use algorithms::{Vectors, seed};
 use bytes::Bytes;
 use futures::{StreamExt, future, stream};
@@ -30,14 +30,14 @@ use tonic::Streaming;
 
 /// Time that an upload may wait to start, because the coordinator limits concurrent uploads. The session
 /// detects a dead coordinator separately.
-const QUEUE: Duration = Duration::from_mins(10);
+const QUEUE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Time allowed for a slow link to drain the HTTP/2 and kernel buffers, which can hold over a megabyte.
-const DRAIN: Duration = Duration::from_mins(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Header and vectors of an upload.
 #[derive(Debug, Clone)]
-pub struct Offer {
+pub struct VectorUpload {
     /// Header that describes the payload.
     pub header: UploadHeader,
     /// The payload, in name order.
@@ -46,7 +46,7 @@ pub struct Offer {
 
 /// The coordinator's decision on an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum UploadOutcome {
     /// The update was accepted. It becomes durable when the round is committed.
     Counted {
         /// Whether the same update had already been accepted.
@@ -66,10 +66,10 @@ pub enum Verdict {
 /// # Errors
 /// Fails if the coordinator rejects the call itself.
 pub async fn upload(
-    line: &mut Line,
-    offer: &Offer,
+    line: &mut SessionWatch,
+    offer: &VectorUpload,
     report: &mut (dyn FnMut(u64) + Send),
-) -> Result<Verdict, TransferError> {
+) -> Result<UploadOutcome, TransferError> {
     let parts: Vec<Bytes> = offer.vectors.values().map(bytes_of).collect();
     upload_bytes(line, &offer.header, &parts, report).await
 }
@@ -79,39 +79,39 @@ pub async fn upload(
 /// # Errors
 /// Fails if the coordinator rejects the call itself.
 pub(crate) async fn upload_bytes(
-    line: &mut Line,
+    line: &mut SessionWatch,
     header: &UploadHeader,
     parts: &[Bytes],
     report: &mut (dyn FnMut(u64) + Send),
-) -> Result<Verdict, TransferError> {
-    let mut patience = Patience::new(seed::word(&header.worker));
+) -> Result<UploadOutcome, TransferError> {
+    let mut patience = TransferBackoff::new(seed::hash_name(&header.worker));
     loop {
         let live = line.live().await?;
         let sent = Arc::new(AtomicU64::new(0));
         let tried = tokio::select! {
             biased;
             tried = attempt(live, header, parts, &sent, report) => tried,
-            () = line.fell() => Err(Broken::Again("the session was lost".into())),
+            () = line.session_ended() => Err(AttemptError::Again("the session was lost".into())),
         };
         match tried {
             Ok(verdict) => return Ok(verdict),
-            Err(Broken::Refused(why)) => return Err(TransferError::Refused(why)),
-            Err(Broken::Again(why)) => {
+            Err(AttemptError::Refused(why)) => return Err(TransferError::Refused(why)),
+            Err(AttemptError::Again(why)) => {
                 let sent = sent.load(Ordering::Relaxed);
                 tracing::warn!(run = header.run, sent, why, "upload interrupted, retrying");
-                sleep(patience.pause(sent)).await;
+                sleep(patience.next_delay(sent)).await;
             }
         }
     }
 }
 
 async fn attempt(
-    mut live: Live,
+    mut live: LiveSession,
     header: &UploadHeader,
     parts: &[Bytes],
     sent: &Arc<AtomicU64>,
     report: &mut (dyn FnMut(u64) + Send),
-) -> Result<Verdict, Broken> {
+) -> Result<UploadOutcome, AttemptError> {
     let (start, started) = oneshot::channel();
     let parts = parts.to_vec();
     let counter = Arc::clone(sent);
@@ -126,23 +126,24 @@ async fn attempt(
         });
     let header = UploadRequest { body: Some(Body::Header(header.clone())) };
     let requests = stream::iter([header]).chain(payload);
-    let mut replies = timeout(QUEUE, live.vectors.upload(requests)).await.map_err(|_| stalled(QUEUE))??;
+    let mut replies =
+        timeout(QUEUE_TIMEOUT, live.vectors.upload(requests)).await.map_err(|_| stalled(QUEUE_TIMEOUT))??;
     let mut start = Some(start);
     loop {
-        let patience = if start.is_some() { QUEUE } else { DRAIN };
+        let patience = if start.is_some() { QUEUE_TIMEOUT } else { DRAIN_TIMEOUT };
         match reply(&mut replies, patience, sent, report).await?.body {
             Some(Reply::Ready(ready)) => {
-                let start = start.take().ok_or_else(|| Broken::Again("asked twice to start".into()))?;
-                start.send(ready.offset).map_err(|_| Broken::Again("the connection closed".into()))?;
+                let start = start.take().ok_or_else(|| AttemptError::Again("asked twice to start".into()))?;
+                start.send(ready.offset).map_err(|_| AttemptError::Again("the connection closed".into()))?;
             }
             Some(Reply::Verdict(verdict)) => {
                 return match verdict.outcome() {
-                    Outcome::Applied => Ok(Verdict::Counted { again: false }),
-                    Outcome::Duplicate => Ok(Verdict::Counted { again: true }),
+                    Outcome::Applied => Ok(UploadOutcome::Counted { again: false }),
+                    Outcome::Duplicate => Ok(UploadOutcome::Counted { again: true }),
                     Outcome::Rejected => {
-                        Ok(Verdict::Rejected { reason: verdict.reason(), detail: verdict.detail })
+                        Ok(UploadOutcome::Rejected { reason: verdict.reason(), detail: verdict.detail })
                     }
-                    Outcome::Unspecified => Err(Broken::Again("a verdict without an outcome".into())),
+                    Outcome::Unspecified => Err(AttemptError::Again("a verdict without an outcome".into())),
                 };
             }
             None => {}
@@ -156,17 +157,17 @@ async fn reply(
     patience: Duration,
     sent: &AtomicU64,
     report: &mut (dyn FnMut(u64) + Send),
-) -> Result<UploadReply, Broken> {
+) -> Result<UploadReply, AttemptError> {
     /// Interval between progress checks.
-    const LOOK: Duration = Duration::from_millis(250);
+    const POLL_INTERVAL: Duration = Duration::from_millis(250);
     let mut seen = sent.load(Ordering::Relaxed);
     let mut still = Duration::ZERO;
     loop {
-        if let Ok(reply) = timeout(LOOK, replies.message()).await {
-            return reply?.ok_or_else(|| Broken::Again("closed without a verdict".into()));
+        if let Ok(reply) = timeout(POLL_INTERVAL, replies.message()).await {
+            return reply?.ok_or_else(|| AttemptError::Again("closed without a verdict".into()));
         }
         let now = sent.load(Ordering::Relaxed);
-        still = if now == seen { still + LOOK } else { Duration::ZERO };
+        still = if now == seen { still + POLL_INTERVAL } else { Duration::ZERO };
         seen = now;
         report(now);
         if still >= patience {
@@ -175,6 +176,16 @@ async fn reply(
     }
 }
 
-fn stalled(after: Duration) -> Broken {
-    Broken::Again(format!("no data sent for {} s", after.as_secs()))
+fn stalled(after: Duration) -> AttemptError {
+    AttemptError::Again(format!("no data sent for {} s", after.as_secs()))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `VectorUpload`")]
+pub type Offer = VectorUpload;
+
+#[doc(hidden)]
+#[deprecated(note = "use `UploadOutcome`")]
+pub use self::UploadOutcome as Verdict;

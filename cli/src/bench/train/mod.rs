@@ -1,13 +1,13 @@
 //! `starling bench train`: arguments and output of the training step benchmark.
 
-mod checked;
+mod gpu_check;
 
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
 };
 use benchmarks::train::{self, TrainOptions, TrainProgress, gpu};
-use engine::cuda::{Choice, Placement, Precision};
+use engine::cuda::{DeviceSelection, Placement, Precision};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ use std::path::PathBuf;
 /// of the process during training). --against-torch adds torch (the same fields, plus version), wall_ratio
 /// (of the medians) and processor_ratio. A ratio below 1 means that Starling's engine is faster.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct BenchTrainArgs {
     /// Models: mlp, lenet, cnn-28, cnn-32, char-lstm, char-gpt, resnet18-gn
     #[arg(long, value_name = "M,…", value_delimiter = ',', default_values = train::NAMES)]
     models: Vec<String>,
@@ -31,8 +31,8 @@ pub(crate) struct Args {
           value_parser = clap::value_parser!(u16).range(1..=512))]
     threads: Vec<u16>,
     /// Device: cpu, cuda or cuda:N
-    #[arg(long, value_name = "DEVICE", default_value_t = Choice::Cpu)]
-    device: Choice,
+    #[arg(long, value_name = "DEVICE", default_value_t = DeviceSelection::Cpu)]
+    device: DeviceSelection,
     /// Precision of matrix products on a GPU
     #[arg(long, value_name = "P,…", value_delimiter = ',', default_values_t = [Precision::F32])]
     precision: Vec<Precision>,
@@ -61,7 +61,7 @@ pub(crate) struct Args {
     serve: Option<String>,
 }
 
-impl Args {
+impl BenchTrainArgs {
     fn options(&self) -> TrainOptions {
         TrainOptions {
             models: self.models.clone(),
@@ -85,15 +85,16 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 /// Runs the benchmark and prints the results.
-pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
+pub(crate) fn measure(args: &BenchTrainArgs) -> Result<(), CommandError> {
     if let Some(case) = &args.serve {
         return Ok(train::serve(case, &mut |reply| Ok(output::line(reply)?))?);
     }
     if args.check {
-        return checked::check(args.device, args.json);
+        return gpu_check::check(args.device, args.json);
     }
-    let placement = Placement::open(args.device, Precision::F32)
-        .map_err(|reason| Failure::new(Code::NotFound, format!("--device {}: {reason}", args.device)))?;
+    let placement = Placement::open(args.device, Precision::F32).map_err(|reason| {
+        CommandError::new(FailureCode::NotFound, format!("--device {}: {reason}", args.device))
+    })?;
     if placement.device.is_some() {
         return measure_gpu(args);
     }
@@ -116,10 +117,10 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
         Ok(())
     })?;
     bar.finish_and_clear();
-    if args.json { Ok(()) } else { output::line(train::print(&rows)) }
+    if args.json { Ok(()) } else { output::line(train::format_table(&rows)) }
 }
 
-fn measure_gpu(args: &Args) -> Result<(), Failure> {
+fn measure_gpu(args: &BenchTrainArgs) -> Result<(), CommandError> {
     let rows = gpu::measure(&args.options(), &mut |row| {
         if args.json {
             output::line(row)?;
@@ -128,5 +129,5 @@ fn measure_gpu(args: &Args) -> Result<(), Failure> {
         }
         Ok(())
     })?;
-    if args.json { Ok(()) } else { output::line(gpu::print_gpu(&rows)) }
+    if args.json { Ok(()) } else { output::line(gpu::format_gpu_table(&rows)) }
 }

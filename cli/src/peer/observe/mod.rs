@@ -7,13 +7,13 @@
 mod peer_view;
 mod serve;
 
-use super::ask::{Asked, Who};
+use super::client::{PeerQueryClient, PeerTarget};
 use crate::{
-    exit::{Code, Failure},
-    life, output,
+    exit::{CommandError, FailureCode},
+    lifecycle, output,
 };
 use futures::{StreamExt, stream};
-use page::peers::Peers;
+use page::peers::PeersView;
 use peer_view::{PeerAddress, PeerView};
 use std::{
     io::{IsTerminal, Write},
@@ -26,10 +26,10 @@ use tokio::{sync::watch, time::timeout};
 /// Maximum number of concurrent status requests.
 const AT_ONCE: usize = 32;
 /// Time after which a peer counts as unresponsive for this poll.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Observe {
+pub(super) struct ObserveArgs {
     /// Peers (HOST:PORT) from which to discover the others; one reachable peer is enough
     #[arg(
         long,
@@ -65,24 +65,24 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 /// Polls until every peer has finished or the command is interrupted.
-pub(super) async fn main(args: &Observe) -> Result<(), Failure> {
-    let who = Who { peer: String::new(), identity: args.identity.clone() };
-    let asked = Asked::new(&who)?;
-    let (told, seen) = watch::channel(Peers::default());
+pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
+    let who = PeerTarget { peer: String::new(), identity: args.identity.clone() };
+    let asked = PeerQueryClient::new(&who)?;
+    let (told, seen) = watch::channel(PeersView::default());
     let _serving = match args.page {
         Some(address) => Some(serve::start(address, args.insecure, seen).await?),
         None => None,
     };
     let mut view = PeerView::new(&args.peer);
-    let mut screen = Screen::new(args.json);
-    life::interruptible(async {
+    let mut screen = StatusPrinter::new(args.json);
+    lifecycle::interruptible(async {
         loop {
-            let why = look(&asked, &mut view).await?;
+            let why = poll_all(&asked, &mut view).await?;
             let peers = view.peers();
             screen.show(&peers)?;
             if args.once {
                 let answered = peers.run.is_some();
-                return if answered { Ok(()) } else { Err(why.unwrap_or_else(nobody)) };
+                return if answered { Ok(()) } else { Err(why.unwrap_or_else(no_peer_failure)) };
             }
             let finished = peers.finished();
             let _ = told.send(peers);
@@ -96,17 +96,20 @@ pub(super) async fn main(args: &Observe) -> Result<(), Failure> {
     .await
 }
 
-fn nobody() -> Failure {
-    Failure::new(Code::Unavailable, "no peer that takes part in a run answers")
+fn no_peer_failure() -> CommandError {
+    CommandError::new(FailureCode::Unavailable, "no peer that takes part in a run answers")
 }
 
 /// Polls all peers once. Returns the error of a bootstrap address that did not respond, if any.
 ///
 /// # Errors
 /// Fails if the observer is not authorised or an address is invalid.
-async fn look(asked: &Asked, view: &mut PeerView) -> Result<Option<Failure>, Failure> {
+async fn poll_all(
+    asked: &PeerQueryClient,
+    view: &mut PeerView,
+) -> Result<Option<CommandError>, CommandError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let first = view.begin(now);
+    let first = view.start_poll(now);
     let why = ask(asked, view, first).await?;
     let members = view.members();
     ask(asked, view, members).await?;
@@ -114,49 +117,56 @@ async fn look(asked: &Asked, view: &mut PeerView) -> Result<Option<Failure>, Fai
 }
 
 async fn ask(
-    asked: &Asked,
+    asked: &PeerQueryClient,
     view: &mut PeerView,
     places: Vec<PeerAddress>,
-) -> Result<Option<Failure>, Failure> {
+) -> Result<Option<CommandError>, CommandError> {
     let mut why = None;
-    let mut answers = stream::iter(places).map(|place| question(asked, place)).buffer_unordered(AT_ONCE);
+    let mut answers =
+        stream::iter(places).map(|place| request_status(asked, place)).buffer_unordered(AT_ONCE);
     while let Some((place, answer)) = answers.next().await {
         match answer {
-            Ok(reply) => view.heard(&place, &reply),
-            Err(failure) if place.name.is_some() => view.silent(&place, &failure.message),
-            Err(failure) if matches!(failure.code, Code::Denied | Code::Usage) => return Err(failure),
+            Ok(reply) => view.record_reply(&place, &reply),
+            Err(failure) if place.name.is_some() => view.record_failure(&place, &failure.message),
+            Err(failure) if matches!(failure.code, FailureCode::Denied | FailureCode::Usage) => {
+                return Err(failure);
+            }
             Err(failure) => why = Some(failure),
         }
     }
     Ok(why)
 }
 
-async fn question(
-    asked: &Asked,
+async fn request_status(
+    asked: &PeerQueryClient,
     place: PeerAddress,
-) -> (PeerAddress, Result<proto::v1::PeerStatusReply, Failure>) {
-    let answer = timeout(PATIENCE, asked.status_of(&place.address, place.name.as_deref())).await;
-    let late =
-        || Err(Failure::new(Code::Unavailable, format!("the peer at {} does not answer", place.address)));
+) -> (PeerAddress, Result<proto::v1::PeerStatusReply, CommandError>) {
+    let answer = timeout(STATUS_TIMEOUT, asked.status_of(&place.address, place.name.as_deref())).await;
+    let late = || {
+        Err(CommandError::new(
+            FailureCode::Unavailable,
+            format!("the peer at {} does not answer", place.address),
+        ))
+    };
     let answer = answer.unwrap_or_else(|_| late());
     (place, answer)
 }
 
 /// Prints the result of each poll.
-struct Screen {
+struct StatusPrinter {
     json: bool,
     /// Whether each table replaces the previous one on the terminal.
     live: bool,
 }
 
-impl Screen {
+impl StatusPrinter {
     fn new(json: bool) -> Self {
         Self { json, live: !json && std::io::stdout().is_terminal() }
     }
 
-    fn show(&mut self, peers: &Peers) -> Result<(), Failure> {
+    fn show(&mut self, peers: &PeersView) -> Result<(), CommandError> {
         if self.json {
-            return output::line(serde_json::to_string(peers).map_err(Failure::internal)?);
+            return output::line(serde_json::to_string(peers).map_err(CommandError::internal)?);
         }
         if self.live {
             // Move the cursor home and clear the screen.

@@ -1,9 +1,9 @@
 //! Serves the result of the observer's last poll as a status page.
 
-use crate::exit::{Code, Failure};
+use crate::exit::{CommandError, FailureCode};
 use page::{
-    http::{self, Open},
-    peers::Peers,
+    http::{self, OpenAccess},
+    peers::PeersView,
 };
 use std::net::SocketAddr;
 use tokio::{net::TcpListener, sync::watch};
@@ -16,10 +16,10 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 pub(super) async fn start(
     address: SocketAddr,
     insecure: bool,
-    seen: watch::Receiver<Peers>,
-) -> Result<AbortOnDropHandle<()>, Failure> {
+    seen: watch::Receiver<PeersView>,
+) -> Result<AbortOnDropHandle<()>, CommandError> {
     if !address.ip().is_loopback() && !insecure {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "--page: {address} can be reached from other machines, and anyone who can reach it could read \
              the page; use 127.0.0.1, or --insecure on a network that you trust"
         )));
@@ -27,11 +27,16 @@ pub(super) async fn start(
     let cannot = |error| {
         let text =
             format!("--page: cannot listen on {address} ({error}); choose a free address of this machine");
-        Failure::new(Code::Unavailable, text)
+        CommandError::new(FailureCode::Unavailable, text)
     };
     let listener = TcpListener::bind(address).await.map_err(cannot)?;
     let at = listener.local_addr().map_err(cannot)?;
     crate::output::note(format!("the page is at http://{at}/"));
-    let routes = http::of_peers(seen);
-    Ok(AbortOnDropHandle::new(tokio::spawn(http::serve(listener, routes, Open, CancellationToken::new()))))
+    let routes = http::peers_router(seen);
+    Ok(AbortOnDropHandle::new(tokio::spawn(http::serve(
+        listener,
+        routes,
+        OpenAccess,
+        CancellationToken::new(),
+    ))))
 }

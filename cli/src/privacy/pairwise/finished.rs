@@ -1,93 +1,103 @@
 //! Computes pairwise privacy for a finished run, from each peer's receipts of incoming vectors and its
 //! ledger.
 
-use super::{Args, Matrix, SHOWN, heat, steps};
+use super::{EpsilonMatrix, PairwiseArgs, SHOWN, heat_map, steps};
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output,
-    privacy::setting::show,
+    privacy::accounting_args::format_epsilon,
     table,
 };
-use gossip::machine::Barrier;
+use gossip::machine::RoundBarrier;
 use privacy::{
-    Journal, Ledger,
+    PrivacyJournal, PrivacyLedger,
     accountants::report,
-    journal::Entry,
-    pairwise::{Arrival, Trace, View},
+    journal::JournalEntry,
+    pairwise::{GossipTrace, GossipView, ReceivedVector},
 };
 use proto::{
-    peers::id_of,
-    spec::{Mixing, RunSpec},
+    peers::peer_id,
+    spec::{MixingSpec, RunSpec},
 };
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
-use worker::peer::{Receipt, SEEN};
+use worker::peer::{ReceiptEntry, SEEN};
 
 /// The records in one peer's state folder.
-struct Peer {
+struct PeerRecords {
     name: String,
-    seen: Vec<Receipt>,
-    ledger: Journal,
+    seen: Vec<ReceiptEntry>,
+    ledger: PrivacyJournal,
 }
 
 /// The pairwise privacy report of a finished run.
-struct Learned {
+struct FinishedRunReport {
     name: String,
     delta: f64,
     peers: Vec<String>,
     trained: Vec<u64>,
     each: Vec<f64>,
-    matrix: Matrix,
-    planned: Option<Matrix>,
+    matrix: EpsilonMatrix,
+    planned: Option<EpsilonMatrix>,
     as_planned: bool,
 }
 
 /// Reads the peers' records and prints the report.
-pub(super) fn main(args: &Args, spec: &RunSpec, mixing: &Mixing, delta: f64) -> Result<(), Failure> {
-    let learned = learned(&args.peers, spec, mixing, delta)?;
+pub(super) fn main(
+    args: &PairwiseArgs,
+    spec: &RunSpec,
+    mixing: &MixingSpec,
+    delta: f64,
+) -> Result<(), CommandError> {
+    let learned = build_report(&args.peers, spec, mixing, delta)?;
     if let Some(file) = &args.svg {
         output::write_file(file, args.force, &[learned.svg().as_bytes()])?;
     }
     if args.json { output::line(learned.json(args.svg.as_deref())) } else { learned.print() }
 }
 
-fn learned(places: &[PathBuf], spec: &RunSpec, mixing: &Mixing, delta: f64) -> Result<Learned, Failure> {
+fn build_report(
+    places: &[PathBuf],
+    spec: &RunSpec,
+    mixing: &MixingSpec,
+    delta: f64,
+) -> Result<FinishedRunReport, CommandError> {
     let mut peers = peers(places, spec)?;
     // Number the peers in the same order as the topology does.
-    peers.sort_by_key(|peer| id_of(&peer.name));
+    peers.sort_by_key(|peer| peer_id(&peer.name));
     let number: BTreeMap<u64, usize> =
-        peers.iter().enumerate().map(|(at, peer)| (id_of(&peer.name), at)).collect();
+        peers.iter().enumerate().map(|(at, peer)| (peer_id(&peer.name), at)).collect();
     let trained: Vec<u64> = peers.iter().map(|peer| rounds(&peer.ledger, &spec.name)).collect();
     let mut arrivals = Vec::new();
     for (by, peer) in peers.iter().enumerate() {
         for seen in &peer.seen {
-            let Receipt::Vector { from, step, at } = seen else { continue };
+            let ReceiptEntry::Vector { from, step, at } = seen else { continue };
             let from = from.map(|id| number.get(&id).copied().ok_or(id)).transpose().map_err(|id| {
                 let text = format!(
                     "`{}` has vectors of a peer with id {id:016x}, whose directory is not among --peers",
                     peer.name
                 );
-                Failure::new(Code::Data, text)
+                CommandError::new(FailureCode::Data, text)
             })?;
-            arrivals.push(Arrival { by, at: *at, from, step: *step });
+            arrivals.push(ReceivedVector { by, at: *at, from, step: *step });
         }
     }
-    let in_step = mixing.config.barrier == Barrier::Synchronous;
-    let trace = Trace { trained: trained.clone(), repeats: mixing.repeats, in_step, arrivals };
-    let reached = trace.reached().map_err(|error| Failure::new(Code::Data, error))?;
+    let in_step = mixing.config.barrier == RoundBarrier::Synchronous;
+    let trace = GossipTrace { trained: trained.clone(), repeats: mixing.repeats, in_step, arrivals };
+    let reached = trace.reached().map_err(|error| CommandError::new(FailureCode::Data, error))?;
     let costs: Vec<Vec<f64>> =
         peers.iter().map(|peer| costs(&peer.ledger, &spec.name, delta)).collect::<Result<_, _>>()?;
     let cell = |(u, count): (usize, &Option<u64>)| {
         count.map(|count| costs[u].get(count as usize).or(costs[u].last()).copied().unwrap_or(0.0))
     };
     let rows = |counts: &[Vec<Option<u64>>]| {
-        Matrix(counts.iter().map(|row| row.iter().enumerate().map(cell).collect()).collect())
+        EpsilonMatrix(counts.iter().map(|row| row.iter().enumerate().map(cell).collect()).collect())
     };
     let planned = planned(spec, mixing, peers.len())?;
-    Ok(Learned {
+    Ok(FinishedRunReport {
         name: spec.name.clone(),
         delta,
         each: costs.iter().map(|costs| costs.last().copied().unwrap_or(0.0)).collect(),
@@ -100,47 +110,53 @@ fn learned(places: &[PathBuf], spec: &RunSpec, mixing: &Mixing, delta: f64) -> R
 }
 
 /// Returns how many of each peer's rounds should reach each other peer, if the schedule determines that.
-fn planned(spec: &RunSpec, mixing: &Mixing, peers: usize) -> Result<Option<Vec<Vec<Option<u64>>>>, Failure> {
-    let known = mixing.config.barrier == Barrier::Synchronous && mixing.config.deadline_ms.is_none();
+fn planned(
+    spec: &RunSpec,
+    mixing: &MixingSpec,
+    peers: usize,
+) -> Result<Option<Vec<Vec<Option<u64>>>>, CommandError> {
+    let known = mixing.config.barrier == RoundBarrier::Synchronous && mixing.config.deadline_ms.is_none();
     if !known || peers != mixing.nodes {
         return Ok(None);
     }
-    let view = View::new(peers, steps(mixing, spec.rounds)).map_err(Failure::internal)?;
+    let view = GossipView::new(peers, steps(mixing, spec.rounds)).map_err(CommandError::internal)?;
     Ok(Some((0..peers).map(|v| view.rounds(v)).collect()))
 }
 
 /// Reads the run's peer folders from `places` and their direct subfolders.
-fn peers(places: &[PathBuf], spec: &RunSpec) -> Result<Vec<Peer>, Failure> {
-    let mut peers: Vec<Peer> = Vec::new();
+fn peers(places: &[PathBuf], spec: &RunSpec) -> Result<Vec<PeerRecords>, CommandError> {
+    let mut peers: Vec<PeerRecords> = Vec::new();
     for place in places {
         let mut folders = vec![place.clone()];
-        let below = std::fs::read_dir(place)
-            .map_err(|error| Failure::new(Code::NotFound, format!("{}: {error}", place.display())))?;
+        let below = std::fs::read_dir(place).map_err(|error| {
+            CommandError::new(FailureCode::NotFound, format!("{}: {error}", place.display()))
+        })?;
         folders.extend(below.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()));
         for folder in folders.iter().filter(|folder| folder.join(SEEN).is_file()) {
             let peer = read(folder, spec)?;
             if peers.iter().any(|known| known.name == peer.name) {
-                return Err(Failure::usage(format!("peer `{}` is there twice", peer.name)));
+                return Err(CommandError::usage(format!("peer `{}` is there twice", peer.name)));
             }
             peers.push(peer);
         }
     }
     if peers.is_empty() {
         let text = format!("no peer of a private run has written a `{SEEN}` there");
-        return Err(Failure::new(Code::NotFound, text));
+        return Err(CommandError::new(FailureCode::NotFound, text));
     }
     Ok(peers)
 }
 
-fn read(folder: &Path, spec: &RunSpec) -> Result<Peer, Failure> {
+fn read(folder: &Path, spec: &RunSpec) -> Result<PeerRecords, CommandError> {
     let file = folder.join(SEEN);
-    let wrong = |text: String| Failure::new(Code::Data, format!("{}: {text}", file.display()));
+    let wrong = |text: String| CommandError::new(FailureCode::Data, format!("{}: {text}", file.display()));
     let text = output::read_text(&file)?;
     // Drop an unterminated last line. The peer that wrote it died before using the vector.
     let whole = text.rfind('\n').map_or("", |end| &text[..=end]);
-    let lines = whole.lines().map(serde_json::from_str::<Receipt>);
-    let seen: Vec<Receipt> = lines.collect::<Result<_, _>>().map_err(|error| wrong(error.to_string()))?;
-    let Some(Receipt::Started { peer, run, ledgers }) = seen.first() else {
+    let lines = whole.lines().map(serde_json::from_str::<ReceiptEntry>);
+    let seen: Vec<ReceiptEntry> =
+        lines.collect::<Result<_, _>>().map_err(|error| wrong(error.to_string()))?;
+    let Some(ReceiptEntry::Started { peer, run, ledgers }) = seen.first() else {
         return Err(wrong("its first line does not identify the peer".to_owned()));
     };
     if *run != spec.name {
@@ -155,38 +171,41 @@ fn read(folder: &Path, spec: &RunSpec) -> Result<Peer, Failure> {
         or in this folder"
         ))
     })?;
-    let journal = Journal::parse(&output::read_text(&there)?)
-        .map_err(|error| Failure::new(Code::Data, format!("{}: {error}", there.display())))?;
-    Ok(Peer { name: peer.clone(), seen, ledger: journal })
+    let journal = PrivacyJournal::parse(&output::read_text(&there)?)
+        .map_err(|error| CommandError::new(FailureCode::Data, format!("{}: {error}", there.display())))?;
+    Ok(PeerRecords { name: peer.clone(), seen, ledger: journal })
 }
 
 /// Returns a run's releases with their round numbers, which start at 1.
-fn releases<'a>(journal: &'a Journal, run: &'a str) -> impl Iterator<Item = (u64, &'a privacy::Event)> + 'a {
+fn releases<'a>(
+    journal: &'a PrivacyJournal,
+    run: &'a str,
+) -> impl Iterator<Item = (u64, &'a privacy::PrivacyEvent)> + 'a {
     journal.entries().iter().filter_map(move |entry| match entry {
-        Entry::Released { run: of, round, event, .. } if of == run => Some((*round, event)),
+        JournalEntry::Released { run: of, round, event, .. } if of == run => Some((*round, event)),
         _ => None,
     })
 }
 
-fn rounds(journal: &Journal, run: &str) -> u64 {
+fn rounds(journal: &PrivacyJournal, run: &str) -> u64 {
     releases(journal, run).map(|(round, _)| round).max().unwrap_or(0)
 }
 
 /// Returns the cumulative ε after each number of rounds, including the releases of repeated rounds.
-fn costs(journal: &Journal, run: &str, delta: f64) -> Result<Vec<f64>, Failure> {
+fn costs(journal: &PrivacyJournal, run: &str, delta: f64) -> Result<Vec<f64>, CommandError> {
     let unit = journal.ledger().unit();
     let adjacency = journal.ledger().adjacency();
     let of = |count: u64| {
-        let mut ledger = Ledger::new(unit, adjacency);
+        let mut ledger = PrivacyLedger::new(unit, adjacency);
         for (_, event) in releases(journal, run).filter(|(round, _)| *round <= count) {
-            ledger.record(event.clone()).map_err(Failure::internal)?;
+            ledger.record(event.clone()).map_err(CommandError::internal)?;
         }
         Ok(if count == 0 { 0.0 } else { report::epsilon(&ledger, delta, 1).epsilon })
     };
     (0..=rounds(journal, run)).map(of).collect()
 }
 
-impl Learned {
+impl FinishedRunReport {
     fn everybody(&self) -> f64 {
         self.each.iter().copied().fold(0.0, f64::max)
     }
@@ -208,13 +227,18 @@ impl Learned {
         let done = (format!("{}: epsilon at delta {:e}", self.name, self.delta), &self.matrix.0[..]);
         let planned = self.planned.as_ref().filter(|_| !self.as_planned);
         let planned = planned.map(|planned| ("as it was planned".to_owned(), &planned.0[..]));
-        heat::svg(&std::iter::once(done).chain(planned).collect::<Vec<_>>(), self.everybody())
+        heat_map::svg(&std::iter::once(done).chain(planned).collect::<Vec<_>>(), self.everybody())
     }
 
-    fn print(&self) -> Result<(), Failure> {
+    fn print(&self) -> Result<(), CommandError> {
         if self.peers.len() <= SHOWN {
             let name = |(at, name): (usize, &String)| {
-                vec![at.to_string(), name.clone(), self.trained[at].to_string(), show(self.each[at])]
+                vec![
+                    at.to_string(),
+                    name.clone(),
+                    self.trained[at].to_string(),
+                    format_epsilon(self.each[at]),
+                ]
             };
             let names: Vec<Vec<String>> = self.peers.iter().enumerate().map(name).collect();
             let heading = ["", "peer", "rounds", "epsilon against everybody"];
@@ -224,8 +248,8 @@ impl Learned {
             Some(_) if self.as_planned => ", as planned".to_owned(),
             Some(planned) => format!(
                 "; planned were at most {}, {} on average",
-                show(planned.most()),
-                show(planned.mean())
+                format_epsilon(planned.most()),
+                format_epsilon(planned.mean())
             ),
             None => "; arrival times were not known beforehand".to_owned(),
         };
@@ -233,9 +257,9 @@ impl Learned {
             "epsilon at delta {:e}: {} against everybody who saw all messages\n  a peer about another: at most \
              {}, {} on average{planned}",
             self.delta,
-            show(self.everybody()),
-            show(self.matrix.most()),
-            show(self.matrix.mean())
+            format_epsilon(self.everybody()),
+            format_epsilon(self.matrix.most()),
+            format_epsilon(self.matrix.mean())
         ))
     }
 }

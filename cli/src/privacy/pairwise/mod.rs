@@ -1,19 +1,19 @@
 //! `starling privacy pairwise`: computes the privacy loss between each pair of peers in a decentralised run.
 
 mod finished;
-mod heat;
+mod heat_map;
 
-use super::setting::{delta, show};
+use super::accounting_args::{delta, format_epsilon};
 use crate::{
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output, table,
 };
-use gossip::machine::{Barrier, Method};
+use gossip::machine::{MixingMethod, RoundBarrier};
 use privacy::{
     Mu,
-    pairwise::{Step, View},
+    pairwise::{GossipStep, GossipView},
 };
-use proto::spec::{Mixing, RunSpec};
+use proto::spec::{MixingSpec, RunSpec};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -41,7 +41,7 @@ const MOST_WORK: u64 = 2_000_000;
 /// of which everybody is the largest), as_planned and planned (epsilon, most and mean, or null if not known
 /// in advance).
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub(crate) struct PairwiseArgs {
     /// Run file (TOML)
     #[arg(value_name = "RUN.toml")]
     file: PathBuf,
@@ -63,17 +63,17 @@ pub(crate) struct Args {
 }
 
 /// The ε of each pair of peers. Rows are observers and columns are the observed peers.
-struct Matrix(Vec<Vec<Option<f64>>>);
+struct EpsilonMatrix(Vec<Vec<Option<f64>>>);
 
-impl Matrix {
+impl EpsilonMatrix {
     /// Converts squared sensitivities to ε. `ratio` is one round's sensitivity divided by its noise.
-    fn new(squares: Vec<Vec<Option<f64>>>, ratio: f64, delta: f64) -> Result<Self, Failure> {
-        let epsilon = |square: f64| -> Result<f64, Failure> {
-            Ok(Mu::new(ratio * square.sqrt()).map_err(Failure::usage)?.epsilon(delta))
+    fn new(squares: Vec<Vec<Option<f64>>>, ratio: f64, delta: f64) -> Result<Self, CommandError> {
+        let epsilon = |square: f64| -> Result<f64, CommandError> {
+            Ok(Mu::new(ratio * square.sqrt()).map_err(CommandError::usage)?.epsilon(delta))
         };
         let row =
             |row: Vec<Option<f64>>| row.into_iter().map(|square| square.map(epsilon).transpose()).collect();
-        Ok(Self(squares.into_iter().map(row).collect::<Result<_, Failure>>()?))
+        Ok(Self(squares.into_iter().map(row).collect::<Result<_, CommandError>>()?))
     }
 
     fn most(&self) -> f64 {
@@ -99,15 +99,16 @@ impl Matrix {
 }
 
 /// Runs `starling privacy pairwise`.
-pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     if let Some(file) = &args.svg {
         output::refuse_existing(file, args.force)?;
     }
-    let wrong =
-        |error: &dyn std::fmt::Display| Failure::new(Code::Data, format!("{}: {error}", args.file.display()));
+    let wrong = |error: &dyn std::fmt::Display| {
+        CommandError::new(FailureCode::Data, format!("{}: {error}", args.file.display()))
+    };
     let spec = RunSpec::from_toml(&output::read_text(&args.file)?).map_err(|error| wrong(&error))?;
     let mixing = spec.mixing().map_err(|error| wrong(&error))?;
-    let is_known = matches!(mixing.config.method, Method::Average | Method::Momentum { .. });
+    let is_known = matches!(mixing.config.method, MixingMethod::Average | MixingMethod::Momentum { .. });
     if mixing.own.is_some() || !is_known {
         let why = "what its peers exchange is no average of models, and only model averaging can be analysed";
         return Err(wrong(&format!("`{}`: {why}", spec.algorithm.label())));
@@ -128,18 +129,19 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if !args.peers.is_empty() {
         return finished::main(args, &spec, &mixing, delta);
     }
-    let view = View::new(nodes, steps(&mixing, spec.rounds)).map_err(|error| wrong(&error))?;
-    let in_step = mixing.config.barrier == Barrier::Synchronous && mixing.config.deadline_ms.is_none();
+    let view = GossipView::new(nodes, steps(&mixing, spec.rounds)).map_err(|error| wrong(&error))?;
+    let in_step = mixing.config.barrier == RoundBarrier::Synchronous && mixing.config.deadline_ms.is_none();
     let all = spec.rounds as f64;
     let seen = |v: usize| {
         let row = view.rounds(v).into_iter();
         row.map(|count| count.map(|count| if in_step { count as f64 } else { all })).collect()
     };
-    let proved = Matrix::new((0..nodes).map(seen).collect(), ratio, delta)?;
+    let proved = EpsilonMatrix::new((0..nodes).map(seen).collect(), ratio, delta)?;
     let linear = (0..nodes).map(|v| view.linear(v)).collect::<Result<Vec<_>, _>>().ok();
-    let linear = linear.filter(|_| in_step).map(|squares| Matrix::new(squares, ratio, delta)).transpose()?;
+    let linear =
+        linear.filter(|_| in_step).map(|squares| EpsilonMatrix::new(squares, ratio, delta)).transpose()?;
     let everybody = Mu::new(ratio * all.sqrt()).map_err(|error| wrong(&error))?.epsilon(delta);
-    let learned = Learned { spec, z, delta, in_step, everybody, proved, linear };
+    let learned = PlannedRunReport { spec, z, delta, in_step, everybody, proved, linear };
     if let Some(file) = &args.svg {
         output::write_file(file, args.force, &[learned.svg().as_bytes()])?;
     }
@@ -147,18 +149,18 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// The pairwise privacy report of a planned run.
-struct Learned {
+struct PlannedRunReport {
     spec: RunSpec,
     z: f64,
     delta: f64,
     /// Whether the schedule determines when each message arrives.
     in_step: bool,
     everybody: f64,
-    proved: Matrix,
-    linear: Option<Matrix>,
+    proved: EpsilonMatrix,
+    linear: Option<EpsilonMatrix>,
 }
 
-impl Learned {
+impl PlannedRunReport {
     fn json(&self, drawing: Option<&Path>) -> Value {
         let rounds = self.spec.rounds;
         let proved = &self.proved;
@@ -178,19 +180,20 @@ impl Learned {
         let condition = if self.spec.rounds == 1 { "" } else { ", if changes did not react" };
         let linear = self.linear.as_ref();
         let linear = linear.map(|linear| (format!("with the noise between{condition}"), &linear.0[..]));
-        heat::svg(&std::iter::once(proved).chain(linear).collect::<Vec<_>>(), self.everybody)
+        heat_map::svg(&std::iter::once(proved).chain(linear).collect::<Vec<_>>(), self.everybody)
     }
 
-    fn print(&self) -> Result<(), Failure> {
-        let told =
-            |matrix: &Matrix| format!("at most {}, {} on average", show(matrix.most()), show(matrix.mean()));
+    fn print(&self) -> Result<(), CommandError> {
+        let told = |matrix: &EpsilonMatrix| {
+            format!("at most {}, {} on average", format_epsilon(matrix.most()), format_epsilon(matrix.mean()))
+        };
         if self.proved.0.len() <= SHOWN {
             output::line(self.proved.text())?;
         }
         output::line(format!(
             "epsilon at delta {:e}: {} against everybody who sees all messages\n  a peer about another: {}",
             self.delta,
-            show(self.everybody),
+            format_epsilon(self.everybody),
             told(&self.proved)
         ))?;
         match &self.linear {
@@ -213,13 +216,13 @@ impl Learned {
     }
 }
 
-fn steps(mixing: &Mixing, rounds: u64) -> Vec<Step> {
+fn steps(mixing: &MixingSpec, rounds: u64) -> Vec<GossipStep> {
     let schedule = mixing.schedule();
     let step = |number: u64| {
         let matrix = schedule.mixing(number);
         let column = |from| matrix.column(from).iter().map(|share| (share.to, share.weight)).collect();
         let columns = (0..matrix.nodes()).map(column).collect();
-        Step { columns, trains: number.is_multiple_of(mixing.repeats) }
+        GossipStep { columns, trains: number.is_multiple_of(mixing.repeats) }
     };
     (0..rounds * mixing.repeats).map(step).collect()
 }

@@ -3,16 +3,16 @@
 //! Each chunk and each whole vector is verified before the file is created, and an interrupted transfer
 //! resumes where it stopped. The coordinator supplies the tensor names, so no engine is needed.
 
-mod file;
+mod safetensors_header;
 
 use crate::{
-    client::Operator,
+    client::OperatorConnection,
     describe::best_json,
-    exit::{Code, Failure},
+    exit::{CommandError, FailureCode},
     output, table,
 };
 use proto::{
-    chunk::Assembler,
+    chunk::ChunkAssembler,
     digest::Digest,
     limits,
     v1::{self, ExportHeader, VectorRef, export_message::Body},
@@ -27,7 +27,7 @@ pub(super) const TRIES: u32 = 10;
 
 /// A description of an exported model.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Exported {
+pub(crate) struct ExportedModel {
     run: String,
     round: Option<u64>,
     digest: Digest,
@@ -38,7 +38,7 @@ pub(crate) struct Exported {
     best: Option<v1::BestRound>,
 }
 
-impl Exported {
+impl ExportedModel {
     /// Returns the description for `--json`.
     pub(crate) fn json(&self, file: &Path) -> serde_json::Value {
         json!({
@@ -67,7 +67,7 @@ impl Exported {
 
 /// Selects which of a run's models to export.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct ExportSelection<'a> {
     /// The run's ID or name.
     pub(crate) run: &'a str,
     /// The name of a weight average to export instead of the model.
@@ -78,21 +78,21 @@ pub(crate) struct Wanted<'a> {
 
 /// Downloads, verifies and writes the selected model.
 pub(crate) async fn export(
-    operator: &mut Operator,
-    wanted: Wanted<'_>,
+    operator: &mut OperatorConnection,
+    wanted: ExportSelection<'_>,
     to: &Path,
     replace: bool,
-) -> Result<Exported, Failure> {
+) -> Result<ExportedModel, CommandError> {
     let mut tries = 0;
     let whole = loop {
-        match whole(operator, wanted).await {
+        match fetch_all_vectors(operator, wanted).await {
             // A newer model was committed between the downloads of two vectors, so start again.
-            Err(failure) if failure.code == Code::NotFound && tries < TRIES => tries += 1,
+            Err(failure) if failure.code == FailureCode::NotFound && tries < TRIES => tries += 1,
             whole => break whole?,
         }
     };
     let (exported, head) = describe(&whole.header, whole.weights.len())?;
-    let [wide, narrow] = file::constants(&whole.header, &whole.constants).map_err(damaged)?;
+    let [wide, narrow] = safetensors_header::constants(&whole.header, &whole.constants).map_err(damaged)?;
     let weights = bytemuck::cast_slice(&whole.weights);
     let buffers = bytemuck::cast_slice(&whole.buffers);
     output::write_file(to, replace, &[&head, wide, weights, buffers, narrow])?;
@@ -100,14 +100,17 @@ pub(crate) async fn export(
 }
 
 /// All vectors of a model file.
-struct Whole {
+struct ModelVectors {
     header: ExportHeader,
     weights: Vec<f32>,
     buffers: Vec<f32>,
     constants: Vec<f32>,
 }
 
-async fn whole(operator: &mut Operator, wanted: Wanted<'_>) -> Result<Whole, Failure> {
+async fn fetch_all_vectors(
+    operator: &mut OperatorConnection,
+    wanted: ExportSelection<'_>,
+) -> Result<ModelVectors, CommandError> {
     let (header, weights) = fetch(operator, wanted, None).await?;
     let mut other = async |vector: &Option<VectorRef>| match vector {
         Some(vector) => fetch(operator, wanted, Some(vector)).await.map(|(_, values)| values),
@@ -115,23 +118,23 @@ async fn whole(operator: &mut Operator, wanted: Wanted<'_>) -> Result<Whole, Fai
     };
     let buffers = other(&header.buffers).await?;
     let constants = other(&header.constants).await?;
-    Ok(Whole { header, weights, buffers, constants })
+    Ok(ModelVectors { header, weights, buffers, constants })
 }
 
-pub(crate) fn damaged(text: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Data, format!("the model arrived damaged: {text}"))
+pub(crate) fn damaged(text: impl std::fmt::Display) -> CommandError {
+    CommandError::new(FailureCode::Data, format!("the model arrived damaged: {text}"))
 }
 
 /// A partial download: the header and the values received so far.
-type Arriving = Option<(ExportHeader, Assembler)>;
+type PartialDownload = Option<(ExportHeader, ChunkAssembler)>;
 
 /// Downloads and verifies the weights, or the vector `other` that the header names. Returns the header too.
 async fn fetch(
-    operator: &mut Operator,
-    wanted: Wanted<'_>,
+    operator: &mut OperatorConnection,
+    wanted: ExportSelection<'_>,
     other: Option<&VectorRef>,
-) -> Result<(ExportHeader, Vec<f32>), Failure> {
-    let mut arriving: Arriving = None;
+) -> Result<(ExportHeader, Vec<f32>), CommandError> {
+    let mut arriving: PartialDownload = None;
     let mut received = 0;
     let mut fruitless = 0;
     while let Err(failure) = receive(operator, wanted, other, &mut arriving).await {
@@ -139,7 +142,7 @@ async fn fetch(
         fruitless = if now > received { 0 } else { fruitless + 1 };
         received = now;
         // Only retry once data has arrived. Before that, the address is probably wrong.
-        if failure.code != Code::Unavailable || arriving.is_none() || fruitless == TRIES {
+        if failure.code != FailureCode::Unavailable || arriving.is_none() || fruitless == TRIES {
             return Err(failure);
         }
         tokio::time::sleep(PAUSE).await;
@@ -150,11 +153,11 @@ async fn fetch(
 
 /// Makes one attempt to download the remaining data.
 async fn receive(
-    operator: &mut Operator,
-    Wanted { run, average, best }: Wanted<'_>,
+    operator: &mut OperatorConnection,
+    ExportSelection { run, average, best }: ExportSelection<'_>,
     other: Option<&VectorRef>,
-    arriving: &mut Arriving,
-) -> Result<(), Failure> {
+    arriving: &mut PartialDownload,
+) -> Result<(), CommandError> {
     let (digest, offset) = arriving
         .as_ref()
         .map_or((Vec::new(), 0), |(_, assembler)| (assembler.announced().0.to_vec(), assembler.received()));
@@ -172,7 +175,7 @@ async fn receive(
         let next = tokio::time::timeout(limits::STALL, stream.message()).await;
         let message = next.map_err(|_| {
             let text = format!("no byte of the model arrived for {} s", limits::STALL.as_secs());
-            Failure::new(Code::Unavailable, text)
+            CommandError::new(FailureCode::Unavailable, text)
         })?;
         let message = match message {
             Ok(Some(message)) => message,
@@ -183,10 +186,16 @@ async fn receive(
             (Some(Body::Header(header)), known) if !opened => {
                 opened = true;
                 if header.average != average {
-                    return Err(Failure::new(Code::NotFound, "this coordinator knows no averages of models"));
+                    return Err(CommandError::new(
+                        FailureCode::NotFound,
+                        "this coordinator knows no averages of models",
+                    ));
                 }
                 if best && header.best.is_none() {
-                    return Err(Failure::new(Code::NotFound, "this coordinator knows no best rounds"));
+                    return Err(CommandError::new(
+                        FailureCode::NotFound,
+                        "this coordinator knows no best rounds",
+                    ));
                 }
                 let (header, assembler) = match other {
                     None => open(header)?,
@@ -208,7 +217,7 @@ async fn receive(
 
 /// Validates that the header's tensors add up to the announced vector length, and starts assembling the
 /// vector.
-pub(crate) fn open(header: ExportHeader) -> Result<(ExportHeader, Assembler), Failure> {
+pub(crate) fn open(header: ExportHeader) -> Result<(ExportHeader, ChunkAssembler), CommandError> {
     let model = header.model.as_ref().ok_or_else(|| damaged("the header names no model"))?;
     let digest = Digest::from_bytes(&model.digest).map_err(damaged)?;
     let scalars = header.tensors.iter().try_fold(0_u64, |sum, tensor| {
@@ -220,28 +229,34 @@ pub(crate) fn open(header: ExportHeader) -> Result<(ExportHeader, Assembler), Fa
         return Err(damaged(text));
     }
     let length = usize::try_from(model.length).map_err(damaged)?;
-    Ok((header, Assembler::new(length, digest)))
+    Ok((header, ChunkAssembler::new(length, digest)))
 }
 
 /// Validates that the header announces the requested vector, and starts assembling it.
-fn open_other(header: ExportHeader, other: &VectorRef) -> Result<(ExportHeader, Assembler), Failure> {
+fn open_other(
+    header: ExportHeader,
+    other: &VectorRef,
+) -> Result<(ExportHeader, ChunkAssembler), CommandError> {
     if header.model.as_ref() != Some(other) || other.length > limits::PARAMETERS_MAX {
         return Err(damaged(format!("another vector came instead of `{}`", other.name)));
     }
     let digest = Digest::from_bytes(&other.digest).map_err(damaged)?;
-    Ok((header, Assembler::growing(other.length as usize, digest)))
+    Ok((header, ChunkAssembler::growing(other.length as usize, digest)))
 }
 
 /// Returns the description of an export and the header of its file.
-pub(crate) fn describe(header: &ExportHeader, parameters: usize) -> Result<(Exported, Vec<u8>), Failure> {
+pub(crate) fn describe(
+    header: &ExportHeader,
+    parameters: usize,
+) -> Result<(ExportedModel, Vec<u8>), CommandError> {
     let bytes = header.model.as_ref().map(|model| model.digest.as_slice()).unwrap_or_default();
     let digest = Digest::from_bytes(bytes).map_err(damaged)?;
     let average = Some(header.average.clone()).filter(|name| !name.is_empty());
-    let head = file::head(header, digest).map_err(damaged)?;
+    let head = safetensors_header::head(header, digest).map_err(damaged)?;
     let run = header.run.clone();
     let round = header.round;
     let best = header.best.clone();
-    Ok((Exported { run, round, digest, parameters, average, best }, head))
+    Ok((ExportedModel { run, round, digest, parameters, average, best }, head))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Tests the exported file, and downloads from a real coordinator over an interrupted connection.
 
 use super::*;
-use crate::{client::Target, host::Host};
+use crate::{client::CoordinatorTarget, model_host::EngineHost};
 use proto::v1::{Tensor, VectorRef};
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 fn header(w: &[f32]) -> ExportHeader {
-    let digest = Digest::of_vector(w).0.to_vec();
+    let digest = Digest::hash_vector(w).0.to_vec();
     let tensor = |name: &str, shape: &[u64]| Tensor { name: name.into(), shape: shape.to_vec() };
     ExportHeader {
         run: "a-1".into(),
@@ -63,7 +63,7 @@ fn a_header_that_lies_is_refused() {
     let mut nameless = good.clone();
     nameless.model = None;
     for lie in [long, overflowing, nameless] {
-        assert_eq!(open(lie).unwrap_err().code, Code::Data);
+        assert_eq!(open(lie).unwrap_err().code, FailureCode::Data);
     }
     let mut twice = good;
     twice.tensors[1].name = "fc.bias".into();
@@ -102,8 +102,8 @@ async fn breaking(target: SocketAddr, limit: usize, later: Arc<AtomicU64>) -> So
     address
 }
 
-fn target(address: impl std::fmt::Display) -> Target {
-    Target { coordinator: format!("http://{address}"), identity: None, insecure: false }
+fn target(address: impl std::fmt::Display) -> CoordinatorTarget {
+    CoordinatorTarget { coordinator: format!("http://{address}"), identity: None, insecure: false }
 }
 
 #[tokio::test]
@@ -112,7 +112,7 @@ async fn a_broken_transfer_goes_on_where_it_stopped() {
     let folder = tempfile::tempdir().unwrap();
     let config =
         ::coordinator::Config { data_dir: folder.path().to_owned(), ..::coordinator::Config::default() };
-    let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));
+    let host = Arc::new(EngineHost::new(BTreeMap::new(), BTreeMap::new(), 1));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
@@ -120,14 +120,14 @@ async fn a_broken_transfer_goes_on_where_it_stopped() {
     let spec = format!(
         "name = \"a\"\nrounds = 1\n[model]\nkind = \"flat\"\nparameters = {LENGTH}\n[data]\nname = \"x\"\n"
     );
-    let run = Operator::connect(&target(address)).await.unwrap().submit(spec).await.unwrap();
+    let run = OperatorConnection::connect(&target(address)).await.unwrap().submit(spec).await.unwrap();
     let later = Arc::new(AtomicU64::new(0));
     let line = breaking(address, 9_000_000, Arc::clone(&later)).await;
-    let mut operator = Operator::connect(&target(line)).await.unwrap();
-    let wanted = Wanted { run: &run.id, average: None, best: false };
+    let mut operator = OperatorConnection::connect(&target(line)).await.unwrap();
+    let wanted = ExportSelection { run: &run.id, average: None, best: false };
     let (header, w) = fetch(&mut operator, wanted, None).await.unwrap();
     assert_eq!((w.len() as u64, &header.run), (LENGTH, &run.id));
-    let missing = Wanted { run: &header.run, average: Some("ema"), best: false };
+    let missing = ExportSelection { run: &header.run, average: Some("ema"), best: false };
     let error = fetch(&mut operator, missing, None).await.unwrap_err();
     assert!(error.message.contains("keeps no average `ema`"), "{error}");
     let rest = later.load(Ordering::Relaxed);

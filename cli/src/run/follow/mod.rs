@@ -4,8 +4,8 @@
 //! dropped, and a missing number is an error.
 
 use crate::{
-    client::{Operator, Target},
-    exit::{Code, Failure},
+    client::{CoordinatorTarget, OperatorConnection},
+    exit::{CommandError, FailureCode},
 };
 use proto::{event::RunEvent, v1};
 use serde_json::Value;
@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use tonic::Code as Grpc;
 
 /// How long to keep reconnecting, for example during a coordinator restart or a DNS change.
-const PATIENCE: Duration = Duration::from_mins(2);
+const RECONNECT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// One event of a run's log.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Logged {
+pub(crate) struct LoggedEvent {
     /// Position in the log.
     pub(crate) sequence: u64,
     /// Time of the event in Unix milliseconds.
@@ -30,7 +30,7 @@ pub(crate) struct Logged {
     pub(crate) event: Option<RunEvent>,
 }
 
-impl Logged {
+impl LoggedEvent {
     /// Parses an event from the wire. The body of an unknown kind is kept as raw JSON.
     pub(crate) fn new(event: &v1::Event) -> Self {
         let body = serde_json::from_str(&event.body).unwrap_or_else(|_| Value::from(event.body.as_str()));
@@ -58,7 +58,7 @@ impl Logged {
 #[derive(Debug)]
 pub(crate) enum RunNotice<'a> {
     /// The next event.
-    Event(&'a Logged),
+    Event(&'a LoggedEvent),
     /// The connection was lost for the given reason and will be retried.
     Lost(&'a str),
     /// The connection was restored.
@@ -67,15 +67,15 @@ pub(crate) enum RunNotice<'a> {
 
 /// Passes each event, starting at `from`, to `each` until the run ends. Returns the final event.
 pub(crate) async fn follow(
-    target: &Target,
+    target: &CoordinatorTarget,
     run: &str,
     from: u64,
-    mut each: impl FnMut(RunNotice<'_>) -> Result<(), Failure>,
-) -> Result<RunEvent, Failure> {
+    mut each: impl FnMut(RunNotice<'_>) -> Result<(), CommandError>,
+) -> Result<RunEvent, CommandError> {
     let mut next = from;
     let mut lost: Option<Instant> = None;
     loop {
-        let broken = match Operator::connect(target).await {
+        let broken = match OperatorConnection::connect(target).await {
             Ok(mut operator) => {
                 let mut progressed = |seen: RunNotice<'_>| {
                     if lost.take().is_some() {
@@ -84,12 +84,12 @@ pub(crate) async fn follow(
                     each(seen)
                 };
                 match listen(&mut operator, run, &mut next, &mut progressed).await? {
-                    Heard::Last(event) => return Ok(event),
-                    Heard::Broken(why) => Failure::new(Code::Unavailable, why),
+                    StreamOutcome::Last(event) => return Ok(event),
+                    StreamOutcome::Broken(why) => CommandError::new(FailureCode::Unavailable, why),
                 }
             }
             // Do not retry if the first attempt fails, because the address is probably wrong.
-            Err(failure) if failure.code != Code::Unavailable || (lost.is_none() && next == from) => {
+            Err(failure) if failure.code != FailureCode::Unavailable || (lost.is_none() && next == from) => {
                 return Err(failure);
             }
             Err(failure) => failure,
@@ -99,30 +99,30 @@ pub(crate) async fn follow(
                 lost = Some(Instant::now());
                 each(RunNotice::Lost(&broken.message))?;
             }
-            Some(since) if since.elapsed() > PATIENCE => return Err(broken),
+            Some(since) if since.elapsed() > RECONNECT_TIMEOUT => return Err(broken),
             Some(_) => {}
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-enum Heard {
+enum StreamOutcome {
     Last(RunEvent),
     Broken(String),
 }
 
 /// Streams events over one connection until the run ends or the connection breaks.
 async fn listen(
-    operator: &mut Operator,
+    operator: &mut OperatorConnection,
     run: &str,
     next: &mut u64,
-    each: &mut impl FnMut(RunNotice<'_>) -> Result<(), Failure>,
-) -> Result<Heard, Failure> {
+    each: &mut impl FnMut(RunNotice<'_>) -> Result<(), CommandError>,
+) -> Result<StreamOutcome, CommandError> {
     let request = v1::WatchRunRequest { run: run.to_owned(), from: *next };
     let mut stream = match operator.client.watch_run(request).await {
         Ok(reply) => reply.into_inner(),
         Err(status) if is_interruption(status.code()) => {
-            return Ok(Heard::Broken(status.message().to_owned()));
+            return Ok(StreamOutcome::Broken(status.message().to_owned()));
         }
         Err(status) => return Err(operator.run_failure(run, &status).await),
     };
@@ -132,9 +132,9 @@ async fn listen(
             Ok(Some(event)) => event,
             // The coordinator closes the stream after a final event, unless the run was resumed.
             Ok(None) | Err(_) if last.is_some() => break,
-            Ok(None) => return Ok(Heard::Broken("the coordinator closed the stream".into())),
+            Ok(None) => return Ok(StreamOutcome::Broken("the coordinator closed the stream".into())),
             Err(status) if is_interruption(status.code()) => {
-                return Ok(Heard::Broken(status.message().to_owned()));
+                return Ok(StreamOutcome::Broken(status.message().to_owned()));
             }
             Err(status) => return Err(operator.run_failure(run, &status).await),
         };
@@ -143,14 +143,14 @@ async fn listen(
         }
         if event.sequence > *next {
             let text = format!("event {} came instead of event {next}: the log has a gap", event.sequence);
-            return Err(Failure::internal(text));
+            return Err(CommandError::internal(text));
         }
         *next += 1;
-        let logged = Logged::new(&event);
+        let logged = LoggedEvent::new(&event);
         each(RunNotice::Event(&logged))?;
         last = end_after(last, logged.event);
     }
-    Ok(last.map_or_else(|| Heard::Broken(String::new()), Heard::Last))
+    Ok(last.map_or_else(|| StreamOutcome::Broken(String::new()), StreamOutcome::Last))
 }
 
 /// Updates the run's final event with the next logged event. Late updates can still be logged after the end,
@@ -177,14 +177,17 @@ fn is_interruption(code: Grpc) -> bool {
 }
 
 /// Converts a run's final event into the command's result. Only a finished run is a success.
-pub(crate) fn verdict(run: &str, last: &RunEvent) -> Result<(), Failure> {
+pub(crate) fn run_outcome(run: &str, last: &RunEvent) -> Result<(), CommandError> {
     match last {
-        RunEvent::Cancelled {} => Err(Failure::new(Code::Failed, format!("run {run} was cancelled"))),
-        RunEvent::Failed { reason } => {
-            Err(Failure::new(Code::Failed, format!("run {run} failed: {reason}{}", way_on(run, reason))))
+        RunEvent::Cancelled {} => {
+            Err(CommandError::new(FailureCode::Failed, format!("run {run} was cancelled")))
         }
-        RunEvent::Exhausted { rounds, reason, .. } => Err(Failure::new(
-            Code::Exhausted,
+        RunEvent::Failed { reason } => Err(CommandError::new(
+            FailureCode::Failed,
+            format!("run {run} failed: {reason}{}", recovery_advice(run, reason)),
+        )),
+        RunEvent::Exhausted { rounds, reason, .. } => Err(CommandError::new(
+            FailureCode::Exhausted,
             format!("run {run} stopped after {rounds} rounds, its model is saved: {reason}"),
         )),
         _ => Ok(()),
@@ -192,7 +195,7 @@ pub(crate) fn verdict(run: &str, last: &RunEvent) -> Result<(), Failure> {
 }
 
 /// Returns advice on continuing after a failure, unless `reason` already contains some.
-fn way_on(run: &str, reason: &str) -> String {
+fn recovery_advice(run: &str, reason: &str) -> String {
     if reason.contains("`starling run ") {
         return String::new();
     }

@@ -1,14 +1,14 @@
 //! Tests event formatting, and following a log across a restart of a real coordinator.
 
 use super::*;
-use crate::host::Host;
+use crate::model_host::EngineHost;
 use std::{collections::BTreeMap, net::SocketAddr, path::Path, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 #[test]
 fn events_keep_what_a_newer_coordinator_says() {
-    let event = |body: &str| Logged::new(&v1::Event { sequence: 4, time_ms: 9, body: body.into() });
+    let event = |body: &str| LoggedEvent::new(&v1::Event { sequence: 4, time_ms: 9, body: body.into() });
     let known = event(r#"{"event":"paused"}"#);
     assert_eq!(known.event, Some(RunEvent::Paused {}));
     assert_eq!(known.json().to_string(), r#"{"event":"paused","sequence":4,"time_ms":9}"#);
@@ -21,14 +21,14 @@ fn events_keep_what_a_newer_coordinator_says() {
 
 #[test]
 fn the_end_decides_the_exit_code() {
-    assert_eq!(verdict("a", &RunEvent::Cancelled {}).unwrap_err().code, Code::Failed);
-    let failed = verdict("a", &RunEvent::Failed { reason: "disk".into() }).unwrap_err();
+    assert_eq!(run_outcome("a", &RunEvent::Cancelled {}).unwrap_err().code, FailureCode::Failed);
+    let failed = run_outcome("a", &RunEvent::Failed { reason: "disk".into() }).unwrap_err();
     assert!(failed.message.contains("disk; if the run file is at fault, change it"), "{failed}");
     let reason = "its state is lost; `starling run submit FILE --from a`".to_owned();
-    let told = verdict("a", &RunEvent::Failed { reason: reason.clone() }).unwrap_err();
+    let told = run_outcome("a", &RunEvent::Failed { reason: reason.clone() }).unwrap_err();
     assert_eq!(told.message, format!("run a failed: {reason}"), "one way out is enough");
-    let model_digest = proto::digest::Digest::of(b"");
-    verdict("a", &RunEvent::Finished { rounds: 1, model_digest, reason: None, best: None }).unwrap();
+    let model_digest = proto::digest::Digest::hash(b"");
+    run_outcome("a", &RunEvent::Finished { rounds: 1, model_digest, reason: None, best: None }).unwrap();
 }
 
 #[test]
@@ -49,7 +49,7 @@ type Serving = tokio::task::JoinHandle<Result<(), ::coordinator::ServeError>>;
 /// Starts a coordinator that serves until `stop` is cancelled.
 async fn serve(folder: &Path, address: SocketAddr, stop: CancellationToken) -> (SocketAddr, Serving) {
     let config = ::coordinator::Config { data_dir: folder.to_owned(), ..::coordinator::Config::default() };
-    let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));
+    let host = Arc::new(EngineHost::new(BTreeMap::new(), BTreeMap::new(), 1));
     let listener = tokio::net::TcpListener::bind(address).await.unwrap();
     let address = listener.local_addr().unwrap();
     (address, tokio::spawn(::coordinator::serve(config, host, listener, stop.cancelled_owned())))
@@ -61,9 +61,9 @@ async fn a_restart_of_the_coordinator_loses_no_event() {
     let stop = CancellationToken::new();
     let (address, first) = serve(folder.path(), SocketAddr::from(([127, 0, 0, 1], 0)), stop.clone()).await;
     let url = format!("http://{address}");
-    let target = Target { coordinator: url, identity: None, insecure: false };
+    let target = CoordinatorTarget { coordinator: url, identity: None, insecure: false };
     let spec = "name = \"a\"\nrounds = 1\n[model]\nkind = \"flat\"\nparameters = 3\n[data]\nname = \"x\"\n";
-    let run = Operator::connect(&target).await.unwrap().submit(spec.to_owned()).await.unwrap();
+    let run = OperatorConnection::connect(&target).await.unwrap().submit(spec.to_owned()).await.unwrap();
     let (sender, mut seen) = mpsc::unbounded_channel();
     let follower = tokio::spawn({
         let (target, run) = (target.clone(), run.id.clone());
@@ -74,7 +74,7 @@ async fn a_restart_of_the_coordinator_loses_no_event() {
                     RunNotice::Lost(_) => "lost".to_owned(),
                     RunNotice::Back => "back".to_owned(),
                 };
-                sender.send(text).map_err(Failure::internal)
+                sender.send(text).map_err(CommandError::internal)
             };
             follow(&target, &run, 0, each).await
         }
@@ -86,7 +86,7 @@ async fn a_restart_of_the_coordinator_loses_no_event() {
     }
     first.await.unwrap().unwrap();
     serve(folder.path(), address, CancellationToken::new()).await;
-    let mut operator = Operator::connect(&target).await.unwrap();
+    let mut operator = OperatorConnection::connect(&target).await.unwrap();
     operator.control("a", v1::RunCommand::Cancel).await.unwrap();
     assert_eq!(follower.await.unwrap().unwrap(), RunEvent::Cancelled {});
     while let Some(text) = seen.recv().await {

@@ -1,16 +1,16 @@
 //! Tests that a worker with an incompatible model or binary declines once instead of in every round.
 
 use crate::machine::{
-    tests::{DIGEST, assigned, rules},
+    tests::{DIGEST, assigned, settings},
     *,
 };
 use proto::v1::DeclineReason;
 
 /// Opens the first round of a run with these workers.
-fn open(workers: &[&str]) -> (Machine, Vec<Action>) {
-    let mut machine = Machine::new(
-        Rules { rounds: 9, min_workers: workers.len(), min_updates: 1, ..rules() },
-        Restored::default(),
+fn open(workers: &[&str]) -> (RoundMachine, Vec<Action>) {
+    let mut machine = RoundMachine::new(
+        MachineSettings { rounds: 9, min_workers: workers.len(), min_updates: 1, ..rules() },
+        RestoredState::default(),
     );
     machine.handle(Event::Start, 0);
     let join = |worker: &&str| machine.handle(Event::Joined { worker: (*worker).to_owned() }, 1);
@@ -18,14 +18,14 @@ fn open(workers: &[&str]) -> (Machine, Vec<Action>) {
     (machine, opened)
 }
 
-fn decline(machine: &mut Machine, worker: &str, round: u64, reason: DeclineReason) {
+fn decline(machine: &mut RoundMachine, worker: &str, round: u64, reason: DeclineReason) {
     let (worker, detail) = (worker.to_owned(), "another number of classes".to_owned());
     machine.handle(Event::Declined { worker, round, reason, detail }, 2);
 }
 
 /// Completes the round with an update from `a`, and returns the workers assigned to the next round.
-fn next(machine: &mut Machine, round: u64) -> Vec<String> {
-    let facts = Facts { examples: 5, train_loss: None, seconds: 0.1 };
+fn next(machine: &mut RoundMachine, round: u64) -> Vec<String> {
+    let facts = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
     machine.handle(Event::Update { worker: "a".into(), round, facts }, 3);
     let opened = machine.handle(Event::Committed { round, digest: DIGEST }, 4);
     assigned(&opened).into_iter().map(str::to_owned).collect()
@@ -49,16 +49,19 @@ fn a_worker_with_another_model_declines_once_until_it_connects_anew() {
 fn a_run_that_nobody_can_train_ends_with_the_reason() {
     let (mut machine, _) = open(&["a", "b"]);
     decline(&mut machine, "b", 0, DeclineReason::Spec);
-    let facts = Facts { examples: 5, train_loss: None, seconds: 0.1 };
+    let facts = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
     machine.handle(Event::Update { worker: "a".into(), round: 0, facts }, 3);
     machine.handle(Event::Left { worker: "a".into() }, 4);
-    machine.handle(Event::Timer(Token::Rejoin { worker: "a".into(), since: 4 }), 3_004);
+    machine.handle(Event::Timer(MachineTimer::Rejoin { worker: "a".into(), since: 4 }), 3_004);
     let opened = machine.handle(Event::Committed { round: 0, digest: DIGEST }, 3_005);
     assert_eq!(assigned(&opened), ["b"], "nobody else is left");
     for attempt in 0..3 {
         decline(&mut machine, "b", 1, DeclineReason::Spec);
-        machine.handle(Event::Timer(Token::Deadline { round: 1, attempt }), 6_000 + u64::from(attempt));
+        machine
+            .handle(Event::Timer(MachineTimer::Deadline { round: 1, attempt }), 6_000 + u64::from(attempt));
     }
-    let Phase::Ended(End::Failed(reason)) = machine.phase() else { panic!("{:?}", machine.phase()) };
+    let RunPhase::Ended(RunOutcome::Failed(reason)) = machine.phase() else {
+        panic!("{:?}", machine.phase())
+    };
     assert!(reason.contains("`b`: another number of classes"), "{reason}");
 }

@@ -1,18 +1,18 @@
 //! Tests of secure rounds in virtual time, with workers that mask, vote and reveal shares like real ones.
 
-use crate::machine::{tests::rules, *};
+use crate::machine::{tests::settings, *};
 use crate::run::masked::tests::{circle, participant, secret};
 use masks::{
-    Closing, Opening as Opened, Participant, Sealed, bundle,
-    participant::{Action as Deed, Event as News},
+    Participant, ShareRequest as Opened, UnmaskingPhase, UploadTrailer, bundle,
+    participant::{ParticipantAction as Deed, ParticipantEvent as News},
 };
 use std::collections::VecDeque;
 
 const NAMES: [&str; 4] = ["w0", "w1", "w2", "w3"];
 
 /// A machine, its driver and four workers.
-struct Story {
-    machine: Machine,
+struct Scenario {
+    machine: RoundMachine,
     workers: BTreeMap<String, Participant>,
     /// The encrypted shares attached to each update of the open round, by member index.
     sealed: BTreeMap<usize, Vec<u8>>,
@@ -23,19 +23,19 @@ struct Story {
     log: Vec<Action>,
 }
 
-impl Story {
+impl Scenario {
     fn new() -> Self {
-        let mut story = Self::restored(Restored::default());
+        let mut story = Self::restored(RestoredState::default());
         story.at(Event::Start);
         story.join(&NAMES);
         story
     }
 
-    fn restored(restored: Restored) -> Self {
-        let rules = Rules { secure: true, rounds: 9, min_updates: 3, min_workers: 4, ..rules() };
+    fn restored(restored: RestoredState) -> Self {
+        let rules = MachineSettings { secure: true, rounds: 9, min_updates: 3, min_workers: 4, ..rules() };
         let workers = (0..4).map(|number| (format!("w{number}"), participant(number, 9)));
         Self {
-            machine: Machine::new(rules, restored),
+            machine: RoundMachine::new(rules, restored),
             workers: workers.collect(),
             sealed: BTreeMap::new(),
             silent: Vec::new(),
@@ -71,14 +71,14 @@ impl Story {
             let deeds = worker.handle(trained);
             let Some(Deed::Upload { masked, .. }) = deeds.last() else { panic!("{deeds:?}") };
             self.sealed.insert(index, masked.sealed.clone());
-            self.at(Event::Update { worker: (*name).to_owned(), round, facts: MASKED });
+            self.at(Event::Update { worker: (*name).to_owned(), round, facts: MASKED_METADATA });
         }
     }
 
     /// Uploads a worker's update if the machine would accept it.
     fn offer(&mut self, name: &str) {
-        let is_training = *self.machine.phase() == Phase::Training;
-        if is_training && self.machine.offer(name, self.machine.round()) == Decision::Accept {
+        let is_training = *self.machine.phase() == RunPhase::Training;
+        if is_training && self.machine.offer(name, self.machine.round()) == UploadDecision::Accept {
             self.upload(&[name]);
         }
     }
@@ -87,7 +87,7 @@ impl Story {
     fn calm(&mut self) {
         self.silent.clear();
         if self.machine.is_paused() {
-            self.at(Event::Command(Command::Resume));
+            self.at(Event::Command(OperatorCommand::Resume));
         }
         self.join(&NAMES);
         for name in NAMES {
@@ -99,9 +99,9 @@ impl Story {
     fn lend(&mut self) {
         let circle = circle(self.machine.round(), 4);
         let counted: Vec<String> = self.sealed.keys().map(|index| circle.name(*index).to_owned()).collect();
-        let receipt = |bytes: &Vec<u8>| Sealed::read(&circle, bytes).unwrap().receipt();
+        let receipt = |bytes: &Vec<u8>| UploadTrailer::read(&circle, bytes).unwrap().receipt();
         let receipts = self.sealed.iter().map(|(index, bytes)| (*index, receipt(bytes))).collect();
-        self.machine.lend_closing(Closing::new(circle.clone(), receipts).unwrap(), &counted);
+        self.machine.provide_sealed_set(UnmaskingPhase::new(circle.clone(), receipts).unwrap(), &counted);
     }
 
     fn drive(&mut self, action: &Action) -> Option<Event> {
@@ -127,8 +127,9 @@ impl Story {
             _ => {}
         }
         let circle = circle(round, 4);
-        let sealed = self.sealed.iter().map(|(index, bytes)| (*index, Sealed::read(&circle, bytes).unwrap()));
-        let sealed: BTreeMap<usize, Sealed<'_>> = sealed.collect();
+        let sealed =
+            self.sealed.iter().map(|(index, bytes)| (*index, UploadTrailer::read(&circle, bytes).unwrap()));
+        let sealed: BTreeMap<usize, UploadTrailer<'_>> = sealed.collect();
         let (worker, news) = match action {
             Action::AskVote { worker } => {
                 let salts = sealed.iter().map(|(index, sealed)| (*index, sealed.receipt().salt)).collect();
@@ -148,8 +149,8 @@ impl Story {
         // Send the masking group first, in case the helper was disconnected.
         helper.handle(News::Members(Box::new(circle.clone())));
         let answer = match helper.handle(news).pop()? {
-            Deed::Vote { signature, .. } => Answer::Vote(signature),
-            Deed::Reveal { shares, .. } => Answer::Shares(shares),
+            Deed::Vote { signature, .. } => HelperAnswer::Vote(signature),
+            Deed::Reveal { shares, .. } => HelperAnswer::Shares(shares),
             other => panic!("{worker}: {other:?}"),
         };
         Some(Event::Answered { worker: worker.clone(), round, answer })
@@ -171,7 +172,7 @@ impl Story {
 
 #[test]
 fn a_round_is_committed_when_its_masks_are_off() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.upload(&NAMES);
     assert_eq!(story.commits(), [NAMES.to_vec()]);
     let place = |which: fn(&Action) -> bool| story.log.iter().position(which).unwrap();
@@ -180,51 +181,51 @@ fn a_round_is_committed_when_its_masks_are_off() {
     let opened = place(|action| matches!(action, Action::AskShares { .. }));
     let unmasked = place(|action| matches!(action, Action::Unmask { .. }));
     assert!(sealed < asked && asked < opened && opened < unmasked);
-    assert_eq!((story.machine.round(), story.machine.phase()), (1, &Phase::Training));
+    assert_eq!((story.machine.round(), story.machine.phase()), (1, &RunPhase::Training));
 }
 
 #[test]
 fn a_round_without_one_of_four_is_closed_at_its_deadline() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.upload(&["w0", "w1", "w3"]);
     assert!(story.commits().is_empty());
     story.silent.push("w2");
-    story.at(Event::Timer(Token::Deadline { round: 0, attempt: 0 }));
+    story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 }));
     assert_eq!(story.commits(), [["w0", "w1", "w3"]]);
 }
 
 #[test]
 fn a_round_whose_updates_leave_somebody_without_neighbours_waits_for_more() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.gaps = 1;
     story.upload(&["w0", "w1", "w3"]);
-    story.at(Event::Timer(Token::Deadline { round: 0, attempt: 0 }));
-    assert_eq!((story.commits().len(), story.machine.phase()), (0, &Phase::Training));
+    story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 }));
+    assert_eq!((story.commits().len(), story.machine.phase()), (0, &RunPhase::Training));
     story.upload(&["w2"]);
     assert_eq!(story.commits(), [NAMES]);
 }
 
 #[test]
 fn a_round_whose_helpers_stay_away_is_void_after_three_deadlines() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.silent = vec!["w1", "w2"];
     story.upload(&NAMES);
     let (missing, needed) = story.machine.awaited_helpers().unwrap();
     assert_eq!((missing.as_slice(), needed), (&["w1".to_owned(), "w2".to_owned()][..], 1));
-    let late = Decision::Duplicate;
+    let late = UploadDecision::Duplicate;
     assert_eq!(story.machine.offer("w0", 0), late, "nothing is uploaded a second time");
     for _ in 0..3 {
         assert!(story.commits().is_empty());
-        story.at(Event::Timer(Token::Closing { round: 0 }));
+        story.at(Event::Timer(MachineTimer::Closing { round: 0 }));
     }
     assert_eq!(story.commits(), [Vec::<&str>::new()]);
     assert_eq!(story.count(|action| matches!(action, Action::Closed { included: true, .. })), 0);
-    assert_eq!((story.machine.round(), story.machine.phase()), (1, &Phase::Training));
+    assert_eq!((story.machine.round(), story.machine.phase()), (1, &RunPhase::Training));
 }
 
 #[test]
 fn a_helper_that_comes_back_takes_the_masks_off() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.silent = vec!["w1", "w2"];
     story.upload(&NAMES);
     story.at(Event::Left { worker: "w2".to_owned() });
@@ -235,15 +236,15 @@ fn a_helper_that_comes_back_takes_the_masks_off() {
 
 #[test]
 fn a_restart_goes_on_with_the_same_set() {
-    let mut before = Story::new();
+    let mut before = Scenario::new();
     before.silent = NAMES.to_vec();
     before.upload(&NAMES);
-    let restored = Restored { opening: before.machine.opening(), ..Restored::default() };
-    let mut story = Story::restored(restored);
+    let restored = RestoredState { opening: before.machine.opening(), ..RestoredState::default() };
+    let mut story = Scenario::restored(restored);
     (story.workers, story.sealed) = (before.workers, before.sealed);
     story.lend();
     story.at(Event::Start);
-    assert_eq!(*story.machine.phase(), Phase::Closing);
+    assert_eq!(*story.machine.phase(), RunPhase::Closing);
     story.join(&NAMES);
     assert_eq!(story.commits(), [NAMES.to_vec()]);
     assert_eq!(story.count(|action| matches!(action, Action::Seal { .. })), 0);
@@ -251,12 +252,12 @@ fn a_restart_goes_on_with_the_same_set() {
 
 #[test]
 fn a_pause_changes_no_circle() {
-    let mut story = Story::new();
-    story.at(Event::Command(Command::Pause));
+    let mut story = Scenario::new();
+    story.at(Event::Command(OperatorCommand::Pause));
     let kept = story.machine.opening().expect("the circle stays open");
     assert_eq!(kept.cohort, NAMES);
     story.join(&["w4"]);
-    story.at(Event::Command(Command::Resume));
+    story.at(Event::Command(OperatorCommand::Resume));
     assert_eq!(story.machine.opening(), Some(kept));
     story.upload(&NAMES);
     assert_eq!(story.commits(), [NAMES.to_vec()]);
@@ -264,13 +265,13 @@ fn a_pause_changes_no_circle() {
 
 #[test]
 fn a_run_whose_rounds_are_void_one_after_the_other_fails() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     for round in 0..3 {
         for attempt in 0..3 {
-            story.at(Event::Timer(Token::Deadline { round, attempt }));
+            story.at(Event::Timer(MachineTimer::Deadline { round, attempt }));
         }
     }
-    let Phase::Ended(End::Failed(reason)) = story.machine.phase() else {
+    let RunPhase::Ended(RunOutcome::Failed(reason)) = story.machine.phase() else {
         panic!("{:?}", story.machine.phase())
     };
     assert_eq!(reason, "3 rounds in a row are void; the last one: 0 of at least 3 updates after 3 tries");
@@ -278,12 +279,12 @@ fn a_run_whose_rounds_are_void_one_after_the_other_fails() {
 
 #[test]
 fn newcomers_of_a_void_round_are_new_in_the_next_one() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.join(&["w4"]);
     story.upload(&NAMES);
     for round in 1..3 {
         for attempt in 0..3 {
-            story.at(Event::Timer(Token::Deadline { round, attempt }));
+            story.at(Event::Timer(MachineTimer::Deadline { round, attempt }));
         }
     }
     let populations = story.log.iter().filter_map(|action| match action {
@@ -295,7 +296,7 @@ fn newcomers_of_a_void_round_are_new_in_the_next_one() {
 
 #[test]
 fn a_run_that_has_failed_keeps_no_circle() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.upload(&["w0"]);
     story.at(Event::Failed { reason: "the disk is damaged".to_owned() });
     assert_eq!(story.machine.opening(), None);
@@ -303,28 +304,29 @@ fn a_run_that_has_failed_keeps_no_circle() {
 
 #[test]
 fn a_round_whose_run_ended_while_it_was_summed_up_has_no_second_sum() {
-    let mut story = Story::restored(Restored { spent: Some(0), ..Restored::default() });
+    let mut story = Scenario::restored(RestoredState { spent: Some(0), ..RestoredState::default() });
     story.at(Event::Start);
     assert_eq!(story.commits(), [Vec::<&str>::new()]);
     story.join(&NAMES);
-    assert_eq!((story.machine.round(), story.machine.phase()), (1, &Phase::Training));
+    assert_eq!((story.machine.round(), story.machine.phase()), (1, &RunPhase::Training));
 }
 
 #[test]
 fn a_run_that_goes_on_after_its_end_draws_nobody_who_has_not_shown_new_keys() {
     let members = BTreeSet::from(NAMES.map(str::to_owned));
-    let mut story = Story::restored(Restored { keyless: members.clone(), members, ..Restored::default() });
+    let mut story =
+        Scenario::restored(RestoredState { keyless: members.clone(), members, ..RestoredState::default() });
     story.at(Event::Start);
     story.join(&NAMES[..2]);
-    assert_eq!(story.machine.phase(), &Phase::Waiting);
+    assert_eq!(story.machine.phase(), &RunPhase::Waiting);
     story.join(&NAMES[2..3]);
     assert_eq!(story.machine.open.names(), NAMES[..3]);
 }
 
 #[test]
 fn rounds_that_workers_have_behind_them_are_passed_over() {
-    let mut story = Story::new();
-    let ahead = |story: &mut Story, worker: &str, last| {
+    let mut story = Scenario::new();
+    let ahead = |story: &mut Scenario, worker: &str, last| {
         story.at(Event::Ahead { worker: worker.to_owned(), last });
     };
     ahead(&mut story, "w0", u64::MAX);
@@ -332,7 +334,7 @@ fn rounds_that_workers_have_behind_them_are_passed_over() {
     assert!(story.commits().is_empty(), "one of four may lie");
     ahead(&mut story, "w1", 3);
     assert_eq!(story.commits(), vec![Vec::<&str>::new(); 4]);
-    assert_eq!((story.machine.round(), story.machine.phase()), (4, &Phase::Training));
+    assert_eq!((story.machine.round(), story.machine.phase()), (4, &RunPhase::Training));
     story.upload(&["w2"]);
     ahead(&mut story, "w2", 4);
     ahead(&mut story, "w3", 4);
@@ -341,7 +343,7 @@ fn rounds_that_workers_have_behind_them_are_passed_over() {
 
 #[test]
 fn an_update_of_a_lost_round_does_not_keep_its_worker_out() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     let (reason, detail) = (RejectReason::Masks, "it masks differently".to_owned());
     story.at(Event::Rejected { worker: "w3".to_owned(), round: 0, reason, detail });
     for worker in ["w2", "w3"] {
@@ -352,17 +354,17 @@ fn an_update_of_a_lost_round_does_not_keep_its_worker_out() {
 
 #[test]
 fn a_run_that_workers_have_behind_them_fails() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     for worker in ["w0", "w1"] {
         story.at(Event::Ahead { worker: worker.to_owned(), last: 8 });
     }
-    let Phase::Ended(End::Failed(reason)) = story.machine.phase() else {
+    let RunPhase::Ended(RunOutcome::Failed(reason)) = story.machine.phase() else {
         panic!("{:?}", story.machine.phase())
     };
     assert!(reason.contains("all of its 9 rounds, and this data directory is an older copy"), "{reason}");
 }
 
-fn object(story: &mut Story, names: &[&str]) {
+fn object(story: &mut Scenario, names: &[&str]) {
     for name in names {
         let (worker, round, detail) = ((*name).to_owned(), story.machine.round(), "another key".to_owned());
         story.at(Event::Objects { worker, round, detail });
@@ -371,14 +373,14 @@ fn object(story: &mut Story, names: &[&str]) {
 
 #[test]
 fn a_round_waits_until_owners_have_settled_what_their_workers_object_to() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     let others = ["w0", "w1", "w2"];
     story.upload(&["w3"]);
     object(&mut story, &others);
     for attempt in 0..5 {
-        story.at(Event::Timer(Token::Objections { round: 0 }));
+        story.at(Event::Timer(MachineTimer::Objections { round: 0 }));
         object(&mut story, &others);
-        story.at(Event::Timer(Token::Deadline { round: 0, attempt }));
+        story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
         object(&mut story, &others);
     }
     let named: Vec<(&str, &str)> = story.machine.objections().collect();
@@ -389,21 +391,21 @@ fn a_round_waits_until_owners_have_settled_what_their_workers_object_to() {
         "each is said once"
     );
     assert!(story.commits().is_empty());
-    story.at(Event::Timer(Token::Objections { round: 0 }));
+    story.at(Event::Timer(MachineTimer::Objections { round: 0 }));
     story.upload(&others);
     assert_eq!(story.commits(), [NAMES.to_vec()]);
 }
 
 #[test]
 fn a_round_with_objections_gets_another_circle_when_a_member_is_gone() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     story.upload(&["w3"]);
     object(&mut story, &["w0", "w1", "w2"]);
     let since = story.machine.now;
     story.at(Event::Left { worker: "w3".to_owned() });
-    story.at(Event::Timer(Token::Rejoin { worker: "w3".to_owned(), since }));
+    story.at(Event::Timer(MachineTimer::Rejoin { worker: "w3".to_owned(), since }));
     for attempt in 0..3 {
-        story.at(Event::Timer(Token::Deadline { round: 0, attempt }));
+        story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
     }
     assert_eq!(story.commits(), [Vec::<&str>::new()]);
     let circle: Vec<&String> = story.machine.cohort().keys().collect();
@@ -412,7 +414,7 @@ fn a_round_with_objections_gets_another_circle_when_a_member_is_gone() {
 
 #[test]
 fn a_worker_that_masks_differently_is_out_until_it_connects_anew() {
-    let mut story = Story::new();
+    let mut story = Scenario::new();
     let (worker, others) = ("w3".to_owned(), ["w0", "w1", "w2"]);
     let (reason, detail) = (RejectReason::Masks, "it masks differently".to_owned());
     story.at(Event::Rejected { worker: worker.clone(), round: 0, reason, detail });
@@ -429,18 +431,18 @@ fn a_worker_that_masks_differently_is_out_until_it_connects_anew() {
 }
 
 /// Restarts the machine from the state that the coordinator would have persisted.
-fn restart(before: Story) -> Story {
+fn restart(before: Scenario) -> Scenario {
     let machine = &before.machine;
-    let restored = Restored {
+    let restored = RestoredState {
         round: machine.round(),
         opening: machine.opening(),
         members: machine.members().clone(),
         committed: machine.committed().clone(),
         paused: machine.is_paused(),
-        ..Restored::default()
+        ..RestoredState::default()
     };
-    let is_closing = *machine.phase() == Phase::Closing;
-    let mut story = Story { log: before.log, silent: before.silent, ..Story::restored(restored) };
+    let is_closing = *machine.phase() == RunPhase::Closing;
+    let mut story = Scenario { log: before.log, silent: before.silent, ..Scenario::restored(restored) };
     story.workers = before.workers;
     if is_closing {
         story.sealed = before.sealed;
@@ -451,7 +453,7 @@ fn restart(before: Story) -> Story {
 }
 
 /// Applies one random step, chosen by `dice`.
-fn disturb(mut story: Story, dice: u64) -> Story {
+fn disturb(mut story: Scenario, dice: u64) -> Scenario {
     let name = NAMES[(dice >> 8) as usize % 4];
     let worker = name.to_owned();
     match dice % 16 {
@@ -462,14 +464,15 @@ fn disturb(mut story: Story, dice: u64) -> Story {
         12 => story.silent = Vec::new(),
         13 => {
             let paused = story.machine.is_paused();
-            story.at(Event::Command(if paused { Command::Resume } else { Command::Pause }));
+            story.at(Event::Command(if paused { OperatorCommand::Resume } else { OperatorCommand::Pause }));
         }
         14 => return restart(story),
         _ => {
             let armed = story.log.iter().rev().find_map(|action| match action {
-                Action::Arm { token: token @ (Token::Deadline { .. } | Token::Closing { .. }), .. } => {
-                    Some(token.clone())
-                }
+                Action::Arm {
+                    token: token @ (MachineTimer::Deadline { .. } | MachineTimer::Closing { .. }),
+                    ..
+                } => Some(token.clone()),
                 _ => None,
             });
             story.at(Event::Timer(armed.expect("every phase has armed its timer")));
@@ -482,7 +485,7 @@ fn disturb(mut story: Story, dice: u64) -> Story {
 fn whatever_happens_no_worker_is_asked_for_a_second_set() {
     // Workers decline a second set, and the test driver panics when a worker declines.
     for seed in 0..40_u64 {
-        let mut story = Story::new();
+        let mut story = Scenario::new();
         let mut dice = algorithms::seed::mix(seed);
         for _ in 0..120 {
             dice = algorithms::seed::mix(dice);
@@ -491,7 +494,7 @@ fn whatever_happens_no_worker_is_asked_for_a_second_set() {
         // Pauses and restarts may have interrupted every attempt so far.
         let round = story.machine.round();
         story.calm();
-        let goes_on = story.machine.round() > round || matches!(story.machine.phase(), Phase::Ended(_));
+        let goes_on = story.machine.round() > round || matches!(story.machine.phase(), RunPhase::Ended(_));
         assert!(goes_on, "seed {seed}: round {round} has no end although everybody is there");
         let commits: Vec<(u64, usize)> = story
             .log

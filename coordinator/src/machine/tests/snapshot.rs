@@ -55,16 +55,16 @@ const SNAPSHOT: &str = r#"{
 
 #[test]
 fn a_snapshot_of_a_released_version_is_read_and_written_alike() {
-    let machine: Machine = serde_json::from_str(SNAPSHOT).unwrap();
+    let machine: RoundMachine = serde_json::from_str(SNAPSHOT).unwrap();
     let written: Value = serde_json::from_str(&serde_json::to_string(&machine).unwrap()).unwrap();
     assert_eq!(written, serde_json::from_str::<Value>(SNAPSHOT).unwrap());
 }
 
 #[test]
 fn a_run_goes_on_from_a_snapshot() {
-    let mut machine: Machine = serde_json::from_str(SNAPSHOT).unwrap();
-    let facts = Facts { examples: 5, train_loss: Some(1.0), seconds: 0.1 };
-    let kept = Kept { digest: Digest([1; 32]), steps: 3, lr: 0.1 };
+    let mut machine: RoundMachine = serde_json::from_str(SNAPSHOT).unwrap();
+    let facts = UpdateStats { examples: 5, train_loss: Some(1.0), seconds: 0.1 };
+    let kept = StoredUpdate { digest: Digest([1; 32]), steps: 3, lr: 0.1 };
     let mut stored = |worker: &str, round| {
         machine.handle(Event::Stored { worker: worker.to_owned(), round, facts, kept }, 70)
     };
@@ -80,7 +80,7 @@ fn a_run_goes_on_from_a_snapshot() {
 #[test]
 fn a_machine_writes_the_same_keys_in_every_run() {
     let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
-    let machine = Machine::new(tests::rules(), Restored::default());
+    let machine = RoundMachine::new(tests::rules(), RestoredState::default());
     let written = serde_json::to_value(&machine).unwrap();
     assert_eq!(keys(&written), keys(&serde_json::from_str(SNAPSHOT).unwrap()));
     assert_eq!(written["flow"], Value::Null);

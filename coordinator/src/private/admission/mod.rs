@@ -2,12 +2,12 @@
 //! ledger has recorded and what the active runs have yet to release.
 
 use super::PrivateAggregator;
-use privacy::{Event, Gate, GateError, Journal, Ledger, LedgerError};
+use privacy::{BudgetGate, GateError, LedgerError, PrivacyEvent, PrivacyJournal, PrivacyLedger};
 use std::{fmt, num::NonZeroU64};
 
 /// An active private run on the same dataset.
 #[derive(Debug, Clone, Copy)]
-pub struct Active<'a> {
+pub struct ActiveRun<'a> {
     /// The run's id in the ledger.
     pub run: &'a str,
     /// The run's privacy mechanism.
@@ -35,7 +35,7 @@ pub struct OverBudget {
     /// The error from the budget check.
     pub error: GateError,
     /// How many rounds would fit.
-    pub room: Room,
+    pub room: RemainingRounds,
     /// The dataset that the ledger belongs to.
     pub dataset: String,
     /// The ε that the ledger has already recorded.
@@ -71,7 +71,7 @@ impl fmt::Display for OverBudget {
 
 /// How many rounds of a rejected run would fit the budgets.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Room {
+pub enum RemainingRounds {
     /// The mechanism charges for all rounds in advance, so fewer rounds would not help.
     AllOrNone,
     /// The largest number of rounds that fits.
@@ -80,7 +80,7 @@ pub enum Room {
     Unknown(GateError),
 }
 
-impl fmt::Display for Room {
+impl fmt::Display for RemainingRounds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AllOrNone => f.write_str("this mechanism charges the budget for all its rounds in advance"),
@@ -92,9 +92,9 @@ impl fmt::Display for Room {
     }
 }
 
-impl Active<'_> {
+impl ActiveRun<'_> {
     /// Returns the number of rounds that have not been charged yet.
-    fn rest(self, journal: &Journal) -> Option<NonZeroU64> {
+    fn rest(self, journal: &PrivacyJournal) -> Option<NonZeroU64> {
         NonZeroU64::new(self.rounds.saturating_sub(journal.rounds(self.run)))
     }
 }
@@ -105,15 +105,20 @@ impl PrivateAggregator {
     ///
     /// # Errors
     /// The error gives the largest number of rounds that fits, and the runs that have reserved the rest.
-    pub fn admit(&self, journal: &Journal, rounds: u64, active: &[Active<'_>]) -> Result<(), AdmissionError> {
-        let Some((event, each)) = self.whole(rounds) else { return Ok(()) };
+    pub fn admit(
+        &self,
+        journal: &PrivacyJournal,
+        rounds: u64,
+        active: &[ActiveRun<'_>],
+    ) -> Result<(), AdmissionError> {
+        let Some((event, each)) = self.total_cost(rounds) else { return Ok(()) };
         let mut ledger = journal.ledger().clone();
         let mut reserved = Vec::new();
         for run in active {
             let Some((rest, each)) = run.rest(journal).zip(run.aggregator.plan().each_round.as_ref()) else {
                 continue;
             };
-            let event = Event { count: each.count.saturating_mul(rest), ..each.clone() };
+            let event = PrivacyEvent { count: each.count.saturating_mul(rest), ..each.clone() };
             ledger.record(event)?;
             reserved.push((run.run.to_owned(), rest));
         }
@@ -135,9 +140,9 @@ impl PrivateAggregator {
     }
 
     /// Returns the ε that a whole run would add to the ledger, or `None` if that cannot be computed.
-    pub fn adds(&self, journal: &Journal, rounds: u64) -> Option<f64> {
-        let (event, _) = self.whole(rounds)?;
-        let epsilon = |ledger: &Ledger| match &self.plan().gate {
+    pub fn added_epsilon(&self, journal: &PrivacyJournal, rounds: u64) -> Option<f64> {
+        let (event, _) = self.total_cost(rounds)?;
+        let epsilon = |ledger: &PrivacyLedger| match &self.plan().gate {
             Some(gate) => gate.epsilon(ledger).epsilon,
             None => privacy::accountants::report::epsilon(ledger, self.spec().delta(), 1).epsilon,
         };
@@ -148,26 +153,48 @@ impl PrivateAggregator {
     }
 
     /// Returns the cost of the whole run, and the cost of one round unless all rounds are charged in advance.
-    fn whole(&self, rounds: u64) -> Option<(Event, Option<&Event>)> {
+    fn total_cost(&self, rounds: u64) -> Option<(PrivacyEvent, Option<&PrivacyEvent>)> {
         if let Some(before) = &self.plan().before {
             return Some((before.clone(), None));
         }
         let each = self.plan().each_round.as_ref()?;
         let count = each.count.saturating_mul(NonZeroU64::new(rounds).unwrap_or(NonZeroU64::MIN));
-        Some((Event { count, ..each.clone() }, Some(each)))
+        Some((PrivacyEvent { count, ..each.clone() }, Some(each)))
     }
 }
 
 /// Returns a ledger's ε at the budget's δ, as `starling privacy ledger show` computes it.
-fn shown_epsilon(journal: &Journal, gate: &Gate) -> f64 {
+fn shown_epsilon(journal: &PrivacyJournal, gate: &BudgetGate) -> f64 {
     privacy::accountants::report::epsilon(journal.ledger(), gate.budget.delta(), 1).epsilon
 }
 
-fn room<'a>(mut gates: impl Iterator<Item = &'a Gate>, ledger: &Ledger, each: Option<&Event>) -> Room {
-    let Some(each) = each else { return Room::AllOrNone };
+fn room<'a>(
+    mut gates: impl Iterator<Item = &'a BudgetGate>,
+    ledger: &PrivacyLedger,
+    each: Option<&PrivacyEvent>,
+) -> RemainingRounds {
+    let Some(each) = each else { return RemainingRounds::AllOrNone };
     // The budget check counts applications of the mechanism, and a DP-SGD round has one per step.
     let most = gates.try_fold(u64::MAX, |most, gate| Ok(most.min(gate.rounds(ledger, each)? / each.count)));
-    most.map_or_else(Room::Unknown, Room::Rounds)
+    most.map_or_else(RemainingRounds::Unknown, RemainingRounds::Rounds)
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ActiveRun`")]
+pub type Active<'a> = ActiveRun<'a>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RemainingRounds`")]
+pub use self::RemainingRounds as Room;
+
+impl PrivateAggregator {
+    #[doc(hidden)]
+    #[deprecated(note = "use `added_epsilon`")]
+    pub fn adds(&self, journal: &PrivacyJournal, rounds: u64) -> Option<f64> {
+        Self::added_epsilon(self, journal, rounds)
+    }
 }
 
 #[cfg(test)]

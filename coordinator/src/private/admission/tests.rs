@@ -13,15 +13,15 @@ fn aggregator(section: &str) -> PrivateAggregator {
     );
     let spec = RunSpec::from_toml(&text).unwrap();
     let algorithm = spec.algorithm.make().unwrap();
-    PrivateAggregator::of(&spec, algorithm.as_ref(), LENGTH).unwrap().unwrap()
+    PrivateAggregator::from_spec(&spec, algorithm.as_ref(), LENGTH).unwrap().unwrap()
 }
 
-fn empty(aggregator: &PrivateAggregator) -> Journal {
-    Journal::open("d", aggregator.spec().unit(), aggregator.spec().adjacency())
+fn empty(aggregator: &PrivateAggregator) -> PrivacyJournal {
+    PrivacyJournal::open("d", aggregator.spec().unit(), aggregator.spec().adjacency())
 }
 
 fn pay(
-    journal: &mut Journal,
+    journal: &mut PrivacyJournal,
     run: &str,
     aggregator: &PrivateAggregator,
     rounds: std::ops::RangeInclusive<u64>,
@@ -48,7 +48,7 @@ fn what_does_not_fit_is_refused_with_what_would() {
 fn what_runs_under_way_have_still_to_release_is_reserved() {
     let aggregator = aggregator("epsilon=2.0");
     let mut journal = empty(&aggregator);
-    let active = [Active { run: "a-1", aggregator: &aggregator, rounds: 7 }];
+    let active = [ActiveRun { run: "a-1", aggregator: &aggregator, rounds: 7 }];
     // The spent and reserved rounds add up to the same total before and after some rounds are charged.
     for paid in [0, 3] {
         pay(&mut journal, "a-1", &aggregator, 1..=paid);
@@ -69,7 +69,7 @@ fn a_run_may_not_take_what_another_was_promised() {
     let (strict, generous, open) =
         (aggregator("epsilon=2.0"), aggregator("epsilon=8.0"), aggregator("noise_multiplier=1.0"));
     let journal = empty(&strict);
-    let active = [Active { run: "strict-1", aggregator: &strict, rounds: 10 }];
+    let active = [ActiveRun { run: "strict-1", aggregator: &strict, rounds: 10 }];
     for aggregator in [&generous, &open] {
         let error = aggregator.admit(&journal, 5, &active).unwrap_err().to_string();
         assert!(
@@ -80,6 +80,6 @@ fn a_run_may_not_take_what_another_was_promised() {
         aggregator.admit(&journal, 10, &[]).unwrap();
     }
     // A run without a budget still counts against the budgets of other runs.
-    let active = [Active { run: "open-1", aggregator: &open, rounds: 10 }];
+    let active = [ActiveRun { run: "open-1", aggregator: &open, rounds: 10 }];
     assert!(strict.admit(&journal, 10, &active).unwrap_err().to_string().contains("`open-1` (10 rounds)"));
 }

@@ -1,18 +1,19 @@
 //! The privacy mechanism of a run: validates and sums clipped updates, adds noise, and states the cost of
 //! each release.
 
-use super::{RandomnessError, Secret};
-use crate::machine::Refusal;
+use super::{RandomnessError, RoundSecret};
+use crate::machine::UpdateRejection;
 use algorithms::{Algorithm, RoundFacts, Vectors, fold::Fold};
 use privacy::{
-    Adjacency, ClipNorm, Event, Grid, Journal, NoisePlan, OffGrid, ParameterError, PrivacySpec, RunFacts,
+    Adjacency, ClipNorm, NoisePlan, OffGridError, ParameterError, PrivacyEvent, PrivacyJournal, PrivacySpec,
+    QuantisationGrid, RunDimensions,
     accountants::report,
     adaptive::AdaptiveClip,
-    correlated::{CorrelatedNoise, State, StreamError},
-    metrics::{NoisyMetrics, Tally},
+    correlated::{CorrelatedNoise, CorrelatedNoiseState, StreamError},
+    metrics::{MetricSums, NoisyMetrics},
     rotation::Rotation,
-    sampler::{self, Key, Kind, SHARD, Sampler, VarianceError},
-    shares::{Impossible, Shares},
+    sampler::{self, GaussianKind, GaussianSampler, NoiseKey, SHARD, VarianceError},
+    shares::{InvalidShareError, NoiseShares},
     spec::MechanismKind,
 };
 use proto::{
@@ -39,7 +40,7 @@ const LOSS: u32 = 3;
 pub struct PrivateAggregator {
     spec: PrivacySpec,
     plan: NoisePlan,
-    facts: RunFacts,
+    facts: RunDimensions,
     folds: Vec<Fold>,
     shapes: Vec<(&'static str, usize)>,
     expected: f64,
@@ -49,7 +50,7 @@ pub struct PrivateAggregator {
     /// rounds do.
     correlated: Arc<OnceLock<CorrelatedNoise>>,
     /// States of the correlated noise before and after the last round, by shard.
-    states: Arc<Mutex<BTreeMap<u32, [State; 2]>>>,
+    states: Arc<Mutex<BTreeMap<u32, [CorrelatedNoiseState; 2]>>>,
 }
 
 /// The state of a private run's clipping norm and noise, persisted with the run.
@@ -62,7 +63,7 @@ pub struct PrivacyState {
     pub adaptive: Option<AdaptiveClip>,
     /// The seed of the correlated noise, if the run uses DP-FTRL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stream: Option<Secret>,
+    pub stream: Option<RoundSecret>,
     /// The version of the noise sampler with which the run started.
     #[serde(default = "first_version")]
     pub noise_version: u32,
@@ -110,7 +111,7 @@ pub enum AggregationError {
     },
     /// The sum is still masked, or a worker sent an invalid update.
     #[error("the sum of the updates is impossible: {0}")]
-    Impossible(#[from] Impossible),
+    Impossible(#[from] InvalidShareError),
     /// The sum may have overflowed the ring.
     #[error("{count} updates, the ring was planned for {most}: state the true `cohort.population`")]
     ManyShares {
@@ -123,33 +124,33 @@ pub enum AggregationError {
 
 /// A sum of clipped updates, as integer multiples of the round's grid step.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Sum {
-    grid: Grid,
+pub struct QuantisedSum {
+    grid: QuantisationGrid,
     quanta: Vec<i64>,
     /// Twice the centred count of updates that were not clipped.
     within: i64,
     count: usize,
-    tally: Tally,
+    tally: MetricSums,
     /// The ring in which noise shares are summed, if clients add the noise.
-    shares: Option<Shares>,
+    shares: Option<NoiseShares>,
 }
 
-impl Sum {
+impl QuantisedSum {
     /// Adds an update, given as concatenated vectors. Checks in integer arithmetic that it is on the grid and
     /// within the clipping norm.
     ///
     /// # Errors
     /// Fails if the check fails. The sum is then unchanged.
-    pub fn add(&mut self, values: &[f32]) -> Result<(), Refusal> {
+    pub fn add(&mut self, values: &[f32]) -> Result<(), UpdateRejection> {
         if let Some(shares) = &self.shares {
             add_share(shares, &mut self.quanta, values)?;
             self.count += 1;
             return Ok(());
         }
-        let refuse = |error: OffGrid| match error {
-            OffGrid::NotFinite(_) => Refusal::new(RejectReason::NotFinite, error.to_string()),
-            OffGrid::Between { .. } => Refusal::new(RejectReason::Range, error.to_string()),
-            OffGrid::TooLong { .. } => Refusal::new(RejectReason::Norm, error.to_string()),
+        let refuse = |error: OffGridError| match error {
+            OffGridError::NotFinite(_) => UpdateRejection::new(RejectReason::NotFinite, error.to_string()),
+            OffGridError::Between { .. } => UpdateRejection::new(RejectReason::Range, error.to_string()),
+            OffGridError::TooLong { .. } => UpdateRejection::new(RejectReason::Norm, error.to_string()),
         };
         self.grid.add(&mut self.quanta, values).map_err(refuse)?;
         // A clipped update has a norm just below the bound, so workers need not send a separate flag.
@@ -177,7 +178,11 @@ impl PrivateAggregator {
     ///
     /// # Errors
     /// Fails if no noise level meets the privacy guarantee, or no theorem covers the configuration.
-    pub fn of(spec: &RunSpec, algorithm: &dyn Algorithm, length: usize) -> Result<Option<Self>, SpecError> {
+    pub fn from_spec(
+        spec: &RunSpec,
+        algorithm: &dyn Algorithm,
+        length: usize,
+    ) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = &spec.privacy else { return Ok(None) };
         let shapes = algorithm.upload(length);
         let facts = spec.privacy_facts(algorithm, length);
@@ -240,7 +245,7 @@ impl PrivateAggregator {
     }
 
     /// Returns the ledger's ε, as it is displayed and checked against the budget.
-    pub fn epsilon(&self, journal: &Journal) -> f64 {
+    pub fn epsilon(&self, journal: &PrivacyJournal) -> f64 {
         match &self.plan.gate {
             Some(gate) => gate.epsilon(journal.ledger()).epsilon,
             None => report::epsilon(journal.ledger(), self.spec.delta(), 1).epsilon,
@@ -249,7 +254,7 @@ impl PrivateAggregator {
 
     /// Returns the privacy cost of a round, or `None` if it is free. Rounds count from 1, and round 0 is the
     /// cost charged in advance.
-    pub fn cost(&self, round: u64) -> Option<&Event> {
+    pub fn cost(&self, round: u64) -> Option<&PrivacyEvent> {
         if round == 0 { self.plan.before.as_ref() } else { self.plan.each_round.as_ref() }
     }
 
@@ -259,24 +264,36 @@ impl PrivateAggregator {
     /// Fails if the operating system provides no randomness.
     pub fn start(&self) -> Result<PrivacyState, AggregationError> {
         let adaptive = self.spec.adaptive_clip(self.facts)?;
-        let stream = self.plan.strategy.as_ref().map(|_| Secret::draw()).transpose()?;
-        Ok(PrivacyState { norm: self.spec.clip_norm(), adaptive, stream, noise_version: sampler::STREAM })
+        let stream = self.plan.strategy.as_ref().map(|_| RoundSecret::draw()).transpose()?;
+        Ok(PrivacyState {
+            norm: self.spec.clip_norm(),
+            adaptive,
+            stream,
+            noise_version: sampler::STREAM_VERSION,
+        })
     }
 
     /// Returns an empty sum for a round.
     ///
     /// # Errors
     /// Fails if no grid suits the clipping norm.
-    pub fn sum(&self, state: &PrivacyState) -> Result<Sum, AggregationError> {
-        let grid = Grid::new(state.norm, self.facts.parameters)?;
+    pub fn sum(&self, state: &PrivacyState) -> Result<QuantisedSum, AggregationError> {
+        let grid = QuantisationGrid::new(state.norm, self.facts.parameters)?;
         let shares = self.plan.shares;
         let length = self.shapes.iter().map(|(_, length)| length).sum();
         let length = shares.map_or(length, |shares| shares.length());
-        Ok(Sum { grid, quanta: vec![0; length], within: 0, count: 0, tally: Tally::default(), shares })
+        Ok(QuantisedSum {
+            grid,
+            quanta: vec![0; length],
+            within: 0,
+            count: 0,
+            tally: MetricSums::default(),
+            shares,
+        })
     }
 
     /// Builds the sum of `count` updates from their unmasked integer sum, as if each had been
-    /// [added](Sum::add). Each update was checked before masking, so this only checks that `count` valid
+    /// [added](QuantisedSum::add). Each update was checked before masking, so this only checks that `count` valid
     /// updates can have this sum.
     ///
     /// # Errors
@@ -286,7 +303,7 @@ impl PrivateAggregator {
         state: &PrivacyState,
         mut integers: Vec<i64>,
         count: usize,
-    ) -> Result<Sum, AggregationError> {
+    ) -> Result<QuantisedSum, AggregationError> {
         let empty = self.sum(state)?;
         if let Some(shares) = &empty.shares {
             shares.reduce(&mut integers, count)?;
@@ -295,14 +312,14 @@ impl PrivateAggregator {
             // The floating-point error here is far below one grid step.
             let most = empty.grid.sensitivity().get() as f64 * count as f64 + 1.0;
             if norm > most {
-                return Err(Impossible::TooLong { norm, most }.into());
+                return Err(InvalidShareError::TooLong { norm, most }.into());
             }
         }
-        Ok(Sum { quanta: integers, count, ..empty })
+        Ok(QuantisedSum { quanta: integers, count, ..empty })
     }
 
     /// Records the training loss of an update in the sum, if the run releases noisy metrics.
-    pub fn count(&self, sum: &mut Sum, loss: Option<f64>) {
+    pub fn count(&self, sum: &mut QuantisedSum, loss: Option<f64>) {
         if let Some(metrics) = self.spec.metrics() {
             metrics.count(&mut sum.tally, loss);
         }
@@ -316,10 +333,10 @@ impl PrivateAggregator {
     pub fn release(
         &self,
         state: &mut PrivacyState,
-        mut sum: Sum,
+        mut sum: QuantisedSum,
         round: u64,
         lr: f32,
-        secret: &Secret,
+        secret: &RoundSecret,
     ) -> Result<Vectors, AggregationError> {
         self.add_noise(state, &mut sum, round, secret)?;
         Ok(self.means(&sum, lr))
@@ -332,29 +349,29 @@ impl PrivateAggregator {
     pub fn add_noise(
         &self,
         state: &mut PrivacyState,
-        sum: &mut Sum,
+        sum: &mut QuantisedSum,
         round: u64,
-        secret: &Secret,
+        secret: &RoundSecret,
     ) -> Result<(), AggregationError> {
         let key = secret.noise(round, &sum.quanta);
         if let (Some(_), Some(stream)) = (&self.plan.strategy, &state.stream) {
-            if state.noise_version != sampler::STREAM {
+            if state.noise_version != sampler::STREAM_VERSION {
                 return Err(AggregationError::NoiseVersion);
             }
             self.correlated(sum, round, &stream.stream())?;
         } else {
             let variance = sum.grid.variance(self.plan.update_noise)?;
             let kind = match self.spec.mechanism() {
-                MechanismKind::CentralDiscreteGaussian => Kind::Discrete,
-                _ => Kind::Rounded,
+                MechanismKind::CentralDiscreteGaussian => GaussianKind::Discrete,
+                _ => GaussianKind::Rounded,
             };
-            let sampler = known_sampler(kind, variance)?;
+            let sampler = cached_sampler(kind, variance)?;
             let shards = sum.quanta.par_chunks_mut(SHARD).enumerate();
             shards.for_each(|(shard, sum)| key.noise_shard(&sampler, 0, shard as u32, sum, 1));
         }
         if let Some(adaptive) = &mut state.adaptive {
             let variance = adaptive.count_variance()?;
-            let sampler = known_sampler(Kind::Rounded, variance)?;
+            let sampler = cached_sampler(GaussianKind::Rounded, variance)?;
             state.norm = adaptive.close(sum.within + sampler.sample(&mut key.stream(COUNT, 0)));
         }
         Ok(())
@@ -367,7 +384,7 @@ impl PrivateAggregator {
     /// Fails if there are too few shares for the required noise, or more than the ring can hold.
     pub fn release_shares(
         &self,
-        sum: &Sum,
+        sum: &QuantisedSum,
         lr: f32,
         rotation: Rotation,
     ) -> Result<Vectors, AggregationError> {
@@ -391,20 +408,20 @@ impl PrivateAggregator {
     /// Fails if the noise is outside the sampler's range.
     pub fn release_metrics(
         &self,
-        sum: &Sum,
+        sum: &QuantisedSum,
         round: u64,
-        secret: &Secret,
+        secret: &RoundSecret,
     ) -> Result<Option<NoisyMetrics>, AggregationError> {
         let Some(metrics) = self.spec.metrics() else { return Ok(None) };
         let variance = metrics.variance(self.plan.noise_multiplier)?;
-        let sampler = known_sampler(Kind::Rounded, variance)?;
+        let sampler = cached_sampler(GaussianKind::Rounded, variance)?;
         let key = secret.noise(round, &sum.tally.numbers());
         let streams = [&mut key.stream(PARTICIPANTS, 0), &mut key.stream(LOSS, 0)];
         Ok(Some(metrics.release(sum.tally, &sampler, streams)))
     }
 
     /// Converts a noisy sum to the means that the algorithm needs.
-    pub fn means(&self, sum: &Sum, lr: f32) -> Vectors {
+    pub fn means(&self, sum: &QuantisedSum, lr: f32) -> Vectors {
         self.fold(&sum.quanta, sum.grid.quantum(), lr, |quanta| *quanta as f64)
     }
 
@@ -426,7 +443,7 @@ impl PrivateAggregator {
 
     /// Adds DP-FTRL noise. Its state depends only on the run's secret and the round, so after a restart it is
     /// recomputed from the first round and nothing needs to be stored.
-    fn correlated(&self, sum: &mut Sum, round: u64, key: &Key) -> Result<(), AggregationError> {
+    fn correlated(&self, sum: &mut QuantisedSum, round: u64, key: &NoiseKey) -> Result<(), AggregationError> {
         let Some(strategy) = &self.plan.strategy else { return Ok(()) };
         // A DP-FTRL run has a fixed clipping norm, and therefore a fixed grid.
         let noise = if let Some(noise) = self.correlated.get() {
@@ -458,35 +475,50 @@ impl PrivateAggregator {
         Ok(advanced?)
     }
 
-    fn states(&self) -> MutexGuard<'_, BTreeMap<u32, [State; 2]>> {
+    fn states(&self) -> MutexGuard<'_, BTreeMap<u32, [CorrelatedNoiseState; 2]>> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Returns a sampler from a small cache, because building its table takes longer than many rounds do.
-fn known_sampler(kind: Kind, variance: NonZeroU64) -> Result<Arc<Sampler>, VarianceError> {
-    static KNOWN: Mutex<VecDeque<Arc<Sampler>>> = Mutex::new(VecDeque::new());
+fn cached_sampler(kind: GaussianKind, variance: NonZeroU64) -> Result<Arc<GaussianSampler>, VarianceError> {
+    static KNOWN: Mutex<VecDeque<Arc<GaussianSampler>>> = Mutex::new(VecDeque::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    let wanted = |sampler: &&Arc<Sampler>| sampler.kind() == kind && sampler.variance() == variance.get();
+    let wanted =
+        |sampler: &&Arc<GaussianSampler>| sampler.kind() == kind && sampler.variance() == variance.get();
     if let Some(sampler) = known.iter().find(wanted) {
         return Ok(Arc::clone(sampler));
     }
-    let made = Arc::new(Sampler::new(kind, variance)?);
+    let made = Arc::new(GaussianSampler::new(kind, variance)?);
     known.push_front(Arc::clone(&made));
     known.truncate(8);
     Ok(made)
 }
 
 /// Adds an update that includes its noise share, as ring integers.
-fn add_share(shares: &Shares, sum: &mut [i64], values: &[f32]) -> Result<(), Refusal> {
+fn add_share(shares: &NoiseShares, sum: &mut [i64], values: &[f32]) -> Result<(), UpdateRejection> {
     shares.add(sum, values).map_err(|error| {
         let reason = match error {
-            Impossible::NotInRing { value, .. } if !value.is_finite() => RejectReason::NotFinite,
-            Impossible::NotInRing { .. } => RejectReason::Range,
-            Impossible::TooLong { .. } => RejectReason::Norm,
+            InvalidShareError::NotInRing { value, .. } if !value.is_finite() => RejectReason::NotFinite,
+            InvalidShareError::NotInRing { .. } => RejectReason::Range,
+            InvalidShareError::TooLong { .. } => RejectReason::Norm,
         };
-        Refusal::new(reason, error.to_string())
+        UpdateRejection::new(reason, error.to_string())
     })
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `QuantisedSum`")]
+pub type Sum = QuantisedSum;
+
+impl PrivateAggregator {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_spec`")]
+    pub fn of(spec: &RunSpec, algorithm: &dyn Algorithm, length: usize) -> Result<Option<Self>, SpecError> {
+        Self::from_spec(spec, algorithm, length)
+    }
 }
 
 #[cfg(test)]

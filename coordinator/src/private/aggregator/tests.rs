@@ -15,7 +15,7 @@ fn spec(privacy: &str) -> RunSpec {
 fn aggregator(privacy: &str) -> PrivateAggregator {
     let spec = spec(privacy);
     let algorithm = spec.algorithm.make().unwrap();
-    PrivateAggregator::of(&spec, algorithm.as_ref(), LENGTH).unwrap().unwrap()
+    PrivateAggregator::from_spec(&spec, algorithm.as_ref(), LENGTH).unwrap().unwrap()
 }
 
 const DRAWN: &str =
@@ -38,16 +38,16 @@ fn an_update_off_the_grid_or_too_long_is_not_added() {
 fn a_retry_has_the_same_noise_and_another_sum_has_its_own() {
     let aggregator = aggregator(DRAWN);
     let state = aggregator.start().unwrap();
-    let secret = Secret::new([3; 32]);
+    let secret = RoundSecret::new([3; 32]);
     let mut sum = aggregator.sum(&state).unwrap();
     sum.add(&[0.5, 0.0, -0.25, 0.0]).unwrap();
-    let release = |sum: &Sum, secret: &Secret| {
+    let release = |sum: &QuantisedSum, secret: &RoundSecret| {
         let means = aggregator.release(&mut state.clone(), sum.clone(), 2, 0.1, secret).unwrap();
         means["delta"].as_ref().clone()
     };
     let first = release(&sum, &secret);
     assert_eq!(release(&sum, &secret), first);
-    assert_ne!(release(&sum, &Secret::new([4; 32])), first);
+    assert_ne!(release(&sum, &RoundSecret::new([4; 32])), first);
     let mut other = sum.clone();
     other.add(&[0.0, 0.0, 0.25, 0.0]).unwrap();
     let second = release(&other, &secret);
@@ -61,7 +61,7 @@ fn the_noise_has_the_deviation_that_is_paid_for() {
     let state = aggregator.start().unwrap();
     let draw = |round: u64| {
         let sum = aggregator.sum(&state).unwrap();
-        let secret = Secret::new([9; 32]);
+        let secret = RoundSecret::new([9; 32]);
         aggregator.release(&mut state.clone(), sum, round, 0.1, &secret).unwrap()["delta"][0]
     };
     let draws: Vec<f64> = (0..2_000).map(|round| f64::from(draw(round))).collect();
@@ -84,7 +84,7 @@ fn dp_ftrl_goes_on_after_a_restart_as_it_would_have() {
         assert!(state.stream.is_some());
         let release = |aggregator: &PrivateAggregator, round: u64| {
             let sum = aggregator.sum(&state).unwrap();
-            aggregator.release(&mut state.clone(), sum, round, 0.1, &Secret::new([1; 32])).unwrap()["delta"]
+            aggregator.release(&mut state.clone(), sum, round, 0.1, &RoundSecret::new([1; 32])).unwrap()["delta"]
                 .clone()
         };
         let straight: Vec<_> = (0..6).map(|round| release(&first, round)).collect();
@@ -102,7 +102,7 @@ fn the_norm_follows_the_updates() {
     let aggregator =
         aggregator(&format!("{DRAWN}adaptive_clipping={{quantile=0.5,learning_rate=0.5,count_noise=1.0}}\n"));
     let mut state = aggregator.start().unwrap();
-    let secret = Secret::new([5; 32]);
+    let secret = RoundSecret::new([5; 32]);
     for (round, up) in [(0, false), (1, true)] {
         let mut sum = aggregator.sum(&state).unwrap();
         let norm = state.norm.get();
@@ -158,7 +158,7 @@ fn shared() -> (RunSpec, PrivateAggregator) {
     );
     let spec = RunSpec::from_toml(&text).unwrap();
     let algorithm = spec.algorithm.make().unwrap();
-    let aggregator = PrivateAggregator::of(&spec, algorithm.as_ref(), LENGTH).unwrap().unwrap();
+    let aggregator = PrivateAggregator::from_spec(&spec, algorithm.as_ref(), LENGTH).unwrap().unwrap();
     (spec, aggregator)
 }
 
@@ -169,7 +169,7 @@ fn a_sum_of_too_few_shares_is_not_released_and_one_of_enough_is_the_same_in_any_
     let shares = aggregator.plan().shares.unwrap();
     let (noise, rotation) = (shares.noise().unwrap(), spec.rotation(2));
     let send = |client: u64| {
-        let key = Key::new([8; 32]).release(client);
+        let key = NoiseKey::new([8; 32]).release(client);
         shares.message(&[0.25 * client as f32, 0.0, -0.1, 0.0], rotation, &noise, &key).unwrap()
     };
     let sum = |clients: &[u64]| {
@@ -207,7 +207,8 @@ fn a_run_file_that_would_release_too_little_noise_is_refused() {
     };
     assert!(text(&|spec| spec.cohort.min_updates = 2).contains("2 is below `privacy.least_shares`, 3"));
     assert!(
-        text(&|spec| spec.cohort.population = Some(3)).contains("a cohort of 3 can never provide this many updates")
+        text(&|spec| spec.cohort.population = Some(3))
+            .contains("a cohort of 3 can never provide this many updates")
     );
     assert!(text(&|spec| spec.vetting.max_norm = Some(10.0)).contains("vetting.max_norm"));
 }

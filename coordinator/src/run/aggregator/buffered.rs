@@ -7,11 +7,11 @@
 
 use super::{AddOutcome, mean::RunningMean};
 use crate::{
-    machine::{AsyncState, Buffered},
-    run::{Delivery, aggregate::fold_by, context::BlockingContext},
+    machine::{AsyncState, BufferedUpdate},
+    run::{ValidatedUpdate, context::BlockingContext, numerics::accumulate_scaled},
     store::RunRecord,
 };
-use algorithms::{MODEL, Vectors, staleness::mix};
+use algorithms::{MODEL, Vectors, staleness::fedasync_change};
 use proto::{digest::Digest, spec::AsyncSpec};
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(crate) struct UpdateBuffer {
     spec: AsyncSpec,
     /// A copy of the state machine's buffer, taken when the commit starts.
-    updates: Vec<Buffered>,
+    updates: Vec<BufferedUpdate>,
     /// Digests of the models that the updates were trained on, by version.
     bases: BTreeMap<u64, Digest>,
     mean: RunningMean,
@@ -32,7 +32,7 @@ impl UpdateBuffer {
     }
 
     /// Writes an update to the blob store, retrying until the disk accepts it or the coordinator shuts down.
-    pub(super) fn store(update: Delivery, context: &BlockingContext) -> Result<AddOutcome, String> {
+    pub(super) fn store(update: ValidatedUpdate, context: &BlockingContext) -> Result<AddOutcome, String> {
         let values = update.payload.into_values();
         let values = Arc::new(values.map_err(|error| format!("cannot store an update: {error}"))?);
         let digest = context.retry_write(|| context.store.blobs().put(&values));
@@ -43,7 +43,7 @@ impl UpdateBuffer {
     /// Copies the list of buffered updates and looks up their base models.
     pub(super) fn prepare(&mut self, state: Option<&AsyncState>, record: &RunRecord) {
         self.updates = state.map(|state| state.buffer.clone()).unwrap_or_default();
-        let base = |update: &Buffered| Some((update.version, record.model_of(update.version)?));
+        let base = |update: &BufferedUpdate| Some((update.version, record.model_of(update.version)?));
         self.bases = self.updates.iter().filter_map(base).collect();
     }
 
@@ -66,7 +66,14 @@ impl UpdateBuffer {
         for update in &self.updates {
             let values = context.read_vector(update.kept.digest)?;
             let weight = self.spec.weight(update.staleness);
-            fold_by(run.spec.combiner, weight, accumulators, &run.upload, &values, &update.fold_facts());
+            accumulate_scaled(
+                run.spec.combiner,
+                weight,
+                accumulators,
+                &run.upload,
+                &values,
+                &update.fold_facts(),
+            );
             run.reuse([values]);
         }
         self.mean.drain(run)
@@ -80,7 +87,7 @@ impl UpdateBuffer {
         let base = context.read_vector(*base)?;
         let model = context.read_vector(record.vectors[MODEL])?;
         let mut change = Arc::unwrap_or_clone(context.read_vector(update.kept.digest)?);
-        mix(&mut change, &base, &model, self.spec.weight(update.staleness) as f32);
+        fedasync_change(&mut change, &base, &model, self.spec.weight(update.staleness) as f32);
         context.shared.reuse([base, model]);
         let named = context.shared.folds.first().map(|fold| (fold.into.to_owned(), Arc::new(change)));
         Some(Ok(named.into_iter().collect()))

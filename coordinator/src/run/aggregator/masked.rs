@@ -5,17 +5,17 @@ use super::{
     private::{NO_STATE, PrivateSum},
 };
 use crate::{
-    machine::Refusal,
-    private::{PrivacyState, Secret},
+    machine::UpdateRejection,
+    private::{PrivacyState, RoundSecret},
     run::{
-        Shared,
+        SharedRun,
         masked::{MaskedUpdate, MaskedUploads},
     },
     store::RunRecord,
 };
-use algorithms::{Vectors, ring::Integers};
-use masks::Circle;
-use proto::{event::Metrics, v1::RejectReason};
+use algorithms::{Vectors, ring::RingVector};
+use masks::MaskingGroup;
+use proto::{event::RoundMetrics, v1::RejectReason};
 use std::sync::Arc;
 
 /// The sum of a secure round, before and after its masks are removed.
@@ -37,14 +37,15 @@ enum UnmaskedSum {
 
 impl MaskedSum {
     /// Adds a masked update, or rejects it if its masks do not match those of its neighbours.
-    pub(super) fn add(&mut self, update: MaskedUpdate, run: &Shared) -> AddOutcome {
+    pub(super) fn add(&mut self, update: MaskedUpdate, run: &SharedRun) -> AddOutcome {
         // The upload service checked the update's length against this masking group.
-        let Some(circle) = run.circle.of(update.round) else { return AddOutcome::Dropped };
+        let Some(circle) = run.circle.for_round(update.round) else { return AddOutcome::Dropped };
         match self.uploads.add(&circle, update) {
             Ok(()) => AddOutcome::Added,
-            Err(error) => {
-                AddOutcome::Rejected(Refusal { reason: RejectReason::Masks, detail: error.to_string() })
-            }
+            Err(error) => AddOutcome::Rejected(UpdateRejection {
+                reason: RejectReason::Masks,
+                detail: error.to_string(),
+            }),
         }
     }
 
@@ -53,13 +54,13 @@ impl MaskedSum {
     /// # Errors
     /// Fails if valid updates cannot have this sum.
     pub(in crate::run) fn from_unmasked(
-        run: &Shared,
+        run: &SharedRun,
         state: Option<&PrivacyState>,
-        integers: Integers,
+        integers: RingVector,
         updates: usize,
-        circle: &Circle,
+        circle: &MaskingGroup,
     ) -> Result<Self, String> {
-        let unmasked = if let Some(mechanism) = run.privacy.summing() {
+        let unmasked = if let Some(mechanism) = run.privacy.summing_mechanism() {
             let sum = mechanism.masked_sum(state.ok_or(NO_STATE)?, integers.widened(), updates);
             let sum = sum.map_err(|error| error.to_string())?;
             UnmaskedSum::Private(Box::new(PrivateSum::new(mechanism, Some(sum))))
@@ -70,7 +71,7 @@ impl MaskedSum {
     }
 
     /// Passes the round's secret on to the privacy mechanism, if the run has one.
-    pub(super) fn prepare(&mut self, secret: Option<&Secret>) {
+    pub(super) fn prepare(&mut self, secret: Option<&RoundSecret>) {
         if let Some(UnmaskedSum::Private(sum)) = &mut self.unmasked {
             sum.prepare(secret);
         }
@@ -80,7 +81,7 @@ impl MaskedSum {
     pub(super) fn finish(
         &mut self,
         record: &mut RunRecord,
-        metrics: &mut Metrics,
+        metrics: &mut RoundMetrics,
     ) -> Result<Vectors, String> {
         match self.unmasked.take().ok_or("the round's sum is still masked")? {
             UnmaskedSum::Means { means, train_loss } => {
@@ -93,15 +94,20 @@ impl MaskedSum {
 }
 
 /// Converts ring integers to means. With random-k compression, scatters the means to the round's shared indices.
-fn decode(run: &Shared, integers: Integers, updates: usize, circle: &Circle) -> Result<UnmaskedSum, String> {
+fn decode(
+    run: &SharedRun,
+    integers: RingVector,
+    updates: usize,
+    circle: &MaskingGroup,
+) -> Result<UnmaskedSum, String> {
     let spec = &run.spec;
     let algorithm = run.algorithm.as_ref();
-    let summed = spec.summed(algorithm, run.length);
+    let summed = spec.summed_vectors(algorithm, run.length);
     let decoded = spec.ring(circle.members().len()).decode(&run.folds, &summed, integers, updates);
     let (mut means, totals) = decoded.map_err(|error| error.to_string())?;
     if let Some(packing) = spec.common_packing(algorithm, run.length) {
         for fold in &run.folds {
-            if let Some((places, length)) = spec.common_places(&packing, circle.terms().round, fold.from) {
+            if let Some((places, length)) = spec.common_indices(&packing, circle.terms().round, fold.from) {
                 let mut whole = vec![0.0; length];
                 places.iter().zip(means[fold.into].iter()).for_each(|(at, mean)| whole[*at] = *mean);
                 means.insert(fold.into.to_owned(), Arc::new(whole));

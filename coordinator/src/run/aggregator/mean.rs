@@ -1,7 +1,7 @@
 //! Mean aggregation: each update is added to fixed-point sums on arrival, so the order of arrival does not matter.
 
 use super::{AddOutcome, Aggregate};
-use crate::run::{Delivery, Shared, aggregate::BLOCK, sums::Sum};
+use crate::run::{SharedRun, ValidatedUpdate, numerics::BLOCK, relay_sum::RelaySum};
 use algorithms::{
     Vectors,
     fold::{Accumulator, accumulators_of, drain_into},
@@ -15,7 +15,7 @@ pub(crate) struct RunningMean(Vec<Accumulator>);
 
 impl RunningMean {
     /// Returns the accumulators, allocating them if necessary.
-    pub(super) fn accumulators(&mut self, run: &Shared) -> &mut [Accumulator] {
+    pub(super) fn accumulators(&mut self, run: &SharedRun) -> &mut [Accumulator] {
         if self.0.is_empty() {
             self.0 = accumulators_of(run.folds.clone(), &run.upload);
         }
@@ -23,19 +23,24 @@ impl RunningMean {
     }
 
     /// Adds an update once for each time that its worker was sampled.
-    pub(super) fn add(&mut self, update: Delivery, draws: usize, run: &Shared) -> Result<AddOutcome, String> {
-        let Delivery { payload, fold_facts, .. } = update;
+    pub(super) fn add(
+        &mut self,
+        update: ValidatedUpdate,
+        draws: usize,
+        run: &SharedRun,
+    ) -> Result<AddOutcome, String> {
+        let ValidatedUpdate { payload, fold_facts, .. } = update;
         let accumulators = self.accumulators(run);
         for _ in 0..draws {
-            let added = payload.fold(run.spec.combiner, accumulators, &run.upload, &fold_facts);
+            let added = payload.accumulate(run.spec.combiner, accumulators, &run.upload, &fold_facts);
             added.map_err(|error| format!("cannot aggregate an update: {error}"))?;
         }
-        payload.give_to(&run.buffers);
+        payload.recycle(&run.buffers);
         Ok(AddOutcome::Added)
     }
 
     /// Adds a relay's partial sum.
-    pub(super) fn merge(&mut self, sum: &Sum, run: &Shared) {
+    pub(super) fn merge(&mut self, sum: &RelaySum, run: &SharedRun) {
         let mut rest = sum.elements.as_slice();
         for accumulator in self.accumulators(run) {
             let (elements, after) = rest.split_at(accumulator.length());
@@ -45,7 +50,7 @@ impl RunningMean {
     }
 
     /// Returns the sum if the algorithm can apply it in slices, and otherwise the means.
-    pub(super) fn finish(&mut self, run: &Shared) -> Option<Aggregate<'_>> {
+    pub(super) fn finish(&mut self, run: &SharedRun) -> Option<Aggregate<'_>> {
         if run.algorithm.is_elementwise() && self.0.len() == 1 {
             self.0.first_mut().map(Aggregate::Sum)
         } else {
@@ -54,7 +59,7 @@ impl RunningMean {
     }
 
     /// Computes the means and zeroes the accumulators. Returns `None` if an accumulator holds no update.
-    pub(super) fn drain(&mut self, run: &Shared) -> Option<Vectors> {
+    pub(super) fn drain(&mut self, run: &SharedRun) -> Option<Vectors> {
         let mut means = Vectors::new();
         for accumulator in &mut self.0 {
             let name = accumulator.fold().into.to_owned();

@@ -10,10 +10,12 @@ mod mean;
 mod private;
 mod robust;
 
-use super::{Delivery, Shared, context::BlockingContext, masked::MaskedUpdate, sums::Sum};
+use super::{
+    SharedRun, ValidatedUpdate, context::BlockingContext, masked::MaskedUpdate, relay_sum::RelaySum,
+};
 use crate::{
-    machine::{AsyncState, Counted, Event, Kept, MASKED, Refusal},
-    private::{PrivacyState, Secret},
+    machine::{AcceptedUpdate, AsyncState, Event, MASKED_METADATA, StoredUpdate, UpdateRejection},
+    private::{PrivacyState, RoundSecret},
     store::RunRecord,
 };
 use algorithms::{Vectors, fold::Accumulator};
@@ -21,7 +23,7 @@ use buffered::UpdateBuffer;
 pub(super) use masked::MaskedSum;
 use mean::RunningMean;
 use private::PrivateSum;
-use proto::{digest::Digest, event::Metrics};
+use proto::{digest::Digest, event::RoundMetrics};
 use robust::SpooledUpdates;
 
 /// The updates of the open round, in the form that the run's aggregation mode needs.
@@ -44,9 +46,9 @@ pub(crate) enum Aggregator {
 #[derive(Debug)]
 pub(crate) enum Contribution {
     /// One worker's validated update.
-    Update(Delivery),
+    Update(ValidatedUpdate),
     /// The sum of several workers' updates, computed by a relay.
-    RelaySum(Sum),
+    RelaySum(RelaySum),
     /// One worker's masked update.
     Masked(MaskedUpdate),
 }
@@ -59,7 +61,7 @@ pub(super) enum AddOutcome {
     /// The update is on disk under this digest.
     Stored(Digest),
     /// The update is invalid and was not added.
-    Rejected(Refusal),
+    Rejected(UpdateRejection),
     /// The update was dropped, and the worker must get no reply so that it uploads again.
     Dropped,
 }
@@ -77,14 +79,14 @@ pub(super) enum Aggregate<'a> {
 
 impl Aggregator {
     /// Selects the aggregation mode of a run and returns an empty aggregator. Nothing is allocated yet.
-    pub(super) fn new(run: &Shared) -> Self {
+    pub(super) fn new(run: &SharedRun) -> Self {
         if run.spec.secure.is_some() {
             Self::Masked(MaskedSum::default())
-        } else if let Some(mechanism) = run.privacy.summing() {
+        } else if let Some(mechanism) = run.privacy.summing_mechanism() {
             Self::Private(PrivateSum::new(mechanism, None))
         } else if let Some(spec) = run.spec.asynchronous {
             Self::Buffered(UpdateBuffer::new(spec))
-        } else if let Some(combiner) = run.spec.spooled() {
+        } else if let Some(combiner) = run.spec.spooled_combiner() {
             Self::Robust(SpooledUpdates::new(combiner))
         } else {
             Self::Mean(RunningMean::default())
@@ -92,18 +94,19 @@ impl Aggregator {
     }
 
     /// Returns this aggregator and leaves an empty one in its place.
-    pub(super) fn take(&mut self, run: &Shared) -> Self {
+    pub(super) fn take(&mut self, run: &SharedRun) -> Self {
         std::mem::replace(self, Self::new(run))
     }
 
     /// Returns the event that reports a contribution to the state machine. The digest in an [`Event::Stored`] is zero
     /// until the caller fills it in from [`AddOutcome::Stored`].
-    pub(super) fn event_for(&self, contribution: &Contribution, run: &Shared) -> Event {
+    pub(super) fn event_for(&self, contribution: &Contribution, run: &SharedRun) -> Event {
         match contribution {
-            Contribution::Update(Delivery { worker, round, facts, fold_facts, .. }) => {
-                let (worker, round, facts) = (worker.clone(), *round, run.privacy.redact_facts(*facts));
+            Contribution::Update(ValidatedUpdate { worker, round, facts, fold_facts, .. }) => {
+                let (worker, round, facts) = (worker.clone(), *round, run.privacy.redact_metadata(*facts));
                 if let Self::Buffered(_) = self {
-                    let kept = Kept { digest: Digest([0; 32]), steps: fold_facts.steps, lr: fold_facts.lr };
+                    let kept =
+                        StoredUpdate { digest: Digest([0; 32]), steps: fold_facts.steps, lr: fold_facts.lr };
                     Event::Stored { worker, round, facts, kept }
                 } else {
                     Event::Update { worker, round, facts }
@@ -111,7 +114,7 @@ impl Aggregator {
             }
             Contribution::RelaySum(sum) => Event::Summed { round: sum.round, updates: sum.updates.clone() },
             Contribution::Masked(update) => {
-                Event::Update { worker: update.worker.clone(), round: update.round, facts: MASKED }
+                Event::Update { worker: update.worker.clone(), round: update.round, facts: MASKED_METADATA }
             }
         }
     }
@@ -150,7 +153,7 @@ impl Aggregator {
     /// buffered updates. `record` is the record before the commit, which still names the updates' base models.
     pub(super) fn prepare(
         &mut self,
-        secret: Option<&Secret>,
+        secret: Option<&RoundSecret>,
         buffer: Option<&AsyncState>,
         record: &RunRecord,
     ) {
@@ -169,9 +172,9 @@ impl Aggregator {
     /// updates have no valid aggregate.
     pub(super) fn finish(
         &mut self,
-        accepted: &[Counted],
+        accepted: &[AcceptedUpdate],
         record: &mut RunRecord,
-        metrics: &mut Metrics,
+        metrics: &mut RoundMetrics,
         context: &BlockingContext,
     ) -> Option<Result<Aggregate<'_>, String>> {
         if self.is_void(accepted) {
@@ -188,7 +191,7 @@ impl Aggregator {
     }
 
     /// Returns whether this is a secure round that ends without a sum.
-    pub(super) fn is_void(&self, accepted: &[Counted]) -> bool {
+    pub(super) fn is_void(&self, accepted: &[AcceptedUpdate]) -> bool {
         matches!(self, Self::Masked(_)) && accepted.is_empty()
     }
 

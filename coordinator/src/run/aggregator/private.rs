@@ -2,13 +2,13 @@
 
 use super::AddOutcome;
 use crate::{
-    closing::tell_noisy_metrics,
-    private::{AggregationError, PrivacyState, PrivateAggregator, Secret, Sum},
-    run::{Delivery, Shared},
+    closing::apply_noisy_metrics,
+    private::{AggregationError, PrivacyState, PrivateAggregator, QuantisedSum, RoundSecret},
+    run::{SharedRun, ValidatedUpdate},
     store::RunRecord,
 };
 use algorithms::Vectors;
-use proto::{event::Metrics, spec::RunSpec};
+use proto::{event::RoundMetrics, spec::RunSpec};
 use std::sync::Arc;
 
 /// The error for a damaged record of a private run.
@@ -19,22 +19,22 @@ pub(super) const NO_STATE: &str = "the record of a private run lacks its privacy
 pub(crate) struct PrivateSum {
     mechanism: Arc<PrivateAggregator>,
     /// `None` until the first update arrives.
-    sum: Option<Sum>,
+    sum: Option<QuantisedSum>,
     /// The seed of the round's noise. `None` if the workers add noise shares instead.
-    secret: Option<Secret>,
+    secret: Option<RoundSecret>,
 }
 
 impl PrivateSum {
-    pub(super) fn new(mechanism: &Arc<PrivateAggregator>, sum: Option<Sum>) -> Self {
+    pub(super) fn new(mechanism: &Arc<PrivateAggregator>, sum: Option<QuantisedSum>) -> Self {
         Self { mechanism: Arc::clone(mechanism), sum, secret: None }
     }
 
     /// Adds an update, or rejects it if it is off the grid or exceeds the clipping norm.
     pub(super) fn add(
         &mut self,
-        update: Delivery,
+        update: ValidatedUpdate,
         state: Option<&PrivacyState>,
-        run: &Shared,
+        run: &SharedRun,
     ) -> Result<AddOutcome, String> {
         let sum = self.take_sum(state.ok_or(NO_STATE)?).map_err(|error| error.to_string())?;
         let sum = self.sum.insert(sum);
@@ -52,7 +52,7 @@ impl PrivateSum {
     ///
     /// # Panics
     /// Panics if there is no secret although the coordinator must add the noise.
-    pub(super) fn prepare(&mut self, secret: Option<&Secret>) {
+    pub(super) fn prepare(&mut self, secret: Option<&RoundSecret>) {
         assert!(
             self.mechanism.has_shares() || secret.is_some(),
             "a round with noise was opened with its secret"
@@ -65,7 +65,7 @@ impl PrivateSum {
     pub(super) fn finish(
         &mut self,
         record: &mut RunRecord,
-        metrics: &mut Metrics,
+        metrics: &mut RoundMetrics,
     ) -> Result<Vectors, String> {
         let state = record.privacy.as_mut().ok_or(NO_STATE)?;
         self.release(&record.spec, state, metrics).map_err(|error| error.to_string())
@@ -75,7 +75,7 @@ impl PrivateSum {
         &mut self,
         spec: &RunSpec,
         state: &mut PrivacyState,
-        metrics: &mut Metrics,
+        metrics: &mut RoundMetrics,
     ) -> Result<Vectors, AggregationError> {
         let round = metrics.round;
         let sum = self.take_sum(state)?;
@@ -83,13 +83,13 @@ impl PrivateSum {
             return self.mechanism.release_shares(&sum, spec.lr(round), spec.rotation(round));
         };
         if let Some(noisy) = self.mechanism.release_metrics(&sum, round, &secret)? {
-            tell_noisy_metrics(metrics, noisy);
+            apply_noisy_metrics(metrics, noisy);
         }
         self.mechanism.release(state, sum, round, spec.lr(round), &secret)
     }
 
     /// Takes the sum so far, which is zero if no update has arrived.
-    fn take_sum(&mut self, state: &PrivacyState) -> Result<Sum, AggregationError> {
+    fn take_sum(&mut self, state: &PrivacyState) -> Result<QuantisedSum, AggregationError> {
         self.sum.take().map_or_else(|| self.mechanism.sum(state), Ok)
     }
 }

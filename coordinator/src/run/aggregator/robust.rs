@@ -3,11 +3,11 @@
 use super::AddOutcome;
 use crate::{
     run::{
-        Delivery,
-        combine::{FOLDER, centre_name},
+        ValidatedUpdate,
+        combine::{SPOOL_DIR, centre_name},
         context::BlockingContext,
     },
-    spool::{Spool, SpoolError},
+    spool::{SpoolError, UpdateSpool},
     store::{RunRecord, StoreError},
 };
 use algorithms::{Vectors, combine::Combiner};
@@ -18,7 +18,7 @@ use std::path::PathBuf;
 pub(crate) struct SpooledUpdates {
     combiner: Combiner,
     /// `None` until the first update arrives.
-    spool: Option<Spool>,
+    spool: Option<UpdateSpool>,
 }
 
 impl SpooledUpdates {
@@ -29,16 +29,18 @@ impl SpooledUpdates {
     /// Appends an update to the spool file, retrying until the disk accepts it.
     pub(super) fn add(
         &mut self,
-        update: Delivery,
+        update: ValidatedUpdate,
         draws: usize,
         context: &BlockingContext,
     ) -> Result<AddOutcome, String> {
-        let Delivery { worker, payload, fold_facts, .. } = update;
+        let ValidatedUpdate { worker, payload, fold_facts, .. } = update;
         let values = payload.into_values().map_err(|error| format!("cannot store an update: {error}"))?;
         let written = context.retry_write(|| {
             let spool = match &mut self.spool {
                 Some(spool) => spool,
-                empty => empty.insert(Spool::create(&context.spool_folder, context.shared.upload.clone())?),
+                empty => {
+                    empty.insert(UpdateSpool::create(&context.spool_folder, context.shared.upload.clone())?)
+                }
             };
             spool.add(&worker, fold_facts, draws, &[&values])
         });
@@ -69,7 +71,7 @@ impl SpooledUpdates {
         context.retry(|| match spool.combine(&self.combiner, folds, centre) {
             Ok(means) => Ok(Ok(means)),
             Err(SpoolError::File(error)) => {
-                Err(StoreError::Directory { path: PathBuf::from(FOLDER), detail: error.to_string() })
+                Err(StoreError::Directory { path: PathBuf::from(SPOOL_DIR), detail: error.to_string() })
             }
             Err(error) => Ok(Err(error.to_string())),
         })

@@ -4,18 +4,18 @@ use super::*;
 use crate::{
     Config,
     health::Health,
-    machine::{Buffered, Facts},
+    machine::{BufferedUpdate, UpdateStats},
     private::PrivateAggregator,
     run::{
         masked::tests::{circle, update as masked_update},
-        private::PrivacyRules,
+        privacy_policy::PrivacyPolicy,
     },
     store::Store,
 };
 use algorithms::{
     MODEL,
-    fold::{UploadFacts, accumulators_of},
-    ring::Integers,
+    fold::{UploadMetadata, accumulators_of},
+    ring::RingVector,
 };
 use proto::{spec::RunSpec, v1::RejectReason};
 use std::sync::Arc;
@@ -31,14 +31,17 @@ struct Round {
     aggregator: Aggregator,
     context: BlockingContext,
     record: RunRecord,
-    metrics: Metrics,
-    accepted: Vec<Counted>,
+    metrics: RoundMetrics,
+    accepted: Vec<AcceptedUpdate>,
     buffer: AsyncState,
     _folder: tempfile::TempDir,
 }
 
-fn metadata(examples: u64) -> (Facts, UploadFacts) {
-    (Facts { examples, train_loss: Some(2.0), seconds: 1.0 }, UploadFacts { examples, steps: 1, lr: 0.1 })
+fn metadata(examples: u64) -> (UpdateStats, UploadMetadata) {
+    (
+        UpdateStats { examples, train_loss: Some(2.0), seconds: 1.0 },
+        UploadMetadata { examples, steps: 1, lr: 0.1 },
+    )
 }
 
 impl Round {
@@ -47,7 +50,8 @@ impl Round {
         let spec = RunSpec::from_toml(&format!("{text}{sections}")).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(Store::open(folder.path()).unwrap());
-        let mechanism = PrivateAggregator::of(&spec, spec.make_algorithm().unwrap().as_ref(), 2).unwrap();
+        let mechanism =
+            PrivateAggregator::from_spec(&spec, spec.make_algorithm().unwrap().as_ref(), 2).unwrap();
         let model = store.blobs().put(&Arc::new(vec![1.0, 1.0])).unwrap();
         let record = RunRecord {
             length: 2,
@@ -56,7 +60,7 @@ impl Round {
             ..RunRecord::accepted(1, spec)
         };
         let config = Config { data_dir: folder.path().to_owned(), ..Config::default() };
-        let shared = Shared::new(&record, PrivacyRules::new(mechanism.map(Arc::new)), &config).unwrap();
+        let shared = SharedRun::new(&record, PrivacyPolicy::new(mechanism.map(Arc::new)), &config).unwrap();
         Self {
             aggregator: Aggregator::new(&shared),
             context: BlockingContext {
@@ -67,7 +71,7 @@ impl Round {
                 spool_folder: folder.path().join("spool"),
             },
             record,
-            metrics: Metrics::new(0, model),
+            metrics: RoundMetrics::new(0, model),
             accepted: Vec::new(),
             buffer: AsyncState::default(),
             _folder: folder,
@@ -83,11 +87,11 @@ impl Round {
         let (facts, fold_facts) = metadata(examples);
         let worker = format!("w{}", self.accepted.len());
         let payload = values.to_vec().into();
-        let update = Delivery { worker: worker.clone(), round: 0, facts, fold_facts, payload };
+        let update = ValidatedUpdate { worker: worker.clone(), round: 0, facts, fold_facts, payload };
         let outcome = self.contribute(Contribution::Update(update), draws).unwrap();
         if let AddOutcome::Stored(digest) = outcome {
-            let kept = Kept { digest, steps: 1, lr: 0.1 };
-            self.buffer.buffer.push(Buffered {
+            let kept = StoredUpdate { digest, steps: 1, lr: 0.1 };
+            self.buffer.buffer.push(BufferedUpdate {
                 worker: worker.clone(),
                 version: 0,
                 staleness: 0,
@@ -95,12 +99,12 @@ impl Round {
                 kept,
             });
         }
-        self.accepted.push(Counted { worker, facts });
+        self.accepted.push(AcceptedUpdate { worker, facts });
         outcome
     }
 
     fn finish(&mut self) -> Result<Aggregate<'_>, String> {
-        self.aggregator.prepare(Some(&Secret::new(SECRET)), Some(&self.buffer), &self.record);
+        self.aggregator.prepare(Some(&RoundSecret::new(SECRET)), Some(&self.buffer), &self.record);
         self.aggregator.finish(&self.accepted, &mut self.record, &mut self.metrics, &self.context).unwrap()
     }
 
@@ -113,12 +117,13 @@ impl Round {
     }
 
     /// Replaces the masked sum with `integers`, the unmasked sum of three updates.
-    fn set_unmasked(&mut self, integers: Integers) {
+    fn set_unmasked(&mut self, integers: RingVector) {
         let state = self.record.privacy.as_ref();
         let sum = MaskedSum::from_unmasked(&self.context.shared, state, integers, 3, &circle(0, 3));
         self.aggregator = Aggregator::Masked(sum.unwrap());
-        self.accepted =
-            ["w0", "w1", "w2"].map(|worker| Counted { worker: worker.into(), facts: MASKED }).into();
+        self.accepted = ["w0", "w1", "w2"]
+            .map(|worker| AcceptedUpdate { worker: worker.into(), facts: MASKED_METADATA })
+            .into();
     }
 }
 
@@ -183,7 +188,7 @@ fn a_relay_sum_counts_like_its_updates_and_only_in_a_mean() {
     partial.accumulate(&[3.0, 0.0], &facts);
     let sum = || {
         let elements = partial.sum().to_vec();
-        Contribution::RelaySum(Sum { round: 0, updates: Vec::new(), facts: vec![facts], elements })
+        Contribution::RelaySum(RelaySum { round: 0, updates: Vec::new(), facts: vec![facts], elements })
     };
     round.add([1.0, -4.0], 1, 1);
     assert_eq!(round.contribute(sum(), 1), Ok(AddOutcome::Added));
@@ -203,7 +208,7 @@ fn the_median_ignores_an_outlier() {
 #[test]
 fn fedbuff_stores_updates_and_discounts_stale_ones() {
     let mut round = Round::new("[async]\nkind='fedbuff'\nstaleness={kind='polynomial',exponent=1.0}\n");
-    assert_eq!(round.add([2.0, 0.0], 1, 1), AddOutcome::Stored(Digest::of_vector(&[2.0, 0.0])));
+    assert_eq!(round.add([2.0, 0.0], 1, 1), AddOutcome::Stored(Digest::hash_vector(&[2.0, 0.0])));
     round.add([8.0, 4.0], 1, 1);
     round.buffer.buffer[1].staleness = 3;
     assert_eq!(round.mean(), [2.0, 0.5]);
@@ -220,14 +225,14 @@ fn fedasync_mixes_one_update_into_the_model() {
 
 /// Returns the mechanism's own release of a sum with these updates, and that sum's integers.
 fn released(round: &Round, updates: &[[f32; 2]]) -> (Vec<f32>, Vec<i64>) {
-    let mechanism = round.context.shared.privacy.aggregator().unwrap();
+    let mechanism = round.context.shared.privacy.mechanism().unwrap();
     let mut state = round.record.privacy.clone().unwrap();
     let mut sum = mechanism.sum(&state).unwrap();
     for update in updates {
         sum.add(update).unwrap();
     }
     let integers = sum.quanta().to_vec();
-    let means = mechanism.release(&mut state, sum, 0, round.record.spec.lr(0), &Secret::new(SECRET));
+    let means = mechanism.release(&mut state, sum, 0, round.record.spec.lr(0), &RoundSecret::new(SECRET));
     (means.unwrap()["delta"].to_vec(), integers)
 }
 
@@ -237,7 +242,7 @@ fn a_private_sum_rejects_an_unclipped_update_and_adds_noise() {
     let (expected, _) = released(&round, &[[0.5, -0.25]]);
     assert_eq!(round.add([0.5, -0.25], 1, 1), AddOutcome::Added);
     let outcome = round.add([1.0, 1.0], 1, 1);
-    assert!(matches!(outcome, AddOutcome::Rejected(Refusal { reason: RejectReason::Norm, .. })));
+    assert!(matches!(outcome, AddOutcome::Rejected(UpdateRejection { reason: RejectReason::Norm, .. })));
     assert_eq!(round.mean(), expected);
     assert_ne!(expected, [0.125, -0.0625], "the mean has noise");
 }
@@ -257,7 +262,7 @@ fn masked_updates_need_their_group_and_stay_masked() {
     round.context.shared.circle.set(Arc::new(group.clone()));
     assert_eq!(round.contribute(update(0), 1), Ok(AddOutcome::Added));
     assert!(matches!(round.finish(), Ok(Aggregate::Void)));
-    round.accepted.push(Counted { worker: "w0".into(), facts: MASKED });
+    round.accepted.push(AcceptedUpdate { worker: "w0".into(), facts: MASKED_METADATA });
     assert_eq!(round.finish().unwrap_err(), "the round's sum is still masked");
 }
 
@@ -270,7 +275,7 @@ fn an_unmasked_sum_gives_the_mean_and_the_loss() {
         sum.accumulate(&values, &metadata(examples).1);
     }
     // The weighted sum is followed by the examples, the examples that report a loss, and the summed loss.
-    round.set_unmasked(Integers::Wide([sum.sum(), &[8, 8, 0]].concat()));
+    round.set_unmasked(RingVector::Wide([sum.sum(), &[8, 8, 0]].concat()));
     assert_eq!((round.mean(), round.metrics.train_loss), (vec![2.5, -1.0], Some(0.0)));
 }
 
@@ -278,6 +283,6 @@ fn an_unmasked_sum_gives_the_mean_and_the_loss() {
 fn an_unmasked_private_sum_gets_the_same_noise_as_a_plain_one() {
     let mut round = Round::new(&format!("[secure]\n{CENTRAL_DP}"));
     let (expected, integers) = released(&round, &[[0.5, 0.0], [0.25, 0.25], [0.0, -0.5]]);
-    round.set_unmasked(Integers::Wide(integers));
+    round.set_unmasked(RingVector::Wide(integers));
     assert_eq!(round.mean(), expected);
 }

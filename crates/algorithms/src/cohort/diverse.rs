@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 /// A worker's group and label distribution.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Profile<'a> {
+pub struct LabelProfile<'a> {
     /// Name of the worker.
     pub name: &'a str,
     /// Group of the worker.
@@ -28,14 +28,14 @@ pub struct Profile<'a> {
 
 /// Iteration and sample counts for [`multinoulli`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Effort {
+pub struct MultinoulliBudget {
     /// Number of gradient ascent steps.
     pub steps: usize,
     /// Number of sets sampled for each gradient estimate and for the final rounding.
     pub draws: usize,
 }
 
-impl Default for Effort {
+impl Default for MultinoulliBudget {
     fn default() -> Self {
         Self { steps: 20, draws: 16 }
     }
@@ -43,12 +43,12 @@ impl Default for Effort {
 
 /// The matrix of pairwise similarities `s_ij`.
 #[derive(Debug)]
-struct Similarity(Vec<Vec<f64>>);
+struct SimilarityMatrix(Vec<Vec<f64>>);
 
-impl Similarity {
-    fn new(profiles: &[Profile<'_>]) -> Self {
+impl SimilarityMatrix {
+    fn new(profiles: &[LabelProfile<'_>]) -> Self {
         let apart = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| (a - b).abs()).sum::<f64>();
-        let row = |a: &Profile<'_>| {
+        let row = |a: &LabelProfile<'_>| {
             profiles.iter().map(|b| 1.0 - 0.5 * apart(&a.histogram, &b.histogram)).collect()
         };
         Self(profiles.iter().map(row).collect())
@@ -70,26 +70,26 @@ impl Similarity {
 }
 
 /// Returns the objective `f` for the named workers.
-pub fn coverage(profiles: &[Profile<'_>], names: &[&str]) -> f64 {
+pub fn coverage(profiles: &[LabelProfile<'_>], names: &[&str]) -> f64 {
     let set: Vec<usize> = (0..profiles.len()).filter(|i| names.contains(&profiles[*i].name)).collect();
-    Similarity::new(profiles).value(&set)
+    SimilarityMatrix::new(profiles).value(&set)
 }
 
 /// Sorts the profiles by name, so that floating-point sums do not depend on arrival order.
-fn sorted<'a>(profiles: &[Profile<'a>]) -> Vec<Profile<'a>> {
+fn sorted<'a>(profiles: &[LabelProfile<'a>]) -> Vec<LabelProfile<'a>> {
     let mut profiles = profiles.to_vec();
     profiles.sort_by_key(|profile| profile.name);
     profiles
 }
 
 /// Returns the member indices and the quota of each group that has a quota.
-fn groups(profiles: &[Profile<'_>], quotas: &BTreeMap<&str, usize>) -> Vec<(Vec<usize>, usize)> {
+fn groups(profiles: &[LabelProfile<'_>], quotas: &BTreeMap<&str, usize>) -> Vec<(Vec<usize>, usize)> {
     let members = |group: &str| (0..profiles.len()).filter(|i| profiles[*i].group == group).collect();
     let sized = quotas.iter().map(|(group, quota)| (members(group), *quota));
     sized.map(|(members, quota): (Vec<usize>, usize)| (members.clone(), quota.min(members.len()))).collect()
 }
 
-fn names<'a>(profiles: &[Profile<'a>], set: &[usize]) -> Vec<&'a str> {
+fn names<'a>(profiles: &[LabelProfile<'a>], set: &[usize]) -> Vec<&'a str> {
     let mut names: Vec<&str> = set.iter().map(|i| profiles[*i].name).collect();
     names.sort_unstable();
     names
@@ -97,9 +97,9 @@ fn names<'a>(profiles: &[Profile<'a>], set: &[usize]) -> Vec<&'a str> {
 
 /// Repeatedly selects the worker with the largest marginal gain whose group has quota left. Workers in groups
 /// without a quota are never selected. Returns the names in sorted order.
-pub fn greedy<'a>(profiles: &[Profile<'a>], quotas: &BTreeMap<&str, usize>) -> Vec<&'a str> {
+pub fn greedy<'a>(profiles: &[LabelProfile<'a>], quotas: &BTreeMap<&str, usize>) -> Vec<&'a str> {
     let profiles = &sorted(profiles);
-    let similarity = Similarity::new(profiles);
+    let similarity = SimilarityMatrix::new(profiles);
     let mut left = groups(profiles, quotas);
     let mut set = Vec::new();
     loop {
@@ -124,18 +124,18 @@ pub fn greedy<'a>(profiles: &[Profile<'a>], quotas: &BTreeMap<&str, usize>) -> V
 }
 
 /// Samples worker sets: each group samples its quota from its own distribution, with replacement.
-struct Draw<'a> {
+struct SetSampler<'a> {
     groups: &'a [(Vec<usize>, usize)],
     shares: &'a [Vec<f64>],
 }
 
-impl Draw<'_> {
+impl SetSampler<'_> {
     /// Returns the sampled workers of each group, with repetitions. If a group's probabilities sum to less
     /// than 1, a sample can select no worker.
     fn draw(&self, key: u64) -> Vec<Vec<usize>> {
         let group = |(at, (members, quota)): (usize, &(Vec<usize>, usize))| {
             let pick = |place: usize| {
-                let luck = seed::unit(seed::derive(key, "draw", &[at as u64, place as u64]));
+                let luck = seed::unit_interval(seed::derive(key, "draw", &[at as u64, place as u64]));
                 let mut below = 0.0;
                 let reached = |share: &f64| {
                     below += share;
@@ -152,19 +152,20 @@ impl Draw<'_> {
 /// Runs Frank-Wolfe steps on the multinoulli extension, then samples several sets, completes each greedily
 /// and returns the best. The result is determined by `seed` and sorted by name.
 pub fn multinoulli<'a>(
-    profiles: &[Profile<'a>],
+    profiles: &[LabelProfile<'a>],
     quotas: &BTreeMap<&str, usize>,
-    effort: Effort,
+    effort: MultinoulliBudget,
     seed: u64,
 ) -> Vec<&'a str> {
     let profiles = &sorted(profiles);
-    let similarity = Similarity::new(profiles);
+    let similarity = SimilarityMatrix::new(profiles);
     let groups = groups(profiles, quotas);
     let mut shares: Vec<Vec<f64>> = groups.iter().map(|(members, _)| vec![0.0; members.len()]).collect();
     for step in 0..effort.steps {
-        let gains = gradient(&similarity, &Draw { groups: &groups, shares: &shares }, effort.draws, |draw| {
-            seed::derive(seed, "multinoulli", &[step as u64, draw])
-        });
+        let gains =
+            gradient(&similarity, &SetSampler { groups: &groups, shares: &shares }, effort.draws, |draw| {
+                seed::derive(seed, "multinoulli", &[step as u64, draw])
+            });
         for (shares, gains) in shares.iter_mut().zip(gains) {
             let best = (0..gains.len()).max_by(|a, b| gains[*a].total_cmp(&gains[*b]).then(b.cmp(a)));
             if let Some(best) = best {
@@ -172,10 +173,10 @@ pub fn multinoulli<'a>(
             }
         }
     }
-    let draw = Draw { groups: &groups, shares: &shares };
+    let draw = SetSampler { groups: &groups, shares: &shares };
     let set = |number: u64| {
         let drawn = draw.draw(seed::derive(seed, "multinoulli rounding", &[number]));
-        filled(&similarity, &groups, drawn)
+        fill_quotas(&similarity, &groups, drawn)
     };
     let sets = (0..effort.draws.max(1) as u64).map(set);
     let best = sets.map(|set| (similarity.value(&set), set)).fold(None, |best, next| match best {
@@ -188,8 +189,8 @@ pub fn multinoulli<'a>(
 /// Estimates each member's marginal gain over sampled sets from which one sample of the member's group is
 /// removed.
 fn gradient(
-    similarity: &Similarity,
-    draw: &Draw<'_>,
+    similarity: &SimilarityMatrix,
+    draw: &SetSampler<'_>,
     draws: usize,
     key: impl Fn(u64) -> u64,
 ) -> Vec<Vec<f64>> {
@@ -211,7 +212,11 @@ fn gradient(
 }
 
 /// Deduplicates the sampled workers, then fills each group's free slots with the members of largest gain.
-fn filled(similarity: &Similarity, groups: &[(Vec<usize>, usize)], drawn: Vec<Vec<usize>>) -> Vec<usize> {
+fn fill_quotas(
+    similarity: &SimilarityMatrix,
+    groups: &[(Vec<usize>, usize)],
+    drawn: Vec<Vec<usize>>,
+) -> Vec<usize> {
     let mut set: Vec<usize> = drawn.into_iter().flatten().collect();
     set.sort_unstable();
     set.dedup();
@@ -230,6 +235,16 @@ fn filled(similarity: &Similarity, groups: &[(Vec<usize>, usize)], drawn: Vec<Ve
     set
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LabelProfile`")]
+pub type Profile<'a> = LabelProfile<'a>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MultinoulliBudget`")]
+pub type Effort = MultinoulliBudget;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -237,13 +252,13 @@ mod tests {
     /// Twelve workers in three groups. Each worker's data is dominated by one of four labels.
     const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 
-    fn profiles(salt: u64) -> Vec<Profile<'static>> {
+    fn profiles(salt: u64) -> Vec<LabelProfile<'static>> {
         let of = |(i, name): (usize, &&'static str)| {
-            let luck = |label: u64| seed::unit(seed::derive(salt, "labels", &[i as u64, label]));
+            let luck = |label: u64| seed::unit_interval(seed::derive(salt, "labels", &[i as u64, label]));
             let raw: Vec<f64> = (0..4).map(|label| luck(label) * luck(label + 9)).collect();
             let sum: f64 = raw.iter().sum();
             let histogram = raw.iter().map(|share| share / sum).collect();
-            Profile { name, group: ["x", "y", "z"][i % 3], histogram }
+            LabelProfile { name, group: ["x", "y", "z"][i % 3], histogram }
         };
         NAMES.iter().enumerate().map(of).collect()
     }
@@ -253,9 +268,9 @@ mod tests {
     }
 
     /// Returns the optimum, found by exhaustive search.
-    fn best(profiles: &[Profile<'_>]) -> f64 {
+    fn best(profiles: &[LabelProfile<'_>]) -> f64 {
         let of = |group: &str| -> Vec<usize> { (0..12).filter(|i| profiles[*i].group == group).collect() };
-        let similarity = Similarity::new(profiles);
+        let similarity = SimilarityMatrix::new(profiles);
         let (x, y, z) = (of("x"), of("y"), of("z"));
         let mut best = 0.0_f64;
         for &i in &x {
@@ -270,7 +285,7 @@ mod tests {
         best
     }
 
-    fn counts(chosen: &[&str], profiles: &[Profile<'_>]) -> Vec<usize> {
+    fn counts(chosen: &[&str], profiles: &[LabelProfile<'_>]) -> Vec<usize> {
         let group = |name: &&str| profiles.iter().find(|p| p.name == *name).map(|p| p.group);
         ["x", "y", "z"].map(|g| chosen.iter().filter(|name| group(name) == Some(g)).count()).to_vec()
     }
@@ -278,7 +293,7 @@ mod tests {
     #[test]
     fn quotas_are_kept_and_filled() {
         let profiles = profiles(1);
-        let effort = Effort::default();
+        let effort = MultinoulliBudget::default();
         for chosen in [greedy(&profiles, &quotas()), multinoulli(&profiles, &quotas(), effort, 3)] {
             assert_eq!(counts(&chosen, &profiles), [1, 2, 1], "{chosen:?}");
         }
@@ -298,7 +313,7 @@ mod tests {
             let ratio = |names: &[&str]| coverage(&profiles, names) / best;
             let (g, m) = (
                 ratio(&greedy(&profiles, &quotas())),
-                ratio(&multinoulli(&profiles, &quotas(), Effort::default(), salt)),
+                ratio(&multinoulli(&profiles, &quotas(), MultinoulliBudget::default(), salt)),
             );
             assert!(g >= 0.5 && m >= 1.0 - (-1.0_f64).exp() && g <= 1.0 + 1e-12 && m <= 1.0 + 1e-12);
             by_greedy += g / 40.0;
@@ -311,7 +326,7 @@ mod tests {
 
     #[test]
     fn copies_are_not_chosen_twice() {
-        let of = |name, label: usize| Profile {
+        let of = |name, label: usize| LabelProfile {
             name,
             group: "x",
             histogram: (0..3).map(|k| f64::from(u8::from(k == label))).collect(),
@@ -319,7 +334,7 @@ mod tests {
         let profiles = [of("a", 0), of("b", 0), of("c", 0), of("d", 1), of("e", 2)];
         let three = BTreeMap::from([("x", 3)]);
         assert_eq!(greedy(&profiles, &three), ["a", "d", "e"]);
-        let drawn = multinoulli(&profiles, &three, Effort::default(), 1);
+        let drawn = multinoulli(&profiles, &three, MultinoulliBudget::default(), 1);
         assert!((coverage(&profiles, &drawn) - 5.0).abs() < 1e-12, "{drawn:?}");
     }
 
@@ -329,7 +344,7 @@ mod tests {
         let mut turned = straight.clone();
         turned.rotate_left(5);
         assert_eq!(greedy(&straight, &quotas()), greedy(&turned, &quotas()));
-        let of = |profiles| multinoulli(profiles, &quotas(), Effort::default(), 1);
+        let of = |profiles| multinoulli(profiles, &quotas(), MultinoulliBudget::default(), 1);
         assert_eq!(of(&straight), of(&turned));
     }
 }

@@ -1,12 +1,12 @@
 //! Cohort selection. This module samples uniformly without replacement, as a pure function of the seed, the
-//! round and the worker names. [`draw`] has the other samplers, and [`diverse`] selects for label diversity.
+//! round and the worker names. [`sampler`] has the other samplers, and [`diverse`] selects for label diversity.
 //!
 //! Each worker is ranked by a keyed hash and the lowest ranks are selected. The connection order therefore
 //! has no effect, and a worker that joins or leaves changes at most one slot. A shuffle seeded by the round
 //! would change the whole cohort.
 
 pub mod diverse;
-pub mod draw;
+pub mod sampler;
 
 use crate::seed;
 
@@ -25,7 +25,7 @@ pub fn cohort_size(eligible: usize, fraction: Option<f64>, size: Option<usize>) 
 pub fn sample<'a>(seed: u64, round: u64, attempt: u64, eligible: &[&'a str], size: usize) -> Vec<&'a str> {
     let key = seed::derive(seed, "cohort", &[round, attempt]);
     let mut ranked: Vec<(u64, &str)> =
-        eligible.iter().map(|name| (seed::mix(key ^ seed::word(name)), *name)).collect();
+        eligible.iter().map(|name| (seed::mix(key ^ seed::hash_name(name)), *name)).collect();
     ranked.sort_unstable();
     ranked.dedup();
     ranked.truncate(size);
@@ -33,6 +33,12 @@ pub fn sample<'a>(seed: u64, round: u64, attempt: u64, eligible: &[&'a str], siz
     chosen.sort_unstable();
     chosen
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `sampler`")]
+pub use self::sampler as draw;
 
 #[cfg(test)]
 mod tests {

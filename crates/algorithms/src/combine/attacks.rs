@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A model poisoning attack by Byzantine clients.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Attack {
+pub enum ByzantineAttack {
     /// Sends the attacker's honest update multiplied by `−scale`.
     SignFlip {
         /// Magnitude of the forged update relative to the honest update.
@@ -33,7 +33,7 @@ pub enum Attack {
     },
 }
 
-impl Attack {
+impl ByzantineAttack {
     /// Returns the update that each of the `liars` Byzantine clients sends. `own` is the attacker's honest
     /// update. Colluding attacks use `honest`, the updates of the other clients, or only `own` if `honest` is
     /// empty.
@@ -50,7 +50,7 @@ impl Attack {
             (mean, (honest.iter().map(square).sum::<f64>() / count).sqrt())
         };
         let z = match *self {
-            Self::Alie { z } => z.unwrap_or_else(|| little_enough(honest.len() + liars, liars)),
+            Self::Alie { z } => z.unwrap_or_else(|| alie_z_score(honest.len() + liars, liars)),
             _ => 0.0,
         };
         let forged = |at: usize| match *self {
@@ -68,7 +68,7 @@ impl Attack {
 
 /// Returns the largest z at which m = `liars` of n = `workers` clients still look like part of the majority.
 /// They need `s = ⌊n/2 + 1⌋ − m` honest supporters, so `Φ(z) = (n − m − s)/(n − m)`.
-pub fn little_enough(workers: usize, liars: usize) -> f64 {
+pub fn alie_z_score(workers: usize, liars: usize) -> f64 {
     let n = workers as f64;
     let m = liars as f64;
     let supporters = ((n / 2.0 + 1.0).floor() - m).max(0.0);
@@ -89,4 +89,16 @@ fn quantile(p: f64) -> f64 {
         }
     }
     low
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ByzantineAttack`")]
+pub use self::ByzantineAttack as Attack;
+
+#[doc(hidden)]
+#[deprecated(note = "use `alie_z_score`")]
+pub fn little_enough(workers: usize, liars: usize) -> f64 {
+    alie_z_score(workers, liars)
 }

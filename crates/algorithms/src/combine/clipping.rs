@@ -1,10 +1,10 @@
 //! Centred clipping. After each step, `v` is a weighted mean of the updates and the centre, so the iteration
 //! tracks those weights instead of vectors.
 
-use super::{Choice, Distances};
+use super::{CombinePlan, PairwiseDistances};
 
 /// Iterates `v ← v + mean of (x_i − v) · min(1, radius / ‖x_i − v‖)`, starting from the centre.
-pub(super) fn centred(distances: &Distances, radius: f64, iterations: u32) -> Choice {
+pub(super) fn centred(distances: &PairwiseDistances, radius: f64, iterations: u32) -> CombinePlan {
     let k = distances.updates();
     let mut weights = vec![0.0; k + 1];
     weights[k] = 1.0;
@@ -22,5 +22,5 @@ pub(super) fn centred(distances: &Distances, radius: f64, iterations: u32) -> Ch
         }
     }
     let centre = weights.pop().unwrap_or(0.0);
-    Choice::Weighted { weights, centre }
+    CombinePlan::Weighted { weights, centre }
 }

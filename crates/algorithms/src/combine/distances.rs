@@ -5,14 +5,14 @@
 
 /// Pairwise squared Euclidean distances between the updates and a centre.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Distances {
+pub struct PairwiseDistances {
     k: usize,
     /// Row-major matrix over `k + 1` points. The last point is the centre.
     squares: Vec<f64>,
     norms: Vec<f64>,
 }
 
-impl Distances {
+impl PairwiseDistances {
     /// Creates zeroed distances for k updates and a centre.
     pub fn new(k: usize) -> Self {
         Self { k, squares: vec![0.0; (k + 1) * (k + 1)], norms: vec![0.0; k] }
@@ -77,3 +77,9 @@ fn squared(a: &[f32], b: &[f32]) -> f64 {
     assert_eq!(a.len(), b.len(), "distances: lengths differ");
     a.iter().zip(b).map(|(a, b)| (f64::from(*a) - f64::from(*b)) * (f64::from(*a) - f64::from(*b))).sum()
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PairwiseDistances`")]
+pub type Distances = PairwiseDistances;

@@ -1,10 +1,15 @@
 //! The geometric median by smoothed Weiszfeld iterations, which track the weight of each update instead of a
 //! vector.
 
-use super::{Distances, normalised};
+use super::{PairwiseDistances, normalised};
 
 /// Returns the weight of each update in the geometric median.
-pub(super) fn median(start: &[f64], distances: &Distances, iterations: u32, smoothing: f64) -> Vec<f64> {
+pub(super) fn median(
+    start: &[f64],
+    distances: &PairwiseDistances,
+    iterations: u32,
+    smoothing: f64,
+) -> Vec<f64> {
     let mut weights = start.to_vec();
     for _ in 0..iterations {
         // The centre has weight zero.

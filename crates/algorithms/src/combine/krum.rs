@@ -1,10 +1,10 @@
 //! Krum selection. An update's score is the sum of its squared distances to the `k − f − 2` closest other
 //! updates, so outliers score high.
 
-use super::Distances;
+use super::PairwiseDistances;
 
 /// Returns the `keep` updates with the lowest scores, lowest first. Ties go to the lower index.
-pub(super) fn best(distances: &Distances, byzantine: usize, keep: usize) -> Vec<usize> {
+pub(super) fn best(distances: &PairwiseDistances, byzantine: usize, keep: usize) -> Vec<usize> {
     let all: Vec<usize> = (0..distances.updates()).collect();
     let mut scored: Vec<(f64, usize)> =
         all.iter().map(|i| (score(*i, &all, distances, byzantine), *i)).collect();
@@ -13,7 +13,7 @@ pub(super) fn best(distances: &Distances, byzantine: usize, keep: usize) -> Vec<
 }
 
 /// Selects updates as Bulyan does: repeatedly removes the best update and rescores the rest.
-pub(super) fn repeated(distances: &Distances, byzantine: usize, keep: usize) -> Vec<usize> {
+pub(super) fn repeated(distances: &PairwiseDistances, byzantine: usize, keep: usize) -> Vec<usize> {
     let mut left: Vec<usize> = (0..distances.updates()).collect();
     let mut chosen = Vec::new();
     while chosen.len() < keep && !left.is_empty() {
@@ -25,7 +25,7 @@ pub(super) fn repeated(distances: &Distances, byzantine: usize, keep: usize) -> 
     chosen
 }
 
-fn score(i: usize, among: &[usize], distances: &Distances, byzantine: usize) -> f64 {
+fn score(i: usize, among: &[usize], distances: &PairwiseDistances, byzantine: usize) -> f64 {
     let others = among.iter().filter(|j| **j != i);
     let mut squares: Vec<f64> = others.map(|j| distances.squared(i, *j)).collect();
     squares.sort_by(f64::total_cmp);

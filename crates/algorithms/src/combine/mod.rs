@@ -1,30 +1,30 @@
 //! Combines the k updates of a round into one vector, by a mean or a Byzantine-robust aggregator.
 //!
 //! Robust aggregation works in stages, so that a caller can keep the updates on disk and only one block of
-//! each in memory. [`Distances`] reads the updates block by block. [`Combiner::choose`] turns the distances
-//! into a [`Choice`], and [`Choice::apply`] combines the updates block by block. [`Combiner::combine`] runs
+//! each in memory. [`PairwiseDistances`] reads the updates block by block. [`Combiner::choose`] turns the distances
+//! into a [`CombinePlan`], and [`CombinePlan::apply`] combines the updates block by block. [`Combiner::combine`] runs
 //! all stages on updates that fit in memory. Distances are Euclidean over the whole vector.
 //!
 //! Callers pass the updates sorted by worker name, so that sums are bit-identical for every arrival order.
 //! The updates must already be validated as finite.
 
 pub mod attacks;
-mod choice;
 mod clipping;
 mod distances;
 mod geometric;
 mod krum;
+mod plan;
 #[cfg(test)]
 mod tests;
 
-pub use choice::Choice;
-pub use distances::Distances;
+pub use distances::PairwiseDistances;
+pub use plan::CombinePlan;
 
 use serde::{Deserialize, Serialize};
 
 /// The input that a combiner requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needs {
+pub enum CombinerInput {
     /// One update at a time, with its norm. Updates can be accumulated as they arrive.
     Each,
     /// All k updates at once, coordinate by coordinate.
@@ -137,20 +137,20 @@ pub enum CombineError {
 
 impl Combiner {
     /// Returns the input that this combiner requires.
-    pub fn needs(&self) -> Needs {
+    pub fn needs(&self) -> CombinerInput {
         match self {
-            Self::Mean {} | Self::WeightedMean {} | Self::NormBounded { .. } => Needs::Each,
-            Self::Median {} | Self::TrimmedMean { .. } => Needs::All,
+            Self::Mean {} | Self::WeightedMean {} | Self::NormBounded { .. } => CombinerInput::Each,
+            Self::Median {} | Self::TrimmedMean { .. } => CombinerInput::All,
             Self::Krum { .. }
             | Self::MultiKrum { .. }
             | Self::Bulyan { .. }
             | Self::GeometricMedian { .. }
-            | Self::CentredClipping { .. } => Needs::Distances,
+            | Self::CentredClipping { .. } => CombinerInput::Distances,
         }
     }
 
     /// Returns the minimum number of updates.
-    pub fn needed(&self) -> usize {
+    pub fn min_updates(&self) -> usize {
         match *self {
             Self::Krum { byzantine } | Self::MultiKrum { byzantine, .. } => {
                 byzantine.saturating_mul(2).saturating_add(3)
@@ -188,7 +188,7 @@ impl Combiner {
         }
     }
 
-    /// Returns the clipping factor for an update with this norm. Only streaming combiners ([`Needs::Each`])
+    /// Returns the clipping factor for an update with this norm. Only streaming combiners ([`CombinerInput::Each`])
     /// use it, and it is 1 for the others.
     pub fn factor(&self, norm: f64) -> f64 {
         match *self {
@@ -205,15 +205,19 @@ impl Combiner {
         }
     }
 
-    /// Computes the plan for combining updates from their weights and distances. Only [`Needs::Distances`]
+    /// Computes the plan for combining updates from their weights and distances. Only [`CombinerInput::Distances`]
     /// combiners and [`Combiner::NormBounded`] read the distances.
     ///
     /// # Errors
     /// If there are too few updates, or `weights` does not hold one finite, positive weight per update.
-    pub fn choose(&self, weights: &[f64], distances: &Distances) -> Result<Choice, CombineError> {
+    pub fn choose(
+        &self,
+        weights: &[f64],
+        distances: &PairwiseDistances,
+    ) -> Result<CombinePlan, CombineError> {
         let k = weights.len();
         self.check()?;
-        enough("updates", 1, k)?;
+        require_updates("updates", 1, k)?;
         if distances.updates() != k || weights.iter().any(|weight| !(weight.is_finite() && *weight > 0.0)) {
             let detail = format!(
                 "got {k} weights for {} updates, expected one finite weight above 0 per update",
@@ -223,33 +227,36 @@ impl Combiner {
         }
         let even = vec![1.0 / k as f64; k];
         Ok(match *self {
-            Self::Mean {} => Choice::weighted(even),
-            Self::WeightedMean {} => Choice::weighted(normalised(weights)),
+            Self::Mean {} => CombinePlan::weighted(even),
+            Self::WeightedMean {} => CombinePlan::weighted(normalised(weights)),
             Self::NormBounded { .. } => {
                 let factor = |(i, weight): (usize, f64)| weight * self.factor(distances.norm(i));
-                Choice::weighted(normalised(weights).into_iter().enumerate().map(factor).collect())
+                CombinePlan::weighted(normalised(weights).into_iter().enumerate().map(factor).collect())
             }
-            Self::Median {} => Choice::Trimmed { trim: (k - 1) / 2 },
-            Self::TrimmedMean { trim } => Choice::Trimmed { trim: (trim * k as f64) as usize },
+            Self::Median {} => CombinePlan::Trimmed { trim: (k - 1) / 2 },
+            Self::TrimmedMean { trim } => CombinePlan::Trimmed { trim: (trim * k as f64) as usize },
             Self::Krum { byzantine } => {
-                enough("krum", self.needed(), k)?;
-                Choice::mean_of(&krum::best(distances, byzantine, 1), k)
+                require_updates("krum", self.min_updates(), k)?;
+                CombinePlan::mean_of(&krum::best(distances, byzantine, 1), k)
             }
             Self::MultiKrum { byzantine, keep } => {
-                enough("multi-krum", self.needed(), k)?;
+                require_updates("multi-krum", self.min_updates(), k)?;
                 let keep = keep.unwrap_or(k - byzantine).min(k);
-                Choice::mean_of(&krum::best(distances, byzantine, keep), k)
+                CombinePlan::mean_of(&krum::best(distances, byzantine, keep), k)
             }
             Self::Bulyan { byzantine } => {
-                enough("bulyan", self.needed(), k)?;
-                Choice::Closest {
+                require_updates("bulyan", self.min_updates(), k)?;
+                CombinePlan::Closest {
                     chosen: krum::repeated(distances, byzantine, k - 2 * byzantine),
                     keep: k - 4 * byzantine,
                 }
             }
-            Self::GeometricMedian { iterations, smoothing } => {
-                Choice::weighted(geometric::median(&normalised(weights), distances, iterations, smoothing))
-            }
+            Self::GeometricMedian { iterations, smoothing } => CombinePlan::weighted(geometric::median(
+                &normalised(weights),
+                distances,
+                iterations,
+                smoothing,
+            )),
             Self::CentredClipping { radius, iterations } => clipping::centred(distances, radius, iterations),
         })
     }
@@ -272,8 +279,8 @@ impl Combiner {
                 "updates differ in length: {length} and {other} elements"
             )));
         }
-        let mut distances = Distances::new(updates.len());
-        if self.needs() == Needs::Distances || matches!(self, Self::NormBounded { .. }) {
+        let mut distances = PairwiseDistances::new(updates.len());
+        if self.needs() == CombinerInput::Distances || matches!(self, Self::NormBounded { .. }) {
             distances.add(updates, centre);
         }
         let choice = self.choose(weights, &distances)?;
@@ -283,7 +290,7 @@ impl Combiner {
     }
 }
 
-fn enough(combiner: &'static str, needed: usize, got: usize) -> Result<(), CombineError> {
+fn require_updates(combiner: &'static str, needed: usize, got: usize) -> Result<(), CombineError> {
     if got >= needed { Ok(()) } else { Err(CombineError::TooFew { combiner, needed, got }) }
 }
 
@@ -299,4 +306,24 @@ fn range(
 fn normalised(weights: &[f64]) -> Vec<f64> {
     let total: f64 = weights.iter().sum();
     weights.iter().map(|weight| weight / total).collect()
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CombinerInput`")]
+pub use self::CombinerInput as Needs;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use plan::Choice;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use distances::Distances;
+
+impl Combiner {
+    #[doc(hidden)]
+    #[deprecated(note = "use `min_updates`")]
+    pub fn needed(&self) -> usize {
+        Self::min_updates(self)
+    }
 }

@@ -1,6 +1,6 @@
 //! Tests the combiners against worked examples, against each other and under attack.
 
-use super::{attacks::Attack, *};
+use super::{attacks::ByzantineAttack, *};
 use crate::seed;
 use proptest::prelude::*;
 
@@ -72,8 +72,8 @@ fn the_clipping_centre_is_the_last_aggregate() {
 
 #[test]
 fn what_is_needed_is_said() {
-    use Needs::{All, Distances, Each};
-    let needs: Vec<Needs> = all().iter().map(Combiner::needs).collect();
+    use CombinerInput::{All, Distances, Each};
+    let needs: Vec<CombinerInput> = all().iter().map(Combiner::needs).collect();
     let rest = vec![Distances; 5];
     assert_eq!(needs, [vec![Each, Each, Each, All, All], rest].concat());
 }
@@ -103,8 +103,8 @@ fn keys_are_those_of_a_file() {
 }
 
 /// Returns 20 updates near (1, …, 1), of which the last `liars` are forged.
-fn attacked(attack: Attack, liars: usize) -> Vec<Vec<f32>> {
-    let noise = |i: u64, k: u64| seed::unit(seed::derive(3, "noise", &[i, k])) as f32 - 0.5;
+fn attacked(attack: ByzantineAttack, liars: usize) -> Vec<Vec<f32>> {
+    let noise = |i: u64, k: u64| seed::unit_interval(seed::derive(3, "noise", &[i, k])) as f32 - 0.5;
     let own = |i: u64| (0..40).map(|k| 1.0 + noise(i, k)).collect::<Vec<f32>>();
     let honest: Vec<Vec<f32>> = (0..20 - liars as u64).map(own).collect();
     let seen: Vec<&[f32]> = honest.iter().map(Vec::as_slice).collect();
@@ -132,9 +132,9 @@ fn robust_combiners_survive_what_the_mean_does_not() {
         ]
     };
     for attack in [
-        Attack::SignFlip { scale: 10.0 },
-        Attack::Scaled { factor: 50.0 },
-        Attack::InnerProduct { epsilon: 10.0 },
+        ByzantineAttack::SignFlip { scale: 10.0 },
+        ByzantineAttack::Scaled { factor: 50.0 },
+        ByzantineAttack::InnerProduct { epsilon: 10.0 },
     ] {
         let updates = attacked(attack, 4);
         assert!(error(Combiner::Mean {}, &updates) > 1.0, "{attack:?} does nothing");
@@ -147,7 +147,7 @@ fn robust_combiners_survive_what_the_mean_does_not() {
 
 #[test]
 fn a_little_is_enough_hides_in_the_spread() {
-    let updates = attacked(Attack::Alie { z: Some(1.0) }, 4);
+    let updates = attacked(ByzantineAttack::Alie { z: Some(1.0) }, 4);
     // Every coordinate of the forged update is within the honest range, yet it shifts the median.
     for k in 0..40 {
         let column = || updates[..16].iter().map(|update| update[k]);
@@ -158,10 +158,10 @@ fn a_little_is_enough_hides_in_the_spread() {
         let median = combine(Combiner::Median {}, updates).unwrap();
         median.iter().map(|v| v - 1.0).sum::<f32>() / 40.0
     };
-    let (lied, honest) = (bias(&updates), bias(&attacked(Attack::Scaled { factor: 1.0 }, 4)));
+    let (lied, honest) = (bias(&updates), bias(&attacked(ByzantineAttack::Scaled { factor: 1.0 }, 4)));
     assert!(lied < -0.05 && honest > -0.05, "{lied} {honest}");
     // n = 50, m = 24: s = 2, Φ(z) = 24/26.
-    let z = attacks::little_enough(50, 24);
+    let z = attacks::alie_z_score(50, 24);
     assert!((z - 1.4261).abs() < 1e-3, "{z}");
 }
 
@@ -196,7 +196,7 @@ proptest! {
         for combiner in all() {
             let whole = combine(combiner, &updates).unwrap();
             let block = |from: usize, to: usize| updates.iter().map(|u| &u[from..to]).collect::<Vec<_>>();
-            let mut distances = Distances::new(updates.len());
+            let mut distances = PairwiseDistances::new(updates.len());
             distances.add(&block(0, cut), None);
             distances.add(&block(cut, 9), None);
             let choice = combiner.choose(&vec![1.0; updates.len()], &distances).unwrap();

@@ -4,9 +4,9 @@
 use super::CompressError;
 
 /// A cursor over the unread bytes.
-pub(super) struct Input<'a>(&'a [u8]);
+pub(super) struct ByteReader<'a>(&'a [u8]);
 
-impl<'a> Input<'a> {
+impl<'a> ByteReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -20,17 +20,17 @@ impl<'a> Input<'a> {
         Ok(taken)
     }
 
-    pub(super) fn words<const N: usize>(&mut self, count: usize) -> Result<Vec<[u8; N]>, CompressError> {
+    pub(super) fn chunks<const N: usize>(&mut self, count: usize) -> Result<Vec<[u8; N]>, CompressError> {
         let bytes = self.take(count.saturating_mul(N))?;
         Ok(bytes.as_chunks::<N>().0.to_vec())
     }
 
     pub(super) fn floats(&mut self, count: usize) -> Result<Vec<f32>, CompressError> {
-        Ok(self.words(count)?.into_iter().map(f32::from_le_bytes).collect())
+        Ok(self.chunks(count)?.into_iter().map(f32::from_le_bytes).collect())
     }
 
     pub(super) fn halves(&mut self, count: usize) -> Result<Vec<u16>, CompressError> {
-        Ok(self.words(count)?.into_iter().map(u16::from_le_bytes).collect())
+        Ok(self.chunks(count)?.into_iter().map(u16::from_le_bytes).collect())
     }
 
     pub(super) fn end(self) -> Result<(), CompressError> {
@@ -58,6 +58,6 @@ pub(super) fn flag(bytes: &[u8], at: usize) -> bool {
     bytes[at / 8] >> (at % 8) & 1 == 1
 }
 
-pub(super) fn put(values: impl IntoIterator<Item = f32>, out: &mut Vec<u8>) {
+pub(super) fn write_floats(values: impl IntoIterator<Item = f32>, out: &mut Vec<u8>) {
     out.extend(values.into_iter().flat_map(f32::to_le_bytes));
 }

@@ -1,10 +1,10 @@
 //! Error feedback: the compression error of one update is added to the next update.
 
-use super::{CompressError, Compressor, Matrix};
+use super::{CompressError, Compressor, MatrixShape};
 
 /// A compressed update with its decoded value and its compression error.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Feedback {
+pub struct CompressedUpdate {
     /// The encoded bytes to send.
     pub bytes: Vec<u8>,
     /// The decoded update, which both the client state and the server state must use.
@@ -13,7 +13,7 @@ pub struct Feedback {
     pub residual: Vec<f32>,
 }
 
-impl Feedback {
+impl CompressedUpdate {
     /// Compresses `x + residual`. `residual` comes from the last confirmed round and is zero if absent.
     ///
     /// # Errors
@@ -22,7 +22,7 @@ impl Feedback {
         compressor: Compressor,
         x: &[f32],
         residual: Option<&[f32]>,
-        matrices: &[Matrix],
+        matrices: &[MatrixShape],
         seed: u64,
     ) -> Result<Self, CompressError> {
         let mut wanted = x.to_vec();
@@ -40,3 +40,9 @@ impl Feedback {
         Ok(Self { bytes, decoded, residual })
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CompressedUpdate`")]
+pub type Feedback = CompressedUpdate;

@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn rounding_is_to_the_nearest() {
         for i in 0..20_000_u64 {
-            let x = (crate::seed::unit(crate::seed::mix(i)) as f32 - 0.5) * 300.0;
+            let x = (crate::seed::unit_interval(crate::seed::mix(i)) as f32 - 0.5) * 300.0;
             let (half, upper) = (from_f16(to_f16(x)), from_bf16(to_bf16(x)));
             assert!((half - x).abs() <= x.abs() * 2.0_f32.powi(-11) + 3e-8, "{x} {half}");
             assert!((upper - x).abs() <= x.abs() * 2.0_f32.powi(-8), "{x} {upper}");

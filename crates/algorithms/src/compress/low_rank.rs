@@ -2,25 +2,25 @@
 //! orthonormalises P and sets `Q = Mᵀ P`. `P Qᵀ` is then the projection of M onto the span of P.
 
 use super::{
-    CompressError, Matrix,
-    bits::{Input, put},
+    CompressError, MatrixShape,
+    bits::{ByteReader, write_floats},
 };
 use crate::seed;
 
 /// Returns whether the two factors are smaller than the matrix.
-fn is_factored(matrix: Matrix, rank: usize) -> bool {
+fn is_factored(matrix: MatrixShape, rank: usize) -> bool {
     rank.saturating_mul(matrix.rows.saturating_add(matrix.columns)) < matrix.rows * matrix.columns
 }
 
-pub(super) fn size(matrices: &[Matrix], rank: usize) -> usize {
-    let scalars = |matrix: &Matrix| {
-        let Matrix { rows, columns } = *matrix;
+pub(super) fn size(matrices: &[MatrixShape], rank: usize) -> usize {
+    let scalars = |matrix: &MatrixShape| {
+        let MatrixShape { rows, columns } = *matrix;
         if is_factored(*matrix, rank) { rank * (rows + columns) } else { rows * columns }
     };
     4 * matrices.iter().map(scalars).sum::<usize>()
 }
 
-pub(super) fn encode(x: &[f32], matrices: &[Matrix], rank: usize, seed: u64) -> Vec<u8> {
+pub(super) fn encode(x: &[f32], matrices: &[MatrixShape], rank: usize, seed: u64) -> Vec<u8> {
     let mut out = Vec::new();
     let mut rest = x;
     for (number, matrix) in matrices.iter().enumerate() {
@@ -29,17 +29,17 @@ pub(super) fn encode(x: &[f32], matrices: &[Matrix], rank: usize, seed: u64) -> 
         if is_factored(*matrix, rank) {
             let key = seed::derive(seed, "low-rank", &[number as u64]);
             let (p, q) = factors(values, *matrix, rank, key);
-            put(p.into_iter().chain(q).map(|v| v as f32), &mut out);
+            write_floats(p.into_iter().chain(q).map(|v| v as f32), &mut out);
         } else {
-            put(values.iter().copied(), &mut out);
+            write_floats(values.iter().copied(), &mut out);
         }
     }
     out
 }
 
 pub(super) fn decode(
-    input: &mut Input<'_>,
-    matrices: &[Matrix],
+    input: &mut ByteReader<'_>,
+    matrices: &[MatrixShape],
     rank: usize,
 ) -> Result<Vec<f32>, CompressError> {
     let mut x = Vec::new();
@@ -61,10 +61,10 @@ pub(super) fn decode(
 }
 
 /// Returns P (rows × rank) and Q (columns × rank) in row-major order.
-fn factors(m: &[f32], matrix: Matrix, rank: usize, key: u64) -> (Vec<f64>, Vec<f64>) {
-    let Matrix { rows, columns } = matrix;
+fn factors(m: &[f32], matrix: MatrixShape, rank: usize, key: u64) -> (Vec<f64>, Vec<f64>) {
+    let MatrixShape { rows, columns } = matrix;
     let mut q: Vec<f64> =
-        (0..columns * rank).map(|at| seed::unit(seed::mix(key ^ at as u64)) - 0.5).collect();
+        (0..columns * rank).map(|at| seed::unit_interval(seed::mix(key ^ at as u64)) - 0.5).collect();
     let mut p = vec![0.0; rows * rank];
     for (row, p) in m.chunks(columns).zip(p.chunks_mut(rank)) {
         for (v, q) in row.iter().zip(q.chunks(rank)) {

@@ -1,7 +1,7 @@
 //! Lossy compression of updates, with error feedback.
 //!
 //! [`Compressor::encode`] turns a vector into bytes and [`Compressor::decode`] reverses it. The worker and
-//! the server must both use the *decoded* vector, or their states would drift apart. [`Feedback`] adds the
+//! the server must both use the *decoded* vector, or their states would drift apart. [`CompressedUpdate`] adds the
 //! compression error to the next update (Seide et al. 2014; Karimireddy et al. 2019, arXiv:1901.09847).
 //! Biased compressors (top-k, N:M, sign, low rank) do not converge without it.
 //!
@@ -12,15 +12,15 @@ mod bits;
 mod feedback;
 mod half;
 mod low_rank;
-mod packing;
 mod quantise;
 mod sign;
 mod sparse;
 #[cfg(test)]
 mod tests;
+mod upload_codec;
 
-pub use feedback::Feedback;
-pub use packing::{Packed, Packing};
+pub use feedback::CompressedUpdate;
+pub use upload_codec::{EncodedVector, UploadCodec};
 
 use crate::seed;
 use serde::{Deserialize, Serialize};
@@ -94,17 +94,17 @@ fn default_block() -> usize {
 
 /// Derives a worker's compression seed from the run's seed. Workers with the same name get the same seed.
 pub fn packing_seed(run: u64, worker: &str) -> u64 {
-    seed::derive(run, "compression", &[seed::word(worker)])
+    seed::derive(run, "compression", &[seed::hash_name(worker)])
 }
 
 /// Derives the seed for one vector of an upload from the worker's compression seed.
 pub fn vector_seed(worker: u64, round: u64, name: &str) -> u64 {
-    seed::derive(worker, "update", &[round, seed::word(name)])
+    seed::derive(worker, "update", &[round, seed::hash_name(name)])
 }
 
 /// The shape of a tensor viewed as a matrix: its first dimension by all the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Matrix {
+pub struct MatrixShape {
     /// The first dimension.
     pub rows: usize,
     /// The product of the remaining dimensions.
@@ -164,7 +164,7 @@ impl Compressor {
     ///
     /// # Errors
     /// If a setting or the layout is invalid.
-    pub fn encode(&self, x: &[f32], matrices: &[Matrix], seed: u64) -> Result<Vec<u8>, CompressError> {
+    pub fn encode(&self, x: &[f32], matrices: &[MatrixShape], seed: u64) -> Result<Vec<u8>, CompressError> {
         self.check()?;
         Ok(match *self {
             Self::None {} => x.iter().flat_map(|v| v.to_le_bytes()).collect(),
@@ -172,29 +172,29 @@ impl Compressor {
             Self::Bf16 {} => x.iter().flat_map(|v| half::to_bf16(*v).to_le_bytes()).collect(),
             Self::Int8 { block } => quantise::encode::<8>(x, block, seed),
             Self::Int4 { block } => quantise::encode::<4>(x, block, seed),
-            Self::TopK { ratio } => sparse::encode_top(x, kept(ratio, x.len())),
+            Self::TopK { ratio } => sparse::encode_top(x, kept_count(ratio, x.len())),
             Self::RandomK { ratio, unbiased } => {
-                let k = kept(ratio, x.len());
+                let k = kept_count(ratio, x.len());
                 sparse::encode_random(x, k, if unbiased { x.len() as f64 / k as f64 } else { 1.0 }, seed)
             }
             Self::NOfM { keep, group } => sparse::encode_groups(x, keep, group),
             Self::Sign { block } => sign::encode(x, block),
             Self::LowRank { rank } => {
-                layout(matrices, x.len())?;
+                check_layout(matrices, x.len())?;
                 low_rank::encode(x, matrices, rank, seed)
             }
         })
     }
 
     /// Returns the encoded size in bytes of any vector of d elements. Assumes valid settings and layout.
-    pub fn size(&self, matrices: &[Matrix], d: usize) -> usize {
+    pub fn size(&self, matrices: &[MatrixShape], d: usize) -> usize {
         match *self {
             Self::None {} => 4 * d,
             Self::F16 {} | Self::Bf16 {} => 2 * d,
             Self::Int8 { block } => d + 4 * d.div_ceil(block),
             Self::Int4 { block } => d.div_ceil(2) + 4 * d.div_ceil(block),
-            Self::TopK { ratio } => sparse::top_size(kept(ratio, d), d),
-            Self::RandomK { ratio, .. } => 8 + 4 * kept(ratio, d),
+            Self::TopK { ratio } => sparse::top_size(kept_count(ratio, d), d),
+            Self::RandomK { ratio, .. } => 8 + 4 * kept_count(ratio, d),
             Self::NOfM { keep, group } => d.div_ceil(8) + 4 * (d / group * keep + keep.min(d % group)),
             Self::Sign { block } => d.div_ceil(8) + 4 * d.div_ceil(block),
             Self::LowRank { rank } => low_rank::size(matrices, rank),
@@ -205,21 +205,26 @@ impl Compressor {
     ///
     /// # Errors
     /// If a setting or the layout is invalid, or the bytes are not an encoding by this compressor.
-    pub fn decode(&self, bytes: &[u8], matrices: &[Matrix], d: usize) -> Result<Vec<f32>, CompressError> {
+    pub fn decode(
+        &self,
+        bytes: &[u8],
+        matrices: &[MatrixShape],
+        d: usize,
+    ) -> Result<Vec<f32>, CompressError> {
         self.check()?;
-        let mut input = bits::Input::new(bytes);
+        let mut input = bits::ByteReader::new(bytes);
         let x = match *self {
             Self::None {} => input.floats(d)?,
             Self::F16 {} => input.halves(d)?.into_iter().map(half::from_f16).collect(),
             Self::Bf16 {} => input.halves(d)?.into_iter().map(half::from_bf16).collect(),
             Self::Int8 { block } => quantise::decode::<8>(&mut input, block, d)?,
             Self::Int4 { block } => quantise::decode::<4>(&mut input, block, d)?,
-            Self::TopK { ratio } => sparse::decode_top(&mut input, kept(ratio, d), d)?,
-            Self::RandomK { ratio, .. } => sparse::decode_random(&mut input, kept(ratio, d), d)?,
+            Self::TopK { ratio } => sparse::decode_top(&mut input, kept_count(ratio, d), d)?,
+            Self::RandomK { ratio, .. } => sparse::decode_random(&mut input, kept_count(ratio, d), d)?,
             Self::NOfM { keep, group } => sparse::decode_groups(&mut input, keep, group, d)?,
             Self::Sign { block } => sign::decode(&mut input, block, d)?,
             Self::LowRank { rank } => {
-                layout(matrices, d)?;
+                check_layout(matrices, d)?;
                 low_rank::decode(&mut input, matrices, rank)?
             }
         };
@@ -229,12 +234,13 @@ impl Compressor {
 }
 
 /// Returns ⌈ratio · d⌉, which is at least 1 unless d is 0.
-fn kept(ratio: f64, d: usize) -> usize {
+fn kept_count(ratio: f64, d: usize) -> usize {
     ((ratio * d as f64).ceil() as usize).clamp(d.min(1), d)
 }
 
-fn layout(matrices: &[Matrix], vector: usize) -> Result<(), CompressError> {
-    let sum = |sum: usize, matrix: &Matrix| sum.saturating_add(matrix.rows.saturating_mul(matrix.columns));
+fn check_layout(matrices: &[MatrixShape], vector: usize) -> Result<(), CompressError> {
+    let sum =
+        |sum: usize, matrix: &MatrixShape| sum.saturating_add(matrix.rows.saturating_mul(matrix.columns));
     let matrices = matrices.iter().fold(0, sum);
     if matrices == vector { Ok(()) } else { Err(CompressError::Layout { matrices, vector }) }
 }
@@ -242,3 +248,15 @@ fn layout(matrices: &[Matrix], vector: usize) -> Result<(), CompressError> {
 fn range(holds: bool, key: &'static str, value: f64, expected: &'static str) -> Result<(), CompressError> {
     if holds { Ok(()) } else { Err(CompressError::Range { key, value: value.to_string(), expected }) }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MatrixShape`")]
+pub type Matrix = MatrixShape;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use feedback::Feedback;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use upload_codec::{Packed, Packing};

@@ -3,7 +3,7 @@
 
 use super::{
     CompressError,
-    bits::{Input, put},
+    bits::{ByteReader, write_floats},
 };
 use crate::seed;
 
@@ -16,11 +16,11 @@ pub(super) fn encode<const BITS: u32>(x: &[f32], block: usize, seed: u64) -> Vec
     let key = seed::derive(seed, "quantise", &[]);
     let mut out = Vec::with_capacity(x.len() * BITS as usize / 8 + x.len() / block * 4 + 8);
     let scales: Vec<f32> = x.chunks(block).map(scale::<BITS>).collect();
-    put(scales.iter().copied(), &mut out);
+    write_floats(scales.iter().copied(), &mut out);
     let level = |(at, v): (usize, &f32)| {
         let scale = scales[at / block];
         let exact = if scale > 0.0 { f64::from(*v) / f64::from(scale) } else { 0.0 };
-        let up = exact - exact.floor() > seed::unit(seed::mix(key ^ at as u64));
+        let up = exact - exact.floor() > seed::unit_interval(seed::mix(key ^ at as u64));
         let most = f64::from(levels::<BITS>());
         (exact.floor() + f64::from(u8::from(up))).clamp(-most, most) as i8
     };
@@ -39,7 +39,7 @@ fn scale<const BITS: u32>(block: &[f32]) -> f32 {
 }
 
 pub(super) fn decode<const BITS: u32>(
-    input: &mut Input<'_>,
+    input: &mut ByteReader<'_>,
     block: usize,
     d: usize,
 ) -> Result<Vec<f32>, CompressError> {

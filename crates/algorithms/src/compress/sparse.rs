@@ -2,7 +2,7 @@
 
 use super::{
     CompressError,
-    bits::{Input, flag, pack, put},
+    bits::{ByteReader, flag, pack, write_floats},
 };
 use crate::seed;
 
@@ -45,13 +45,13 @@ pub(super) fn encode_top(x: &[f32], k: usize) -> Vec<u8> {
         let mut next = places.iter().peekable();
         pack((0..x.len()).map(|at| next.next_if(|place| **place == at).is_some()), &mut out);
     }
-    put(places.iter().map(|place| x[*place]), &mut out);
+    write_floats(places.iter().map(|place| x[*place]), &mut out);
     out
 }
 
-pub(super) fn decode_top(input: &mut Input<'_>, k: usize, d: usize) -> Result<Vec<f32>, CompressError> {
+pub(super) fn decode_top(input: &mut ByteReader<'_>, k: usize, d: usize) -> Result<Vec<f32>, CompressError> {
     let places: Vec<usize> = match input.take(1)?[0] {
-        LIST => input.words(k)?.into_iter().map(|word| u32::from_le_bytes(word) as usize).collect(),
+        LIST => input.chunks(k)?.into_iter().map(|word| u32::from_le_bytes(word) as usize).collect(),
         MAP => {
             let map = input.take(d.div_ceil(8))?;
             (0..d).filter(|at| flag(map, *at)).collect()
@@ -78,13 +78,13 @@ fn scatter(d: usize, places: &[usize], values: &[f32]) -> Vec<f32> {
 }
 
 /// Samples k of d indices in ascending order by selection sampling (Knuth, algorithm S).
-pub(super) fn drawn(k: usize, d: usize, seed: u64) -> Vec<usize> {
+pub(super) fn sample_indices(k: usize, d: usize, seed: u64) -> Vec<usize> {
     let key = seed::derive(seed, "random-k", &[]);
     let mut places = Vec::with_capacity(k);
     for at in 0..d {
         let needed = (k - places.len()) as f64;
         let left = (d - at) as f64;
-        if seed::unit(seed::mix(key ^ at as u64)) * left < needed {
+        if seed::unit_interval(seed::mix(key ^ at as u64)) * left < needed {
             places.push(at);
         }
     }
@@ -93,15 +93,19 @@ pub(super) fn drawn(k: usize, d: usize, seed: u64) -> Vec<usize> {
 
 pub(super) fn encode_random(x: &[f32], k: usize, factor: f64, seed: u64) -> Vec<u8> {
     let mut out = seed.to_le_bytes().to_vec();
-    let places = drawn(k, x.len(), seed);
-    put(places.iter().map(|place| (f64::from(x[*place]) * factor) as f32), &mut out);
+    let places = sample_indices(k, x.len(), seed);
+    write_floats(places.iter().map(|place| (f64::from(x[*place]) * factor) as f32), &mut out);
     out
 }
 
-pub(super) fn decode_random(input: &mut Input<'_>, k: usize, d: usize) -> Result<Vec<f32>, CompressError> {
-    let seed = u64::from_le_bytes(input.words(1)?[0]);
+pub(super) fn decode_random(
+    input: &mut ByteReader<'_>,
+    k: usize,
+    d: usize,
+) -> Result<Vec<f32>, CompressError> {
+    let seed = u64::from_le_bytes(input.chunks(1)?[0]);
     let values = input.floats(k)?;
-    Ok(scatter(d, &drawn(k, d, seed), &values))
+    Ok(scatter(d, &sample_indices(k, d, seed), &values))
 }
 
 pub(super) fn encode_groups(x: &[f32], keep: usize, group: usize) -> Vec<u8> {
@@ -111,12 +115,12 @@ pub(super) fn encode_groups(x: &[f32], keep: usize, group: usize) -> Vec<u8> {
         x.chunks(group).zip(&kept).flat_map(|(group, kept)| (0..group.len()).map(|at| kept.contains(&at)));
     pack(map, &mut out);
     let values = x.chunks(group).zip(&kept).flat_map(|(group, kept)| kept.iter().map(|at| group[*at]));
-    put(values, &mut out);
+    write_floats(values, &mut out);
     out
 }
 
 pub(super) fn decode_groups(
-    input: &mut Input<'_>,
+    input: &mut ByteReader<'_>,
     keep: usize,
     group: usize,
     d: usize,

@@ -4,7 +4,8 @@ use super::*;
 use crate::seed;
 use proptest::prelude::*;
 
-const MATRICES: [Matrix; 2] = [Matrix { rows: 20, columns: 30 }, Matrix { rows: 20, columns: 1 }];
+const MATRICES: [MatrixShape; 2] =
+    [MatrixShape { rows: 20, columns: 30 }, MatrixShape { rows: 20, columns: 1 }];
 const D: usize = 620;
 
 pub(super) fn all() -> Vec<Compressor> {
@@ -26,7 +27,7 @@ pub(super) fn all() -> Vec<Compressor> {
 
 /// Returns a roughly normal vector, in which each element is a sum of four uniform numbers.
 fn some(salt: u64) -> Vec<f32> {
-    let draw = |k: u64, part: u64| seed::unit(seed::derive(salt, "x", &[k, part])) - 0.5;
+    let draw = |k: u64, part: u64| seed::unit_interval(seed::derive(salt, "x", &[k, part])) - 0.5;
     (0..D as u64).map(|k| (0..4).map(|part| draw(k, part)).sum::<f64>() as f32).collect()
 }
 
@@ -100,7 +101,7 @@ fn what_is_kept_is_what_matters_most() {
 
 #[test]
 fn a_matrix_of_low_rank_survives_its_factors() {
-    let column = |k: u64, salt: u64| seed::unit(seed::derive(salt, "m", &[k])) - 0.5;
+    let column = |k: u64, salt: u64| seed::unit_interval(seed::derive(salt, "m", &[k])) - 0.5;
     let entry = |r: u64, c: u64| (0..3).map(|s| column(r, s) * column(c, s + 9)).sum::<f64>() as f32;
     let x: Vec<f32> = (0..20).flat_map(|r| (0..30).map(move |c| (r, c))).map(|(r, c)| entry(r, c)).collect();
     let compressor = Compressor::LowRank { rank: 3 };
@@ -160,7 +161,7 @@ fn wrong_keys_and_layouts_are_named() {
     assert!(message(Compressor::NOfM { keep: 5, group: 65 }).contains("`group`"));
     assert!(message(Compressor::LowRank { rank: 0 }).contains("`rank`"));
     assert!(message(Compressor::LowRank { rank: 1 }).contains("the vector has 1"));
-    let residual = Feedback::compress(Compressor::None {}, &[1.0], Some(&[1.0, 2.0]), &[], 1);
+    let residual = CompressedUpdate::compress(Compressor::None {}, &[1.0], Some(&[1.0, 2.0]), &[], 1);
     assert!(residual.unwrap_err().to_string().contains("residual"));
     let parsed: Compressor = serde_json::from_str(r#"{"kind":"n-of-m","keep":2,"group":4}"#).unwrap();
     assert_eq!(parsed, Compressor::NOfM { keep: 2, group: 4 });
@@ -173,7 +174,7 @@ fn left(compressor: Compressor, feedback: bool) -> f64 {
     let mut residual: Option<Vec<f32>> = None;
     for round in 0..200 {
         let kept = residual.as_deref().filter(|_| feedback);
-        let sent = Feedback::compress(compressor, &x, kept, &MATRICES, round).unwrap();
+        let sent = CompressedUpdate::compress(compressor, &x, kept, &MATRICES, round).unwrap();
         crate::axpy(&mut total, 1.0 / 200.0, &sent.decoded);
         residual = Some(sent.residual);
     }
@@ -202,7 +203,7 @@ proptest! {
         x in prop::collection::vec(-1e3_f32..1e3, 0..200),
         seed in any::<u64>(),
     ) {
-        let matrices = [Matrix { rows: x.len(), columns: 1 }];
+        let matrices = [MatrixShape { rows: x.len(), columns: 1 }];
         for compressor in all() {
             let bytes = compressor.encode(&x, &matrices, seed).unwrap();
             prop_assert_eq!(&compressor.encode(&x, &matrices, seed).unwrap(), &bytes);
@@ -214,7 +215,7 @@ proptest! {
 
     #[test]
     fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..120), d in 0_usize..64) {
-        let matrices = [Matrix { rows: d, columns: 1 }];
+        let matrices = [MatrixShape { rows: d, columns: 1 }];
         for compressor in all() {
             let _ = compressor.decode(&bytes, &matrices, d);
         }

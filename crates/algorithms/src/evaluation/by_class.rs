@@ -1,11 +1,11 @@
 //! One-versus-rest metrics for each class: sensitivity, specificity, precision, F1 and AUC.
 
-use super::Confusion;
+use super::ConfusionMatrix;
 use serde::{Deserialize, Serialize};
 
 /// The one-versus-rest metrics of one class. A rate is `None` if its denominator is zero.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct ByClass {
+pub struct ClassMetrics {
     /// Number of examples of the class.
     pub examples: u64,
     /// Fraction of the class's examples that were predicted correctly (recall).
@@ -18,16 +18,16 @@ pub struct ByClass {
     pub f1: Option<f64>,
 }
 
-impl Confusion {
+impl ConfusionMatrix {
     /// Returns the metrics of each class.
-    pub fn by_class(&self) -> Vec<ByClass> {
+    pub fn by_class(&self) -> Vec<ClassMetrics> {
         let all: u64 = self.counts.iter().sum();
         let share = |part: u64, of: u64| (of > 0).then(|| part as f64 / of as f64);
         let rates = |class: usize| {
             let right = self.row(class)[class];
             let examples: u64 = self.row(class).iter().sum();
             let predicted: u64 = (0..self.classes).map(|label| self.row(label)[class]).sum();
-            ByClass {
+            ClassMetrics {
                 examples,
                 sensitivity: share(right, examples),
                 specificity: share(all + right - examples - predicted, all - examples),
@@ -46,7 +46,7 @@ impl Confusion {
 /// `scored` holds each example's score and whether it is positive. It is sorted in place.
 pub fn auc(scored: &mut [(f64, bool)]) -> Option<f64> {
     scored.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
-    area(scored.chunk_by(|a, b| a.0 == b.0).map(|equals| {
+    auc_from_counts(scored.chunk_by(|a, b| a.0 == b.0).map(|equals| {
         let positive = equals.iter().filter(|(_, is_positive)| *is_positive).count() as u64;
         [positive, equals.len() as u64 - positive]
     }))
@@ -54,7 +54,7 @@ pub fn auc(scored: &mut [(f64, bool)]) -> Option<f64> {
 
 /// Returns the area under the ROC curve from `[positive, negative]` counts of groups with equal scores, in
 /// ascending score order.
-pub(super) fn area(groups: impl Iterator<Item = [u64; 2]>) -> Option<f64> {
+pub(super) fn auc_from_counts(groups: impl Iterator<Item = [u64; 2]>) -> Option<f64> {
     let mut above = 0.0;
     let mut below = 0.0;
     let mut pairs = 0.0;
@@ -66,6 +66,12 @@ pub(super) fn area(groups: impl Iterator<Item = [u64; 2]>) -> Option<f64> {
     (above > 0.0 && below > 0.0).then(|| pairs / (above * below))
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ClassMetrics`")]
+pub type ByClass = ClassMetrics;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,12 +79,12 @@ mod tests {
     #[test]
     fn rates_are_those_of_the_definitions() {
         // Of 8 sick patients, 6 are detected. Of 92 healthy patients, 4 are false positives.
-        let confusion = Confusion { classes: 2, counts: vec![88, 4, 2, 6] };
+        let confusion = ConfusionMatrix { classes: 2, counts: vec![88, 4, 2, 6] };
         let [healthy, sick] = confusion.by_class()[..] else { panic!("two classes") };
         assert_eq!((sick.examples, sick.sensitivity, sick.specificity), (8, Some(0.75), Some(88.0 / 92.0)));
         assert_eq!((sick.precision, sick.f1), (Some(0.6), Some(12.0 / 18.0)));
         assert_eq!((healthy.sensitivity, healthy.specificity), (sick.specificity, sick.sensitivity));
-        let none = Confusion::new(1).by_class()[0];
+        let none = ConfusionMatrix::new(1).by_class()[0];
         assert_eq!((none.sensitivity, none.specificity, none.precision, none.f1), (None, None, None, None));
     }
 

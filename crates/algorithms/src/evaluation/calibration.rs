@@ -31,7 +31,7 @@ const ONE_SIDED: f64 = 1.644_853_626_951_472_2;
 
 /// The k largest probabilities of each prediction, and which of those classes was the label.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Sample {
+pub struct CalibrationSample {
     top: usize,
     /// The probabilities as an `n × k` matrix, largest first in each row.
     z: Vec<f32>,
@@ -41,7 +41,7 @@ pub struct Sample {
 
 /// The calibration error and its 95 % confidence interval, on the scale of a probability (not squared).
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Calibration {
+pub struct CalibrationEstimate {
     /// Number of most likely classes considered, k.
     pub top: usize,
     /// Number of bins on each axis.
@@ -70,7 +70,7 @@ fn rounded_power(base: f64, exponent: f64) -> f64 {
     (base.powf(exponent) * 1e9).round() / 1e9
 }
 
-impl Sample {
+impl CalibrationSample {
     /// Creates an empty sample that records the `top` most likely classes.
     pub fn new(top: usize) -> Self {
         Self { top, z: Vec::new(), rank: Vec::new() }
@@ -104,16 +104,16 @@ impl Sample {
 
     /// Computes the calibration error with `bins` bins per axis. Returns `None` for fewer than two
     /// predictions.
-    pub fn calibration(&self, bins: usize) -> Option<Calibration> {
+    pub fn calibration(&self, bins: usize) -> Option<CalibrationEstimate> {
         if self.len() < 2 || bins == 0 {
             return None;
         }
-        let mut cubes: BTreeMap<Vec<u32>, Cube> = BTreeMap::new();
+        let mut cubes: BTreeMap<Vec<u32>, CubeSums> = BTreeMap::new();
         for (z, rank) in self.z.chunks_exact(self.top).zip(&self.rank) {
-            let cube = z.iter().map(|z| part_of(*z, bins) as u32).collect();
-            cubes.entry(cube).or_insert_with(|| Cube::new(self.top)).add(z, *rank);
+            let cube = z.iter().map(|z| bin_index(*z, bins) as u32).collect();
+            cubes.entry(cube).or_insert_with(|| CubeSums::new(self.top)).add(z, *rank);
         }
-        Calibration::of(cubes.values(), self.top, bins)
+        CalibrationEstimate::from_cubes(cubes.values(), self.top, bins)
     }
 
     /// Returns each prediction's top probability and whether its top class is correct.
@@ -123,15 +123,15 @@ impl Sample {
 }
 
 /// Returns the index of the bin that contains the probability `z`, out of `bins` equal bins.
-pub(super) fn part_of(z: f32, bins: usize) -> usize {
+pub(super) fn bin_index(z: f32, bins: usize) -> usize {
     ((f64::from(z) * bins as f64) as usize).min(bins.saturating_sub(1))
 }
 
-impl Calibration {
+impl CalibrationEstimate {
     /// Computes the calibration error from the sums of the non-empty cubes. Returns `None` for fewer than two
     /// predictions.
-    pub(super) fn of<'a>(
-        cubes: impl Iterator<Item = &'a Cube> + Clone,
+    pub(super) fn from_cubes<'a>(
+        cubes: impl Iterator<Item = &'a CubeSums> + Clone,
         top: usize,
         bins: usize,
     ) -> Option<Self> {
@@ -179,7 +179,7 @@ fn interval(t: f64, s: f64) -> (f64, f64) {
 }
 
 /// Sums over the predictions in one cube (a k-dimensional bin).
-pub(super) struct Cube {
+pub(super) struct CubeSums {
     pub(super) count: f64,
     /// Σ U, of length k.
     pub(super) sum: Vec<f64>,
@@ -202,7 +202,7 @@ struct CubeTerms {
     mean: f64,
 }
 
-impl Cube {
+impl CubeSums {
     pub(super) fn new(top: usize) -> Self {
         Self {
             count: 0.0,
@@ -247,24 +247,34 @@ impl Cube {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CalibrationSample`")]
+pub type Sample = CalibrationSample;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CalibrationEstimate`")]
+pub type Calibration = CalibrationEstimate;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seed::{mix, unit};
+    use crate::seed::{mix, unit_interval};
 
     /// Returns a seeded generator of uniform numbers in [0, 1).
     fn draws(seed: u64) -> impl FnMut() -> f64 {
         let mut at = mix(seed);
         move || {
             at = mix(at);
-            unit(at)
+            unit_interval(at)
         }
     }
 
     /// Returns top-1 predictions whose confidence is uniform in [1/2, 1] and which are correct with
     /// probability `truth(confidence)`.
-    fn confidences(seed: u64, n: usize, truth: impl Fn(f64) -> f64) -> Sample {
-        let (mut draw, mut sample) = (draws(seed), Sample::new(1));
+    fn confidences(seed: u64, n: usize, truth: impl Fn(f64) -> f64) -> CalibrationSample {
+        let (mut draw, mut sample) = (draws(seed), CalibrationSample::new(1));
         for _ in 0..n {
             let z = 0.5 + draw() / 2.0;
             sample.push([z].into_iter(), (draw() < truth(z)).then_some(0));
@@ -274,7 +284,7 @@ mod tests {
 
     #[test]
     fn the_estimator_is_its_definition() {
-        let (mut draw, mut sample, bins) = (draws(3), Sample::new(2), 3);
+        let (mut draw, mut sample, bins) = (draws(3), CalibrationSample::new(2), 3);
         for _ in 0..40 {
             let (a, b) = (0.5 + draw() * 0.3, draw() * 0.2);
             let rank = Some((draw() * 3.0) as usize).filter(|rank| *rank < 2);
@@ -329,12 +339,12 @@ mod tests {
 
     #[test]
     fn degenerate_samples() {
-        assert_eq!(Sample::new(1).calibration(10), None);
-        let mut sure = Sample::new(1);
+        assert_eq!(CalibrationSample::new(1).calibration(10), None);
+        let mut sure = CalibrationSample::new(1);
         (0..10).for_each(|_| sure.push([1.0].into_iter(), Some(0)));
         let c = sure.calibration(4).unwrap();
         assert_eq!((c.ece, c.low, c.high), (0.0, 0.0, 0.0));
-        let mut wrong = Sample::new(1);
+        let mut wrong = CalibrationSample::new(1);
         (0..10).for_each(|_| wrong.push([1.0].into_iter(), None));
         assert_eq!(wrong.calibration(4).unwrap().ece, 1.0);
     }

@@ -4,12 +4,12 @@
 //! is estimated from the per-class accuracies, weighted by the client's label counts. That estimate needs no
 //! held-out data on clients and is exact if the clients differ only in their label distributions.
 
-use super::Confusion;
+use super::ConfusionMatrix;
 use serde::{Deserialize, Serialize};
 
 /// Summary statistics of a metric across clients.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Spread {
+pub struct ClientSpread {
     /// Number of clients included.
     pub clients: usize,
     /// Unweighted mean over the clients.
@@ -20,14 +20,14 @@ pub struct Spread {
     pub variance: f64,
 }
 
-impl Spread {
+impl ClientSpread {
     /// Summarises values for which larger is better. Returns `None` if there are none.
-    pub fn of(values: Vec<f64>) -> Option<Self> {
+    pub fn from_scores(values: Vec<f64>) -> Option<Self> {
         Self::sorted(values, f64::total_cmp)
     }
 
     /// Summarises values for which smaller is better. Returns `None` if there are none.
-    pub fn of_losses(values: Vec<f64>) -> Option<Self> {
+    pub fn from_losses(values: Vec<f64>) -> Option<Self> {
         Self::sorted(values, |a, b| b.total_cmp(a))
     }
 
@@ -56,7 +56,10 @@ impl Spread {
 /// The estimate is exact if clients differ only in their labels (Dirichlet, pathological, IID and size
 /// partitions) and approximate otherwise. Labels missing from the held-out set are skipped, as are clients
 /// that have only such labels.
-pub fn expected_accuracies(confusion: &Confusion, histograms: impl Iterator<Item = Vec<u32>>) -> Vec<f64> {
+pub fn expected_accuracies(
+    confusion: &ConfusionMatrix,
+    histograms: impl Iterator<Item = Vec<u32>>,
+) -> Vec<f64> {
     let recalls = confusion.recalls();
     let expected = |histogram: Vec<u32>| {
         let known =
@@ -71,7 +74,7 @@ pub fn expected_accuracies(confusion: &Confusion, histograms: impl Iterator<Item
 /// Returns each client's accuracy on its own held-out examples. `hits` records whether each prediction is
 /// correct, in example order, with the same number of predictions per example. Clients without examples are
 /// skipped.
-pub fn own_accuracies<'a>(
+pub fn local_accuracies<'a>(
     hits: &[bool],
     examples: usize,
     clients: impl Iterator<Item = &'a [u32]>,
@@ -86,6 +89,36 @@ pub fn own_accuracies<'a>(
     clients.filter_map(accuracy).collect()
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ClientSpread`")]
+pub type Spread = ClientSpread;
+
+#[doc(hidden)]
+#[deprecated(note = "use `local_accuracies`")]
+pub fn own_accuracies<'a>(
+    hits: &[bool],
+    examples: usize,
+    clients: impl Iterator<Item = &'a [u32]>,
+) -> Vec<f64> {
+    local_accuracies(hits, examples, clients)
+}
+
+impl ClientSpread {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_scores`")]
+    pub fn of(values: Vec<f64>) -> Option<Self> {
+        Self::from_scores(values)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_losses`")]
+    pub fn of_losses(values: Vec<f64>) -> Option<Self> {
+        Self::from_losses(values)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -93,19 +126,19 @@ mod tests {
     #[test]
     fn a_spread_by_hand() {
         let values: Vec<f64> = (1..=20).map(f64::from).collect();
-        let spread = Spread::of(values).unwrap();
+        let spread = ClientSpread::from_scores(values).unwrap();
         assert_eq!((spread.clients, spread.mean, spread.worst_decile), (20, 10.5, 1.5));
         assert!((spread.variance - 33.25).abs() < 1e-12);
-        assert_eq!(Spread::of(vec![0.5]).unwrap().worst_decile, 0.5);
-        let losses = Spread::of_losses((1..=20).map(f64::from).collect()).unwrap();
+        assert_eq!(ClientSpread::from_scores(vec![0.5]).unwrap().worst_decile, 0.5);
+        let losses = ClientSpread::from_losses((1..=20).map(f64::from).collect()).unwrap();
         assert_eq!((losses.mean, losses.worst_decile), (10.5, 19.5));
-        assert_eq!(Spread::of(Vec::new()), None);
+        assert_eq!(ClientSpread::from_scores(Vec::new()), None);
     }
 
     #[test]
     fn clients_are_judged_by_their_own_examples() {
         let (hits, clients) = ([true, true, false, false, true, false], [vec![0], vec![], vec![1, 2]]);
-        let accuracies = own_accuracies(&hits, 3, clients.iter().map(Vec::as_slice));
+        let accuracies = local_accuracies(&hits, 3, clients.iter().map(Vec::as_slice));
         assert_eq!(accuracies, [1.0, 0.25], "two predictions for each example");
     }
 
@@ -113,7 +146,7 @@ mod tests {
     fn clients_are_weighted_by_their_labels() {
         // Class 0 is always correct, class 1 is correct half of the time, and class 2 has no held-out
         // examples.
-        let confusion = Confusion { classes: 3, counts: vec![4, 0, 0, 1, 1, 0, 0, 0, 0] };
+        let confusion = ConfusionMatrix { classes: 3, counts: vec![4, 0, 0, 1, 1, 0, 0, 0, 0] };
         let histograms = [vec![5, 0, 0], vec![0, 7, 3], vec![1, 3, 0], vec![0, 0, 9]];
         assert_eq!(expected_accuracies(&confusion, histograms.into_iter()), [1.0, 0.5, 0.625]);
     }

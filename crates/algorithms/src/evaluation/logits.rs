@@ -1,11 +1,11 @@
 //! Evaluates a batch of logits: computes the softmax in `f64` and finds the most likely classes.
 
-use super::Assessment;
+use super::PredictionSummary;
 
 /// Evaluates `logits`, which has one row of `classes` values per label. Every label must be below `classes`.
 /// `top` is the number of most likely classes to record, from 1 to `classes`.
-pub fn assess_logits(logits: &[f32], labels: &[u32], classes: usize, top: usize) -> Assessment {
-    let mut out = Assessment::new(classes, top);
+pub fn assess_logits(logits: &[f32], labels: &[u32], classes: usize, top: usize) -> PredictionSummary {
+    let mut out = PredictionSummary::new(classes, top);
     let mut row = vec![0.0_f64; classes];
     let mut order: Vec<usize> = Vec::with_capacity(classes);
     for (logits, &label) in logits.chunks_exact(classes.max(1)).zip(labels) {

@@ -27,7 +27,7 @@ const ERRORS: [&str; 6] = [LOSS, TRAIN_LOSS, "mae", "mse", "rmse", "perplexity"]
 /// A transform applied to `sum / weight`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Function {
+pub enum MetricTransform {
     /// No transform.
     #[default]
     None,
@@ -45,18 +45,18 @@ pub struct Metric {
     /// Divisor of the sum, above 0.
     pub weight: f64,
     /// Transform applied to `sum / weight`.
-    pub function: Function,
+    pub function: MetricTransform,
 }
 
 impl Metric {
     /// Creates a plain mean, without a transform.
     pub fn new(sum: f64, weight: f64) -> Self {
-        Self { sum, weight, function: Function::None }
+        Self { sum, weight, function: MetricTransform::None }
     }
 
     /// Sets the transform that is applied after the division.
     #[must_use]
-    pub fn with(self, function: Function) -> Self {
+    pub fn with(self, function: MetricTransform) -> Self {
         Self { function, ..self }
     }
 
@@ -64,14 +64,14 @@ impl Metric {
     pub fn value(&self) -> Option<f64> {
         let mean = self.sum / self.weight;
         let value = match self.function {
-            Function::None => mean,
-            Function::Sqrt => libm::sqrt(mean),
-            Function::Exp => libm::exp(mean),
+            MetricTransform::None => mean,
+            MetricTransform::Sqrt => libm::sqrt(mean),
+            MetricTransform::Exp => libm::exp(mean),
         };
         Some(value).filter(|value| value.is_finite())
     }
 
-    fn is_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.sum.abs() <= SUM_MAX && self.weight > 0.0 && self.weight <= SUM_MAX
     }
 }
@@ -117,7 +117,7 @@ impl Metrics {
         if !is_metric_name(name) {
             return Err(MetricError::Name(name.chars().take(NAME_MAX).collect()));
         }
-        if !metric.is_possible() {
+        if !metric.is_valid() {
             let Metric { sum, weight, .. } = metric;
             return Err(MetricError::Value { name: name.to_owned(), sum, weight });
         }
@@ -179,17 +179,17 @@ impl Metrics {
 /// The direction in which a metric improves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Goal {
+pub enum MetricGoal {
     /// Smaller is better.
     Min,
     /// Larger is better.
     Max,
 }
 
-impl Goal {
+impl MetricGoal {
     /// Returns the default goal for a metric name. `loss`, `train_loss`, `mae`, `mse`, `rmse` and
     /// `perplexity` are minimised, and all others are maximised.
-    pub fn of(name: &str) -> Self {
+    pub fn for_metric(name: &str) -> Self {
         if ERRORS.contains(&name) { Self::Min } else { Self::Max }
     }
 
@@ -199,6 +199,24 @@ impl Goal {
             Self::Min => than - value,
             Self::Max => value - than,
         }
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MetricTransform`")]
+pub use self::MetricTransform as Function;
+
+#[doc(hidden)]
+#[deprecated(note = "use `MetricGoal`")]
+pub use self::MetricGoal as Goal;
+
+impl MetricGoal {
+    #[doc(hidden)]
+    #[deprecated(note = "use `for_metric`")]
+    pub fn of(name: &str) -> Self {
+        Self::for_metric(name)
     }
 }
 
@@ -216,16 +234,16 @@ mod tests {
 
     #[test]
     fn sums_are_divided_once_and_functions_come_last() {
-        let squares = |sum, weight| Metric::new(sum, weight).with(Function::Sqrt);
+        let squares = |sum, weight| Metric::new(sum, weight).with(MetricTransform::Sqrt);
         let mut all = of(&[("f1", Metric::new(8.0, 10.0)), ("rmse", squares(10.0, 1.0))]);
         all.add(&of(&[("f1", Metric::new(2.0, 30.0)), ("rmse", squares(6.0, 3.0))]));
-        all.add(&of(&[("ppl", Metric::new(0.0, 5.0).with(Function::Exp))]));
+        all.add(&of(&[("ppl", Metric::new(0.0, 5.0).with(MetricTransform::Exp))]));
         let values: Vec<_> = all.iter().map(|(name, metric)| (name, metric.value().unwrap())).collect();
         assert_eq!(values, [("f1", 0.25), ("ppl", 1.0), ("rmse", 2.0)]);
         all.add(&of(&[("rmse", Metric::new(1e9, 1.0))]));
         assert_eq!(all.value("rmse"), Some(2.0), "another function is another metric");
-        assert_eq!(Metric::new(-1.0, 1.0).with(Function::Sqrt).value(), None);
-        assert_eq!(Metric::new(1e6, 1.0).with(Function::Exp).value(), None);
+        assert_eq!(Metric::new(-1.0, 1.0).with(MetricTransform::Sqrt).value(), None);
+        assert_eq!(Metric::new(1e6, 1.0).with(MetricTransform::Exp).value(), None);
     }
 
     #[test]
@@ -255,11 +273,14 @@ mod tests {
 
     #[test]
     fn errors_fall_and_scores_grow() {
-        for (name, goal) in
-            [("loss", Goal::Min), ("rmse", Goal::Min), ("accuracy", Goal::Max), ("f1", Goal::Max)]
-        {
-            assert_eq!(Goal::of(name), goal, "{name}");
+        for (name, goal) in [
+            ("loss", MetricGoal::Min),
+            ("rmse", MetricGoal::Min),
+            ("accuracy", MetricGoal::Max),
+            ("f1", MetricGoal::Max),
+        ] {
+            assert_eq!(MetricGoal::for_metric(name), goal, "{name}");
         }
-        assert_eq!((Goal::Min.gain(1.0, 3.0), Goal::Max.gain(1.0, 3.0)), (2.0, -2.0));
+        assert_eq!((MetricGoal::Min.gain(1.0, 3.0), MetricGoal::Max.gain(1.0, 3.0)), (2.0, -2.0));
     }
 }

@@ -1,36 +1,36 @@
 //! Model evaluation: loss, accuracy, the confusion matrix, calibration, AUC and the spread across clients.
 //!
-//! Everything is computed from logits and labels. Clients report additive summaries ([`Details`], summed in a
-//! [`Tally`]), so the coordinator gets the pooled results without any prediction leaving a client.
+//! Everything is computed from logits and labels. Clients report additive summaries ([`EvaluationDetails`], summed in a
+//! [`PooledEvaluation`]), so the coordinator gets the pooled results without any prediction leaving a client.
 
 mod by_class;
 mod calibration;
 mod distribution;
 mod logits;
 mod metric;
-mod ranking;
+mod score_histograms;
 mod selection;
-mod tally;
+mod totals;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::{Part, read};
-pub use by_class::{ByClass, auc};
-pub use calibration::{Calibration, Sample, bins_for};
-pub use distribution::{Spread, expected_accuracies, own_accuracies};
+pub use by_class::{ClassMetrics, auc};
+pub use calibration::{CalibrationEstimate, CalibrationSample, bins_for};
+pub use distribution::{ClientSpread, expected_accuracies, local_accuracies};
 pub use logits::assess_logits;
 pub use metric::{
-    ACCURACY, Function, Goal, LOSS, METRICS_MAX, Metric, MetricError, Metrics, NAME_MAX, TRAIN_LOSS,
-    is_metric_name,
+    ACCURACY, LOSS, METRICS_MAX, Metric, MetricError, MetricGoal, MetricTransform, Metrics, NAME_MAX,
+    TRAIN_LOSS, is_metric_name,
 };
-pub use ranking::{RANKED, Ranking, SCORES, ScorePart};
-pub use selection::{Criteria, Criterion, Patience, Scored, Selection, is_due};
-pub use tally::{CLASSES, Cell, ConfidenceBin, Details, PARTS, Tally};
+pub use score_histograms::{RANKED, SCORES, ScoreBin, ScoreHistograms};
+pub use selection::{BestMetric, EarlyStopping, ModelSelection, RoundScore, SelectionCriteria, is_due};
+pub use totals::{CLASSES, ConfidenceBin, ConfusionCell, EvaluationDetails, PARTS, PooledEvaluation};
 
 use serde::{Deserialize, Serialize};
 
 /// A summary of a model's predictions on held-out examples.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Assessment {
+pub struct PredictionSummary {
     /// Number of predictions.
     pub predictions: u64,
     /// Number of correct predictions.
@@ -38,23 +38,23 @@ pub struct Assessment {
     /// Sum of the cross-entropy losses, in nats.
     pub loss_sum: f64,
     /// The confusion matrix.
-    pub confusion: Confusion,
+    pub confusion: ConfusionMatrix,
     /// Probabilities and outcomes, for calibration.
-    pub sample: Sample,
+    pub sample: CalibrationSample,
     /// Scores of each class, for the areas under the ROC curves.
-    pub ranking: Ranking,
+    pub ranking: ScoreHistograms,
 }
 
 /// A confusion matrix, stored row-major with one row per label and one column per predicted class.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confusion {
+pub struct ConfusionMatrix {
     /// Number of classes.
     pub classes: usize,
     /// `classes × classes` counts.
     pub counts: Vec<u64>,
 }
 
-impl Confusion {
+impl ConfusionMatrix {
     /// Creates a matrix of zeros.
     pub fn new(classes: usize) -> Self {
         Self { classes, counts: vec![0; classes * classes] }
@@ -76,16 +76,16 @@ impl Confusion {
     }
 }
 
-impl Assessment {
+impl PredictionSummary {
     /// Creates an empty summary.
     pub fn new(classes: usize, top: usize) -> Self {
         Self {
             predictions: 0,
             correct: 0,
             loss_sum: 0.0,
-            confusion: Confusion::new(classes),
-            sample: Sample::new(top),
-            ranking: Ranking::new(classes),
+            confusion: ConfusionMatrix::new(classes),
+            sample: CalibrationSample::new(top),
+            ranking: ScoreHistograms::new(classes),
         }
     }
 
@@ -112,3 +112,34 @@ impl Assessment {
         (self.predictions > 0 && loss.is_finite()).then_some(loss)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PredictionSummary`")]
+pub type Assessment = PredictionSummary;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ConfusionMatrix`")]
+pub type Confusion = ConfusionMatrix;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use by_class::ByClass;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use calibration::{Calibration, Sample};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use distribution::{Spread, own_accuracies};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use metric::{Function, Goal};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use score_histograms::{Ranking, ScorePart};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use selection::{Criteria, Criterion, Patience, Scored, Selection};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use totals::{Cell, Details, Tally};

@@ -4,32 +4,32 @@
 //! stopping compares against a separate reference: the value that last reset the patience counter. Small
 //! gains therefore add up until they count as an improvement.
 
-use super::Goal;
+use super::MetricGoal;
 use serde::{Deserialize, Serialize};
 
 /// The metric that selects the best model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Criterion {
+pub struct BestMetric {
     /// Name of the metric.
     pub metric: String,
     /// Whether to minimise (`min`) or maximise (`max`) the metric. Default: `min` for `loss`, `train_loss`,
     /// `mae`, `mse`, `rmse` and `perplexity`, otherwise `max`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub goal: Option<Goal>,
+    pub goal: Option<MetricGoal>,
 }
 
-impl Criterion {
+impl BestMetric {
     /// Returns the direction in which the metric improves.
-    pub fn goal(&self) -> Goal {
-        self.goal.unwrap_or_else(|| Goal::of(&self.metric))
+    pub fn goal(&self) -> MetricGoal {
+        self.goal.unwrap_or_else(|| MetricGoal::for_metric(&self.metric))
     }
 }
 
 /// Early stopping: ends the run once the metric stops improving.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Patience {
+pub struct EarlyStopping {
     /// Number of consecutive evaluated rounds without improvement after which the run stops (the patience).
     pub after: u64,
     /// Smallest change of the metric that counts as an improvement. Default: 0.
@@ -39,11 +39,11 @@ pub struct Patience {
 
 /// A run's settings for best-round selection and early stopping.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Criteria {
+pub struct SelectionCriteria {
     /// The metric that selects the best model.
-    pub best: Criterion,
+    pub best: BestMetric,
     /// Early stopping condition. If absent, the run never stops early.
-    pub stop: Option<Patience>,
+    pub stop: Option<EarlyStopping>,
     /// Evaluation interval in rounds. The last round is also evaluated. 0 disables evaluation.
     pub every: u64,
 }
@@ -55,7 +55,7 @@ pub fn is_due(every: u64, round: u64, rounds: u64) -> bool {
 
 /// A round and its metric value.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Scored {
+pub struct RoundScore {
     /// Zero-based round number.
     pub round: u64,
     /// Value of the metric.
@@ -64,9 +64,9 @@ pub struct Scored {
 
 /// The best round so far and the early stopping counter. Persisted with the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Selection {
+pub struct ModelSelection {
     /// The best round.
-    best: Option<Scored>,
+    best: Option<RoundScore>,
     /// The reference value against which the next improvement is measured.
     mark: Option<f64>,
     /// Number of consecutive evaluated rounds without improvement.
@@ -75,14 +75,14 @@ pub struct Selection {
     next: u64,
 }
 
-impl Selection {
+impl ModelSelection {
     /// Creates the state for a run that starts at `round`. Earlier rounds are ignored.
     pub fn from_round(round: u64) -> Self {
         Self { next: round, ..Self::default() }
     }
 
     /// Returns the best round, or `None` before the first evaluation.
-    pub fn best(&self) -> Option<Scored> {
+    pub fn best(&self) -> Option<RoundScore> {
         self.best
     }
 
@@ -98,7 +98,7 @@ impl Selection {
 
     /// Records the next round's result. A round without a value was not evaluated and affects neither the
     /// best round nor the patience.
-    pub fn judge(&mut self, round: u64, value: Option<f64>, criteria: &Criteria) {
+    pub fn record(&mut self, round: u64, value: Option<f64>, criteria: &SelectionCriteria) {
         if round < self.next {
             return;
         }
@@ -106,7 +106,7 @@ impl Selection {
         let Some(value) = value.filter(|value| value.is_finite()) else { return };
         let goal = criteria.best.goal();
         if self.best.is_none_or(|best| goal.gain(value, best.value) > 0.0) {
-            self.best = Some(Scored { round, value });
+            self.best = Some(RoundScore { round, value });
         }
         let least = criteria.stop.map_or(0.0, |patience| patience.by);
         let improves = |mark| goal.gain(value, mark) > 0.0 && goal.gain(value, mark) >= least;
@@ -118,21 +118,69 @@ impl Selection {
     }
 
     /// Returns whether the run should stop early.
-    pub fn is_over(&self, criteria: &Criteria) -> bool {
+    pub fn should_stop(&self, criteria: &SelectionCriteria) -> bool {
         criteria.stop.is_some_and(|patience| self.idle >= patience.after)
     }
 
     /// Returns whether the run would stop early if none of the pending rounds before `committed` improved the
     /// metric. `rounds` is the run's total number of rounds.
-    pub fn may_be_over(&self, criteria: &Criteria, committed: u64, rounds: u64) -> bool {
+    pub fn may_stop(&self, criteria: &SelectionCriteria, committed: u64, rounds: u64) -> bool {
         let awaited =
             (self.next..committed).filter(|round| is_due(criteria.every, *round, rounds)).count() as u64;
         awaited > 0 && criteria.stop.is_some_and(|patience| self.idle + awaited >= patience.after)
     }
 
     /// Resets the patience counter when the run ends, so that a resumed run gets its full patience.
-    pub fn rest(&mut self) {
+    pub fn reset_patience(&mut self) {
         self.idle = 0;
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `BestMetric`")]
+pub type Criterion = BestMetric;
+
+#[doc(hidden)]
+#[deprecated(note = "use `EarlyStopping`")]
+pub type Patience = EarlyStopping;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SelectionCriteria`")]
+pub type Criteria = SelectionCriteria;
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundScore`")]
+pub type Scored = RoundScore;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ModelSelection`")]
+pub type Selection = ModelSelection;
+
+impl ModelSelection {
+    #[doc(hidden)]
+    #[deprecated(note = "use `record`")]
+    pub fn judge(&mut self, round: u64, value: Option<f64>, criteria: &SelectionCriteria) {
+        Self::record(self, round, value, criteria);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `should_stop`")]
+    pub fn is_over(&self, criteria: &SelectionCriteria) -> bool {
+        Self::should_stop(self, criteria)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `may_stop`")]
+    pub fn may_be_over(&self, criteria: &SelectionCriteria, committed: u64, rounds: u64) -> bool {
+        Self::may_stop(self, criteria, committed, rounds)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `reset_patience`")]
+    pub fn rest(&mut self) {
+        Self::reset_patience(self);
     }
 }
 
@@ -140,17 +188,17 @@ impl Selection {
 mod tests {
     use super::*;
 
-    fn criteria(metric: &str, after: u64, by: f64) -> Criteria {
-        let best = Criterion { metric: metric.to_owned(), goal: None };
-        Criteria { best, stop: Some(Patience { after, by }), every: 1 }
+    fn criteria(metric: &str, after: u64, by: f64) -> SelectionCriteria {
+        let best = BestMetric { metric: metric.to_owned(), goal: None };
+        SelectionCriteria { best, stop: Some(EarlyStopping { after, by }), every: 1 }
     }
 
     /// Returns the state after `values`, and the index of the value at which the run stops early.
-    fn judged(criteria: &Criteria, values: &[Option<f64>]) -> (Selection, Option<usize>) {
-        let mut selection = Selection::default();
+    fn judged(criteria: &SelectionCriteria, values: &[Option<f64>]) -> (ModelSelection, Option<usize>) {
+        let mut selection = ModelSelection::default();
         let over = values.iter().zip(0..).position(|(value, round)| {
-            selection.judge(round, *value, criteria);
-            selection.is_over(criteria)
+            selection.record(round, *value, criteria);
+            selection.should_stop(criteria)
         });
         (selection, over)
     }
@@ -160,10 +208,10 @@ mod tests {
         let criteria = criteria("loss", 2, 0.25);
         let slow = [1.0, 0.875, 0.75, 0.625, 0.5, 0.5, 0.25].map(Some);
         let (selection, over) = judged(&criteria, &slow);
-        assert_eq!((selection.best(), over), (Some(Scored { round: 6, value: 0.25 }), None));
+        assert_eq!((selection.best(), over), (Some(RoundScore { round: 6, value: 0.25 }), None));
         let (selection, over) = judged(&criteria, &[1.0, 0.875, 0.9375, 0.0].map(Some));
         assert_eq!(over, Some(2), "neither is better by a quarter");
-        assert_eq!(selection.best(), Some(Scored { round: 1, value: 0.875 }), "though one is better");
+        assert_eq!(selection.best(), Some(RoundScore { round: 1, value: 0.875 }), "though one is better");
     }
 
     #[test]
@@ -180,16 +228,16 @@ mod tests {
     #[test]
     fn a_round_is_judged_once_and_its_model_kept_while_it_may_be_the_best() {
         let mut criteria = criteria("loss", 3, 0.0);
-        criteria.best.goal = Some(Goal::Max);
-        let mut selection = Selection::default();
+        criteria.best.goal = Some(MetricGoal::Max);
+        let mut selection = ModelSelection::default();
         for (round, value) in [(0, 1.0), (1, 2.0), (1, 9.0), (2, 0.5)] {
-            selection.judge(round, Some(value), &criteria);
+            selection.record(round, Some(value), &criteria);
         }
-        assert_eq!(selection.best(), Some(Scored { round: 1, value: 2.0 }));
+        assert_eq!(selection.best(), Some(RoundScore { round: 1, value: 2.0 }));
         assert_eq!([0, 1, 2, 3, 4].map(|round| selection.needs(round)), [false, true, false, true, true]);
-        let may_be_over = |committed| selection.may_be_over(&criteria, committed, 9);
+        let may_be_over = |committed| selection.may_stop(&criteria, committed, 9);
         assert_eq!([3, 4, 5].map(may_be_over), [false, false, true]);
         criteria.every = 3;
-        assert!(!selection.may_be_over(&criteria, 8, 9), "round 5 alone is evaluated");
+        assert!(!selection.may_stop(&criteria, 8, 9), "round 5 alone is evaluated");
     }
 }

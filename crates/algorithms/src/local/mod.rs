@@ -9,23 +9,23 @@
 //!   proximal term around the clip, which shrinks `w` whenever clipping is active.
 //!
 //! Here `clip(x) = x · min(1, C / (‖x‖ + 1e-6))`, with the norm over the whole vector. The forms agree when
-//! clipping is inactive. [`Probe`] sets where `g` is evaluated, [`Update`] selects the optimiser, and
+//! clipping is inactive. [`Probe`] sets where `g` is evaluated, [`LocalUpdateRule`] selects the optimiser, and
 //! [`LocalSteps`] runs the steps of a round.
 
-mod parts;
+mod chunks;
+mod effective_steps;
 mod pass;
-mod reach;
 mod steps;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Walk;
-pub use parts::{OneThread, StepTask, Threads};
-pub use reach::Momentum;
+pub use chunks::{OneThread, StepExecutor, StepTask};
+pub use effective_steps::Momentum;
 pub use steps::LocalSteps;
 
-use crate::{Vector, own::OwnStep, personal::Ranges, scalar::Scalar};
-use parts::{PART, StepSlices};
-use pass::{Pass, squares};
+use crate::{Vector, custom::CustomStep, personal::IndexRanges, scalar::Scalar};
+use chunks::{PART, StepSlices};
+use pass::{StepPass, sum_of_squares};
 
 /// How the local steps of an algorithm differ from plain SGD.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,11 +41,11 @@ pub struct LocalPlan<S = f32> {
     /// The point at which the gradient is evaluated.
     pub probe: Probe<S>,
     /// The optimiser that updates the weights.
-    pub update: Update<S>,
+    pub update: LocalUpdateRule<S>,
     /// Whether the worker must also compute its mean loss at `w₀`.
     pub start_loss: bool,
     /// Frozen parameter ranges. Steps leave them unchanged and treat their gradient as zero.
-    pub frozen: Option<Ranges>,
+    pub frozen: Option<IndexRanges>,
 }
 
 impl<S: Scalar> Default for LocalPlan<S> {
@@ -56,7 +56,7 @@ impl<S: Scalar> Default for LocalPlan<S> {
             prox: S::ZERO,
             offset: None,
             probe: Probe::Here,
-            update: Update::Sgd,
+            update: LocalUpdateRule::Sgd,
             start_loss: false,
             frozen: None,
         }
@@ -119,13 +119,13 @@ impl<S: Scalar> Probe<S> {
 
 /// Name of the dual variable that [`Probe::Dynamic`] returns in `LocalRun::carried`.
 pub const DUAL: &str = "mu";
-/// Name of the second moment that [`Update::Amsgrad`] returns in `LocalRun::carried`.
+/// Name of the second moment that [`LocalUpdateRule::Amsgrad`] returns in `LocalRun::carried`.
 pub const SECOND: &str = "v";
 
 /// The optimiser of the local steps. `G` denotes the scaled and clipped gradient plus the shift and the
 /// proximal term.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Update<S = f32> {
+pub enum LocalUpdateRule<S = f32> {
     /// Plain SGD: `w ← w − η (G + wd·w)`.
     Sgd,
     /// FedLADA's step: `m ← β₁ m + (1−β₁) G`, `v ← β₂ v + (1−β₂) G²`, `v̂ ← max(v̂, v)`, `w ← w − η ( α
@@ -177,12 +177,12 @@ pub enum Update<S = f32> {
         decoupled: bool,
     },
     /// The step of a custom algorithm, given as formulas. Clipping always uses the `clean` form.
-    Own(OwnStep<S>),
+    Own(CustomStep<S>),
 }
 
 /// The learning rate and regularisation settings of one round, constant within the round.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct StepSize<S = f32> {
+pub struct StepSettings<S = f32> {
     /// Learning rate.
     pub lr: S,
     /// Weight decay coefficient. The decay term is not clipped.
@@ -193,31 +193,50 @@ pub struct StepSize<S = f32> {
     pub compat: bool,
 }
 
-/// Applies one [`Update::Sgd`] step in place. `grad` is used as scratch space and left undefined.
+/// Applies one [`LocalUpdateRule::Sgd`] step in place. `grad` is used as scratch space and left undefined.
 ///
 /// # Panics
 /// If the four vectors differ in length.
-pub fn step<S: Scalar>(w: &mut [S], grad: &mut [S], start: &[S], plan: &LocalPlan<S>, size: &StepSize<S>) {
-    S::step(w, grad, start, plan, size);
-}
-
-/// Implements [`step`] for any scalar type.
-pub(crate) fn step_of<S: Scalar>(
+pub fn step<S: Scalar>(
     w: &mut [S],
     grad: &mut [S],
     start: &[S],
     plan: &LocalPlan<S>,
-    size: &StepSize<S>,
+    size: &StepSettings<S>,
 ) {
-    let pass = Pass { start, plan, update: &Update::Sgd, size, steps: 0 };
+    S::step(w, grad, start, plan, size);
+}
+
+/// Implements [`step`] for any scalar type.
+pub(crate) fn generic_step<S: Scalar>(
+    w: &mut [S],
+    grad: &mut [S],
+    start: &[S],
+    plan: &LocalPlan<S>,
+    size: &StepSettings<S>,
+) {
+    let pass = StepPass { start, plan, update: &LocalUpdateRule::Sgd, size, steps: 0 };
     pass.run(StepSlices::whole(w, grad, &mut []), &OneThread);
 }
 
 /// Returns the L2 norm, accumulated in `f64` over chunks in a fixed order.
 #[inline(never)]
 pub fn norm<S: Scalar>(x: &[S]) -> f64 {
-    x.chunks(PART).map(squares).fold(0.0, |sum, part| sum + part).sqrt()
+    x.chunks(PART).map(sum_of_squares).fold(0.0, |sum, part| sum + part).sqrt()
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `LocalUpdateRule`")]
+pub use self::LocalUpdateRule as Update;
+
+#[doc(hidden)]
+#[deprecated(note = "use `StepSettings`")]
+pub type StepSize<S = f32> = StepSettings<S>;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use chunks::Threads;
 
 #[cfg(test)]
 mod tests;

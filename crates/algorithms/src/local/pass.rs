@@ -10,8 +10,8 @@
 )]
 
 use super::{
-    LocalPlan, StepSize, Update,
-    parts::{StepSlices, Threads},
+    LocalPlan, LocalUpdateRule, StepSettings,
+    chunks::{StepExecutor, StepSlices},
 };
 use crate::{axpy, scalar::Scalar, scale};
 use libm::pow;
@@ -22,13 +22,13 @@ const BLOCK: usize = 1_024;
 
 /// The read-only inputs of a step.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pass<'a, S> {
+pub(super) struct StepPass<'a, S> {
     pub(super) start: &'a [S],
     pub(super) plan: &'a LocalPlan<S>,
-    /// The optimiser to apply, overriding the plan's. [`Update::Own`] only prepares the gradient and leaves
+    /// The optimiser to apply, overriding the plan's. [`LocalUpdateRule::Own`] only prepares the gradient and leaves
     /// the weights unchanged.
-    pub(super) update: &'a Update<S>,
-    pub(super) size: &'a StepSize<S>,
+    pub(super) update: &'a LocalUpdateRule<S>,
+    pub(super) size: &'a StepSettings<S>,
     /// Number of steps already taken.
     pub(super) steps: u32,
 }
@@ -40,13 +40,13 @@ struct BiasCorrection {
     second: f64,
 }
 
-impl<S: Scalar> Pass<'_, S> {
+impl<S: Scalar> StepPass<'_, S> {
     /// Updates the weights, using the gradient as scratch space.
     ///
     /// # Panics
     /// If the vectors differ in length.
     #[inline(never)]
-    pub(super) fn run(&self, mut whole: StepSlices<'_, S>, threads: &dyn Threads) {
+    pub(super) fn run(&self, mut whole: StepSlices<'_, S>, threads: &dyn StepExecutor) {
         let length = whole.w.len();
         assert!(whole.grad.len() == length && self.start.len() == length, "step: lengths differ");
         assert!(
@@ -56,7 +56,7 @@ impl<S: Scalar> Pass<'_, S> {
         let factor = self.size.clip.map(|clip| {
             let squares = whole.reborrow().sum(threads, &|mut part| {
                 self.prepare(&mut part);
-                squares(part.grad)
+                sum_of_squares(part.grad)
             });
             S::of((clip.wide() / (squares.sqrt() + 1e-6)).min(1.0))
         });
@@ -83,7 +83,10 @@ impl<S: Scalar> Pass<'_, S> {
     /// Returns whether the step uses the `compat` form, which splits the proximal term around the clip.
     fn is_compat(&self) -> bool {
         self.size.compat
-            && !matches!(self.update, Update::Adam { .. } | Update::Amsgrad { .. } | Update::Own(_))
+            && !matches!(
+                self.update,
+                LocalUpdateRule::Adam { .. } | LocalUpdateRule::Amsgrad { .. } | LocalUpdateRule::Own(_)
+            )
     }
 
     /// Transforms the gradient into the vector to be clipped.
@@ -94,14 +97,14 @@ impl<S: Scalar> Pass<'_, S> {
         if self.is_compat() {
             self.add_shift(part);
             if self.plan.prox != S::ZERO {
-                let start = part.of(self.start);
+                let start = part.matching(self.start);
                 axpy(part.grad, -self.plan.prox, start);
             }
         }
     }
 
     fn add_shift(&self, part: &mut StepSlices<'_, S>) {
-        let shift = part.of(self.shift());
+        let shift = part.matching(self.shift());
         if !shift.is_empty() {
             axpy(part.grad, S::ONE, shift);
         }
@@ -116,7 +119,9 @@ impl<S: Scalar> Pass<'_, S> {
     }
 
     fn bias_correction(&self) -> BiasCorrection {
-        let Update::Adam { beta1, beta2, .. } = *self.update else { return BiasCorrection::default() };
+        let LocalUpdateRule::Adam { beta1, beta2, .. } = *self.update else {
+            return BiasCorrection::default();
+        };
         let share = |beta: S| 1.0 - pow(beta.wide(), f64::from(self.steps) + 1.0);
         BiasCorrection { first: share(beta1), second: share(beta2) }
     }
@@ -124,25 +129,25 @@ impl<S: Scalar> Pass<'_, S> {
     #[inline(always)]
     fn apply(&self, mut block: StepSlices<'_, S>, factor: S, bias: BiasCorrection) {
         match *self.update {
-            Update::Sgd => self.descend(&mut block, factor),
-            Update::Sparse { threshold } => {
+            LocalUpdateRule::Sgd => self.descend(&mut block, factor),
+            LocalUpdateRule::Sparse { threshold } => {
                 self.descend(&mut block, factor);
                 shrink(block.w, self.size.lr * threshold);
             }
-            Update::HeavyBall { momentum } | Update::Nesterov { momentum } => {
+            LocalUpdateRule::HeavyBall { momentum } | LocalUpdateRule::Nesterov { momentum } => {
                 self.momentum_step(block, factor, momentum);
             }
-            Update::Adam { .. } => {
+            LocalUpdateRule::Adam { .. } => {
                 self.correct(&mut block, factor);
                 self.adam(block, bias);
             }
-            Update::Amsgrad { .. } => {
+            LocalUpdateRule::Amsgrad { .. } => {
                 self.correct(&mut block, factor);
                 self.amsgrad(block);
             }
-            Update::Own(_) => {
+            LocalUpdateRule::Own(_) => {
                 self.correct(&mut block, factor);
-                let start = block.of(self.start);
+                let start = block.matching(self.start);
                 for ((g, w), start) in block.grad.iter_mut().zip(&*block.w).zip(start) {
                     *g += self.plan.prox * (*w - *start) + self.size.weight_decay * *w;
                 }
@@ -153,10 +158,10 @@ impl<S: Scalar> Pass<'_, S> {
     /// Applies plain SGD, without reading vectors whose term is zero.
     #[inline(always)]
     fn descend(&self, block: &mut StepSlices<'_, S>, factor: S) {
-        let StepSize { lr, weight_decay, .. } = *self.size;
+        let StepSettings { lr, weight_decay, .. } = *self.size;
         let prox = self.plan.prox;
-        let shift = block.of(self.shift());
-        let start = block.of(self.start);
+        let shift = block.matching(self.shift());
+        let start = block.matching(self.start);
         let each = block.w.iter_mut().zip(&*block.grad);
         if self.is_compat() {
             return each.for_each(|(w, g)| *w -= lr * (factor * *g + (weight_decay + prox) * *w));
@@ -184,7 +189,7 @@ impl<S: Scalar> Pass<'_, S> {
         let mut before = [S::ZERO; BLOCK];
         before[..block.w.len()].copy_from_slice(block.w);
         self.descend(&mut block, factor);
-        let looks_ahead = matches!(self.update, Update::Nesterov { .. });
+        let looks_ahead = matches!(self.update, LocalUpdateRule::Nesterov { .. });
         let StepSlices { w, kept: [velocity, ..], .. } = block;
         for ((w, before), v) in w.iter_mut().zip(&before).zip(velocity) {
             *v = (*w - *before) + momentum * *v;
@@ -195,8 +200,8 @@ impl<S: Scalar> Pass<'_, S> {
     /// Applies Adam. The state vectors are the first and second moments.
     #[inline(always)]
     fn adam(&self, block: StepSlices<'_, S>, bias: BiasCorrection) {
-        let Update::Adam { beta1, beta2, epsilon, decoupled } = *self.update else { return };
-        let StepSize { lr, weight_decay, .. } = *self.size;
+        let LocalUpdateRule::Adam { beta1, beta2, epsilon, decoupled } = *self.update else { return };
+        let StepSettings { lr, weight_decay, .. } = *self.size;
         let prox = self.plan.prox;
         let reach = S::of(lr.wide() / bias.first);
         let root = S::of(bias.second.sqrt());
@@ -204,7 +209,7 @@ impl<S: Scalar> Pass<'_, S> {
             if decoupled { (S::ZERO, S::ONE - lr * weight_decay) } else { (weight_decay, S::ONE) };
         // Without a proximal term `start` is multiplied by zero, so use a finite vector that is already in
         // cache.
-        let start = if prox == S::ZERO { &*block.grad } else { block.of(self.start) };
+        let start = if prox == S::ZERO { &*block.grad } else { block.matching(self.start) };
         let [first, second, _] = block.kept;
         let each = block.w.iter_mut().zip(&*block.grad).zip(start);
         for (((w, g), start), (m, v)) in each.zip(first.iter_mut().zip(second)) {
@@ -218,10 +223,10 @@ impl<S: Scalar> Pass<'_, S> {
     /// Applies AMSGrad. The state vectors are both moments and the running maximum of the second.
     #[inline(always)]
     fn amsgrad(&self, block: StepSlices<'_, S>) {
-        let Update::Amsgrad { beta1, beta2, mix, ref global, .. } = *self.update else { return };
-        let StepSize { lr, weight_decay, .. } = *self.size;
+        let LocalUpdateRule::Amsgrad { beta1, beta2, mix, ref global, .. } = *self.update else { return };
+        let StepSettings { lr, weight_decay, .. } = *self.size;
         let prox = self.plan.prox;
-        let read = block.grad.iter().zip(block.of(self.start)).zip(block.of(global));
+        let read = block.grad.iter().zip(block.matching(self.start)).zip(block.matching(global));
         let [first, second, largest] = block.kept;
         let moments = first.iter_mut().zip(second).zip(largest);
         for ((w, ((g, start), global)), ((m, v), largest)) in block.w.iter_mut().zip(read).zip(moments) {
@@ -251,7 +256,7 @@ fn shrink<S: Scalar>(w: &mut [S], by: S) {
 
 /// Returns the sum of squares, accumulated in eight `f64` lanes.
 #[inline(never)]
-pub(super) fn squares<S: Scalar>(x: &[S]) -> f64 {
+pub(super) fn sum_of_squares<S: Scalar>(x: &[S]) -> f64 {
     let (chunks, rest) = x.as_chunks::<8>();
     let mut lanes = [0.0_f64; 8];
     vectorised(

@@ -2,15 +2,16 @@
 //! daemons, the simulator and the tests share everything else.
 
 use super::{
-    DUAL, LocalPlan, OneThread, Probe, SECOND, StepSize, Threads, Update, norm, parts::StepSlices, pass::Pass,
+    DUAL, LocalPlan, LocalUpdateRule, OneThread, Probe, SECOND, StepExecutor, StepSettings,
+    chunks::StepSlices, norm, pass::StepPass,
 };
-use crate::{LocalRun, Vector, Vectors, axpy, own::StepFacts, scalar::Scalar};
+use crate::{LocalRun, Vector, Vectors, axpy, custom::StepMetadata, scalar::Scalar};
 use std::{ops::DerefMut, sync::Arc};
 
 /// A local training run in progress.
 ///
 /// It uses `2d` elements of memory, plus `d` for each of: an offset, a probe other than [`Probe::Here`], a
-/// merged gradient, `μ` and momentum. [`Update::Amsgrad`] adds `3d` and [`Update::Adam`] adds `2d`.
+/// merged gradient, `μ` and momentum. [`LocalUpdateRule::Amsgrad`] adds `3d` and [`LocalUpdateRule::Adam`] adds `2d`.
 ///
 /// `M` stores the weights and the gradient. It is shared memory if another process computes the gradients.
 #[derive(Debug)]
@@ -34,7 +35,7 @@ struct LocalOptimizer<S> {
     /// Optimiser state kept between steps: a velocity, moments, or the vectors of a custom step.
     state: Vec<Vec<S>>,
     plan: LocalPlan<S>,
-    size: StepSize<S>,
+    size: StepSettings<S>,
     steps: u32,
 }
 
@@ -43,7 +44,7 @@ impl<S: Scalar> LocalSteps<S> {
     ///
     /// # Panics
     /// If a vector of the plan differs in length from the model.
-    pub fn new(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>) -> Self {
+    pub fn new(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSettings<S>) -> Self {
         let optimizer = LocalOptimizer::new(model, plan, size);
         Self { w: optimizer.start.to_vec(), grad: vec![S::ZERO; model.len()], optimizer }
     }
@@ -55,7 +56,12 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
     ///
     /// # Panics
     /// If the memory or a vector of the plan differs in length from the model.
-    pub fn within(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>, memory: [M; 2]) -> Self {
+    pub fn with_memory(
+        model: &Vector<S>,
+        plan: &LocalPlan<S>,
+        size: StepSettings<S>,
+        memory: [M; 2],
+    ) -> Self {
         let [mut w, grad] = memory;
         let optimizer = LocalOptimizer::new(model, plan, size);
         w.copy_from_slice(&optimizer.start);
@@ -88,7 +94,7 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
     /// Returns any error from `gradient`, in which case the step is not taken.
     pub fn step_on<T, E>(
         &mut self,
-        threads: &dyn Threads,
+        threads: &dyn StepExecutor,
         mut gradient: impl FnMut(&[S], &mut [S]) -> Result<T, E>,
     ) -> Result<T, E> {
         let Self { w, grad, optimizer } = self;
@@ -109,17 +115,17 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         if let Probe::Dynamic { .. } = optimizer.plan.probe {
             carried.insert(DUAL.to_owned(), Arc::new(optimizer.kept));
         }
-        if let Update::Amsgrad { .. } = optimizer.plan.update {
+        if let LocalUpdateRule::Amsgrad { .. } = optimizer.plan.update {
             carried.extend(optimizer.state.pop().map(|largest| (SECOND.to_owned(), Arc::new(largest))));
         }
-        if let Update::Own(own) = &optimizer.plan.update {
+        if let LocalUpdateRule::Own(own) = &optimizer.plan.update {
             carried.extend(own.carried().cloned().zip(optimizer.state.into_iter().map(Arc::new)));
         }
         LocalRun {
             start: optimizer.start,
             end: w.into(),
             steps: optimizer.steps,
-            reach: optimizer.plan.update.reach(optimizer.steps),
+            reach: optimizer.plan.update.effective_steps(optimizer.steps),
             lr: optimizer.size.lr,
             carried,
             start_loss: None,
@@ -129,7 +135,7 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
 }
 
 impl<S: Scalar> LocalOptimizer<S> {
-    fn new(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>) -> Self {
+    fn new(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSettings<S>) -> Self {
         let d = model.len();
         let start = plan.offset.as_ref().map_or_else(
             || Arc::clone(model),
@@ -147,14 +153,14 @@ impl<S: Scalar> LocalOptimizer<S> {
         };
         let zeros = || vec![S::ZERO; d];
         let state = match &plan.update {
-            Update::Sgd | Update::Sparse { .. } => Vec::new(),
-            Update::HeavyBall { .. } | Update::Nesterov { .. } => vec![zeros()],
-            Update::Adam { .. } => vec![zeros(), zeros()],
-            Update::Amsgrad { second, global, .. } => {
+            LocalUpdateRule::Sgd | LocalUpdateRule::Sparse { .. } => Vec::new(),
+            LocalUpdateRule::HeavyBall { .. } | LocalUpdateRule::Nesterov { .. } => vec![zeros()],
+            LocalUpdateRule::Adam { .. } => vec![zeros(), zeros()],
+            LocalUpdateRule::Amsgrad { second, global, .. } => {
                 assert!(second.len() == d && global.len() == d, "amsgrad: lengths differ");
                 vec![zeros(), second.to_vec(), second.to_vec()]
             }
-            Update::Own(own) => own.carried().map(|_| zeros()).collect(),
+            LocalUpdateRule::Own(own) => own.carried().map(|_| zeros()).collect(),
         };
         Self { start, probe: vec![S::ZERO; probes], kept, state, plan: plan.clone(), size, steps: 0 }
     }
@@ -163,7 +169,7 @@ impl<S: Scalar> LocalOptimizer<S> {
     #[inline(never)]
     fn first_point<'a>(&'a mut self, w: &'a [S]) -> &'a [S] {
         let Probe::Fixed(e) = &self.plan.probe else { return w };
-        place(&mut self.probe, w, S::ONE, e);
+        perturb(&mut self.probe, w, S::ONE, e);
         &self.probe
     }
 
@@ -173,17 +179,17 @@ impl<S: Scalar> LocalOptimizer<S> {
         let Self { probe, kept, .. } = self;
         match &self.plan.probe {
             Probe::Here | Probe::Fixed(_) => {}
-            Probe::Ascent { rho } => place(probe, w, reach(*rho, grad), grad),
+            Probe::Ascent { rho } => perturb(probe, w, ascent_factor(*rho, grad), grad),
             Probe::Merged { rho, .. } => {
-                place(probe, w, *rho, grad);
+                perturb(probe, w, *rho, grad);
                 kept.copy_from_slice(grad);
             }
             Probe::Dynamic { rho, anchor, .. } => {
                 for ((q, mu), s) in grad.iter_mut().zip(&*kept).zip(anchor.iter()) {
                     *q = *q - *mu - *s;
                 }
-                let reach = reach(*rho, grad);
-                place(probe, w, reach, grad);
+                let reach = ascent_factor(*rho, grad);
+                perturb(probe, w, reach, grad);
                 for ((mu, q), s) in kept.iter_mut().zip(&*grad).zip(anchor.iter()) {
                     *mu += reach * *q - *s;
                 }
@@ -201,19 +207,19 @@ impl<S: Scalar> LocalOptimizer<S> {
 
     /// Updates the weights with the step's last gradient.
     #[inline(never)]
-    fn update(&mut self, w: &mut [S], grad: &mut [S], threads: &dyn Threads) {
+    fn update(&mut self, w: &mut [S], grad: &mut [S], threads: &dyn StepExecutor) {
         if let Probe::Merged { merge, .. } = self.plan.probe {
             for (g, kept) in grad.iter_mut().zip(&self.kept) {
                 *g = *g * merge + (S::ONE - merge) * *kept;
             }
         }
         let Self { start, plan, size, state, steps, .. } = self;
-        let pass = Pass { start, plan, update: &plan.update, size, steps: *steps };
+        let pass = StepPass { start, plan, update: &plan.update, size, steps: *steps };
         pass.run(StepSlices::whole(w, grad, state), threads);
-        if let Update::Own(own) = &plan.update {
+        if let LocalUpdateRule::Own(own) = &plan.update {
             let mut carried: Vec<&mut [S]> = vec![w];
             carried.extend(state.iter_mut().map(Vec::as_mut_slice));
-            own.advance(&mut carried, grad, start, StepFacts { lr: size.lr, number: *steps + 1 });
+            own.advance(&mut carried, grad, start, StepMetadata { lr: size.lr, number: *steps + 1 });
         }
         for range in self.plan.frozen.iter().flat_map(|ranges| ranges.iter()) {
             w[range.clone()].copy_from_slice(&self.start[range.clone()]);
@@ -223,7 +229,7 @@ impl<S: Scalar> LocalOptimizer<S> {
 }
 
 /// Sets `to = w + a · e`.
-fn place<S: Scalar>(to: &mut [S], w: &[S], a: S, e: &[S]) {
+fn perturb<S: Scalar>(to: &mut [S], w: &[S], a: S, e: &[S]) {
     assert!(to.len() == w.len() && to.len() == e.len(), "probe: lengths differ");
     for ((to, w), e) in to.iter_mut().zip(w).zip(e) {
         *to = *w + a * *e;
@@ -231,6 +237,16 @@ fn place<S: Scalar>(to: &mut [S], w: &[S], a: S, e: &[S]) {
 }
 
 /// Returns `ρ / (‖g‖ + 1e-7)`, the factor that scales `g` to length `ρ`.
-fn reach<S: Scalar>(rho: S, g: &[S]) -> S {
+fn ascent_factor<S: Scalar>(rho: S, g: &[S]) -> S {
     S::of(rho.wide() / (norm(g) + 1e-7))
+}
+
+// Deprecated aliases for names of earlier releases.
+
+impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_memory`")]
+    pub fn within(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSettings<S>, memory: [M; 2]) -> Self {
+        Self::with_memory(model, plan, size, memory)
+    }
 }

@@ -4,9 +4,9 @@ use super::*;
 use crate::LocalRun;
 use std::{convert::Infallible, sync::Arc};
 
-const SIZE: StepSize = StepSize { lr: 0.1, weight_decay: 0.01, clip: Some(1.0), compat: false };
+const SIZE: StepSettings = StepSettings { lr: 0.1, weight_decay: 0.01, clip: Some(1.0), compat: false };
 
-fn run(plan: &LocalPlan, size: &StepSize) -> Vec<f32> {
+fn run(plan: &LocalPlan, size: &StepSettings) -> Vec<f32> {
     let start = vec![1.0, -2.0, 0.5];
     let mut w = vec![1.5, -1.0, 0.0];
     let mut grad = vec![3.0, 4.0, 0.0];
@@ -28,7 +28,7 @@ fn clean_clips_the_loss_gradient_alone() {
 #[test]
 fn compat_clips_the_corrected_gradient() {
     let plan = LocalPlan { prox: 0.5, ..LocalPlan::default() };
-    let got = run(&plan, &StepSize { compat: true, ..SIZE });
+    let got = run(&plan, &StepSettings { compat: true, ..SIZE });
     let g = [3.0 - 0.5, 4.0 + 1.0, -0.25_f64];
     let n = (g.iter().map(|x| x * x).sum::<f64>()).sqrt();
     for ((got, g), w) in got.iter().zip(g).zip([1.5, -1.0, 0.0]) {
@@ -45,8 +45,8 @@ fn both_forms_agree_without_a_clip() {
         prox: 0.7,
         ..LocalPlan::default()
     };
-    let clean = run(&plan, &StepSize { clip: None, ..SIZE });
-    let compat = run(&plan, &StepSize { clip: None, compat: true, ..SIZE });
+    let clean = run(&plan, &StepSettings { clip: None, ..SIZE });
+    let compat = run(&plan, &StepSettings { clip: None, compat: true, ..SIZE });
     for (a, b) in clean.iter().zip(compat) {
         assert!((a - b).abs() < 1e-6);
     }
@@ -60,7 +60,7 @@ fn norm_counts_every_element() {
 
 /// Runs `plan` with the gradient `2 w`. Returns the points at which it was evaluated, and the finished run.
 fn asked(plan: &LocalPlan, steps: usize) -> (Vec<Vec<f32>>, LocalRun) {
-    let size = StepSize { lr: 0.1, weight_decay: 0.0, clip: None, compat: false };
+    let size = StepSettings { lr: 0.1, weight_decay: 0.0, clip: None, compat: false };
     let mut local_steps = LocalSteps::new(&Arc::new(vec![0.6, -0.8]), plan, size);
     let mut points = Vec::new();
     for _ in 0..steps {
@@ -141,7 +141,7 @@ fn a_dynamic_perturbation_follows_its_dual() {
 #[test]
 fn amsgrad_keeps_the_largest_second_moment() {
     let (second, global) = (Arc::new(vec![0.04_f32, 9.0]), Arc::new(vec![1.0, 1.0]));
-    let update = Update::Amsgrad { beta1: 0.9, beta2: 0.5, mix: 0.25, second, global };
+    let update = LocalUpdateRule::Amsgrad { beta1: 0.9, beta2: 0.5, mix: 0.25, second, global };
     let (points, run) = asked(&LocalPlan { update, ..LocalPlan::default() }, 1);
     assert_eq!(points.len(), 1);
     // g = (1.2, −1.6), m = 0.1 g, v = 0.5 · (0.04, 9) + 0.5 · (1.44, 2.56) = (0.74, 5.78)
@@ -159,9 +159,12 @@ fn a_failed_gradient_is_no_step() {
 
 #[test]
 fn a_heavy_ball_starts_from_rest_and_remembers_every_part_of_a_step() {
-    let plan =
-        LocalPlan::<f64> { prox: 0.5, update: Update::HeavyBall { momentum: 0.9 }, ..LocalPlan::default() };
-    let size = StepSize { lr: 0.1, weight_decay: 0.01, clip: None, compat: false };
+    let plan = LocalPlan::<f64> {
+        prox: 0.5,
+        update: LocalUpdateRule::HeavyBall { momentum: 0.9 },
+        ..LocalPlan::default()
+    };
+    let size = StepSettings { lr: 0.1, weight_decay: 0.01, clip: None, compat: false };
     for probe in [Probe::Here, Probe::ascent(0.05)] {
         let plan = LocalPlan { probe: probe.clone(), ..plan.clone() };
         let mut local_steps = LocalSteps::new(&Arc::new(vec![1.0, -2.0]), &plan, size);
@@ -191,7 +194,7 @@ fn a_heavy_ball_starts_from_rest_and_remembers_every_part_of_a_step() {
 }
 
 /// Computes the `clean` step with a separate pass for each term, as a reference.
-fn by_passes(w: &mut [f32], grad: &mut [f32], start: &[f32], plan: &LocalPlan, size: &StepSize) {
+fn by_passes(w: &mut [f32], grad: &mut [f32], start: &[f32], plan: &LocalPlan, size: &StepSettings) {
     crate::scale(grad, plan.grad_scale);
     let factor = size.clip.map_or(1.0, |clip| (f64::from(clip) / (norm(grad) + 1e-6)).min(1.0) as f32);
     crate::scale(grad, factor);
@@ -206,7 +209,9 @@ fn by_passes(w: &mut [f32], grad: &mut [f32], start: &[f32], plan: &LocalPlan, s
 #[test]
 fn one_pass_gives_the_bits_of_several() {
     let numbers = |seed: u64| -> Vec<f32> {
-        (0..1_003).map(|i| (crate::seed::unit(crate::seed::mix(seed << 32 ^ i)) - 0.5) as f32).collect()
+        (0..1_003)
+            .map(|i| (crate::seed::unit_interval(crate::seed::mix(seed << 32 ^ i)) - 0.5) as f32)
+            .collect()
     };
     let (start, shift) = (numbers(1), Arc::new(numbers(2)));
     for (shifted, prox, clip, grad_scale) in [
@@ -222,7 +227,7 @@ fn one_pass_gives_the_bits_of_several() {
             shift: shifted.then(|| Arc::clone(&shift)),
             ..LocalPlan::default()
         };
-        let size = StepSize { lr: 0.1, weight_decay: 1e-3, clip, compat: false };
+        let size = StepSettings { lr: 0.1, weight_decay: 1e-3, clip, compat: false };
         let (mut one, mut several) = (numbers(3), numbers(3));
         for seed in 4..7 {
             step(&mut one, &mut numbers(seed), &start, &plan, &size);
@@ -235,7 +240,7 @@ fn one_pass_gives_the_bits_of_several() {
 /// An executor that runs tasks in reverse order.
 struct Backwards;
 
-impl Threads for Backwards {
+impl StepExecutor for Backwards {
     fn run(&self, tasks: Vec<StepTask<'_>>) {
         OneThread.run(tasks.into_iter().rev().collect());
     }
@@ -244,9 +249,9 @@ impl Threads for Backwards {
 /// Returns the weights after two steps, where the model and all other vectors repeat the same seven values.
 fn periodic(
     length: usize,
-    update: fn(Vector) -> Update,
+    update: fn(Vector) -> LocalUpdateRule,
     clip: Option<f32>,
-    threads: &dyn Threads,
+    threads: &dyn StepExecutor,
 ) -> Vec<f32> {
     let vector =
         |shift: f32| Arc::new((0..length).map(|i| (i % 7) as f32 * 0.25 + shift).collect::<Vec<_>>());
@@ -257,7 +262,7 @@ fn periodic(
         update: update(vector(0.1)),
         ..LocalPlan::default()
     };
-    let mut steps = LocalSteps::new(&vector(-1.0), &plan, StepSize { clip, ..SIZE });
+    let mut steps = LocalSteps::new(&vector(-1.0), &plan, StepSettings { clip, ..SIZE });
     for _ in 0..2 {
         let Ok(()) = steps.step_on(threads, |w, grad| {
             grad.copy_from_slice(w);
@@ -269,13 +274,19 @@ fn periodic(
 
 #[test]
 fn parts_of_a_large_model_move_as_a_small_one_does() {
-    let updates: [fn(Vector) -> Update; 6] = [
-        |_| Update::Sgd,
-        |_| Update::Sparse { threshold: 0.5 },
-        |_| Update::HeavyBall { momentum: 0.9 },
-        |_| Update::Nesterov { momentum: 0.9 },
-        |_| Update::Adam { beta1: 0.9, beta2: 0.99, epsilon: 1e-8, decoupled: false },
-        |second| Update::Amsgrad { beta1: 0.9, beta2: 0.99, mix: 0.5, global: Arc::clone(&second), second },
+    let updates: [fn(Vector) -> LocalUpdateRule; 6] = [
+        |_| LocalUpdateRule::Sgd,
+        |_| LocalUpdateRule::Sparse { threshold: 0.5 },
+        |_| LocalUpdateRule::HeavyBall { momentum: 0.9 },
+        |_| LocalUpdateRule::Nesterov { momentum: 0.9 },
+        |_| LocalUpdateRule::Adam { beta1: 0.9, beta2: 0.99, epsilon: 1e-8, decoupled: false },
+        |second| LocalUpdateRule::Amsgrad {
+            beta1: 0.9,
+            beta2: 0.99,
+            mix: 0.5,
+            global: Arc::clone(&second),
+            second,
+        },
     ];
     for (case, update) in updates.into_iter().enumerate() {
         let small = periodic(7, update, None, &OneThread);
@@ -287,8 +298,10 @@ fn parts_of_a_large_model_move_as_a_small_one_does() {
 #[test]
 fn a_clip_takes_the_norm_of_all_parts_in_any_order() {
     const REPEATS: usize = 640 * 640;
-    let small = periodic(7, |_| Update::Sgd, Some(0.5), &OneThread);
-    let large = |threads: &dyn Threads| periodic(7 * REPEATS, |_| Update::Sgd, Some(0.5 * 640.0), threads);
+    let small = periodic(7, |_| LocalUpdateRule::Sgd, Some(0.5), &OneThread);
+    let large = |threads: &dyn StepExecutor| {
+        periodic(7 * REPEATS, |_| LocalUpdateRule::Sgd, Some(0.5 * 640.0), threads)
+    };
     let backwards = large(&Backwards);
     assert!(backwards == large(&OneThread), "other bytes");
     assert!(backwards.iter().zip(small.iter().cycle()).all(|(large, small)| (large - small).abs() < 1e-6));

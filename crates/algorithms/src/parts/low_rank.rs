@@ -19,7 +19,7 @@ const ITERATIONS: usize = 200;
 
 /// A view of a tensor as a matrix.
 #[derive(Debug, Clone, Copy)]
-struct View {
+struct MatrixView {
     /// The fields `n`, `h`, `m` and `w` are output channels, filter height, input channels and filter width.
     n: usize,
     h: usize,
@@ -27,8 +27,8 @@ struct View {
     w: usize,
 }
 
-impl View {
-    fn of(shape: &[usize]) -> Option<Self> {
+impl MatrixView {
+    fn from_shape(shape: &[usize]) -> Option<Self> {
         match *shape {
             [n, m] => Some(Self { n, h: 1, m, w: 1 }),
             [n, m, h, w] => Some(Self { n, h, m, w }),
@@ -45,7 +45,7 @@ impl View {
     }
 
     /// Returns the index in the tensor of a matrix element.
-    fn place(&self, row: usize, column: usize) -> usize {
+    fn index(&self, row: usize, column: usize) -> usize {
         let output = row / self.h;
         let top = row % self.h;
         let input = column / self.w;
@@ -55,15 +55,15 @@ impl View {
 }
 
 /// Two row-major factors, of shapes `rows × rank` and `rank × columns`.
-struct Factors<S> {
+struct LowRankFactors<S> {
     rank: usize,
     left: Vec<S>,
     right: Vec<S>,
 }
 
-impl<S: Scalar> Factors<S> {
+impl<S: Scalar> LowRankFactors<S> {
     /// Writes the product of the factors to `tensor`, in the tensor's element order.
-    fn multiply(&self, view: View, tensor: &mut [S]) {
+    fn multiply(&self, view: MatrixView, tensor: &mut [S]) {
         let columns = view.columns();
         let mut line = vec![S::ZERO; columns];
         for (row, left) in self.left.chunks_exact(self.rank.max(1)).enumerate() {
@@ -72,7 +72,7 @@ impl<S: Scalar> Factors<S> {
                 crate::axpy(&mut line, *l, right);
             }
             for (column, value) in line.iter().enumerate() {
-                tensor[view.place(row, column)] = *value;
+                tensor[view.index(row, column)] = *value;
             }
         }
         if self.rank == 0 {
@@ -83,12 +83,12 @@ impl<S: Scalar> Factors<S> {
 
 /// Returns the factors `U √S'` and `√S' Vᵀ` of a matrix, where `S' = max(S − τ, 0)` with zeros dropped.
 /// Returns `None` if the decomposition fails, for example on non-finite input.
-fn shrink<S: Scalar>(view: View, tensor: &[S], tau: f64) -> Option<Factors<S>> {
+fn shrink<S: Scalar>(view: MatrixView, tensor: &[S], tau: f64) -> Option<LowRankFactors<S>> {
     if tensor.iter().any(|value| !value.wide().is_finite()) {
         return None;
     }
     let matrix =
-        DMatrix::from_fn(view.rows(), view.columns(), |row, column| tensor[view.place(row, column)].wide());
+        DMatrix::from_fn(view.rows(), view.columns(), |row, column| tensor[view.index(row, column)].wide());
     let most = ITERATIONS * view.rows().max(view.columns());
     let svd = matrix.try_svd(true, true, f64::EPSILON * 5.0, most)?;
     let u = svd.u?;
@@ -97,7 +97,7 @@ fn shrink<S: Scalar>(view: View, tensor: &[S], tau: f64) -> Option<Factors<S>> {
     let kept: Vec<usize> = (0..roots.len()).filter(|k| roots[*k] > 0.0).collect();
     let left = (0..view.rows()).flat_map(|row| kept.iter().map(move |k| (row, *k)));
     let right = kept.iter().flat_map(|k| (0..view.columns()).map(move |column| (*k, column)));
-    Some(Factors {
+    Some(LowRankFactors {
         rank: kept.len(),
         left: left.map(|(row, k)| S::of(u[(row, k)] * roots[k])).collect(),
         right: right.map(|(k, column)| S::of(roots[k] * vt[(k, column)])).collect(),
@@ -114,7 +114,7 @@ pub(crate) fn threshold<S: Scalar>(w: &mut [S], shapes: &[Vec<usize>], tau: f64)
         let length = shape.iter().product::<usize>();
         let (tensor, tail) = rest.split_at_mut(length);
         rest = tail;
-        let found = View::of(shape).and_then(|view| Some((view, shrink(view, tensor, tau)?)));
+        let found = MatrixView::from_shape(shape).and_then(|view| Some((view, shrink(view, tensor, tau)?)));
         let Some((view, factors)) = found else {
             packed.push(S::of(DENSE));
             packed.extend_from_slice(tensor);
@@ -148,7 +148,7 @@ pub(crate) fn rebuild<S: Scalar>(packed: &[S], shapes: &[Vec<usize>]) -> Option<
             rest = tail;
             continue;
         }
-        let view = View::of(shape)?;
+        let view = MatrixView::from_shape(shape)?;
         let most = view.rows().min(view.columns()) as f64;
         let rank =
             Some(rank.wide()).filter(|rank| (0.0..=most).contains(rank) && rank.fract() == 0.0)? as usize;
@@ -157,7 +157,7 @@ pub(crate) fn rebuild<S: Scalar>(packed: &[S], shapes: &[Vec<usize>]) -> Option<
         rest = tail;
         let at = w.len();
         w.resize(at + length, S::ZERO);
-        Factors { rank, left: left.to_vec(), right: right.to_vec() }.multiply(view, &mut w[at..]);
+        LowRankFactors { rank, left: left.to_vec(), right: right.to_vec() }.multiply(view, &mut w[at..]);
     }
     rest.is_empty().then_some(w)
 }
@@ -165,14 +165,14 @@ pub(crate) fn rebuild<S: Scalar>(packed: &[S], shapes: &[Vec<usize>]) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seed::{mix, unit};
+    use crate::seed::{mix, unit_interval};
 
     fn some(salt: u64, length: usize) -> Vec<f32> {
-        (0..length as u64).map(|at| unit(mix(mix(salt) ^ at)) as f32 - 0.5).collect()
+        (0..length as u64).map(|at| unit_interval(mix(mix(salt) ^ at)) as f32 - 0.5).collect()
     }
 
-    fn singular(view: View, tensor: &[f64]) -> Vec<f64> {
-        let matrix = DMatrix::from_fn(view.rows(), view.columns(), |r, c| tensor[view.place(r, c)]);
+    fn singular(view: MatrixView, tensor: &[f64]) -> Vec<f64> {
+        let matrix = DMatrix::from_fn(view.rows(), view.columns(), |r, c| tensor[view.index(r, c)]);
         matrix.singular_values().iter().copied().collect()
     }
 
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn singular_values_are_shrunk_and_ranks_fall() {
         for shape in [vec![5, 7], vec![3, 4, 2, 3]] {
-            let view = View::of(&shape).unwrap();
+            let view = MatrixView::from_shape(&shape).unwrap();
             let first: Vec<f64> = some(1, shape.iter().product()).into_iter().map(f64::from).collect();
             let before = singular(view, &first);
             let mut last = usize::MAX;

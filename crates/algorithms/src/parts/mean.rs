@@ -26,13 +26,13 @@ pub(crate) fn uniform_fold(name: &'static str) -> Fold {
 }
 
 /// Builds a map of named vectors from `(name, values)` pairs.
-pub(crate) fn named<S, const N: usize>(vectors: [(&str, Vec<S>); N]) -> Vectors<S> {
+pub(crate) fn named_vectors<S, const N: usize>(vectors: [(&str, Vec<S>); N]) -> Vectors<S> {
     vectors.into_iter().map(|(name, vector)| (name.to_owned(), Arc::new(vector))).collect()
 }
 
 /// Uploads only Δ_i and stores no client state.
 pub(crate) fn upload_delta<S: Scalar>(run: LocalRun<S>) -> Finished<S> {
-    Finished { upload: named([(DELTA, run.into_delta())]), next: Vectors::new() }
+    Finished { upload: named_vectors([(DELTA, run.into_delta())]), next: Vectors::new() }
 }
 
 /// Computes `next[name] += a · error[from]` if both vectors exist.

@@ -21,7 +21,7 @@ pub(crate) const SECOND: &str = "v";
 /// The initial value of the second moment v.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Form {
+pub enum SecondMomentInit {
     /// v starts at `τ²`, as in the paper.
     #[default]
     Reddi,
@@ -29,7 +29,7 @@ pub enum Form {
     FlSimulator,
 }
 
-impl Form {
+impl SecondMomentInit {
     /// Returns the initial element value of the server vector `name`.
     fn initial<S: Scalar>(self, name: &str, tau: f64) -> S {
         match self {
@@ -78,7 +78,7 @@ pub(crate) struct AdaptiveServer<F> {
     pub(crate) server_lr: f64,
     pub(crate) beta1: f64,
     pub(crate) tau: f64,
-    pub(crate) form: Form,
+    pub(crate) form: SecondMomentInit,
     pub(crate) weighting: Weighting,
     /// Computes the new v from `(v, Δ̄²)`, element by element.
     pub(crate) second_moment: F,
@@ -107,3 +107,9 @@ impl<S: Scalar, F: Fn(S, S) -> S + Send + Sync> Algorithm<S> for AdaptiveServer<
         apply(server, mean, [self.server_lr, self.beta1, self.tau], &self.second_moment);
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SecondMomentInit`")]
+pub use self::SecondMomentInit as Form;

@@ -1,6 +1,6 @@
 //! Algorithms that are defined in terms of another algorithm, such as FedGamma (SCAFFOLD with a SAM perturbation).
 
-use super::estimated;
+use super::estimated_perturbation;
 use crate::{
     Algorithm, Finished, LocalRun, RoundFacts, Scalar, Vectors,
     fold::Fold,
@@ -68,14 +68,18 @@ impl<S: Scalar, V: Variant> Algorithm<S> for V {
         let probe = match self.perturbation() {
             None => return plan,
             Some(Perturbation::Gradient { rho }) => Probe::ascent(S::of(rho)),
-            Some(Perturbation::Estimated { rho }) => estimated::probe(down, state, rho),
+            Some(Perturbation::Estimated { rho }) => estimated_perturbation::probe(down, state, rho),
         };
         LocalPlan { probe, ..plan }
     }
 
     fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         let finished = self.underlying::<S>().finish(run, down, state);
-        if stores_previous_model(self) { estimated::keep(finished, down) } else { finished }
+        if stores_previous_model(self) {
+            estimated_perturbation::store_received_model(finished, down)
+        } else {
+            finished
+        }
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, run: (u32, S)) {

@@ -14,7 +14,7 @@ use crate::{
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
-        aligned::{self, DUAL, THEN},
+        aligned_duals::{self, DUAL, THEN},
         mean::delta_fold,
     },
     rule::{Settings, positive},
@@ -70,19 +70,19 @@ impl<S: Scalar> Algorithm<S> for AFedPd {
     }
 
     fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let shift = Some(Arc::new(aligned::dual(down, state)));
+        let shift = Some(Arc::new(aligned_duals::dual(down, state)));
         LocalPlan { shift, prox: S::of(self.prox), ..LocalPlan::default() }
     }
 
     fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
-        aligned::finish(run, aligned::dual(down, state), self.prox)
+        aligned_duals::finish(run, aligned_duals::dual(down, state), self.prox)
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        aligned::realign(next, error, self.prox);
+        aligned_duals::realign(next, error, self.prox);
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
-        aligned::apply(server, mean, self.prox);
+        aligned_duals::apply(server, mean, self.prox);
     }
 }

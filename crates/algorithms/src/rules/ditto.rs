@@ -20,7 +20,7 @@ use crate::{
     axpy,
     fold::Fold,
     local::LocalPlan,
-    personal::{Effort, PERSONAL, PersonalPlan},
+    personal::{PERSONAL, PersonalPlan, PersonalTraining},
     rule::{in_range, make_base, non_negative, parse, positive, wrapper_defaults},
     scale,
 };
@@ -101,8 +101,11 @@ fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError
             expected,
         });
     }
-    let effort =
-        Effort { epochs: personal_epochs, steps: personal_steps, lr: personal_lr.map(|lr| lr as f32) };
+    let effort = PersonalTraining {
+        epochs: personal_epochs,
+        steps: personal_steps,
+        lr: personal_lr.map(|lr| lr as f32),
+    };
     Ok(Box::new(Ditto { base, lambda: S::of(lambda), effort }))
 }
 
@@ -110,7 +113,7 @@ fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError
 struct Ditto<S: Scalar> {
     base: Box<dyn Algorithm<S>>,
     lambda: S,
-    effort: Effort,
+    effort: PersonalTraining,
 }
 
 impl<S: Scalar> Algorithm<S> for Ditto<S> {
@@ -138,7 +141,7 @@ impl<S: Scalar> Algorithm<S> for Ditto<S> {
         Some(PersonalPlan { start, plan: LocalPlan { shift, prox: self.lambda, ..LocalPlan::default() } })
     }
 
-    fn effort(&self) -> Option<Effort> {
+    fn effort(&self) -> Option<PersonalTraining> {
         Some(self.effort)
     }
 

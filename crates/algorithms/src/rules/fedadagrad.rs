@@ -9,7 +9,7 @@ use crate::{
     Algorithm, ParamError, Rule, Scalar,
     fold::Weighting,
     parts::{
-        moments::{self, AdaptiveServer, Form},
+        moments::{self, AdaptiveServer, SecondMomentInit},
         variant::Variant,
     },
     rule::Settings,
@@ -31,14 +31,20 @@ pub struct FedAdagrad {
     /// Adaptivity τ, the term added to the step's denominator. Must be above 0.
     pub tau: f64,
     /// Initial second moment: τ² with `reddi` (as in the paper), or 0 with `fl-simulator`.
-    pub form: Form,
+    pub form: SecondMomentInit,
     /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
 }
 
 impl Default for FedAdagrad {
     fn default() -> Self {
-        Self { server_lr: 0.1, beta1: 0.0, tau: 1e-3, form: Form::Reddi, weighting: Weighting::Examples }
+        Self {
+            server_lr: 0.1,
+            beta1: 0.0,
+            tau: 1e-3,
+            form: SecondMomentInit::Reddi,
+            weighting: Weighting::Examples,
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{
     Algorithm, ParamError, Rule, Scalar,
     fold::Weighting,
     parts::{
-        moments::{self, AdaptiveServer, Form},
+        moments::{self, AdaptiveServer, SecondMomentInit},
         variant::Variant,
     },
     rule::Settings,
@@ -34,7 +34,7 @@ pub struct FedAdam {
     /// Adaptivity τ, the term added to the step's denominator. Must be above 0.
     pub tau: f64,
     /// Initial second moment: τ² with `reddi` (as in the paper), or 0 with `fl-simulator`.
-    pub form: Form,
+    pub form: SecondMomentInit,
     /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
 }
@@ -46,7 +46,7 @@ impl Default for FedAdam {
             beta1: 0.9,
             beta2: 0.99,
             tau: 1e-3,
-            form: Form::Reddi,
+            form: SecondMomentInit::Reddi,
             weighting: Weighting::Examples,
         }
     }

@@ -16,8 +16,9 @@ use crate::{
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
-        amended, dynamic,
+        dynamic_regulariser,
         mean::{DELTA, delta_fold, move_model},
+        primal_dual,
     },
     rule::{Settings, non_negative, positive},
 };
@@ -64,20 +65,20 @@ impl<S: Scalar> Algorithm<S> for FedAdmm {
     }
 
     fn plan(&self, _down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let shift = dynamic::shift(state, self.prox);
+        let shift = dynamic_regulariser::shift(state, self.prox);
         LocalPlan { shift, prox: S::of(self.prox), ..LocalPlan::default() }
     }
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         match self.form {
-            Form::Mean => amended::finish(run, state),
-            Form::Tracking => dynamic::finish(run, state),
+            Form::Mean => primal_dual::finish(run, state),
+            Form::Tracking => dynamic_regulariser::finish(run, state),
         }
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
         if self.form == Form::Tracking {
-            dynamic::realign(next, error);
+            dynamic_regulariser::realign(next, error);
         }
     }
 

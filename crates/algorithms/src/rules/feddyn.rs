@@ -9,7 +9,7 @@ use crate::{
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
-        dynamic::{self, MEMORY},
+        dynamic_regulariser::{self, MEMORY},
         mean::delta_fold,
     },
     rule::Settings,
@@ -37,7 +37,7 @@ impl Settings for FedDyn {
     const NAME: &'static str = "feddyn";
 
     fn check(&self) -> Result<(), ParamError> {
-        dynamic::check(Self::NAME, self.prox)
+        dynamic_regulariser::check(Self::NAME, self.prox)
     }
 }
 
@@ -59,19 +59,19 @@ impl<S: Scalar> Algorithm<S> for FedDyn {
     }
 
     fn plan(&self, _down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let shift = dynamic::shift(state, self.prox);
+        let shift = dynamic_regulariser::shift(state, self.prox);
         LocalPlan { shift, prox: S::of(self.prox), ..LocalPlan::default() }
     }
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
-        dynamic::finish(run, state)
+        dynamic_regulariser::finish(run, state)
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        dynamic::realign(next, error);
+        dynamic_regulariser::realign(next, error);
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        dynamic::apply(server, mean, facts);
+        dynamic_regulariser::apply(server, mean, facts);
     }
 }

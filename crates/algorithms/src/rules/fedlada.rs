@@ -1,6 +1,6 @@
 //! FedLADA: local AMSGrad with a shared second moment, corrected by the previous round's mean direction g_a
 //! (Sun et al., "Efficient Federated Learning via Local Adaptive Amended Optimizer with Linear Speedup",
-//! 2023, Algorithm 1). See `local::Update::Amsgrad` for the step.
+//! 2023, Algorithm 1). See `local::LocalUpdateRule::Amsgrad` for the step.
 //!
 //! Traffic: 3d down (w, v, g_a), 2d up, since the server derives g_a from the changes. Client state: none.
 //! Server state: w, v, g_a (3d).
@@ -12,7 +12,7 @@
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
-    local::{LocalPlan, SECOND, Update},
+    local::{LocalPlan, LocalUpdateRule, SECOND},
     parts::mean::{DELTA, delta_fold, direction_fold, move_model, server_vector, uniform_fold, upload_delta},
     rule::{Settings, decay, in_range, non_negative},
     scale,
@@ -86,7 +86,7 @@ impl<S: Scalar> Algorithm<S> for FedLada {
     }
 
     fn plan(&self, down: &Vectors<S>, _state: &Vectors<S>) -> LocalPlan<S> {
-        let update = Update::Amsgrad {
+        let update = LocalUpdateRule::Amsgrad {
             beta1: S::of(self.beta1),
             beta2: S::of(self.beta2),
             mix: S::of(self.alpha),

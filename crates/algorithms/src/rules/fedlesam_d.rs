@@ -10,7 +10,7 @@ use super::feddyn::FedDyn;
 use crate::{
     Algorithm, ParamError, Rule, Scalar,
     parts::{
-        dynamic,
+        dynamic_regulariser,
         variant::{Perturbation, Variant},
     },
     rule::{Settings, non_negative},
@@ -41,7 +41,7 @@ impl Settings for FedLesamD {
     const NAME: &'static str = "fedlesam-d";
 
     fn check(&self) -> Result<(), ParamError> {
-        dynamic::check(Self::NAME, self.prox)?;
+        dynamic_regulariser::check(Self::NAME, self.prox)?;
         non_negative(Self::NAME, "rho", self.rho)
     }
 }

@@ -11,7 +11,7 @@
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
     fold::{Fold, Scale, Weighting},
-    parts::mean::{DELTA, move_model, named},
+    parts::mean::{DELTA, move_model, named_vectors},
     rule::{Settings, non_negative},
 };
 use serde::{Deserialize, Serialize};
@@ -68,7 +68,7 @@ impl<S: Scalar> Algorithm<S> for FedNova {
                 *change *= shorter;
             }
         }
-        Finished { upload: named([(DELTA, delta), (STEPS, vec![steps])]), next: Vectors::new() }
+        Finished { upload: named_vectors([(DELTA, delta), (STEPS, vec![steps])]), next: Vectors::new() }
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {

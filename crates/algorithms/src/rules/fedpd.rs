@@ -13,8 +13,9 @@ use crate::{
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
-        amended, dynamic,
+        dynamic_regulariser,
         mean::{DELTA, delta_fold, move_model},
+        primal_dual,
     },
     rule::{Settings, positive},
 };
@@ -60,12 +61,12 @@ impl<S: Scalar> Algorithm<S> for FedPd {
     }
 
     fn plan(&self, _down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let shift = dynamic::shift(state, self.prox);
+        let shift = dynamic_regulariser::shift(state, self.prox);
         LocalPlan { shift, prox: S::of(self.prox), ..LocalPlan::default() }
     }
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
-        amended::finish(run, state)
+        primal_dual::finish(run, state)
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {

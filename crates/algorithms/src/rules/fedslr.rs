@@ -21,13 +21,13 @@
 use crate::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, RoundFacts, Rule, Scalar, Vector, Vectors, axpy,
     fold::{Fold, Weighting},
-    local::{LocalPlan, Probe, Update},
+    local::{LocalPlan, LocalUpdateRule, Probe},
     parts::{
-        dynamic::{self, MEMORY},
+        dynamic_regulariser::{self, MEMORY},
         low_rank,
         mean::{delta_fold, server_vector},
     },
-    personal::{Effort, PERSONAL, PersonalPlan},
+    personal::{PERSONAL, PersonalPlan, PersonalTraining},
     rule::{Settings, in_range, non_negative},
     zeros,
 };
@@ -67,7 +67,7 @@ impl Settings for FedSlr {
     const NAME: &'static str = "fedslr";
 
     fn check(&self) -> Result<(), ParamError> {
-        dynamic::check(Self::NAME, self.prox)?;
+        dynamic_regulariser::check(Self::NAME, self.prox)?;
         non_negative(Self::NAME, "rank_threshold", self.rank_threshold)?;
         non_negative(Self::NAME, "sparse_threshold", self.sparse_threshold)?;
         in_range(Self::NAME, "sparse_epochs", self.sparse_epochs.into(), |n| n >= 1.0, "at least 1")
@@ -104,20 +104,20 @@ impl<S: Scalar> Algorithm<S> for FedSlr {
     }
 
     fn plan(&self, _down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let shift = dynamic::shift(state, self.prox);
+        let shift = dynamic_regulariser::shift(state, self.prox);
         LocalPlan { shift, prox: S::of(self.prox), ..LocalPlan::default() }
     }
 
     fn personal(&self, down: &Vectors<S>, state: &Vectors<S>) -> Option<PersonalPlan<S>> {
         let w = &down[MODEL];
-        let update = Update::Sparse { threshold: S::of(self.sparse_threshold) };
+        let update = LocalUpdateRule::Sparse { threshold: S::of(self.sparse_threshold) };
         // The steps update p, and gradients are evaluated at p + w.
         let plan = LocalPlan { probe: Probe::Fixed(Arc::clone(w)), update, ..LocalPlan::default() };
         Some(PersonalPlan { start: zeros(state, PERSONAL, w.len()), plan })
     }
 
-    fn effort(&self) -> Option<Effort> {
-        Some(Effort { epochs: Some(self.sparse_epochs), ..Effort::default() })
+    fn effort(&self) -> Option<PersonalTraining> {
+        Some(PersonalTraining { epochs: Some(self.sparse_epochs), ..PersonalTraining::default() })
     }
 
     fn personal_model(&self, model: &Vector<S>, state: &Vectors<S>) -> Option<Vector<S>> {
@@ -128,17 +128,17 @@ impl<S: Scalar> Algorithm<S> for FedSlr {
 
     fn finish(&self, mut run: LocalRun<S>, _down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         let own = run.personal.take().unwrap_or_else(|| zeros(state, PERSONAL, run.end.len()));
-        let mut finished = dynamic::finish(run, state);
+        let mut finished = dynamic_regulariser::finish(run, state);
         finished.next.insert(PERSONAL.to_owned(), own);
         finished
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        dynamic::realign(next, error);
+        dynamic_regulariser::realign(next, error);
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        dynamic::apply(server, mean, facts);
+        dynamic_regulariser::apply(server, mean, facts);
         if self.shapes.is_empty() || self.rank_threshold == 0.0 {
             return;
         }

@@ -15,7 +15,7 @@ use crate::{
     fold::{Fold, Weighting},
     local::{DUAL, LocalPlan, Probe, norm},
     parts::{
-        dynamic::{self, MEMORY},
+        dynamic_regulariser::{self, MEMORY},
         mean::{DELTA, add_error, delta_fold, server_vector, uniform_fold},
     },
     rule::{Settings, non_negative},
@@ -47,7 +47,7 @@ impl Settings for FedSmoo {
     const NAME: &'static str = "fedsmoo";
 
     fn check(&self) -> Result<(), ParamError> {
-        dynamic::check(Self::NAME, self.prox)?;
+        dynamic_regulariser::check(Self::NAME, self.prox)?;
         non_negative(Self::NAME, "rho", self.rho)
     }
 }
@@ -81,26 +81,26 @@ impl<S: Scalar> Algorithm<S> for FedSmoo {
         let anchor = down[ANCHOR].clone();
         let dual = zeros(state, DUAL, anchor.len());
         let probe = Probe::Dynamic { rho: S::of(self.rho), dual, anchor };
-        let shift = dynamic::shift(state, self.prox);
+        let shift = dynamic_regulariser::shift(state, self.prox);
         LocalPlan { shift, prox: S::of(self.prox), probe, ..LocalPlan::default() }
     }
 
     fn finish(&self, mut run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         let carried = run.carried.remove(DUAL);
         let dual = carried.unwrap_or_else(|| zeros(state, DUAL, down[ANCHOR].len()));
-        let mut finished = dynamic::finish(run, state);
+        let mut finished = dynamic_regulariser::finish(run, state);
         finished.upload.insert(DUAL.to_owned(), Arc::clone(&dual));
         finished.next.insert(DUAL.to_owned(), dual);
         finished
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        dynamic::realign(next, error);
+        dynamic_regulariser::realign(next, error);
         add_error(next, DUAL, S::ONE, error, DUAL);
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        dynamic::apply(server, mean, facts);
+        dynamic_regulariser::apply(server, mean, facts);
         let reach = self.rho / (norm(&mean[DUAL]) + 1e-7);
         let anchor = server_vector(server, ANCHOR);
         anchor.copy_from_slice(&mean[DUAL]);

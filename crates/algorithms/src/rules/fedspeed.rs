@@ -17,9 +17,9 @@ use crate::{
     fold::{Fold, Weighting},
     local::{LocalPlan, Probe},
     parts::{
-        amended,
-        dynamic::{self, MEMORY},
+        dynamic_regulariser::{self, MEMORY},
         mean::{DELTA, delta_fold, move_model},
+        primal_dual,
     },
     rule::{Settings, in_range, non_negative},
 };
@@ -52,7 +52,7 @@ impl Settings for FedSpeed {
     const NAME: &'static str = "fedspeed";
 
     fn check(&self) -> Result<(), ParamError> {
-        dynamic::check(Self::NAME, self.prox)?;
+        dynamic_regulariser::check(Self::NAME, self.prox)?;
         non_negative(Self::NAME, "rho", self.rho)?;
         in_range(Self::NAME, "alpha", self.alpha, |alpha| (0.0..=1.0).contains(&alpha), "0 to 1")
     }
@@ -84,26 +84,26 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
             Form::Code => Probe::ascent(rho),
             Form::Paper => Probe::merged(rho, S::of(self.alpha)),
         };
-        let shift = dynamic::shift(state, self.prox);
+        let shift = dynamic_regulariser::shift(state, self.prox);
         LocalPlan { shift, prox: S::of(self.prox), probe, ..LocalPlan::default() }
     }
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         match self.form {
-            Form::Code => dynamic::finish(run, state),
-            Form::Paper => amended::finish(run, state),
+            Form::Code => dynamic_regulariser::finish(run, state),
+            Form::Paper => primal_dual::finish(run, state),
         }
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
         if self.form == Form::Code {
-            dynamic::realign(next, error);
+            dynamic_regulariser::realign(next, error);
         }
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
         match self.form {
-            Form::Code => dynamic::apply(server, mean, facts),
+            Form::Code => dynamic_regulariser::apply(server, mean, facts),
             Form::Paper => move_model(server, S::ONE, &mean[DELTA]),
         }
     }

@@ -11,7 +11,7 @@ use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::{LocalPlan, norm},
-    parts::mean::{DELTA, delta_fold, move_model, named, uniform_fold},
+    parts::mean::{DELTA, delta_fold, move_model, named_vectors, uniform_fold},
     rule::{Settings, in_range},
     scale,
 };
@@ -66,7 +66,7 @@ impl<S: Scalar> Algorithm<S> for QFedAvg {
         let squares = norm(&delta) * norm(&delta);
         let normaliser = (self.q * pow(loss, self.q - 1.0) * squares / lr + weight) / UNIT;
         scale(&mut delta, S::of(weight));
-        let upload = named([(DELTA, delta), (NORMALISER, vec![S::of(normaliser)])]);
+        let upload = named_vectors([(DELTA, delta), (NORMALISER, vec![S::of(normaliser)])]);
         Finished { upload, next: Vectors::new() }
     }
 

@@ -8,7 +8,7 @@ use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
     fold::Fold,
     local::LocalPlan,
-    parts::control::{self, CONTROL},
+    parts::control_variates::{self, CONTROL},
     rule::{Settings, non_negative},
 };
 use serde::{Deserialize, Serialize};
@@ -57,23 +57,23 @@ impl<S: Scalar> Algorithm<S> for Scaffold {
     }
 
     fn folds(&self) -> Vec<Fold> {
-        control::folds()
+        control_variates::folds()
     }
 
     fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        LocalPlan { shift: Some(control::shift(down, state)), ..LocalPlan::default() }
+        LocalPlan { shift: Some(control_variates::shift(down, state)), ..LocalPlan::default() }
     }
 
     fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
-        control::finish(run, down, state)
+        control_variates::finish(run, down, state)
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, run: (u32, S)) {
         let (steps, lr) = run;
-        control::realign(next, error, steps, lr);
+        control_variates::realign(next, error, steps, lr);
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        control::apply(server, mean, facts, self.server_lr);
+        control_variates::apply(server, mean, facts, self.server_lr);
     }
 }

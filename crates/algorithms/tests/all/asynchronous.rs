@@ -3,7 +3,7 @@
 
 use algorithms::{
     MODEL, Params, RoundFacts, Vector, Vectors, make_as,
-    staleness::{Staleness, mix},
+    staleness::{StalenessWeight, fedasync_change},
 };
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ fn a_worker_alone_mixes_geometrically() {
         for t in 1..30 {
             let w = server[MODEL][0];
             let mut mixed = [change(w)];
-            mix(&mut mixed, &[w], &[w], alpha);
+            fedasync_change(&mut mixed, &[w], &[w], alpha);
             step("fedavg", &Params::new(), &mut server, mixed[0]);
             near(server[MODEL][0], B + (1.0 - alpha * (1.0 - Q)).powi(t) * (START - B));
         }
@@ -49,7 +49,7 @@ fn a_worker_alone_mixes_geometrically() {
 #[test]
 fn mixing_models_that_are_one_version_old_follows_its_recurrence() {
     // w_{t+1} = (1 − α s) w_t + α s (b + q (w_{t−1} − b)): e² = (1 − α s) e + α s q for e_t = w_t − b.
-    let share = 0.8 * Staleness::Polynomial { exponent: 0.5 }.weight(1);
+    let share = 0.8 * StalenessWeight::Polynomial { exponent: 0.5 }.weight(1);
     let (p, r) = (1.0 - share, share * Q);
     let root = (p * p + 4.0 * r).sqrt();
     let (e1, e2) = (f64::midpoint(p, root), f64::midpoint(p, -root));
@@ -61,7 +61,7 @@ fn mixing_models_that_are_one_version_old_follows_its_recurrence() {
         let w = server[MODEL][0];
         near(w - B, a * e1.powi(t) + b * e2.powi(t));
         let mut mixed = [change(older)];
-        mix(&mut mixed, &[older], &[w], share);
+        fedasync_change(&mut mixed, &[older], &[w], share);
         step("fedavg", &Params::new(), &mut server, mixed[0]);
         older = w;
     }
@@ -70,7 +70,7 @@ fn mixing_models_that_are_one_version_old_follows_its_recurrence() {
 #[test]
 fn a_buffer_of_stale_changes_follows_its_recurrence() {
     // w_{t+1} = w_t + η_g s (q − 1)(w_{t−1} − b): e² = e − c with c = η_g s (1 − q).
-    let weight = Staleness::Hinge { a: 1.0, b: 0 }.weight(1);
+    let weight = StalenessWeight::Hinge { a: 1.0, b: 0 }.weight(1);
     near(weight, 0.5);
     let c = 0.9 * weight * (1.0 - Q);
     let root = (1.0 - 4.0 * c).sqrt();
@@ -93,7 +93,7 @@ fn a_buffer_of_stale_changes_follows_its_recurrence() {
 fn a_buffer_feeds_any_server_optimiser() {
     // FedAdam's first step from one fresh buffer: m = (1 − β1) D, v = τ² β2 + (1 − β2) D².
     let (rule, keys) = ("fedadam", Params::new());
-    let mut buffered = algorithms::fresh_server(
+    let mut buffered = algorithms::initial_server_state(
         make_as::<f64>(rule, &keys).expect("a rule").as_ref(),
         Arc::new(vec![START]),
     );

@@ -2,9 +2,9 @@
 
 use algorithms::{
     Algorithm, LocalRun, MODEL, Params, RoundFacts, Vectors,
-    buffered::{BUFFERS, Buffered},
-    fold::{ELEMENT_MAX, UploadFacts, accumulators},
-    fresh_server, make,
+    fold::{ELEMENT_MAX, UploadMetadata, accumulators},
+    initial_server_state, make,
+    model_buffers::{BUFFERS, BufferAggregation},
     rules::RULES,
     seed,
 };
@@ -19,12 +19,12 @@ struct Worker {
     buffers: Vec<f32>,
 }
 
-fn buffered(kind: &str, tensors: Vec<usize>) -> Buffered {
-    Buffered::new(make(kind, &Params::new()).unwrap(), tensors)
+fn buffered(kind: &str, tensors: Vec<usize>) -> BufferAggregation {
+    BufferAggregation::new(make(kind, &Params::new()).unwrap(), tensors)
 }
 
 fn server(algorithm: &dyn Algorithm, buffers: &[f32]) -> Vectors {
-    let mut server = fresh_server(algorithm, Arc::new(vec![0.5; D]));
+    let mut server = initial_server_state(algorithm, Arc::new(vec![0.5; D]));
     assert_eq!(server.get(BUFFERS).map(|all| all.len()), Some(buffers.len()));
     server.insert(BUFFERS.to_owned(), Arc::new(buffers.to_vec()));
     server
@@ -47,7 +47,7 @@ fn round(algorithm: &dyn Algorithm, server: &mut Vectors, workers: &[Worker]) {
             upload.values().all(|vector| vector.iter().all(fits)),
             "an update would be refused: {upload:?}"
         );
-        let facts = UploadFacts { examples: worker.examples, steps: 2, lr: 0.1 };
+        let facts = UploadMetadata { examples: worker.examples, steps: 2, lr: 0.1 };
         for sum in &mut sums {
             sum.accumulate(&upload[sum.fold().from], &facts);
         }
@@ -92,7 +92,7 @@ fn variances_of_raw_pixels_stay_positive_under_a_server_optimiser() {
     let mut server = server(&algorithm, &[1.0; CHANNELS as usize]);
     // Variances range from 0 (a channel that sees a single colour) to 255².
     let seen = |worker: u64, round: u64, channel: u64| {
-        let share = seed::unit(seed::derive(1, "variance", &[worker, round, channel]));
+        let share = seed::unit_interval(seed::derive(1, "variance", &[worker, round, channel]));
         (if channel.is_multiple_of(8) { 0.0 } else { share * 65_025.0 }) as f32
     };
     for number in 0..20 {
@@ -116,7 +116,7 @@ fn no_rule_notices_buffers() {
     for rule in RULES {
         let (with, without) = (buffered(rule.name, vec![1, 1]), make(rule.name, &Params::new()).unwrap());
         let mut beside = server(&with, &[0.0, 300.0]);
-        let mut alone = fresh_server(without.as_ref(), Arc::new(vec![0.5; D]));
+        let mut alone = initial_server_state(without.as_ref(), Arc::new(vec![0.5; D]));
         for step in 1..4 {
             let end = 64.0 * step as f32;
             let workers = [1.0, 3.0].map(|k| Worker { examples: 2, buffers: vec![end, 300.0 + k * end] });

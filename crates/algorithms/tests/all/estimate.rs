@@ -1,7 +1,9 @@
 //! Compares SPSA gradient estimates with a Python reference and with their theoretical bias and variance.
 
 use algorithms::{
-    estimate::{Directions, Estimator, Law, element, key},
+    estimate::{
+        PerturbationDirections, PerturbationDistribution, SpsaEstimator, direction_element, direction_key,
+    },
     seed,
 };
 use serde::Deserialize;
@@ -48,7 +50,7 @@ fn golden() -> Golden {
     serde_json::from_str(include_str!("../fixtures/estimates.json")).expect("golden vectors")
 }
 
-fn law(name: &str) -> Law {
+fn law(name: &str) -> PerturbationDistribution {
     serde_json::from_value(name.into()).expect("a law")
 }
 
@@ -75,21 +77,34 @@ impl Golden {
         inputs.iter().zip(labels).map(|(input, label)| of(input, *label)).sum::<f64>() / labels.len() as f64
     }
 
-    fn estimate(&self, worker: &str, by: Estimator, key: u64, w: &[f64], grad: &mut [f64]) -> f64 {
-        let directions = Directions { key, before: 0, frozen: None };
+    fn estimate(&self, worker: &str, by: SpsaEstimator, key: u64, w: &[f64], grad: &mut [f64]) -> f64 {
+        let directions = PerturbationDirections { key, before: 0, frozen: None };
         let losses = |sides: [&[f64]; 2]| Ok::<_, Infallible>(sides.map(|prompt| self.loss(worker, prompt)));
         by.gradient(w, directions, grad, losses).unwrap_or_else(|never| match never {})
     }
 
     /// Runs a worker's local steps with the published gain sequences, which continue across rounds.
-    fn local(&self, worker: &str, round: u64, expected: &Expected, law: Law, start: &[f64]) -> Vec<f64> {
+    fn local(
+        &self,
+        worker: &str,
+        round: u64,
+        expected: &Expected,
+        law: PerturbationDistribution,
+        start: &[f64],
+    ) -> Vec<f64> {
         let Settings { steps, draws, beta, a, c, alpha, gamma, o } = expected.local;
         let (mut w, mut grad) = (start.to_vec(), vec![0.0; start.len()]);
         let mut momentum = vec![0.0; start.len()];
         for step in 0..steps {
             let t = round as f64 * f64::from(steps) + f64::from(step) + 1.0;
-            let by = Estimator { draws, reach: c / t.powf(gamma), law };
-            self.estimate(worker, by, key(self.seed, round, seed::word(worker), step), &w, &mut grad);
+            let by = SpsaEstimator { draws, reach: c / t.powf(gamma), law };
+            self.estimate(
+                worker,
+                by,
+                direction_key(self.seed, round, seed::hash_name(worker), step),
+                &w,
+                &mut grad,
+            );
             for ((w, g), m) in w.iter_mut().zip(&grad).zip(&mut momentum) {
                 *m = beta * *m + g;
                 *w -= a / (t + o).powf(alpha) * (g + beta * *m);
@@ -102,17 +117,18 @@ impl Golden {
 #[test]
 fn directions_and_estimates_are_those_of_the_reference() {
     let golden = golden();
-    let first = key(golden.seed, 0, seed::word("w1"), 0);
+    let first = direction_key(golden.seed, 0, seed::hash_name("w1"), 0);
     assert_eq!(first.to_string(), golden.key);
     near(golden.loss("w1", &[0.0; 6]), golden.loss_at_0);
     for (name, expected) in &golden.laws {
         for (draw, want) in expected.first_directions.iter().enumerate() {
             let draw = seed::mix(first ^ draw as u64);
-            let got: Vec<f64> = (0..want.len()).map(|index| element(draw, index, law(name))).collect();
+            let got: Vec<f64> =
+                (0..want.len()).map(|index| direction_element(draw, index, law(name))).collect();
             all_near(&got, want);
         }
         let mut grad = [0.0; 6];
-        let by = Estimator { draws: 5, reach: 0.01, law: law(name) };
+        let by = SpsaEstimator { draws: 5, reach: 0.01, law: law(name) };
         near(golden.estimate("w1", by, first, &[0.0; 6], &mut grad), expected.mean_loss);
         all_near(&grad, &expected.estimate);
     }
@@ -137,12 +153,12 @@ fn three_workers_tune_a_prompt_as_the_reference_does() {
 }
 
 /// Returns single-draw gradient estimates for a linear function.
-fn of_a_line(slope: &[f64], law: Law, estimates: u64) -> Vec<Vec<f64>> {
-    let by = Estimator { draws: 1, reach: 0.01, law };
+fn of_a_line(slope: &[f64], law: PerturbationDistribution, estimates: u64) -> Vec<Vec<f64>> {
+    let by = SpsaEstimator { draws: 1, reach: 0.01, law };
     let loss = |w: &[f64]| w.iter().zip(slope).map(|(w, g)| w * g).sum::<f64>();
     let one = |at| {
         let mut grad = vec![0.0; slope.len()];
-        let directions = Directions { key: seed::mix(at), before: 0, frozen: None };
+        let directions = PerturbationDirections { key: seed::mix(at), before: 0, frozen: None };
         let zeros = vec![0.0; slope.len()];
         let seen = by.gradient(&zeros, directions, &mut grad, |sides| Ok::<_, Infallible>(sides.map(loss)));
         assert!(seen.is_ok_and(|loss| loss.abs() < 1e-12));
@@ -156,7 +172,9 @@ fn estimates_have_no_bias_and_the_least_variance_with_signs() {
     const MANY: u64 = 4_000;
     let slope: Vec<f64> = (0..50).map(|i| (f64::from(i) * 0.7).sin()).collect();
     let square: f64 = slope.iter().map(|g| g * g).sum();
-    for (law, factor) in [(Law::Signs, 1.0), (Law::Segmented, 7.0 / 6.0)] {
+    for (law, factor) in
+        [(PerturbationDistribution::Signs, 1.0), (PerturbationDistribution::Segmented, 7.0 / 6.0)]
+    {
         let seen = of_a_line(&slope, law, MANY);
         let mut spread = 0.0;
         for (at, want) in slope.iter().enumerate() {
@@ -174,10 +192,10 @@ fn estimates_have_no_bias_and_the_least_variance_with_signs() {
 
 #[test]
 fn frozen_parts_neither_move_nor_have_a_gradient() {
-    let by = Estimator { draws: 3, reach: 0.1, law: Law::Signs };
+    let by = SpsaEstimator { draws: 3, reach: 0.1, law: PerturbationDistribution::Signs };
     let (w, mut grad) = ([1.0_f32, 2.0, 3.0, 4.0], [9.0_f32; 4]);
     let frozen = std::iter::once(1..3).collect();
-    let directions = Directions { key: 7, before: 0, frozen: Some(&frozen) };
+    let directions = PerturbationDirections { key: 7, before: 0, frozen: Some(&frozen) };
     let losses = |sides: [&[f32]; 2]| {
         assert!(sides.iter().all(|side| side[1..3] == w[1..3] && side[0] != w[0]));
         Ok::<_, Infallible>(sides.map(|side| f64::from(side[0])))

@@ -5,7 +5,7 @@ use crate::common::{Federation, golden, norm};
 use algorithms::{
     Algorithm, Finished, LocalRun, RoundFacts, Vectors,
     fold::Fold,
-    local::{LocalPlan, Update},
+    local::{LocalPlan, LocalUpdateRule},
 };
 use serde_json::{Value, json};
 
@@ -29,7 +29,10 @@ impl Algorithm<f64> for Heavy {
     }
 
     fn plan(&self, down: &Vectors<f64>, state: &Vectors<f64>) -> LocalPlan<f64> {
-        LocalPlan { update: Update::HeavyBall { momentum: f64::from(THETA) }, ..self.base.plan(down, state) }
+        LocalPlan {
+            update: LocalUpdateRule::HeavyBall { momentum: f64::from(THETA) },
+            ..self.base.plan(down, state)
+        }
     }
 
     fn finish(&self, run: LocalRun<f64>, down: &Vectors<f64>, state: &Vectors<f64>) -> Finished<f64> {

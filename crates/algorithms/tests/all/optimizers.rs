@@ -2,7 +2,7 @@
 
 use algorithms::{
     Scalar,
-    local::{LocalPlan, LocalSteps, StepSize, Update},
+    local::{LocalPlan, LocalSteps, LocalUpdateRule, StepSettings},
 };
 use serde::Deserialize;
 use std::{convert::Infallible, sync::Arc};
@@ -23,12 +23,16 @@ struct Case {
     steps: Vec<Vec<f64>>,
 }
 
-fn update<S: Scalar>(name: &str) -> Update<S> {
-    let adam =
-        |decoupled| Update::Adam { beta1: S::of(0.9), beta2: S::of(0.999), epsilon: S::of(1e-8), decoupled };
+fn update<S: Scalar>(name: &str) -> LocalUpdateRule<S> {
+    let adam = |decoupled| LocalUpdateRule::Adam {
+        beta1: S::of(0.9),
+        beta2: S::of(0.999),
+        epsilon: S::of(1e-8),
+        decoupled,
+    };
     match name {
-        "momentum" => Update::HeavyBall { momentum: S::of(0.9) },
-        "nesterov" => Update::Nesterov { momentum: S::of(0.9) },
+        "momentum" => LocalUpdateRule::HeavyBall { momentum: S::of(0.9) },
+        "nesterov" => LocalUpdateRule::Nesterov { momentum: S::of(0.9) },
         "adam" => adam(false),
         "adamw" => adam(true),
         other => panic!("no optimizer `{other}`"),
@@ -40,7 +44,7 @@ fn worst<S: Scalar>(recorded: &Recorded, case: &Case) -> f64 {
     let [start, slope, least] = [&recorded.start, &recorded.slope, &recorded.least]
         .map(|values| values.iter().map(|x| S::of(*x)).collect::<Vec<S>>());
     let plan = LocalPlan { update: update(&case.optimizer), ..LocalPlan::default() };
-    let size = StepSize {
+    let size = StepSettings {
         lr: S::of(recorded.lr),
         weight_decay: S::of(case.weight_decay),
         clip: None,

@@ -6,8 +6,9 @@ mod written;
 
 use crate::common::{Federation, Mean, distance, golden};
 use algorithms::{
-    LocalRun, MODEL, Vectors, fresh_server,
-    own::{Formulas, Inputs, Node, Op, Program, Source},
+    LocalRun, MODEL, Vectors,
+    custom::{AlgorithmProgram, ElementwiseOp, FormulaInputs, FormulaNode, Formulas, VectorSource},
+    initial_server_state,
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc};
@@ -76,7 +77,7 @@ fn files_that_are_written_from_formulas_calculate_as_these_to_the_bit() {
                 if written {
                     federation.algorithm = (rule.make)(&(rule.defaults)()).unwrap();
                     let w = federation.server[MODEL].clone();
-                    federation.server = fresh_server(federation.algorithm.as_ref(), w);
+                    federation.server = initial_server_state(federation.algorithm.as_ref(), w);
                 }
                 federation.read = read;
                 bits(&federation.run(&golden.problem.schedule, 60))
@@ -128,7 +129,7 @@ fn adam_as_a_step_is_adam() {
         let algorithm = algorithms::make_as::<f64>("own", params.as_object().unwrap()).unwrap();
         let down = Vectors::from([(MODEL.to_owned(), Arc::new(vec![1.0, -2.0]))]);
         let plan = algorithm.plan(&down, &Vectors::new());
-        let size = algorithms::local::StepSize { lr: 0.1, weight_decay: 0.0, clip: None, compat: false };
+        let size = algorithms::local::StepSettings { lr: 0.1, weight_decay: 0.0, clip: None, compat: false };
         let mut steps = algorithms::local::LocalSteps::new(&down[MODEL], &plan, size);
         for _ in 0..step {
             let done: Result<(), std::convert::Infallible> = steps.step(|w, gradient| {
@@ -153,7 +154,7 @@ fn a_step_takes_as_many_gradients_before_the_first_round_as_later() {
     let mut params = own("Everything");
     params["program"]["begin"] = json!({});
     let algorithm = algorithms::make("own", params.as_object().unwrap()).unwrap();
-    let down = algorithms::fresh_server(algorithm.as_ref(), Arc::new(vec![0.0]));
+    let down = algorithms::initial_server_state(algorithm.as_ref(), Arc::new(vec![0.0]));
     assert_eq!(algorithm.plan(&down, &Vectors::new()).probe.passes(), 2, "`rho` is 0 while `v` is");
 }
 
@@ -221,7 +222,7 @@ fn what_scalar_products_repeat_is_counted() {
         nodes.extend((0..products).map(|_| json!(["dot", 1_000, 1_000])));
         let mut program = program("Momentum");
         program["apply"] = json!({"nodes": nodes, "out": {"w": 1_000}});
-        Program::read(&program).err().map(|error| error.to_string())
+        AlgorithmProgram::read(&program).err().map(|error| error.to_string())
     };
     assert_eq!(refused(10), None);
     assert!(refused(1_000).unwrap().contains("more than 16384 operations"));
@@ -238,7 +239,7 @@ fn no_algorithm_of_the_program_hides_one_that_owners_are_asked_for() {
 
 #[test]
 fn an_owner_reads_the_formulas_in_lines() {
-    let text = Program::read(&program("Leash")).unwrap().to_string();
+    let text = AlgorithmProgram::read(&program("Leash")).unwrap().to_string();
     for line in [
         "Leash: clients are weighted equally",
         "key        forget = 0.5",
@@ -255,10 +256,10 @@ fn an_owner_reads_the_formulas_in_lines() {
 
 #[test]
 fn a_text_is_never_much_longer_than_its_program() {
-    let mut program: Program = Program::read(&program("Momentum")).unwrap();
+    let mut program: AlgorithmProgram = AlgorithmProgram::read(&program("Momentum")).unwrap();
     let first = program.apply.nodes.len();
     for at in first..first + 200 {
-        program.apply.nodes.push(Node::Each(Op::Mul, vec![at - 1, at - 1]));
+        program.apply.nodes.push(FormulaNode::Each(ElementwiseOp::Mul, vec![at - 1, at - 1]));
     }
     program.apply.out.insert("w".into(), first + 199);
     assert!(program.to_string().len() < 20_000);
@@ -266,15 +267,15 @@ fn a_text_is_never_much_longer_than_its_program() {
 
 #[test]
 fn a_long_chain_and_comparisons_of_comparisons_can_be_read() {
-    let mut program: Program = Program::read(&program("Momentum")).unwrap();
+    let mut program: AlgorithmProgram = AlgorithmProgram::read(&program("Momentum")).unwrap();
     let first = program.apply.nodes.len();
-    program.apply.nodes.push(Node::Each(Op::Less, vec![first - 1, 0]));
-    program.apply.nodes.push(Node::Each(Op::Less, vec![first, 1]));
+    program.apply.nodes.push(FormulaNode::Each(ElementwiseOp::Less, vec![first - 1, 0]));
+    program.apply.nodes.push(FormulaNode::Each(ElementwiseOp::Less, vec![first, 1]));
     program.apply.out.insert("w".into(), first + 1);
     let text = program.to_string();
     assert!(text.contains(" < beta) < server_lr"), "{text}");
     for at in first + 2..4_000 {
-        program.apply.nodes.push(Node::Each(Op::Neg, vec![at - 1]));
+        program.apply.nodes.push(FormulaNode::Each(ElementwiseOp::Neg, vec![at - 1]));
     }
     program.apply.out.insert("w".into(), 3_999);
     let text = program.to_string();
@@ -286,7 +287,7 @@ fn the_digest_of_a_program_covers_all_but_the_values_of_keys() {
     let canonical = |change: &dyn Fn(&mut Value)| {
         let mut value = program("Leash");
         change(&mut value);
-        Program::read(&value).unwrap().canonical()
+        AlgorithmProgram::read(&value).unwrap().canonical()
     };
     let plain = canonical(&|_| ());
     assert_eq!(canonical(&|value| value["keys"]["pull"] = json!(3.5)), plain);
@@ -297,14 +298,14 @@ fn the_digest_of_a_program_covers_all_but_the_values_of_keys() {
 #[test]
 fn results_may_change_places_and_blocks_do_not_show() {
     let formulas = Formulas {
-        nodes: vec![Node::Vector("a".into()), Node::Vector("b".into()), Node::Dot(0, 1)],
+        nodes: vec![FormulaNode::Vector("a".into()), FormulaNode::Vector("b".into()), FormulaNode::Dot(0, 1)],
         ..Formulas::default()
     };
     for length in [0, 1, 1023, 1024, 1025, 5000] {
         let (mut a, mut b): (Vec<f64>, Vec<f64>) = (0..length).map(|at| (f64::from(at), 2.0)).unzip();
         let (first, second) = (a.clone(), b.clone());
-        let inputs = Inputs {
-            vector: &|name| Source::Result(usize::from(name == "b")),
+        let inputs = FormulaInputs {
+            vector: &|name| VectorSource::Result(usize::from(name == "b")),
             number: &|_| 0.0,
             instead: BTreeMap::new(),
         };

@@ -5,8 +5,8 @@
 use crate::common::{Federation, distance, golden};
 use algorithms::{
     LocalRun, Vectors,
-    local::{LocalPlan, LocalSteps, StepSize, Update},
-    personal::{OWN, Own, PERSONAL},
+    local::{LocalPlan, LocalSteps, LocalUpdateRule, StepSettings},
+    personal::{OWN, PERSONAL, PersonalLayers},
 };
 use serde_json::json;
 use std::{convert::Infallible, sync::Arc};
@@ -73,7 +73,7 @@ fn ditto_comes_to_the_optimum_of_its_objective() {
 }
 
 fn steps(from: &[f64], plan: &LocalPlan<f64>, gradient: &[f64], count: usize) -> LocalRun<f64> {
-    let size = StepSize { lr: 0.1, weight_decay: 0.0, clip: Some(1.0), compat: false };
+    let size = StepSettings { lr: 0.1, weight_decay: 0.0, clip: Some(1.0), compat: false };
     let mut local_steps = LocalSteps::new(&Arc::new(from.to_vec()), plan, size);
     for _ in 0..count {
         let Ok(()) = local_steps.step(|_, grad| {
@@ -87,7 +87,7 @@ fn steps(from: &[f64], plan: &LocalPlan<f64>, gradient: &[f64], count: usize) ->
 #[test]
 fn frozen_parts_stay_and_do_not_count_in_the_norm() {
     let frozen = Some(Arc::from([1..3]));
-    for update in [Update::Sgd, Update::HeavyBall { momentum: 0.5 }] {
+    for update in [LocalUpdateRule::Sgd, LocalUpdateRule::HeavyBall { momentum: 0.5 }] {
         let plan = LocalPlan { frozen: Some(Arc::from([1..3])), update, prox: 0.3, ..LocalPlan::default() };
         let run = steps(&[1.0, 2.0, 3.0, 4.0], &plan, &[0.5, 1e9, -1e9, 0.0], 3);
         assert_eq!(run.end[1..], [2.0, 3.0, 4.0]);
@@ -100,7 +100,8 @@ fn frozen_parts_stay_and_do_not_count_in_the_norm() {
 
 #[test]
 fn the_sparse_step_is_the_soft_threshold() {
-    let plan = |threshold| LocalPlan { update: Update::Sparse { threshold }, ..LocalPlan::default() };
+    let plan =
+        |threshold| LocalPlan { update: LocalUpdateRule::Sparse { threshold }, ..LocalPlan::default() };
     let gradient = [0.3, -0.3, 0.02, 0.0];
     let one = steps(&[0.0, 0.0, 0.0, 0.5], &plan(0.1), &gradient, 1).end;
     for (got, want) in one.iter().zip([-0.02, 0.02, 0.0, 0.49]) {
@@ -120,7 +121,7 @@ fn the_sparse_step_is_the_soft_threshold() {
 #[test]
 fn every_base_stands_still_where_parts_are_personal() {
     let tensors = [("body".to_owned(), 3), ("head".to_owned(), 2)];
-    let own = Own::new(&["head".to_owned()], &tensors).unwrap().unwrap();
+    let own = PersonalLayers::new(&["head".to_owned()], &tensors).unwrap().unwrap();
     for rule in algorithms::rules::RULES.iter().filter(|rule| rule.name != "fedlada") {
         let mut federation = Federation::<f32>::new(&golden().problem, rule.name, &json!({}));
         let before = federation.w();

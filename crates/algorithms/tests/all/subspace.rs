@@ -1,7 +1,10 @@
 //! Compares subspace unlearning with golden values for a 5-4-3 ReLU network, with one departing client and
 //! three others.
 
-use algorithms::subspace::{Climb, Directions, Gram, Layer, across, layers_of, observe};
+use algorithms::subspace::{
+    DenseLayer, GradientAscent, GramMatrix, InputSubspace, accumulate_inputs, dense_layers,
+    orthogonal_component,
+};
 use serde_json::Value;
 use std::convert::Infallible;
 
@@ -38,16 +41,16 @@ impl Client {
 }
 
 /// Returns a layer's output before the ReLU.
-fn output(layer: &Layer, w: &[f64], x: &[f64]) -> Vec<f64> {
+fn output(layer: &DenseLayer, w: &[f64], x: &[f64]) -> Vec<f64> {
     let rows = w[layer.weight.clone()].chunks_exact(layer.inputs).zip(&w[layer.bias.clone()]);
     rows.map(|(row, bias)| row.iter().zip(x).map(|(w, x)| w * x).sum::<f64>() + bias).collect()
 }
 
 /// Returns the mean loss of a two-layer network and its gradient.
-fn loss(layers: &[Layer], w: &[f64], client: &Client) -> (f64, Vec<f64>) {
+fn loss(layers: &[DenseLayer], w: &[f64], client: &Client) -> (f64, Vec<f64>) {
     let (mut loss, mut gradient) = (0.0, vec![0.0; w.len()]);
     let share = 1.0 / client.labels.len() as f64;
-    let mut add = |layer: &Layer, slope: &[f64], x: &[f64]| {
+    let mut add = |layer: &DenseLayer, slope: &[f64], x: &[f64]| {
         for (row, slope) in slope.iter().enumerate() {
             gradient[layer.bias.start + row] += slope;
             for (column, x) in x.iter().enumerate() {
@@ -85,33 +88,33 @@ fn golden_values_are_met() {
         ("fc2.weight", vec![3, 4]),
         ("fc2.bias", vec![3]),
     ];
-    let layers = layers_of(&tensors.map(|(name, shape)| (name.to_owned(), shape))).unwrap();
+    let layers = dense_layers(&tensors.map(|(name, shape)| (name.to_owned(), shape))).unwrap();
     let w = flat(&golden["weights"]);
     let target = Client::read(&golden["target"]);
     let others: Vec<Client> = golden["others"].as_array().unwrap().iter().map(Client::read).collect();
 
     let number = |key: &str| golden[key].as_f64().unwrap();
-    let climb = Climb { steps: number("steps") as u32, lr: number("lr"), clip: number("clip") };
+    let climb = GradientAscent { steps: number("steps") as u32, lr: number("lr"), clip: number("clip") };
     let Ok(change) = climb.change(&w, |w, _| Ok::<_, Infallible>(loss(&layers, w, &target).1));
     near("change", &change, &flat(&golden["change"]));
 
-    let mut sums: Vec<Gram> = layers.iter().map(|layer| Gram::new(layer.inputs)).collect();
+    let mut sums: Vec<GramMatrix> = layers.iter().map(|layer| GramMatrix::new(layer.inputs)).collect();
     for x in others.iter().flat_map(|client| &client.examples) {
-        observe(&layers, &w, x, &mut sums);
+        accumulate_inputs(&layers, &w, x, &mut sums);
     }
     for case in golden["cases"].as_array().unwrap() {
         let energy = case["energy"].as_f64().unwrap();
-        let kept: Vec<Directions> = sums.iter().map(|sum| sum.directions(energy)).collect();
+        let kept: Vec<InputSubspace> = sums.iter().map(|sum| sum.directions(energy)).collect();
         assert_eq!(kept.iter().map(|kept| kept.count() as f64).collect::<Vec<_>>(), flat(&case["k"]));
         for ((kept, layer), want) in kept.iter().zip(&layers).zip(case["projectors"].as_array().unwrap()) {
             // Projecting the identity matrix gives I − B Bᵀ, from which the projector follows.
             let unit = |at: usize| f64::from(u8::from(at.is_multiple_of(layer.inputs + 1)));
             let mut rest: Vec<f64> = (0..layer.inputs * layer.inputs).map(unit).collect();
-            kept.leave_alone(&mut rest);
+            kept.project_out(&mut rest);
             let projector: Vec<f64> = rest.iter().enumerate().map(|(at, rest)| unit(at) - rest).collect();
             near("projector", &projector, &flat(want));
         }
-        let part = across(&layers, &change, &kept);
+        let part = orthogonal_component(&layers, &change, &kept);
         let new: Vec<f64> = w.iter().zip(&part).map(|(w, part)| w + part).collect();
         near("weights", &new, &flat(&case["weights"]));
         let mean = |w: &[f64]| others.iter().map(|client| loss(&layers, w, client).0).sum::<f64>() / 3.0;
@@ -128,9 +131,9 @@ fn only_a_chain_of_fully_connected_layers_has_directions() {
     };
     let ten: &[(&str, &[usize])] =
         &[("fc10.bias", &[2]), ("fc10.weight", &[2, 3]), ("fc9.bias", &[3]), ("fc9.weight", &[3, 4])];
-    let layers = layers_of(&tensors(ten)).unwrap();
+    let layers = dense_layers(&tensors(ten)).unwrap();
     assert_eq!(layers.iter().map(|layer| layer.inputs).collect::<Vec<_>>(), [4, 3], "by number, not by name");
-    assert_eq!(layers_of(&tensors(&[("conv1.bias", &[2]), ("conv1.weight", &[2, 1, 3, 3])])), None);
-    assert_eq!(layers_of(&tensors(&[("fc.weight", &[2, 3])])), None, "no bias");
-    assert_eq!(layers_of(&[]), None);
+    assert_eq!(dense_layers(&tensors(&[("conv1.bias", &[2]), ("conv1.weight", &[2, 1, 3, 3])])), None);
+    assert_eq!(dense_layers(&tensors(&[("fc.weight", &[2, 3])])), None, "no bias");
+    assert_eq!(dense_layers(&[]), None);
 }

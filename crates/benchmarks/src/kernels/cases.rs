@@ -3,15 +3,15 @@
 use algorithms::{
     Scalar, Vector, axpy,
     fold::fold_into,
-    local::{LocalPlan, LocalSteps, StepSize, Update, norm},
+    local::{LocalPlan, LocalSteps, LocalUpdateRule, StepSettings, norm},
     seed,
 };
 use engine::{
     EngineError,
-    cuda::{Descent, Device},
+    cuda::{CudaDevice, DeviceOptimiser},
 };
 use std::{convert::Infallible, sync::Arc};
-use training::Cores;
+use training::ThreadLimit;
 
 /// Scale factor in the `Combine` case.
 const WEIGHT: f32 = 0.3;
@@ -22,7 +22,7 @@ pub(super) const MEMORY_BYTES: u64 = 8 * 4;
 
 /// A kernel with fixed arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Case {
+pub enum KernelCase {
     /// Adds a multiple of one vector to another (axpy).
     Combine,
     /// Computes the L2 norm.
@@ -39,7 +39,7 @@ pub enum Case {
     Adam,
 }
 
-impl Case {
+impl KernelCase {
     /// Optimiser steps, which run on both CPU and GPU.
     pub(super) const STEPS: [Self; 4] = [Self::Descend, Self::Clip, Self::Corrected, Self::Adam];
     /// Aggregation and mixing kernels, which run only on the CPU.
@@ -70,8 +70,8 @@ impl Case {
     }
 
     /// Computes the reference result of one call in `f64`.
-    pub(super) fn exact(self, length: usize) -> Vec<f64> {
-        let [first, second] = [0, 1].map(|stream| numbers::<f64>(length, stream));
+    pub(super) fn reference_result(self, length: usize) -> Vec<f64> {
+        let [first, second] = [0, 1].map(|stream| random_values::<f64>(length, stream));
         match self {
             Self::Combine => first.iter().zip(second).map(|(y, x)| y + f64::from(WEIGHT) * x).collect(),
             Self::Square => vec![second.iter().map(|x| x * x).sum::<f64>().sqrt()],
@@ -82,48 +82,49 @@ impl Case {
 
     /// Allocates the case on the CPU and calls the kernel once.
     pub(super) fn on_cpu(self, length: usize) -> CpuKernel {
-        let x = || numbers(length, 1);
+        let x = || random_values(length, 1);
         let mut kernel = match self {
-            Self::Combine => CpuKernel::Combine { to: numbers(length, 0), x: x() },
+            Self::Combine => CpuKernel::Combine { to: random_values(length, 0), x: x() },
             Self::Square => CpuKernel::Square { found: 0.0, x: x() },
             Self::Encode => CpuKernel::Encode { sums: vec![0; length], x: x() },
             _ => return CpuKernel::Step(Box::new(self.after_one_step(length))),
         };
-        kernel.call(Cores(1));
+        kernel.call(ThreadLimit(1));
         kernel
     }
 
     /// Allocates a case from [`Self::STEPS`] on the GPU and calls the kernel once.
-    pub(super) fn on_gpu(self, device: &Device, length: usize) -> Result<Descent, EngineError> {
+    pub(super) fn on_gpu(self, device: &CudaDevice, length: usize) -> Result<DeviceOptimiser, EngineError> {
         let (plan, size) = self.plan(length);
-        let descent = Descent::new(device, &numbers(length, 0), &numbers(length, 1), &plan, &size)?;
+        let descent =
+            DeviceOptimiser::new(device, &random_values(length, 0), &random_values(length, 1), &plan, &size)?;
         descent.step()?;
         Ok(descent)
     }
 
     fn after_one_step<S: Scalar>(self, length: usize) -> LocalSteps<S> {
         let (plan, size) = self.plan(length);
-        let mut steps = LocalSteps::new(&Arc::new(numbers(length, 0)), &plan, size);
+        let mut steps = LocalSteps::new(&Arc::new(random_values(length, 0)), &plan, size);
         let Ok(()) = steps.step(|_, gradient| {
-            gradient.copy_from_slice(&numbers(length, 1));
+            gradient.copy_from_slice(&random_values(length, 1));
             Ok::<_, Infallible>(())
         });
         steps
     }
 
-    fn plan<S: Scalar>(self, length: usize) -> (LocalPlan<S>, StepSize<S>) {
-        let shift = || -> Vector<S> { Arc::new(numbers(length, 2)) };
+    fn plan<S: Scalar>(self, length: usize) -> (LocalPlan<S>, StepSettings<S>) {
+        let shift = || -> Vector<S> { Arc::new(random_values(length, 2)) };
         let plan = match self {
             Self::Corrected => LocalPlan {
                 shift: Some(shift()),
                 prox: S::of(0.5),
-                update: Update::HeavyBall { momentum: S::of(0.875) },
+                update: LocalUpdateRule::HeavyBall { momentum: S::of(0.875) },
                 ..LocalPlan::default()
             },
             Self::Adam => {
                 let [beta1, beta2, epsilon] = [0.875, 0.984_375, 0.125].map(S::of);
                 LocalPlan {
-                    update: Update::Adam { beta1, beta2, epsilon, decoupled: true },
+                    update: LocalUpdateRule::Adam { beta1, beta2, epsilon, decoupled: true },
                     ..LocalPlan::default()
                 }
             }
@@ -131,7 +132,7 @@ impl Case {
         };
         // The gradient norm is about `sqrt(length / 3)`, so this threshold always clips.
         let clip = (self == Self::Clip).then(|| S::of((length as f64).sqrt() / 4.0));
-        (plan, StepSize { lr: S::of(0.125), weight_decay: S::of(0.015_625), clip, compat: false })
+        (plan, StepSettings { lr: S::of(0.125), weight_decay: S::of(0.015_625), clip, compat: false })
     }
 }
 
@@ -146,7 +147,7 @@ pub(super) enum CpuKernel {
 
 impl CpuKernel {
     /// Calls the kernel once. Optimiser steps split their work across `cores`.
-    pub(super) fn call(&mut self, cores: Cores) {
+    pub(super) fn call(&mut self, cores: ThreadLimit) {
         match self {
             Self::Combine { to, x } => axpy(to, WEIGHT, x),
             Self::Square { found, x } => *found = norm(x),
@@ -161,20 +162,20 @@ impl CpuKernel {
     /// Returns the output of the calls so far.
     pub(super) fn result(&self) -> Vec<f64> {
         match self {
-            Self::Combine { to, .. } => widened(to),
+            Self::Combine { to, .. } => to_f64(to),
             Self::Square { found, .. } => vec![*found],
             Self::Encode { sums, .. } => sums.iter().map(|sum| *sum as f64 / QUANTA).collect(),
-            Self::Step(steps) => widened(steps.weights()),
+            Self::Step(steps) => to_f64(steps.weights()),
         }
     }
 }
 
-pub(super) fn widened(values: &[f32]) -> Vec<f64> {
+pub(super) fn to_f64(values: &[f32]) -> Vec<f64> {
     values.iter().copied().map(f64::from).collect()
 }
 
 /// Generates pseudorandom values in [-1, 1) that `f32` represents exactly.
-pub(super) fn numbers<S: Scalar>(length: usize, stream: u64) -> Vec<S> {
+pub(super) fn random_values<S: Scalar>(length: usize, stream: u64) -> Vec<S> {
     let number = |at: usize| S::of((seed::mix(stream << 40 | at as u64) >> 40) as f64 / 8_388_608.0 - 1.0);
     (0..length).map(number).collect()
 }

@@ -6,20 +6,20 @@
 mod cases;
 pub mod noise;
 
-pub use cases::Case;
+pub use cases::KernelCase;
 
-use crate::{BenchmarkError, FailureKind, Size, process};
-use cases::{CpuKernel, MEMORY_BYTES, numbers, widened};
-use engine::cuda::{Device, default_folder};
+use crate::{BenchmarkError, FailureKind, ModelSize, process};
+use cases::{CpuKernel, MEMORY_BYTES, random_values, to_f64};
+use engine::cuda::{CudaDevice, default_folder};
 use page::table;
 use rayon::{ThreadPool, prelude::*};
 use std::{fmt::Display, hint::black_box, str::FromStr, time::Instant};
-use training::Cores;
+use training::ThreadLimit;
 
 /// Vector length for the accuracy check. It is deliberately not a multiple of four.
 const CHECKED: usize = 1_000_005;
 /// Largest accepted kernel error: a few `f32` roundings, or one step of a fixed-point sum.
-pub const BOUND: f64 = 1e-6;
+pub const MAX_ERROR: f64 = 1e-6;
 /// Number of GPU calls per timing, chosen so that launch and synchronisation overhead is negligible.
 const GPU_CALLS: u32 = 10;
 
@@ -27,7 +27,7 @@ const GPU_CALLS: u32 = 10;
 #[derive(Debug, Clone)]
 pub struct KernelOptions {
     /// Number of elements per vector.
-    pub parameters: Size,
+    pub parameters: ModelSize,
     /// Device to measure: `cpu`, `cuda` or `cuda:N`.
     pub device: DeviceChoice,
     /// Number of CPU threads.
@@ -67,17 +67,17 @@ impl FromStr for DeviceChoice {
 
 /// Accuracy and timing of one kernel.
 #[derive(Debug)]
-pub struct KernelFigures {
+pub struct KernelMeasurement {
     /// The kernel.
-    pub case: Case,
+    pub case: KernelCase,
     /// Largest error against f64 arithmetic.
     pub error: f64,
     /// Largest difference from the result on the CPU.
     pub from_cpu: f64,
     /// Median time of one call.
-    pub kernel: Took,
+    pub kernel: CallTime,
     /// Median time of a plain copy.
-    pub copy: Took,
+    pub copy: CallTime,
 }
 
 /// Results of all kernels on one device.
@@ -86,7 +86,7 @@ pub struct KernelReport {
     /// Name of the device.
     pub device: String,
     /// One entry for each kernel.
-    pub kernels: Vec<KernelFigures>,
+    pub kernels: Vec<KernelMeasurement>,
 }
 
 fn thread_pool(options: &KernelOptions) -> Result<ThreadPool, BenchmarkError> {
@@ -110,12 +110,15 @@ pub fn measure(options: &KernelOptions) -> Result<KernelReport, BenchmarkError> 
     let pool = thread_pool(options)?;
     match options.device {
         DeviceChoice::Cpu => {
-            let all = Case::OTHERS.into_iter().chain(Case::STEPS).map(|case| on_cpu(options, &pool, case));
+            let all = KernelCase::OTHERS
+                .into_iter()
+                .chain(KernelCase::STEPS)
+                .map(|case| on_cpu(options, &pool, case));
             Ok(KernelReport { device: options.cpu_name(), kernels: all.collect::<Result<_, _>>()? })
         }
         DeviceChoice::Cuda(ordinal) => {
-            let device = Device::open(ordinal, default_folder()).map_err(failed)?;
-            let all = Case::STEPS.into_iter().map(|case| on_gpu(options, &device, case));
+            let device = CudaDevice::open(ordinal, default_folder()).map_err(failed)?;
+            let all = KernelCase::STEPS.into_iter().map(|case| on_gpu(options, &device, case));
             Ok(KernelReport { device: device.name().to_owned(), kernels: all.collect::<Result<_, _>>()? })
         }
     }
@@ -126,40 +129,63 @@ fn failed(error: impl Display) -> BenchmarkError {
     BenchmarkError::new(FailureKind::Failed, format!("{error}; {hint}"))
 }
 
-fn on_cpu(options: &KernelOptions, pool: &ThreadPool, case: Case) -> Result<KernelFigures, BenchmarkError> {
+fn on_cpu(
+    options: &KernelOptions,
+    pool: &ThreadPool,
+    case: KernelCase,
+) -> Result<KernelMeasurement, BenchmarkError> {
     let found = case.on_cpu(CHECKED).result();
     let length = options.parameters.get() as usize;
     let threads = usize::from(options.threads);
     let parts = || (0..threads).map(|thread| (length + thread) / threads);
-    let mut kernels: Vec<CpuKernel> = if Case::STEPS.contains(&case) {
+    let mut kernels: Vec<CpuKernel> = if KernelCase::STEPS.contains(&case) {
         vec![case.on_cpu(length)]
     } else {
         parts().map(|part| case.on_cpu(part)).collect()
     };
-    let mut copies: Vec<[Vec<f32>; 2]> = parts().map(|part| [vec![0.0; part], numbers(part, 0)]).collect();
+    let mut copies: Vec<[Vec<f32>; 2]> =
+        parts().map(|part| [vec![0.0; part], random_values(part, 0)]).collect();
     let call = || {
-        pool.install(|| kernels.par_iter_mut().for_each(|kernel| black_box(kernel).call(Cores(threads))));
+        pool.install(|| {
+            kernels.par_iter_mut().for_each(|kernel| black_box(kernel).call(ThreadLimit(threads)))
+        });
         Ok(())
     };
     let copy = || {
         pool.install(|| copies.par_iter_mut().for_each(|[to, from]| black_box(to).copy_from_slice(from)));
         Ok(())
     };
-    let (kernel, copy) = in_turns(options.repeats, 1, call, copy)?;
+    let (kernel, copy) = time_alternately(options.repeats, 1, call, copy)?;
     let from_cpu = 0.0;
-    Ok(KernelFigures { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
+    Ok(KernelMeasurement {
+        case,
+        error: difference(&found, &case.reference_result(CHECKED)),
+        from_cpu,
+        kernel,
+        copy,
+    })
 }
 
-fn on_gpu(options: &KernelOptions, device: &Device, case: Case) -> Result<KernelFigures, BenchmarkError> {
-    let found = widened(&case.on_gpu(device, CHECKED).and_then(|descent| descent.weights()).map_err(failed)?);
+fn on_gpu(
+    options: &KernelOptions,
+    device: &CudaDevice,
+    case: KernelCase,
+) -> Result<KernelMeasurement, BenchmarkError> {
+    let found = to_f64(&case.on_gpu(device, CHECKED).and_then(|descent| descent.weights()).map_err(failed)?);
     let descent = case.on_gpu(device, options.parameters.get() as usize).map_err(failed)?;
     let call =
         || (0..GPU_CALLS).try_for_each(|_| descent.step()).and_then(|()| descent.wait()).map_err(failed);
     let copy =
         || (0..GPU_CALLS).try_for_each(|_| descent.copy()).and_then(|()| descent.wait()).map_err(failed);
-    let (kernel, copy) = in_turns(options.repeats, GPU_CALLS, call, copy)?;
+    let (kernel, copy) = time_alternately(options.repeats, GPU_CALLS, call, copy)?;
     let from_cpu = difference(&found, &case.on_cpu(CHECKED).result());
-    Ok(KernelFigures { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
+    Ok(KernelMeasurement {
+        case,
+        error: difference(&found, &case.reference_result(CHECKED)),
+        from_cpu,
+        kernel,
+        copy,
+    })
 }
 
 /// Returns the largest element-wise difference, which is relative for values above 1. Returns infinity if the
@@ -172,19 +198,19 @@ fn difference(found: &[f64], due: &[f64]) -> f64 {
 
 /// Times `kernel` and `copy` alternately, and returns the median time per call of each. Each closure makes
 /// `calls` calls.
-fn in_turns(
+fn time_alternately(
     repeats: u16,
     calls: u32,
     mut kernel: impl FnMut() -> Result<(), BenchmarkError>,
     mut copy: impl FnMut() -> Result<(), BenchmarkError>,
-) -> Result<(Took, Took), BenchmarkError> {
+) -> Result<(CallTime, CallTime), BenchmarkError> {
     let timed = |work: &mut dyn FnMut() -> Result<(), BenchmarkError>| {
         let began = Instant::now();
-        let used = processor();
+        let used = cpu_seconds();
         work()?;
         let wall = began.elapsed().as_secs_f64();
-        let processor = processor() - used;
-        Ok::<_, BenchmarkError>(Took {
+        let processor = cpu_seconds() - used;
+        Ok::<_, BenchmarkError>(CallTime {
             wall: wall / f64::from(calls),
             processor: processor / f64::from(calls),
         })
@@ -196,19 +222,19 @@ fn in_turns(
         kernels.push(timed(&mut kernel)?);
     }
     // Discard the first repetition, which includes page faults.
-    Ok((Took::median(&kernels[1..]), Took::median(&copies[1..])))
+    Ok((CallTime::median(&kernels[1..]), CallTime::median(&copies[1..])))
 }
 
 /// Time of one call, in seconds.
 #[derive(Debug, Clone, Copy)]
-pub struct Took {
+pub struct CallTime {
     /// Elapsed seconds.
     pub wall: f64,
     /// CPU seconds, summed over all threads of this process.
     pub processor: f64,
 }
 
-impl Took {
+impl CallTime {
     fn median(all: &[Self]) -> Self {
         let median = |of: fn(&Self) -> f64| median(&mut all.iter().map(of).collect::<Vec<_>>());
         Self { wall: median(|took| took.wall), processor: median(|took| took.processor) }
@@ -216,19 +242,19 @@ impl Took {
 }
 
 /// Returns the CPU time that this process has used, in seconds.
-fn processor() -> f64 {
+fn cpu_seconds() -> f64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
 /// Fails if the error of any kernel exceeds the bound.
-pub fn verdict(all: &[KernelFigures]) -> Result<(), BenchmarkError> {
+pub fn check_accuracy(all: &[KernelMeasurement]) -> Result<(), BenchmarkError> {
     let bad: Vec<String> = all
         .iter()
-        .filter(|found| found.error.max(found.from_cpu) > BOUND)
-        .map(|KernelFigures { case, error, from_cpu, .. }| {
+        .filter(|found| found.error.max(found.from_cpu) > MAX_ERROR)
+        .map(|KernelMeasurement { case, error, from_cpu, .. }| {
             format!(
-                "{}: error {error:e}, difference from the CPU result {from_cpu:e}, limit {BOUND:e}",
+                "{}: error {error:e}, difference from the CPU result {from_cpu:e}, limit {MAX_ERROR:e}",
                 case.name()
             )
         })
@@ -247,29 +273,32 @@ mod tests {
 
     #[test]
     fn every_kernel_is_within_its_bound() {
-        for case in Case::OTHERS.into_iter().chain(Case::STEPS) {
-            assert!(difference(&case.on_cpu(1_003).result(), &case.exact(1_003)) <= BOUND, "{case:?}");
+        for case in KernelCase::OTHERS.into_iter().chain(KernelCase::STEPS) {
+            assert!(
+                difference(&case.on_cpu(1_003).result(), &case.reference_result(1_003)) <= MAX_ERROR,
+                "{case:?}"
+            );
         }
     }
 
     #[test]
     fn a_timed_step_moves_the_weights() {
-        for case in Case::STEPS {
+        for case in KernelCase::STEPS {
             let mut kernel = case.on_cpu(1_003);
-            kernel.call(Cores(1));
-            assert!(difference(&kernel.result(), &case.exact(1_003)) > 1e-3, "{case:?}");
+            kernel.call(ThreadLimit(1));
+            assert!(difference(&kernel.result(), &case.reference_result(1_003)) > 1e-3, "{case:?}");
         }
     }
 
     #[test]
     fn steps_on_a_gpu_are_within_the_same_bound() {
-        let device = match Device::open(0, None) {
+        let device = match CudaDevice::open(0, None) {
             Ok(device) => device,
             Err(reason) => return println!("skipped: {reason}"),
         };
-        for case in Case::STEPS {
-            let found = widened(&case.on_gpu(&device, 1_003).unwrap().weights().unwrap());
-            assert!(difference(&found, &case.exact(1_003)) <= BOUND, "{case:?}");
+        for case in KernelCase::STEPS {
+            let found = to_f64(&case.on_gpu(&device, 1_003).unwrap().weights().unwrap());
+            assert!(difference(&found, &case.reference_result(1_003)) <= MAX_ERROR, "{case:?}");
         }
     }
 

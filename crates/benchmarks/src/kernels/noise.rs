@@ -3,18 +3,22 @@
 
 use super::{KernelOptions, median, thread_pool};
 use crate::{BenchmarkError, OnResult};
-use privacy::sampler::{Key, Kind, ReleaseKey, SHARD, Sampler, shards};
+use privacy::sampler::{GaussianKind, GaussianSampler, NoiseKey, ReleaseKey, SHARD, shards};
 use rayon::prelude::*;
 use std::{num::NonZeroU64, time::Instant};
 
 const TWO: NonZeroU64 = NonZeroU64::MIN.saturating_add(1);
 /// Distributions to measure, each with the base-2 logarithm of its variance.
-const LAWS: [(Kind, u32); 4] =
-    [(Kind::Discrete, 4), (Kind::Discrete, 20), (Kind::Rounded, 20), (Kind::Discrete, 40)];
+const DISTRIBUTIONS: [(GaussianKind, u32); 4] = [
+    (GaussianKind::Discrete, 4),
+    (GaussianKind::Discrete, 20),
+    (GaussianKind::Rounded, 20),
+    (GaussianKind::Discrete, 40),
+];
 
 /// Sampling speed of one noise distribution.
 #[derive(Debug)]
-pub struct NoiseFigures {
+pub struct NoiseMeasurement {
     /// Name of the distribution.
     pub name: String,
     /// Variance of the distribution.
@@ -28,17 +32,20 @@ pub struct NoiseFigures {
 }
 
 /// Times each distribution. Fails if the samples depend on the number of threads.
-pub fn measure(options: &KernelOptions, on_result: OnResult<'_, NoiseFigures>) -> Result<(), BenchmarkError> {
+pub fn measure(
+    options: &KernelOptions,
+    on_result: OnResult<'_, NoiseMeasurement>,
+) -> Result<(), BenchmarkError> {
     let pool = thread_pool(options)?;
     // A fixed key is safe here, because this noise protects no data.
-    let key = Key::new([1; 32]).release(1);
+    let key = NoiseKey::new([1; 32]).release(1);
     let parameters = options.parameters.get();
     let mut sums = vec![0; parameters as usize];
-    for (kind, exponent) in LAWS {
+    for (kind, exponent) in DISTRIBUTIONS {
         let variance = TWO.saturating_pow(exponent);
-        let sampler = Sampler::new(kind, variance).map_err(BenchmarkError::internal)?;
+        let sampler = GaussianSampler::new(kind, variance).map_err(BenchmarkError::internal)?;
         let name = format!("{kind:?}, variance 2^{exponent}").to_lowercase();
-        let equal = pool.install(|| is_that_of_one_thread(&sampler, &key));
+        let equal = pool.install(|| matches_single_thread(&sampler, &key));
         let timed = |_| {
             let began = Instant::now();
             pool.install(|| add(&sampler, &key, &mut sums));
@@ -46,7 +53,7 @@ pub fn measure(options: &KernelOptions, on_result: OnResult<'_, NoiseFigures>) -
         };
         let seconds = median(&mut (0..=options.repeats).map(timed).skip(1).collect::<Vec<_>>());
         let rate = parameters as f64 / seconds;
-        on_result(NoiseFigures { name: name.clone(), variance, seconds, rate, equal })?;
+        on_result(NoiseMeasurement { name: name.clone(), variance, seconds, rate, equal })?;
         if !equal {
             return Err(BenchmarkError::internal(format!("noise depends on the number of threads: {name}")));
         }
@@ -54,13 +61,13 @@ pub fn measure(options: &KernelOptions, on_result: OnResult<'_, NoiseFigures>) -
     Ok(())
 }
 
-fn add(sampler: &Sampler, key: &ReleaseKey, sums: &mut [i64]) {
+fn add(sampler: &GaussianSampler, key: &ReleaseKey, sums: &mut [i64]) {
     let all: Vec<_> = shards(sums).collect();
     all.into_par_iter().for_each(|(shard, sum)| key.noise_shard(sampler, 0, shard, sum, 1));
 }
 
 /// Returns true if parallel and sequential sampling give the same values for slightly more than three shards.
-fn is_that_of_one_thread(sampler: &Sampler, key: &ReleaseKey) -> bool {
+fn matches_single_thread(sampler: &GaussianSampler, key: &ReleaseKey) -> bool {
     let mut alone = vec![0; 3 * SHARD + 77];
     let mut together = alone.clone();
     shards(&mut alone).for_each(|(shard, sum)| key.noise_shard(sampler, 0, shard, sum, 1));

@@ -2,8 +2,8 @@
 
 use crate::BenchmarkError;
 use algorithms::seed;
-use data::{Batch, DataInfo, Inputs};
-use proto::spec::{ModelSpec, Stem};
+use data::{Batch, BatchInputs, DataInfo};
+use proto::spec::{ModelSpec, ResnetStem};
 use serde::{Deserialize, Serialize};
 
 /// Short model names, in table order.
@@ -11,7 +11,7 @@ pub const NAMES: [&str; 7] = ["mlp", "lenet", "cnn-28", "cnn-32", "char-lstm", "
 
 /// Settings for one table row. The measured subprocesses receive them as JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Case {
+pub(super) struct TrainCase {
     pub(super) name: String,
     pub(super) spec: ModelSpec,
     pub(super) info: DataInfo,
@@ -24,7 +24,7 @@ pub(super) struct Case {
 }
 
 /// Returns the case for a short model name, with batch size 50 and one thread.
-pub(super) fn find(name: &str) -> Result<Case, BenchmarkError> {
+pub(super) fn find(name: &str) -> Result<TrainCase, BenchmarkError> {
     let digits = DataInfo::Images { channels: 1, height: 28, width: 28, classes: 10 };
     let colours = DataInfo::Images { channels: 3, height: 32, width: 32, classes: 10 };
     let text = DataInfo::Text { vocabulary: 90, sequence: 80 };
@@ -35,13 +35,13 @@ pub(super) fn find(name: &str) -> Result<Case, BenchmarkError> {
         "cnn-32" => (ModelSpec::Cnn {}, colours),
         "char-lstm" => (ModelSpec::CharLstm { embedding: 8, hidden: 256, layers: 2 }, text),
         "char-gpt" => (ModelSpec::CharGpt { width: 128, heads: 4, layers: 4 }, text),
-        "resnet18-gn" => (ModelSpec::Resnet18Gn { stem: Stem::Cifar }, colours),
+        "resnet18-gn" => (ModelSpec::Resnet18Gn { stem: ResnetStem::Cifar }, colours),
         _ => {
             let text = format!("--models: `{name}` is not known; expected one of {}", NAMES.join(", "));
             return Err(BenchmarkError::usage(text));
         }
     };
-    Ok(Case {
+    Ok(TrainCase {
         name: name.to_owned(),
         spec,
         info,
@@ -53,14 +53,15 @@ pub(super) fn find(name: &str) -> Result<Case, BenchmarkError> {
     })
 }
 
-impl Case {
+impl TrainCase {
     /// Generates a pseudorandom batch that depends only on the case.
     pub(super) fn batch(&self) -> Batch {
         let size = usize::from(self.batch);
-        let draw =
-            |n: usize, stream: u64| (0..n as u64).map(move |i| seed::unit(seed::mix(i ^ (stream << 48))));
+        let draw = |n: usize, stream: u64| {
+            (0..n as u64).map(move |i| seed::unit_interval(seed::mix(i ^ (stream << 48))))
+        };
         let index = |n, stream, limit: usize| draw(n, stream).map(|u| (u * limit as f64) as u32).collect();
-        let dense = |n| Inputs::Dense(draw(size * n, 1).map(|u| (2.0 * u - 1.0) as f32).collect());
+        let dense = |n| BatchInputs::Dense(draw(size * n, 1).map(|u| (2.0 * u - 1.0) as f32).collect());
         let (inputs, classes, positions) = match self.info {
             DataInfo::Images { channels, height, width, classes } => {
                 (dense(channels * height * width), classes, 1)
@@ -69,7 +70,7 @@ impl Case {
             // Regression labels are `f32` bit patterns, and small integers are valid patterns.
             DataInfo::Quantity { dimension } => (dense(dimension), 2, 1),
             DataInfo::Text { vocabulary, sequence } => {
-                (Inputs::Tokens(index(size * sequence, 2, vocabulary)), vocabulary, sequence)
+                (BatchInputs::Tokens(index(size * sequence, 2, vocabulary)), vocabulary, sequence)
             }
         };
         let labels = index(size * positions, 3, classes);
@@ -84,12 +85,12 @@ mod tests {
     #[test]
     fn every_name_has_a_case_that_its_model_takes() {
         for name in NAMES {
-            let case = Case { batch: 2, ..find(name).unwrap() };
+            let case = TrainCase { batch: 2, ..find(name).unwrap() };
             let model = engine::Model::new(&case.spec, &case.info).unwrap();
-            let outcome = model.evaluate(&model.initial(0), &case.batch()).unwrap();
+            let outcome = model.evaluate(&model.initial_weights(0), &case.batch()).unwrap();
             assert!(outcome.loss.is_finite(), "{name}");
             let text = serde_json::to_string(&case).unwrap();
-            assert_eq!(serde_json::from_str::<Case>(&text).unwrap(), case);
+            assert_eq!(serde_json::from_str::<TrainCase>(&text).unwrap(), case);
         }
         assert!(find("vgg").unwrap_err().message.contains("char-gpt"));
     }

@@ -3,8 +3,8 @@
 
 use super::{
     BLOCKS, TrainOptions,
-    cases::{self, Case},
-    peer::{Measured, Peer, Python},
+    cases::{self, TrainCase},
+    subprocess::{PythonEnvironment, StepTimings, TrainingProcess},
 };
 use crate::{BenchmarkError, OnResult};
 use page::table;
@@ -17,8 +17,8 @@ pub fn measure(
     on_result: OnResult<'_, Value>,
 ) -> Result<Vec<GpuRow>, BenchmarkError> {
     let cases = options.models.iter().map(|model| cases::find(model)).collect::<Result<Vec<_>, _>>()?;
-    let python = options.against_torch.then(|| Python::new(&options.python)).transpose()?;
-    let mut torch: Option<Peer> = None;
+    let python = options.against_torch.then(|| PythonEnvironment::new(&options.python)).transpose()?;
+    let mut torch: Option<TrainingProcess> = None;
     let mut rows = Vec::new();
     for model in &cases {
         let rows_of =
@@ -28,9 +28,9 @@ pub fn measure(
         {
             let device = options.device.to_string();
             let precision = precision.to_string();
-            let case = Case { batch, threads: clients, device, precision, ..model.clone() };
+            let case = TrainCase { batch, threads: clients, device, precision, ..model.clone() };
             if let (None, Some(python)) = (&torch, &python) {
-                torch = Some(Peer::torch(&case, python)?);
+                torch = Some(TrainingProcess::torch(&case, python)?);
             }
             let row = GpuRow::measure(case, options.seconds, torch.as_mut())?;
             on_result(row.json())?;
@@ -43,18 +43,22 @@ pub fn measure(
 /// One row of the GPU results.
 #[derive(Debug)]
 pub struct GpuRow {
-    case: Case,
-    ours: Measured,
+    case: TrainCase,
+    ours: StepTimings,
     /// PyTorch timings in eager mode and as a CUDA graph.
-    torch: Option<[Measured; 2]>,
+    torch: Option<[StepTimings; 2]>,
 }
 
 impl GpuRow {
-    fn measure(case: Case, seconds: f64, torch: Option<&mut Peer>) -> Result<Self, BenchmarkError> {
-        let ours = block(&mut Peer::engine(&case)?, seconds)?;
-        let theirs = |torch: &mut Peer| {
+    fn measure(
+        case: TrainCase,
+        seconds: f64,
+        torch: Option<&mut TrainingProcess>,
+    ) -> Result<Self, BenchmarkError> {
+        let ours = block(&mut TrainingProcess::engine(&case)?, seconds)?;
+        let theirs = |torch: &mut TrainingProcess| {
             let mut of = |graph| {
-                torch.switch(&Case { graph, ..case.clone() })?;
+                torch.switch(&TrainCase { graph, ..case.clone() })?;
                 block(torch, seconds)
             };
             Ok::<_, BenchmarkError>([of(false)?, of(true)?])
@@ -64,7 +68,7 @@ impl GpuRow {
     }
 
     fn json(&self) -> Value {
-        let Case { name, batch, threads, precision, device, .. } = &self.case;
+        let TrainCase { name, batch, threads, precision, device, .. } = &self.case;
         let mut value = json!({
             "model": name, "batch": batch, "device": device, "precision": precision, "clients": threads,
             "step_ms": self.ours.median(),
@@ -81,18 +85,18 @@ impl GpuRow {
 
 /// Runs steps for about `seconds` seconds. Each block of steps is timed as a whole, because GPU work is
 /// queued asynchronously.
-fn block(peer: &mut Peer, seconds: f64) -> Result<Measured, BenchmarkError> {
+fn block(peer: &mut TrainingProcess, seconds: f64) -> Result<StepTimings, BenchmarkError> {
     // Warm up, which includes graph capture and kernel selection.
     peer.steps(20)?;
     let one = peer.steps(50)?.median();
     let steps = ((seconds * 1e3 / one / BLOCKS as f64).round() as usize).clamp(20, 5_000);
-    let mut all = Measured::default();
+    let mut all = StepTimings::default();
     (0..BLOCKS).try_for_each(|_| peer.steps(steps).map(|measured| all.add(measured)))?;
     Ok(all)
 }
 
 /// Formats the rows as a table.
-pub fn print_gpu(rows: &[GpuRow]) -> String {
+pub fn format_gpu_table(rows: &[GpuRow]) -> String {
     let mut heading = vec!["model", "batch", "precision", "clients", "step ms"];
     if rows.iter().any(|row| row.torch.is_some()) {
         heading.extend(["torch", "torch, graph", "ratio", "ratio to graph"]);

@@ -6,19 +6,19 @@
 
 mod cases;
 pub mod gpu;
-mod peer;
 mod serve;
+mod subprocess;
 
 pub use cases::NAMES;
 pub use serve::serve;
 
 use crate::{BenchmarkError, OnResult};
-use cases::Case;
-use engine::cuda::{Choice, Precision};
+use cases::TrainCase;
+use engine::cuda::{DeviceSelection, Precision};
 use page::table;
-use peer::{Measured, Peer, Python};
 use serde_json::{Value, json};
 use std::path::PathBuf;
+use subprocess::{PythonEnvironment, StepTimings, TrainingProcess};
 
 /// Cases that the training step benchmark measures.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ pub struct TrainOptions {
     /// Numbers of clients that train concurrently on a GPU.
     pub clients: Vec<u16>,
     /// Where the step runs: cpu, cuda or cuda:N.
-    pub device: Choice,
+    pub device: DeviceSelection,
     /// Precisions of matrix multiplication on a GPU.
     pub precision: Vec<Precision>,
     /// Measurement time per row, in seconds. At least three steps are run.
@@ -45,11 +45,11 @@ pub struct TrainOptions {
 
 /// One row of the CPU results.
 #[derive(Debug)]
-pub struct Row {
-    case: Case,
+pub struct CpuRow {
+    case: TrainCase,
     parameters: u64,
-    ours: Measured,
-    torch: Option<(String, Measured)>,
+    ours: StepTimings,
+    torch: Option<(String, StepTimings)>,
 }
 
 /// Progress of the benchmark on the CPU.
@@ -65,33 +65,37 @@ pub enum TrainProgress {
 pub fn measure(
     options: &TrainOptions,
     on_progress: OnResult<'_, TrainProgress>,
-) -> Result<Vec<Row>, BenchmarkError> {
+) -> Result<Vec<CpuRow>, BenchmarkError> {
     let cases = options.models.iter().map(|model| cases::find(model)).collect::<Result<Vec<_>, _>>()?;
-    let python = options.against_torch.then(|| Python::new(&options.python)).transpose()?;
+    let python = options.against_torch.then(|| PythonEnvironment::new(&options.python)).transpose()?;
     let mut rows = Vec::new();
     for (model, batch, threads) in cases
         .iter()
         .flat_map(|model| options.batch.iter().map(move |batch| (model, *batch)))
         .flat_map(|(model, batch)| options.threads.iter().map(move |threads| (model, batch, *threads)))
     {
-        let case = Case { batch, threads, ..model.clone() };
+        let case = TrainCase { batch, threads, ..model.clone() };
         on_progress(TrainProgress::Started(format!("{}, batch {batch}, {threads} threads", case.name)))?;
-        let row = Row::measure(case, options.seconds, python.as_ref())?;
+        let row = CpuRow::measure(case, options.seconds, python.as_ref())?;
         on_progress(TrainProgress::Finished(row.json()))?;
         rows.push(row);
     }
     Ok(rows)
 }
 
-impl Row {
-    fn measure(case: Case, seconds: f64, python: Option<&Python>) -> Result<Self, BenchmarkError> {
-        let mut ours = Peer::engine(&case)?;
-        let mut torch = python.map(|python| Peer::torch(&case, python)).transpose()?;
+impl CpuRow {
+    fn measure(
+        case: TrainCase,
+        seconds: f64,
+        python: Option<&PythonEnvironment>,
+    ) -> Result<Self, BenchmarkError> {
+        let mut ours = TrainingProcess::engine(&case)?;
+        let mut torch = python.map(|python| TrainingProcess::torch(&case, python)).transpose()?;
         // The first steps warm up caches and allocators, and estimate how many steps fit in a block.
         let first = ours.steps(2)?.median();
         torch.as_mut().map(|torch| torch.steps(2)).transpose()?;
-        let mut mine = Measured::default();
-        let mut theirs = Measured::default();
+        let mut mine = StepTimings::default();
+        let mut theirs = StepTimings::default();
         let block = ((seconds * 1e3 / first / BLOCKS as f64).round() as usize).clamp(1, 2_000);
         for _ in 0..BLOCKS {
             mine.add(ours.steps(block)?);
@@ -107,11 +111,11 @@ impl Row {
     /// Returns the ratios of engine time to PyTorch time, for median wall time and for CPU time.
     fn ratios(&self) -> Option<(f64, f64)> {
         let (_, torch) = self.torch.as_ref()?;
-        Some((self.ours.median() / torch.median(), self.ours.processor() / torch.processor()))
+        Some((self.ours.median() / torch.median(), self.ours.mean_cpu_ms() / torch.mean_cpu_ms()))
     }
 
     fn json(&self) -> Value {
-        let Case { name, batch, threads, .. } = &self.case;
+        let TrainCase { name, batch, threads, .. } = &self.case;
         let mut value = json!({
             "model": name,
             "batch": batch,
@@ -136,14 +140,14 @@ impl Row {
 const BLOCKS: usize = 5;
 
 /// Formats the rows as a table.
-pub fn print(rows: &[Row]) -> String {
+pub fn format_table(rows: &[CpuRow]) -> String {
     let mut heading = vec!["model", "batch", "threads", "wall ms", "processor ms", "memory"];
     if rows.iter().any(|row| row.torch.is_some()) {
         heading.extend(["torch wall", "torch processor", "torch memory", "wall ratio", "processor ratio"]);
     }
-    let cells = |row: &Row| {
-        let measured = |m: &Measured| {
-            [format!("{:.2}", m.median()), format!("{:.2}", m.processor()), table::bytes(m.memory())]
+    let cells = |row: &CpuRow| {
+        let measured = |m: &StepTimings| {
+            [format!("{:.2}", m.median()), format!("{:.2}", m.mean_cpu_ms()), table::bytes(m.memory())]
         };
         let mut cells = vec![row.case.name.clone(), row.case.batch.to_string(), row.case.threads.to_string()];
         cells.extend(measured(&row.ours));
@@ -162,17 +166,17 @@ mod tests {
 
     #[test]
     fn a_row_has_every_field_that_the_help_promises() {
-        let measured = |ms: f64| Measured::of(vec![ms, 3.0 * ms, 2.0 * ms], 9.0 * ms, 7);
-        let case = Case { batch: 5, threads: 2, ..cases::find("mlp").unwrap() };
+        let measured = |ms: f64| StepTimings::new(vec![ms, 3.0 * ms, 2.0 * ms], 9.0 * ms, 7);
+        let case = TrainCase { batch: 5, threads: 2, ..cases::find("mlp").unwrap() };
         let torch = Some(("torch 9".to_owned(), measured(2.0)));
-        let row = Row { case, parameters: 11, ours: measured(1.0), torch };
+        let row = CpuRow { case, parameters: 11, ours: measured(1.0), torch };
         let value = row.json();
         assert_eq!(value["wall_ms_median"], 2.0);
         assert_eq!(value["wall_ms_min"], 1.0);
         assert_eq!((&value["processor_ms"], &value["memory_bytes"]), (&json!(3.0), &json!(7)));
         assert_eq!((&value["wall_ratio"], &value["processor_ratio"]), (&json!(0.5), &json!(0.5)));
         assert_eq!(value["torch"]["version"], "torch 9");
-        let text = print(&[row]);
+        let text = format_table(&[row]);
         assert!(text.contains("0.50") && text.contains("mlp"), "{text}");
     }
 }

@@ -3,42 +3,42 @@
 //! The protocol is the same as in `deploy/pytorch/step.py`. The process first writes a line that describes
 //! itself. It then answers each step count on standard input with one line of JSON, until the input ends.
 
-use super::cases::Case;
+use super::cases::TrainCase;
 use crate::{BenchmarkError, OnResult, process};
 use algorithms::{
     Vector,
-    local::{LocalPlan, LocalSteps, StepSize},
+    local::{LocalPlan, LocalSteps, StepSettings},
 };
 use data::Dataset;
 use engine::{
     Model,
-    cuda::{Batches, DeviceJob, Placement, UnknownPlacement},
+    cuda::{BatchSchedule, DeviceJob, ParsePlacementError, Placement},
 };
 use serde_json::{Value, json};
 use std::{io::BufRead, ops::ControlFlow, sync::Arc, thread, time::Instant};
 
 /// Runs the protocol for the JSON-encoded case in `text`.
 pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
-    let case: Case =
+    let case: TrainCase =
         serde_json::from_str(text).map_err(|error| BenchmarkError::usage(format!("--serve: {error}")))?;
-    let wrong = |error: UnknownPlacement| BenchmarkError::usage(format!("--serve: {error}"));
+    let wrong = |error: ParsePlacementError| BenchmarkError::usage(format!("--serve: {error}"));
     let choice = case.device.parse().map_err(wrong)?;
     let precision = case.precision.parse().map_err(wrong)?;
     let placement = Placement::open(choice, precision).map_err(BenchmarkError::internal)?;
     let model = Model::new(&case.spec, &case.info)
         .map_err(|error| BenchmarkError::usage(error.to_string()))?
         .with_threads(case.threads.into())
-        .placed(&placement);
+        .with_placement(&placement);
     if model.device().is_some() {
         return serve_gpu(&case, &model, reply);
     }
     let batch = case.batch();
-    let start = Arc::new(model.initial(1));
-    let size = StepSize { lr: 0.01, weight_decay: 0.0, clip: None, compat: false };
+    let start = Arc::new(model.initial_weights(1));
+    let size = StepSettings { lr: 0.01, weight_decay: 0.0, clip: None, compat: false };
     let mut local_steps = LocalSteps::new(&start, &LocalPlan::default(), size);
     let me = std::process::id();
     let before = process::resident_memory(me).unwrap_or(0);
-    process::forget_peak();
+    process::reset_peak_memory();
     reply(json!({ "version": env!("CARGO_PKG_VERSION"), "parameters": model.parameters() }))?;
     for line in std::io::stdin().lock().lines() {
         let steps = number(line)?;
@@ -66,25 +66,25 @@ pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkErro
 
 /// Runs blocks of GPU steps with `threads` concurrent clients. Each client uploads and downloads its weights
 /// once per block. The block's time is divided equally among its steps.
-fn serve_gpu(case: &Case, model: &Model, reply: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
+fn serve_gpu(case: &TrainCase, model: &Model, reply: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
     let batch = usize::from(case.batch);
     let clients = usize::from(case.threads);
-    let examples = Dataset::of_noise(&case.info, batch);
+    let examples = Dataset::random(&case.info, batch);
     let indices: Vec<usize> = (0..batch).collect();
     let plan = LocalPlan::default();
-    let start = Arc::new(model.initial(1));
+    let start = Arc::new(model.initial_weights(1));
     let mut weights = vec![start; clients];
-    let size = StepSize { lr: 0.01, weight_decay: 0.0, clip: None, compat: false };
+    let size = StepSettings { lr: 0.01, weight_decay: 0.0, clip: None, compat: false };
     reply(json!({ "version": env!("CARGO_PKG_VERSION"), "parameters": model.parameters() }))?;
     for line in std::io::stdin().lock().lines() {
         let steps = number(line)?;
         let used = processor_ms();
         let batches = || {
-            let mut batches = Batches::default();
+            let mut batches = BatchSchedule::default();
             (0..steps).for_each(|_| batches.push(&examples, &indices, None));
             batches
         };
-        let all: Vec<Batches> = weights.iter().map(|_| batches()).collect();
+        let all: Vec<BatchSchedule> = weights.iter().map(|_| batches()).collect();
         let began = Instant::now();
         let run = |w: &Vector, batches| {
             let job = DeviceJob { examples: &examples, model: w, plan: &plan, size, batches, eager: false };

@@ -6,15 +6,15 @@
 //! IEEE 754 fixes their results, so the bytes are identical on every machine.
 
 mod glyphs;
-mod pen;
+mod render;
 
 use std::path::Path;
 
 use rayon::prelude::*;
 
-use super::augment::Pixels;
+use super::augment::ImageShape;
 use super::dataset::Normalisation;
-use super::images::{RawImages, Reader};
+use super::images::{ImageSourceReader, RawImages};
 use super::random::stream;
 use super::{DataError, Split};
 
@@ -22,30 +22,34 @@ use super::{DataError, Split};
 pub(crate) const SIDE: usize = 28;
 
 /// Maximum number of images (784 MB). A larger count is assumed to be a typo.
-const MOST: usize = 1_000_000;
+const MAX_IMAGES: usize = 1_000_000;
 
 /// The size and seed of the synthetic data set.
 #[derive(Debug)]
-pub(crate) struct Digits {
+pub(crate) struct SyntheticDigits {
     pub(crate) train: usize,
     pub(crate) test: usize,
     pub(crate) seed: u64,
 }
 
-impl Digits {
+impl SyntheticDigits {
     fn count(&self, split: Split) -> Result<usize, DataError> {
         let (key, count) = match split {
             Split::Train => ("train", self.train),
             Split::Test => ("test", self.test),
         };
-        if (1..=MOST).contains(&count) {
+        if (1..=MAX_IMAGES).contains(&count) {
             return Ok(count);
         }
-        Err(DataError::Config { key, value: count.to_string(), expected: format!("1 to {MOST} images") })
+        Err(DataError::Config {
+            key,
+            value: count.to_string(),
+            expected: format!("1 to {MAX_IMAGES} images"),
+        })
     }
 }
 
-impl Reader for Digits {
+impl ImageSourceReader for SyntheticDigits {
     fn path(&self) -> &Path {
         Path::new("digits")
     }
@@ -56,7 +60,7 @@ impl Reader for Digits {
         let images = pixels.par_chunks_exact_mut(SIDE * SIDE).zip(&labels).enumerate();
         images.for_each(|(index, (image, &label))| {
             let mut rng = stream("digit", &[self.seed, split as u64, index as u64]);
-            pen::draw(label as usize, &mut rng, image);
+            render::draw(label as usize, &mut rng, image);
         });
         Ok(RawImages::new(self.shape()?, pixels, labels))
     }
@@ -67,8 +71,8 @@ impl Reader for Digits {
         Ok((0..self.count(split)? as u32).map(|index| index % 10).collect())
     }
 
-    fn shape(&self) -> Result<Pixels, DataError> {
-        Ok(Pixels { channels: 1, height: SIDE, width: SIDE })
+    fn shape(&self) -> Result<ImageShape, DataError> {
+        Ok(ImageShape { channels: 1, height: SIDE, width: SIDE })
     }
 
     fn fixed_classes(&self) -> Result<Option<usize>, DataError> {
@@ -77,7 +81,7 @@ impl Reader for Digits {
 
     /// Returns constants measured once over 100,000 images, so that workers with different counts and seeds
     /// agree.
-    fn constants(&self, _: Pixels, _: usize) -> Option<Normalisation> {
+    fn constants(&self, _: ImageShape, _: usize) -> Option<Normalisation> {
         Some(Normalisation { mean: vec![0.1059], std: vec![0.2236] })
     }
 }

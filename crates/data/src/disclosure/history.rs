@@ -2,11 +2,13 @@
 //! changed enough that the difference cannot reveal a single record.
 
 use super::{Disclosure, Histogram, disclose};
-use crate::{DataError, Source};
+use crate::{DataError, DataSource};
 use serde::{Deserialize, Serialize};
 use spec::{
     DataSpec,
-    schema::{ColumnFacts, ImageSchema, ImageSite, LEAST, Site, fold_name},
+    schema::{
+        ColumnSummary, ImageDescription, ImageSchema, MIN_REPORTED_ROWS, SiteDescription, normalise_name,
+    },
 };
 use std::collections::BTreeMap;
 
@@ -17,64 +19,66 @@ const REMEMBERED: usize = 16;
 /// must stay at the site.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct DescriptionHistory {
-    columns: BTreeMap<String, Versions<ColumnFacts>>,
-    images: BTreeMap<String, Versions<ImageSite>>,
+    columns: BTreeMap<String, Versions<ColumnSummary>>,
+    images: BTreeMap<String, Versions<ImageDescription>>,
 }
 
 /// Reports, oldest first, each with a histogram of the values that it was computed from.
 type Versions<T> = Vec<(Histogram, T)>;
 
 impl DescriptionHistory {
-    /// Describes the data as [`Source::tell`] does, but repeats an earlier report of any column (or set of images) that
+    /// Describes the data as [`DataSource::describe_for_schema`] does, but repeats an earlier report of any column (or set of images) that
     /// has changed too little since. Store the history before the result leaves the site.
     ///
     /// `earlier` holds descriptions that were sent before this history was kept.
     ///
     /// # Errors
-    /// Those of [`Source::tell`].
+    /// Those of [`DataSource::describe_for_schema`].
     pub fn describe(
         &mut self,
-        source: &Source,
+        source: &DataSource,
         run: &DataSpec,
         site: &str,
-        earlier: &[Site],
-    ) -> Result<Vec<Site>, DataError> {
+        earlier: &[SiteDescription],
+    ) -> Result<Vec<SiteDescription>, DataError> {
         let earlier = if *self == Self::default() { earlier } else { &[] };
         let mut sites = Vec::new();
         for Disclosure { mut site, histograms, .. } in disclose(source, run, site)? {
-            site.repeat(earlier);
+            site.reuse_previous_sums(earlier);
             match &mut site {
-                Site::Table(table) => {
+                SiteDescription::Table(table) => {
                     let columns = table.columns.iter_mut().chain([&mut table.label]);
                     for (column, histogram) in columns.zip(histograms) {
-                        let name = format!("{}/{}", table.site, fold_name(&column.name));
+                        let name = format!("{}/{}", table.site, normalise_name(&column.name));
                         self.filter_column(&name, histogram, &mut column.told);
                     }
                 }
-                Site::Images(images) => {
+                SiteDescription::Images(images) => {
                     for histogram in histograms {
                         self.filter_images(histogram, images);
                     }
                 }
-                Site::Text(_) => {}
+                SiteDescription::Text(_) => {}
             }
             sites.push(site);
         }
         Ok(sites)
     }
 
-    fn filter_column(&mut self, name: &str, histogram: Histogram, facts: &mut ColumnFacts) {
+    fn filter_column(&mut self, name: &str, histogram: Histogram, facts: &mut ColumnSummary) {
         // Each kind has its own history, because a run's `predicts` can switch a label between two of them.
         let (kind, distance, is_withheld): (_, Distance, _) = match facts {
-            ColumnFacts::Number { moments, .. } => ("number", Histogram::changed_values, moments.count == 0),
-            ColumnFacts::YesNo { moments, .. } => ("yes-no", Histogram::changed_values, moments.count == 0),
-            ColumnFacts::Category { .. } => ("category", Histogram::changed_records, false),
-            ColumnFacts::Empty {} => return,
+            ColumnSummary::Number { moments, .. } => {
+                ("number", Histogram::changed_values, moments.count == 0)
+            }
+            ColumnSummary::YesNo { moments, .. } => ("yes-no", Histogram::changed_values, moments.count == 0),
+            ColumnSummary::Category { .. } => ("category", Histogram::changed_records, false),
+            ColumnSummary::Empty {} => return,
         };
         let versions = self.columns.entry(format!("{name}/{kind}")).or_default();
         match (find_close(versions, &histogram, distance), facts) {
             // The unit is not derived from the values, and its owner may have corrected it.
-            (Some(ColumnFacts::Number { moments: earlier, .. }), ColumnFacts::Number { moments, .. }) => {
+            (Some(ColumnSummary::Number { moments: earlier, .. }), ColumnSummary::Number { moments, .. }) => {
                 moments.clone_from(earlier);
             }
             (Some(earlier), facts) => facts.clone_from(earlier),
@@ -83,7 +87,7 @@ impl DescriptionHistory {
         }
     }
 
-    fn filter_images(&mut self, histogram: Histogram, site: &mut ImageSite) {
+    fn filter_images(&mut self, histogram: Histogram, site: &mut ImageDescription) {
         let ImageSchema { channels, height, width, fit, bits, .. } = site.images;
         let form = format!("{}/{channels}x{height}x{width}/{fit:?}/{bits}", site.site);
         let versions = self.images.entry(form).or_default();
@@ -102,7 +106,10 @@ type Distance = fn(&Histogram, &Histogram) -> u64;
 
 /// Finds the latest report whose values differ too little from the current ones to allow a new report.
 fn find_close<'a, T>(versions: &'a Versions<T>, current: &Histogram, distance: Distance) -> Option<&'a T> {
-    versions.iter().rfind(|(earlier, _)| distance(current, earlier) < LEAST).map(|(_, report)| report)
+    versions
+        .iter()
+        .rfind(|(earlier, _)| distance(current, earlier) < MIN_REPORTED_ROWS)
+        .map(|(_, report)| report)
 }
 
 fn remember<T>(versions: &mut Versions<T>, histogram: Histogram, report: T) {

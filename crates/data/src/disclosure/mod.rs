@@ -5,29 +5,29 @@
 //! differential privacy. A schema that a simulation derives for its own use is not filtered.
 
 mod history;
-mod rules;
+mod thresholds;
 
 pub use history::DescriptionHistory;
-pub(crate) use rules::{Histogram, disclosable_moments};
+pub(crate) use thresholds::{Histogram, disclosable_moments};
 
 use crate::{
-    DataError, Source, Split,
-    dataset::Store,
-    images::{self, NONE, Reading},
-    leaf::Leaf,
-    table::Tables,
-    text::Text,
+    DataError, DataSource, Split,
+    dataset::InputStore,
+    images::{self, NO_OVERRIDES, ReadPurpose},
+    leaf::LeafDataset,
+    table::SourceTables,
+    text::TextCorpus,
 };
 use rayon::prelude::*;
 use spec::{
     DataSpec,
-    schema::{ImageSite, LEAST, Site},
+    schema::{ImageDescription, MIN_REPORTED_ROWS, SiteDescription},
 };
 
 /// A description that may leave the site, together with related data that must stay local.
 #[derive(Debug)]
 pub(crate) struct Disclosure {
-    pub(crate) site: Site,
+    pub(crate) site: SiteDescription,
     /// Value histograms. A table has one per input column and a last one for the label. Images have one, and
     /// text has none.
     pub(crate) histograms: Vec<Histogram>,
@@ -37,58 +37,62 @@ pub(crate) struct Disclosure {
 
 impl Disclosure {
     /// Wraps a description that needs no filtering, because it has no sums or does not leave the site.
-    pub(crate) fn unfiltered(site: Site) -> Self {
+    pub(crate) fn unfiltered(site: SiteDescription) -> Self {
         Self { site, histograms: Vec::new(), notes: Vec::new() }
     }
 
     /// Wraps the description of an image set. Fails if there are so few distinct images that the sums could
     /// reveal them.
-    pub(crate) fn from_images(site: ImageSite, pixels: &[u8]) -> Result<Self, DataError> {
+    pub(crate) fn from_images(site: ImageDescription, pixels: &[u8]) -> Result<Self, DataError> {
         let length = site.images.channels * site.images.height * site.images.width;
-        let hashes: Vec<u64> = pixels.par_chunks(length.max(1)).map(rules::hash).collect();
-        if !rules::is_varied(hashes.iter().copied()) {
-            let value =
-                format!("a set of images of which fewer than {LEAST} differ from the most common one");
+        let hashes: Vec<u64> = pixels.par_chunks(length.max(1)).map(thresholds::hash).collect();
+        if !thresholds::is_varied(hashes.iter().copied()) {
+            let value = format!(
+                "a set of images of which fewer than {MIN_REPORTED_ROWS} differ from the most common one"
+            );
             let expected =
                 "more images, or `[data.schema]` in the run file: their sums would reveal single images";
             return Err(DataError::Config { key: "path", value, expected: expected.to_owned() });
         }
-        Ok(Self { histograms: vec![Histogram::new(hashes)], ..Self::unfiltered(Site::Images(site)) })
+        Ok(Self {
+            histograms: vec![Histogram::new(hashes)],
+            ..Self::unfiltered(SiteDescription::Images(site))
+        })
     }
 }
 
-/// Describes a site's data as [`Source::tell`] does, and also returns notes for the owner on what was withheld.
+/// Describes a site's data as [`DataSource::describe_for_schema`] does, and also returns notes for the owner on what was withheld.
 ///
 /// # Errors
 /// If the data cannot be read, or are too few to be described.
 pub fn describe_site(
-    source: &Source,
+    source: &DataSource,
     run: &DataSpec,
     site: &str,
-) -> Result<(Vec<Site>, Vec<String>), DataError> {
+) -> Result<(Vec<SiteDescription>, Vec<String>), DataError> {
     let disclosures = disclose(source, run, site)?;
     let notes = disclosures.iter().flat_map(|disclosure| disclosure.notes.clone()).collect();
     Ok((disclosures.into_iter().map(|disclosure| disclosure.site).collect(), notes))
 }
 
-fn disclose(source: &Source, run: &DataSpec, site: &str) -> Result<Vec<Disclosure>, DataError> {
+fn disclose(source: &DataSource, run: &DataSpec, site: &str) -> Result<Vec<Disclosure>, DataError> {
     if let Some(images) = disclose_images(source, run, site)? {
         return Ok(vec![images]);
     }
     let table = match source.as_table() {
-        Source::Leaf { path } => return Ok(vec![Leaf::read(&path)?.disclose(run, site)?]),
-        Source::Text { path, encoding, .. } => {
-            let text = Text::read_all(&path, encoding.as_deref())?.describe(site);
-            return Ok(vec![Disclosure::unfiltered(Site::Text(text))]);
+        DataSource::Leaf { path } => return Ok(vec![LeafDataset::read(&path)?.disclose(run, site)?]),
+        DataSource::Text { path, encoding, .. } => {
+            let text = TextCorpus::read_all(&path, encoding.as_deref())?.describe(site);
+            return Ok(vec![Disclosure::unfiltered(SiteDescription::Text(text))]);
         }
-        Source::Table(table) => table.read_for(run),
+        DataSource::Table(table) => table.for_run(run),
         _ => return Ok(Vec::new()),
     };
-    let mut disclosures = Tables::open(&table)?.disclose()?;
+    let mut disclosures = SourceTables::open(&table)?.disclose()?;
     let is_one = disclosures.len() == 1;
     for disclosure in &mut disclosures {
-        if let Site::Table(table) = &mut disclosure.site {
-            table.is_ordered = matches!(source, Source::Csv { .. });
+        if let SiteDescription::Table(table) = &mut disclosure.site {
+            table.is_ordered = matches!(source, DataSource::Csv { .. });
             table.site = if is_one { site.to_owned() } else { format!("{site}/{}", table.site) };
         }
     }
@@ -97,24 +101,24 @@ fn disclose(source: &Source, run: &DataSpec, site: &str) -> Result<Vec<Disclosur
 
 /// Describes a folder or Parquet files of images; `None` for other sources.
 pub(crate) fn disclose_images(
-    source: &Source,
+    source: &DataSource,
     run: &DataSpec,
     site: &str,
 ) -> Result<Option<Disclosure>, DataError> {
-    let Some(reader) = source.named_images(run, Reading::Split) else { return Ok(None) };
-    let train = images::load(&*reader, NONE, Split::Train)?;
-    let Store::Pixels { shape, bytes } = &train.parts().store else { return Ok(None) };
-    let mut images = reader.schema_of(train.normalisation())?;
+    let Some(reader) = source.named_images(run, ReadPurpose::Split) else { return Ok(None) };
+    let train = images::load(&*reader, NO_OVERRIDES, Split::Train)?;
+    let InputStore::Pixels { shape, bytes } = &train.parts().store else { return Ok(None) };
+    let mut images = reader.image_schema(train.normalisation())?;
     let classes = std::mem::take(&mut images.classes).into_iter().zip(train.class_histogram());
-    let (common, rare): (Vec<_>, Vec<_>) = classes.partition(|(_, count)| *count as u64 >= LEAST);
+    let (common, rare): (Vec<_>, Vec<_>) = classes.partition(|(_, count)| *count as u64 >= MIN_REPORTED_ROWS);
     if common.is_empty() {
-        let value = format!("a set without a class of at least {LEAST} training images");
+        let value = format!("a set without a class of at least {MIN_REPORTED_ROWS} training images");
         let expected = "more images, or `[data.schema]` in the run file: rare classes are not reported";
         return Err(DataError::Config { key: "path", value, expected: expected.to_owned() });
     }
     images.classes = common.into_iter().map(|(class, _)| class).collect();
-    let (sums, squares) = images::sums(*shape, bytes).into_iter().unzip();
-    let site = ImageSite { site: site.to_owned(), images, count: train.len() as u64, sums, squares };
+    let (sums, squares) = images::channel_sums(*shape, bytes).into_iter().unzip();
+    let site = ImageDescription { site: site.to_owned(), images, count: train.len() as u64, sums, squares };
     let notes = rare_classes_note(rare.iter().map(|(class, _)| class)).into_iter().collect();
     Ok(Some(Disclosure { notes, ..Disclosure::from_images(site, bytes)? }))
 }
@@ -124,7 +128,7 @@ pub(crate) fn rare_classes_note<'a>(classes: impl Iterator<Item = &'a String>) -
     let classes: Vec<String> = classes.map(|class| class.escape_debug().to_string()).collect();
     (!classes.is_empty()).then(|| {
         format!(
-            "warning: classes with fewer than {LEAST} records are not reported ({}): add them to `[data.schema]` unless \
+            "warning: classes with fewer than {MIN_REPORTED_ROWS} records are not reported ({}): add them to `[data.schema]` unless \
              another site has them",
             classes.join(", ")
         )

@@ -3,10 +3,10 @@
 //! The class is either the top-level subfolder that contains the image, as in torchvision, or comes from
 //! `metadata.csv` or `metadata.jsonl`, as in Hugging Face data sets.
 
-use super::listing::{Unread, folders, images};
-use crate::{DataError, blank::BLANK, limit, table::file_labels};
+use super::listing::{UnsupportedCounts, folders, images};
+use crate::{DataError, blank::BLANK, size_limits, table::file_labels};
 use serde_json::{Map, Value};
-use spec::schema::fold;
+use spec::schema::normalise_value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ const FILE: &str = "file_name";
 const LABELS: [&str; 4] = ["label", "labels", "class", "target"];
 
 /// Sorted images of each class.
-type ByClass = BTreeMap<String, Vec<PathBuf>>;
+type ImagesByClass = BTreeMap<String, Vec<PathBuf>>;
 
 /// Returns whether the folder has a metadata file that labels its images.
 pub(super) fn has_table(folder: &Path) -> Result<bool, DataError> {
@@ -31,8 +31,8 @@ pub(super) fn classes(folder: &Path) -> Result<Vec<String>, DataError> {
 
 /// Counts of images that were skipped or found in unusual places.
 #[derive(Debug, Default)]
-pub(super) struct Strays {
-    unread: Unread,
+pub(super) struct IrregularImages {
+    unread: UnsupportedCounts,
     /// Number of images that the metadata file does not label.
     unlabelled: usize,
     /// Number of images in subfolders of a class folder. `deep_folder` is one example.
@@ -40,7 +40,7 @@ pub(super) struct Strays {
     deep_folder: Option<PathBuf>,
 }
 
-impl Strays {
+impl IrregularImages {
     /// Returns notes to append to the data set's summary.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
@@ -59,13 +59,16 @@ impl Strays {
 }
 
 /// Lists the images in a folder, grouped by class.
-pub(super) fn images_by_class(folder: &Path, strays: &mut Strays) -> Result<ByClass, DataError> {
+pub(super) fn images_by_class(
+    folder: &Path,
+    strays: &mut IrregularImages,
+) -> Result<ImagesByClass, DataError> {
     if let Some(found) = by_table(folder)? {
         let labelled = found.values().map(Vec::len).sum();
         strays.unlabelled += images(folder, &mut strays.unread)?.len().saturating_sub(labelled);
         return Ok(found);
     }
-    let mut found = ByClass::new();
+    let mut found = ImagesByClass::new();
     for name in folders(folder)? {
         let class = folder.join(&name);
         let files = images(&class, &mut strays.unread)?;
@@ -85,10 +88,10 @@ pub(super) fn images_by_class(folder: &Path, strays: &mut Strays) -> Result<ByCl
 pub(super) fn images_by_name(
     folder: &Path,
     numbers: &BTreeMap<String, u32>,
-    strays: &mut Strays,
+    strays: &mut IrregularImages,
 ) -> Result<Vec<(PathBuf, u32)>, DataError> {
     let labels: BTreeMap<PathBuf, String> = table_rows(folder)?.into_iter().collect();
-    let number = |name: &str| numbers.get(&fold(name)).copied();
+    let number = |name: &str| numbers.get(&normalise_value(name)).copied();
     let mut found = Vec::new();
     for path in images(folder, &mut strays.unread)? {
         let parent = path.parent().and_then(|parent| parent.strip_prefix(folder).ok());
@@ -115,8 +118,8 @@ fn table_rows(folder: &Path) -> Result<Vec<(PathBuf, String)>, DataError> {
     Ok(rows.into_iter().map(|(file, class)| (folder.join(file.replace('\\', "/")), class)).collect())
 }
 
-fn by_table(folder: &Path) -> Result<Option<ByClass>, DataError> {
-    let mut found = ByClass::new();
+fn by_table(folder: &Path) -> Result<Option<ImagesByClass>, DataError> {
+    let mut found = ImagesByClass::new();
     for (file, class) in table_rows(folder)? {
         found.entry(class).or_default().push(file);
     }
@@ -129,7 +132,7 @@ fn by_table(folder: &Path) -> Result<Option<ByClass>, DataError> {
 
 /// Returns whether the metadata only repeats the folder structure, with one folder per class. The folder
 /// names are then preferred as class names.
-fn repeats_folders(root: &Path, table: &ByClass) -> bool {
+fn repeats_folders(root: &Path, table: &ImagesByClass) -> bool {
     let own = |files: &Vec<PathBuf>| {
         let folder = files.first()?.parent().filter(|folder| folder.parent() == Some(root))?;
         files.iter().all(|file| file.parent() == Some(folder)).then(|| folder.to_owned())
@@ -140,7 +143,7 @@ fn repeats_folders(root: &Path, table: &ByClass) -> bool {
 
 /// Reads the file name and class from each CSV row that has both.
 fn rows_of_table(path: &Path) -> Result<Vec<(String, String)>, DataError> {
-    let start = limit::read_whole(path, limit::IMAGE)?;
+    let start = size_limits::read_whole(path, size_limits::IMAGE)?;
     // An unrelated file with this name is not parsed, so it need not be valid.
     let letters: Vec<u8> = start.iter().take(4_096).copied().filter(|byte| *byte != 0).collect();
     if memchr::memmem::find(&letters, FILE.as_bytes()).is_none() {
@@ -151,7 +154,7 @@ fn rows_of_table(path: &Path) -> Result<Vec<(String, String)>, DataError> {
 
 /// Reads the file name and class from each JSON line that has both.
 fn rows_of_lines(path: &Path) -> Result<Vec<(String, String)>, DataError> {
-    let bytes = limit::read_whole(path, limit::IMAGE)?;
+    let bytes = size_limits::read_whole(path, size_limits::IMAGE)?;
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes);
     let mut rows = Vec::new();
     for row in serde_json::Deserializer::from_slice(bytes).into_iter::<Map<String, Value>>() {

@@ -14,9 +14,9 @@ use super::{
 };
 use crate::{
     DataError, FolderKey, Split,
-    images::{Form, Reading},
+    images::{ImageReadOptions, ReadPurpose},
 };
-use spec::schema::fold;
+use spec::schema::normalise_value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -25,10 +25,10 @@ const TRAIN: [&str; 2] = ["train", "training"];
 /// Accepted names of the folder of held-out images, in order of preference.
 pub(crate) const HELD_OUT: [&str; 5] = ["test", "testing", "val", "valid", "validation"];
 /// The folder in which Hugging Face data sets keep both splits.
-const BOTH: &str = "data";
+const HUGGING_FACE_FOLDER: &str = "data";
 
 /// Folders that hold the images of a split.
-pub(super) struct Layout {
+pub(super) struct SplitLayout {
     /// The folder that was searched, for messages.
     pub(super) root: PathBuf,
     pub(super) folders: Vec<ClientFolder>,
@@ -45,19 +45,19 @@ pub(super) struct ClientFolder {
 }
 
 /// The subfolders whose names identify them as splits.
-struct Splits {
+struct SplitFolders {
     train: Option<PathBuf>,
     held_out: Option<PathBuf>,
     /// Names of the other folders.
     others: Vec<String>,
 }
 
-impl Splits {
-    fn of(root: &Path) -> Result<Self, DataError> {
+impl SplitFolders {
+    fn find(root: &Path) -> Result<Self, DataError> {
         let all = folders(root)?;
         let held_out = choose(root, &held_out_names(&all))?;
         // Without a held-out folder next to it, a name like `training_hospital` is a client and not a split.
-        let train = choose(root, &called(&all, &TRAIN))?
+        let train = choose(root, &matching_names(&all, &TRAIN))?
             .filter(|name| held_out.is_some() || TRAIN.contains(&name.to_lowercase().as_str()));
         let others = all.iter().filter(|name| ![train, held_out].contains(&Some(name))).cloned().collect();
         let [train, held_out] = [train, held_out].map(|name| name.map(|name| root.join(name)));
@@ -68,13 +68,13 @@ impl Splits {
 /// Returns the names that denote held-out folders. A name that also denotes training, such as `train_val`, is
 /// excluded.
 fn held_out_names(all: &[String]) -> Vec<&String> {
-    let train = called(all, &TRAIN);
-    called(all, &HELD_OUT).into_iter().filter(|name| !train.contains(name)).collect()
+    let train = matching_names(all, &TRAIN);
+    matching_names(all, &HELD_OUT).into_iter().filter(|name| !train.contains(name)).collect()
 }
 
 /// Returns the names that match one of `words`. Exact matches come first, then names that contain the word
 /// (`seg_train`, `Test Set`).
-fn called<'a>(all: &'a [String], words: &[&str]) -> Vec<&'a String> {
+fn matching_names<'a>(all: &'a [String], words: &[&str]) -> Vec<&'a String> {
     let rank = |name: &String| {
         let name = name.to_lowercase();
         let has = |word: &&str| name.split(|c: char| !c.is_alphabetic()).any(|part| part == *word);
@@ -97,18 +97,24 @@ fn choose<'a>(root: &Path, names: &[&'a String]) -> Result<Option<&'a String>, D
     Ok(None)
 }
 
-impl Layout {
+impl SplitLayout {
     /// Finds the folders of a split.
-    pub(super) fn of(path: &Path, split: Split, key: FolderKey, form: &Form<'_>) -> Result<Self, DataError> {
-        let below = path.join(BOTH);
-        let is_below =
-            Splits::of(path)?.train.is_none() && below.is_dir() && Splits::of(&below)?.train.is_some();
+    pub(super) fn find(
+        path: &Path,
+        split: Split,
+        key: FolderKey,
+        form: &ImageReadOptions<'_>,
+    ) -> Result<Self, DataError> {
+        let below = path.join(HUGGING_FACE_FOLDER);
+        let is_below = SplitFolders::find(path)?.train.is_none()
+            && below.is_dir()
+            && SplitFolders::find(&below)?.train.is_some();
         let root = if is_below { &below } else { path };
-        let Splits { train, held_out, others } = Splits::of(root)?;
-        let is_divided = held_out.is_some() || form.reading != Reading::Both;
+        let SplitFolders { train, held_out, others } = SplitFolders::find(root)?;
+        let is_divided = held_out.is_some() || form.reading != ReadPurpose::Both;
         let mut layout = match (train, held_out, split) {
             (Some(_), Some(held_out), Split::Test) => Self::within(held_out, true, key)?,
-            (Some(_), None, Split::Test) if form.reading == Reading::Split => {
+            (Some(_), None, Split::Test) if form.reading == ReadPurpose::Split => {
                 let wanted = format!("a folder of images for each class in {}", HELD_OUT.join(", "));
                 return Err(DataError::missing(path, wanted));
             }
@@ -131,10 +137,10 @@ impl Layout {
     }
 
     /// Finds a split's folders when the root has no split folders. Each client's folder may still have them.
-    fn undivided(root: &Path, split: Split, key: FolderKey, reading: Reading) -> Result<Self, DataError> {
+    fn undivided(root: &Path, split: Split, key: FolderKey, reading: ReadPurpose) -> Result<Self, DataError> {
         let names = folders(root)?;
         if let ([train], [held_out, ..], ..=3) =
-            (&called(&names, &TRAIN)[..], &held_out_names(&names)[..], names.len())
+            (&matching_names(&names, &TRAIN)[..], &held_out_names(&names)[..], names.len())
         {
             let problem = format!("{train} and {held_out} hold images without classes");
             let expected = format!("{train}/CLASS/*, or {train}/metadata.csv with `file_name` and `label`");
@@ -143,7 +149,7 @@ impl Layout {
         let mut found = Vec::new();
         let mut whole = Vec::new();
         for name in names {
-            let Splits { train, held_out, .. } = Splits::of(&root.join(&name))?;
+            let SplitFolders { train, held_out, .. } = SplitFolders::find(&root.join(&name))?;
             match train {
                 Some(train) if has_classes(&train)? => found.push((name, train, held_out)),
                 _ => whole.push(name),
@@ -152,7 +158,8 @@ impl Layout {
         if found.is_empty() {
             return Self::within(root.to_owned(), false, key);
         }
-        let is_divided = reading == Reading::Split || found.iter().any(|(.., held_out)| held_out.is_some());
+        let is_divided =
+            reading == ReadPurpose::Split || found.iter().any(|(.., held_out)| held_out.is_some());
         let folders = found.into_iter().filter_map(|(name, train, held_out)| {
             let folder = if is_divided && split == Split::Test { held_out? } else { train };
             Some(ClientFolder { client: Some(name), folder })
@@ -203,7 +210,9 @@ fn clients(root: &Path, key: FolderKey) -> Result<Vec<ClientFolder>, DataError> 
             direct.push(name.clone());
         }
         if has_classes(&folder)? {
-            labels::classes(&folder)?.iter().for_each(|class| *classes.entry(fold(class)).or_insert(0) += 1);
+            labels::classes(&folder)?
+                .iter()
+                .for_each(|class| *classes.entry(normalise_value(class)).or_insert(0) += 1);
             found.push(ClientFolder { client: Some(name), folder });
         }
     }
@@ -247,7 +256,7 @@ fn has_classes(root: &Path) -> Result<bool, DataError> {
 }
 
 /// Returns whether a folder has one of the supported layouts.
-pub(crate) fn is_set(root: &Path) -> Result<bool, DataError> {
+pub(crate) fn is_image_dataset(root: &Path) -> Result<bool, DataError> {
     let names = folders(root)?;
     for name in &names {
         let folder = root.join(name);
@@ -256,8 +265,8 @@ pub(crate) fn is_set(root: &Path) -> Result<bool, DataError> {
         }
         // Search one level deeper only for clients inside `train`, or `train` inside a client.
         let inner = folders(&folder)?;
-        let is_train = !called(std::slice::from_ref(name), &TRAIN).is_empty();
-        for name in if is_train { inner.iter().collect() } else { called(&inner, &TRAIN) } {
+        let is_train = !matching_names(std::slice::from_ref(name), &TRAIN).is_empty();
+        for name in if is_train { inner.iter().collect() } else { matching_names(&inner, &TRAIN) } {
             if has_classes(&folder.join(name))? {
                 return Ok(true);
             }

@@ -13,10 +13,10 @@ const UNREAD: [&str; 16] = [
     "pgm", "tga",
 ];
 /// Folders created by operating systems and archivers, which are ignored.
-const LITTER: [&str; 3] = ["__MACOSX", "lost+found", "@eaDir"];
+const SYSTEM_FOLDERS: [&str; 3] = ["__MACOSX", "lost+found", "@eaDir"];
 
 /// Number of unsupported image files, by extension.
-pub(crate) type Unread = BTreeMap<&'static str, usize>;
+pub(crate) type UnsupportedCounts = BTreeMap<&'static str, usize>;
 
 /// Returns the sorted names of the subfolders, without hidden and system folders.
 pub(crate) fn folders(root: &Path) -> Result<Vec<String>, DataError> {
@@ -26,7 +26,7 @@ pub(crate) fn folders(root: &Path) -> Result<Vec<String>, DataError> {
         let name = entry.file_name().to_string_lossy().into_owned();
         if is_kind(&entry, Path::is_dir, FileType::is_dir)
             && !name.starts_with('.')
-            && !LITTER.contains(&name.as_str())
+            && !SYSTEM_FOLDERS.contains(&name.as_str())
         {
             names.push(name);
         }
@@ -63,7 +63,7 @@ pub(super) fn has_image(folder: &Path) -> Result<bool, DataError> {
 }
 
 /// Lists the image files under a folder recursively, sorted by path. Counts unsupported images in `unread`.
-pub(crate) fn images(folder: &Path, unread: &mut Unread) -> Result<Vec<PathBuf>, DataError> {
+pub(crate) fn images(folder: &Path, unread: &mut UnsupportedCounts) -> Result<Vec<PathBuf>, DataError> {
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
     let mut left = vec![folder.to_owned()];

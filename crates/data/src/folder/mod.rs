@@ -13,18 +13,21 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use spec::schema::fold;
+use spec::schema::normalise_value;
 
-use super::augment::Pixels;
-use super::blank::{BLANK, Tolerance};
+use super::augment::ImageShape;
+use super::blank::{BLANK, ReadTolerance};
 use super::dataset::{KeyColumn, Normalisation};
-use super::images::{Form, MAX_CLASSES, NamedImages, RawImages, Reader, Reading, counted, is_of_split};
-use super::picture::{self, Decoded, Encoded, Frame};
-use super::{DataError, FolderKey, Split, limit};
-use labels::Strays;
-use layout::{ClientFolder, Layout};
+use super::image_decoding::{self, DecodeFormat, DecodedImages, EncodedImages};
+use super::images::{
+    ImageReadOptions, ImageSourceReader, MAX_CLASSES, NamedClassReader, RawImages, ReadPurpose,
+    belongs_to_split, class_count_summary,
+};
+use super::{DataError, FolderKey, Split, size_limits};
+use labels::IrregularImages;
+use layout::{ClientFolder, SplitLayout};
 
-pub(crate) use layout::{HELD_OUT, is_set};
+pub(crate) use layout::{HELD_OUT, is_image_dataset};
 pub(crate) use listing::{ENDINGS, entries, folders, images};
 
 /// Maximum number of files or folders named in one message.
@@ -32,16 +35,16 @@ const NAMED: usize = 3;
 
 /// A reader for an image folder, with the run's requirements for the images.
 #[derive(Debug)]
-pub(crate) struct Folder<'a> {
+pub(crate) struct FolderReader<'a> {
     path: &'a Path,
     key: FolderKey,
-    form: Form<'a>,
-    frame: OnceLock<Frame>,
+    form: ImageReadOptions<'a>,
+    frame: OnceLock<DecodeFormat>,
 }
 
 /// Files of a split.
-struct Files {
-    all: Vec<Image>,
+struct SplitFiles {
+    all: Vec<LabelledImage>,
     /// Names of the client folders. If it is empty, each class serves as a natural client.
     clients: Vec<String>,
     /// Notes on skipped files.
@@ -49,56 +52,57 @@ struct Files {
 }
 
 /// A file with its class and its client.
-struct Image {
+struct LabelledImage {
     path: PathBuf,
     class: u32,
     client: u32,
 }
 
-impl Encoded for Files {
+impl EncodedImages for SplitFiles {
     fn len(&self) -> usize {
         self.all.len()
     }
 
     fn bytes(&self, index: usize) -> Result<Cow<'_, [u8]>, DataError> {
         let path = &self.all[index].path;
-        limit::read_whole(path, limit::IMAGE).map(Cow::Owned)
+        size_limits::read_whole(path, size_limits::IMAGE).map(Cow::Owned)
     }
 
-    fn blame(&self, index: usize, problem: String, expected: String) -> DataError {
+    fn error_at(&self, index: usize, problem: String, expected: String) -> DataError {
         let path = self.all.get(index).map_or_else(PathBuf::new, |image| image.path.clone());
         DataError::Malformed { path, problem, expected }
     }
 }
 
-impl<'a> Folder<'a> {
-    pub(crate) fn new(path: &'a Path, key: FolderKey, form: Form<'a>) -> Self {
+impl<'a> FolderReader<'a> {
+    pub(crate) fn new(path: &'a Path, key: FolderKey, form: ImageReadOptions<'a>) -> Self {
         Self { path, key, form, frame: OnceLock::new() }
     }
 
-    fn layout(&self, split: Split) -> Result<Layout, DataError> {
-        Layout::of(self.path, split, self.key, &self.form)
+    fn layout(&self, split: Split) -> Result<SplitLayout, DataError> {
+        SplitLayout::find(self.path, split, self.key, &self.form)
     }
 
     /// Lists the files of a split with their classes.
-    fn files(&self, split: Split, classes: &[String]) -> Result<Files, DataError> {
-        let Layout { root, folders, is_divided, mut notes } = self.layout(split)?;
-        let is_whole = is_divided || self.form.reading == Reading::Untrained;
-        let numbers: BTreeMap<String, u32> = classes.iter().map(|class| fold(class)).zip(0..).collect();
+    fn files(&self, split: Split, classes: &[String]) -> Result<SplitFiles, DataError> {
+        let SplitLayout { root, folders, is_divided, mut notes } = self.layout(split)?;
+        let is_whole = is_divided || self.form.reading == ReadPurpose::Untrained;
+        let numbers: BTreeMap<String, u32> =
+            classes.iter().map(|class| normalise_value(class)).zip(0..).collect();
         let mut all = Vec::new();
         let mut clients = Vec::new();
-        let mut strays = Strays::default();
+        let mut strays = IrregularImages::default();
         for ClientFolder { client, folder } in folders {
             let number = clients.len() as u32;
             clients.extend(client);
-            if self.form.tolerance == Tolerance::Tolerant {
+            if self.form.tolerance == ReadTolerance::Tolerant {
                 let found = labels::images_by_name(&folder, &numbers, &mut strays)?.into_iter().enumerate();
-                let kept = found.filter(|(index, _)| is_whole || is_of_split(*index, split));
-                all.extend(kept.map(|(_, (path, class))| Image { path, class, client: number }));
+                let kept = found.filter(|(index, _)| is_whole || belongs_to_split(*index, split));
+                all.extend(kept.map(|(_, (path, class))| LabelledImage { path, class, client: number }));
                 continue;
             }
             for (name, found) in labels::images_by_class(&folder, &mut strays)? {
-                let Some(&class) = numbers.get(&fold(&name)) else {
+                let Some(&class) = numbers.get(&normalise_value(&name)) else {
                     let problem = format!("has a class folder {name}");
                     let expected = if self.form.schema.is_some() {
                         format!("the run's classes: {}", classes.join(", "))
@@ -107,9 +111,11 @@ impl<'a> Folder<'a> {
                     };
                     return Err(DataError::malformed(&folder, problem, expected));
                 };
-                let kept =
-                    found.into_iter().enumerate().filter(|(index, _)| is_whole || is_of_split(*index, split));
-                all.extend(kept.map(|(_, path)| Image { path, class, client: number }));
+                let kept = found
+                    .into_iter()
+                    .enumerate()
+                    .filter(|(index, _)| is_whole || belongs_to_split(*index, split));
+                all.extend(kept.map(|(_, path)| LabelledImage { path, class, client: number }));
             }
         }
         if all.is_empty() {
@@ -120,38 +126,38 @@ impl<'a> Folder<'a> {
                 format!("at least one{few}"),
             ));
         }
-        if self.form.tolerance == Tolerance::Strict {
+        if self.form.tolerance == ReadTolerance::Strict {
             // Sort by class index, which may differ from the order of the folder names.
             all.sort_by_key(|image| image.class);
         }
         notes.extend(strays.notes());
-        Ok(Files { all, clients, notes })
+        Ok(SplitFiles { all, clients, notes })
     }
 
     /// Decodes the images of a split. The training images determine the common shape. If they all have the
     /// same shape, as is usual, each file is read only once.
-    fn decode(&self, files: &Files, split: Split) -> Result<(Frame, Decoded), DataError> {
+    fn decode(&self, files: &SplitFiles, split: Split) -> Result<(DecodeFormat, DecodedImages), DataError> {
         if split == Split::Train && self.form.schema.is_none() && self.frame.get().is_none() {
-            let alike = picture::decode_alike(files, self.form.size, self.form.fit)?;
+            let alike = image_decoding::decode_if_uniform(files, self.form.size, self.form.fit)?;
             if let Some((frame, decoded)) = alike {
                 return Ok((*self.frame.get_or_init(|| frame), decoded));
             }
         }
         let frame = self.frame()?;
         match self.form.tolerance {
-            Tolerance::Strict => Ok((frame, picture::decode_all(files, frame)?)),
-            Tolerance::Tolerant => Ok((frame, picture::decode_in_place(files, frame)?)),
+            ReadTolerance::Strict => Ok((frame, image_decoding::decode_all(files, frame)?)),
+            ReadTolerance::Tolerant => Ok((frame, image_decoding::decode_keeping_positions(files, frame)?)),
         }
     }
 }
 
-impl NamedImages for Folder<'_> {
+impl NamedClassReader for FolderReader<'_> {
     /// Class names, sorted: the folders of the training split, or those of the run's schema.
     fn classes(&self) -> Result<Vec<String>, DataError> {
         if let Some(schema) = self.form.schema {
             return Ok(schema.classes.clone());
         }
-        let Layout { root, folders, .. } = self.layout(Split::Train)?;
+        let SplitLayout { root, folders, .. } = self.layout(Split::Train)?;
         let mut classes = BTreeSet::new();
         for ClientFolder { folder, .. } in folders {
             classes.extend(labels::classes(&folder)?);
@@ -163,12 +169,12 @@ impl NamedImages for Folder<'_> {
         Ok(classes.into_iter().collect())
     }
 
-    fn frame(&self) -> Result<Frame, DataError> {
+    fn frame(&self) -> Result<DecodeFormat, DataError> {
         if let Some(known) = self.frame.get() {
             return Ok(*known);
         }
         let frame = if let Some(schema) = self.form.schema {
-            Frame::of_schema(schema)
+            DecodeFormat::from_schema(schema)
         } else {
             let classes = self.classes()?;
             let files = match self.files(Split::Train, &classes) {
@@ -176,13 +182,13 @@ impl NamedImages for Folder<'_> {
                 Err(DataError::Missing { .. }) => self.files(Split::Test, &classes),
                 files => files,
             }?;
-            Frame::of(&files, self.form.size, self.form.fit, None)?
+            DecodeFormat::from_images(&files, self.form.size, self.form.fit, None)?
         };
         Ok(*self.frame.get_or_init(|| frame))
     }
 }
 
-impl Reader for Folder<'_> {
+impl ImageSourceReader for FolderReader<'_> {
     fn path(&self) -> &Path {
         self.path
     }
@@ -190,14 +196,14 @@ impl Reader for Folder<'_> {
     fn images(&self, split: Split) -> Result<RawImages, DataError> {
         let classes = self.classes()?;
         let files = self.files(split, &classes)?;
-        let (frame, Decoded { kept, pixels, damaged, several }) = self.decode(&files, split)?;
+        let (frame, DecodedImages { kept, pixels, damaged, several }) = self.decode(&files, split)?;
         let mut labels: Vec<u32> = kept.iter().map(|&index| files.all[index].class).collect();
-        if self.form.tolerance == Tolerance::Tolerant {
+        if self.form.tolerance == ReadTolerance::Tolerant {
             for (index, _) in &damaged {
                 labels[*index] = BLANK;
             }
         }
-        let mut line = counted(frame, &classes, &labels);
+        let mut line = class_count_summary(frame, &classes, &labels);
         if !damaged.is_empty() {
             let name = |(index, _): &(usize, String)| files.all[*index].path.display().to_string();
             let names: Vec<String> = damaged.iter().take(NAMED).map(name).collect();
@@ -229,7 +235,7 @@ impl Reader for Folder<'_> {
         Ok(RawImages { shape: frame.shape, pixels, labels, keys, line: Some(line) })
     }
 
-    fn shape(&self) -> Result<Pixels, DataError> {
+    fn shape(&self) -> Result<ImageShape, DataError> {
         Ok(self.frame()?.shape)
     }
 
@@ -237,7 +243,7 @@ impl Reader for Folder<'_> {
         Ok(Some(self.classes()?.len()))
     }
 
-    fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
+    fn constants(&self, shape: ImageShape, classes: usize) -> Option<Normalisation> {
         self.form.constants(shape, classes)
     }
 }

@@ -5,15 +5,17 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::augment::Pixels;
-use crate::images::{Detected, Format, Overrides, RawImages, Reader, first_existing};
-use crate::{DataError, Source, Split, limit};
+use crate::augment::ImageShape;
+use crate::images::{
+    DetectionResult, ImageDatasetFormat, ImageSourceReader, RawImages, SourceOverrides, first_existing,
+};
+use crate::{DataError, DataSource, Split, size_limits};
 
-const SHAPE: Pixels = Pixels { channels: 3, height: 32, width: 32 };
+const SHAPE: ImageShape = ImageShape { channels: 3, height: 32, width: 32 };
 
 /// This format's entry in `FORMATS`.
-pub(crate) const FORMAT: Format =
-    Format { files: "data_batch_1.bin (CIFAR-10), train.bin (CIFAR-100)", detect };
+pub(crate) const FORMAT: ImageDatasetFormat =
+    ImageDatasetFormat { files: "data_batch_1.bin (CIFAR-10), train.bin (CIFAR-100)", detect };
 
 /// A folder with CIFAR's binary version: `data_batch_1.bin` … `test_batch.bin` (10 classes) or
 /// `train.bin`, `test.bin` (100 classes, fine labels).
@@ -35,11 +37,11 @@ pub struct CifarBinary {
     pub std: Option<Vec<f32>>,
 }
 
-fn detect(path: &Path, _: &[PathBuf]) -> Detected {
+fn detect(path: &Path, _: &[PathBuf]) -> DetectionResult {
     let known = [("data_batch_1.bin", "cifar10", 10), ("train.bin", "cifar100", 100)];
     let (_, name, classes) = known.into_iter().find(|(file, ..)| path.join(file).is_file())?;
     let keys = CifarBinary { path: path.to_owned(), classes: Some(classes), ..CifarBinary::default() };
-    Some(Ok((name.to_owned(), Source::CifarBinary(keys))))
+    Some(Ok((name.to_owned(), DataSource::CifarBinary(keys))))
 }
 
 impl CifarBinary {
@@ -66,7 +68,7 @@ impl CifarBinary {
     }
 }
 
-impl Reader for CifarBinary {
+impl ImageSourceReader for CifarBinary {
     fn path(&self) -> &Path {
         &self.path
     }
@@ -75,14 +77,14 @@ impl Reader for CifarBinary {
         let classes = self.classes()?;
         let mut raw = RawImages::new(SHAPE, Vec::new(), Vec::new());
         for path in self.files(split)? {
-            let bytes = limit::read_whole(&path, limit::PIXELS)?;
+            let bytes = size_limits::read_whole(&path, size_limits::PIXELS)?;
             parse(&bytes, classes, &path, &mut raw)?;
         }
-        Ok(raw.summed_up())
+        Ok(raw.with_summary())
     }
 
     /// Returns the format's fixed shape, after checking that the training files exist.
-    fn shape(&self) -> Result<Pixels, DataError> {
+    fn shape(&self) -> Result<ImageShape, DataError> {
         self.files(Split::Train).map(|_| SHAPE)
     }
 
@@ -94,8 +96,8 @@ impl Reader for CifarBinary {
         false
     }
 
-    fn overrides(&self) -> Overrides<'_> {
-        Overrides { classes: self.classes, mean: self.mean.as_deref(), std: self.std.as_deref() }
+    fn overrides(&self) -> SourceOverrides<'_> {
+        SourceOverrides { classes: self.classes, mean: self.mean.as_deref(), std: self.std.as_deref() }
     }
 }
 

@@ -10,21 +10,24 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::augment::Pixels;
+use crate::augment::ImageShape;
 use crate::dataset::Normalisation;
 use crate::detect::folder_name;
-use crate::images::{Detected, Format, Overrides, RawImages, Reader, first_existing};
-use crate::unpack::Unpacked;
-use crate::{DataError, Source, Split, folder, limit};
+use crate::gzip::LimitedGzipReader;
+use crate::images::{
+    DetectionResult, ImageDatasetFormat, ImageSourceReader, RawImages, SourceOverrides, first_existing,
+};
+use crate::{DataError, DataSource, Split, folder, size_limits};
 
 /// This format's entry in `FORMATS`.
-pub(crate) const FORMAT: Format = Format { files: "train-images-idx3-ubyte[.gz] (MNIST)", detect };
+pub(crate) const FORMAT: ImageDatasetFormat =
+    ImageDatasetFormat { files: "train-images-idx3-ubyte[.gz] (MNIST)", detect };
 
 /// A folder of IDX files, each plain or `.gz`. MNIST names them
 /// `{train,t10k}-{images-idx3,labels-idx1}-ubyte`. EMNIST adds a prefix and uses `test` instead of `t10k`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Idx {
+pub struct IdxSource {
     /// The folder that contains the files. If it holds several data sets, give the training image file of the
     /// one to use.
     pub path: PathBuf,
@@ -42,13 +45,13 @@ pub struct Idx {
 
 /// Detects IDX files, including those in the `MNIST/raw` and `EMNIST/raw` subfolders that torchvision
 /// creates.
-fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
+fn detect(path: &Path, entries: &[PathBuf]) -> DetectionResult {
     let has_set = |path: &Path| !sets(path, &["train"]).is_empty();
     let named = |path: &Path, otherwise: String| {
-        let idx = Idx { path: path.to_owned(), ..Idx::default() };
+        let idx = IdxSource { path: path.to_owned(), ..IdxSource::default() };
         let set = idx.set()?;
         let name = if set.is_empty() { otherwise } else { set.trim_end_matches(['-', '_']).to_owned() };
-        Ok((name, Source::Idx(idx)))
+        Ok((name, DataSource::Idx(idx)))
     };
     if has_set(path) {
         return Some(named(path, "mnist".into()));
@@ -70,7 +73,7 @@ fn sets(path: &Path, splits: &[&str]) -> BTreeSet<String> {
     files.iter().filter_map(set).collect()
 }
 
-impl Idx {
+impl IdxSource {
     /// Returns the prefix of this data set's file names.
     fn set(&self) -> Result<String, DataError> {
         let mut sets = sets(&self.path, &["train", "t10k", "test"]);
@@ -95,7 +98,7 @@ impl Idx {
     }
 }
 
-impl Reader for Idx {
+impl ImageSourceReader for IdxSource {
     fn path(&self) -> &Path {
         &self.path
     }
@@ -111,7 +114,7 @@ impl Reader for Idx {
                 format!("{} images, but {} labels in {}", array.dims[0], labels.len(), other.display());
             return Err(DataError::malformed(&path, problem, "one label per image"));
         }
-        Ok(RawImages::new(shape, array.values, labels).summed_up())
+        Ok(RawImages::new(shape, array.values, labels).with_summary())
     }
 
     fn labels(&self, split: Split) -> Result<Vec<u32>, DataError> {
@@ -123,14 +126,14 @@ impl Reader for Idx {
         Ok(labels.into_iter().map(u32::from).collect())
     }
 
-    fn shape(&self) -> Result<Pixels, DataError> {
+    fn shape(&self) -> Result<ImageShape, DataError> {
         let path = self.file(Split::Train, "images", 3)?;
         shape_of(&path, &header(&mut open(&path)?, &path, 3)?)
     }
 
     /// Returns MNIST's constants. They are commonly used for related data sets too, and are the same on every
     /// worker.
-    fn constants(&self, _: Pixels, _: usize) -> Option<Normalisation> {
+    fn constants(&self, _: ImageShape, _: usize) -> Option<Normalisation> {
         Some(Normalisation { mean: vec![0.1307], std: vec![0.3081] })
     }
 
@@ -138,8 +141,8 @@ impl Reader for Idx {
         false
     }
 
-    fn overrides(&self) -> Overrides<'_> {
-        Overrides { classes: self.classes, mean: self.mean.as_deref(), std: self.std.as_deref() }
+    fn overrides(&self) -> SourceOverrides<'_> {
+        SourceOverrides { classes: self.classes, mean: self.mean.as_deref(), std: self.std.as_deref() }
     }
 }
 
@@ -151,7 +154,7 @@ fn endings(splits: &[&str], what: &str, rank: u8) -> Vec<String> {
 }
 
 #[derive(Debug, PartialEq)]
-struct Array {
+struct IdxArray {
     dims: Vec<usize>,
     values: Vec<u8>,
 }
@@ -159,20 +162,20 @@ struct Array {
 fn open(path: &Path) -> Result<Box<dyn Read>, DataError> {
     let file = BufReader::new(File::open(path).map_err(DataError::read(path))?);
     let zipped = path.extension().is_some_and(|e| e == "gz");
-    Ok(if zipped { Box::new(Unpacked::new(file)) } else { Box::new(file) })
+    Ok(if zipped { Box::new(LimitedGzipReader::new(file)) } else { Box::new(file) })
 }
 
-fn read(path: &Path, rank: u8) -> Result<Array, DataError> {
+fn read(path: &Path, rank: u8) -> Result<IdxArray, DataError> {
     parse(&mut open(path)?, path, rank)
 }
 
-fn parse(reader: &mut dyn Read, path: &Path, rank: u8) -> Result<Array, DataError> {
+fn parse(reader: &mut dyn Read, path: &Path, rank: u8) -> Result<IdxArray, DataError> {
     let dims = header(reader, path, rank)?;
     let declared =
-        dims.iter().try_fold(1u64, |n, &d| n.checked_mul(d as u64)).filter(|&n| n <= limit::PIXELS);
+        dims.iter().try_fold(1u64, |n, &d| n.checked_mul(d as u64)).filter(|&n| n <= size_limits::PIXELS);
     let Some(declared) = declared else {
         let problem = format!("header declares {dims:?} values");
-        return Err(DataError::malformed(path, problem, format!("at most {} bytes", limit::PIXELS)));
+        return Err(DataError::malformed(path, problem, format!("at most {} bytes", size_limits::PIXELS)));
     };
     let mut values = Vec::new();
     let outcome = reader.take(declared + 1).read_to_end(&mut values);
@@ -189,7 +192,7 @@ fn parse(reader: &mut dyn Read, path: &Path, rank: u8) -> Result<Array, DataErro
         Ok(_) if found > declared => {
             Err(DataError::malformed(path, "has extra bytes at the end", expected()))
         }
-        Ok(_) => Ok(Array { dims, values }),
+        Ok(_) => Ok(IdxArray { dims, values }),
     }
 }
 
@@ -211,10 +214,10 @@ fn header(reader: &mut dyn Read, path: &Path, rank: u8) -> Result<Vec<usize>, Da
     (0..rank).map(|_| Ok(u32::from_be_bytes(word()?) as usize)).collect()
 }
 
-fn shape_of(path: &Path, dims: &[usize]) -> Result<Pixels, DataError> {
+fn shape_of(path: &Path, dims: &[usize]) -> Result<ImageShape, DataError> {
     match *dims {
         [_, height, width] if (1..=4096).contains(&height) && (1..=4096).contains(&width) => {
-            Ok(Pixels { channels: 1, height, width })
+            Ok(ImageShape { channels: 1, height, width })
         }
         _ => Err(DataError::malformed(
             path,
@@ -224,19 +227,25 @@ fn shape_of(path: &Path, dims: &[usize]) -> Result<Pixels, DataError> {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `IdxSource`")]
+pub type Idx = IdxSource;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn parse_bytes(bytes: &[u8], rank: u8) -> Result<Array, DataError> {
+    fn parse_bytes(bytes: &[u8], rank: u8) -> Result<IdxArray, DataError> {
         parse(&mut &*bytes, Path::new("file"), rank)
     }
 
     #[test]
     fn a_sound_file_is_read() {
         let array = parse_bytes(&[0, 0, 8, 1, 0, 0, 0, 2, 7, 9], 1).unwrap();
-        assert_eq!(array, Array { dims: vec![2], values: vec![7, 9] });
+        assert_eq!(array, IdxArray { dims: vec![2], values: vec![7, 9] });
     }
 
     #[test]

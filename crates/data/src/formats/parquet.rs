@@ -12,21 +12,23 @@ use std::sync::OnceLock;
 use parquet::basic::Type;
 use parquet::data_type::ByteArray;
 use serde::{Deserialize, Serialize};
-use spec::{DataSpec, Fit, schema::fold};
+use spec::{DataSpec, ImageFit, schema::normalise_value};
 
-use crate::augment::Pixels;
-use crate::blank::{BLANK, Tolerance};
+use crate::augment::ImageShape;
+use crate::blank::{BLANK, ReadTolerance};
 use crate::dataset::Normalisation;
 use crate::detect::folder_name;
+use crate::image_decoding::{DecodeFormat, DecodedImages, EncodedImages};
 use crate::images::{
-    Detected, Form, Format, NamedImages, Overrides, RawImages, Reader, Reading, counted, is_of_split,
+    DetectionResult, ImageDatasetFormat, ImageReadOptions, ImageSourceReader, NamedClassReader, RawImages,
+    ReadPurpose, SourceOverrides, belongs_to_split, class_count_summary,
 };
 use crate::parquet_file::ParquetFile;
-use crate::picture::{Decoded, Encoded, Frame};
-use crate::{DataError, Source, Split, folder, picture, table};
+use crate::{DataError, DataSource, Split, folder, image_decoding, table};
 
 /// This format's entry in `FORMATS`.
-pub(crate) const FORMAT: Format = Format { files: "train-*.parquet (Hugging Face images)", detect };
+pub(crate) const FORMAT: ImageDatasetFormat =
+    ImageDatasetFormat { files: "train-*.parquet (Hugging Face images)", detect };
 
 /// The first class, last class and class count that identify CIFAR-10 and CIFAR-100.
 const CIFAR: [(&str, &str, usize); 2] = [("airplane", "truck", 10), ("apple", "worm", 100)];
@@ -35,7 +37,7 @@ const CIFAR: [(&str, &str, usize); 2] = [("airplane", "truck", 10), ("apple", "w
 /// column with a `bytes` field and an integer label column. The files may lie in one folder below it, such as `data`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Parquet {
+pub struct ParquetSource {
     /// The folder that contains the Parquet files.
     pub path: PathBuf,
     /// Name of the image column. Default: `img` or `image`.
@@ -55,24 +57,24 @@ pub struct Parquet {
     pub std: Option<Vec<f32>>,
 }
 
-fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
-    let source = Parquet { path: path.to_owned(), ..Parquet::default() };
+fn detect(path: &Path, entries: &[PathBuf]) -> DetectionResult {
+    let source = ParquetSource { path: path.to_owned(), ..ParquetSource::default() };
     let first = source.files(Split::Train).ok()?.into_iter().next()?;
     let has_text = entries.iter().any(|entry| entry.extension().is_some_and(|ending| ending == "txt"));
     let has_others = || {
         has_text
             || !table::files(path).unwrap_or_default().is_empty()
-            || folder::is_set(path).unwrap_or(false)
+            || folder::is_image_dataset(path).unwrap_or(false)
     };
     if first.parent() != Some(path) && has_others() {
         return None;
     }
     match ParquetFile::open(&first) {
         // A file without binary columns is a table, not an image data set.
-        Ok(file) if !file.has_bytes() => None,
+        Ok(file) if !file.has_binary_column() => None,
         Ok(_) => {
             let name = source.cifar().map_or_else(|| folder_name(path), |classes| format!("cifar{classes}"));
-            Some(Ok((name, Source::Parquet(source))))
+            Some(Ok((name, DataSource::Parquet(source))))
         }
         Err(error) => Some(Err(error)),
     }
@@ -91,7 +93,7 @@ fn files_in(folder: &Path, split: &str) -> Vec<PathBuf> {
     parquet(folder).filter(belongs).chain(parquet(&folder.join(split))).collect()
 }
 
-impl Parquet {
+impl ParquetSource {
     /// Returns the number of classes if this is CIFAR. It is identified by its class names or, without those,
     /// by the folder name.
     pub(crate) fn cifar(&self) -> Option<usize> {
@@ -105,7 +107,7 @@ impl Parquet {
 
     /// Returns whether the classes and normalisation are unconfigured, so that schema negotiation determines
     /// them.
-    pub(crate) fn can_tell(&self) -> bool {
+    pub(crate) fn negotiates_schema(&self) -> bool {
         self.classes.is_none() && self.mean.is_none() && self.std.is_none() && self.cifar().is_none()
     }
 
@@ -125,7 +127,7 @@ impl Parquet {
             // Competition data sets label all of `test` with −1 and publish only the labels of `validation`.
             let labelled = all
                 .iter()
-                .find(|files| all.len() == 1 || self.labels_in(&files[..1], Tolerance::Strict).is_ok());
+                .find(|files| all.len() == 1 || self.labels_in(&files[..1], ReadTolerance::Strict).is_ok());
             labelled.or(all.first()).cloned()
         };
         if let Some(files) = found(&self.path) {
@@ -139,7 +141,7 @@ impl Parquet {
         }
     }
 
-    fn labels_in(&self, files: &[PathBuf], tolerance: Tolerance) -> Result<Vec<u32>, DataError> {
+    fn labels_in(&self, files: &[PathBuf], tolerance: ReadTolerance) -> Result<Vec<u32>, DataError> {
         let mut labels = Vec::new();
         for path in files {
             let file = ParquetFile::open(path)?.with_tolerance(tolerance);
@@ -151,12 +153,16 @@ impl Parquet {
     /// Returns whether the first of `files` has an image column.
     pub(crate) fn has_images(&self, files: &[PathBuf]) -> bool {
         let first = files.first().and_then(|path| ParquetFile::open(path).ok());
-        first.is_some_and(|file| file.has_bytes() && self.image_column(&file).is_ok())
+        first.is_some_and(|file| file.has_binary_column() && self.image_column(&file).is_ok())
     }
 
     /// Reads the encoded images from `files`.
-    pub(crate) fn rows_in(&self, files: Vec<PathBuf>, tolerance: Tolerance) -> Result<Rows, DataError> {
-        let mut rows = Rows { encoded: Vec::new(), origins: Vec::new() };
+    pub(crate) fn read_images(
+        &self,
+        files: Vec<PathBuf>,
+        tolerance: ReadTolerance,
+    ) -> Result<ImageRows, DataError> {
+        let mut rows = ImageRows { encoded: Vec::new(), origins: Vec::new() };
         for path in files {
             let file = ParquetFile::open(&path)?.with_tolerance(tolerance);
             rows.origins.push((rows.encoded.len(), path));
@@ -180,59 +186,60 @@ impl Parquet {
 }
 
 /// Reads the files with default run settings.
-impl Reader for Parquet {
+impl ImageSourceReader for ParquetSource {
     fn path(&self) -> &Path {
         &self.path
     }
 
     fn images(&self, split: Split) -> Result<RawImages, DataError> {
-        Shards::new(self, Form::of(&DataSpec::default(), Reading::Split)).images(split)
+        ParquetImageReader::new(self, ImageReadOptions::new(&DataSpec::default(), ReadPurpose::Split))
+            .images(split)
     }
 
     fn labels(&self, split: Split) -> Result<Vec<u32>, DataError> {
-        self.labels_in(&self.files(split)?, Tolerance::Strict)
+        self.labels_in(&self.files(split)?, ReadTolerance::Strict)
     }
 
-    fn shape(&self) -> Result<Pixels, DataError> {
+    fn shape(&self) -> Result<ImageShape, DataError> {
         for path in self.files(Split::Train)? {
             let file = ParquetFile::open(&path)?;
             if let Some(first) = file.bytes(self.image_column(&file)?, 1)?.first() {
-                let first = Rows { encoded: vec![first.clone()], origins: vec![(0, path.clone())] };
-                return Ok(Frame::of(&first, None, Fit::Crop, Some(16))?.shape);
+                let first = ImageRows { encoded: vec![first.clone()], origins: vec![(0, path.clone())] };
+                return Ok(DecodeFormat::from_images(&first, None, ImageFit::Crop, Some(16))?.shape);
             }
         }
         Err(DataError::malformed(&self.path, "no training row", "at least one"))
     }
 
-    fn overrides(&self) -> Overrides<'_> {
-        Overrides { classes: self.classes, mean: self.mean.as_deref(), std: self.std.as_deref() }
+    fn overrides(&self) -> SourceOverrides<'_> {
+        SourceOverrides { classes: self.classes, mean: self.mean.as_deref(), std: self.std.as_deref() }
     }
 }
 
 /// A reader for Parquet image files, with the run's requirements for the images.
-pub(crate) struct Shards<'a> {
-    source: &'a Parquet,
-    form: Form<'a>,
-    frame: OnceLock<Frame>,
+pub(crate) struct ParquetImageReader<'a> {
+    source: &'a ParquetSource,
+    form: ImageReadOptions<'a>,
+    frame: OnceLock<DecodeFormat>,
 }
 
-impl<'a> Shards<'a> {
-    pub(crate) fn new(source: &'a Parquet, form: Form<'a>) -> Self {
+impl<'a> ParquetImageReader<'a> {
+    pub(crate) fn new(source: &'a ParquetSource, form: ImageReadOptions<'a>) -> Self {
         Self { source, form, frame: OnceLock::new() }
     }
 
     /// Returns the split whose files provide `split`, and whether those files hold both splits.
     fn origin(&self, split: Split) -> (Split, bool) {
         match self.form.reading {
-            Reading::Both | Reading::Untrained if self.source.files(Split::Test).is_err() => {
-                (Split::Train, self.form.reading == Reading::Both)
+            ReadPurpose::Both | ReadPurpose::Untrained if self.source.files(Split::Test).is_err() => {
+                (Split::Train, self.form.reading == ReadPurpose::Both)
             }
             _ => (split, false),
         }
     }
 
-    fn rows(&self, split: Split) -> Result<Rows, DataError> {
-        self.source.rows_in(self.source.files(split)?, self.form.tolerance)
+    fn rows(&self, split: Split) -> Result<ImageRows, DataError> {
+        self.source.read_images(self.source.files(split)?, self.form.tolerance)
     }
 
     /// Returns the class index of each row. Classes are mapped by name to the order of the run's schema or of
@@ -242,7 +249,8 @@ impl<'a> Shards<'a> {
         let Some(classes) = classes else {
             return self.source.labels_in(&self.source.files(split)?, self.form.tolerance);
         };
-        let numbers: BTreeMap<String, u32> = classes.iter().map(|class| fold(class)).zip(0..).collect();
+        let numbers: BTreeMap<String, u32> =
+            classes.iter().map(|class| normalise_value(class)).zip(0..).collect();
         let mut labels = Vec::new();
         for path in self.source.files(split)? {
             let file = ParquetFile::open(&path)?.with_tolerance(self.form.tolerance);
@@ -252,7 +260,8 @@ impl<'a> Shards<'a> {
                 let name = name_of(&names, label as usize);
                 // Prefer an exact match, so that names that differ only in case keep their indices.
                 let same = (classes.get(label as usize) == Some(&name)).then_some(label);
-                let class = same.or_else(|| numbers.get(&fold(&name)).copied()).filter(|_| label != BLANK);
+                let class =
+                    same.or_else(|| numbers.get(&normalise_value(&name)).copied()).filter(|_| label != BLANK);
                 labels.push(self.form.tolerance.class(class, || {
                     let expected = format!("one of {}", classes.join(", "));
                     DataError::malformed(&path, format!("has a class {name}"), expected)
@@ -262,16 +271,16 @@ impl<'a> Shards<'a> {
         Ok(labels)
     }
 
-    fn known_frame(&self) -> Option<Frame> {
-        self.form.schema.map(Frame::of_schema).or(self.frame.get().copied())
+    fn known_frame(&self) -> Option<DecodeFormat> {
+        self.form.schema.map(DecodeFormat::from_schema).or(self.frame.get().copied())
     }
 
     /// Returns the image format that the run specifies, or else derives it from these training images.
-    fn frame_by(&self, rows: &Rows) -> Result<Frame, DataError> {
+    fn frame_by(&self, rows: &ImageRows) -> Result<DecodeFormat, DataError> {
         if let Some(known) = self.known_frame() {
             return Ok(known);
         }
-        let frame = Frame::of(rows, self.form.size, self.form.fit, None)?;
+        let frame = DecodeFormat::from_images(rows, self.form.size, self.form.fit, None)?;
         Ok(*self.frame.get_or_init(|| frame))
     }
 }
@@ -281,7 +290,7 @@ fn name_of(names: &[String], class: usize) -> String {
     names.get(class).cloned().unwrap_or_else(|| class.to_string())
 }
 
-impl NamedImages for Shards<'_> {
+impl NamedClassReader for ParquetImageReader<'_> {
     fn classes(&self) -> Result<Vec<String>, DataError> {
         if let Some(schema) = self.form.schema {
             return Ok(schema.classes.clone());
@@ -295,7 +304,7 @@ impl NamedImages for Shards<'_> {
         Ok((0..count).map(|class| name_of(&names, class)).collect())
     }
 
-    fn frame(&self) -> Result<Frame, DataError> {
+    fn frame(&self) -> Result<DecodeFormat, DataError> {
         if let Some(known) = self.known_frame() {
             return Ok(known);
         }
@@ -307,7 +316,7 @@ impl NamedImages for Shards<'_> {
     }
 }
 
-impl Reader for Shards<'_> {
+impl ImageSourceReader for ParquetImageReader<'_> {
     fn path(&self) -> &Path {
         &self.source.path
     }
@@ -317,24 +326,24 @@ impl Reader for Shards<'_> {
         let mut labels = self.mapped(origin)?;
         let rows = self.rows(origin)?;
         let frame = if origin == Split::Train { self.frame_by(&rows)? } else { self.frame()? };
-        let Decoded { mut kept, mut pixels, damaged, .. } = match self.form.tolerance {
-            Tolerance::Strict => picture::decode_all(&rows, frame)?,
-            Tolerance::Tolerant => picture::decode_in_place(&rows, frame)?,
+        let DecodedImages { mut kept, mut pixels, damaged, .. } = match self.form.tolerance {
+            ReadTolerance::Strict => image_decoding::decode_all(&rows, frame)?,
+            ReadTolerance::Tolerant => image_decoding::decode_keeping_positions(&rows, frame)?,
         };
         for (row, _) in &damaged {
             labels[*row] = BLANK;
         }
         if holds_both {
             let images = pixels.chunks_exact(frame.shape.len()).zip(&kept);
-            let chosen = images.filter(|(_, row)| is_of_split(**row, split));
+            let chosen = images.filter(|(_, row)| belongs_to_split(**row, split));
             pixels = chosen.flat_map(|(image, _)| image).copied().collect();
-            kept.retain(|row| is_of_split(*row, split));
+            kept.retain(|row| belongs_to_split(*row, split));
         }
         let labels: Vec<u32> = kept.iter().map(|&row| labels[row]).collect();
         if labels.is_empty() {
             return Err(DataError::malformed(self.path(), format!("no image for {split:?}"), "at least one"));
         }
-        let mut line = counted(frame, &self.classes()?, &labels);
+        let mut line = class_count_summary(frame, &self.classes()?, &labels);
         if let Some((row, _)) = damaged.first() {
             let _ = write!(line, "; warning: {} cannot be read (the first in row {row})", damaged.len());
         }
@@ -348,7 +357,7 @@ impl Reader for Shards<'_> {
         self.mapped(split)
     }
 
-    fn shape(&self) -> Result<Pixels, DataError> {
+    fn shape(&self) -> Result<ImageShape, DataError> {
         Ok(self.frame()?.shape)
     }
 
@@ -357,19 +366,19 @@ impl Reader for Shards<'_> {
         (self.form.schema.is_some() || has_training()).then(|| Ok(self.classes()?.len())).transpose()
     }
 
-    fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
+    fn constants(&self, shape: ImageShape, classes: usize) -> Option<Normalisation> {
         self.form.constants(shape, classes)
     }
 }
 
 /// The encoded images of one or more Parquet files.
-pub(crate) struct Rows {
+pub(crate) struct ImageRows {
     encoded: Vec<ByteArray>,
     /// The index of each file's first row, used to locate a faulty image.
     origins: Vec<(usize, PathBuf)>,
 }
 
-impl Rows {
+impl ImageRows {
     /// Returns the file that contains an image, and its zero-based row in that file.
     pub(crate) fn origin(&self, index: usize) -> (&Path, usize) {
         let (first, path) = &self.origins[self.origins.partition_point(|(first, _)| *first <= index) - 1];
@@ -377,7 +386,7 @@ impl Rows {
     }
 }
 
-impl Encoded for Rows {
+impl EncodedImages for ImageRows {
     fn len(&self) -> usize {
         self.encoded.len()
     }
@@ -386,8 +395,14 @@ impl Encoded for Rows {
         Ok(self.encoded[index].data().into())
     }
 
-    fn blame(&self, index: usize, problem: String, expected: String) -> DataError {
+    fn error_at(&self, index: usize, problem: String, expected: String) -> DataError {
         let (path, row) = self.origin(index);
         DataError::malformed(path, format!("row {row}: {problem}"), expected)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParquetSource`")]
+pub type Parquet = ParquetSource;

@@ -2,20 +2,20 @@
 
 use rayon::prelude::*;
 use spec::schema::{
-    COLUMNS_MAX, ColumnFacts, Description, Fit, ImageSchema, ImageSite, LEAST, Moments, Site, TextSite,
-    ToldColumn,
+    COLUMNS_MAX, ColumnSummary, ImageDescription, ImageFit, ImageSchema, MIN_REPORTED_ROWS, Moments,
+    ReportedColumn, SiteDescription, TableDescription, TextDescription,
 };
-use spec::{DataSpec, Predicts};
+use spec::{DataSpec, PredictionTarget};
 
-use super::{ANSWER, CLASSES, Form, Leaf};
+use super::{ANSWER, CLASSES, LeafDataset, StoredInputs};
 use crate::DataError;
-use crate::alphabet::Characters;
-use crate::augment::Pixels;
+use crate::alphabet::CharacterCounts;
+use crate::augment::ImageShape;
 use crate::disclosure::{Disclosure, Histogram, disclosable_moments};
-use crate::images::sums;
-use crate::picture::{Decoded, Frame};
+use crate::image_decoding::{DecodeFormat, DecodedImages};
+use crate::images::channel_sums;
 
-impl Leaf {
+impl LeafDataset {
     /// Returns the class names, which are the integers from 0 to the largest target. Returns `None` if a
     /// target is not a valid class number.
     fn classes(&self) -> Option<Vec<String>> {
@@ -29,13 +29,15 @@ impl Leaf {
     /// largest label is reported as a class, even if it has few examples.
     pub(crate) fn disclose(&self, run: &DataSpec, site: &str) -> Result<Disclosure, DataError> {
         match (self.describe(run, site)?, &self.train.inputs) {
-            (Site::Images(images), Form::Pixels(pixels)) => Disclosure::from_images(images, pixels),
-            (Site::Images(images), Form::Pictures(pictures)) => {
-                Disclosure::from_images(images, &pictures.own(&self.file, run)?.1.pixels)
+            (SiteDescription::Images(images), StoredInputs::Pixels(pixels)) => {
+                Disclosure::from_images(images, pixels)
             }
-            (Site::Table(mut table), inputs) => {
+            (SiteDescription::Images(images), StoredInputs::Pictures(pictures)) => {
+                Disclosure::from_images(images, &pictures.decode_cached(&self.file, run)?.1.pixels)
+            }
+            (SiteDescription::Table(mut table), inputs) => {
                 let numbers = inputs.numbers();
-                let input = |(at, column): (usize, &mut ToldColumn)| {
+                let input = |(at, column): (usize, &mut ReportedColumn)| {
                     filter_sums(column, || {
                         numbers.iter().skip(at).step_by(self.length).map(|x| f64::from(*x))
                     })
@@ -43,7 +45,7 @@ impl Leaf {
                 let mut histograms: Vec<Histogram> =
                     table.columns.par_iter_mut().enumerate().map(input).collect();
                 histograms.push(filter_sums(&mut table.label, || self.train.answers.iter().copied()));
-                Ok(Disclosure { histograms, ..Disclosure::unfiltered(Site::Table(table)) })
+                Ok(Disclosure { histograms, ..Disclosure::unfiltered(SiteDescription::Table(table)) })
             }
             (site, _) => Ok(Disclosure::unfiltered(site)),
         }
@@ -51,16 +53,17 @@ impl Leaf {
 
     /// Describes the training examples for local use. Integer targets are classes unless the run specifies
     /// regression.
-    pub(super) fn describe(&self, run: &DataSpec, site: &str) -> Result<Site, DataError> {
+    pub(super) fn describe(&self, run: &DataSpec, site: &str) -> Result<SiteDescription, DataError> {
         let count = self.train.of.len() as u64;
         let site = site.to_owned();
-        if count < LEAST {
-            let expected = format!("at least {LEAST}: a sum over fewer could reveal single examples");
+        if count < MIN_REPORTED_ROWS {
+            let expected =
+                format!("at least {MIN_REPORTED_ROWS}: a sum over fewer could reveal single examples");
             return Err(DataError::Config { key: "path", value: format!("{count} examples"), expected });
         }
-        let classes = self.classes().filter(|_| run.predicts != Some(Predicts::Number));
+        let classes = self.classes().filter(|_| run.predicts != Some(PredictionTarget::Number));
         let is_image = classes.is_some() && self.train.inputs.has_shades();
-        let is_text = matches!(self.train.inputs, Form::Texts(_));
+        let is_text = matches!(self.train.inputs, StoredInputs::Texts(_));
         let is_wide = self.length > COLUMNS_MAX && !is_image && !is_text;
         if is_wide {
             let expected = format!("at most {COLUMNS_MAX} features per example, except for images");
@@ -71,18 +74,19 @@ impl Leaf {
             });
         }
         Ok(match (&self.train.inputs, classes) {
-            (Form::Texts(texts), _) => {
-                Site::Text(TextSite { site, characters: Characters::of(texts).frequent() })
+            (StoredInputs::Texts(texts), _) => SiteDescription::Text(TextDescription {
+                site,
+                characters: CharacterCounts::from_text(texts).frequent(),
+            }),
+            (StoredInputs::Pixels(bytes), Some(classes)) if is_image => {
+                let frame = DecodeFormat { shape: self.shape(), fit: ImageFit::default(), bits: 8 };
+                SiteDescription::Images(describe_images(site, classes, frame, bytes))
             }
-            (Form::Pixels(bytes), Some(classes)) if is_image => {
-                let frame = Frame { shape: self.shape(), fit: Fit::default(), bits: 8 };
-                Site::Images(told(site, classes, frame, bytes))
+            (StoredInputs::Pictures(pictures), Some(classes)) => {
+                let (frame, DecodedImages { pixels, .. }) = pictures.decode_cached(&self.file, run)?;
+                SiteDescription::Images(describe_images(site, classes, *frame, pixels))
             }
-            (Form::Pictures(pictures), Some(classes)) => {
-                let (frame, Decoded { pixels, .. }) = pictures.own(&self.file, run)?;
-                Site::Images(told(site, classes, *frame, pixels))
-            }
-            (Form::Pictures(_), None) => {
+            (StoredInputs::Pictures(_), None) => {
                 let problem = "images whose targets are not class numbers";
                 return Err(DataError::malformed(&self.file, problem, "a class for each image"));
             }
@@ -90,39 +94,44 @@ impl Leaf {
                 let numbers = inputs.numbers();
                 let column = |at: usize| {
                     let values = numbers.iter().skip(at).step_by(self.length).map(|x| f64::from(*x));
-                    let told = ColumnFacts::Number { unit: None, moments: Moments::of(values) };
-                    ToldColumn { name: format!("x{at}"), told }
+                    let told = ColumnSummary::Number { unit: None, moments: Moments::from_values(values) };
+                    ReportedColumn { name: format!("x{at}"), told }
                 };
                 let told = if let Some(values) = classes {
-                    ColumnFacts::Category { values }
+                    ColumnSummary::Category { values }
                 } else {
-                    let moments = Moments::of(self.train.answers.iter().copied());
-                    ColumnFacts::Number { unit: None, moments }
+                    let moments = Moments::from_values(self.train.answers.iter().copied());
+                    ColumnSummary::Number { unit: None, moments }
                 };
-                let label = ToldColumn { name: ANSWER.to_owned(), told };
+                let label = ReportedColumn { name: ANSWER.to_owned(), told };
                 let columns = (0..self.length).into_par_iter().map(column).collect();
-                Site::Table(Description { site, label, columns, is_ordered: true })
+                SiteDescription::Table(TableDescription { site, label, columns, is_ordered: true })
             }
         })
     }
 }
 
 /// Withholds a column's sums if they could reveal a value, and returns its histogram.
-fn filter_sums<I: Iterator<Item = f64>>(column: &mut ToldColumn, values: impl Fn() -> I) -> Histogram {
-    if let ColumnFacts::Number { moments, .. } = &mut column.told {
+fn filter_sums<I: Iterator<Item = f64>>(column: &mut ReportedColumn, values: impl Fn() -> I) -> Histogram {
+    if let ColumnSummary::Number { moments, .. } = &mut column.told {
         *moments = disclosable_moments(&values);
     }
     Histogram::from_numbers(values())
 }
 
 /// Builds the description of a site's images.
-fn told(site: String, classes: Vec<String>, frame: Frame, pixels: &[u8]) -> ImageSite {
-    let Frame { shape, fit, bits } = frame;
-    let (sums, squares) = sums(shape, pixels).into_iter().unzip();
-    let Pixels { channels, height, width } = shape;
+fn describe_images(
+    site: String,
+    classes: Vec<String>,
+    frame: DecodeFormat,
+    pixels: &[u8],
+) -> ImageDescription {
+    let DecodeFormat { shape, fit, bits } = frame;
+    let (sums, squares) = channel_sums(shape, pixels).into_iter().unzip();
+    let ImageShape { channels, height, width } = shape;
     let mean = vec![0.5; channels];
     let std = vec![0.5; channels];
     let images = ImageSchema { classes, channels, height, width, fit, bits, mean, std };
     let count = (pixels.len() / shape.len().max(1)) as u64;
-    ImageSite { site, images, count, sums, squares }
+    ImageDescription { site, images, count, sums, squares }
 }

@@ -22,7 +22,7 @@ const WORDS: usize = 1 << 10;
 
 /// The concatenated inputs of a client's examples.
 #[derive(Debug, Default, PartialEq)]
-pub(super) enum Inputs {
+pub(super) enum ClientInputs {
     /// No examples have been read.
     #[default]
     None,
@@ -34,7 +34,7 @@ pub(super) enum Inputs {
 
 /// The prediction targets of a client's examples.
 #[derive(Debug, Default, PartialEq)]
-pub(super) enum Answers {
+pub(super) enum ClientTargets {
     /// No examples have been read.
     #[default]
     None,
@@ -46,16 +46,16 @@ pub(super) enum Answers {
 
 /// Examples of one client.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Client {
+pub(super) struct LeafClient {
     pub(super) name: String,
     /// Number of inputs.
     pub(super) examples: usize,
-    pub(super) inputs: Inputs,
-    pub(super) answers: Answers,
+    pub(super) inputs: ClientInputs,
+    pub(super) answers: ClientTargets,
 }
 
 /// The number of examples found for a client, to be checked against `num_samples`.
-struct Found {
+struct ExampleCount {
     examples: usize,
     /// Whether the targets are next characters.
     has_characters: bool,
@@ -64,10 +64,10 @@ struct Found {
 /// Parses a file and calls `take` for each client. An error from `take` stops parsing.
 pub(super) fn read(
     source: impl Read,
-    take: &mut dyn FnMut(Client) -> Result<(), String>,
+    take: &mut dyn FnMut(LeafClient) -> Result<(), String>,
 ) -> Result<(), serde_json::Error> {
     let mut reader = serde_json::Deserializer::from_reader(source);
-    reader.deserialize_map(File { take })?;
+    reader.deserialize_map(FileVisitor { take })?;
     reader.end()
 }
 
@@ -85,11 +85,11 @@ macro_rules! seed {
 }
 
 /// Visitor for the top-level object of a file.
-struct File<'a> {
-    take: &'a mut dyn FnMut(Client) -> Result<(), String>,
+struct FileVisitor<'a> {
+    take: &'a mut dyn FnMut(LeafClient) -> Result<(), String>,
 }
 
-impl<'de> Visitor<'de> for File<'_> {
+impl<'de> Visitor<'de> for FileVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -98,12 +98,12 @@ impl<'de> Visitor<'de> for File<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let (mut users, mut samples): (Option<Vec<String>>, Option<Vec<usize>>) = (None, None);
-        let mut found: Option<BTreeMap<String, Found>> = None;
+        let mut found: Option<BTreeMap<String, ExampleCount>> = None;
         while let Some(key) = map.next_key::<String>()? {
             match key.as_str() {
                 "users" => users = Some(map.next_value()?),
                 "num_samples" => samples = Some(map.next_value()?),
-                "user_data" => found = Some(map.next_value_seed(Users { take: &mut *self.take })?),
+                "user_data" => found = Some(map.next_value_seed(UsersVisitor { take: &mut *self.take })?),
                 _ => _ = map.next_value::<IgnoredAny>()?,
             }
         }
@@ -117,7 +117,7 @@ impl<'de> Visitor<'de> for File<'_> {
                 // LEAF removes test texts that overlap training texts, but still counts them in
                 // `num_samples`.
                 (Some(there), Some(due)) if there.has_characters && there.examples < due => {}
-                (Some(Found { examples, .. }), Some(due)) if *examples != due => {
+                (Some(ExampleCount { examples, .. }), Some(due)) if *examples != due => {
                     let said = format!("client {user} has {examples} examples, `num_samples` says {due}");
                     return Err(A::Error::custom(said));
                 }
@@ -129,14 +129,14 @@ impl<'de> Visitor<'de> for File<'_> {
 }
 
 /// Visitor for `user_data`. Returns the number of examples of each client.
-struct Users<'a> {
-    take: &'a mut dyn FnMut(Client) -> Result<(), String>,
+struct UsersVisitor<'a> {
+    take: &'a mut dyn FnMut(LeafClient) -> Result<(), String>,
 }
 
-seed!(Users, BTreeMap<String, Found>, deserialize_map);
+seed!(UsersVisitor, BTreeMap<String, ExampleCount>, deserialize_map);
 
-impl<'de> Visitor<'de> for Users<'_> {
-    type Value = BTreeMap<String, Found>;
+impl<'de> Visitor<'de> for UsersVisitor<'_> {
+    type Value = BTreeMap<String, ExampleCount>;
 
     fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         to.write_str("an object with the examples of each client")
@@ -145,14 +145,14 @@ impl<'de> Visitor<'de> for Users<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = BTreeMap::new();
         while let Some(name) = map.next_key::<String>()? {
-            let mut client = Client { name, ..Client::default() };
+            let mut client = LeafClient { name, ..LeafClient::default() };
             let blame =
                 |name: &str, error: &dyn fmt::Display| A::Error::custom(format!("client {name}: {error}"));
-            map.next_value_seed(Examples { client: &mut client })
+            map.next_value_seed(ExamplesVisitor { client: &mut client })
                 .map_err(|error| blame(&client.name, &error))?;
             let name = client.name.clone();
-            let has_characters = matches!(client.answers, Answers::Characters(_));
-            let there = Found { examples: client.examples, has_characters };
+            let has_characters = matches!(client.answers, ClientTargets::Characters(_));
+            let there = ExampleCount { examples: client.examples, has_characters };
             (self.take)(client).map_err(|problem| blame(&name, &problem))?;
             if found.insert(name.clone(), there).is_some() {
                 return Err(blame(&name, &"appears twice"));
@@ -163,13 +163,13 @@ impl<'de> Visitor<'de> for Users<'_> {
 }
 
 /// Visitor for one client's `x` and `y` lists.
-struct Examples<'a> {
-    client: &'a mut Client,
+struct ExamplesVisitor<'a> {
+    client: &'a mut LeafClient,
 }
 
-seed!(Examples, (), deserialize_map);
+seed!(ExamplesVisitor, (), deserialize_map);
 
-impl<'de> Visitor<'de> for Examples<'_> {
+impl<'de> Visitor<'de> for ExamplesVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -179,16 +179,16 @@ impl<'de> Visitor<'de> for Examples<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some(key) = map.next_key::<String>()? {
             match key.as_str() {
-                "x" => map.next_value_seed(List { client: &mut *self.client, is_input: true })?,
-                "y" => map.next_value_seed(List { client: &mut *self.client, is_input: false })?,
+                "x" => map.next_value_seed(ListVisitor { client: &mut *self.client, is_input: true })?,
+                "y" => map.next_value_seed(ListVisitor { client: &mut *self.client, is_input: false })?,
                 _ => _ = map.next_value::<IgnoredAny>()?,
             }
         }
-        let Client { examples, answers, .. } = self.client;
+        let LeafClient { examples, answers, .. } = self.client;
         let answers = match answers {
-            Answers::None => 0,
-            Answers::Numbers(all) => all.len(),
-            Answers::Characters(all) => all.len(),
+            ClientTargets::None => 0,
+            ClientTargets::Numbers(all) => all.len(),
+            ClientTargets::Characters(all) => all.len(),
         };
         if answers == *examples {
             return Ok(());
@@ -198,14 +198,14 @@ impl<'de> Visitor<'de> for Examples<'_> {
 }
 
 /// Visitor for the `x` or `y` list.
-struct List<'a> {
-    client: &'a mut Client,
+struct ListVisitor<'a> {
+    client: &'a mut LeafClient,
     is_input: bool,
 }
 
-seed!(List, (), deserialize_seq);
+seed!(ListVisitor, (), deserialize_seq);
 
-impl<'de> Visitor<'de> for List<'_> {
+impl<'de> Visitor<'de> for ListVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -214,49 +214,49 @@ impl<'de> Visitor<'de> for List<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         if self.is_input {
-            while list.next_element_seed(Input { client: &mut *self.client })?.is_some() {}
+            while list.next_element_seed(InputVisitor { client: &mut *self.client })?.is_some() {}
         } else {
-            while list.next_element_seed(Answer { answers: &mut self.client.answers })?.is_some() {}
+            while list.next_element_seed(TargetVisitor { answers: &mut self.client.answers })?.is_some() {}
         }
         Ok(())
     }
 }
 
 /// The first element of an input list, which distinguishes a feature vector from a tweet.
-enum First {
+enum FirstElement {
     Number(f32),
     Text,
 }
 
-impl<'de> Deserialize<'de> for First {
+impl<'de> Deserialize<'de> for FirstElement {
     fn deserialize<D: Deserializer<'de>>(reader: D) -> Result<Self, D::Error> {
-        reader.deserialize_any(AnyFirst)
+        reader.deserialize_any(FirstElementVisitor)
     }
 }
 
-struct AnyFirst;
+struct FirstElementVisitor;
 
-impl Visitor<'_> for AnyFirst {
-    type Value = First;
+impl Visitor<'_> for FirstElementVisitor {
+    type Value = FirstElement;
 
     fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         to.write_str("a number, or the id of a tweet")
     }
 
-    fn visit_f64<E: Error>(self, number: f64) -> Result<First, E> {
-        Ok(First::Number(number as f32))
+    fn visit_f64<E: Error>(self, number: f64) -> Result<FirstElement, E> {
+        Ok(FirstElement::Number(number as f32))
     }
 
-    fn visit_u64<E: Error>(self, number: u64) -> Result<First, E> {
-        Ok(First::Number(number as f32))
+    fn visit_u64<E: Error>(self, number: u64) -> Result<FirstElement, E> {
+        Ok(FirstElement::Number(number as f32))
     }
 
-    fn visit_i64<E: Error>(self, number: i64) -> Result<First, E> {
-        Ok(First::Number(number as f32))
+    fn visit_i64<E: Error>(self, number: i64) -> Result<FirstElement, E> {
+        Ok(FirstElement::Number(number as f32))
     }
 
-    fn visit_str<E: Error>(self, _: &str) -> Result<First, E> {
-        Ok(First::Text)
+    fn visit_str<E: Error>(self, _: &str) -> Result<FirstElement, E> {
+        Ok(FirstElement::Text)
     }
 }
 
@@ -278,13 +278,13 @@ fn words(text: &str) -> Vec<f32> {
 }
 
 /// Visitor for one input: a list of numbers, a text or a tweet.
-struct Input<'a> {
-    client: &'a mut Client,
+struct InputVisitor<'a> {
+    client: &'a mut LeafClient,
 }
 
-seed!(Input, (), deserialize_any);
+seed!(InputVisitor, (), deserialize_any);
 
-impl Input<'_> {
+impl InputVisitor<'_> {
     /// Counts an example and checks that its `length` equals `due`, the length of the earlier examples.
     fn count<E: Error>(self, length: usize, due: usize) -> Result<(), E> {
         self.client.examples += 1;
@@ -309,7 +309,7 @@ impl Input<'_> {
             let expected = "expected numbers, or a tweet: its id, date, query, user and text";
             return Err(A::Error::custom(format!("a list of {at} texts; {expected}")));
         };
-        let Inputs::Numbers(due, numbers) = &mut self.client.inputs else {
+        let ClientInputs::Numbers(due, numbers) = &mut self.client.inputs else {
             return Err(A::Error::custom("a tweet among texts"));
         };
         if numbers.is_empty() {
@@ -321,7 +321,7 @@ impl Input<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Input<'_> {
+impl<'de> Visitor<'de> for InputVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -329,15 +329,15 @@ impl<'de> Visitor<'de> for Input<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        if self.client.inputs == Inputs::None {
-            self.client.inputs = Inputs::Numbers(0, Vec::new());
+        if self.client.inputs == ClientInputs::None {
+            self.client.inputs = ClientInputs::Numbers(0, Vec::new());
         }
         let first = match list.next_element()? {
-            Some(First::Text) => return self.add_tweet(list),
-            Some(First::Number(first)) => Some(first),
+            Some(FirstElement::Text) => return self.add_tweet(list),
+            Some(FirstElement::Number(first)) => Some(first),
             None => None,
         };
-        let Inputs::Numbers(length, numbers) = &mut self.client.inputs else {
+        let ClientInputs::Numbers(length, numbers) = &mut self.client.inputs else {
             return Err(A::Error::custom("numbers among texts"));
         };
         let before = numbers.len();
@@ -361,10 +361,10 @@ impl<'de> Visitor<'de> for Input<'_> {
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         let found = text.chars().count();
-        if self.client.inputs == Inputs::None {
-            self.client.inputs = Inputs::Texts(found, String::new());
+        if self.client.inputs == ClientInputs::None {
+            self.client.inputs = ClientInputs::Texts(found, String::new());
         }
-        let Inputs::Texts(length, texts) = &mut self.client.inputs else {
+        let ClientInputs::Texts(length, texts) = &mut self.client.inputs else {
             return Err(E::custom("a text among numbers"));
         };
         texts.push_str(text);
@@ -374,13 +374,13 @@ impl<'de> Visitor<'de> for Input<'_> {
 }
 
 /// Visitor for one target: a number or a character.
-struct Answer<'a> {
-    answers: &'a mut Answers,
+struct TargetVisitor<'a> {
+    answers: &'a mut ClientTargets,
 }
 
-seed!(Answer, (), deserialize_any);
+seed!(TargetVisitor, (), deserialize_any);
 
-impl Visitor<'_> for Answer<'_> {
+impl Visitor<'_> for TargetVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -389,9 +389,9 @@ impl Visitor<'_> for Answer<'_> {
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<(), E> {
         match self.answers {
-            Answers::Numbers(all) => all.push(number),
-            Answers::None => *self.answers = Answers::Numbers(vec![number]),
-            Answers::Characters(_) => return Err(E::custom("a number among characters")),
+            ClientTargets::Numbers(all) => all.push(number),
+            ClientTargets::None => *self.answers = ClientTargets::Numbers(vec![number]),
+            ClientTargets::Characters(_) => return Err(E::custom("a number among characters")),
         }
         Ok(())
     }
@@ -410,9 +410,9 @@ impl Visitor<'_> for Answer<'_> {
             return Err(E::custom("expected one character, which follows the text"));
         };
         match self.answers {
-            Answers::Characters(all) => all.push(character),
-            Answers::None => *self.answers = Answers::Characters(vec![character]),
-            Answers::Numbers(_) => return Err(E::custom("a character among numbers")),
+            ClientTargets::Characters(all) => all.push(character),
+            ClientTargets::None => *self.answers = ClientTargets::Characters(vec![character]),
+            ClientTargets::Numbers(_) => return Err(E::custom("a character among numbers")),
         }
         Ok(())
     }
@@ -423,7 +423,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn of(text: &str) -> Result<Vec<Client>, String> {
+    fn of(text: &str) -> Result<Vec<LeafClient>, String> {
         let mut clients = Vec::new();
         let mut take = |client| {
             clients.push(client);
@@ -437,17 +437,17 @@ mod tests {
     fn clients_come_one_by_one_with_their_examples() {
         let text = r#"{"users": ["a", "b"], "num_samples": [2, 1], "hierarchies": [],
             "user_data": {"a": {"y": [1, 0.0], "x": [[0.5, 1], [2, -3e1]]}, "b": {"x": ["né"], "y": ["e"]}}}"#;
-        let a = Client {
+        let a = LeafClient {
             name: "a".into(),
             examples: 2,
-            inputs: Inputs::Numbers(2, vec![0.5, 1.0, 2.0, -30.0]),
-            answers: Answers::Numbers(vec![1.0, 0.0]),
+            inputs: ClientInputs::Numbers(2, vec![0.5, 1.0, 2.0, -30.0]),
+            answers: ClientTargets::Numbers(vec![1.0, 0.0]),
         };
-        let b = Client {
+        let b = LeafClient {
             name: "b".into(),
             examples: 1,
-            inputs: Inputs::Texts(2, "né".into()),
-            answers: Answers::Characters(vec!['e']),
+            inputs: ClientInputs::Texts(2, "né".into()),
+            answers: ClientTargets::Characters(vec!['e']),
         };
         assert_eq!(of(text), Ok(vec![a, b]));
     }

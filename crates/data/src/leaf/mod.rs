@@ -7,8 +7,8 @@
 //! (Sentiment140), or an image file name (CelebA).
 
 mod describe;
+mod image_files;
 mod json;
-mod pictures;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,19 +20,19 @@ use std::path::{Path, PathBuf};
 use rayon::prelude::*;
 use spec::DataSpec;
 use spec::schema::{
-    Agreed, Column, ColumnKind, Content, ImageSchema, Quantity, Schema, Size, TableSchema, TextSchema,
-    agree_on, fold,
+    Column, ColumnKind, ImageSchema, ImageSize, NegotiatedSchema, Schema, SchemaContent, TableSchema,
+    TargetScale, TextSchema, negotiate_schema, normalise_value,
 };
 
-use self::json::{Answers, Client, Inputs};
-use self::pictures::Pictures;
-use super::alphabet::Numbers;
-use super::augment::{Augment, Pixels};
-use super::blank::{BLANK, Tolerance};
-use super::dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store, Tokens};
-use super::limit::BoundedStrings;
-use super::picture::Decoded;
-use super::{DataError, DataInfo, Split, folder, quantity};
+use self::image_files::ReferencedImages;
+use self::json::{ClientInputs, ClientTargets, LeafClient};
+use super::alphabet::TokenIds;
+use super::augment::{Augmentation, ImageShape};
+use super::blank::{BLANK, ReadTolerance};
+use super::dataset::{Dataset, DatasetParts, InputStore, KeyColumn, Normalisation, Tokens};
+use super::image_decoding::DecodedImages;
+use super::size_limits::StringLimitReader;
+use super::{DataError, DataInfo, Split, encode_target, folder};
 
 /// Minimum side length of an image. Shorter lists are treated as plain features even if their length is a
 /// square.
@@ -51,7 +51,7 @@ const CLASSES: f64 = 1_000.0;
 
 /// Files of a data set.
 #[derive(Debug)]
-struct Files {
+struct LeafFiles {
     train: Vec<PathBuf>,
     /// The test files, or `None` if test examples are held out from the training files.
     test: Option<Vec<PathBuf>>,
@@ -59,8 +59,8 @@ struct Files {
 
 /// Examples of one split.
 #[derive(Debug, Default)]
-struct Examples {
-    inputs: Form,
+struct SplitExamples {
+    inputs: StoredInputs,
     /// The numeric targets. Empty for texts, which include their next character.
     answers: Vec<f64>,
     /// The client index of each example.
@@ -69,7 +69,7 @@ struct Examples {
 
 /// Inputs in their most compact representation.
 #[derive(Debug, Default)]
-enum Form {
+enum StoredInputs {
     #[default]
     None,
     /// Values between 0 and 1 that are exact 8-bit grey levels.
@@ -78,21 +78,21 @@ enum Form {
     /// Concatenated texts, each followed by its next character.
     Texts(String),
     /// Images stored in separate files.
-    Pictures(Pictures),
+    Pictures(ReferencedImages),
 }
 
 /// A LEAF data set loaded into memory.
 #[derive(Debug, Default)]
-pub(crate) struct Leaf {
+pub(crate) struct LeafDataset {
     /// The first JSON file, used in messages and to locate image files.
     file: PathBuf,
     clients: Vec<String>,
     index: BTreeMap<String, u32>,
     /// Number of values or characters per example.
     length: usize,
-    train: Examples,
-    test: Examples,
-    tolerance: Tolerance,
+    train: SplitExamples,
+    test: SplitExamples,
+    tolerance: ReadTolerance,
 }
 
 /// Lists the JSON files in a folder.
@@ -105,35 +105,35 @@ fn is_json(path: &Path) -> bool {
 }
 
 /// Finds the data set's files under a folder, or uses `path` itself if it is a JSON file.
-fn find(path: &Path) -> Option<Files> {
+fn find(path: &Path) -> Option<LeafFiles> {
     if path.is_file() {
-        return is_json(path).then(|| Files { train: vec![path.to_owned()], test: None });
+        return is_json(path).then(|| LeafFiles { train: vec![path.to_owned()], test: None });
     }
     let places = [path.to_owned(), path.join("data")];
     let divided = places.iter().find_map(|place| {
         let test = files(&place.join("test"));
-        (!test.is_empty()).then(|| Files { train: files(&place.join("train")), test: Some(test) })
+        (!test.is_empty()).then(|| LeafFiles { train: files(&place.join("train")), test: Some(test) })
     });
     let whole = || {
         let folders = [path.join("all_data"), path.join("data/all_data"), path.to_owned()];
         let found = folders.iter().map(|folder| files(folder)).find(|files| !files.is_empty());
-        found.map(|train| Files { train, test: None })
+        found.map(|train| LeafFiles { train, test: None })
     };
     divided.or_else(whole)
 }
 
 /// Returns whether a file or folder looks like a LEAF data set.
-pub(crate) fn is_there(path: &Path) -> bool {
+pub(crate) fn is_leaf_dataset(path: &Path) -> bool {
     find(path).is_some()
 }
 
 /// Returns whether a folder holds LEAF files and the image folder that they refer to. That folder must not be
 /// mistaken for a class.
-pub(crate) fn names_images(path: &Path) -> bool {
-    pictures::are_in(path) && is_there(path)
+pub(crate) fn has_image_files(path: &Path) -> bool {
+    image_files::has_image_folder(path) && is_leaf_dataset(path)
 }
 
-impl Form {
+impl StoredInputs {
     /// Appends examples. Returns `false` if the two kinds are incompatible, such as texts and numbers.
     fn append(&mut self, more: Self) -> bool {
         match (&mut *self, more) {
@@ -170,7 +170,7 @@ impl Form {
     }
 
     /// Stores the values as grey levels if they form square images, and as floats otherwise.
-    fn of(numbers: Vec<f32>, length: usize) -> Self {
+    fn from_numbers(numbers: Vec<f32>, length: usize) -> Self {
         match side(length).and_then(|_| pixels(&numbers)) {
             Some(pixels) => Self::Pixels(pixels),
             None => Self::Numbers(numbers),
@@ -178,11 +178,11 @@ impl Form {
     }
 }
 
-impl Leaf {
+impl LeafDataset {
     /// Reads all files of a data set, in parallel batches of one file per thread.
     pub(crate) fn read(path: &Path) -> Result<Self, DataError> {
         let wanted = "LEAF's files (all_data/*.json, or train/*.json and test/*.json)";
-        let Files { train, test } = find(path).ok_or_else(|| DataError::missing(path, wanted))?;
+        let LeafFiles { train, test } = find(path).ok_or_else(|| DataError::missing(path, wanted))?;
         let divided = test.is_none();
         let train = train.into_iter().map(|file| (file, (!divided).then_some(Split::Train)));
         let test = test.into_iter().flatten().map(|file| (file, Some(Split::Test)));
@@ -209,13 +209,13 @@ impl Leaf {
     fn read_file(file: &Path, split: Option<Split>) -> Result<Self, DataError> {
         let source = File::open(file).map_err(DataError::read(file))?;
         let mut found = Self::default();
-        let source = BufReader::with_capacity(BUFFER, BoundedStrings::new(source));
+        let source = BufReader::with_capacity(BUFFER, StringLimitReader::new(source));
         json::read(source, &mut |client| found.add(client, split))
             .map_err(|error| DataError::malformed(file, error.to_string(), "LEAF's JSON"))?;
         Ok(found)
     }
 
-    fn examples(&mut self, split: Split) -> &mut Examples {
+    fn examples(&mut self, split: Split) -> &mut SplitExamples {
         match split {
             Split::Train => &mut self.train,
             Split::Test => &mut self.test,
@@ -230,28 +230,33 @@ impl Leaf {
         })
     }
 
-    fn add(&mut self, client: Client, split: Option<Split>) -> Result<(), String> {
-        let Client { name, examples, inputs, answers } = client;
+    fn add(&mut self, client: LeafClient, split: Option<Split>) -> Result<(), String> {
+        let LeafClient { name, examples, inputs, answers } = client;
         let of = |example: usize| {
             let is_held_out = example % HELD_OUT == HELD_OUT - 1;
             split.unwrap_or(if is_held_out { Split::Test } else { Split::Train })
         };
-        let mut parts = [(Split::Train, Form::None, Vec::new(), 0), (Split::Test, Form::None, Vec::new(), 0)];
+        let mut parts = [
+            (Split::Train, StoredInputs::None, Vec::new(), 0),
+            (Split::Test, StoredInputs::None, Vec::new(), 0),
+        ];
         let length = match (inputs, answers) {
-            (Inputs::None, _) => return Ok(()),
-            (Inputs::Numbers(0, _) | Inputs::Texts(0, _), _) => return Err("an example is empty".to_owned()),
-            (Inputs::Numbers(length, numbers), Answers::Numbers(answers)) => {
+            (ClientInputs::None, _) => return Ok(()),
+            (ClientInputs::Numbers(0, _) | ClientInputs::Texts(0, _), _) => {
+                return Err("an example is empty".to_owned());
+            }
+            (ClientInputs::Numbers(length, numbers), ClientTargets::Numbers(answers)) => {
                 for (split, form, own, count) in &mut parts {
                     let is_own = |example: &usize| of(*example) == *split;
                     let places: Vec<usize> = (0..examples).filter(is_own).collect();
                     let example = |at: &usize| numbers[at * length..][..length].iter().copied();
-                    *form = Form::of(places.iter().flat_map(example).collect(), length);
+                    *form = StoredInputs::from_numbers(places.iter().flat_map(example).collect(), length);
                     *own = places.iter().map(|at| answers[*at]).collect();
                     *count = places.len();
                 }
                 length
             }
-            (Inputs::Texts(length, texts), Answers::Characters(answers)) => {
+            (ClientInputs::Texts(length, texts), ClientTargets::Characters(answers)) => {
                 let mut characters = texts.chars();
                 let mut own = [String::new(), String::new()];
                 for (example, answer) in answers.into_iter().enumerate() {
@@ -259,29 +264,29 @@ impl Leaf {
                     own[to].extend(characters.by_ref().take(length).chain([answer]));
                     parts[to].3 += 1;
                 }
-                parts.iter_mut().zip(own).for_each(|(part, texts)| part.1 = Form::Texts(texts));
+                parts.iter_mut().zip(own).for_each(|(part, texts)| part.1 = StoredInputs::Texts(texts));
                 length + 1
             }
-            (Inputs::Texts(length, names), Answers::Numbers(answers)) => {
+            (ClientInputs::Texts(length, names), ClientTargets::Numbers(answers)) => {
                 let mut characters = names.chars();
-                let mut own = [Pictures::default(), Pictures::default()];
+                let mut own = [ReferencedImages::default(), ReferencedImages::default()];
                 for (example, answer) in answers.into_iter().enumerate() {
                     let to = usize::from(of(example) == Split::Test);
                     let name: String = characters.by_ref().take(length).collect();
-                    if !pictures::is_name(&name) {
+                    if !image_files::is_image_name(&name) {
                         return Err(format!("{name:?} with a number; {EXPECTED}"));
                     }
                     own[to].push(name);
                     parts[to].2.push(answer);
                     parts[to].3 += 1;
                 }
-                parts.iter_mut().zip(own).for_each(|(part, names)| part.1 = Form::Pictures(names));
+                parts.iter_mut().zip(own).for_each(|(part, names)| part.1 = StoredInputs::Pictures(names));
                 1
             }
             _ => return Err(EXPECTED.to_owned()),
         };
         let number = self.client(name);
-        self.fits(length)?;
+        self.check_length(length)?;
         for (split, form, answers, count) in parts.into_iter().filter(|part| part.3 > 0) {
             let to = self.examples(split);
             to.answers.extend(answers);
@@ -294,7 +299,7 @@ impl Leaf {
     }
 
     /// Checks that `length` equals the length of the earlier examples.
-    fn fits(&mut self, length: usize) -> Result<(), String> {
+    fn check_length(&mut self, length: usize) -> Result<(), String> {
         if self.length == 0 {
             self.length = length;
         }
@@ -309,7 +314,7 @@ impl Leaf {
         if other.clients.is_empty() {
             return Ok(());
         }
-        self.fits(other.length)?;
+        self.check_length(other.length)?;
         let numbers: Vec<u32> = other.clients.into_iter().map(|name| self.client(name)).collect();
         for (split, more) in [(Split::Train, other.train), (Split::Test, other.test)] {
             let to = self.examples(split);
@@ -323,14 +328,14 @@ impl Leaf {
     }
 
     /// Sets how an example of an unknown class is treated.
-    pub(crate) fn with_tolerance(self, tolerance: Tolerance) -> Self {
+    pub(crate) fn with_tolerance(self, tolerance: ReadTolerance) -> Self {
         Self { tolerance, ..self }
     }
 
     /// Returns the shape of the inline images.
-    fn shape(&self) -> Pixels {
+    fn shape(&self) -> ImageShape {
         let side = side(self.length).unwrap_or_default();
-        Pixels { channels: 1, height: side, width: side }
+        ImageShape { channels: 1, height: side, width: side }
     }
 
     /// Moves the examples of a split into a `Dataset`. Uses the run's schema, or else derives one from the
@@ -345,15 +350,15 @@ impl Leaf {
             return Err(DataError::malformed(path, format!("no example for {split:?}"), "at least one"));
         }
         let due = examples.of.len();
-        let fitter = Fitter { path, run, leaf: self };
+        let fitter = SchemaEncoder { path, run, leaf: self };
         let parts = match schema.content() {
-            Content::Images(images) => fitter.images(images, examples),
-            Content::Table(table) => fitter.table(table, examples),
-            Content::Text(text) => fitter.text(text, examples),
+            SchemaContent::Images(images) => fitter.images(images, examples),
+            SchemaContent::Table(table) => fitter.table(table, examples),
+            SchemaContent::Text(text) => fitter.text(text, examples),
         }?;
         let what = match &parts.info {
             DataInfo::Images { channels, height, width, classes } => {
-                let shape = Pixels { channels: *channels, height: *height, width: *width };
+                let shape = ImageShape { channels: *channels, height: *height, width: *width };
                 format!("images of {shape}, {classes} classes")
             }
             DataInfo::Features { dimension, classes } => {
@@ -373,27 +378,27 @@ impl Leaf {
         if blank > 0 {
             let _ = write!(line, "; warning: {blank} are of no known class and contribute nothing");
         }
-        Ok(Dataset::with_blanks(parts).read_as(line).read_by(Some(schema)))
+        Ok(Dataset::with_blanks(parts).with_summary(line).with_schema(Some(schema)))
     }
 
     /// Derives a schema from the training examples.
     pub(crate) fn schema(&self, run: &DataSpec, path: &Path) -> Result<Schema, DataError> {
-        let agreed = agree_on(vec![self.describe(run, "")?]);
-        let Agreed { schema, .. } = agreed
+        let agreed = negotiate_schema(vec![self.describe(run, "")?]);
+        let NegotiatedSchema { schema, .. } = agreed
             .map_err(|faults| DataError::malformed(path, faults.to_string(), "examples to learn from"))?;
         Ok(schema)
     }
 }
 
 /// Converts examples to the inputs and labels that a schema specifies.
-struct Fitter<'a> {
+struct SchemaEncoder<'a> {
     path: &'a Path,
     run: &'a DataSpec,
-    leaf: &'a Leaf,
+    leaf: &'a LeafDataset,
 }
 
-impl Fitter<'_> {
-    fn unlike<T>(&self, found: impl Into<String>, expected: impl Into<String>) -> Result<T, DataError> {
+impl SchemaEncoder<'_> {
+    fn mismatch<T>(&self, found: impl Into<String>, expected: impl Into<String>) -> Result<T, DataError> {
         Err(DataError::malformed(self.path, found, expected))
     }
 
@@ -403,50 +408,51 @@ impl Fitter<'_> {
 
     /// Maps each target to its index in `classes`.
     fn labels(&self, answers: &[f64], classes: &[String]) -> Result<Vec<u32>, DataError> {
-        let places: BTreeMap<String, u32> = classes.iter().map(|class| fold(class)).zip(0..).collect();
+        let places: BTreeMap<String, u32> =
+            classes.iter().map(|class| normalise_value(class)).zip(0..).collect();
         let place = |answer: &f64| match places.get(&answer.to_string()) {
             Some(place) => Ok(*place),
-            None if self.leaf.tolerance == Tolerance::Tolerant => Ok(BLANK),
-            None => self.unlike(format!("class {answer}"), format!("one of {}", classes.join(", "))),
+            None if self.leaf.tolerance == ReadTolerance::Tolerant => Ok(BLANK),
+            None => self.mismatch(format!("class {answer}"), format!("one of {}", classes.join(", "))),
         };
         answers.iter().map(place).collect()
     }
 
-    fn images(&self, schema: &ImageSchema, mut examples: Examples) -> Result<DatasetParts, DataError> {
+    fn images(&self, schema: &ImageSchema, mut examples: SplitExamples) -> Result<DatasetParts, DataError> {
         let mut shape = self.leaf.shape();
-        if let Form::Pictures(pictures) = examples.inputs {
-            let (own, Decoded { kept, pixels, .. }) =
-                pictures.by_schema(&self.leaf.file, self.run, schema)?;
+        if let StoredInputs::Pictures(pictures) = examples.inputs {
+            let (own, DecodedImages { kept, pixels, .. }) =
+                pictures.decode_for_schema(&self.leaf.file, self.run, schema)?;
             shape = own;
-            examples = Examples {
-                inputs: Form::Pixels(pixels),
+            examples = SplitExamples {
+                inputs: StoredInputs::Pixels(pixels),
                 answers: kept.iter().map(|at| examples.answers[*at]).collect(),
                 of: kept.iter().map(|at| examples.of[*at]).collect(),
             };
         }
-        let due = Pixels { channels: schema.channels, height: schema.height, width: schema.width };
-        let is_other = |size: Size| size.rows_and_columns() != (shape.height, shape.width);
-        let (Form::Pixels(bytes), false) =
+        let due = ImageShape { channels: schema.channels, height: schema.height, width: schema.width };
+        let is_other = |size: ImageSize| size.rows_and_columns() != (shape.height, shape.width);
+        let (StoredInputs::Pixels(bytes), false) =
             (examples.inputs, shape != due || self.run.size.is_some_and(is_other))
         else {
             return self
-                .unlike(format!("lists of {} numbers", self.leaf.length), format!("grey images of {due}"));
+                .mismatch(format!("lists of {} numbers", self.leaf.length), format!("grey images of {due}"));
         };
         let narrow = |numbers: &[f64]| numbers.iter().map(|x| *x as f32).collect();
         Ok(DatasetParts {
-            info: DataInfo::of(&schema.clone().into()),
-            store: Store::Pixels { shape, bytes },
+            info: DataInfo::from_schema(&schema.clone().into()),
+            store: InputStore::Pixels { shape, bytes },
             labels: self.labels(&examples.answers, &schema.classes)?,
             keys: Some(self.keys(examples.of)),
             normalisation: Normalisation { mean: narrow(&schema.mean), std: narrow(&schema.std) },
-            augment: Augment::for_channels(shape.channels),
+            augment: Augmentation::for_channels(shape.channels),
         })
     }
 
-    fn table(&self, schema: &TableSchema, examples: Examples) -> Result<DatasetParts, DataError> {
+    fn table(&self, schema: &TableSchema, examples: SplitExamples) -> Result<DatasetParts, DataError> {
         let length = self.leaf.length;
-        if let Form::Texts(_) | Form::Pictures(_) = examples.inputs {
-            return self.unlike("texts or images", "lists of numbers, as the schema specifies");
+        if let StoredInputs::Texts(_) | StoredInputs::Pictures(_) = examples.inputs {
+            return self.mismatch("texts or images", "lists of numbers, as the schema specifies");
         }
         let mut places = Vec::new();
         let mut mean = Vec::new();
@@ -455,21 +461,23 @@ impl Fitter<'_> {
             let place =
                 name.strip_prefix('x').and_then(|at| at.parse().ok()).filter(|at: &usize| *at < length);
             let (Some(place), ColumnKind::Number { mean: centre, std: scale, .. }) = (place, kind) else {
-                return self
-                    .unlike(format!("numbers x0 to x{}", length - 1), format!("the schema's column {name}"));
+                return self.mismatch(
+                    format!("numbers x0 to x{}", length - 1),
+                    format!("the schema's column {name}"),
+                );
             };
             places.push(place);
             mean.push(*centre as f32);
             std.push(if *scale > 0.0 { *scale as f32 } else { 1.0 });
         }
         let labels = match schema.quantity() {
-            Some(Quantity { mean, std, .. }) => {
-                examples.answers.iter().map(|answer| quantity(((answer - mean) / std) as f32)).collect()
+            Some(TargetScale { mean, std, .. }) => {
+                examples.answers.iter().map(|answer| encode_target(((answer - mean) / std) as f32)).collect()
             }
             None => self.labels(&examples.answers, &schema.classes())?,
         };
         let mut values = match examples.inputs {
-            Form::Numbers(numbers) => numbers,
+            StoredInputs::Numbers(numbers) => numbers,
             other => other.numbers().into_owned(),
         };
         if !places.iter().copied().eq(0..length) {
@@ -477,43 +485,43 @@ impl Fitter<'_> {
             values = rows.flat_map(|row| places.iter().map(move |place| row[*place])).collect();
         }
         Ok(DatasetParts {
-            info: DataInfo::of(&schema.clone().into()),
-            store: Store::Features { dimension: places.len(), values },
+            info: DataInfo::from_schema(&schema.clone().into()),
+            store: InputStore::Features { dimension: places.len(), values },
             labels,
             keys: Some(self.keys(examples.of)),
             normalisation: Normalisation { mean, std },
-            augment: Augment::NONE,
+            augment: Augmentation::NONE,
         })
     }
 
-    fn text(&self, schema: &TextSchema, examples: Examples) -> Result<DatasetParts, DataError> {
+    fn text(&self, schema: &TextSchema, examples: SplitExamples) -> Result<DatasetParts, DataError> {
         let length = self.leaf.length;
         let sequence = self.run.sequence;
-        let Form::Texts(texts) = examples.inputs else {
-            return self.unlike("lists of numbers", "texts, as the schema specifies");
+        let StoredInputs::Texts(texts) = examples.inputs else {
+            return self.mismatch("lists of numbers", "texts, as the schema specifies");
         };
         if sequence + 1 != length {
             let expected = format!("{}, the length of the texts in {}", length - 1, self.path.display());
             return Err(DataError::Config { key: "sequence", value: sequence.to_string(), expected });
         }
-        let numbers = Numbers::new(schema);
+        let numbers = TokenIds::new(schema);
         let vocabulary = schema.vocabulary();
         let count = examples.of.len();
         let Ok(end) = u32::try_from(count * length) else {
-            return self.unlike(format!("{} characters", count * length), format!("at most {}", u32::MAX));
+            return self.mismatch(format!("{} characters", count * length), format!("at most {}", u32::MAX));
         };
         let tokens = if vocabulary <= Tokens::NARROW {
-            Tokens::Narrow(texts.chars().map(|character| numbers.of(character) as u8).collect())
+            Tokens::Narrow(texts.chars().map(|character| numbers.token_id(character) as u8).collect())
         } else {
-            Tokens::Wide(texts.chars().map(|character| numbers.of(character)).collect())
+            Tokens::Wide(texts.chars().map(|character| numbers.token_id(character)).collect())
         };
         Ok(DatasetParts {
             info: DataInfo::Text { vocabulary, sequence },
-            store: Store::Windows { sequence, tokens, starts: (0..end).step_by(length).collect() },
+            store: InputStore::Windows { sequence, tokens, starts: (0..end).step_by(length).collect() },
             labels: Vec::new(),
             keys: Some(self.keys(examples.of)),
             normalisation: Normalisation { mean: Vec::new(), std: Vec::new() },
-            augment: Augment::NONE,
+            augment: Augmentation::NONE,
         })
     }
 }

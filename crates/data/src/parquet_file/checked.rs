@@ -19,7 +19,7 @@ use parquet::{
 
 use super::{
     footer,
-    pages::{CheckedPages, ReadAt, UnpackBudget},
+    pages::{DecompressionBudget, ReadAt, ValidatingPageReader},
     refusal,
 };
 
@@ -27,13 +27,13 @@ use super::{
 const TAIL: u64 = 8;
 
 /// A Parquet file whose footer has been validated.
-pub(crate) struct CheckedFile {
+pub(crate) struct ValidatedParquetFile {
     read: ReadAt,
     size: u64,
     metadata: ParquetMetaData,
 }
 
-impl CheckedFile {
+impl ValidatedParquetFile {
     /// Reads the footer.
     pub(crate) fn open(source: impl ChunkReader + 'static) -> Result<Self> {
         let size = source.len();
@@ -58,9 +58,9 @@ impl CheckedFile {
     }
 
     /// Iterates over the row groups, which share one decompression budget.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = CheckedGroup<'_>> {
-        let budget = Arc::new(UnpackBudget::of(self.size));
-        self.metadata.row_groups().iter().map(move |metadata| CheckedGroup {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = ValidatedRowGroup<'_>> {
+        let budget = Arc::new(DecompressionBudget::for_file_size(self.size));
+        self.metadata.row_groups().iter().map(move |metadata| ValidatedRowGroup {
             read: &self.read,
             metadata,
             budget: Arc::clone(&budget),
@@ -102,14 +102,14 @@ fn check_extents(metadata: &ParquetMetaData, size: u64) -> Result<()> {
     Ok(())
 }
 
-/// A row group whose pages are read through [`CheckedPages`].
-pub(crate) struct CheckedGroup<'a> {
+/// A row group whose pages are read through [`ValidatingPageReader`].
+pub(crate) struct ValidatedRowGroup<'a> {
     read: &'a ReadAt,
     metadata: &'a RowGroupMetaData,
-    budget: Arc<UnpackBudget>,
+    budget: Arc<DecompressionBudget>,
 }
 
-impl RowGroupReader for CheckedGroup<'_> {
+impl RowGroupReader for ValidatedRowGroup<'_> {
     fn metadata(&self) -> &RowGroupMetaData {
         self.metadata
     }
@@ -121,7 +121,7 @@ impl RowGroupReader for CheckedGroup<'_> {
     fn get_column_page_reader(&self, column: usize) -> Result<Box<dyn PageReader>> {
         let chunk = self.metadata.column(column);
         let rows = self.metadata.num_rows() as u64;
-        Ok(Box::new(CheckedPages::new(Arc::clone(self.read), chunk, rows, Arc::clone(&self.budget))))
+        Ok(Box::new(ValidatingPageReader::new(Arc::clone(self.read), chunk, rows, Arc::clone(&self.budget))))
     }
 
     fn get_column_bloom_filter(&self, _column: usize) -> Option<&Sbbf> {

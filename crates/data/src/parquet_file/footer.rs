@@ -37,7 +37,7 @@ pub(super) fn check(mut footer: &[u8]) -> Option<()> {
 }
 
 /// A schema element whose children have not all been read.
-struct Element {
+struct SchemaNode {
     /// Number of children still to be read.
     children: u64,
     /// Size of the element's path in memory, in bytes.
@@ -46,7 +46,7 @@ struct Element {
 
 fn check_tree(bytes: &mut &[u8]) -> Option<()> {
     let (elements, STRUCT) = list_header(bytes)? else { return None };
-    let mut open: Vec<Element> = Vec::new();
+    let mut open: Vec<SchemaNode> = Vec::new();
     let mut paths = 0;
     for _ in 0..elements {
         let mut element = read_element(bytes)?;
@@ -65,8 +65,8 @@ fn check_tree(bytes: &mut &[u8]) -> Option<()> {
 }
 
 /// Reads a schema element. Its `path` covers only its own name at this point.
-fn read_element(bytes: &mut &[u8]) -> Option<Element> {
-    let mut element = Element { children: 0, path: size_of::<String>() as u64 };
+fn read_element(bytes: &mut &[u8]) -> Option<SchemaNode> {
+    let mut element = SchemaNode { children: 0, path: size_of::<String>() as u64 };
     fields(bytes, &ELEMENT, &mut |bytes, field, kind| {
         let before = bytes.len();
         match field {

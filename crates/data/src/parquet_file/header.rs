@@ -18,7 +18,7 @@ const DICTIONARY: i64 = 7;
 const DATA_V2: i64 = 8;
 
 /// The integer and boolean fields of a Thrift struct, in field order.
-type Numbers = [Option<u32>; 7];
+type ScalarFields = [Option<u32>; 7];
 
 /// Header of a page.
 pub(super) struct PageHeader {
@@ -70,8 +70,8 @@ pub(super) fn read_header(stored: &[u8]) -> Option<PageHeader> {
     Some(PageHeader { page, content: start..start + size? as usize })
 }
 
-fn numbers(bytes: &mut &[u8]) -> Option<Numbers> {
-    let mut numbers = Numbers::default();
+fn numbers(bytes: &mut &[u8]) -> Option<ScalarFields> {
+    let mut numbers = ScalarFields::default();
     fields(bytes, &[], &mut |bytes, field, kind| {
         match (usize::try_from(field - 1).ok().and_then(|at| numbers.get_mut(at)), kind) {
             (Some(number), I32) => *number = u32::try_from(signed(bytes)?).ok(),

@@ -1,6 +1,6 @@
 //! Reads untrusted Parquet files.
 //!
-//! [`CheckedFile`] checks the sizes that a file declares against its length, and a decoder panic becomes an
+//! [`ValidatedParquetFile`] checks the sizes that a file declares against its length, and a decoder panic becomes an
 //! error. [`ParquetFile`] reads single columns, for image data sets. The low-level readers of `parquet` are
 //! enough for images and tables, which avoids the large `arrow` dependency.
 
@@ -11,7 +11,7 @@ mod header;
 mod pages;
 mod thrift;
 
-pub(crate) use checked::CheckedFile;
+pub(crate) use checked::ValidatedParquetFile;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -23,10 +23,10 @@ use parquet::errors::ParquetError;
 use parquet::file::reader::RowGroupReader;
 use parquet::schema::types::ColumnDescPtr;
 
-use crate::blank::Tolerance;
+use crate::blank::ReadTolerance;
+use crate::gzip::{exceeds_decompression_limit, too_large};
 use crate::images::MAX_CLASSES;
-use crate::unpack::{is_endless, too_large};
-use crate::{DataError, picture};
+use crate::{DataError, image_decoding};
 use pages::VALUE_BYTES;
 
 /// Number of records requested per call to the column reader.
@@ -37,23 +37,24 @@ fn refusal(problem: impl Into<String>) -> ParquetError {
 }
 
 /// Returns the error that replaces a decoder panic.
-pub(crate) fn gave_up<T>() -> Result<T, ParquetError> {
+pub(crate) fn decoder_panic_error<T>() -> Result<T, ParquetError> {
     Err(refusal("the Parquet decoder failed unexpectedly"))
 }
 
 /// An open Parquet file from which image and label columns are read.
 pub(crate) struct ParquetFile {
     path: PathBuf,
-    reader: CheckedFile,
-    tolerance: Tolerance,
+    reader: ValidatedParquetFile,
+    tolerance: ReadTolerance,
 }
 
 impl ParquetFile {
     pub(crate) fn open(path: &Path) -> Result<Self, DataError> {
         let file = File::open(path).map_err(DataError::read(path))?;
-        let opened = picture::guarded(|| CheckedFile::open(file)).unwrap_or_else(gave_up);
+        let opened = image_decoding::catch_decoder_panic(|| ValidatedParquetFile::open(file))
+            .unwrap_or_else(decoder_panic_error);
         let reader = opened.map_err(|e| DataError::malformed(path, e.to_string(), "a Parquet file"))?;
-        Ok(Self { path: path.to_owned(), reader, tolerance: Tolerance::Strict })
+        Ok(Self { path: path.to_owned(), reader, tolerance: ReadTolerance::Strict })
     }
 
     fn broken(&self, error: &ParquetError) -> DataError {
@@ -62,8 +63,12 @@ impl ParquetFile {
 
     /// Checks the decoded size against the decompression limit. A few bytes in the file can encode any number
     /// of equal values.
-    fn check_held(&self, bytes: u64) -> Result<(), DataError> {
-        if is_endless(self.reader.size(), bytes) { Err(self.broken(&refusal(too_large()))) } else { Ok(()) }
+    fn check_decoded_size(&self, bytes: u64) -> Result<(), DataError> {
+        if exceeds_decompression_limit(self.reader.size(), bytes) {
+            Err(self.broken(&refusal(too_large())))
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that a fully read column has as many values as the footer declares.
@@ -98,7 +103,7 @@ impl ParquetFile {
     }
 
     /// Returns whether any column holds binary data that is not text, as an image column does.
-    pub(crate) fn has_bytes(&self) -> bool {
+    pub(crate) fn has_binary_column(&self) -> bool {
         let columns = self.reader.metadata().file_metadata().schema_descr().columns();
         let is_bytes = |column: &ColumnDescPtr| {
             column.physical_type() == Type::BYTE_ARRAY && column.converted_type() == ConvertedType::NONE
@@ -117,7 +122,7 @@ impl ParquetFile {
     }
 
     /// Sets how nulls and invalid labels are read. If tolerant, they become empty images and blank labels.
-    pub(crate) fn with_tolerance(self, tolerance: Tolerance) -> Self {
+    pub(crate) fn with_tolerance(self, tolerance: ReadTolerance) -> Self {
         Self { tolerance, ..self }
     }
 
@@ -131,7 +136,7 @@ impl ParquetFile {
                 self.drain(reader, most, &ByteArray::from(Vec::new()), &mut values)?;
             }
         }
-        self.check_held(values.iter().map(|value| value.len() as u64).sum())?;
+        self.check_decoded_size(values.iter().map(|value| value.len() as u64).sum())?;
         if most == usize::MAX {
             self.check_count(values.len())?;
         }
@@ -165,9 +170,11 @@ impl ParquetFile {
     }
 
     fn chunk(&self, group: &dyn RowGroupReader, column: usize) -> Result<ColumnReader, DataError> {
-        self.check_held(self.reader.rows().saturating_mul(VALUE_BYTES))?;
+        self.check_decoded_size(self.reader.rows().saturating_mul(VALUE_BYTES))?;
         let open = || group.get_column_reader(column);
-        picture::guarded(open).unwrap_or_else(gave_up).map_err(|e| self.broken(&e))
+        image_decoding::catch_decoder_panic(open)
+            .unwrap_or_else(decoder_panic_error)
+            .map_err(|e| self.broken(&e))
     }
 
     /// Appends the values of one column chunk until `values` has `most` entries. A null is an error in strict
@@ -183,12 +190,12 @@ impl ParquetFile {
             let wanted = CHUNK.min(most - values.len());
             let mut levels = Vec::new();
             let read = || reader.read_records(wanted, Some(&mut levels), None, values);
-            let outcome = picture::guarded(read).unwrap_or_else(gave_up);
+            let outcome = image_decoding::catch_decoder_panic(read).unwrap_or_else(decoder_panic_error);
             let (records, present, _) = outcome.map_err(|e| self.broken(&e))?;
             if records == 0 {
                 break;
             }
-            if present != records && self.tolerance == Tolerance::Tolerant {
+            if present != records && self.tolerance == ReadTolerance::Tolerant {
                 let mut read = values.split_off(values.len() - present).into_iter();
                 // Rows with a value have the highest definition level.
                 let defined = levels.iter().max().filter(|_| present > 0);

@@ -25,7 +25,7 @@ use super::{
     header::{PageHeader, read_header},
     refusal,
 };
-use crate::unpack::{most_unpacked, too_large};
+use crate::gzip::{max_decompressed_size, too_large};
 
 /// The decoder's maximum overhead per value, in bytes.
 pub(super) const VALUE_BYTES: u64 = size_of::<ByteArray>() as u64;
@@ -40,12 +40,12 @@ const HEADER_BYTES: [u64; 3] = [1 << 10, 1 << 17, 1 << 26];
 pub(super) type ReadAt = Arc<dyn Fn(u64, usize) -> Result<Bytes> + Send + Sync>;
 
 /// The number of bytes that a file's remaining pages may decompress to.
-pub(super) struct UnpackBudget(AtomicU64);
+pub(super) struct DecompressionBudget(AtomicU64);
 
-impl UnpackBudget {
+impl DecompressionBudget {
     /// Creates the budget for a file of `size` bytes.
-    pub(super) fn of(size: u64) -> Self {
-        Self(AtomicU64::new(most_unpacked(size)))
+    pub(super) fn for_file_size(size: u64) -> Self {
+        Self(AtomicU64::new(max_decompressed_size(size)))
     }
 
     fn left(&self) -> u64 {
@@ -59,7 +59,7 @@ impl UnpackBudget {
 }
 
 /// A validating reader for the pages of one column chunk.
-pub(super) struct CheckedPages {
+pub(super) struct ValidatingPageReader {
     read: ReadAt,
     /// Byte range of the unread pages.
     unread: Range<u64>,
@@ -68,16 +68,16 @@ pub(super) struct CheckedPages {
     level_max: i16,
     /// Number of rows not yet covered by a page.
     rows_left: u64,
-    budget: Arc<UnpackBudget>,
+    budget: Arc<DecompressionBudget>,
 }
 
-impl CheckedPages {
+impl ValidatingPageReader {
     /// Starts reading a column chunk that has `rows` rows.
     pub(super) fn new(
         read: ReadAt,
         chunk: &ColumnChunkMetaData,
         rows: u64,
-        budget: Arc<UnpackBudget>,
+        budget: Arc<DecompressionBudget>,
     ) -> Self {
         let level_max = chunk.column_descr().max_def_level();
         let (start, length) = chunk.byte_range();
@@ -205,7 +205,7 @@ fn cut_off() -> ParquetError {
     refusal("a page is shorter than it claims")
 }
 
-impl PageReader for CheckedPages {
+impl PageReader for ValidatingPageReader {
     fn get_next_page(&mut self) -> Result<Option<Page>> {
         (!self.unread.is_empty()).then(|| self.read_page()).transpose()
     }
@@ -219,7 +219,7 @@ impl PageReader for CheckedPages {
     }
 }
 
-impl Iterator for CheckedPages {
+impl Iterator for ValidatingPageReader {
     type Item = Result<Page>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -3,9 +3,9 @@
 //! The literature uses two variants, with and without replacement. They differ in client sizes and in whether
 //! examples repeat, so their results are not comparable.
 
-use super::{Job, labels::pools};
+use super::{PartitionRequest, labels::class_pools};
 use crate::DataError;
-use crate::random::{Rng, below, dirichlet, uniform};
+use crate::random::{Rng, dirichlet, uniform, uniform_below};
 
 /// Minimum number of examples per client. pFedPT (PFLlib) resamples until every client has this many.
 const SMALLEST: usize = 8;
@@ -16,11 +16,11 @@ const ATTEMPTS: usize = 2_000;
 /// Partitions without replacement (pFedPT, PFLlib). Each class is split by a Dirichlet sample over the
 /// clients, skipping clients that already hold an equal share of the data.
 pub(super) fn without_replacement(
-    job: &Job<'_>,
+    job: &PartitionRequest<'_>,
     alpha: f64,
     rng: &mut Rng,
 ) -> Result<Vec<Vec<usize>>, DataError> {
-    let pools = pools(job, rng)?;
+    let pools = class_pools(job, rng)?;
     let enough = job.dataset.len() >= SMALLEST * job.clients;
     job.require(enough, "without replacement every client needs at least 8 examples")?;
     let counts: Vec<usize> = pools.iter().map(Vec::len).collect();
@@ -47,11 +47,11 @@ pub(super) fn without_replacement(
 /// Partitions with replacement (FL-Simulator). Clients have equal sizes, and each samples classes from its
 /// own Dirichlet prior. When a class is exhausted, its examples are reused.
 pub(super) fn with_replacement(
-    job: &Job<'_>,
+    job: &PartitionRequest<'_>,
     alpha: f64,
     rng: &mut Rng,
 ) -> Result<Vec<Vec<usize>>, DataError> {
-    let pools = pools(job, rng)?;
+    let pools = class_pools(job, rng)?;
     let size = job.dataset.len() / job.clients;
     let priors: Vec<Vec<f64>> =
         (0..job.clients).map(|_| cumulative(&dirichlet(alpha, pools.len(), rng))).collect();
@@ -59,7 +59,7 @@ pub(super) fn with_replacement(
     let mut parts = vec![Vec::with_capacity(size); job.clients];
     let mut open: Vec<usize> = (0..job.clients).collect();
     while !open.is_empty() {
-        let seat = below(rng, open.len());
+        let seat = uniform_below(rng, open.len());
         let client = open[seat];
         let point = uniform(rng);
         let class = priors[client].partition_point(|&c| c <= point).min(pools.len() - 1);

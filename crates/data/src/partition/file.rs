@@ -1,7 +1,7 @@
 //! Reads a published partition from a file, which gives either each example's client or each client's
 //! examples.
 
-use super::{Group, Job};
+use super::{ExampleGroup, PartitionRequest};
 use crate::{DataError, table::decode};
 use spec::PartitionSpec;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ const BYTES_MAX: u64 = 1 << 30;
 
 /// Returns the BLAKE3 hash of the partition file. Returns `None` if the partition uses no file or the file is
 /// unreadable.
-pub fn division_digest(spec: Option<&PartitionSpec>) -> Option<String> {
+pub fn partition_file_digest(spec: Option<&PartitionSpec>) -> Option<String> {
     let Some(PartitionSpec::File { path }) = spec else { return None };
     let mut hash = blake3::Hasher::new();
     hash.update_reader(std::fs::File::open(path).ok()?).ok()?;
@@ -23,7 +23,10 @@ pub fn division_digest(spec: Option<&PartitionSpec>) -> Option<String> {
 /// JSON files hold zero-based example indices, as `{"name": [0, 5, …], …}` or `[[0, 5, …], …]`. Indices may
 /// repeat, as in partitions sampled with replacement. Text files hold one client name per line, in the order
 /// of the training examples. An empty line excludes its example.
-pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError> {
+pub(super) fn read_partition_file(
+    job: &PartitionRequest<'_>,
+    path: &str,
+) -> Result<Vec<ExampleGroup>, DataError> {
     let refuse = |problem: String| job.refuse(format!("{path}: {problem}"));
     let size = std::fs::metadata(path).map_err(|error| refuse(error.to_string()))?.len();
     if size > BYTES_MAX {
@@ -37,12 +40,12 @@ pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError
     let mut groups = if text.trim_start().starts_with('{') {
         let named: BTreeMap<String, Vec<usize>> =
             serde_json::from_str(text).map_err(|error| refuse(error.to_string()))?;
-        let group = |(name, examples)| Group { name, examples };
+        let group = |(name, examples)| ExampleGroup { name, examples };
         named.into_iter().map(group).collect::<Vec<_>>()
     } else if text.trim_start().starts_with('[') {
         let listed: Vec<Vec<usize>> =
             serde_json::from_str(text).map_err(|error| refuse(error.to_string()))?;
-        listed.into_iter().map(|examples| Group { name: String::new(), examples }).collect()
+        listed.into_iter().map(|examples| ExampleGroup { name: String::new(), examples }).collect()
     } else {
         // An empty line excludes an example, but empty lines after the last example are ignored.
         let all = text.lines().count();
@@ -70,16 +73,24 @@ pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError
 }
 
 /// Groups the examples by client name, in order of first appearance.
-fn by_line(text: &str, examples: usize) -> Vec<Group> {
+fn by_line(text: &str, examples: usize) -> Vec<ExampleGroup> {
     let mut places = BTreeMap::new();
     let mut groups = Vec::new();
     let names = text.lines().take(examples).map(str::trim).enumerate();
     for (example, name) in names.filter(|(_, name)| !name.is_empty()) {
         let at = *places.entry(name).or_insert(groups.len());
         if at == groups.len() {
-            groups.push(Group { name: name.to_owned(), examples: Vec::new() });
+            groups.push(ExampleGroup { name: name.to_owned(), examples: Vec::new() });
         }
         groups[at].examples.push(example);
     }
     groups
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `partition_file_digest`")]
+pub fn division_digest(spec: Option<&PartitionSpec>) -> Option<String> {
+    partition_file_digest(spec)
 }

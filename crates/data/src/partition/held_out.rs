@@ -1,7 +1,7 @@
 //! Partitions the held-out examples among simulated clients, or among workers that share a data set.
 
 use super::partition;
-use crate::{DataError, Dataset, Keys};
+use crate::{ClientKeys, DataError, Dataset};
 use spec::PartitionSpec;
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub fn partition_held_out(
     clients: usize,
     seed: u64,
 ) -> Result<Vec<Vec<usize>>, DataError> {
-    let (PartitionSpec::Natural {}, Some(known), Some(Keys { names, of })) =
+    let (PartitionSpec::Natural {}, Some(known), Some(ClientKeys { names, of })) =
         (division, train.keys(), held_out.keys())
     else {
         return partition(held_out, &PartitionSpec::Iid {}, clients, seed);
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     fn set(owners: Vec<u32>) -> Dataset {
-        Dataset::of_features(1, 1, vec![0.0; owners.len()], vec![0; owners.len()], owners)
+        Dataset::from_features(1, 1, vec![0.0; owners.len()], vec![0; owners.len()], owners)
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! The pathological non-IID partition, with a fixed number of classes per client, and the per-class example
 //! pools that all label-skew partitions use.
 
-use super::Job;
+use super::PartitionRequest;
 use crate::DataError;
 use crate::random::{Rng, shuffle};
 
 /// Returns the shuffled examples of each non-empty class.
-pub(super) fn pools(job: &Job<'_>, rng: &mut Rng) -> Result<Vec<Vec<usize>>, DataError> {
+pub(super) fn class_pools(job: &PartitionRequest<'_>, rng: &mut Rng) -> Result<Vec<Vec<usize>>, DataError> {
     let Some(labels) = job.dataset.labels() else {
         return Err(job.refuse("text and numbers have no classes; use iid, size or natural"));
     };
@@ -24,11 +24,11 @@ pub(super) fn pools(job: &Job<'_>, rng: &mut Rng) -> Result<Vec<Vec<usize>>, Dat
 /// Gives each client `classes` different classes. Each class goes to about the same number of clients and is
 /// split evenly among them.
 pub(super) fn pathological(
-    job: &Job<'_>,
+    job: &PartitionRequest<'_>,
     classes: usize,
     rng: &mut Rng,
 ) -> Result<Vec<Vec<usize>>, DataError> {
-    let pools = pools(job, rng)?;
+    let pools = class_pools(job, rng)?;
     if !(1..=pools.len()).contains(&classes) {
         let present = pools.len();
         return Err(job.refuse(format!("`classes` is {classes}, but the data has {present} classes")));

@@ -7,26 +7,26 @@
 mod dirichlet;
 mod file;
 mod held_out;
+mod label_matched;
 mod labels;
-mod matched;
 mod quantity;
 
-pub use file::division_digest;
+pub use file::partition_file_digest;
 pub use held_out::partition_held_out;
-pub use matched::matched;
+pub use label_matched::sample_matching_labels;
 
-use file::by_file;
+use file::read_partition_file;
 
 use spec::PartitionSpec;
 use std::{cmp::Reverse, collections::BinaryHeap};
 
 use super::dataset::Dataset;
 use super::random::{Rng, shuffle, stream};
-use super::{DataError, Keys};
+use super::{ClientKeys, DataError};
 
 /// The assignment of a data set's examples to clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Division {
+pub struct ClientPartition {
     /// Ascending indices of each client's examples.
     pub parts: Vec<Vec<usize>>,
     /// For each client, the names of the natural clients or partition file entries assigned to it. Empty if
@@ -36,7 +36,7 @@ pub struct Division {
 
 /// The examples of one natural client, which are always assigned together.
 #[derive(Debug)]
-struct Group {
+struct ExampleGroup {
     name: String,
     examples: Vec<usize>,
 }
@@ -47,26 +47,26 @@ struct Group {
 /// # Errors
 /// If the partition file cannot be read, or the data has no client keys.
 pub fn named_clients(dataset: &Dataset, spec: &PartitionSpec) -> Result<Option<usize>, DataError> {
-    let job = Job { dataset, clients: 0, kind: name(spec) };
+    let job = PartitionRequest { dataset, clients: 0, kind: name(spec) };
     let groups = match spec {
         PartitionSpec::Natural {} => job.by_key()?,
-        PartitionSpec::File { path } => by_file(&job, path)?,
+        PartitionSpec::File { path } => read_partition_file(&job, path)?,
         _ => return Ok(None),
     };
     Ok(Some(groups.len()))
 }
 
-/// Partitions `dataset` like [`divide`], but returns only the indices.
+/// Partitions `dataset` like [`partition_with_names`], but returns only the indices.
 ///
 /// # Errors
-/// The same as [`divide`].
+/// The same as [`partition_with_names`].
 pub fn partition(
     dataset: &Dataset,
     spec: &PartitionSpec,
     clients: usize,
     seed: u64,
 ) -> Result<Vec<Vec<usize>>, DataError> {
-    divide(dataset, spec, clients, seed).map(|division| division.parts)
+    partition_with_names(dataset, spec, clients, seed).map(|division| division.parts)
 }
 
 /// Partitions `dataset` among `clients`.
@@ -77,13 +77,13 @@ pub fn partition(
 /// # Errors
 /// If a client would be empty, a parameter is out of range, or the data lacks the labels or keys that the
 /// partition needs.
-pub fn divide(
+pub fn partition_with_names(
     dataset: &Dataset,
     spec: &PartitionSpec,
     clients: usize,
     seed: u64,
-) -> Result<Division, DataError> {
-    let job = Job { dataset, clients, kind: name(spec) };
+) -> Result<ClientPartition, DataError> {
+    let job = PartitionRequest { dataset, clients, kind: name(spec) };
     let rng = &mut stream("partition", &[seed]);
     job.require(clients > 0, "the number of clients must be at least 1")?;
     job.require(dataset.len() >= clients, "every client needs at least one example")?;
@@ -111,12 +111,12 @@ pub fn divide(
         PartitionSpec::Pathological { classes } => labels::pathological(&job, *classes, rng)?,
         PartitionSpec::Quantity { alpha } => quantity::by_quantity(&job, *alpha, rng)?,
         PartitionSpec::Natural {} => {
-            let whole = job.whole_groups(job.by_key()?, "keys")?;
+            let whole = job.assign_groups(job.by_key()?, "keys")?;
             names = whole.names;
             whole.parts
         }
         PartitionSpec::File { path } => {
-            let whole = job.whole_groups(by_file(&job, path)?, "clients")?;
+            let whole = job.assign_groups(read_partition_file(&job, path)?, "clients")?;
             names = whole.names;
             whole.parts
         }
@@ -124,7 +124,7 @@ pub fn divide(
     for part in &mut parts {
         part.sort_unstable();
     }
-    Ok(Division { parts, names })
+    Ok(ClientPartition { parts, names })
 }
 
 fn name(spec: &PartitionSpec) -> &'static str {
@@ -140,13 +140,13 @@ fn name(spec: &PartitionSpec) -> &'static str {
 }
 
 /// The inputs of a partition: the data set, the number of clients and the partition's kind.
-struct Job<'a> {
+struct PartitionRequest<'a> {
     dataset: &'a Dataset,
     clients: usize,
     kind: &'static str,
 }
 
-impl Job<'_> {
+impl PartitionRequest<'_> {
     fn refuse(&self, problem: impl Into<String>) -> DataError {
         let kind = self.kind;
         let clients = self.clients;
@@ -180,12 +180,12 @@ impl Job<'_> {
     }
 
     /// Groups the examples by natural client, omitting clients without examples.
-    fn by_key(&self) -> Result<Vec<Group>, DataError> {
-        let Some(Keys { names, of }) = self.dataset.keys() else {
+    fn by_key(&self) -> Result<Vec<ExampleGroup>, DataError> {
+        let Some(ClientKeys { names, of }) = self.dataset.keys() else {
             return Err(self.refuse("the data carries no natural key; choose another partition"));
         };
-        let empty = |name: &String| Group { name: name.clone(), examples: Vec::new() };
-        let mut groups: Vec<Group> = names.iter().map(empty).collect();
+        let empty = |name: &String| ExampleGroup { name: name.clone(), examples: Vec::new() };
+        let mut groups: Vec<ExampleGroup> = names.iter().map(empty).collect();
         for (example, key) in of.iter().enumerate() {
             groups[*key as usize].examples.push(example);
         }
@@ -195,7 +195,7 @@ impl Job<'_> {
 
     /// Assigns the groups, largest first, each to the client with the fewest examples so far. `what` is the
     /// plural noun for the groups in error messages.
-    fn whole_groups(&self, mut groups: Vec<Group>, what: &str) -> Result<Division, DataError> {
+    fn assign_groups(&self, mut groups: Vec<ExampleGroup>, what: &str) -> Result<ClientPartition, DataError> {
         if groups.len() < self.clients {
             let found = groups.len();
             let one = what.trim_end_matches('s');
@@ -204,9 +204,9 @@ impl Job<'_> {
         // Stable, so that keys of equal size stay in the data's own order.
         groups.sort_by_key(|group| Reverse(group.examples.len()));
         let mut division =
-            Division { parts: vec![Vec::new(); self.clients], names: vec![Vec::new(); self.clients] };
+            ClientPartition { parts: vec![Vec::new(); self.clients], names: vec![Vec::new(); self.clients] };
         let mut by_size: BinaryHeap<_> = (0..self.clients).map(|client| Reverse((0, client))).collect();
-        for Group { name, examples } in groups {
+        for ExampleGroup { name, examples } in groups {
             let Reverse((size, least)) = by_size.pop().expect("there is a client");
             by_size.push(Reverse((size + examples.len(), least)));
             division.parts[least].extend(examples);
@@ -235,3 +235,26 @@ fn sizes(weights: &[f64], total: usize) -> Vec<usize> {
     }
     sizes
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ClientPartition`")]
+pub type Division = ClientPartition;
+
+#[doc(hidden)]
+#[deprecated(note = "use `partition_with_names`")]
+pub fn divide(
+    dataset: &Dataset,
+    spec: &PartitionSpec,
+    clients: usize,
+    seed: u64,
+) -> Result<ClientPartition, DataError> {
+    partition_with_names(dataset, spec, clients, seed)
+}
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use file::division_digest;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use label_matched::matched;

@@ -1,7 +1,7 @@
 //! Quantity skew as defined by NIID-Bench (Li et al., "Federated Learning on Non-IID Data Silos", 2022). All
 //! clients have the same label distribution, and their sizes follow a symmetric Dirichlet distribution.
 
-use super::{Job, sizes};
+use super::{PartitionRequest, sizes};
 use crate::{
     DataError,
     random::{Rng, dirichlet},
@@ -13,7 +13,11 @@ const SMALLEST: usize = 10;
 /// Maximum number of sampling attempts.
 const ATTEMPTS: usize = 2_000;
 
-pub(super) fn by_quantity(job: &Job<'_>, alpha: f64, rng: &mut Rng) -> Result<Vec<Vec<usize>>, DataError> {
+pub(super) fn by_quantity(
+    job: &PartitionRequest<'_>,
+    alpha: f64,
+    rng: &mut Rng,
+) -> Result<Vec<Vec<usize>>, DataError> {
     job.require((1e-6..=1e6).contains(&alpha), "`alpha` must be between 1e-6 and 1e6")?;
     let enough = job.dataset.len() >= SMALLEST * job.clients;
     job.require(enough, "every client needs at least 10 examples")?;

@@ -5,14 +5,14 @@
 //! check when the table is loaded. It also resolves what needs the header: which of two similar names is
 //! meant, and which column is the default label.
 
-use super::{Refusal, TableKeys, header::Header};
-use spec::schema::{TableSchema, fold_name};
+use super::{TableOptions, TableReadError, header::TableHeader};
+use spec::schema::{TableSchema, normalise_name};
 
 /// Refuses a schema that names an excluded column.
-pub(crate) fn check_names(keys: &TableKeys, schema: &TableSchema) -> Result<(), Refusal> {
+pub(crate) fn check_names(keys: &TableOptions, schema: &TableSchema) -> Result<(), TableReadError> {
     let is_named =
-        |key: Option<&String>, name: &str| key.is_some_and(|key| fold_name(key) == fold_name(name));
-    let is_used = |name: &str| keys.only.iter().any(|used| fold_name(used) == fold_name(name));
+        |key: Option<&String>, name: &str| key.is_some_and(|key| normalise_name(key) == normalise_name(name));
+    let is_used = |name: &str| keys.only.iter().any(|used| normalise_name(used) == normalise_name(name));
     for column in &schema.columns {
         let local = keys.local_name(&column.name);
         let reasons = [
@@ -39,11 +39,11 @@ pub(crate) fn check_names(keys: &TableKeys, schema: &TableSchema) -> Result<(), 
 /// Rejects a schema that resolves to an excluded column of this table. `default_label` returns the label
 /// column to use if the owner configured none.
 pub(super) fn check_header(
-    header: Header<'_>,
-    keys: &TableKeys,
+    header: TableHeader<'_>,
+    keys: &TableOptions,
     schema: &TableSchema,
-    default_label: impl FnOnce() -> Result<usize, Refusal>,
-) -> Result<(), Refusal> {
+    default_label: impl FnOnce() -> Result<usize, TableReadError>,
+) -> Result<(), TableReadError> {
     check_names(keys, schema)?;
     let used: Vec<usize> = keys.only.iter().filter_map(|name| header.find(name)).collect();
     let is_unused = |index: usize| !keys.only.is_empty() && !used.contains(&index);
@@ -53,7 +53,7 @@ pub(super) fn check_header(
     let label = header.locate_label(&schema.label, keys)?;
     let reason = if let Some(owners) = &keys.label {
         let local = keys.local_name(&schema.label.name);
-        ("label", fold_name(local) != fold_name(owners) && header.find(local).is_some())
+        ("label", normalise_name(local) != normalise_name(owners) && header.find(local).is_some())
     } else {
         ("use", is_unused(label) && default_label()? != label)
     };
@@ -61,7 +61,10 @@ pub(super) fn check_header(
 }
 
 /// Refuses a misspelled name in `leave_out`, which would leave the intended column unprotected.
-pub(super) fn check_left_out_exist(header: Header<'_>, keys: &TableKeys) -> Result<(), Refusal> {
+pub(super) fn check_left_out_exist(
+    header: TableHeader<'_>,
+    keys: &TableOptions,
+) -> Result<(), TableReadError> {
     keys.leave_out.iter().try_for_each(|name| header.require("leave_out", name).map(drop))
 }
 
@@ -70,12 +73,12 @@ const LABEL: &str = "the label";
 
 /// Returns an error for the first key in `reasons` that excludes the column. The message names no column that
 /// is not already in the run file.
-fn refuse_first(reasons: &[(&'static str, bool)], column: &str, role: &str) -> Result<(), Refusal> {
+fn refuse_first(reasons: &[(&'static str, bool)], column: &str, role: &str) -> Result<(), TableReadError> {
     let Some((key, _)) = reasons.iter().find(|(_, excludes)| *excludes) else { return Ok(()) };
     let text = format!(
         "the run uses column `{}` as {role}, which this site's `{key}` does not allow: change `[data.schema]` in the \
          run file, or ask the site's owner",
         column.escape_debug()
     );
-    Err(Refusal::new(key, text.clone()).at(text))
+    Err(TableReadError::new(key, text.clone()).with_public_message(text))
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// The evidence that one number gives about the table's decimal mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mark {
+pub(super) enum DecimalMarkHint {
     /// No evidence, as in `12`.
     None,
     /// A decimal point, as in `0.5` or `1,234.5`.
@@ -20,27 +20,27 @@ pub(super) enum Mark {
 /// A numeric cell split into its signed digits and its unit. Handles forms such as `12 %`, `€ 5`, `(3)` and
 /// `−4`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Bare {
+pub(super) struct NumberWithUnit {
     pub(super) text: String,
     pub(super) unit: String,
 }
 
-const GAPS: [&str; 19] = [
+const MISSING_VALUES: [&str; 19] = [
     "", "na", "n/a", "#n/a", "nan", "null", "<na>", "\\n", ".", "-", "--", "?", "n.a.", "#null!", "#div/0!",
     "#value!", "#ref!", "#name?", "#num!",
 ];
 
-pub(super) fn is_gap(cell: &str) -> bool {
-    cell.len() <= 7 && GAPS.contains(&cell.to_ascii_lowercase().as_str())
+pub(super) fn is_missing(cell: &str) -> bool {
+    cell.len() <= 7 && MISSING_VALUES.contains(&cell.to_ascii_lowercase().as_str())
 }
 
 /// Returns whether a cell is a missing value in a numeric column. This includes spellings that are ordinary
 /// values in other columns.
-pub(super) fn is_gap_among_numbers(cell: &str) -> bool {
-    is_gap(cell) || cell.eq_ignore_ascii_case("none") || cell == "–" || cell == "—"
+pub(super) fn is_missing_number(cell: &str) -> bool {
+    is_missing(cell) || cell.eq_ignore_ascii_case("none") || cell == "–" || cell == "—"
 }
 
-pub(super) fn bare(cell: &str) -> Option<Bare> {
+pub(super) fn split_unit(cell: &str) -> Option<NumberWithUnit> {
     let text: String = cell
         .chars()
         .map(|c| match c {
@@ -86,7 +86,7 @@ pub(super) fn bare(cell: &str) -> Option<Bare> {
     {
         return None;
     }
-    Some(Bare { text: if sign { format!("-{text}") } else { text }, unit })
+    Some(NumberWithUnit { text: if sign { format!("-{text}") } else { text }, unit })
 }
 
 fn grouped(whole: &str, group: char) -> bool {
@@ -96,48 +96,48 @@ fn grouped(whole: &str, group: char) -> bool {
 }
 
 /// Returns the evidence that a number's digits give about the decimal mark.
-pub(super) fn mark(text: &str) -> Mark {
+pub(super) fn decimal_mark_hint(text: &str) -> DecimalMarkHint {
     let text = text.trim_start_matches('-');
     let text = text.split(['e', 'E']).next().unwrap_or(text);
     let count = |c| text.matches(c).count();
     match (count('.'), count(',')) {
-        (0, 0) => Mark::None,
+        (0, 0) => DecimalMarkHint::None,
         (1, 0) => {
             if grouped(text, '.') {
-                Mark::EitherPoint
+                DecimalMarkHint::EitherPoint
             } else {
-                Mark::Point
+                DecimalMarkHint::Point
             }
         }
         (0, 1) => {
             if grouped(text, ',') {
-                Mark::EitherComma
+                DecimalMarkHint::EitherComma
             } else {
-                Mark::Comma
+                DecimalMarkHint::Comma
             }
         }
         // A repeated mark is a thousands separator, or else the text is not a number.
         (_, 0) => {
             if grouped(text, '.') {
-                Mark::Comma
+                DecimalMarkHint::Comma
             } else {
-                Mark::None
+                DecimalMarkHint::None
             }
         }
         (0, _) => {
             if grouped(text, ',') {
-                Mark::Point
+                DecimalMarkHint::Point
             } else {
-                Mark::None
+                DecimalMarkHint::None
             }
         }
-        _ if text.rfind('.') > text.rfind(',') => Mark::Point,
-        _ => Mark::Comma,
+        _ if text.rfind('.') > text.rfind(',') => DecimalMarkHint::Point,
+        _ => DecimalMarkHint::Comma,
     }
 }
 
 /// Parses a number with the given decimal mark, allowing thousands separators.
-pub(super) fn number(text: &str, decimal: char) -> Option<f64> {
+pub(super) fn parse_number(text: &str, decimal: char) -> Option<f64> {
     let (digits, sign) = text.strip_prefix('-').map_or((text, 1.0), |rest| (rest, -1.0));
     let exponent = digits.find(['e', 'E']).unwrap_or(digits.len());
     let (mantissa, exponent) = digits.split_at(exponent);
@@ -162,7 +162,7 @@ pub(super) fn number(text: &str, decimal: char) -> Option<f64> {
 }
 
 /// Parses yes or no as written by common software and in several languages.
-pub(super) fn yes(cell: &str) -> Option<bool> {
+pub(super) fn parse_bool(cell: &str) -> Option<bool> {
     const YES: [&str; 14] =
         ["true", "yes", "y", "t", "wahr", "ja", "j", "vrai", "oui", "verdadero", "sí", "si", "vero", "waar"];
     const NO: [&str; 13] =
@@ -190,26 +190,27 @@ pub(super) fn is_total(cell: &str) -> bool {
         "mittelwert",
         "moyenne",
     ];
-    WORDS.contains(&spec::schema::fold(cell).trim_end_matches(':'))
+    WORDS.contains(&spec::schema::normalise_value(cell).trim_end_matches(':'))
 }
 
 /// Prefixes an apostrophe to a cell that a spreadsheet would run as a formula. A cell that is already escaped
 /// gets another one, so that the escaping is reversible.
-pub fn guard(cell: &str) -> Cow<'_, str> {
+pub fn escape_formula(cell: &str) -> Cow<'_, str> {
     let plain = |c: char| c.is_ascii_digit() || ".,eE+-".contains(c);
     let harmless = || {
         cell.chars().all(plain)
-            && bare(cell).is_some_and(|bare| number(&bare.text, '.').or(number(&bare.text, ',')).is_some())
+            && split_unit(cell)
+                .is_some_and(|bare| parse_number(&bare.text, '.').or(parse_number(&bare.text, ',')).is_some())
     };
-    if runs(cell) && !harmless() { format!("'{cell}").into() } else { cell.into() }
+    if is_formula(cell) && !harmless() { format!("'{cell}").into() } else { cell.into() }
 }
 
-/// Removes the apostrophe that [`guard`] added.
-pub fn unguard(cell: &str) -> &str {
-    cell.strip_prefix('\'').filter(|rest| runs(rest)).unwrap_or(cell)
+/// Removes the apostrophe that [`escape_formula`] added.
+pub fn unescape_formula(cell: &str) -> &str {
+    cell.strip_prefix('\'').filter(|rest| is_formula(rest)).unwrap_or(cell)
 }
 
-fn runs(cell: &str) -> bool {
+fn is_formula(cell: &str) -> bool {
     cell.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r', '＝', '＋', '－', '＠'])
 }
 
@@ -239,6 +240,20 @@ pub(super) fn is_date(cell: &str) -> bool {
             && named.iter().any(digits))
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `escape_formula`")]
+pub fn guard(cell: &str) -> Cow<'_, str> {
+    escape_formula(cell)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `unescape_formula`")]
+pub fn unguard(cell: &str) -> &str {
+    unescape_formula(cell)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -263,10 +278,10 @@ mod tests {
             "\t=1",
             "plain",
         ] {
-            assert_eq!(unguard(&guard(cell)), cell);
+            assert_eq!(unescape_formula(&escape_formula(cell)), cell);
         }
         assert_eq!(
-            (guard("=1+1"), guard("-5.2"), guard("'=1")),
+            (escape_formula("=1+1"), escape_formula("-5.2"), escape_formula("'=1")),
             ("'=1+1".into(), "-5.2".into(), "''=1".into())
         );
     }
@@ -280,13 +295,26 @@ mod tests {
             ("1e3", '.', 1000.0),
             ("-.5", '.', -0.5),
         ] {
-            assert_eq!(number(text, decimal), Some(due), "{text}");
+            assert_eq!(parse_number(text, decimal), Some(due), "{text}");
         }
         assert_eq!(
-            (mark("1.234"), mark("0.234"), mark("1.234.567"), mark("1,5")),
-            (Mark::EitherPoint, Mark::Point, Mark::Comma, Mark::Comma)
+            (
+                decimal_mark_hint("1.234"),
+                decimal_mark_hint("0.234"),
+                decimal_mark_hint("1.234.567"),
+                decimal_mark_hint("1,5")
+            ),
+            (
+                DecimalMarkHint::EitherPoint,
+                DecimalMarkHint::Point,
+                DecimalMarkHint::Comma,
+                DecimalMarkHint::Comma
+            )
         );
-        assert_eq!((number("1.2.3", '.'), number("12,34", '.'), bare("<0.1")), (None, None, None));
-        assert_eq!((number("1-200", '.'), number("5+300", '.')), (None, None));
+        assert_eq!(
+            (parse_number("1.2.3", '.'), parse_number("12,34", '.'), split_unit("<0.1")),
+            (None, None, None)
+        );
+        assert_eq!((parse_number("1-200", '.'), parse_number("5+300", '.')), (None, None));
     }
 }

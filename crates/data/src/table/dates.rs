@@ -4,7 +4,7 @@
 //! order of day and month in a date like 03/04/2024 is inferred from the whole column or set with the `dates`
 //! key.
 
-use super::{Refusal, Sheet, TableKeys, cell, columns::Meaning, packed::word_of};
+use super::{ParsedTable, TableOptions, TableReadError, cell, inference::CellMapping, packed::word_id};
 use serde::{Deserialize, Serialize};
 
 /// The unit of a date column in a schema. It tells every site to parse the column as dates.
@@ -70,7 +70,7 @@ fn days_of(year: i32, month: i32, day: i32) -> Option<i32> {
 }
 
 /// Reads one date without looking at the rest of its column.
-pub(super) fn single_day(cell: &str, order: Option<DateOrder>) -> Result<i32, &'static str> {
+pub(super) fn parse_date(cell: &str, order: Option<DateOrder>) -> Result<i32, &'static str> {
     let has_points = cell.split(' ').take(1).any(|date| date.contains('.'));
     let day = match (order.or(has_points.then_some(DateOrder::DayFirst)), readings(cell)) {
         (Some(order), days) => days[order as usize],
@@ -81,19 +81,24 @@ pub(super) fn single_day(cell: &str, order: Option<DateOrder>) -> Result<i32, &'
 }
 
 /// Reads the cells of a column as dates.
-pub(super) fn days(sheet: &Sheet, at: usize, keys: &TableKeys) -> Result<Meaning, Refusal> {
+pub(super) fn parse_column(
+    sheet: &ParsedTable,
+    at: usize,
+    keys: &TableOptions,
+) -> Result<CellMapping, TableReadError> {
     let raw = sheet.column(at);
     let refuse = |key: &'static str, number: Option<usize>, problem: &str| {
-        let place = sheet.place(at, |cell| word_of(cell) == number);
+        let place = sheet.cell_location(at, |cell| word_id(cell) == number);
         let cell =
             number.map_or_else(|| "a number".to_owned(), |number| format!("`{}`", raw.words[number - 1]));
-        Refusal::new(key, format!("{place}: {cell} {problem}")).at(format!("{place}: the cell {problem}"))
+        TableReadError::new(key, format!("{place}: {cell} {problem}"))
+            .with_public_message(format!("{place}: the cell {problem}"))
     };
     let no_date = "is not a date like 2024-03-31 in the order of the others: correct it or name it in `gaps`";
     if raw.numbers() > 0 {
         return Err(refuse("gaps", None, no_date));
     }
-    let is_gap = |word: &str| cell::is_gap(word) || keys.gaps.iter().any(|gap| gap == word);
+    let is_gap = |word: &str| cell::is_missing(word) || keys.gaps.iter().any(|gap| gap == word);
     let dates: Vec<(usize, [Option<i32>; 2])> = raw
         .used_words()
         .filter(|(_, word)| !is_gap(word))
@@ -118,7 +123,7 @@ pub(super) fn days(sheet: &Sheet, at: usize, keys: &TableKeys) -> Result<Meaning
     for (number, days) in dates {
         words[number] = days[order].ok_or_else(|| refuse("gaps", Some(number), no_date))?.into();
     }
-    Ok(Meaning { words, codes: None })
+    Ok(CellMapping { words, codes: None })
 }
 
 #[cfg(test)]

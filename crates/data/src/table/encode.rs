@@ -4,24 +4,23 @@
 //! configuration key that would resolve it.
 
 use super::{
-    Refusal, TableKeys, access, cell,
-    cell::Mark,
-    columns::NumberReader,
-    dates,
-    fit::category_indices,
-    header::Header,
+    TableOptions, TableReadError, access, cell,
+    cell::DecimalMarkHint,
+    dates, decoding,
+    header::TableHeader,
+    inference::NumberReader,
     label,
-    records::{Record, RecordTable},
+    records::{RecordTable, TextRecord},
     rows::plain_number,
-    text,
+    schema_mapping::category_indices,
 };
-use crate::quantity;
-use spec::schema::{ColumnKind, TableSchema, fold};
+use crate::encode_target;
+use spec::schema::{ColumnKind, TableSchema, normalise_value};
 use std::{borrow::Cow, collections::BTreeMap};
 
 /// Why a record is blank, for the site's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Fault<'a> {
+pub(super) struct BlankReason<'a> {
     /// Name of the column in the schema; empty if the fault is in the whole row.
     pub(super) column: &'a str,
     pub(super) problem: &'static str,
@@ -37,21 +36,21 @@ struct BoundColumn<'a> {
 }
 
 /// Encodes the records of one table.
-pub(super) struct Encoder<'a> {
+pub(super) struct RecordEncoder<'a> {
     cells: CellReader<'a>,
     inputs: Vec<BoundColumn<'a>>,
     label: BoundColumn<'a>,
     width: usize,
 }
 
-impl<'a> Encoder<'a> {
+impl<'a> RecordEncoder<'a> {
     /// Matches a schema to a table's header. The result does not depend on any row.
     pub(super) fn new(
         table: &RecordTable,
         schema: &'a TableSchema,
-        keys: &'a TableKeys,
-    ) -> Result<Self, Refusal> {
-        let header = Header(&table.names);
+        keys: &'a TableOptions,
+    ) -> Result<Self, TableReadError> {
+        let header = TableHeader(&table.names);
         access::check_header(header, keys, schema, || label::find_in_header(header, keys))?;
         let bind = |column: &'a spec::schema::Column, index: usize, is_label: bool| {
             let values = match &column.kind {
@@ -65,22 +64,23 @@ impl<'a> Encoder<'a> {
             cells: CellReader::new(table, keys)?,
             inputs: inputs
                 .map(|(column, index)| bind(column, index, false))
-                .collect::<Result<_, Refusal>>()?,
+                .collect::<Result<_, TableReadError>>()?,
             label: bind(&schema.label, header.locate_label(&schema.label, keys)?, true)?,
             width: table.names.len(),
         })
     }
 
     /// Writes a record's features into `inputs`, which must be zeroed, and returns its label.
-    pub(super) fn encode(&self, record: &Record<'_>, inputs: &mut [f32]) -> Result<u32, Fault<'a>> {
+    pub(super) fn encode(&self, record: &TextRecord<'_>, inputs: &mut [f32]) -> Result<u32, BlankReason<'a>> {
         if record.exceeds(self.width) {
-            return Err(Fault { column: "", problem: "more cells than the header" });
+            return Err(BlankReason { column: "", problem: "more cells than the header" });
         }
         let read = |column: &BoundColumn<'a>| {
             let value = self.cells.value(column, record.cell(column.index));
-            value.map_err(|problem| Fault { column: column.name, problem })
+            value.map_err(|problem| BlankReason { column: column.name, problem })
         };
-        let label = read(&self.label)?.ok_or(Fault { column: self.label.name, problem: "no known label" })?;
+        let label =
+            read(&self.label)?.ok_or(BlankReason { column: self.label.name, problem: "no known label" })?;
         let mut first = 0;
         for column in &self.inputs {
             match (column.kind, read(column)?) {
@@ -91,13 +91,13 @@ impl<'a> Encoder<'a> {
             }
             first += column.kind.inputs();
         }
-        Ok(if let ColumnKind::Number { .. } = self.label.kind { quantity(label) } else { label as u32 })
+        Ok(if let ColumnKind::Number { .. } = self.label.kind { encode_target(label) } else { label as u32 })
     }
 }
 
 /// Reads single cells.
 pub(super) struct CellReader<'a> {
-    keys: &'a TableKeys,
+    keys: &'a TableOptions,
     /// The decimal mark, if it is configured.
     decimal: Option<char>,
     /// Whether `1.234` is a fraction even if no decimal mark is configured.
@@ -105,8 +105,8 @@ pub(super) struct CellReader<'a> {
 }
 
 impl<'a> CellReader<'a> {
-    pub(super) fn new(table: &RecordTable, keys: &'a TableKeys) -> Result<Self, Refusal> {
-        let configured = text::mark("decimal", keys.decimal, text::DECIMALS)?;
+    pub(super) fn new(table: &RecordTable, keys: &'a TableOptions) -> Result<Self, TableReadError> {
+        let configured = decoding::validate_character("decimal", keys.decimal, decoding::DECIMALS)?;
         let decimal = configured.map(|mark| if table.is_typed { '.' } else { char::from(mark) });
         Ok(Self { keys, decimal, prefers_point: table.is_typed || table.separator == b',' })
     }
@@ -120,20 +120,22 @@ impl<'a> CellReader<'a> {
     /// Converts a cell to its standardised number, 0 or 1 for a boolean, or its category index. Returns
     /// `None` for a missing value.
     fn value(&self, column: &BoundColumn<'_>, cell: &str) -> Result<Option<f32>, &'static str> {
-        let is_missing = || cell::is_gap(cell) || self.keys.gaps.iter().any(|gap| gap == cell);
+        let is_missing = || cell::is_missing(cell) || self.keys.gaps.iter().any(|gap| gap == cell);
         match column.kind {
             ColumnKind::Category { .. } => {
-                Ok(column.values.get(&fold(&self.category_text(cell))).map(|index| *index as f32))
+                Ok(column.values.get(&normalise_value(&self.category_text(cell))).map(|index| *index as f32))
             }
-            ColumnKind::YesNo {} => match self.plain(cell).or_else(|| cell::yes(cell).map(f64::from)) {
-                Some(answer) if answer == 0.0 || answer == 1.0 => Ok(Some(answer as f32)),
-                None if is_missing() => Ok(None),
-                _ => Err("not yes or no"),
-            },
+            ColumnKind::YesNo {} => {
+                match self.plain(cell).or_else(|| cell::parse_bool(cell).map(f64::from)) {
+                    Some(answer) if answer == 0.0 || answer == 1.0 => Ok(Some(answer as f32)),
+                    None if is_missing() => Ok(None),
+                    _ => Err("not yes or no"),
+                }
+            }
             ColumnKind::Number { mean, std, unit } => {
                 let number = match unit.as_deref() {
                     Some(dates::UNIT) if is_missing() => None,
-                    Some(dates::UNIT) => Some(dates::single_day(cell, self.keys.dates)?.into()),
+                    Some(dates::UNIT) => Some(dates::parse_date(cell, self.keys.dates)?.into()),
                     unit => self.number(cell, unit)?,
                 };
                 let scaled = number.map(|x| ((x - mean) / if *std > 0.0 { *std } else { 1.0 }) as f32);
@@ -147,7 +149,8 @@ impl<'a> CellReader<'a> {
         if let Some(number) = self.plain(cell) {
             return Ok(Some(number));
         }
-        let mark = cell::bare(cell).map_or(Mark::None, |bare| cell::mark(&bare.text));
+        let mark =
+            cell::split_unit(cell).map_or(DecimalMarkHint::None, |bare| cell::decimal_mark_hint(&bare.text));
         let decimal = self.decimal_for(mark).ok_or("an ambiguous decimal mark: set `decimal`")?;
         let reader = NumberReader { decimal, gaps: &self.keys.gaps };
         match reader.read(cell) {
@@ -156,7 +159,7 @@ impl<'a> CellReader<'a> {
             }
             Some((number, _)) => Ok(Some(number)),
             None if reader.is_gap(cell) => Ok(None),
-            None => cell::yes(cell).map(|yes| Some(yes.into())).ok_or("not a number"),
+            None => cell::parse_bool(cell).map(|yes| Some(yes.into())).ok_or("not a number"),
         }
     }
 
@@ -168,12 +171,12 @@ impl<'a> CellReader<'a> {
         })
     }
 
-    fn decimal_for(&self, mark: Mark) -> Option<char> {
+    fn decimal_for(&self, mark: DecimalMarkHint) -> Option<char> {
         self.decimal.or(match mark {
-            Mark::None | Mark::Point => Some('.'),
-            Mark::Comma => Some(','),
-            Mark::EitherPoint => self.prefers_point.then_some('.'),
-            Mark::EitherComma => None,
+            DecimalMarkHint::None | DecimalMarkHint::Point => Some('.'),
+            DecimalMarkHint::Comma => Some(','),
+            DecimalMarkHint::EitherPoint => self.prefers_point.then_some('.'),
+            DecimalMarkHint::EitherComma => None,
         })
     }
 }

@@ -1,30 +1,35 @@
 //! Finds columns by name, using a table's header alone.
 
-use super::{Refusal, TableKeys};
-use spec::schema::{Column, fold_name};
+use super::{TableOptions, TableReadError};
+use spec::schema::{Column, normalise_name};
 
 /// The column names of a table, in order.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Header<'a>(pub(super) &'a [String]);
+pub(super) struct TableHeader<'a>(pub(super) &'a [String]);
 
-impl Header<'_> {
+impl TableHeader<'_> {
     /// Finds the column with this name. An exact match is preferred to one after normalisation.
     pub(super) fn find(self, name: &str) -> Option<usize> {
-        let folded = fold_name(name);
-        let same = |other: &String| !other.is_empty() && fold_name(other) == folded;
+        let folded = normalise_name(name);
+        let same = |other: &String| !other.is_empty() && normalise_name(other) == folded;
         self.0.iter().position(|other| other == name).or_else(|| self.0.iter().position(same))
     }
 
     /// Finds the column `name`, which the configuration key `key` refers to, or returns an error.
-    pub(super) fn require(self, key: &'static str, name: &str) -> Result<usize, Refusal> {
+    pub(super) fn require(self, key: &'static str, name: &str) -> Result<usize, TableReadError> {
         self.find(name).ok_or_else(|| {
             let text = format!("has no column `{name}`; it has {}", self.0.join(", "));
-            Refusal::new(key, text).at(format!("the table has no column `{name}` (`{key}`)"))
+            TableReadError::new(key, text)
+                .with_public_message(format!("the table has no column `{name}` (`{key}`)"))
         })
     }
 
     /// Indices of a schema's columns. The error lists all that are missing.
-    pub(super) fn locate(self, columns: &[Column], keys: &TableKeys) -> Result<Vec<usize>, Refusal> {
+    pub(super) fn locate(
+        self,
+        columns: &[Column],
+        keys: &TableOptions,
+    ) -> Result<Vec<usize>, TableReadError> {
         let mut indices = Vec::new();
         let mut missing = Vec::new();
         for Column { name, .. } in columns {
@@ -42,11 +47,12 @@ impl Header<'_> {
         let lacks = format!("has no column {}", missing.join(", "));
         let names: Vec<&str> = self.0.iter().map(String::as_str).filter(|name| !name.is_empty()).collect();
         let text = format!("{lacks}; it has {}: rename them or set `columns`", names.join(", "));
-        Err(Refusal::new("columns", text).at(format!("the table {lacks}: rename a column or set `columns`")))
+        Err(TableReadError::new("columns", text)
+            .with_public_message(format!("the table {lacks}: rename a column or set `columns`")))
     }
 
     /// Finds the label column: the configured `label`, or else the schema's.
-    pub(super) fn locate_label(self, label: &Column, keys: &TableKeys) -> Result<usize, Refusal> {
+    pub(super) fn locate_label(self, label: &Column, keys: &TableOptions) -> Result<usize, TableReadError> {
         match &keys.label {
             Some(name) => self.require("label", name),
             None => Ok(self.locate(std::slice::from_ref(label), keys)?[0]),

@@ -1,6 +1,8 @@
 //! Selects the label column, and decides whether an integer label means classification or regression.
 
-use super::{Predicts, Refusal, Sheet, TableKeys, header::Header, packed::word_of};
+use super::{
+    ParsedTable, PredictionTarget, TableOptions, TableReadError, header::TableHeader, packed::word_id,
+};
 use std::collections::BTreeSet;
 
 /// Conventional names of the label column. `y` counts only as the first or last column.
@@ -10,12 +12,12 @@ pub(super) const NAMES: [&str; 8] =
 const MOST: usize = 1_000;
 
 /// Returns the index of the label column, as configured or guessed.
-pub(super) fn find(sheet: &Sheet, keys: &TableKeys) -> Result<usize, Refusal> {
+pub(super) fn find(sheet: &ParsedTable, keys: &TableOptions) -> Result<usize, TableReadError> {
     if let Some(told) = &keys.label {
         return sheet.require("label", told);
     }
     let values = |at: &usize| {
-        let cells = sheet.column(*at).cells.iter().filter(|cell| word_of(*cell) != Some(0));
+        let cells = sheet.column(*at).cells.iter().filter(|cell| word_id(*cell) != Some(0));
         let mut cells = cells.map(f64::to_bits);
         cells.next().map_or(0, |first| 1 + usize::from(cells.any(|other| other != first)))
     };
@@ -23,18 +25,25 @@ pub(super) fn find(sheet: &Sheet, keys: &TableKeys) -> Result<usize, Refusal> {
 }
 
 /// Guesses the label column from the header alone, for a reader that must not inspect the rows.
-pub(super) fn find_in_header(header: Header<'_>, keys: &TableKeys) -> Result<usize, Refusal> {
+pub(super) fn find_in_header(header: TableHeader<'_>, keys: &TableOptions) -> Result<usize, TableReadError> {
     guess(header, keys, |_| 2)
 }
 
 /// Guesses the column to predict. `values` counts the distinct values of a column, up to 2.
-fn guess(header: Header<'_>, keys: &TableKeys, values: impl Fn(&usize) -> usize) -> Result<usize, Refusal> {
-    let Header(names) = header;
+fn guess(
+    header: TableHeader<'_>,
+    keys: &TableOptions,
+    values: impl Fn(&usize) -> usize,
+) -> Result<usize, TableReadError> {
+    let TableHeader(names) = header;
     let client = keys.key.as_deref().and_then(|key| header.find(key));
     let used = (0..names.len()).filter(|at| !names[*at].is_empty() && Some(*at) != client && values(at) > 0);
     let used: Vec<usize> = used.collect();
     let Some(&last) = used.iter().rfind(|at| values(at) > 1) else {
-        return Err(Refusal::new("label", "no column with a name has two different values: set `label`"));
+        return Err(TableReadError::new(
+            "label",
+            "no column with a name has two different values: set `label`",
+        ));
     };
     let fits = |at: &&usize| {
         let name = names[**at].to_lowercase();
@@ -53,13 +62,13 @@ fn guess(header: Header<'_>, keys: &TableKeys, values: impl Fn(&usize) -> usize)
         _ => {
             let names: Vec<&str> = named.iter().map(|at| names[**at].as_str()).collect();
             let said = format!("several columns could be the label: {}; set `label`", names.join(", "));
-            return Err(Refusal::new("label", said));
+            return Err(TableReadError::new("label", said));
         }
     };
     if keys.leaves_out(&names[label]) {
         let text =
             format!("column {} would be predicted, but `leave_out` names it: set `label`", names[label]);
-        return Err(Refusal::new("label", text));
+        return Err(TableReadError::new("label", text));
     }
     Ok(label)
 }
@@ -68,8 +77,8 @@ fn guess(header: Header<'_>, keys: &TableKeys, values: impl Fn(&usize) -> usize)
 pub(super) fn classes(
     values: impl Iterator<Item = f64>,
     name: &str,
-    told: Option<Predicts>,
-) -> Result<Option<BTreeSet<i64>>, Refusal> {
+    told: Option<PredictionTarget>,
+) -> Result<Option<BTreeSet<i64>>, TableReadError> {
     let mut distinct: BTreeSet<i64> = BTreeSet::new();
     for x in values.filter(|x| !x.is_nan()) {
         if x.fract() != 0.0 || x.abs() > 1e15 || distinct.len() > MOST {
@@ -79,8 +88,8 @@ pub(super) fn classes(
     }
     let counted = distinct.iter().copied().eq(0..distinct.len() as i64);
     match (told, distinct.len()) {
-        (Some(Predicts::Number), _) => Ok(None),
-        (Some(Predicts::Classes), _) | (None, 0..=2) => Ok(Some(distinct)),
+        (Some(PredictionTarget::Number), _) => Ok(None),
+        (Some(PredictionTarget::Classes), _) | (None, 0..=2) => Ok(Some(distinct)),
         (None, 3..=10) if counted => Ok(Some(distinct)),
         (None, 21..) if !counted => Ok(None),
         (None, many) => {
@@ -90,7 +99,7 @@ pub(super) fn classes(
                 "column {name} holds {many} different whole numbers from {least} to {most}: set `predicts` to \
                  \"classes\" or \"number\""
             );
-            Err(Refusal::new("predicts", said).at(format!(
+            Err(TableReadError::new("predicts", said).with_public_message(format!(
                 "column {name}: classes or a number? Set `predicts` under `[data]` of the run file"
             )))
         }

@@ -3,7 +3,7 @@
 //! Only the first rows are inspected. The best separator gives rows of equal width, and cells that contain no
 //! other separator.
 
-use super::{Refusal, TableKeys, cell};
+use super::{TableOptions, TableReadError, cell};
 use spec::schema::COLUMNS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ const ROWS: usize = 400;
 
 /// The detected layout of a table.
 #[derive(Debug, Clone)]
-pub(super) struct Layout {
+pub(super) struct TableLayout {
     pub(super) separator: u8,
     /// Number of non-blank records above the header, or above the first row if there is no header.
     pub(super) above: usize,
@@ -32,7 +32,7 @@ pub(super) struct Layout {
 }
 
 /// The first rows, split with one candidate separator.
-struct Parting {
+struct SeparatorCandidate {
     separator: u8,
     name: &'static str,
     /// The fraction of rows with an unusual width, plus the fraction of cells that contain another separator
@@ -43,7 +43,7 @@ struct Parting {
 }
 
 /// The first rows of the table, without any title lines.
-struct Body<'a> {
+struct SampleRows<'a> {
     rows: &'a [Vec<String>],
     /// The cell texts that appear between quotes.
     quoted: &'a BTreeSet<&'a str>,
@@ -55,8 +55,8 @@ pub(super) fn reader(text: &[u8], separator: u8) -> csv::Reader<&[u8]> {
 }
 
 pub(super) fn is_number(cell: &str) -> bool {
-    cell::bare(cell)
-        .is_some_and(|bare| [',', '.'].iter().any(|&mark| cell::number(&bare.text, mark).is_some()))
+    cell::split_unit(cell)
+        .is_some_and(|bare| [',', '.'].iter().any(|&mark| cell::parse_number(&bare.text, mark).is_some()))
 }
 
 fn filled(row: &[String]) -> usize {
@@ -88,17 +88,21 @@ fn head(text: &str) -> &str {
 }
 
 /// Detects the layout from the start of `text`.
-pub(super) fn find(text: &str, separator: Option<u8>, keys: &TableKeys) -> Result<Layout, Refusal> {
+pub(super) fn find(
+    text: &str,
+    separator: Option<u8>,
+    keys: &TableOptions,
+) -> Result<TableLayout, TableReadError> {
     let head = head(text);
     let quoted: BTreeSet<&str> = head.split('"').collect();
     let told = head.strip_prefix("sep=").and_then(|rest| rest.bytes().next());
     let separator = separator.or(told);
     let candidates = SEPARATORS.iter().filter(|(mark, _)| separator.is_none_or(|told| told == *mark));
-    let mut partings: Vec<Parting> =
-        candidates.filter_map(|&(mark, name)| part(head, &quoted, mark, name)).collect();
+    let mut partings: Vec<SeparatorCandidate> =
+        candidates.filter_map(|&(mark, name)| try_separator(head, &quoted, mark, name)).collect();
     partings.sort_by(|a, b| a.badness.total_cmp(&b.badness).then(b.width.cmp(&a.width)));
     let Some(best) = partings.first() else {
-        return Err(Refusal::new(
+        return Err(TableReadError::new(
             "separator",
             "has one column only; expected columns separated by commas, semicolons or tabs",
         ));
@@ -111,28 +115,33 @@ pub(super) fn find(text: &str, separator: Option<u8>, keys: &TableKeys) -> Resul
         && best.separator != b'\t'
     {
         let said = format!("can be read as separated by {} or by {}: set `separator`", best.name, next.name);
-        return Err(Refusal::new("separator", said));
+        return Err(TableReadError::new("separator", said));
     }
     if best.badness > 0.35 {
         let said = format!("rows have different numbers of cells, read as separated by {}", best.name);
-        return Err(Refusal::new("separator", said));
+        return Err(TableReadError::new("separator", said));
     }
     let (typical, _) = most_common(best.rows.iter().map(|row| filled(row)));
     let above = best.rows.iter().position(|row| 2 * filled(row) > typical).unwrap_or(0);
     let rows = &best.rows[above..];
     if rows.len() < 2 {
-        return Err(Refusal::new("header", "has no row below the header"));
+        return Err(TableReadError::new("header", "has no row below the header"));
     }
     let (width, _) = most_common(rows.iter().skip(1).map(Vec::len));
-    let body = Body { rows, quoted: &quoted, width: width.max(1) };
+    let body = SampleRows { rows, quoted: &quoted, width: width.max(1) };
     let (header, names) = body.header(keys.header)?;
     let units = header && body.has_units();
     let unit_of = if units { rows[1].clone() } else { Vec::new() };
-    Ok(Layout { separator: best.separator, above, header, units, width: body.width, names, unit_of })
+    Ok(TableLayout { separator: best.separator, above, header, units, width: body.width, names, unit_of })
 }
 
 /// Splits the first rows with `separator` and scores the result. Returns `None` if there is only one column.
-fn part(head: &str, quoted: &BTreeSet<&str>, separator: u8, name: &'static str) -> Option<Parting> {
+fn try_separator(
+    head: &str,
+    quoted: &BTreeSet<&str>,
+    separator: u8,
+    name: &'static str,
+) -> Option<SeparatorCandidate> {
     let records = reader(head.as_bytes(), separator).into_records().map_while(Result::ok);
     let rows = records.map(|record| record.iter().map(|cell| cell.trim().to_owned()).collect::<Vec<_>>());
     let rows: Vec<Vec<String>> = rows.filter(|row| filled(row) > 0).take(ROWS).collect();
@@ -151,17 +160,17 @@ fn part(head: &str, quoted: &BTreeSet<&str>, separator: u8, name: &'static str) 
     }
     let badness =
         (rows.len() - times) as f64 / rows.len() as f64 + f64::from(odd as u32) / f64::from(all.max(1));
-    Some(Parting { separator, name, badness, width, rows })
+    Some(SeparatorCandidate { separator, name, badness, width, rows })
 }
 
-impl Body<'_> {
+impl SampleRows<'_> {
     /// Iterates over a column's non-missing cells below the first row.
     fn column(&self, at: usize) -> impl Iterator<Item = &String> {
-        self.rows[1..].iter().filter_map(move |row| row.get(at)).filter(|cell| !cell::is_gap(cell))
+        self.rows[1..].iter().filter_map(move |row| row.get(at)).filter(|cell| !cell::is_missing(cell))
     }
 
     /// Returns the first row as column names, aligned with the data columns.
-    fn first(&self) -> Result<Vec<String>, Refusal> {
+    fn first(&self) -> Result<Vec<String>, TableReadError> {
         let mut first = self.rows[0].clone();
         // NumPy starts its header line with a comment sign.
         if let Some(rest) = first[0].strip_prefix('#') {
@@ -180,7 +189,7 @@ impl Body<'_> {
                     first.len(),
                     self.width
                 );
-                return Err(Refusal::new("separator", said));
+                return Err(TableReadError::new("separator", said));
             }
             first.insert(0, String::new());
         }
@@ -189,7 +198,7 @@ impl Body<'_> {
 
     /// Returns whether the first row is a header, and the column names. Without a header, the names are the
     /// column indices.
-    fn header(&self, told: Option<bool>) -> Result<(bool, Vec<String>), Refusal> {
+    fn header(&self, told: Option<bool>) -> Result<(bool, Vec<String>), TableReadError> {
         let first = self.first()?;
         let header = match told {
             Some(told) => told,
@@ -202,24 +211,24 @@ impl Body<'_> {
         if names.len() > self.width {
             let said =
                 format!("the header names {} columns, the rows have {} cells", names.len(), self.width);
-            return Err(Refusal::new("header", said));
+            return Err(TableReadError::new("header", said));
         }
         names.resize(self.width, String::new());
-        let names: Vec<String> = names.iter().map(|name| cell::unguard(name).to_owned()).collect();
+        let names: Vec<String> = names.iter().map(|name| cell::unescape_formula(name).to_owned()).collect();
         let mut seen = BTreeSet::new();
         match names.iter().find(|name| !name.is_empty() && !seen.insert(name.as_str())) {
-            Some(twice) => Err(Refusal::new("header", format!("two columns are called `{twice}`"))),
+            Some(twice) => Err(TableReadError::new("header", format!("two columns are called `{twice}`"))),
             None => Ok((header, names)),
         }
     }
 
     /// Guesses whether the first row is a header. Text above a numeric column suggests that it is. A number
     /// above numbers, or a word that recurs in its column, suggests that it is not.
-    fn is_header(&self, first: &[String]) -> Result<bool, Refusal> {
+    fn is_header(&self, first: &[String]) -> Result<bool, TableReadError> {
         let typed = |cell: &str| is_number(cell) || cell::is_date(cell);
         let mut for_it = 0;
         let mut against = 0;
-        for (at, cell) in first.iter().enumerate().filter(|(_, cell)| !cell::is_gap(cell)) {
+        for (at, cell) in first.iter().enumerate().filter(|(_, cell)| !cell::is_missing(cell)) {
             let (all, numbers) =
                 self.column(at).fold((0, 0), |(all, n), cell| (all + 1, n + usize::from(typed(cell))));
             let mostly = numbers * 10 >= all * 8 && all > 0;
@@ -240,7 +249,7 @@ impl Body<'_> {
         match (for_it, against) {
             (_, 0) => Ok(true),
             (0, _) if !(years && against > 1) => Ok(false),
-            _ => Err(Refusal::new("header", "the first line has both names and values: set `header`")),
+            _ => Err(TableReadError::new("header", "the first line has both names and values: set `header`")),
         }
     }
 
@@ -249,17 +258,17 @@ impl Body<'_> {
         let (Some(second), true) = (self.rows.get(1), self.rows.len() > 3) else { return false };
         let numeric = |at: usize| {
             let cells =
-                || self.rows[2..].iter().filter_map(|row| row.get(at)).filter(|cell| !cell::is_gap(cell));
+                || self.rows[2..].iter().filter_map(|row| row.get(at)).filter(|cell| !cell::is_missing(cell));
             cells().count() > 0 && cells().all(|cell| is_number(cell))
         };
         let above_numbers = (0..self.width).filter(|&at| numeric(at)).filter_map(|at| second.get(at));
-        let words = above_numbers.filter(|cell| !cell::is_gap(cell)).count();
-        let gaps = second.iter().all(|cell| cell::is_gap(cell));
+        let words = above_numbers.filter(|cell| !cell::is_missing(cell)).count();
+        let gaps = second.iter().all(|cell| cell::is_missing(cell));
         (words > 0 || gaps) && !second.iter().any(|cell| is_number(cell))
     }
 }
 
 /// Returns the error for a table with too many columns.
-pub(super) fn too_wide(columns: usize) -> Refusal {
-    Refusal::new("size", format!("has {columns} columns, at most {COLUMNS_MAX} are read"))
+pub(super) fn too_wide(columns: usize) -> TableReadError {
+    TableReadError::new("size", format!("has {columns} columns, at most {COLUMNS_MAX} are read"))
 }

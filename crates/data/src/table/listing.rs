@@ -54,8 +54,8 @@ fn locate_split(
 ) -> Result<Option<TableFiles>, DataError> {
     let tables = if folder.is_dir() { files(folder)? } else { Vec::new() };
     // If `test` is not configured, a held-out table in the folder would be silently ignored.
-    let splits =
-        SplitTables::of(&tables).filter(|splits| source.test.is_some() || splits.find(Split::Test).is_none());
+    let splits = SplitTables::from_paths(&tables)
+        .filter(|splits| source.test.is_some() || splits.find(Split::Test).is_none());
     let split = if held_out { Split::Test } else { Split::Train };
     let Some(splits) = &splits else { return Ok(None) };
     let Some((name, files)) = splits.find(split) else {
@@ -134,7 +134,7 @@ pub(crate) struct SplitTables(BTreeMap<String, Vec<PathBuf>>);
 impl SplitTables {
     /// Groups paths by split. Returns `None` if a path is not named after a split, or if a split has several
     /// files that are not all Parquet.
-    pub(crate) fn of(parts: &[PathBuf]) -> Option<Self> {
+    pub(crate) fn from_paths(parts: &[PathBuf]) -> Option<Self> {
         let mut splits = BTreeMap::<String, Vec<PathBuf>>::new();
         for part in parts {
             splits.entry(split_name(part)).or_default().push(part.clone());
@@ -161,16 +161,16 @@ impl SplitTables {
 /// tables.
 fn clients(folder: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
     let here = files(folder)?;
-    refuse_divided(folder, &here)?;
+    reject_split_names(folder, &here)?;
     if !here.is_empty() {
         return Ok(here.into_iter().map(|path| (stem(&path), path)).collect());
     }
     let names = folder::folders(folder)?;
     let mut all = Vec::new();
-    refuse_divided(folder, &names.iter().map(|name| folder.join(name)).collect::<Vec<_>>())?;
+    reject_split_names(folder, &names.iter().map(|name| folder.join(name)).collect::<Vec<_>>())?;
     for name in names {
         let own = files(&folder.join(&name))?;
-        refuse_divided(&folder.join(&name), &own)?;
+        reject_split_names(&folder.join(&name), &own)?;
         all.extend(own.into_iter().map(|path| (name.clone(), path)));
     }
     Ok(all)
@@ -178,7 +178,7 @@ fn clients(folder: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
 
 /// Rejects `train` next to a held-out table or folder where clients are expected, because both would be used
 /// for training.
-fn refuse_divided(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError> {
+fn reject_split_names(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError> {
     let names: Vec<String> = parts.iter().map(|part| split_name(part)).collect();
     let held_out = names.iter().find(|name| folder::HELD_OUT.contains(&name.as_str()));
     let (Some(held_out), true) = (held_out, names.iter().any(|name| name == "train")) else {

@@ -1,19 +1,19 @@
 //! Loads one table, or a folder with one table per client, as a data set.
 
 use super::{
-    Judged, Refusal, Sheet, TableKeys, TableSource, access,
-    fit::fit,
-    label,
+    ParsedTable, TableOptions, TableReadError, TableSource, TypedTable, access, label,
     listing::{TableFiles, locate},
+    schema_mapping::map_to_schema,
 };
 use crate::{
     DataError, DataInfo, Split,
-    augment::Augment,
-    dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store},
+    augment::Augmentation,
+    dataset::{Dataset, DatasetParts, InputStore, KeyColumn, Normalisation},
     disclosure::{Disclosure, rare_classes_note},
 };
 use spec::schema::{
-    Agreed, ColumnFacts, Content, Description, LEAST, Quantity, Schema, Site, TableSchema, agree,
+    ColumnSummary, MIN_REPORTED_ROWS, NegotiatedSchema, Schema, SchemaContent, SiteDescription,
+    TableDescription, TableSchema, TargetScale, negotiate_table_schema,
 };
 use std::{
     collections::BTreeMap,
@@ -28,19 +28,19 @@ const SHOWN: usize = 5;
 
 /// One of the tables of a source.
 #[derive(Debug)]
-struct Table {
+struct NamedTable {
     path: PathBuf,
     /// The name of the table's client or split.
     name: String,
-    sheet: Sheet,
+    sheet: ParsedTable,
 }
 
-impl Table {
-    fn open(table: TableFiles, keys: &TableKeys) -> Result<Self, DataError> {
+impl NamedTable {
+    fn open(table: TableFiles, keys: &TableOptions) -> Result<Self, DataError> {
         let TableFiles { path, name, files, notes } = table;
         let mut sheet = match &files[..] {
-            [only] => Sheet::open(only, keys)?,
-            shards => Sheet::open_shards(shards, &path, keys)?,
+            [only] => ParsedTable::open(only, keys)?,
+            shards => ParsedTable::open_shards(shards, &path, keys)?,
         };
         sheet.notes.extend(notes);
         Ok(Self { path, name, sheet })
@@ -49,32 +49,32 @@ impl Table {
 
 /// The parsed tables of a source, before they are mapped to a schema.
 #[derive(Debug)]
-pub(crate) struct Tables<'a> {
+pub(crate) struct SourceTables<'a> {
     source: &'a TableSource,
-    all: Vec<Table>,
+    all: Vec<NamedTable>,
     /// Whether these are the test tables, all of whose rows are held out.
     held_out: bool,
 }
 
 /// Descriptions of a source's tables, with notes for the data owner.
 #[derive(Debug, Clone)]
-pub struct Described {
+pub struct TableDescriptions {
     /// Descriptions, one for each table.
-    pub sites: Vec<Description>,
+    pub sites: Vec<TableDescription>,
     /// Notes for the data owner on how the tables were read.
     pub notes: Vec<String>,
 }
 
 /// The rows of a table that go into a data set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rows {
+pub(crate) enum RowSelection {
     /// Rows of a split.
     Of(Split),
     /// All rows, for a table that is not split.
     All,
 }
 
-impl Rows {
+impl RowSelection {
     pub(super) fn has(self, row: usize) -> bool {
         let is_held_out = row % HELD_OUT == HELD_OUT - 1;
         match self {
@@ -86,10 +86,10 @@ impl Rows {
 }
 
 /// Returns the table schema inside `schema`, or an error if it describes images or text.
-pub(super) fn columns(schema: &Schema) -> Result<&TableSchema, DataError> {
+pub(super) fn table_schema(schema: &Schema) -> Result<&TableSchema, DataError> {
     match schema.content() {
-        Content::Table(table) => Ok(table),
-        Content::Images(_) | Content::Text(_) => Err(DataError::Config {
+        SchemaContent::Table(table) => Ok(table),
+        SchemaContent::Images(_) | SchemaContent::Text(_) => Err(DataError::Config {
             key: "schema",
             value: "for images or text".into(),
             expected: "a table schema".into(),
@@ -97,7 +97,7 @@ pub(super) fn columns(schema: &Schema) -> Result<&TableSchema, DataError> {
     }
 }
 
-impl<'a> Tables<'a> {
+impl<'a> SourceTables<'a> {
     /// Reads the training tables.
     pub(crate) fn open(source: &'a TableSource) -> Result<Self, DataError> {
         Self::read(source, &source.path, false)
@@ -110,25 +110,30 @@ impl<'a> Tables<'a> {
 
     fn read(source: &'a TableSource, path: &Path, held_out: bool) -> Result<Self, DataError> {
         let tables = locate(source, path, held_out)?.into_iter();
-        let all = tables.map(|table| Table::open(table, &source.keys)).collect::<Result<_, DataError>>()?;
+        let all =
+            tables.map(|table| NamedTable::open(table, &source.keys)).collect::<Result<_, DataError>>()?;
         Ok(Self { source, all, held_out })
     }
 
     /// Describes the tables for other machines.
     pub(crate) fn disclose(&self) -> Result<Vec<Disclosure>, DataError> {
-        let disclose = |table: &Table| {
-            let (judged, mut notes) = self.judge(table)?;
+        let disclose = |table: &NamedTable| {
+            let (judged, mut notes) = self.infer_types(table)?;
             let exact = judged.describe(&table.name);
             let (description, histograms) = judged.disclose(&table.name);
             notes.extend(withheld(&exact, &description).map(|note| self.prefix(table) + &note));
-            Ok(Disclosure { site: Site::Table(self.keys().translated(description)), histograms, notes })
+            Ok(Disclosure {
+                site: SiteDescription::Table(self.keys().with_schema_names(description)),
+                histograms,
+                notes,
+            })
         };
         self.all.iter().map(disclose).collect()
     }
 
     /// Infers a table's column types. Also returns notes for the data owner.
-    fn judge<'t>(&self, table: &'t Table) -> Result<(Judged<'t>, Vec<String>), DataError> {
-        let judged = table.sheet.judge(self.keys()).map_err(DataError::table(&table.path))?;
+    fn infer_types<'t>(&self, table: &'t NamedTable) -> Result<(TypedTable<'t>, Vec<String>), DataError> {
+        let judged = table.sheet.infer_types(self.keys()).map_err(DataError::table(&table.path))?;
         let mut notes = Vec::new();
         if !judged.left_out.is_empty() {
             let each: Vec<String> =
@@ -147,44 +152,44 @@ impl<'a> Tables<'a> {
     }
 
     /// Derives a schema from these tables alone, for local use, with notes for the data owner.
-    pub(crate) fn agree(&self) -> Result<Agreed, DataError> {
+    pub(crate) fn derive_schema(&self) -> Result<NegotiatedSchema, DataError> {
         let mut sites = Vec::new();
         let mut notes = Vec::new();
         for table in &self.all {
-            let (judged, remarks) = self.judge(table)?;
-            sites.push(self.keys().translated(judged.describe(&table.name)));
+            let (judged, remarks) = self.infer_types(table)?;
+            sites.push(self.keys().with_schema_names(judged.describe(&table.name)));
             notes.extend(remarks);
         }
-        let agreed = agree(sites).map_err(|faults| {
-            DataError::table(&self.source.path)(Refusal::new("schema", faults.to_string()))
+        let agreed = negotiate_table_schema(sites).map_err(|faults| {
+            DataError::table(&self.source.path)(TableReadError::new("schema", faults.to_string()))
         })?;
-        Ok(Agreed { notes: [notes, agreed.notes].concat(), ..agreed })
+        Ok(NegotiatedSchema { notes: [notes, agreed.notes].concat(), ..agreed })
     }
 
     /// The tables, each with its path.
-    pub(super) fn sheets(&self) -> impl Iterator<Item = (&Path, &Sheet)> {
+    pub(super) fn sheets(&self) -> impl Iterator<Item = (&Path, &ParsedTable)> {
         self.all.iter().map(|table| (table.path.as_path(), &table.sheet))
     }
 
     /// Returns the configured read options.
-    pub(super) fn keys(&self) -> &TableKeys {
+    pub(super) fn keys(&self) -> &TableOptions {
         &self.source.keys
     }
 
     /// Refuses a schema that uses a column which the owner has excluded.
-    fn check_access(&self, sheet: &Sheet, schema: &TableSchema) -> Result<(), Refusal> {
+    fn check_access(&self, sheet: &ParsedTable, schema: &TableSchema) -> Result<(), TableReadError> {
         let keys = self.keys();
         access::check_header(sheet.header(), keys, schema, || label::find(sheet, keys))?;
         if self.held_out { Ok(()) } else { access::check_left_out_exist(sheet.header(), keys) }
     }
 
     /// Returns the prefix that identifies a table in notes. It is empty if there is only one table.
-    fn prefix(&self, table: &Table) -> String {
+    fn prefix(&self, table: &NamedTable) -> String {
         if self.all.len() > 1 { format!("{}: ", table.name) } else { String::new() }
     }
 
     /// Like [`Self::into_datasets`], for a single row selection.
-    pub(crate) fn into_dataset(self, schema: &Schema, rows: Rows) -> Result<Dataset, DataError> {
+    pub(crate) fn into_dataset(self, schema: &Schema, rows: RowSelection) -> Result<Dataset, DataError> {
         let [dataset] = self.into_datasets(schema, [rows])?;
         Ok(dataset)
     }
@@ -194,11 +199,12 @@ impl<'a> Tables<'a> {
     pub(crate) fn into_datasets<const N: usize>(
         self,
         schema: &Schema,
-        rows: [Rows; N],
+        rows: [RowSelection; N],
     ) -> Result<[Dataset; N], DataError> {
-        let table = columns(schema)?;
+        let table = table_schema(schema)?;
         let natural = self.source.keys.key.is_some() || self.all.len() > 1;
-        let mut all = rows.map(|rows| SelectedRows::new(if self.held_out { Rows::All } else { rows }));
+        let mut all =
+            rows.map(|rows| SelectedRows::new(if self.held_out { RowSelection::All } else { rows }));
         let mut told = LoadReport::default();
         for part in &self.all {
             self.check_access(&part.sheet, table).map_err(DataError::table(&part.path))?;
@@ -211,29 +217,31 @@ impl<'a> Tables<'a> {
         }
         if all.iter().any(|all| all.labels.is_empty()) {
             let said = "has no row with a known label (every tenth row is held out)";
-            return Err(DataError::table(&self.source.path)(Refusal::new("label", said).at(said)));
+            return Err(DataError::table(&self.source.path)(
+                TableReadError::new("label", said).with_public_message(said),
+            ));
         }
-        let line = told.line(table);
-        Ok(all.map(|all| all.into_dataset(schema, natural).read_as(line.clone())))
+        let line = told.summary(table);
+        Ok(all.map(|all| all.into_dataset(schema, natural).with_summary(line.clone())))
     }
 }
 
 /// Returns notes for the data owner on what was withheld from the `disclosed` description.
-fn withheld(exact: &Description, disclosed: &Description) -> impl Iterator<Item = String> + use<> {
+fn withheld(exact: &TableDescription, disclosed: &TableDescription) -> impl Iterator<Item = String> + use<> {
     let without_sums =
         disclosed.columns.iter().chain([&disclosed.label]).filter(
-            |column| matches!(&column.told, ColumnFacts::Number { moments, .. } if moments.count == 0),
+            |column| matches!(&column.told, ColumnSummary::Number { moments, .. } if moments.count == 0),
         );
     let names: Vec<String> = without_sums.map(|column| column.name.escape_debug().to_string()).collect();
     let sums = (!names.is_empty()).then(|| {
         format!(
-            "no sums are reported for {}: fewer than {LEAST} values differ from the most common one, or one outlier \
+            "no sums are reported for {}: fewer than {MIN_REPORTED_ROWS} values differ from the most common one, or one outlier \
              dominates them",
             names.join(", ")
         )
     });
     let classes = match (&exact.label.told, &disclosed.label.told) {
-        (ColumnFacts::Category { values }, ColumnFacts::Category { values: common }) => {
+        (ColumnSummary::Category { values }, ColumnSummary::Category { values: common }) => {
             rare_classes_note(values.iter().filter(|class| !common.contains(class)))
         }
         _ => None,
@@ -243,15 +251,15 @@ fn withheld(exact: &Description, disclosed: &Description) -> impl Iterator<Item 
 
 /// Appends a table's rows to each selection in `all`. If `natural` is set, also records each row's client.
 fn add<const N: usize>(
-    part: Table,
+    part: NamedTable,
     schema: &TableSchema,
-    keys: &TableKeys,
+    keys: &TableOptions,
     natural: bool,
     all: &mut [SelectedRows; N],
     told: &mut LoadReport,
-) -> Result<(), Refusal> {
-    let Table { mut sheet, name, .. } = part;
-    let fitted = fit(&sheet, schema, keys, true)?;
+) -> Result<(), TableReadError> {
+    let NamedTable { mut sheet, name, .. } = part;
+    let fitted = map_to_schema(&sheet, schema, keys, true)?;
     let column = keys.key.as_deref().map(|key| sheet.require("key", key)).transpose()?;
     let mut chosen = [const { Vec::new() }; N];
     let mut classes = vec![0; schema.classes().len()];
@@ -297,7 +305,7 @@ fn add<const N: usize>(
 
 /// The selected rows of all tables.
 pub(super) struct SelectedRows {
-    pub(super) rows: Rows,
+    pub(super) rows: RowSelection,
     pub(super) values: Vec<f32>,
     pub(super) labels: Vec<u32>,
     pub(super) clients: Vec<u32>,
@@ -307,7 +315,7 @@ pub(super) struct SelectedRows {
 }
 
 impl SelectedRows {
-    pub(super) fn new(rows: Rows) -> Self {
+    pub(super) fn new(rows: RowSelection) -> Self {
         let values = Vec::new();
         let labels = Vec::new();
         let clients = Vec::new();
@@ -319,14 +327,14 @@ impl SelectedRows {
     pub(super) fn into_dataset(self, schema: &Schema, has_clients: bool) -> Dataset {
         let dimension = schema.inputs();
         let dataset = Dataset::with_blanks(DatasetParts {
-            info: DataInfo::of(schema),
-            store: Store::Features { dimension, values: self.values },
+            info: DataInfo::from_schema(schema),
+            store: InputStore::Features { dimension, values: self.values },
             labels: self.labels,
             keys: has_clients.then_some(KeyColumn { names: self.names, of: self.clients }),
             normalisation: Normalisation { mean: vec![0.0; dimension], std: vec![1.0; dimension] },
-            augment: Augment::NONE,
+            augment: Augmentation::NONE,
         });
-        dataset.read_by(Some(schema.clone()))
+        dataset.with_schema(Some(schema.clone()))
     }
 
     /// Returns the index of a client, adding the client if it is new.
@@ -341,14 +349,14 @@ impl SelectedRows {
     }
 
     /// Records the client of each of `rows`, taking its name from `column`.
-    fn add_clients(&mut self, sheet: &Sheet, column: usize, rows: &[u32]) {
+    fn add_clients(&mut self, sheet: &ParsedTable, column: usize, rows: &[u32]) {
         let mut cells = Vec::with_capacity(sheet.len());
         sheet.column(column).cells.append_to(&mut cells, 0..sheet.len());
         let mut known: BTreeMap<u64, u32> = BTreeMap::new();
         for row in rows.iter().map(|row| *row as usize) {
             let client = *known
                 .entry(cells[row].to_bits())
-                .or_insert_with(|| self.client(&sheet.shown(column, row).unwrap_or_default()));
+                .or_insert_with(|| self.client(&sheet.cell_text(column, row).unwrap_or_default()));
             self.clients.push(client);
         }
     }
@@ -372,7 +380,7 @@ fn count(number: usize, one: &str, many: &str) -> String {
 
 impl LoadReport {
     /// Formats the report as a one-line summary.
-    pub(super) fn line(&self, schema: &TableSchema) -> String {
+    pub(super) fn summary(&self, schema: &TableSchema) -> String {
         let short = |all: Vec<String>| {
             let more = if all.len() > SHOWN { ", …" } else { "" };
             format!("{}{more}", all[..all.len().min(SHOWN)].join(", "))
@@ -393,7 +401,7 @@ impl LoadReport {
         if !self.classes.is_empty() {
             let _ = write!(text, ": {}", short(counts.collect()));
         }
-        if let Some(Quantity { mean, std, unit }) = schema.quantity() {
+        if let Some(TargetScale { mean, std, unit }) = schema.quantity() {
             let unit = unit.map_or_else(String::new, |unit| format!(" {unit}"));
             // Say that these statistics are the run's, or a reader would assume they describe this file.
             let _ =
@@ -419,3 +427,9 @@ impl LoadReport {
         text
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TableDescriptions`")]
+pub type Described = TableDescriptions;

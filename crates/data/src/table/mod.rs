@@ -15,60 +15,60 @@
 //! nothing.
 
 mod access;
-mod book;
 mod cell;
-mod columns;
+mod chunks;
 mod dates;
+mod decoding;
 mod encode;
-mod fit;
+mod error;
 mod header;
+mod inference;
 mod label;
 mod layout;
 mod listing;
 mod load;
 mod numeric;
-mod origin;
+mod ods_size;
 mod packed;
 mod parquet;
-mod parts;
+mod parsed_table;
+mod predictions;
+mod provenance;
 mod records;
-mod refusal;
-mod repeats;
 mod rows;
-mod score;
-mod sheet;
-mod tabs;
-mod text;
+mod schema_mapping;
 mod tolerant;
+mod txt_detection;
+mod workbook;
 
-pub use cell::{guard, unguard};
-pub use columns::Judged;
+pub use cell::{escape_formula, unescape_formula};
 pub use dates::DateOrder;
-pub use load::Described;
-pub use refusal::Refusal;
-pub use score::{NewRows, Scored};
-pub use sheet::Sheet;
-pub use spec::Predicts;
+pub use error::TableReadError;
+pub use inference::TypedTable;
+pub use load::TableDescriptions;
+pub use parsed_table::ParsedTable;
+pub use predictions::{InferenceTable, PredictionCell};
+pub use spec::PredictionTarget;
 
 pub(crate) use access::check_names;
+pub(crate) use decoding::decode;
 pub(crate) use listing::{ENDINGS, SplitTables, files, is_parquet, stem};
-pub(crate) use load::{Rows, Tables};
+pub(crate) use load::{RowSelection, SourceTables};
 pub(crate) use numeric::{NumericCsv, csv_header};
-pub(crate) use tabs::is_table;
-pub(crate) use text::decode;
 pub(crate) use tolerant::{file_labels, load as load_tolerant, positional_schema};
+pub(crate) use txt_detection::is_table;
 
 use serde::{Deserialize, Serialize};
 use spec::{
     DataSpec,
-    schema::{ColumnFacts, Description, fold, fold_name},
+    schema::{ColumnSummary, TableDescription, normalise_name, normalise_value},
 };
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// Options that control how a table is read. Anything not set is detected from the file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TableKeys {
+pub struct TableOptions {
     /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
     /// the last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -110,16 +110,16 @@ pub struct TableKeys {
     /// Whether an integer label column holds `classes` or a `number` for regression. Default: inferred from
     /// its values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub predicts: Option<Predicts>,
+    pub predicts: Option<PredictionTarget>,
     /// The name of the sheet to read from a workbook. Default: the first sheet that holds a table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sheet: Option<String>,
 }
 
-impl TableKeys {
+impl TableOptions {
     /// Returns the local column that `columns` maps a schema name to, if any.
     fn alias_target(&self, name: &str) -> Option<&str> {
-        let alias = self.columns.iter().find(|(alias, _)| fold_name(alias) == fold_name(name));
+        let alias = self.columns.iter().find(|(alias, _)| normalise_name(alias) == normalise_name(name));
         alias.map(|(_, local)| local.as_str())
     }
 
@@ -130,20 +130,23 @@ impl TableKeys {
 
     /// Whether `leave_out` names a column of this table, in any spelling.
     fn leaves_out(&self, name: &str) -> bool {
-        self.leave_out.iter().any(|excluded| fold_name(excluded) == fold_name(name))
+        self.leave_out.iter().any(|excluded| normalise_name(excluded) == normalise_name(name))
     }
 
     /// Replaces local column and class names in a description with their configured schema names.
-    fn translated(&self, mut told: Description) -> Description {
+    fn with_schema_names(&self, mut told: TableDescription) -> TableDescription {
         for column in told.columns.iter_mut().chain([&mut told.label]) {
-            let known = self.columns.iter().find(|(_, own)| fold_name(own) == fold_name(&column.name));
+            let known =
+                self.columns.iter().find(|(_, own)| normalise_name(own) == normalise_name(&column.name));
             if let Some((name, _)) = known {
                 column.name.clone_from(name);
             }
         }
-        if let ColumnFacts::Category { values } = &mut told.label.told {
+        if let ColumnSummary::Category { values } = &mut told.label.told {
             for value in values {
-                if let Some((class, _)) = self.classes.iter().find(|(_, own)| fold(own) == fold(value)) {
+                if let Some((class, _)) =
+                    self.classes.iter().find(|(_, own)| normalise_value(own) == normalise_value(value))
+                {
                     value.clone_from(class);
                 }
             }
@@ -154,7 +157,7 @@ impl TableKeys {
 
 /// The location of a table and the options for reading it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Written")]
+#[serde(try_from = "RawTableSource")]
 pub struct TableSource {
     /// The table file, or a folder with one table per natural client or per split.
     pub path: PathBuf,
@@ -163,31 +166,58 @@ pub struct TableSource {
     pub test: Option<PathBuf>,
     /// The options for reading the table.
     #[serde(flatten)]
-    pub keys: TableKeys,
+    pub keys: TableOptions,
 }
 
 impl TableSource {
     /// Returns the source with the run's `predicts` applied, which overrides the local setting.
-    pub(crate) fn read_for(&self, run: &DataSpec) -> Self {
-        let keys = TableKeys { predicts: run.predicts.or(self.keys.predicts), ..self.keys.clone() };
+    pub(crate) fn for_run(&self, run: &DataSpec) -> Self {
+        let keys = TableOptions { predicts: run.predicts.or(self.keys.predicts), ..self.keys.clone() };
         Self { keys, ..self.clone() }
     }
 }
 
-/// The serialised form of `TableSource`. Flattening `TableKeys` directly would accept unknown keys.
+/// The serialised form of `TableSource`. Flattening `TableOptions` directly would accept unknown keys.
 #[derive(Deserialize)]
-struct Written {
+struct RawTableSource {
     path: PathBuf,
     test: Option<PathBuf>,
     #[serde(flatten)]
     keys: serde_json::Map<String, serde_json::Value>,
 }
 
-impl TryFrom<Written> for TableSource {
+impl TryFrom<RawTableSource> for TableSource {
     type Error = serde_json::Error;
 
-    fn try_from(written: Written) -> Result<Self, Self::Error> {
-        let Written { path, test, keys } = written;
+    fn try_from(written: RawTableSource) -> Result<Self, Self::Error> {
+        let RawTableSource { path, test, keys } = written;
         Ok(Self { path, test, keys: serde_json::from_value(keys.into())? })
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TableOptions`")]
+pub type TableKeys = TableOptions;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use cell::{guard, unguard};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use inference::Judged;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use load::Described;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use error::Refusal;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use predictions::{NewRows, Scored};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use parsed_table::Sheet;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use spec::Predicts;

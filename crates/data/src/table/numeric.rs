@@ -5,15 +5,15 @@
 //! keys such as `01` and `1`, and round numbers through `f64`.
 
 use super::{
-    Rows,
-    parts::{RecordReader, TextParts},
+    RowSelection,
+    chunks::{RecordReader, TextChunker},
 };
 use crate::{
     DataError, DataInfo, Split,
-    augment::Augment,
-    dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store},
+    augment::Augmentation,
+    dataset::{Dataset, DatasetParts, InputStore, KeyColumn, Normalisation},
     error::plural,
-    images::{MAX_CLASSES, Overrides, check_labels},
+    images::{MAX_CLASSES, SourceOverrides, check_labels},
 };
 use std::{collections::BTreeMap, fs::File, io::Read, ops::ControlFlow, path::Path};
 
@@ -51,7 +51,7 @@ struct ColumnRoles {
 
 impl NumericCsv<'_> {
     /// Loads one split. Unless `overrides` sets them, the classes and normalisation come from the training rows.
-    pub(crate) fn load(&self, overrides: Overrides<'_>, split: Split) -> Result<Dataset, DataError> {
+    pub(crate) fn load(&self, overrides: SourceOverrides<'_>, split: Split) -> Result<Dataset, DataError> {
         let all = self.read(self.path)?;
         let (train, test) = match self.test {
             None => all.hold_out(),
@@ -90,13 +90,13 @@ impl NumericCsv<'_> {
         );
         let dataset = Dataset::new(DatasetParts {
             info: DataInfo::Features { dimension, classes },
-            store: Store::Features { dimension, values: rows.values },
+            store: InputStore::Features { dimension, values: rows.values },
             labels: rows.labels,
             keys: self.key.map(|_| intern(&rows.keys)),
             normalisation,
-            augment: Augment::NONE,
+            augment: Augmentation::NONE,
         });
-        Ok(dataset.read_as(line))
+        Ok(dataset.with_summary(line))
     }
 
     fn read(&self, path: &Path) -> Result<NumericRows, DataError> {
@@ -196,7 +196,7 @@ impl NumericRows {
         let dimension = self.features.len();
         let mut parts = [Self::default(), Self::default()];
         for (index, &label) in self.labels.iter().enumerate() {
-            let part = &mut parts[usize::from(Rows::Of(Split::Test).has(index))];
+            let part = &mut parts[usize::from(RowSelection::Of(Split::Test).has(index))];
             part.labels.push(label);
             part.values.extend_from_slice(&self.values[index * dimension..][..dimension]);
             part.keys.extend(self.keys.get(index).cloned());
@@ -250,8 +250,8 @@ fn for_each_record(
     let mut start = Vec::new();
     content.by_ref().take(BOM.len() as u64).read_to_end(&mut start).map_err(DataError::read(path))?;
     let text = start.strip_prefix(BOM).unwrap_or(&start).chain(content);
-    let mut chunks = TextParts::new(Box::new(text), Some(b',')).without_record_limit();
-    while let Some(mut chunk) = chunks.some(1).map_err(DataError::table(path))?.pop() {
+    let mut chunks = TextChunker::new(Box::new(text), Some(b',')).without_record_limit();
+    while let Some(mut chunk) = chunks.next_chunks(1).map_err(DataError::table(path))?.pop() {
         // The parser drops a byte order mark at the start of its input. An empty line in front keeps it in its cell.
         if chunk.bytes.starts_with(BOM) {
             chunk.bytes.insert(0, b'\n');

@@ -13,7 +13,7 @@ use std::ops::Range;
 /// The NaN bit pattern of an empty cell. A word's id is stored in its low bits.
 const WORDS: u64 = 0x7ff8_0000_0000_0000;
 /// An empty cell.
-pub(super) const GAP: f64 = f64::from_bits(WORDS);
+pub(super) const EMPTY_CELL: f64 = f64::from_bits(WORDS);
 /// Powers of ten that an `f64` represents exactly, used to scale stored integers.
 pub(super) const TENS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
@@ -30,32 +30,32 @@ const SHORT_WORDS: i32 = 1 << 10;
 const LONG_WORDS: i32 = 1 << 24;
 
 /// Returns a cell's word id (from 1), 0 for an empty cell, or `None` for a number.
-pub(super) fn word_of(cell: f64) -> Option<usize> {
+pub(super) fn word_id(cell: f64) -> Option<usize> {
     cell.is_nan().then_some((cell.to_bits() & 0xffff_ffff) as usize)
 }
 
 /// Encodes a word id as a cell. Id 0 is an empty cell.
-pub(super) fn of_word(number: u32) -> f64 {
+pub(super) fn word_cell(number: u32) -> f64 {
     f64::from_bits(WORDS | u64::from(number))
 }
 
-/// The cells of a column. Each is a number or a word id (see [`word_of`]).
+/// The cells of a column. Each is a number or a word id (see [`word_id`]).
 #[derive(Debug, Default)]
-pub(super) struct Cells {
-    blocks: Vec<Block>,
+pub(super) struct PackedCells {
+    blocks: Vec<CellBlock>,
     len: usize,
 }
 
 #[derive(Debug)]
-struct Block {
+struct CellBlock {
     /// The row index of the block's first cell.
     first: usize,
-    form: Form,
+    form: BlockEncoding,
 }
 
 /// The encoded cells of a block. In the integer variants, the first field is the number of decimal places.
 #[derive(Debug)]
-enum Form {
+enum BlockEncoding {
     Short(u8, Vec<i16>),
     Long(u8, Vec<i32>),
     Wide(Vec<f64>),
@@ -69,13 +69,13 @@ fn widened(code: i16) -> i32 {
 
 fn unpacked(code: i32, least: i32, words: i32, tens: f64) -> f64 {
     let above = code.wrapping_sub(least);
-    if (0..words).contains(&above) { of_word(above as u32) } else { f64::from(code) / tens }
+    if (0..words).contains(&above) { word_cell(above as u32) } else { f64::from(code) / tens }
 }
 
-impl Form {
+impl BlockEncoding {
     /// Encodes cells as compactly as possible. `decimals` is their maximum number of decimal places, or above
     /// 9 if unknown.
-    fn of(cells: Vec<f64>, decimals: u8) -> Self {
+    fn encode(cells: Vec<f64>, decimals: u8) -> Self {
         let Some(long) = Self::long(&cells, decimals) else { return Self::Wide(cells) };
         let is_short = |&code: &i32| {
             let word = code.wrapping_sub(i32::MIN);
@@ -96,7 +96,7 @@ impl Form {
         let tens = *TENS[..10].get(usize::from(decimals))?;
         let mut long = Vec::with_capacity(cells.len());
         for &cell in cells {
-            let code = match word_of(cell) {
+            let code = match word_id(cell) {
                 Some(word) if word < LONG_WORDS as usize => i32::MIN + word as i32,
                 Some(_) => return None,
                 None => {
@@ -177,7 +177,7 @@ impl Form {
     }
 }
 
-impl Cells {
+impl PackedCells {
     /// Number of cells.
     pub(super) fn len(&self) -> usize {
         self.len
@@ -188,12 +188,12 @@ impl Cells {
         if !cells.is_empty() {
             let first = self.len;
             self.len += cells.len();
-            let form = Form::of(cells, decimals);
+            let form = BlockEncoding::encode(cells, decimals);
             let rest = match self.blocks.last_mut() {
                 Some(last) => last.form.join(form),
                 None => Some(form),
             };
-            self.blocks.extend(rest.map(|form| Block { first, form }));
+            self.blocks.extend(rest.map(|form| CellBlock { first, form }));
         }
     }
 
@@ -227,21 +227,21 @@ impl Cells {
     }
 
     /// All cells in order.
-    pub(super) fn iter(&self) -> Iter<'_> {
-        Iter { cells: self, next: 0, unpacked: Vec::new(), at: 0 }
+    pub(super) fn iter(&self) -> CellIter<'_> {
+        CellIter { cells: self, next: 0, unpacked: Vec::new(), at: 0 }
     }
 }
 
 /// An iterator that decodes a column's cells in batches.
-pub(super) struct Iter<'a> {
-    cells: &'a Cells,
+pub(super) struct CellIter<'a> {
+    cells: &'a PackedCells,
     /// The first row that has not been decoded yet.
     next: usize,
     unpacked: Vec<f64>,
     at: usize,
 }
 
-impl Iterator for Iter<'_> {
+impl Iterator for CellIter<'_> {
     type Item = f64;
 
     fn next(&mut self) -> Option<f64> {
@@ -268,14 +268,14 @@ mod tests {
 
     #[test]
     fn cells_take_as_little_room_as_they_can() {
-        let form = |cells: &[f64], decimals| match Form::of(cells.to_vec(), decimals) {
-            Form::Short(..) => 2,
-            Form::Long(..) => 4,
-            Form::Wide(..) => 8,
+        let form = |cells: &[f64], decimals| match BlockEncoding::encode(cells.to_vec(), decimals) {
+            BlockEncoding::Short(..) => 2,
+            BlockEncoding::Long(..) => 4,
+            BlockEncoding::Wide(..) => 8,
         };
-        assert_eq!(form(&[1.25, GAP, of_word(3), -300.25], 2), 2);
+        assert_eq!(form(&[1.25, EMPTY_CELL, word_cell(3), -300.25], 2), 2);
         assert_eq!(form(&[1.25, 327.68], 2), 4);
-        assert_eq!(form(&[of_word(2_000), 3.0], 0), 4);
+        assert_eq!(form(&[word_cell(2_000), 3.0], 0), 4);
         assert_eq!(form(&[0.1, 3e9], 1), 8);
         assert_eq!(form(&[0.125], 2), 8);
     }
@@ -288,11 +288,11 @@ mod tests {
                 1..5,
             ),
         ) {
-            let (mut cells, mut due) = (Cells::default(), Vec::new());
+            let (mut cells, mut due) = (PackedCells::default(), Vec::new());
             for (block, small) in blocks {
                 let decimals = block.iter().map(|(_, decimals, _)| *decimals).max().unwrap_or(0);
                 let cell = |(digits, decimals, word): &(i64, u8, u32)| match word % 7 {
-                    0 => of_word(*word),
+                    0 => word_cell(*word),
                     _ => (digits >> small) as f64 / TENS[usize::from(*decimals)],
                 };
                 let block: Vec<f64> = block.iter().map(cell).collect();

@@ -2,16 +2,15 @@
 //! and interval columns are skipped.
 
 use super::{
-    Refusal, TableKeys,
-    book::{LARGEST, Lines},
-    label,
+    TableOptions, TableReadError, label,
     layout::too_wide,
+    workbook::{LARGEST, SheetTextWriter},
 };
 use crate::{
-    blank::Tolerance,
-    parquet_file::{CheckedFile, gave_up},
-    picture::guarded,
-    unpack::is_endless,
+    blank::ReadTolerance,
+    gzip::exceeds_decompression_limit,
+    image_decoding::catch_decoder_panic,
+    parquet_file::{ValidatedParquetFile, decoder_panic_error},
 };
 use bytes::Bytes;
 use calamine::Data;
@@ -41,7 +40,7 @@ pub(super) fn is_parquet(bytes: &[u8]) -> bool {
 /// The Parquet files that make up one table, in order.
 #[derive(Default)]
 pub(super) struct TableShards {
-    files: Vec<CheckedFile>,
+    files: Vec<ValidatedParquetFile>,
     /// Total size of the files in bytes. `size` is a lower bound on their decoded size.
     packed: u64,
     size: u64,
@@ -49,16 +48,19 @@ pub(super) struct TableShards {
 
 impl TableShards {
     /// Adds the content of a file.
-    pub(super) fn add(&mut self, bytes: Vec<u8>) -> Result<(), Refusal> {
+    pub(super) fn add(&mut self, bytes: Vec<u8>) -> Result<(), TableReadError> {
         self.packed += bytes.len() as u64;
-        let opened = guarded(|| CheckedFile::open(Bytes::from(bytes)));
-        let file = opened.unwrap_or_else(gave_up).map_err(broken)?;
+        let opened = catch_decoder_panic(|| ValidatedParquetFile::open(Bytes::from(bytes)));
+        let file = opened.unwrap_or_else(decoder_panic_error).map_err(broken)?;
         let width = file.metadata().file_metadata().schema_descr().num_columns();
         if width > COLUMNS_MAX {
             return Err(too_wide(width));
         }
         if self.files.first().is_some_and(|first| !names(first).eq(names(&file))) {
-            return Err(Refusal::new("header", "has different columns from the first file of its split"));
+            return Err(TableReadError::new(
+                "header",
+                "has different columns from the first file of its split",
+            ));
         }
         let groups = file.metadata().row_groups().iter();
         let stored = groups.map(|group| group.total_byte_size().unsigned_abs()).fold(0, u64::saturating_add);
@@ -71,18 +73,24 @@ impl TableShards {
     }
 
     /// Converts the table to tab-separated text with a header line.
-    pub(super) fn text(&self, keys: &TableKeys, tolerance: Tolerance) -> Result<String, Refusal> {
+    pub(super) fn text(
+        &self,
+        keys: &TableOptions,
+        tolerance: ReadTolerance,
+    ) -> Result<String, TableReadError> {
         let is_asked_for = |name: &&str| match &keys.label {
             Some(label) => label == name,
             None => label::NAMES.contains(&name.to_lowercase().as_str()),
         };
         if let Some(name) = self.unread().find(is_asked_for) {
             let said = format!("column {name} cannot be predicted, since it holds {UNREAD}: set `label`");
-            return Err(Refusal::new("label", said));
+            return Err(TableReadError::new("label", said));
         }
-        let read =
-            |lines| guarded(|| self.rows(lines, tolerance)).unwrap_or_else(|| gave_up().map_err(broken));
-        Lines::read(keys, tolerance, read)?.text()
+        let read = |lines| {
+            catch_decoder_panic(|| self.rows(lines, tolerance))
+                .unwrap_or_else(|| decoder_panic_error().map_err(broken))
+        };
+        SheetTextWriter::read(keys, tolerance, read)?.text()
     }
 
     /// Note on the columns that are not read, if there are any.
@@ -96,7 +104,11 @@ impl TableShards {
         columns.filter(|column| !is_plain(column)).map(|column| column.name())
     }
 
-    fn rows(&self, mut lines: Lines, tolerance: Tolerance) -> Result<Lines, Refusal> {
+    fn rows(
+        &self,
+        mut lines: SheetTextWriter,
+        tolerance: ReadTolerance,
+    ) -> Result<SheetTextWriter, TableReadError> {
         for (at, column) in (0..).zip(self.files.iter().take(1).flat_map(read_columns)) {
             lines.put(0, at, &Data::String(column.name().to_owned()));
         }
@@ -112,7 +124,9 @@ impl TableShards {
                     {
                         let cell = match check_digits(&field) {
                             Ok(()) => cell(field, column),
-                            Err(_) if tolerance == Tolerance::Tolerant => Data::String("too long".to_owned()),
+                            Err(_) if tolerance == ReadTolerance::Tolerant => {
+                                Data::String("too long".to_owned())
+                            }
                             Err(refusal) => return Err(refusal),
                         };
                         lines.put(number, at, &cell);
@@ -126,7 +140,7 @@ impl TableShards {
     }
 }
 
-fn columns(file: &CheckedFile) -> &[TypePtr] {
+fn columns(file: &ValidatedParquetFile) -> &[TypePtr] {
     file.metadata().file_metadata().schema().get_fields()
 }
 
@@ -139,37 +153,37 @@ fn is_plain(column: &Type) -> bool {
 }
 
 /// Iterates over the scalar columns, except pandas' row index.
-fn read_columns(file: &CheckedFile) -> impl Iterator<Item = &TypePtr> {
+fn read_columns(file: &ValidatedParquetFile) -> impl Iterator<Item = &TypePtr> {
     columns(file).iter().filter(|column| is_plain(column) && !column.name().starts_with(INDEX))
 }
 
 /// Builds a Parquet schema that selects only these columns.
-fn schema_of(columns: Vec<TypePtr>) -> Result<SchemaDescPtr, Refusal> {
+fn schema_of(columns: Vec<TypePtr>) -> Result<SchemaDescPtr, TableReadError> {
     let root = Type::group_type_builder("schema").with_fields(columns).build().map_err(broken)?;
     Ok(Arc::new(SchemaDescriptor::new(Arc::new(root))))
 }
 
-fn names(file: &CheckedFile) -> impl Iterator<Item = &str> {
+fn names(file: &ValidatedParquetFile) -> impl Iterator<Item = &str> {
     read_columns(file).map(|column| column.name())
 }
 
-fn broken(error: ParquetError) -> Refusal {
+fn broken(error: ParquetError) -> TableReadError {
     let problem = if let ParquetError::General(problem) = error { problem } else { error.to_string() };
-    Refusal::new("damaged", format!("is not a readable Parquet file: {problem}"))
+    TableReadError::new("damaged", format!("is not a readable Parquet file: {problem}"))
 }
 
-fn check(packed: u64, size: u64) -> Result<(), Refusal> {
-    if size <= LARGEST && !is_endless(packed, size) {
+fn check(packed: u64, size: u64) -> Result<(), TableReadError> {
+    if size <= LARGEST && !exceeds_decompression_limit(packed, size) {
         return Ok(());
     }
-    Err(Refusal::new("size", "becomes too large when unpacked: save the table as CSV"))
+    Err(TableReadError::new("size", "becomes too large when unpacked: save the table as CSV"))
 }
 
 /// Rejects a decimal so long that formatting it would be slow.
-fn check_digits(field: &Field) -> Result<(), Refusal> {
+fn check_digits(field: &Field) -> Result<(), TableReadError> {
     match field {
         Field::Decimal(number) if number.data().len().max(number.scale() as usize) > DIGITS_MAX => {
-            Err(Refusal::new(
+            Err(TableReadError::new(
                 "size",
                 format!("has a decimal of more than {DIGITS_MAX} digits: save it as a float"),
             ))

@@ -4,8 +4,10 @@
 //! configuration or the first bytes, and otherwise each cell is decoded by itself. The header is found without the run's
 //! schema: a search for the schema's names would let a run file test whether a row holds certain values.
 
-use super::{Refusal, TableKeys, book, cell, layout::too_wide, parquet, rows::plain_number, text};
-use crate::{DataError, blank::Tolerance};
+use super::{
+    TableOptions, TableReadError, cell, decoding, layout::too_wide, parquet, rows::plain_number, workbook,
+};
+use crate::{DataError, blank::ReadTolerance};
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 use spec::schema::COLUMNS_MAX;
 use std::{
@@ -21,7 +23,7 @@ const SEPARATORS: [u8; 4] = *b",|;\t";
 pub(super) struct RecordTable {
     bytes: Vec<u8>,
     /// Position of the first record below the header.
-    body: Position,
+    body: TextPosition,
     pub(super) separator: u8,
     pub(super) names: Vec<String>,
     /// Whether the text was made from a workbook or Parquet file, and so has decimal points.
@@ -32,17 +34,17 @@ pub(super) struct RecordTable {
 
 /// The cells of one record.
 #[derive(Debug)]
-pub(super) struct Record<'a> {
+pub(super) struct TextRecord<'a> {
     /// The one-based line on which the record starts.
     pub(super) line: usize,
     pub(super) cells: Vec<Cow<'a, str>>,
     starts_with_quote: bool,
 }
 
-impl Record<'_> {
+impl TextRecord<'_> {
     /// The trimmed text of a cell; empty if the record ends before it.
     pub(super) fn cell(&self, index: usize) -> &str {
-        self.cells.get(index).map_or("", |cell| cell::unguard(cell.trim()))
+        self.cells.get(index).map_or("", |cell| cell::unescape_formula(cell.trim()))
     }
 
     /// Whether the record has values beyond `width` cells, so that its cells may be in the wrong columns.
@@ -57,42 +59,42 @@ impl Record<'_> {
 
 impl RecordTable {
     /// Reads one file, or the Parquet shards of one table. `path` names the table in errors.
-    pub(super) fn open(files: &[PathBuf], path: &Path, keys: &TableKeys) -> Result<Self, DataError> {
+    pub(super) fn open(files: &[PathBuf], path: &Path, keys: &TableOptions) -> Result<Self, DataError> {
         if let [file] = files {
-            return Self::parse(text::whole(file)?, keys).map_err(DataError::table(path));
+            return Self::parse(decoding::read_whole(file)?, keys).map_err(DataError::table(path));
         }
         let mut shards = parquet::TableShards::default();
         for file in files {
-            shards.add(text::whole(file)?).map_err(DataError::table(file))?;
+            shards.add(decoding::read_whole(file)?).map_err(DataError::table(file))?;
         }
         Self::from_shards(&shards, keys).map_err(DataError::table(path))
     }
 
     /// Reads the content of a file.
-    pub(super) fn parse(bytes: Vec<u8>, keys: &TableKeys) -> Result<Self, Refusal> {
-        let bytes = text::unpack(bytes)?;
+    pub(super) fn parse(bytes: Vec<u8>, keys: &TableOptions) -> Result<Self, TableReadError> {
+        let bytes = decoding::decompress(bytes)?;
         if parquet::is_parquet(&bytes) {
             let mut shards = parquet::TableShards::default();
             shards.add(bytes)?;
             return Self::from_shards(&shards, keys);
         }
-        if book::is_book(&bytes) {
-            let (text, _) = book::text(&bytes, keys, Tolerance::Tolerant)?;
+        if workbook::is_workbook(&bytes) {
+            let (text, _) = workbook::text(&bytes, keys, ReadTolerance::Tolerant)?;
             return Self::from_typed(text, keys.header);
         }
         let bytes = transcode(bytes, keys.encoding.as_deref())?;
-        let separator = text::mark("separator", keys.separator, text::SEPARATORS)?;
+        let separator = decoding::validate_character("separator", keys.separator, decoding::SEPARATORS)?;
         Self::from_text(bytes, separator, keys.header)
     }
 
-    fn from_shards(shards: &parquet::TableShards, keys: &TableKeys) -> Result<Self, Refusal> {
-        Self::from_typed(shards.text(keys, Tolerance::Tolerant)?, Some(true))
+    fn from_shards(shards: &parquet::TableShards, keys: &TableOptions) -> Result<Self, TableReadError> {
+        Self::from_typed(shards.text(keys, ReadTolerance::Tolerant)?, Some(true))
     }
 
-    fn from_typed(text: String, header: Option<bool>) -> Result<Self, Refusal> {
+    fn from_typed(text: String, header: Option<bool>) -> Result<Self, TableReadError> {
         if header == Some(false) {
             // A sheet does not store the empty cells at the end of a row, so only a header gives its width.
-            return Err(Refusal::new(
+            return Err(TableReadError::new(
                 "header",
                 "has no header, which a private run needs in a workbook: add one",
             ));
@@ -100,9 +102,17 @@ impl RecordTable {
         Ok(Self { is_typed: true, ..Self::from_text(text.into_bytes(), Some(b'\t'), header)? })
     }
 
-    fn from_text(bytes: Vec<u8>, separator: Option<u8>, header: Option<bool>) -> Result<Self, Refusal> {
+    fn from_text(
+        bytes: Vec<u8>,
+        separator: Option<u8>,
+        header: Option<bool>,
+    ) -> Result<Self, TableReadError> {
         let declared = bytes.strip_prefix(b"sep=").and_then(|rest| rest.first().copied());
-        let mut start = Parser { bytes: &bytes, separator: b',', position: Position { offset: 0, line: 1 } };
+        let mut start = TolerantCsvParser {
+            bytes: &bytes,
+            separator: b',',
+            position: TextPosition { offset: 0, line: 1 },
+        };
         if declared.is_some() {
             start.next();
         }
@@ -112,7 +122,7 @@ impl RecordTable {
         let is_number = |name: &String| b".,".iter().any(|mark| plain_number(name, *mark).is_some());
         match (header, separator) {
             (Some(false), Some(separator)) => {
-                parser = Parser { separator, ..start };
+                parser = TolerantCsvParser { separator, ..start };
                 let width = parser.clone().next().map_or(0, |record| record.cells.len());
                 names = (0..width).map(|index| index.to_string()).collect();
             }
@@ -128,14 +138,14 @@ impl RecordTable {
             return Err(too_wide(names.len()));
         }
         let may_have_row_names = header != Some(false) && first.starts_with_quote && !names[0].is_empty();
-        let Parser { separator, position: body, .. } = parser;
+        let TolerantCsvParser { separator, position: body, .. } = parser;
         Ok(Self { bytes, body, separator, names, is_typed: false, may_have_row_names })
     }
 
     /// The records below the header. Only empty lines are skipped.
-    pub(super) fn records(&self) -> impl Iterator<Item = Record<'_>> {
+    pub(super) fn records(&self) -> impl Iterator<Item = TextRecord<'_>> {
         let width = self.names.len();
-        let parser = Parser { bytes: &self.bytes, separator: self.separator, position: self.body };
+        let parser = TolerantCsvParser { bytes: &self.bytes, separator: self.separator, position: self.body };
         parser.map(move |mut record| {
             if self.may_have_row_names && record.starts_with_quote && record.cells.len() == width + 1 {
                 let has_row_name = record.exceeds(width);
@@ -146,17 +156,23 @@ impl RecordTable {
     }
 }
 
-fn configure(key: &'static str, problem: &str) -> Refusal {
-    Refusal::new(key, format!("{problem}: set `{key}`, since a private run does not guess it from the rows"))
+fn configure(key: &'static str, problem: &str) -> TableReadError {
+    TableReadError::new(
+        key,
+        format!("{problem}: set `{key}`, since a private run does not guess it from the rows"),
+    )
 }
 
 /// Finds the first line with at least two values, and returns it with a parser for the lines below it.
-fn find_header(start: Parser<'_>, separator: Option<u8>) -> Result<(Parser<'_>, Record<'_>), Refusal> {
+fn find_header(
+    start: TolerantCsvParser<'_>,
+    separator: Option<u8>,
+) -> Result<(TolerantCsvParser<'_>, TextRecord<'_>), TableReadError> {
     let candidates = separator.as_ref().map_or(&SEPARATORS[..], std::slice::from_ref);
     let mut lines = start;
     loop {
         let split = |separator: &u8| {
-            let mut parser = Parser { separator: *separator, ..lines };
+            let mut parser = TolerantCsvParser { separator: *separator, ..lines };
             parser.next().map(|record| (parser, record))
         };
         let Some((parser, record)) =
@@ -172,13 +188,13 @@ fn find_header(start: Parser<'_>, separator: Option<u8>) -> Result<(Parser<'_>, 
 }
 
 /// Converts text in a known encoding to UTF-8, replacing invalid bytes. Other text is returned as it is.
-fn transcode(mut bytes: Vec<u8>, name: Option<&str>) -> Result<Vec<u8>, Refusal> {
+fn transcode(mut bytes: Vec<u8>, name: Option<&str>) -> Result<Vec<u8>, TableReadError> {
     let (encoding, mark) = match (Encoding::for_bom(&bytes), name, &bytes[..]) {
         (.., [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..]) => {
-            return Err(Refusal::new("encoding", "is UTF-32; save it as UTF-8"));
+            return Err(TableReadError::new("encoding", "is UTF-32; save it as UTF-8"));
         }
         (Some(marked), ..) => marked,
-        (None, Some(name), _) => (text::encoding_named(name)?, 0),
+        (None, Some(name), _) => (decoding::encoding_named(name)?, 0),
         (None, None, [_, 0, ..]) => (UTF_16LE, 0),
         (None, None, [0, ..]) => (UTF_16BE, 0),
         (None, None, _) => (UTF_8, 0),
@@ -191,28 +207,28 @@ fn transcode(mut bytes: Vec<u8>, name: Option<&str>) -> Result<Vec<u8>, Refusal>
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Position {
+struct TextPosition {
     offset: usize,
     line: usize,
 }
 
 /// A CSV parser in which a stray quote is an ordinary character and does not swallow the following rows.
 #[derive(Debug, Clone, Copy)]
-struct Parser<'a> {
+struct TolerantCsvParser<'a> {
     bytes: &'a [u8],
     separator: u8,
-    position: Position,
+    position: TextPosition,
 }
 
-impl<'a> Parser<'a> {
+impl<'a> TolerantCsvParser<'a> {
     /// Reads the next record; `None` at the end of the text.
-    fn next(&mut self) -> Option<Record<'a>> {
+    fn next(&mut self) -> Option<TextRecord<'a>> {
         while let byte @ (b'\r' | b'\n') = *self.bytes.get(self.position.offset)? {
             self.position.offset += 1;
             self.position.line += usize::from(byte == b'\n');
         }
         let starts_with_quote = self.bytes[self.position.offset] == b'"';
-        let mut record = Record { line: self.position.line, cells: Vec::new(), starts_with_quote };
+        let mut record = TextRecord { line: self.position.line, cells: Vec::new(), starts_with_quote };
         loop {
             record.cells.push(self.cell());
             if self.bytes.get(self.position.offset) != Some(&self.separator) {
@@ -222,7 +238,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn map<T>(mut self, mut convert: impl FnMut(Record<'a>) -> T) -> impl Iterator<Item = T> {
+    fn map<T>(mut self, mut convert: impl FnMut(TextRecord<'a>) -> T) -> impl Iterator<Item = T> {
         std::iter::from_fn(move || self.next().map(&mut convert))
     }
 

@@ -4,11 +4,11 @@
 //! chunks, and only a few are in memory at once.
 
 use super::{
-    Refusal, cell,
-    cell::Mark,
-    layout::Layout,
-    packed::{Cells, GAP, TENS, of_word, word_of},
-    parts::{RecordReader, TextPart, TextParts},
+    TableReadError, cell,
+    cell::DecimalMarkHint,
+    chunks::{RecordReader, TextChunk, TextChunker},
+    layout::TableLayout,
+    packed::{EMPTY_CELL, PackedCells, TENS, word_cell, word_id},
 };
 use rayon::prelude::*;
 use std::collections::BTreeMap;
@@ -23,8 +23,8 @@ const RECENT: usize = 16;
 /// The parsed cells of a column, before type inference.
 #[derive(Debug, Default)]
 pub(super) struct RawColumn {
-    /// The cells, each a number or a word id (see [`word_of`]).
-    pub(super) cells: Cells,
+    /// The cells, each a number or a word id (see [`word_id`]).
+    pub(super) cells: PackedCells,
     /// The distinct non-numeric values, in order of first appearance.
     pub(super) words: Vec<String>,
     /// Number of cells with each word id. Entry 0 counts empty cells.
@@ -34,7 +34,7 @@ pub(super) struct RawColumn {
 
 /// The first cell that gave a particular kind of evidence about the decimal mark.
 #[derive(Debug, Clone)]
-pub(super) struct Clue {
+pub(super) struct DecimalMarkClue {
     /// The line on which the cell's row starts.
     pub(super) line: usize,
     pub(super) column: usize,
@@ -43,16 +43,20 @@ pub(super) struct Clue {
 
 /// The first cell seen for each kind of decimal mark evidence.
 #[derive(Debug, Default)]
-pub(super) struct Evidence(BTreeMap<u8, Clue>);
+pub(super) struct DecimalMarkEvidence(BTreeMap<u8, DecimalMarkClue>);
 
-impl Evidence {
-    fn see(&mut self, mark: Mark, line: usize, column: usize, text: &str) {
-        if mark != Mark::None {
-            self.0.entry(mark as u8).or_insert_with(|| Clue { line, column, cell: text.to_owned() });
+impl DecimalMarkEvidence {
+    fn see(&mut self, mark: DecimalMarkHint, line: usize, column: usize, text: &str) {
+        if mark != DecimalMarkHint::None {
+            self.0.entry(mark as u8).or_insert_with(|| DecimalMarkClue {
+                line,
+                column,
+                cell: text.to_owned(),
+            });
         }
     }
 
-    pub(super) fn of(&self, mark: Mark) -> Option<&Clue> {
+    pub(super) fn first_clue(&self, mark: DecimalMarkHint) -> Option<&DecimalMarkClue> {
         self.0.get(&(mark as u8))
     }
 }
@@ -74,7 +78,7 @@ impl RawColumn {
     pub(super) fn truncate(&mut self, rows: usize) {
         let mut rest = Vec::new();
         self.cells.append_to(&mut rest, rows..self.cells.len());
-        rest.into_iter().filter_map(word_of).for_each(|word| self.counts[word] -= 1);
+        rest.into_iter().filter_map(word_id).for_each(|word| self.counts[word] -= 1);
         self.cells.truncate(rows);
     }
 
@@ -89,17 +93,17 @@ impl RawColumn {
     }
 
     /// Appends the cells of the next chunk, translating its word ids to this column's.
-    fn append(&mut self, part: PartColumn) {
-        let PartColumn { mut cells, decimals, words, has_words, .. } = part;
+    fn append(&mut self, part: ChunkColumn) {
+        let ChunkColumn { mut cells, decimals, words, has_words, .. } = part;
         if has_words {
             let places: Vec<u32> =
                 std::iter::once(0).chain(words.into_iter().map(|word| self.number_of(word))).collect();
             self.counts.resize(self.words.len() + 1, 0);
             for cell in &mut cells {
-                if let Some(word) = word_of(*cell) {
+                if let Some(word) = word_id(*cell) {
                     let place = places[word];
                     self.counts[place as usize] += 1;
-                    *cell = of_word(place);
+                    *cell = word_cell(place);
                 }
             }
         }
@@ -109,7 +113,7 @@ impl RawColumn {
 
 /// The cells of one column within one chunk.
 #[derive(Debug)]
-struct PartColumn {
+struct ChunkColumn {
     cells: Vec<f64>,
     /// Maximum number of decimal places.
     decimals: u8,
@@ -120,7 +124,7 @@ struct PartColumn {
     recent: [(u128, u32); RECENT],
 }
 
-impl PartColumn {
+impl ChunkColumn {
     fn new(rows: usize) -> Self {
         let cells = Vec::with_capacity(rows);
         let recent = [(0, 0); RECENT];
@@ -129,7 +133,7 @@ impl PartColumn {
 
     fn gap(&mut self) {
         self.has_words = true;
-        self.cells.push(GAP);
+        self.cells.push(EMPTY_CELL);
     }
 
     /// Appends a non-numeric cell. Returns the word if this is its first occurrence.
@@ -146,7 +150,7 @@ impl PartColumn {
             }
             None => self.number_of(cell),
         };
-        self.cells.push(of_word(number));
+        self.cells.push(word_cell(number));
         self.words.get(known).map(String::as_str)
     }
 
@@ -171,15 +175,15 @@ fn short(word: &[u8]) -> Option<u128> {
 
 /// A parsed number and details of its notation.
 #[derive(Clone, Copy)]
-struct Digits {
+struct ParsedNumber {
     x: f64,
-    mark: Mark,
+    mark: DecimalMarkHint,
     /// Number of decimal places.
     decimals: u8,
 }
 
 /// Parses a number without a unit or thousands separators, and notes whether its decimal mark is ambiguous.
-fn plain(cell: &[u8], decimal: u8) -> Option<Digits> {
+fn plain(cell: &[u8], decimal: u8) -> Option<ParsedNumber> {
     let digits = cell.strip_prefix(b"-").unwrap_or(cell);
     if !(1..=40).contains(&digits.len())
         || digits.len() > 1 && digits[0] == b'0' && digits[1].is_ascii_digit()
@@ -211,19 +215,19 @@ fn plain(cell: &[u8], decimal: u8) -> Option<Digits> {
             && digits[at + 1..].iter().all(u8::is_ascii_digit)
     });
     let mark = match (at, either, decimal) {
-        (None, ..) => Mark::None,
-        (_, false, b'.') => Mark::Point,
-        (_, false, _) => Mark::Comma,
-        (_, true, b'.') => Mark::EitherPoint,
-        _ => Mark::EitherComma,
+        (None, ..) => DecimalMarkHint::None,
+        (_, false, b'.') => DecimalMarkHint::Point,
+        (_, false, _) => DecimalMarkHint::Comma,
+        (_, true, b'.') => DecimalMarkHint::EitherPoint,
+        _ => DecimalMarkHint::EitherComma,
     };
     let is_plain = !digits.iter().any(|byte| b"eE+-".contains(byte));
     let decimals = at.map_or(0, |at| (digits.len() - at - 1) as u8);
-    x.is_finite().then_some(Digits { x, mark, decimals: if is_plain { decimals } else { UNKNOWN } })
+    x.is_finite().then_some(ParsedNumber { x, mark, decimals: if is_plain { decimals } else { UNKNOWN } })
 }
 
 /// Reads a cell of digits without a unit or thousands separators, and reports its evidence for the decimal mark.
-pub(super) fn plain_number(cell: &str, decimal: u8) -> Option<(f64, Mark)> {
+pub(super) fn plain_number(cell: &str, decimal: u8) -> Option<(f64, DecimalMarkHint)> {
     plain(cell.as_bytes(), decimal).map(|digits| (digits.x, digits.mark))
 }
 
@@ -237,7 +241,7 @@ fn trimmed(cell: &[u8]) -> &[u8] {
 
 /// Scans the cell that starts at `from` in a single pass. Returns its end offset and, if it is a simple
 /// number, its value.
-fn scan(line: &[u8], from: usize, separator: u8, decimal: u8) -> (usize, Option<Digits>) {
+fn scan(line: &[u8], from: usize, separator: u8, decimal: u8) -> (usize, Option<ParsedNumber>) {
     let negative = line.get(from) == Some(&b'-');
     let first = from + usize::from(negative);
     let mut at = first;
@@ -266,18 +270,18 @@ fn scan(line: &[u8], from: usize, separator: u8, decimal: u8) -> (usize, Option<
     let either =
         behind == 3 && dot.is_some_and(|dot| (1..=3).contains(&(dot - first))) && line[first] != b'0';
     let mark = match (dot, either, decimal) {
-        (None, ..) => Mark::None,
-        (_, false, b'.') => Mark::Point,
-        (_, false, _) => Mark::Comma,
-        (_, true, b'.') => Mark::EitherPoint,
-        _ => Mark::EitherComma,
+        (None, ..) => DecimalMarkHint::None,
+        (_, false, b'.') => DecimalMarkHint::Point,
+        (_, false, _) => DecimalMarkHint::Comma,
+        (_, true, b'.') => DecimalMarkHint::EitherPoint,
+        _ => DecimalMarkHint::EitherComma,
     };
-    (at, Some(Digits { x: if negative { -x } else { x }, mark, decimals: behind as u8 }))
+    (at, Some(ParsedNumber { x: if negative { -x } else { x }, mark, decimals: behind as u8 }))
 }
 
 /// Returns whether the file looks truncated: its last row is short and has no line end. A short line after an
 /// empty line is a note instead.
-fn is_cut(text: &[u8], cells: usize, width: usize) -> bool {
+fn is_truncated(text: &[u8], cells: usize, width: usize) -> bool {
     let before = memchr::memrchr(b'\n', text).map_or(&b""[..], |end| &text[..end]);
     let before = before.strip_suffix(b"\r").unwrap_or(before);
     cells < width && !text.ends_with(b"\n") && !before.ends_with(b"\n")
@@ -285,26 +289,30 @@ fn is_cut(text: &[u8], cells: usize, width: usize) -> bool {
 
 /// The parsed contents of a table.
 #[derive(Debug, Default)]
-pub(super) struct Rows {
+pub(super) struct ParsedRows {
     pub(super) columns: Vec<RawColumn>,
     pub(super) len: usize,
     /// The line on which each row starts.
     pub(super) lines: Vec<u32>,
     /// Number of note lines below the table.
     pub(super) below: usize,
-    pub(super) evidence: Evidence,
+    pub(super) evidence: DecimalMarkEvidence,
 }
 
 /// Parses all chunks in parallel batches and joins them in order. Returns `None` if the text is not UTF-8.
-pub(super) fn read(mut parts: TextParts<'_>, layout: &Layout, decimal: u8) -> Result<Option<Rows>, Refusal> {
+pub(super) fn read(
+    mut parts: TextChunker<'_>,
+    layout: &TableLayout,
+    decimal: u8,
+) -> Result<Option<ParsedRows>, TableReadError> {
     let columns = (0..layout.width).map(|_| RawColumn::default()).collect();
-    let mut whole = Rows { columns, ..Rows::default() };
+    let mut whole = ParsedRows { columns, ..ParsedRows::default() };
     let at_once = PARTS * rayon::current_num_threads();
-    let mut these = parts.some(at_once)?;
+    let mut these = parts.next_chunks(at_once)?;
     while !these.is_empty() {
-        let all = || these.par_iter().map(|part| PartRows::read(part, layout, decimal)).collect::<Vec<_>>();
-        let (next, read) = rayon::join(|| parts.some(at_once), all);
-        let read: Option<Vec<PartRows<'_>>> = read.into_iter().collect::<Result<_, Refusal>>()?;
+        let all = || these.par_iter().map(|part| ChunkRows::read(part, layout, decimal)).collect::<Vec<_>>();
+        let (next, read) = rayon::join(|| parts.next_chunks(at_once), all);
+        let read: Option<Vec<ChunkRows<'_>>> = read.into_iter().collect::<Result<_, TableReadError>>()?;
         let Some(read) = read else { return Ok(None) };
         whole.append(read);
         these = next?;
@@ -314,9 +322,9 @@ pub(super) fn read(mut parts: TextParts<'_>, layout: &Layout, decimal: u8) -> Re
     Ok(Some(whole))
 }
 
-impl Rows {
-    fn append(&mut self, parts: Vec<PartRows<'_>>) {
-        let mut columns: Vec<Vec<PartColumn>> = self.columns.iter().map(|_| Vec::new()).collect();
+impl ParsedRows {
+    fn append(&mut self, parts: Vec<ChunkRows<'_>>) {
+        let mut columns: Vec<Vec<ChunkColumn>> = self.columns.iter().map(|_| Vec::new()).collect();
         for part in parts {
             for (mark, clue) in part.evidence.0 {
                 self.evidence.0.entry(mark).or_insert(clue);
@@ -332,14 +340,14 @@ impl Rows {
 }
 
 /// The parsed rows of one chunk.
-struct PartRows<'a> {
-    layout: &'a Layout,
+struct ChunkRows<'a> {
+    layout: &'a TableLayout,
     decimal: u8,
     /// Number of title, header and unit records still to skip.
     skip: usize,
-    columns: Vec<PartColumn>,
+    columns: Vec<ChunkColumn>,
     lines: Vec<u32>,
-    evidence: Evidence,
+    evidence: DecimalMarkEvidence,
     /// Bit set of the kinds of decimal mark evidence seen so far.
     seen: u8,
     last_cells: usize,
@@ -347,9 +355,9 @@ struct PartRows<'a> {
     sparse: Vec<(usize, csv::ByteRecord)>,
 }
 
-impl<'a> PartRows<'a> {
+impl<'a> ChunkRows<'a> {
     /// Parses a chunk. Returns `None` if it is not UTF-8.
-    fn read(part: &TextPart, layout: &'a Layout, decimal: u8) -> Result<Option<Self>, Refusal> {
+    fn read(part: &TextChunk, layout: &'a TableLayout, decimal: u8) -> Result<Option<Self>, TableReadError> {
         let bytes = &part.bytes[..];
         if std::str::from_utf8(bytes).is_err() {
             return Ok(None);
@@ -364,9 +372,9 @@ impl<'a> PartRows<'a> {
             layout,
             decimal,
             skip: if part.is_first { above } else { 0 },
-            columns: (0..layout.width).map(|_| PartColumn::new(expected + expected / 32)).collect(),
+            columns: (0..layout.width).map(|_| ChunkColumn::new(expected + expected / 32)).collect(),
             lines: Vec::new(),
-            evidence: Evidence::default(),
+            evidence: DecimalMarkEvidence::default(),
             seen: 0,
             last_cells: layout.width,
             sparse: Vec::new(),
@@ -381,8 +389,9 @@ impl<'a> PartRows<'a> {
         }
         if !part.is_last {
             rows.flush()?;
-        } else if is_cut(bytes, if rows.sparse.is_empty() { rows.last_cells } else { 1 }, layout.width) {
-            return Err(Refusal::new("damaged", "the last line ends early: is the file cut off?"));
+        } else if is_truncated(bytes, if rows.sparse.is_empty() { rows.last_cells } else { 1 }, layout.width)
+        {
+            return Err(TableReadError::new("damaged", "the last line ends early: is the file cut off?"));
         }
         Ok(Some(rows))
     }
@@ -391,7 +400,7 @@ impl<'a> PartRows<'a> {
         let cell = match trimmed(cell) {
             // Removes the apostrophe that `predict` added.
             guarded @ [b'\'', ..] => {
-                std::str::from_utf8(guarded).map_or(guarded, |text| cell::unguard(text).as_bytes())
+                std::str::from_utf8(guarded).map_or(guarded, |text| cell::unescape_formula(text).as_bytes())
             }
             cell => cell,
         };
@@ -401,28 +410,28 @@ impl<'a> PartRows<'a> {
             self.number(at, digits, cell, line);
         } else if let Some(word) = self.columns[at].word(cell)
             && !cell::is_date(word)
-            && let Some(bare) = cell::bare(word)
+            && let Some(bare) = cell::split_unit(word)
         {
-            self.evidence.see(cell::mark(&bare.text), line, at, word);
+            self.evidence.see(cell::decimal_mark_hint(&bare.text), line, at, word);
         }
     }
 
-    fn number(&mut self, at: usize, digits: Digits, cell: &[u8], line: usize) {
-        let Digits { x, mark, decimals } = digits;
+    fn number(&mut self, at: usize, digits: ParsedNumber, cell: &[u8], line: usize) {
+        let ParsedNumber { x, mark, decimals } = digits;
         let column = &mut self.columns[at];
         column.cells.push(x);
         column.decimals = column.decimals.max(decimals);
-        if mark != Mark::None && self.seen & 1 << mark as u8 == 0 {
+        if mark != DecimalMarkHint::None && self.seen & 1 << mark as u8 == 0 {
             self.seen |= 1 << mark as u8;
             self.evidence.see(mark, line, at, &String::from_utf8_lossy(cell));
         }
     }
 
-    fn row(&mut self, record: &csv::ByteRecord, line: usize) -> Result<(), Refusal> {
+    fn row(&mut self, record: &csv::ByteRecord, line: usize) -> Result<(), TableReadError> {
         let width = self.layout.width;
         if record.iter().skip(width).any(|cell| !cell.trim_ascii().is_empty()) {
             let said = format!("line {line} has {} cells, expected {width}", record.len());
-            return Err(Refusal::new("separator", said));
+            return Err(TableReadError::new("separator", said));
         }
         (0..width).for_each(|at| self.cell(at, record.get(at).unwrap_or(b""), line));
         self.close(record.len(), line);
@@ -434,12 +443,12 @@ impl<'a> PartRows<'a> {
         self.lines.push(line as u32);
     }
 
-    fn flush(&mut self) -> Result<(), Refusal> {
+    fn flush(&mut self) -> Result<(), TableReadError> {
         let sparse = std::mem::take(&mut self.sparse);
         sparse.iter().try_for_each(|(line, record)| self.row(record, *line))
     }
 
-    fn record(&mut self, record: &csv::ByteRecord, line: usize) -> Result<(), Refusal> {
+    fn record(&mut self, record: &csv::ByteRecord, line: usize) -> Result<(), TableReadError> {
         let filled = record.iter().filter(|cell| !cell.trim_ascii().is_empty()).take(2).count();
         if filled == 0 {
             return Ok(());
@@ -456,7 +465,7 @@ impl<'a> PartRows<'a> {
         self.row(record, line)
     }
 
-    fn unquoted(&mut self, bytes: &[u8], first_line: usize) -> Result<(), Refusal> {
+    fn unquoted(&mut self, bytes: &[u8], first_line: usize) -> Result<(), TableReadError> {
         let separator = self.layout.separator;
         let width = self.layout.width;
         let mut from = 0;

@@ -5,11 +5,11 @@
 //! header and the number of rows.
 
 use super::{
-    Refusal, TableKeys, TableSource, access,
-    encode::{CellReader, Encoder, Fault},
-    header::Header,
+    TableOptions, TableReadError, TableSource, access,
+    encode::{BlankReason, CellReader, RecordEncoder},
+    header::TableHeader,
     listing::{TableFiles, locate},
-    load::{Rows, SelectedRows, columns},
+    load::{RowSelection, SelectedRows, table_schema},
     records::RecordTable,
 };
 use crate::{DataError, Dataset, Split, blank::BLANK, error::plural};
@@ -20,47 +20,53 @@ use std::{collections::BTreeMap, fmt::Write as _};
 const LISTED_FAULTS: usize = 5;
 
 /// For each problem, the number of affected rows and the first affected line.
-type Faults<'a> = BTreeMap<Fault<'a>, (usize, usize)>;
+type BlankCounts<'a> = BTreeMap<BlankReason<'a>, (usize, usize)>;
 
 /// Loads one split.
 pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Result<Dataset, DataError> {
-    let table_schema = columns(schema)?;
+    let table_schema = table_schema(schema)?;
     let held_out = source.test.as_ref().filter(|_| split == Split::Test);
     let tables = locate(source, held_out.unwrap_or(&source.path), held_out.is_some())?;
     let has_clients = source.keys.key.is_some() || tables.len() > 1;
-    let mut loader = Loader {
+    let mut loader = TolerantLoader {
         schema: table_schema,
         keys: &source.keys,
         is_held_out: held_out.is_some(),
-        selected: SelectedRows::new(if source.test.is_some() { Rows::All } else { Rows::Of(split) }),
-        faults: Faults::new(),
+        selected: SelectedRows::new(if source.test.is_some() {
+            RowSelection::All
+        } else {
+            RowSelection::Of(split)
+        }),
+        faults: BlankCounts::new(),
     };
     for TableFiles { path, name, files, .. } in &tables {
         let table = RecordTable::open(files, path, &source.keys)?;
         loader.add(&table, name).map_err(DataError::table(path))?;
     }
-    let Loader { selected, faults, .. } = loader;
+    let TolerantLoader { selected, faults, .. } = loader;
     if selected.labels.is_empty() {
         let text = "has too few rows (every tenth row is held out)";
-        return Err(DataError::table(&source.path)(Refusal::new("path", text).at(text)));
+        return Err(DataError::table(&source.path)(
+            TableReadError::new("path", text).with_public_message(text),
+        ));
     }
     let line = summary(selected.labels.len(), table_schema, &faults);
-    Ok(selected.into_dataset(schema, has_clients).read_as(line))
+    Ok(selected.into_dataset(schema, has_clients).with_summary(line))
 }
 
-struct Loader<'a> {
+struct TolerantLoader<'a> {
     schema: &'a TableSchema,
-    keys: &'a TableKeys,
+    keys: &'a TableOptions,
     is_held_out: bool,
     selected: SelectedRows,
-    faults: Faults<'a>,
+    faults: BlankCounts<'a>,
 }
 
-impl Loader<'_> {
+impl TolerantLoader<'_> {
     /// Adds the selected rows of a table. They belong to the client `name` unless `key` names a column.
-    fn add(&mut self, table: &RecordTable, name: &str) -> Result<(), Refusal> {
-        let header = Header(&table.names);
-        let encoder = Encoder::new(table, self.schema, self.keys)?;
+    fn add(&mut self, table: &RecordTable, name: &str) -> Result<(), TableReadError> {
+        let header = TableHeader(&table.names);
+        let encoder = RecordEncoder::new(table, self.schema, self.keys)?;
         if !self.is_held_out {
             access::check_left_out_exist(header, self.keys)?;
         }
@@ -85,7 +91,7 @@ impl Loader<'_> {
 }
 
 /// Formats a one-line summary for the site's log.
-fn summary(rows: usize, schema: &TableSchema, faults: &Faults<'_>) -> String {
+fn summary(rows: usize, schema: &TableSchema, faults: &BlankCounts<'_>) -> String {
     let label = schema.label.name.escape_debug();
     let inputs = plural(schema.columns.len(), "input column");
     let mut line = format!("{}, {inputs}, predicts {label}", plural(rows, "row"));
@@ -97,7 +103,7 @@ fn summary(rows: usize, schema: &TableSchema, faults: &Faults<'_>) -> String {
     let _ = write!(line, "; warning: {blank} of them {verbs} nothing");
     let mut faults: Vec<_> = faults.iter().collect();
     faults.sort_by_key(|(_, (count, _))| std::cmp::Reverse(*count));
-    for (Fault { column, problem }, (count, first)) in faults.into_iter().take(LISTED_FAULTS) {
+    for (BlankReason { column, problem }, (count, first)) in faults.into_iter().take(LISTED_FAULTS) {
         let place =
             if column.is_empty() { String::new() } else { format!(", column {}", column.escape_debug()) };
         let _ = write!(line, "; {count} like line {first}{place}: {problem}");
@@ -133,10 +139,10 @@ pub(crate) fn file_labels(
     bytes: Vec<u8>,
     file: &str,
     labels: &[&str],
-) -> Result<Vec<(String, String)>, Refusal> {
-    let keys = TableKeys { header: Some(true), ..TableKeys::default() };
+) -> Result<Vec<(String, String)>, TableReadError> {
+    let keys = TableOptions { header: Some(true), ..TableOptions::default() };
     let table = RecordTable::parse(bytes, &keys)?;
-    let header = Header(&table.names);
+    let header = TableHeader(&table.names);
     let (Some(file), Some(label)) = (header.find(file), labels.iter().find_map(|name| header.find(name)))
     else {
         return Ok(Vec::new());

@@ -1,9 +1,9 @@
 //! Tests natural clients that come from the data: one folder per client, and LEAF files.
 
-use data::{Both, DataInfo, Dataset, Inputs, Source, Split, detect, partition};
+use data::{BatchInputs, DataInfo, DataSource, Dataset, Split, TrainTestSplit, detect, partition};
 use image::{GrayImage, Luma, Rgb, RgbImage};
 use serde_json::{Value, json};
-use spec::{DataSpec, PartitionSpec, Predicts, Size, schema::Schema};
+use spec::{DataSpec, ImageSize, PartitionSpec, PredictionTarget, schema::Schema};
 use std::{collections::BTreeMap, path::Path};
 use tempfile::TempDir;
 
@@ -17,7 +17,7 @@ fn folder(files: &[(&str, String)]) -> TempDir {
     folder
 }
 
-fn load(path: &Path, run: &DataSpec) -> Result<Both, String> {
+fn load(path: &Path, run: &DataSpec) -> Result<TrainTestSplit, String> {
     let (_, source) = detect(path).map_err(|error| error.to_string())?;
     source.load_both(run).map_err(|error| error.to_string())
 }
@@ -45,7 +45,7 @@ fn table(rows: usize) -> String {
 fn a_folder_of_tables_is_a_client() {
     let files =
         folder(&[("north/2023.csv", table(20)), ("north/2024.csv", table(10)), ("south/a.csv", table(40))]);
-    let Both { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!((clients(&train), test.len()), (counts(&[("north", 27), ("south", 36)]), 7));
 }
 
@@ -53,7 +53,7 @@ fn a_folder_of_tables_is_a_client() {
 fn train_and_test_are_no_clients() {
     for names in [["train.csv", "test.csv"], ["train/a.csv", "val/a.csv"]] {
         let files = folder(&[(names[0], table(30)), (names[1], table(12))]);
-        let Both { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
+        let TrainTestSplit { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
         assert_eq!((train.len(), test.len(), train.keys()), (30, 12, None), "{names:?}");
     }
 }
@@ -70,7 +70,7 @@ fn tables_that_each_client_has_divided_are_refused() {
         assert!(refusal.contains("`train/CLIENT.csv` and `test/CLIENT.csv`"), "{refusal}");
     }
     let files = folder(&["train/a.csv", "train/b.csv", "test/a.csv"].map(|name| (name, table(20))));
-    let Both { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!((clients(&train), test.len()), (counts(&[("a", 20), ("b", 20)]), 20));
 }
 
@@ -99,7 +99,7 @@ fn a_folder_of_classes_is_a_client() {
     draw("clinic-a/good", 10);
     draw("clinic-a/bad", 5);
     draw("clinic-b/good", 20);
-    let Both { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!(clients(&train), counts(&[("clinic-a", 14), ("clinic-b", 18)]));
     assert_eq!((train.class_histogram(), test.len()), (vec![5, 27], 3));
     draw("clinic-c/poodle", 3);
@@ -130,13 +130,14 @@ fn leafs_images_are_images_of_their_writers() {
         ("data/all_data/0.json", leaf(&[writer("f_01", 24), writer("f_00", 9)])),
         ("data/all_data/1.json", leaf(&[writer("f_02", 30)])),
     ]);
-    let Both { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!(*train.info(), DataInfo::Images { channels: 1, height: 28, width: 28, classes: 12 });
     assert_eq!((clients(&train), test.len()), (counts(&[("f_00", 9), ("f_01", 22), ("f_02", 27)]), 5));
     let parts = partition(&train, &PartitionSpec::Natural {}, 3, 1).unwrap();
     assert_eq!(parts.iter().map(Vec::len).collect::<Vec<_>>(), [27, 22, 9]);
     // The second digit of a writer is a 1: pixel 3 is (31 + 21) / 255.
-    let (scale, data::resident::Store::Pixels { bytes, .. }) = (train.normalisation(), &train.parts().store)
+    let (scale, data::resident::InputStore::Pixels { bytes, .. }) =
+        (train.normalisation(), &train.parts().store)
     else {
         panic!("no pixels")
     };
@@ -161,14 +162,14 @@ fn leafs_numbers_are_columns_and_its_texts_are_windows() {
     };
     let classes =
         folder(&[("train/a.json", user(|i| (i % 3).into())), ("test/a.json", user(|i| (i % 3).into()))]);
-    let Both { train, test, .. } = load(classes.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, test, .. } = load(classes.path(), &DataSpec::default()).unwrap();
     // The constant column is left out.
     assert_eq!((train.info(), test.len()), (&DataInfo::Features { dimension: 2, classes: 3 }, 11));
-    let run = DataSpec { predicts: Some(Predicts::Number), ..DataSpec::default() };
-    let Both { train, .. } = load(classes.path(), &run).unwrap();
+    let run = DataSpec { predicts: Some(PredictionTarget::Number), ..DataSpec::default() };
+    let TrainTestSplit { train, .. } = load(classes.path(), &run).unwrap();
     assert_eq!(*train.info(), DataInfo::Quantity { dimension: 2 }, "whole numbers, but no classes");
     let numbers = folder(&[("a.json", user(|i| (i as f64 + 0.5).into()))]);
-    let Both { train, .. } = load(&numbers.path().join("a.json"), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, .. } = load(&numbers.path().join("a.json"), &DataSpec::default()).unwrap();
     assert_eq!(*train.info(), DataInfo::Quantity { dimension: 2 });
 
     let speech = "to be or not to be";
@@ -176,10 +177,10 @@ fn leafs_numbers_are_columns_and_its_texts_are_windows() {
     let next = (0..10).map(|at| speech[at + 8..at + 9].into()).collect();
     let texts = folder(&[("all_data/a.json", leaf(&[("HAMLET", windows, next)]))]);
     let run = DataSpec { sequence: 8, ..DataSpec::default() };
-    let Both { train, test, .. } = load(texts.path(), &run).unwrap();
+    let TrainTestSplit { train, test, .. } = load(texts.path(), &run).unwrap();
     assert_eq!((train.len(), test.len(), clients(&train)), (9, 1, counts(&[("HAMLET", 9)])));
     let batch = train.batch(&[0], None);
-    let Inputs::Tokens(tokens) = batch.inputs else { panic!("no text") };
+    let BatchInputs::Tokens(tokens) = batch.inputs else { panic!("no text") };
     assert_eq!((&tokens[1..], tokens.len()), (&batch.labels[..7], 8));
     let refusal = load(texts.path(), &DataSpec::default()).unwrap_err();
     assert!(refusal.contains("sequence is 80; expected 8"), "{refusal}");
@@ -193,7 +194,7 @@ fn leafs_zeros_and_ones_are_no_images() {
     };
     let text = leaf(&[("a", (0..30).map(row).collect(), (0..30).map(|i| json!(i % 2)).collect())]);
     let files = folder(&[("all_data/a.json", text)]);
-    let Both { train, .. } = load(files.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!(*train.info(), DataInfo::Features { dimension: 100, classes: 2 });
 }
 
@@ -212,11 +213,11 @@ fn leafs_tweets_are_columns_of_their_words() {
         ("data/train/all_data_niid_1_keep_5_train_9.json", leaf(&[of("ann", 12), of("bob", 6)])),
         ("data/test/all_data_niid_1_keep_5_test_9.json", leaf(&[of("ann", 2), of("bob", 3)])),
     ]);
-    let Both { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!((clients(&train), test.len()), (counts(&[("ann", 12), ("bob", 6)]), 5));
     // The words are lyx, is, cool, !, i, miss and you. Their hashes do not collide.
     assert_eq!(*train.info(), DataInfo::Features { dimension: 7, classes: 2 });
-    let Inputs::Dense(rows) = train.batch(&[0, 1, 2], None).inputs else { panic!("no numbers") };
+    let BatchInputs::Dense(rows) = train.batch(&[0, 1, 2], None).inputs else { panic!("no numbers") };
     let common = |a: usize, b: usize| (0..7).filter(|at| rows[a * 7 + at] == rows[b * 7 + at]).count();
     assert_eq!([common(0, 1), common(0, 2), common(1, 2)], [0, 2, 5], "words are found in any case");
     let short = folder(&[("a.json", leaf(&[("a", vec![json!(["1", "2"])], vec![json!(0)])]))]);
@@ -239,14 +240,14 @@ fn leafs_celebrities_are_the_images_that_their_files_name() {
     for name in names(1).chain(names(11)) {
         RgbImage::from_pixel(6, 8, Rgb([200, 100, 50])).save(images.join(name)).unwrap();
     }
-    let run = DataSpec { size: Some(Size::Square(4)), ..DataSpec::default() };
+    let run = DataSpec { size: Some(ImageSize::Square(4)), ..DataSpec::default() };
     for path in [files.path().to_owned(), files.path().join("data"), files.path().join("data/all_data")] {
-        let Both { train, test, .. } = load(&path, &run).unwrap();
+        let TrainTestSplit { train, test, .. } = load(&path, &run).unwrap();
         assert_eq!(*train.info(), DataInfo::Images { channels: 3, height: 4, width: 4, classes: 2 });
         assert_eq!((clients(&train), test.len()), (counts(&[("2880", 9), ("2937", 9)]), 2));
         assert_eq!(train.class_histogram(), [10, 8]);
     }
-    let Both { train, .. } = load(files.path(), &DataSpec::default()).unwrap();
+    let TrainTestSplit { train, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!(*train.info(), DataInfo::Images { channels: 3, height: 8, width: 6, classes: 2 });
 }
 
@@ -257,7 +258,7 @@ fn leafs_held_out_texts_are_fewer_than_it_says() {
     let test = texts(3).replace("\"num_samples\":[3]", "\"num_samples\":[82]");
     let files = folder(&[("train/a.json", texts(9)), ("test/a.json", test)]);
     let run = DataSpec { sequence: 8, ..DataSpec::default() };
-    let Both { train, test, .. } = load(files.path(), &run).unwrap();
+    let TrainTestSplit { train, test, .. } = load(files.path(), &run).unwrap();
     assert_eq!((train.len(), test.len()), (9, 3));
 }
 
@@ -283,9 +284,9 @@ fn a_damaged_file_of_leafs_is_named_with_the_place() {
 #[test]
 fn a_site_tells_of_leafs_files_what_it_tells_of_others() {
     let files = folder(&[("all_data/a.json", leaf(&[writer("a", 24)]))]);
-    let source = Source::Leaf { path: files.path().to_owned() };
-    let told = source.tell(&DataSpec::default(), "site").unwrap();
-    let agreed = spec::schema::agree_on(told).unwrap().schema;
+    let source = DataSource::Leaf { path: files.path().to_owned() };
+    let told = source.describe_for_schema(&DataSpec::default(), "site").unwrap();
+    let agreed = spec::schema::negotiate_schema(told).unwrap().schema;
     let run = DataSpec { schema: Some(agreed.clone()), ..DataSpec::default() };
     assert_eq!(source.load_for(&run, Split::Train).unwrap().schema(), Some(&agreed));
 }

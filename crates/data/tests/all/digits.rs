@@ -1,16 +1,16 @@
 //! Tests that the synthetic digits are deterministic, learnable and not trivial.
 
-use data::{DataInfo, Dataset, Inputs, Source, Split};
+use data::{BatchInputs, DataInfo, DataSource, Dataset, Split};
 
-fn digits(train: usize, seed: u64) -> Source {
-    Source::Digits { train, test: 1000, seed }
+fn digits(train: usize, seed: u64) -> DataSource {
+    DataSource::Digits { train, test: 1000, seed }
 }
 
 fn dense(data: &Dataset) -> Vec<f32> {
     let all: Vec<usize> = (0..data.len()).collect();
     match data.batch(&all, None).inputs {
-        Inputs::Dense(values) => values,
-        Inputs::Tokens(_) => panic!("digits are images"),
+        BatchInputs::Dense(values) => values,
+        BatchInputs::Tokens(_) => panic!("digits are images"),
     }
 }
 

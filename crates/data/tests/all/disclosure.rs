@@ -1,12 +1,12 @@
 //! Tests that a cell cannot be inferred from a site's data description, or from the difference between two
 //! descriptions.
 
-use data::{DescriptionHistory, Source, Split};
+use data::{DataSource, DescriptionHistory, Split};
 use image::{GrayImage, Luma};
 use serde_json::json;
 use spec::{
-    DataSpec, Predicts,
-    schema::{ColumnFacts, Description, Site, agree_on},
+    DataSpec, PredictionTarget,
+    schema::{ColumnSummary, SiteDescription, TableDescription, negotiate_schema},
 };
 use std::{fmt::Write as _, fs};
 use tempfile::TempDir;
@@ -24,7 +24,7 @@ impl Ward {
         Self { folder: TempDir::new().unwrap(), history }
     }
 
-    fn write(&self, rows: usize, cells: impl Fn(usize) -> String) -> Source {
+    fn write(&self, rows: usize, cells: impl Fn(usize) -> String) -> DataSource {
         let path = self.folder.path().join("ward.csv");
         let mut text = "age,dose,diagnosis\n".to_owned();
         (0..rows).for_each(|row| writeln!(text, "{},{}", 20 + row * 31 % 70, cells(row)).unwrap());
@@ -32,14 +32,19 @@ impl Ward {
         data::detect(&path).unwrap().1
     }
 
-    fn describe(&mut self, source: &Source, run: &DataSpec, earlier: &[Site]) -> Site {
+    fn describe(
+        &mut self,
+        source: &DataSource,
+        run: &DataSpec,
+        earlier: &[SiteDescription],
+    ) -> SiteDescription {
         let mut history: DescriptionHistory = serde_json::from_str(&self.history).unwrap();
         let site = history.describe(source, run, "a", earlier).unwrap().remove(0);
         self.history = serde_json::to_string(&history).unwrap();
         site
     }
 
-    fn dose(&mut self, rows: usize, dose: impl Fn(usize) -> String) -> ColumnFacts {
+    fn dose(&mut self, rows: usize, dose: impl Fn(usize) -> String) -> ColumnSummary {
         let source = self.write(rows, |row| format!("{},{}", dose(row), diagnosis(row)));
         table(self.describe(&source, &DataSpec::default(), &[])).columns.remove(1).told
     }
@@ -49,13 +54,13 @@ fn diagnosis(row: usize) -> &'static str {
     ["benign", "malignant"][row % 2]
 }
 
-fn table(site: Site) -> Description {
-    let Site::Table(table) = site else { panic!("not a table") };
+fn table(site: SiteDescription) -> TableDescription {
+    let SiteDescription::Table(table) = site else { panic!("not a table") };
     table
 }
 
-fn count(facts: &ColumnFacts) -> u64 {
-    let (ColumnFacts::Number { moments, .. } | ColumnFacts::YesNo { moments, .. }) = facts else {
+fn count(facts: &ColumnSummary) -> u64 {
+    let (ColumnSummary::Number { moments, .. } | ColumnSummary::YesNo { moments, .. }) = facts else {
         panic!("no sums")
     };
     moments.count
@@ -84,7 +89,7 @@ fn an_outlier_or_a_unit_in_one_cell_is_not_revealed() {
     assert_eq!((count(&dose("30")), count(&dose("90000"))), (40, 0));
     assert_eq!(dose("3 HIV"), dose("3"));
     let with_unit = Ward::new().dose(40, |row| format!("{} mg", row % 7));
-    assert!(matches!(with_unit, ColumnFacts::Number { unit: Some(unit), .. } if unit == "mg"));
+    assert!(matches!(with_unit, ColumnSummary::Number { unit: Some(unit), .. } if unit == "mg"));
 }
 
 #[test]
@@ -92,11 +97,11 @@ fn a_withheld_column_is_left_out_unless_another_site_has_sums() {
     let site = |name: &str, every: usize| {
         let ward = Ward::new();
         let source = ward.write(40, |row| format!("{},{}", u8::from(row % every == 0) * 85, diagnosis(row)));
-        source.tell(&DataSpec::default(), name).unwrap().remove(0)
+        source.describe_for_schema(&DataSpec::default(), name).unwrap().remove(0)
     };
-    let alone = agree_on(vec![site("a", 40)]).unwrap();
+    let alone = negotiate_schema(vec![site("a", 40)]).unwrap();
     assert!(alone.schema.columns() == 1 && alone.notes[0].contains("give it a `range`"), "{alone:?}");
-    assert_eq!(agree_on(vec![site("a", 40), site("b", 3)]).unwrap().schema.columns(), 2);
+    assert_eq!(negotiate_schema(vec![site("a", 40), site("b", 3)]).unwrap().schema.columns(), 2);
 }
 
 #[test]
@@ -108,7 +113,8 @@ fn a_rare_class_is_neither_named_nor_located() {
         let (sites, notes) = data::describe_site(&source, &DataSpec::default(), "a").unwrap();
         assert!(notes.concat().contains(rare), "the owner is told: {notes:?}");
         assert_eq!(source.load_both(&DataSpec::default()).unwrap().train.class_histogram().len(), 3);
-        let run = DataSpec { schema: Some(agree_on(sites.clone()).unwrap().schema), ..DataSpec::default() };
+        let run =
+            DataSpec { schema: Some(negotiate_schema(sites.clone()).unwrap().schema), ..DataSpec::default() };
         (sites, source.load_for(&run, Split::Train).unwrap_err().without_cells())
     };
     let (sites, refusal) = outcome("leprosy", 19);
@@ -133,21 +139,21 @@ fn sums_are_repeated_until_five_varied_values_have_changed() {
 #[test]
 fn one_more_row_neither_adds_a_class_nor_resets_the_sums_of_a_label() {
     let mut ward = Ward::new();
-    let mut label = |rows: usize, predicts: Predicts| {
+    let mut label = |rows: usize, predicts: PredictionTarget| {
         let source = ward.write(rows, |row| format!("{},{}", row % 7, if row < 40 { row % 3 } else { 3 }));
         let run = DataSpec { predicts: Some(predicts), ..DataSpec::default() };
         table(ward.describe(&source, &run, &[])).label.told
     };
-    let first = [label(44, Predicts::Number), label(44, Predicts::Classes)];
-    assert_eq!([label(45, Predicts::Number), label(45, Predicts::Classes)], first);
-    assert_ne!(label(49, Predicts::Classes), first[1]);
+    let first = [label(44, PredictionTarget::Number), label(44, PredictionTarget::Classes)];
+    assert_eq!([label(45, PredictionTarget::Number), label(45, PredictionTarget::Classes)], first);
+    assert_ne!(label(49, PredictionTarget::Classes), first[1]);
 }
 
 #[test]
 fn descriptions_from_before_the_history_are_repeated_too() {
     let mut ward = Ward::new();
     let cells = |row: usize| format!("{},{}", row % 7, diagnosis(row));
-    let earlier = ward.write(40, cells).tell(&DataSpec::default(), "a").unwrap();
+    let earlier = ward.write(40, cells).describe_for_schema(&DataSpec::default(), "a").unwrap();
     for rows in [41, 42] {
         let source = ward.write(rows, cells);
         assert_eq!(ward.describe(&source, &DataSpec::default(), &earlier), earlier[0]);
@@ -168,11 +174,11 @@ fn rare_classes_of_images_and_sums_of_few_images_are_withheld() {
     add("common", 0..8, 0);
     add("rare", 10..14, 1);
     let source = data::detect(ward.folder.path()).unwrap().1;
-    let error = source.tell(&DataSpec::default(), "a").unwrap_err().without_cells();
+    let error = source.describe_for_schema(&DataSpec::default(), "a").unwrap_err().without_cells();
     assert!(error.contains("fewer than 5 differ") && error.contains("`[data.schema]`"), "{error}");
     add("common", 0..8, 1);
     let mut describe = || match ward.describe(&source, &DataSpec::default(), &[]) {
-        Site::Images(site) => site,
+        SiteDescription::Images(site) => site,
         other => panic!("{other:?}"),
     };
     let first = describe();
@@ -193,6 +199,8 @@ fn sums_of_leaf_files_follow_the_same_rule() {
     let y: Vec<u8> = (0..20).map(|row| row % 2).collect();
     let file = json!({"users": ["a"], "num_samples": [20], "user_data": {"a": {"x": x, "y": y}}});
     fs::write(&path, file.to_string()).unwrap();
-    let columns = table(Source::Leaf { path }.tell(&DataSpec::default(), "a").unwrap().remove(0)).columns;
+    let columns =
+        table(DataSource::Leaf { path }.describe_for_schema(&DataSpec::default(), "a").unwrap().remove(0))
+            .columns;
     assert_eq!((count(&columns[0].told), count(&columns[1].told)), (18, 0));
 }

@@ -1,14 +1,14 @@
 //! Tests that a run's schema cannot use columns that the data owner excludes with `leave_out`, `use`, `label`
 //! or `key`.
 
-use data::{Source, Split};
+use data::{DataSource, Split};
 use serde_json::json;
-use spec::{DataSpec, schema::agree_on};
+use spec::{DataSpec, schema::negotiate_schema};
 use std::{fmt::Write as _, fs};
 use tempfile::TempDir;
 
 /// Writes a table with this header. All cells are 0 or 1, so any column can be an input or the label.
-fn table(header: &str, keys: &str) -> (TempDir, Source) {
+fn table(header: &str, keys: &str) -> (TempDir, DataSource) {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("ward.csv");
     let mut text = format!("{header}\n");
@@ -28,7 +28,7 @@ fn run(input: &str, label: &str) -> DataSpec {
 }
 
 /// Returns the public error message of each loading method, or `None` where loading succeeds.
-fn refusals(source: &Source, run: &DataSpec) -> [Option<String>; 5] {
+fn refusals(source: &DataSource, run: &DataSpec) -> [Option<String>; 5] {
     [
         source.load_for(run, Split::Train).err(),
         source.load_for(run, Split::Test).err(),
@@ -93,7 +93,9 @@ fn a_measured_schema_is_allowed() {
         "leave_out = ['ill']\nlabel = 'ill'",
     ] {
         let (_folder, source) = table(HEADER, keys);
-        let schema = agree_on(source.tell(&DataSpec::default(), "site").unwrap()).unwrap().schema;
+        let schema = negotiate_schema(source.describe_for_schema(&DataSpec::default(), "site").unwrap())
+            .unwrap()
+            .schema;
         let run = DataSpec { schema: Some(schema), ..DataSpec::default() };
         source.check_columns(&run).unwrap();
         assert_eq!(refusals(&source, &run), [const { None }; 5], "{keys}");
@@ -111,7 +113,7 @@ fn a_run_may_have_its_own_name_for_the_owners_label() {
 fn a_column_that_is_left_out_is_never_described_as_the_label() {
     for (header, left_out) in [(HEADER, "ill"), ("age,diagnosis,crp", "Diagnosis")] {
         let (_folder, source) = table(header, &format!("leave_out = ['{left_out}']"));
-        let error = source.tell(&DataSpec::default(), "site").unwrap_err().to_string();
+        let error = source.describe_for_schema(&DataSpec::default(), "site").unwrap_err().to_string();
         assert!(error.contains("`leave_out` names it: set `label`"), "{error}");
     }
 }

@@ -1,11 +1,11 @@
 //! Tests the folder layouts used by torchvision, Hugging Face, EMNIST, pandas and manually organised data
 //! sets. Each must give the same examples, or an error that names the cause.
 
-use data::{Both, DateOrder, Source, Split, TableKeys, TableSource, Unscored, detect};
+use data::{DataSource, DateOrder, InferenceData, Split, TableOptions, TableSource, TrainTestSplit, detect};
 use image::{GrayImage, Luma};
 use spec::{
     DataSpec,
-    schema::{Site, agree_on},
+    schema::{SiteDescription, negotiate_schema},
 };
 use std::{
     fmt::Write,
@@ -40,21 +40,21 @@ fn pictures(pattern: &str, splits: [&str; 2]) -> TempDir {
     folder
 }
 
-fn read_with(path: &Path, keys: &TableKeys) -> Result<Both, String> {
+fn read_with(path: &Path, keys: &TableOptions) -> Result<TrainTestSplit, String> {
     let both = detect(path).and_then(|(_, source)| source.with_keys(keys).load_both(&DataSpec::default()));
     both.map_err(|error| error.to_string())
 }
 
-fn read(path: &Path) -> Both {
-    read_with(path, &TableKeys::default()).unwrap_or_else(|error| panic!("{error}"))
+fn read(path: &Path) -> TrainTestSplit {
+    read_with(path, &TableOptions::default()).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn digests(both: &Both) -> [String; 2] {
+fn digests(both: &TrainTestSplit) -> [String; 2] {
     [both.train.digest(), both.test.digest()]
 }
 
-fn line(both: &Both) -> &str {
-    both.train.line().expect("it says what was read")
+fn line(both: &TrainTestSplit) -> &str {
+    both.train.summary().expect("it says what was read")
 }
 
 fn fixture(name: &str) -> PathBuf {
@@ -88,7 +88,7 @@ fn metadata_name_the_classes() {
             writeln!(lines, r#"{{"file_name": "{class}-{n:02}.png", "label": "{class}"}}"#).unwrap();
         }
     }
-    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    let error = read_with(folder.path(), &TableOptions::default()).unwrap_err();
     assert!(error.contains("train and test hold images without classes"), "{error}");
     put(&folder.path().join("train/metadata.csv"), table);
     put(&folder.path().join("test/metadata.jsonl"), lines);
@@ -113,12 +113,12 @@ fn images_deeper_in_a_class_belong_to_it() {
     let due = digests(&read(pictures("CLASS/N", [""; 2]).path()));
     assert_eq!(digests(&read(pictures("CLASS/SPLIT/N", ["", "more"]).path())), due);
     let batches = pictures("CLASS/batch-PART/N", [""; 2]);
-    let keys = TableKeys { key: Some("none".into()), ..TableKeys::default() };
+    let keys = TableOptions { key: Some("none".into()), ..TableOptions::default() };
     assert_eq!(digests(&read_with(batches.path(), &keys).unwrap()), due);
     let (_, source) = detect(batches.path()).unwrap();
     let as_clients = source.load(Split::Train, 0).unwrap();
     assert!(
-        as_clients.line().unwrap().contains("if bad, good are classes, not clients, set `key = \"none\"`")
+        as_clients.summary().unwrap().contains("if bad, good are classes, not clients, set `key = \"none\"`")
     );
 }
 
@@ -126,7 +126,7 @@ fn images_deeper_in_a_class_belong_to_it() {
 fn a_stray_image_makes_no_classes_of_clients() {
     let folder = pictures("SPLIT/CLASS/N", ["north", "south"]);
     put(&folder.path().join("north/logo.png"), []);
-    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    let error = read_with(folder.path(), &TableOptions::default()).unwrap_err();
     assert!(error.contains("north contains images directly"), "{error}");
 }
 
@@ -189,13 +189,14 @@ fn one_of_the_sets_of_emnist_is_chosen_by_its_file() {
 
 #[test]
 fn sites_that_number_the_classes_of_parquet_files_in_another_order_agree() {
-    let sources: [Source; 2] = ["cat-dog", "dog-cat"].map(|name| detect(&fixture(name)).unwrap().1);
-    let tell = |(source, name): (&Source, &str)| source.tell(&DataSpec::default(), name).unwrap();
-    let sites: Vec<Site> = sources.iter().zip(["a", "b"]).flat_map(tell).collect();
-    let run = DataSpec { schema: Some(agree_on(sites).unwrap().schema), ..DataSpec::default() };
+    let sources: [DataSource; 2] = ["cat-dog", "dog-cat"].map(|name| detect(&fixture(name)).unwrap().1);
+    let tell =
+        |(source, name): (&DataSource, &str)| source.describe_for_schema(&DataSpec::default(), name).unwrap();
+    let sites: Vec<SiteDescription> = sources.iter().zip(["a", "b"]).flat_map(tell).collect();
+    let run = DataSpec { schema: Some(negotiate_schema(sites).unwrap().schema), ..DataSpec::default() };
     let [one, other] = sources.map(|source| source.load_as(&run, Split::Train).unwrap());
     assert_eq!(one.digest(), other.digest());
-    assert_eq!(other.line(), Some("21 images of 1×2×2 (channels × rows × columns): cat 7, dog 14"));
+    assert_eq!(other.summary(), Some("21 images of 1×2×2 (channels × rows × columns): cat 7, dog 14"));
 }
 
 #[test]
@@ -218,8 +219,8 @@ fn parquet_files_are_found_where_hugging_face_puts_them() {
 
 #[test]
 fn a_table_in_parquet_is_the_same_as_in_text() {
-    let with_dates = TableKeys { only: vec!["crp".into(), "seen".into()], ..TableKeys::default() };
-    for keys in [TableKeys::default(), with_dates] {
+    let with_dates = TableOptions { only: vec!["crp".into(), "seen".into()], ..TableOptions::default() };
+    for keys in [TableOptions::default(), with_dates] {
         let due = read_with(&fixture("tables/ward.csv"), &keys).unwrap();
         for writer in ["pandas", "gzip", "polars", "fastparquet", "duckdb", "kinds", "delta-1", "delta-2"] {
             let both = read_with(&fixture(&format!("tables/{writer}.parquet")), &keys).unwrap();
@@ -244,9 +245,9 @@ fn a_last_column_that_is_mostly_empty_is_read_as_in_text() {
 fn columns_of_parquet_that_are_not_read_are_named() {
     let path = fixture("tables/kinds.parquet");
     let train = read(&path).train;
-    assert!(train.line().unwrap().contains("not read: stay, visits (lists"), "{:?}", train.line());
-    let error =
-        read_with(&path, &TableKeys { label: Some("visits".into()), ..TableKeys::default() }).unwrap_err();
+    assert!(train.summary().unwrap().contains("not read: stay, visits (lists"), "{:?}", train.summary());
+    let error = read_with(&path, &TableOptions { label: Some("visits".into()), ..TableOptions::default() })
+        .unwrap_err();
     assert!(error.contains("column visits cannot be predicted, since it holds lists"), "{error}");
 }
 
@@ -259,15 +260,15 @@ fn notes_of_two_cells_below_a_table_are_no_examples() {
     let both = read(&path);
     assert_eq!(digests(&both), digests(&read(&fixture("tables/ward.csv"))));
     assert!(
-        both.train.line().unwrap().contains("2 lines below the table left out"),
+        both.train.summary().unwrap().contains("2 lines below the table left out"),
         "{:?}",
-        both.train.line()
+        both.train.summary()
     );
 }
 
 #[test]
 fn times_with_a_zone_have_the_same_days_in_text_and_in_parquet() {
-    let keys = TableKeys { only: vec!["seen".into()], ..TableKeys::default() };
+    let keys = TableOptions { only: vec!["seen".into()], ..TableOptions::default() };
     let [text, parquet] = ["csv", "parquet"]
         .map(|ending| read_with(&fixture(&format!("tables/zoned.{ending}")), &keys).unwrap());
     assert_eq!((digests(&text), text.train.schema()), (digests(&parquet), parquet.train.schema()));
@@ -303,14 +304,14 @@ fn of_three_splits_one_is_held_out_and_one_is_named() {
     for files in [&[SHARDS, others].concat()[..], &texts] {
         let both = read(tables(files).path());
         assert_eq!(digests(&both), digests(&due), "{files:?}");
-        assert!(both.train.line().unwrap().contains("the split validation is not read"), "{files:?}");
+        assert!(both.train.summary().unwrap().contains("the split validation is not read"), "{files:?}");
     }
 }
 
 #[test]
 fn a_shard_with_other_columns_is_named() {
     let folder = tables(&[SHARDS[0], (SHARDS[1].0, "notes.parquet")]);
-    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    let error = read_with(folder.path(), &TableOptions::default()).unwrap_err();
     assert!(
         error.contains("train-00001-of-00002.parquet") && error.contains("has different columns"),
         "{error}"
@@ -320,14 +321,14 @@ fn a_shard_with_other_columns_is_named() {
 #[test]
 fn a_missing_shard_is_named() {
     let both = read(tables(&SHARDS[1..]).path());
-    assert!(both.train.line().unwrap().contains("warning: 1 of 2 shards"), "{:?}", both.train.line());
+    assert!(both.train.summary().unwrap().contains("warning: 1 of 2 shards"), "{:?}", both.train.summary());
 }
 
 #[test]
 fn shards_beside_another_version_of_their_split_are_refused() {
     for stale in ["data/train.parquet", "data/train-00000-of-00001.parquet"] {
         let folder = tables(&[SHARDS[0], SHARDS[1], (stale, "gzip.parquet")]);
-        let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+        let error = read_with(folder.path(), &TableOptions::default()).unwrap_err();
         assert!(error.contains("repeats rows of"), "{error}");
     }
 }
@@ -336,7 +337,8 @@ fn shards_beside_another_version_of_their_split_are_refused() {
 fn training_rows_are_not_held_out_for_want_of_others() {
     let folder = tables(&SHARDS);
     let path = folder.path().join("data");
-    let source = Source::Table(TableSource { test: Some(path.clone()), path, keys: TableKeys::default() });
+    let source =
+        DataSource::Table(TableSource { test: Some(path.clone()), path, keys: TableOptions::default() });
     let error = source.load_both(&DataSpec::default()).unwrap_err().to_string();
     assert!(error.contains("a table `test` or `validation`"), "{error}");
 }
@@ -344,7 +346,7 @@ fn training_rows_are_not_held_out_for_want_of_others() {
 #[test]
 fn folders_without_a_common_class_are_refused_with_both_readings() {
     let folder = pictures("site-CLASS/CLASS/N", ["", ""]);
-    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    let error = read_with(folder.path(), &TableOptions::default()).unwrap_err();
     assert!(error.contains("`key = \"client\"` if these are clients"), "{error}");
 }
 
@@ -352,15 +354,17 @@ fn folders_without_a_common_class_are_refused_with_both_readings() {
 fn a_key_makes_clients_of_folders_without_a_common_class() {
     let folder = pictures("site-CLASS/CLASS/N", ["", ""]);
     let both =
-        read_with(folder.path(), &TableKeys { key: Some("client".into()), ..TableKeys::default() }).unwrap();
+        read_with(folder.path(), &TableOptions { key: Some("client".into()), ..TableOptions::default() })
+            .unwrap();
     assert_eq!(both.train.schema().unwrap().classes(), ["bad", "good"]);
-    assert!(both.train.line().unwrap().ends_with("2 clients"), "{:?}", both.train.line());
+    assert!(both.train.summary().unwrap().ends_with("2 clients"), "{:?}", both.train.summary());
 }
 
 #[test]
 fn images_in_parquet_are_scored_by_file_and_row() {
     let train = read(&fixture("cat-dog")).train;
-    let new = Unscored::read(&fixture("cat-dog"), &TableKeys::default(), train.schema().unwrap(), 1).unwrap();
+    let new = InferenceData::read(&fixture("cat-dog"), &TableOptions::default(), train.schema().unwrap(), 1)
+        .unwrap();
     let rows = [0, 1, 8];
     assert_eq!(new.inputs().batch(&rows, None).inputs, train.batch(&rows, None).inputs);
     let table = String::from_utf8(new.with_columns(&[], &|_| Vec::new())).unwrap();
@@ -375,8 +379,9 @@ fn images_beside_those_in_parquet_are_named_as_not_scored() {
         &folder.path().join("new.parquet"),
         fs::read(fixture("cat-dog/train-00000-of-00001.parquet")).unwrap(),
     );
-    let new = Unscored::read(folder.path(), &TableKeys::default(), train.schema().unwrap(), 1).unwrap();
-    let line = new.inputs().line().unwrap();
+    let new =
+        InferenceData::read(folder.path(), &TableOptions::default(), train.schema().unwrap(), 1).unwrap();
+    let line = new.inputs().summary().unwrap();
     assert!(
         line.starts_with("21 images") && line.ends_with("beside the Parquet files are not scored"),
         "{line}"
@@ -393,7 +398,7 @@ fn dates_are_inputs_where_their_order_is_clear_or_told() {
         }
         let file = folder.path().join("ward.csv");
         put(&file, text);
-        let keys = TableKeys { only: vec!["seen".into()], dates, ..TableKeys::default() };
+        let keys = TableOptions { only: vec!["seen".into()], dates, ..TableOptions::default() };
         read_with(&file, &keys).map(|both| (digests(&both), both.train.schema().cloned()))
     };
     let due = read(&|day, month| format!("2024-{month:02}-{day:02}"), None).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! `fixtures/numeric_csv.txt` was recorded from the separate CSV reader of those releases. Do not regenerate it.
 
-use data::{DataError, Dataset, Source, Split};
+use data::{DataError, DataSource, Dataset, Split};
 use std::{fmt::Write as _, path::Path};
 
 /// A table with the columns `a,y,who,b`, whose numbers vary in length and notation.
@@ -74,7 +74,7 @@ fn cases() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-fn source(path: &Path, keys: &str) -> Source {
+fn source(path: &Path, keys: &str) -> DataSource {
     toml::from_str(&format!("kind = 'csv'\npath = '{}'\n{keys}", path.display())).unwrap()
 }
 
@@ -83,7 +83,7 @@ fn summary(loaded: Result<Dataset, DataError>) -> String {
     let Ok(dataset) = loaded else { return "rejected".to_owned() };
     let scale = dataset.normalisation();
     let bits: Vec<u32> = scale.mean.iter().chain(&scale.std).map(|x| x.to_bits()).collect();
-    let columns = dataset.line().unwrap().split_once("sites: ").unwrap().1.split_once(" (`").unwrap().0;
+    let columns = dataset.summary().unwrap().split_once("sites: ").unwrap().1.split_once(" (`").unwrap().0;
     let rest = blake3::hash(format!("{bits:?} {:?} {columns}", dataset.class_histogram()).as_bytes());
     format!("{} {} {} {}", dataset.len(), dataset.digest(), dataset.context_digest(), &rest.to_hex()[..8])
 }

@@ -2,16 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use data::{DataInfo, Inputs, Source, Split, detect, formats::parquet::Parquet};
+use data::{BatchInputs, DataInfo, DataSource, Split, detect, formats::parquet::ParquetSource};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-fn source(path: &Path, image: Option<&str>, label: Option<&str>) -> Source {
+fn source(path: &Path, image: Option<&str>, label: Option<&str>) -> DataSource {
     let (image, label) = (image.map(str::to_owned), label.map(str::to_owned));
-    Source::Parquet(Parquet { path: path.to_owned(), image, label, ..Parquet::default() })
+    DataSource::Parquet(ParquetSource { path: path.to_owned(), image, label, ..ParquetSource::default() })
 }
 
-fn fault(source: &Source, split: Split) -> String {
+fn fault(source: &DataSource, split: Split) -> String {
     source.load(split, 0).unwrap_err().to_string()
 }
 
@@ -28,13 +28,13 @@ fn parquet_is_read_and_detected() {
     assert_eq!(source.info(0).unwrap(), info);
     let train = source.load(Split::Train, 0).unwrap();
     assert_eq!(train.labels().unwrap(), [0, 1, 2, 0, 1, 2, 0]);
-    let Source::Parquet(keys) = source else { panic!("parquet") };
+    let DataSource::Parquet(keys) = source else { panic!("parquet") };
     let (mean, std) = (Some(vec![0.0; 3]), Some(vec![1.0 / 255.0; 3]));
-    let plain = Source::Parquet(Parquet { mean, std, ..keys });
+    let plain = DataSource::Parquet(ParquetSource { mean, std, ..keys });
     let test = plain.load(Split::Test, 0).unwrap();
     assert_eq!(test.info(), &info);
     // Row 1 of the test file is a PNG of (v, 255 − v, 2v) with v = 60 + 3x + 5y.
-    let Inputs::Dense(values) = test.batch(&[1, 0], None).inputs else { panic!("images") };
+    let BatchInputs::Dense(values) = test.batch(&[1, 0], None).inputs else { panic!("images") };
     for (plane, expected) in [(0, 60 + 3 * 7 + 5 * 2), (1, 255 - 91), (2, 182)] {
         assert_eq!(values[plane * 48 + 2 * 8 + 7].round() as i32, expected);
     }
@@ -66,7 +66,7 @@ fn a_dictionary_that_claims_too_many_values_is_refused_unread() {
     let message = fault(&source(&folder, None, None), Split::Train);
     assert!(message.contains("a dictionary of"), "{message}");
     let bytes = std::fs::read(folder.join("train.parquet")).unwrap();
-    assert!(data::Sheet::read(bytes, &data::TableKeys::default()).is_err());
+    assert!(data::ParsedTable::read(bytes, &data::TableOptions::default()).is_err());
 }
 
 #[test]
@@ -78,7 +78,8 @@ fn files_that_unpack_without_end_are_refused() {
         std::fs::write(folder.path().join("train.parquet"), &bytes).unwrap();
         let message = fault(&source(folder.path(), None, None), Split::Train);
         assert!(message.contains("500 times its size"), "{name}: {message}");
-        let message = data::Sheet::read(bytes, &data::TableKeys::default()).err().unwrap().to_string();
+        let message =
+            data::ParsedTable::read(bytes, &data::TableOptions::default()).err().unwrap().to_string();
         assert!(message.contains("when unpacked"), "{name}: {message}");
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use data::{Dataset, Source, Split, TextKey, divide, named_clients, partition};
+use data::{DataSource, Dataset, Split, TextKey, named_clients, partition, partition_with_names};
 use proptest::prelude::*;
 use spec::PartitionSpec;
 use tempfile::TempDir;
@@ -25,7 +25,7 @@ fn labelled(counts: &[usize], keys: usize) -> Dataset {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("t.csv");
     std::fs::write(&path, rows).unwrap();
-    Source::Csv {
+    DataSource::Csv {
         test: Some(path.clone()),
         path,
         label: "y".into(),
@@ -169,14 +169,14 @@ fn the_data_say_how_many_clients_there_are_and_who_they_are() {
     let keys = named_clients(&data, &natural).unwrap().unwrap();
     assert_eq!(keys, data.keys().unwrap().of.iter().collect::<BTreeSet<_>>().len());
     assert_eq!(named_clients(&data, &PartitionSpec::Iid {}).unwrap(), None);
-    let whole = divide(&data, &natural, keys, 1).unwrap();
+    let whole = partition_with_names(&data, &natural, keys, 1).unwrap();
     let found = data.keys().unwrap();
     for (part, names) in whole.parts.iter().zip(&whole.names) {
         assert_eq!(names, &[found.names[found.of[part[0]] as usize].clone()]);
     }
-    let few = divide(&data, &natural, 3, 1).unwrap();
+    let few = partition_with_names(&data, &natural, 3, 1).unwrap();
     assert_eq!(few.names.iter().map(Vec::len).sum::<usize>(), keys);
-    assert!(divide(&data, &PartitionSpec::Iid {}, 3, 1).unwrap().names.is_empty());
+    assert!(partition_with_names(&data, &PartitionSpec::Iid {}, 3, 1).unwrap().names.is_empty());
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn what_cannot_be_divided_is_refused() {
     let tiny = labelled(&[97, 1, 1, 1], 3);
     let message = refusal(&tiny, &PartitionSpec::Pathological { classes: 1 }, 20);
     assert!(message.contains("would be empty"), "{message}");
-    let digits = Source::Digits { train: 50, test: 1, seed: 0 }.load(Split::Train, 0).unwrap();
+    let digits = DataSource::Digits { train: 50, test: 1, seed: 0 }.load(Split::Train, 0).unwrap();
     assert!(refusal(&digits, &PartitionSpec::Natural {}, 2).contains("no natural key"));
 }
 
@@ -258,7 +258,8 @@ fn text_divides_by_speaker_but_not_by_label() {
     let speech = |name: &str, words: usize| format!("{name}:\n{}\n\n", "so it is ".repeat(words));
     let text = speech("ANN", 40) + &speech("BOB", 20) + &speech("CAT", 1) + &speech("ANN", 10);
     std::fs::write(&path, text).unwrap();
-    let data = Source::Text { path, key: TextKey::Speaker, encoding: None }.load(Split::Train, 10).unwrap();
+    let data =
+        DataSource::Text { path, key: TextKey::Speaker, encoding: None }.load(Split::Train, 10).unwrap();
     let keys = data.keys().unwrap();
     assert_eq!(keys.names, ["ANN", "BOB"]);
     let parts = partition(&data, &PartitionSpec::Natural {}, 2, 0).unwrap();

@@ -1,7 +1,7 @@
 //! Tests one image saved in the formats of cameras, microscopes and editors. Each file must decode like the
 //! plain PNG.
 
-use data::{Split, resident::Store};
+use data::{Split, resident::InputStore};
 use std::{fs, path::Path};
 use tempfile::TempDir;
 
@@ -9,8 +9,8 @@ use tempfile::TempDir;
 fn read(folder: &Path) -> Result<(Vec<u8>, String), String> {
     let (_, source) = data::detect(folder).map_err(|error| error.to_string())?;
     let train = source.load(Split::Train, 80).map_err(|error| error.to_string())?;
-    let Store::Pixels { bytes, .. } = &train.parts().store else { panic!("no pixels") };
-    Ok((bytes.clone(), train.line().unwrap().to_owned()))
+    let InputStore::Pixels { bytes, .. } = &train.parts().store else { panic!("no pixels") };
+    Ok((bytes.clone(), train.summary().unwrap().to_owned()))
 }
 
 /// Copies each file into its own class folder.

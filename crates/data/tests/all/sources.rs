@@ -5,14 +5,14 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use data::{
-    Both, DataError, DataInfo, Dataset, Inputs, Source, Split, TableKeys, TextKey, detect, epoch_order,
-    stream,
+    BatchInputs, DataError, DataInfo, DataSource, Dataset, Split, TableOptions, TextKey, TrainTestSplit,
+    detect, epoch_order, stream,
 };
 use flate2::{Compression, write::GzEncoder};
 use image::{GrayImage, Luma, Rgb, RgbImage};
 use spec::{
     DataSpec,
-    schema::{Content, Schema, TextSchema, agree_on},
+    schema::{Schema, SchemaContent, TextSchema, negotiate_schema},
 };
 use tempfile::TempDir;
 
@@ -29,20 +29,20 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-fn from_json(json: &str, path: &Path) -> Source {
+fn from_json(json: &str, path: &Path) -> DataSource {
     let mut value: serde_json::Value = serde_json::from_str(json).unwrap();
     value["path"] = path.to_str().unwrap().into();
     serde_json::from_value(value).unwrap()
 }
 
-fn fault(source: &Source, split: Split) -> String {
+fn fault(source: &DataSource, split: Split) -> String {
     source.load(split, 10).unwrap_err().to_string()
 }
 
 fn first(data: &Dataset) -> Vec<f32> {
     match data.batch(&[0], None).inputs {
-        Inputs::Dense(values) => values,
-        Inputs::Tokens(_) => panic!("not text"),
+        BatchInputs::Dense(values) => values,
+        BatchInputs::Tokens(_) => panic!("not text"),
     }
 }
 
@@ -73,7 +73,7 @@ fn idx_is_read_and_detected() {
     assert_eq!((train.len(), train.info()), (3, &info));
     let batch = train.batch(&[2, 0], None);
     assert_eq!((batch.size, batch.labels), (2, vec![1, 0]));
-    let Inputs::Dense(values) = batch.inputs else { panic!("images") };
+    let BatchInputs::Dense(values) = batch.inputs else { panic!("images") };
     assert_eq!(values[0], (120.0 / 255.0 - 0.1307) / 0.3081);
     let test = source.load(Split::Test, 0).unwrap();
     assert_eq!((test.info(), test.class_histogram()), (&info, vec![0, 0, 1, 0, 0]));
@@ -187,13 +187,13 @@ fn csv_is_read_with_a_tenth_held_out() {
     assert_eq!((train.len(), test.labels().unwrap()), (18, vec![0, 1]));
     assert_eq!(train.normalisation(), test.normalisation());
     let all: Vec<usize> = (0..18).collect();
-    let Inputs::Dense(values) = train.batch(&all, None).inputs else { panic!("features") };
+    let BatchInputs::Dense(values) = train.batch(&all, None).inputs else { panic!("features") };
     let mean = values.iter().step_by(2).sum::<f32>() / 18.0;
     let square = values.iter().step_by(2).map(|v| v * v).sum::<f32>() / 18.0;
     assert!(mean.abs() < 1e-5 && (square - 1.0).abs() < 1e-4, "{mean} {square}");
     let other = write(&folder, "test.csv", "1,0\n");
-    let Source::Csv { label, key, header, classes, mean, std, .. } = source else { panic!("csv") };
-    let source = Source::Csv { path, test: Some(other), label, key, header, classes, mean, std };
+    let DataSource::Csv { label, key, header, classes, mean, std, .. } = source else { panic!("csv") };
+    let source = DataSource::Csv { path, test: Some(other), label, key, header, classes, mean, std };
     assert!(fault(&source, Split::Test).contains("test.csv: feature columns [\"0\"]"));
 }
 
@@ -210,35 +210,37 @@ fn text_windows_predict_the_next_character() {
     assert!(train.keys().is_none() && train.labels().is_none() && train.class_histogram().is_empty());
     let batch = train.batch(&[1, 0], None);
     let letters = |range: std::ops::Range<u32>| range.map(|i| i % 26 + 66).collect::<Vec<u32>>();
-    assert_eq!(batch.inputs, Inputs::Tokens([letters(7..14), letters(0..7)].concat()));
+    assert_eq!(batch.inputs, BatchInputs::Tokens([letters(7..14), letters(0..7)].concat()));
     assert_eq!(batch.labels, [letters(8..15), letters(1..8)].concat());
     let message = source.load(Split::Train, 40).unwrap_err().to_string();
     assert!(message.contains("poem.txt: no speaker (or text) has two windows of 40"), "{message}");
     assert!(source.load(Split::Train, 0).unwrap_err().to_string().contains("sequence is 0"));
-    let Source::Text { path, .. } = source else { panic!("text") };
+    let DataSource::Text { path, .. } = source else { panic!("text") };
     let message = fault(&text(path, TextKey::Speaker), Split::Train);
     assert!(message.contains("no speaker; expected lines `NAME:`"), "{message}");
 }
 
-fn text(path: PathBuf, key: TextKey) -> Source {
-    Source::Text { path, key, encoding: None }
+fn text(path: PathBuf, key: TextKey) -> DataSource {
+    DataSource::Text { path, key, encoding: None }
 }
 
 /// Loads a text without a run schema, so that the schema is derived from it.
-fn alone(folder: &TempDir, name: &str, bytes: impl AsRef<[u8]>) -> Both {
+fn alone(folder: &TempDir, name: &str, bytes: impl AsRef<[u8]>) -> TrainTestSplit {
     let run = DataSpec { sequence: 10, ..DataSpec::default() };
     text(write(folder, name, bytes), TextKey::None).load_both(&run).unwrap()
 }
 
 fn alphabet(data: &Dataset) -> String {
-    let Some(Content::Text(schema)) = data.schema().map(Schema::content) else { panic!("a schema of text") };
+    let Some(SchemaContent::Text(schema)) = data.schema().map(Schema::content) else {
+        panic!("a schema of text")
+    };
     schema.alphabet.clone()
 }
 
 /// Decodes the first tokens of a text data set back to characters.
 fn beginning(data: &Dataset) -> String {
     let known: Vec<char> = alphabet(data).chars().chain(['?']).collect();
-    let Inputs::Tokens(tokens) = data.batch(&[0, 1], None).inputs else { panic!("text") };
+    let BatchInputs::Tokens(tokens) = data.batch(&[0, 1], None).inputs else { panic!("text") };
     tokens.into_iter().map(|token| known[token as usize]).collect()
 }
 
@@ -249,7 +251,7 @@ fn damaged_bytes_in_a_text_are_unknown_characters() {
     let folder = TempDir::new().unwrap();
     let damaged = [&[0xff, b'a', 0x80, b'\n'][..], &[b'b'; 300]].concat();
     let data = text(write(&folder, "damaged.txt", damaged), TextKey::None).load(Split::Train, 5).unwrap();
-    assert_eq!(data.batch(&[0], None).inputs, Inputs::Tokens(vec![96, 66, 96, 0, 67]));
+    assert_eq!(data.batch(&[0], None).inputs, BatchInputs::Tokens(vec![96, 66, 96, 0, 67]));
     let noise = text(write(&folder, "noise.txt", [0xfd, 0xfc, b'a', 0x80, b'\n'].repeat(20)), TextKey::None);
     let message = fault(&noise, Split::Train);
     assert!(message.contains("noise.txt: is not UTF-8"), "{message}");
@@ -262,10 +264,10 @@ fn a_plain_text_has_the_digest_and_the_vocabulary_that_it_always_had() {
                 cook.\n";
     let run = DataSpec { sequence: 20, ..DataSpec::default() };
     let source = text(write(&folder, "novel.txt", line.repeat(8)), TextKey::None);
-    let Both { train, test, .. } = source.load_both(&run).unwrap();
+    let TrainTestSplit { train, test, .. } = source.load_both(&run).unwrap();
     assert_eq!((train.digest(), test.digest()), ("1026a8b6e02ef17d".into(), "18934a49a14cd441".into()));
     assert_eq!(train.info(), &DataInfo::Text { vocabulary: 97, sequence: 20 });
-    assert!(train.schema().is_none() && !source.wants_schema());
+    assert!(train.schema().is_none() && !source.needs_schema());
     // A schema of the same characters changes nothing.
     let run = DataSpec { schema: Some(TextSchema::plain().into()), ..run };
     assert_eq!(source.load_for(&run, Split::Train).unwrap().digest(), train.digest());
@@ -274,10 +276,10 @@ fn a_plain_text_has_the_digest_and_the_vocabulary_that_it_always_had() {
 #[test]
 fn a_german_text_keeps_its_umlauts() {
     let folder = TempDir::new().unwrap();
-    let Both { train, .. } = alone(&folder, "german.txt", GERMAN.repeat(9));
+    let TrainTestSplit { train, .. } = alone(&folder, "german.txt", GERMAN.repeat(9));
     assert!("äöüßÄ".chars().all(|letter| alphabet(&train).contains(letter)));
     assert_eq!(beginning(&train), "Größe übt Ärger;\nsch");
-    assert!(!train.line().unwrap().contains("unknown"), "{:?}", train.line());
+    assert!(!train.summary().unwrap().contains("unknown"), "{:?}", train.summary());
 }
 
 #[test]
@@ -317,9 +319,9 @@ fn an_encoding_that_cannot_be_told_is_named() {
         message.contains("not Windows-1252 either") && message.contains("`encoding`, e.g. \"windows-1251\""),
         "{message}"
     );
-    let keys = TableKeys { encoding: Some("windows-1251".into()), ..TableKeys::default() };
+    let keys = TableOptions { encoding: Some("windows-1251".into()), ..TableOptions::default() };
     let run = DataSpec { sequence: 10, ..DataSpec::default() };
-    let Both { train, .. } = source.with_keys(&keys).load_both(&run).unwrap();
+    let TrainTestSplit { train, .. } = source.with_keys(&keys).load_both(&run).unwrap();
     assert_eq!(beginning(&train), "Щука, окунь, лещ.\nЩу");
 }
 
@@ -329,20 +331,20 @@ fn sites_with_different_letters_agree_on_one_alphabet() {
     let german = text(write(&folder, "german.txt", GERMAN.repeat(9)), TextKey::None);
     let greek = text(write(&folder, "greek.txt", "Άλφα, βήτα, γάμμα.\n".repeat(20)), TextKey::None);
     let english = text(write(&folder, "english.txt", "Alpha, beta, gamma.\n".repeat(20)), TextKey::None);
-    assert!(german.wants_schema() && greek.wants_schema() && !english.wants_schema());
+    assert!(german.needs_schema() && greek.needs_schema() && !english.needs_schema());
     let run = DataSpec { sequence: 10, ..DataSpec::default() };
     let all = [("a", &german), ("b", &greek), ("c", &english)];
-    let told = || all.iter().flat_map(|(site, source)| source.tell(&run, site).unwrap());
-    let schema = agree_on(told().collect()).unwrap().schema;
-    assert_eq!(schema, agree_on(told().rev().collect()).unwrap().schema);
-    let Content::Text(alphabet) = schema.content() else { panic!("text") };
+    let told = || all.iter().flat_map(|(site, source)| source.describe_for_schema(&run, site).unwrap());
+    let schema = negotiate_schema(told().collect()).unwrap().schema;
+    assert_eq!(schema, negotiate_schema(told().rev().collect()).unwrap().schema);
+    let SchemaContent::Text(alphabet) = schema.content() else { panic!("text") };
     assert!("\n AGfßüάβ".chars().all(|letter| alphabet.alphabet.contains(letter)), "{}", alphabet.alphabet);
     let info = DataInfo::Text { vocabulary: alphabet.vocabulary(), sequence: 10 };
     let run = DataSpec { schema: Some(schema.clone()), ..run };
     for (site, source) in all {
         let data = source.load_for(&run, Split::Train).unwrap();
         assert_eq!(data.info(), &info, "{site}");
-        assert!(!data.line().unwrap().contains("unknown"), "{site}: {:?}", data.line());
+        assert!(!data.summary().unwrap().contains("unknown"), "{site}: {:?}", data.summary());
     }
 }
 
@@ -351,7 +353,7 @@ fn random_russian_letters_are_told_apart() {
     let folder = TempDir::new().unwrap();
     let letters: Vec<char> = ('а'..='я').collect();
     let drawn = epoch_order(6400, &[7]).into_iter().map(|i| letters[i % letters.len()]);
-    let Both { train, test, .. } = alone(&folder, "letters.txt", drawn.collect::<String>());
+    let TrainTestSplit { train, test, .. } = alone(&folder, "letters.txt", drawn.collect::<String>());
     assert_eq!(train.info(), &DataInfo::Text { vocabulary: 33, sequence: 10 });
     let mut counts = [0; 33];
     let all: Vec<usize> = (0..test.len()).collect();
@@ -364,7 +366,7 @@ fn random_russian_letters_are_told_apart() {
 fn an_alphabet_of_many_characters_is_kept_whole() {
     let folder = TempDir::new().unwrap();
     let characters = ('\u{4e00}'..).take(700).collect::<String>();
-    let Both { train, .. } = alone(&folder, "han.txt", characters.repeat(6));
+    let TrainTestSplit { train, .. } = alone(&folder, "han.txt", characters.repeat(6));
     assert_eq!(train.info(), &DataInfo::Text { vocabulary: 701, sequence: 10 });
     assert_eq!(beginning(&train), characters.chars().take(20).collect::<String>());
     let other = alone(&folder, "other.txt", characters.repeat(7)).train;
@@ -377,10 +379,10 @@ fn a_text_that_its_alphabet_does_not_suit_says_so() {
     let source = text(write(&folder, "german.txt", GERMAN.repeat(9)), TextKey::None);
     let data = source.load(Split::Train, 10).unwrap();
     assert_eq!(data.info(), &DataInfo::Text { vocabulary: 97, sequence: 10 });
-    let line = data.line().unwrap();
+    let line = data.summary().unwrap();
     assert!(line.contains("% of the characters are unknown") && line.contains("`starling schema`"), "{line}");
     let rare = ('\u{4e00}'..).take(50).collect::<String>() + &"да".repeat(60);
-    let line = alone(&folder, "rare.txt", rare).train.line().unwrap().to_owned();
+    let line = alone(&folder, "rare.txt", rare).train.summary().unwrap().to_owned();
     assert!(line.contains("29.4 % of the characters are unknown") && !line.contains("schema"), "{line}");
 }
 
@@ -473,19 +475,20 @@ fn nothing_to_detect_lists_what_was_looked_for() {
 
 #[test]
 fn configuration_is_strict_and_round_trips() {
-    let digits: Source = serde_json::from_str(r#"{"kind": "digits"}"#).unwrap();
-    assert_eq!(digits, Source::Digits { train: 10_000, test: 2_000, seed: 0 });
+    let digits: DataSource = serde_json::from_str(r#"{"kind": "digits"}"#).unwrap();
+    assert_eq!(digits, DataSource::Digits { train: 10_000, test: 2_000, seed: 0 });
     let text = r#"{"kind": "text", "path": "a.txt", "key": "none"}"#;
-    let source: Source = serde_json::from_str(text).unwrap();
-    let again: Source = serde_json::from_str(&serde_json::to_string(&source).unwrap()).unwrap();
+    let source: DataSource = serde_json::from_str(text).unwrap();
+    let again: DataSource = serde_json::from_str(&serde_json::to_string(&source).unwrap()).unwrap();
     assert_eq!(source, again);
-    let message = serde_json::from_str::<Source>(r#"{"kind": "idx", "path": "a", "clases": 3}"#).unwrap_err();
+    let message =
+        serde_json::from_str::<DataSource>(r#"{"kind": "idx", "path": "a", "clases": 3}"#).unwrap_err();
     assert!(message.to_string().contains("clases"), "{message}");
 }
 
 #[test]
 fn views_share_and_batches_augment_by_seed() {
-    let data = Source::Digits { train: 60, test: 1, seed: 0 }.load(Split::Train, 0).unwrap();
+    let data = DataSource::Digits { train: 60, test: 1, seed: 0 }.load(Split::Train, 0).unwrap();
     let view = data.subset(&[50, 7, 7]);
     assert_eq!((view.len(), view.labels().unwrap()), (3, vec![0, 7, 7]));
     assert_eq!(view.batch(&[1, 0], None), data.batch(&[7, 50], None));

@@ -1,9 +1,9 @@
 //! Tests one table as written by many applications. Each file must give the same schema and inputs, or be
 //! rejected with the key that resolves the ambiguity. No file may be silently misread.
 
-use data::{Source, TableKeys};
+use data::{DataSource, TableOptions};
 use proptest::prelude::*;
-use spec::{DataSpec, Predicts};
+use spec::{DataSpec, PredictionTarget};
 use std::{fmt::Write as _, io::Write as _, path::Path};
 use tempfile::TempDir;
 
@@ -12,7 +12,7 @@ const NAMES: [&str; 9] =
 
 /// The conventions that an application uses to write cells.
 #[derive(Clone, Copy)]
-struct Writing {
+struct TableDialect {
     separator: char,
     decimal: char,
     /// The thousands separator.
@@ -24,7 +24,7 @@ struct Writing {
     end: &'static str,
 }
 
-const PLAIN: Writing = Writing {
+const PLAIN: TableDialect = TableDialect {
     separator: ',',
     decimal: '.',
     group: "",
@@ -33,7 +33,7 @@ const PLAIN: Writing = Writing {
     date: "Y-M-D",
     end: "\n",
 };
-const GERMAN: Writing = Writing {
+const GERMAN: TableDialect = TableDialect {
     separator: ';',
     decimal: ',',
     answers: ["FALSCH", "WAHR"],
@@ -42,7 +42,7 @@ const GERMAN: Writing = Writing {
     ..PLAIN
 };
 
-impl Writing {
+impl TableDialect {
     fn number(self, x: f64, digits: usize) -> String {
         let text = format!("{x:.digits$}");
         let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
@@ -92,17 +92,17 @@ impl Writing {
 
 /// The result of loading a table: its schema, inputs and summary.
 #[derive(Debug, PartialEq)]
-struct Read {
+struct LoadedTable {
     schema: String,
     inputs: Vec<f32>,
     labels: Vec<u32>,
 }
 
-fn source(path: &Path, keys: &TableKeys) -> Source {
+fn source(path: &Path, keys: &TableOptions) -> DataSource {
     data::detect(path).unwrap().1.with_keys(keys)
 }
 
-fn read(name: &str, content: &[u8], keys: &TableKeys) -> Result<Read, String> {
+fn read(name: &str, content: &[u8], keys: &TableOptions) -> Result<LoadedTable, String> {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join(name);
     std::fs::write(&path, content).unwrap();
@@ -112,16 +112,16 @@ fn read(name: &str, content: &[u8], keys: &TableKeys) -> Result<Read, String> {
     let run = DataSpec { schema, ..DataSpec::default() };
     let data = source.load_new(&run).map_err(|error| error.to_string())?;
     let all: Vec<usize> = (0..data.len()).collect();
-    let data::Inputs::Dense(inputs) = data.batch(&all, None).inputs else { panic!("text") };
-    Ok(Read { schema: run.schema.unwrap().to_json(), inputs, labels: data.labels().unwrap() })
+    let data::BatchInputs::Dense(inputs) = data.batch(&all, None).inputs else { panic!("text") };
+    Ok(LoadedTable { schema: run.schema.unwrap().to_json(), inputs, labels: data.labels().unwrap() })
 }
 
-fn of_text(text: impl AsRef<[u8]>) -> Result<Read, String> {
-    read("ward.csv", text.as_ref(), &TableKeys::default())
+fn of_text(text: impl AsRef<[u8]>) -> Result<LoadedTable, String> {
+    read("ward.csv", text.as_ref(), &TableOptions::default())
 }
 
 /// Writes the table as R does: row names, quotes around words.
-fn of_r(writing: Writing) -> String {
+fn of_r(writing: TableDialect) -> String {
     let mut text =
         format!("\"\"{0}\"{1}\"\n", writing.separator, NAMES.join(&format!("\"{}\"", writing.separator)));
     for (row, at) in writing.rows().into_iter().zip(1..) {
@@ -172,31 +172,31 @@ fn every_program_writes_the_same_table() {
     };
     let reversed: String =
         lines.iter().map(|line| line.split(',').rev().collect::<Vec<_>>().join(",") + "\n").collect();
-    let american = Writing { answers: ["FALSE", "TRUE"], date: "M/D/Y", end: "\r\n", ..PLAIN };
-    let r = Writing { gap: "NA", answers: ["FALSE", "TRUE"], ..PLAIN };
+    let american = TableDialect { answers: ["FALSE", "TRUE"], date: "M/D/Y", end: "\r\n", ..PLAIN };
+    let r = TableDialect { gap: "NA", answers: ["FALSE", "TRUE"], ..PLAIN };
     let dialects: Vec<(&str, Vec<u8>)> = vec![
         ("pandas with its index", numbered("", 0).into()),
         ("R write.csv", of_r(r).into()),
-        ("R write.csv2", of_r(Writing { separator: ';', decimal: ',', ..r }).into()),
+        ("R write.csv2", of_r(TableDialect { separator: ';', decimal: ',', ..r }).into()),
         ("Excel, German, UTF-8", format!("\u{feff}{}", GERMAN.text()).into()),
         ("Excel, German", windows_1252(&GERMAN.text())),
         (
             "Excel, German, Unicode text",
-            utf_16(&format!("\u{feff}{}", Writing { separator: '\t', ..GERMAN }.text())),
+            utf_16(&format!("\u{feff}{}", TableDialect { separator: '\t', ..GERMAN }.text())),
         ),
-        ("Excel, German, 1.234,5", Writing { group: ".", ..GERMAN }.text().into()),
+        ("Excel, German, 1.234,5", TableDialect { group: ".", ..GERMAN }.text().into()),
         (
             "Excel, French, 1 234,5",
-            Writing { group: "\u{202f}", answers: ["FAUX", "VRAI"], ..GERMAN }.text().into(),
+            TableDialect { group: "\u{202f}", answers: ["FAUX", "VRAI"], ..GERMAN }.text().into(),
         ),
-        ("Excel, Swiss, 1'234.5", Writing { group: "'", decimal: '.', ..GERMAN }.text().into()),
-        ("Excel, American, 1,234.5", Writing { group: ",", ..american }.text().into()),
+        ("Excel, Swiss, 1'234.5", TableDialect { group: "'", decimal: '.', ..GERMAN }.text().into()),
+        ("Excel, American, 1,234.5", TableDialect { group: ",", ..american }.text().into()),
         ("Excel, separator told", format!("sep=;\r\n{}", GERMAN.text()).into()),
-        ("SAS", Writing { gap: ".", answers: ["No", "Yes"], date: "D/M/Y", ..american }.text().into()),
-        ("MySQL", Writing { separator: '\t', gap: "\\N", ..PLAIN }.text().into()),
-        ("PostgreSQL", Writing { answers: ["f", "t"], ..PLAIN }.text().into()),
-        ("bars", Writing { separator: '|', ..PLAIN }.text().into()),
-        ("decimal commas in quotes", Writing { decimal: ',', ..PLAIN }.text().into()),
+        ("SAS", TableDialect { gap: ".", answers: ["No", "Yes"], date: "D/M/Y", ..american }.text().into()),
+        ("MySQL", TableDialect { separator: '\t', gap: "\\N", ..PLAIN }.text().into()),
+        ("PostgreSQL", TableDialect { answers: ["f", "t"], ..PLAIN }.text().into()),
+        ("bars", TableDialect { separator: '|', ..PLAIN }.text().into()),
+        ("decimal commas in quotes", TableDialect { decimal: ',', ..PLAIN }.text().into()),
         (
             "a title above, a source below",
             format!("Report of the ward\n\n{plain}\nSource: own records\n").into(),
@@ -204,8 +204,8 @@ fn every_program_writes_the_same_table() {
         ("trailing separators", plain.replace('\n', ",,\n").into()),
         ("empty rows", plain.replace("\nP1003", "\n\nP1003").into()),
         ("columns reversed", reversed.into()),
-        ("gaps as ?", Writing { gap: "?", ..PLAIN }.text().into()),
-        ("gaps as N/A", Writing { gap: "N/A", ..PLAIN }.text().into()),
+        ("gaps as ?", TableDialect { gap: "?", ..PLAIN }.text().into()),
+        ("gaps as N/A", TableDialect { gap: "N/A", ..PLAIN }.text().into()),
         ("gzip", gzip(&plain)),
         ("carriage returns alone", plain.replace('\n', "\r").into()),
         ("UTF-16 without a mark", utf_16(&plain)),
@@ -259,19 +259,19 @@ fn a_run_that_predicts_a_number_needs_no_word_of_its_sites() {
     let path = folder.path().join("ward.csv");
     let rows = (0..20).map(|i| format!("{},{}\n", 85 - i, 3 + i % 7));
     std::fs::write(&path, format!("age,days\n{}", rows.collect::<Vec<_>>().concat())).unwrap();
-    let source = source(&path, &TableKeys::default());
+    let source = source(&path, &TableOptions::default());
     let run = |predicts| DataSpec { predicts, ..DataSpec::default() };
-    let undecided = source.tell(&run(None), "site").unwrap_err().to_string();
+    let undecided = source.describe_for_schema(&run(None), "site").unwrap_err().to_string();
     assert!(undecided.contains("set `predicts`"), "{undecided}");
-    let said = run(Some(Predicts::Number));
-    assert_eq!(source.tell(&said, "site").unwrap().len(), 1);
+    let said = run(Some(PredictionTarget::Number));
+    assert_eq!(source.describe_for_schema(&said, "site").unwrap().len(), 1);
     let read = source.load_both(&said).unwrap().train;
     assert!(read.schema().unwrap().quantity().is_some());
 }
 
 #[test]
 fn the_owner_decides_by_keys() {
-    let keys = |toml: &str| toml::from_str::<TableKeys>(toml).unwrap();
+    let keys = |toml: &str| toml::from_str::<TableOptions>(toml).unwrap();
     let rows = (0..20).map(|i| format!("1.2{:02};<0.1;{};a{i}\n", i * 3 % 50, i % 3 + 2));
     let rows = rows.collect::<Vec<_>>().concat();
     let text = format!("x;crp;grade;who\n{rows}");
@@ -285,7 +285,7 @@ fn the_owner_decides_by_keys() {
         "{}",
         found.schema
     );
-    assert!(toml::from_str::<TableKeys>("lable = \"x\"").unwrap_err().to_string().contains("lable"));
+    assert!(toml::from_str::<TableOptions>("lable = \"x\"").unwrap_err().to_string().contains("lable"));
 }
 
 proptest! {
@@ -294,7 +294,7 @@ proptest! {
         let row = |(at, x): (usize, &f64)| format!("{x},{},{}\n", x.round(), ["f", "m"][at % 2]);
         let rows: String = numbers.iter().enumerate().map(row).collect();
         let quoted = quoted(&rows).replace('\n', "\r\n");
-        let label = TableKeys { label: Some("y".into()), ..TableKeys::default() };
+        let label = TableOptions { label: Some("y".into()), ..TableOptions::default() };
         let plain = read("a.csv", format!("a,b,y\n{rows}").as_bytes(), &label);
         prop_assert_eq!(plain, read("a.csv", format!("a,b,y\n{quoted}").as_bytes(), &label));
     }
@@ -306,14 +306,14 @@ proptest! {
 
     #[test]
     fn formulas_stay_text_and_come_back(cell in "['=+@\t -]{0,3}[0-9a-z.,]{0,5}") {
-        let guarded = data::guard(&cell);
+        let guarded = data::escape_formula(&cell);
         prop_assert!(!guarded.starts_with(['=', '@', '\t']));
-        prop_assert_eq!(data::unguard(&guarded), cell.as_str());
+        prop_assert_eq!(data::unescape_formula(&guarded), cell.as_str());
     }
 }
 
 /// Builds a table of several megabytes, which is read in several chunks.
-fn long(writing: Writing) -> String {
+fn long(writing: TableDialect) -> String {
     let text = writing.text();
     let (names, rows) = text.split_once('\n').unwrap();
     format!("{names}\n{}", rows.repeat(1_000))

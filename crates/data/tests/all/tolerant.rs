@@ -1,6 +1,6 @@
 //! Under `load_tolerant`, changing one cell or one image changes that record and nothing else.
 
-use data::{DataError, Dataset, Inputs, Source, Split, stream};
+use data::{BatchInputs, DataError, DataSource, Dataset, Split, stream};
 use image::{GrayImage, Luma};
 use parquet::{
     data_type::{ByteArray, ByteArrayType, Int64Type},
@@ -18,7 +18,7 @@ type Record = Option<(Vec<f32>, u32)>;
 fn records(data: &Dataset) -> Vec<Record> {
     let record = |index: usize| {
         let batch = data.batch(&[index], None);
-        let Inputs::Dense(inputs) = batch.inputs else { panic!("text") };
+        let BatchInputs::Dense(inputs) = batch.inputs else { panic!("text") };
         assert!(inputs.iter().all(|x| x.is_finite()), "{inputs:?}");
         (!data.is_blank(index)).then(|| (inputs, batch.labels[0]))
     };
@@ -26,7 +26,7 @@ fn records(data: &Dataset) -> Vec<Record> {
 }
 
 /// The records of both splits in the order of the rows, of which every tenth is held out.
-fn load(source: &Source, run: &DataSpec) -> Result<Vec<Record>, DataError> {
+fn load(source: &DataSource, run: &DataSpec) -> Result<Vec<Record>, DataError> {
     let mut all = records(&source.load_tolerant(run, Split::Train)?);
     for (index, record) in records(&source.load_tolerant(run, Split::Test)?).into_iter().enumerate() {
         all.insert(10 * index + 9, record);
@@ -34,7 +34,7 @@ fn load(source: &Source, run: &DataSpec) -> Result<Vec<Record>, DataError> {
     Ok(all)
 }
 
-fn source(kind: &str, path: &Path, keys: &str) -> Source {
+fn source(kind: &str, path: &Path, keys: &str) -> DataSource {
     toml::from_str(&format!("kind = '{kind}'\npath = '{}'\n{keys}", path.display())).unwrap()
 }
 
@@ -217,7 +217,7 @@ fn unusable_rows_are_blank_and_reported_to_the_owner() {
     assert_eq!(data.len(), 8);
     assert_eq!(records(&data.without_blanks()), [Some((vec![1.5], 0)), Some((vec![0.0], 1))]);
     assert!(data.subset(&[7, 1]).is_blank(1) && !data.subset(&[7, 1]).is_blank(0));
-    let line = data.line().unwrap();
+    let line = data.summary().unwrap();
     for part in
         ["6 of them are blank", "2 like line 3, column diagnosis", "line 7, column crp: an ambiguous decimal"]
     {
@@ -250,7 +250,7 @@ fn without_a_schema_classes_and_scale_must_be_configured() {
     let path = folder.path().join("sensors.csv");
     fs::write(&path, "3,1\n5,2\nx,0\n7,0\n").unwrap();
     let keys = "label = '1'\nheader = false\nmean = [1.0]\nstd = [2.0]\n";
-    let load = |source: Source| source.load_tolerant(&DataSpec::default(), Split::Train);
+    let load = |source: DataSource| source.load_tolerant(&DataSpec::default(), Split::Train);
     let data = load(source("csv", &path, &format!("{keys}classes = 2"))).unwrap();
     assert_eq!(records(&data), [Some((vec![1.0], 1)), None, None, Some((vec![3.0], 0))]);
     for source in

@@ -129,7 +129,7 @@ fn png(side: u32) -> Vec<u8> {
 }
 
 /// Reads a number about this process from `/proc/self`.
-fn told(file: &str, key: &str) -> u64 {
+fn process_stat(file: &str, key: &str) -> u64 {
     let text = fs::read_to_string(Path::new("/proc/self").join(file)).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()
@@ -174,11 +174,11 @@ fn files_beyond_a_limit_are_refused_early() {
         ("cut", "ends before its 16000 × 16000 pixels"),
         ("leaf", "more than 16 MB"),
     ] {
-        let before = told("io", "rchar:");
+        let before = process_stat("io", "rchar:");
         let read = data::detect(&at(name)).and_then(|(_, source)| source.load(Split::Train, 80));
         let error = read.map(|_| ()).unwrap_err().to_string();
         assert!(error.contains(words), "{name}: {error}");
-        let (read, memory) = (told("io", "rchar:") - before, told("status", "VmHWM:") << 10);
+        let (read, memory) = (process_stat("io", "rchar:") - before, process_stat("status", "VmHWM:") << 10);
         assert!(read < MOST && memory < MOST, "{name}: {read} bytes read, {memory} in memory");
     }
 }
@@ -188,7 +188,7 @@ fn a_division_in_a_huge_file_is_refused() {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("clients.txt");
     sparse(&path, b"a\n", 2 << 30);
-    let data = Dataset::of_labels(vec![0; 4]);
+    let data = Dataset::from_labels(vec![0; 4]);
     let division = PartitionSpec::File { path: path.to_str().unwrap().to_owned() };
     let error = partition(&data, &division, 1, 0).unwrap_err().to_string();
     assert!(error.contains("at most 1073741824"), "{error}");

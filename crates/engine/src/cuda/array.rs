@@ -1,7 +1,7 @@
 //! Arrays in GPU memory, and a pool for scratch allocations.
 
 use super::device::DeviceError;
-use super::lane::Lane;
+use super::stream_lane::StreamLane;
 use crate::EngineError;
 use cudarc::driver::{CudaContext, result};
 use std::collections::BTreeMap;
@@ -14,18 +14,18 @@ const ELEMENTS_MAX: usize = 1 << 31;
 
 /// Free scratch allocations, by size.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct ScratchPool {
     context: Arc<CudaContext>,
     waiting: Mutex<BTreeMap<usize, Vec<u64>>>,
 }
 
-impl Pool {
+impl ScratchPool {
     pub(super) fn new(context: &Arc<CudaContext>) -> Self {
         Self { context: Arc::clone(context), waiting: Mutex::default() }
     }
 }
 
-impl Drop for Pool {
+impl Drop for ScratchPool {
     fn drop(&mut self) {
         let waiting = self.waiting.get_mut().unwrap_or_else(PoisonError::into_inner);
         for pointer in std::mem::take(waiting).into_values().flatten() {
@@ -37,7 +37,7 @@ impl Drop for Pool {
 #[allow(unsafe_code, reason = "memory by address")]
 fn free(context: &CudaContext, pointer: u64) {
     if context.bind_to_thread().is_ok() {
-        // SAFETY: the pointer came from `Memory::fresh` and is freed once. The driver waits for work that
+        // SAFETY: the pointer came from `DeviceAllocation::fresh` and is freed once. The driver waits for work that
         // uses it. A failure here cannot be handled.
         let _ = unsafe { result::free_sync(pointer) };
     }
@@ -45,28 +45,28 @@ fn free(context: &CudaContext, pointer: u64) {
 
 /// One allocation of GPU memory.
 #[derive(Debug)]
-pub(super) struct Memory {
-    pool: Arc<Pool>,
+pub(super) struct DeviceAllocation {
+    pool: Arc<ScratchPool>,
     pointer: u64,
     bytes: usize,
     scratch: bool,
 }
 
-impl Memory {
+impl DeviceAllocation {
     /// Allocates memory from the driver.
-    pub(super) fn fresh(pool: &Arc<Pool>, bytes: usize) -> Result<Self, DeviceError> {
+    pub(super) fn fresh(pool: &Arc<ScratchPool>, bytes: usize) -> Result<Self, DeviceError> {
         Self::allocate(pool, bytes.next_multiple_of(GRAIN).max(GRAIN), false)
     }
 
     #[allow(unsafe_code, reason = "memory by address")]
-    fn allocate(pool: &Arc<Pool>, bytes: usize, scratch: bool) -> Result<Self, DeviceError> {
+    fn allocate(pool: &Arc<ScratchPool>, bytes: usize, scratch: bool) -> Result<Self, DeviceError> {
         pool.context.bind_to_thread()?;
         // SAFETY: the result is not read before it is written.
         let pointer = unsafe { result::malloc_sync(bytes) }?;
         Ok(Self { pool: Arc::clone(pool), pointer, bytes, scratch })
     }
 
-    fn scratch(pool: &Arc<Pool>, bytes: usize) -> Result<Self, DeviceError> {
+    fn scratch(pool: &Arc<ScratchPool>, bytes: usize) -> Result<Self, DeviceError> {
         let bytes = bytes.next_multiple_of(GRAIN).max(GRAIN);
         let waiting = {
             let mut waiting = pool.waiting.lock().unwrap_or_else(PoisonError::into_inner);
@@ -83,7 +83,7 @@ impl Memory {
     }
 }
 
-impl Drop for Memory {
+impl Drop for DeviceAllocation {
     fn drop(&mut self) {
         if self.scratch {
             let mut waiting = self.pool.waiting.lock().unwrap_or_else(PoisonError::into_inner);
@@ -96,28 +96,28 @@ impl Drop for Memory {
 
 /// The extra storage of a parameter: its gradient and its bfloat16 copy.
 #[derive(Debug)]
-struct Leaf {
-    gradient: Option<Array>,
-    narrow: Option<Array>,
+struct ParameterStorage {
+    gradient: Option<DeviceArray>,
+    narrow: Option<DeviceArray>,
 }
 
 /// A contiguous array in GPU memory. Clones share the same memory.
 #[derive(Debug, Clone)]
-pub(crate) struct Array {
-    lane: Arc<Lane>,
-    memory: Arc<Memory>,
+pub(crate) struct DeviceArray {
+    lane: Arc<StreamLane>,
+    memory: Arc<DeviceAllocation>,
     /// Offset in elements.
     offset: usize,
     length: usize,
     size: usize,
-    leaf: Option<Arc<Leaf>>,
+    leaf: Option<Arc<ParameterStorage>>,
 }
 
-impl Array {
+impl DeviceArray {
     fn of<T>(
-        lane: &Arc<Lane>,
+        lane: &Arc<StreamLane>,
         length: usize,
-        memory: impl FnOnce(usize) -> Result<Memory, DeviceError>,
+        memory: impl FnOnce(usize) -> Result<DeviceAllocation, DeviceError>,
     ) -> Result<Self, EngineError> {
         if length >= ELEMENTS_MAX {
             return Err(EngineError::Device(format!("{length} values in one array; at most {ELEMENTS_MAX}")));
@@ -127,12 +127,20 @@ impl Array {
         Ok(Self { lane: Arc::clone(lane), memory, offset: 0, length, size, leaf: None })
     }
 
-    pub(super) fn scratch<T>(lane: &Arc<Lane>, pool: &Arc<Pool>, length: usize) -> Result<Self, EngineError> {
-        Self::of::<T>(lane, length, |bytes| Memory::scratch(pool, bytes))
+    pub(super) fn scratch<T>(
+        lane: &Arc<StreamLane>,
+        pool: &Arc<ScratchPool>,
+        length: usize,
+    ) -> Result<Self, EngineError> {
+        Self::of::<T>(lane, length, |bytes| DeviceAllocation::scratch(pool, bytes))
     }
 
-    pub(super) fn fresh<T>(lane: &Arc<Lane>, pool: &Arc<Pool>, length: usize) -> Result<Self, EngineError> {
-        Self::of::<T>(lane, length, |bytes| Memory::fresh(pool, bytes))
+    pub(super) fn fresh<T>(
+        lane: &Arc<StreamLane>,
+        pool: &Arc<ScratchPool>,
+        length: usize,
+    ) -> Result<Self, EngineError> {
+        Self::of::<T>(lane, length, |bytes| DeviceAllocation::fresh(pool, bytes))
     }
 
     /// Returns a view of `length` elements starting at `offset`.
@@ -143,7 +151,7 @@ impl Array {
 
     /// Marks the array as a parameter. If `gradient` is `None`, no gradient is computed for it.
     pub(crate) fn with_leaf(self, gradient: Option<Self>, narrow: Option<Self>) -> Self {
-        Self { leaf: Some(Arc::new(Leaf { gradient, narrow })), ..self }
+        Self { leaf: Some(Arc::new(ParameterStorage { gradient, narrow })), ..self }
     }
 
     /// Returns the array that receives this parameter's gradient, if it has one.
@@ -157,11 +165,11 @@ impl Array {
     }
 
     /// Returns the parameter's bfloat16 copy, if it has one.
-    pub(super) fn narrow(&self) -> Option<&Self> {
+    pub(super) fn bf16_copy(&self) -> Option<&Self> {
         self.leaf.as_ref()?.narrow.as_ref()
     }
 
-    pub(super) fn lane(&self) -> &Arc<Lane> {
+    pub(super) fn lane(&self) -> &Arc<StreamLane> {
         &self.lane
     }
 

@@ -3,45 +3,45 @@
 //! `starling bench kernels` uses it to time and check the kernels of `steps.cu` in isolation. Adam's bias
 //! correction treats every step as the first. Post-processing (thresholding and frozen ranges) is skipped.
 
-use super::array::Array;
-use super::device::Device;
-use super::lane::Lane;
+use super::array::DeviceArray;
+use super::device::CudaDevice;
 use super::placement::Precision;
-use super::session::Session;
-use super::steps::Shape;
+use super::session::GpuSession;
+use super::steps::StepKind;
+use super::stream_lane::StreamLane;
 use crate::EngineError;
-use algorithms::local::{LocalPlan, StepSize};
+use algorithms::local::{LocalPlan, StepSettings};
 
 /// Weights on a GPU that are repeatedly updated with one fixed gradient. Calls are asynchronous.
 #[derive(Debug)]
-pub struct Descent {
-    session: Session,
-    shape: Shape,
+pub struct DeviceOptimiser {
+    session: GpuSession,
+    shape: StepKind,
     /// Target of copies.
-    spare: Array,
+    spare: DeviceArray,
 }
 
-impl Descent {
+impl DeviceOptimiser {
     /// Uploads the weights, the gradient and the plan's vectors to the GPU.
     ///
     /// # Errors
     /// Fails if the lengths differ, a library is missing or the GPU is out of memory.
     pub fn new(
-        device: &Device,
+        device: &CudaDevice,
         start: &[f32],
         gradient: &[f32],
         plan: &LocalPlan,
-        size: &StepSize,
+        size: &StepSettings,
     ) -> Result<Self, EngineError> {
         if gradient.len() != start.len() {
             return Err(EngineError::Length { what: "gradient", got: gradient.len(), expected: start.len() });
         }
-        let mut session = Session::new(Lane::new(device, Precision::F32)?, start.len())?;
-        let shape = Shape::of(plan, size);
+        let mut session = GpuSession::new(StreamLane::new(device, Precision::F32)?, start.len())?;
+        let shape = StepKind::from_plan(plan, size);
         session.make_vectors(shape)?;
         session.begin(start, plan, size)?;
         session.lane.upload(&session.gradient, gradient)?;
-        let spare = session.lane.fresh::<f32>(start.len())?;
+        let spare = session.lane.alloc_zeroed::<f32>(start.len())?;
         Ok(Self { session, shape, spare })
     }
 
@@ -79,3 +79,9 @@ impl Descent {
         Ok(weights)
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `DeviceOptimiser`")]
+pub type Descent = DeviceOptimiser;

@@ -36,16 +36,16 @@ impl From<DriverError> for DeviceError {
 ///
 /// Memory must be used on the stream that allocated it. Synchronise before another stream reads it.
 #[derive(Debug)]
-pub struct Device {
+pub struct CudaDevice {
     context: Arc<CudaContext>,
     name: String,
     capability: (u32, u32),
-    compiler: nvrtc::Compiler,
+    compiler: nvrtc::KernelCompiler,
     folder: Option<PathBuf>,
     modules: Mutex<BTreeMap<String, Arc<CudaModule>>>,
 }
 
-impl Device {
+impl CudaDevice {
     /// Opens the GPU with index `ordinal`. Compiled kernels are cached in `folder`, if one is given (see
     /// [`cache::default_folder`]).
     ///
@@ -53,11 +53,11 @@ impl Device {
     /// Explains what is missing and how to fix it.
     pub fn open(ordinal: usize, folder: Option<PathBuf>) -> Result<Arc<Self>, DeviceError> {
         let gpu = gpus()?.into_iter().nth(ordinal).ok_or(DeviceError::Missing(ordinal))?;
-        let compiler = nvrtc::Compiler::open()?;
+        let compiler = nvrtc::KernelCompiler::open()?;
         let context = CudaContext::new(ordinal)?;
         sleep_in_waits(&context)?;
         keep_memory(&context)?;
-        own_streams(&context);
+        disable_event_tracking(&context);
         Ok(Arc::new(Self {
             context,
             name: gpu.name,
@@ -83,7 +83,7 @@ impl Device {
     ///
     /// # Errors
     /// The compiler's log, or the driver's error.
-    pub fn module(&self, source: &nvrtc::Source) -> Result<Arc<CudaModule>, DeviceError> {
+    pub fn module(&self, source: &nvrtc::KernelSource) -> Result<Arc<CudaModule>, DeviceError> {
         let (major, minor) = self.capability;
         let of = format!("sm_{major}{minor}");
         let by = format!("{:?}", self.compiler.version());
@@ -144,7 +144,13 @@ fn keep_memory(context: &CudaContext) -> Result<(), DeviceError> {
 
 /// Disables cudarc's per-allocation event tracking, which costs more than many kernels.
 #[allow(unsafe_code, reason = "the promise that cudarc wants")]
-fn own_streams(context: &CudaContext) {
-    // SAFETY: memory is used only on the stream that allocated it, as documented on `Device`.
+fn disable_event_tracking(context: &CudaContext) {
+    // SAFETY: memory is used only on the stream that allocated it, as documented on `CudaDevice`.
     unsafe { context.disable_event_tracking() };
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CudaDevice`")]
+pub type Device = CudaDevice;

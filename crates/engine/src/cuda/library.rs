@@ -9,7 +9,7 @@ const FOLDERS: [&str; 2] = ["/usr/local/cuda/lib64", "/opt/cuda/lib64"];
 
 /// A library that is not part of the driver.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wanted {
+pub(super) struct CudaLibrary {
     /// The file's name between `lib` and `.so`.
     pub(super) stem: &'static str,
     /// The environment variable that overrides the library's path.
@@ -19,13 +19,13 @@ pub(super) struct Wanted {
 }
 
 /// NVIDIA's runtime compiler for CUDA C++.
-pub(super) const NVRTC: Wanted =
-    Wanted { stem: "nvrtc", variable: "STARLING_NVRTC", wheel: "nvidia-cuda-nvrtc" };
+pub(super) const NVRTC: CudaLibrary =
+    CudaLibrary { stem: "nvrtc", variable: "STARLING_NVRTC", wheel: "nvidia-cuda-nvrtc" };
 /// NVIDIA's matrix multiplication library.
-pub(super) const CUBLAS: Wanted =
-    Wanted { stem: "cublas", variable: "STARLING_CUBLAS", wheel: "nvidia-cublas" };
+pub(super) const CUBLAS: CudaLibrary =
+    CudaLibrary { stem: "cublas", variable: "STARLING_CUBLAS", wheel: "nvidia-cublas" };
 
-impl Wanted {
+impl CudaLibrary {
     /// Loads the library from the path in its environment variable, or else from the loader's search path or
     /// a toolkit folder. Once it is loaded from any path, cudarc can open it by name.
     ///

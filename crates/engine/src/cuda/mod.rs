@@ -1,7 +1,7 @@
 //! The CUDA backend: GPU discovery and training on a GPU.
 //!
 //! The driver, NVRTC and cuBLAS are loaded on first use, so the same binary runs on machines with and without
-//! them. The kernels are CUDA source in `kernels`. [`Device::module`] compiles them for the GPU at hand and
+//! them. The kernels are CUDA source in `kernels`. [`CudaDevice::module`] compiles them for the GPU at hand and
 //! caches them on disk.
 //!
 //! Models are written only once, because the tape switches to an operation's GPU implementation when its
@@ -14,42 +14,42 @@
 //! CPU.
 
 mod array;
+mod batch;
 mod cache;
 mod check;
 mod descent;
 mod device;
-mod feed;
-mod lane;
-mod lanes;
 mod library;
+mod matmul;
 mod nvrtc;
 pub(crate) mod ops;
 mod placement;
-mod product;
+mod probe;
 mod session;
+mod session_pool;
 mod staging;
 mod steps;
-mod survey;
+mod stream_lane;
 
 pub use cache::default_folder;
-pub use check::{Finding, check};
-pub use descent::Descent;
-pub use device::{Device, DeviceError, cublas};
-pub use lanes::{Batches, DeviceJob, DeviceRun};
-pub use nvrtc::{Compiler, Source};
-pub use placement::{Choice, Placement, Precision, UnknownPlacement};
-pub use survey::Survey;
+pub use check::{CheckResult, check};
+pub use descent::DeviceOptimiser;
+pub use device::{CudaDevice, DeviceError, cublas};
+pub use nvrtc::{KernelCompiler, KernelSource};
+pub use placement::{DeviceSelection, ParsePlacementError, Placement, Precision};
+pub use probe::CudaProbe;
+pub use session_pool::{BatchSchedule, DeviceJob, DeviceRun};
 
-pub(super) use array::Array;
-pub(super) use feed::Feed;
-pub(super) use lanes::Lanes;
+pub(super) use array::DeviceArray;
+pub(super) use batch::DeviceBatch;
+pub(super) use session_pool::SessionPool;
 
 use libloading::Library;
 use std::ffi::{CStr, c_char, c_int, c_uint};
 
 /// A GPU reported by the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gpu {
+pub struct GpuInfo {
     /// The name reported by the driver.
     pub name: String,
     /// Major and minor compute capability, e.g. (9, 0).
@@ -62,7 +62,7 @@ pub struct Gpu {
 ///
 /// # Errors
 /// A readable explanation of why no GPU is available.
-pub fn gpus() -> Result<Vec<Gpu>, DeviceError> {
+pub fn gpus() -> Result<Vec<GpuInfo>, DeviceError> {
     gpus_of("libcuda.so.1")
 }
 
@@ -71,7 +71,7 @@ const CAPABILITY_MAJOR: c_int = 75;
 const CAPABILITY_MINOR: c_int = 76;
 
 #[allow(unsafe_code, reason = "a C library: signatures are those of the CUDA driver API 12 and 13")]
-fn gpus_of(library: &str) -> Result<Vec<Gpu>, DeviceError> {
+fn gpus_of(library: &str) -> Result<Vec<GpuInfo>, DeviceError> {
     // SAFETY: loading the driver runs its initialisers, which are safe to run in any process.
     let driver = unsafe { Library::new(library) }.map_err(|error| {
         let reason = library::reason(&error);
@@ -113,7 +113,7 @@ fn gpus_of(library: &str) -> Result<Vec<Gpu>, DeviceError> {
                 call("cuDeviceGetAttribute", ask(&raw mut major, CAPABILITY_MAJOR, device))?;
                 call("cuDeviceGetAttribute", ask(&raw mut minor, CAPABILITY_MINOR, device))?;
                 call("cuDeviceTotalMem", total(&raw mut memory, device))?;
-                Ok(Gpu {
+                Ok(GpuInfo {
                     name: CStr::from_ptr(text.as_ptr()).to_string_lossy().into_owned(),
                     capability: (major.unsigned_abs(), minor.unsigned_abs()),
                     memory: memory as u64,
@@ -122,6 +122,33 @@ fn gpus_of(library: &str) -> Result<Vec<Gpu>, DeviceError> {
             .collect()
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GpuInfo`")]
+pub type Gpu = GpuInfo;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use check::Finding;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use descent::Descent;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use device::Device;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use session_pool::Batches;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use nvrtc::{Compiler, Source};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use placement::{Choice, UnknownPlacement};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use probe::Survey;
 
 #[cfg(test)]
 mod tests {

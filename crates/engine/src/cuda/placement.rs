@@ -1,8 +1,8 @@
 //! Parses the configured device and precision, and opens the selected GPU.
 
-use super::device::{Device, DeviceError};
-use super::feed::Resident;
-use super::lane::Lane;
+use super::batch::DeviceDataset;
+use super::device::{CudaDevice, DeviceError};
+use super::stream_lane::StreamLane;
 use super::{cache, gpus};
 use data::resident::DatasetParts;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// The device to train on: `auto`, `cpu`, `cuda` or `cuda:N`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Choice {
+pub enum DeviceSelection {
     /// The first GPU if one is usable, and otherwise the CPU.
     #[default]
     Auto,
@@ -38,7 +38,7 @@ pub enum Precision {
 
 /// An error from parsing a device or precision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum UnknownPlacement {
+pub enum ParsePlacementError {
     /// The text is not a valid device.
     #[error("`{0}` is not a device; expected auto, cpu, cuda or cuda:N")]
     Device(String),
@@ -47,11 +47,11 @@ pub enum UnknownPlacement {
     Precision(String),
 }
 
-impl FromStr for Choice {
-    type Err = UnknownPlacement;
+impl FromStr for DeviceSelection {
+    type Err = ParsePlacementError;
 
-    fn from_str(text: &str) -> Result<Self, UnknownPlacement> {
-        let wrong = || UnknownPlacement::Device(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, ParsePlacementError> {
+        let wrong = || ParsePlacementError::Device(text.to_owned());
         match text {
             "auto" => Ok(Self::Auto),
             "cpu" => Ok(Self::Cpu),
@@ -64,7 +64,7 @@ impl FromStr for Choice {
     }
 }
 
-impl fmt::Display for Choice {
+impl fmt::Display for DeviceSelection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Auto => f.write_str("auto"),
@@ -75,27 +75,27 @@ impl fmt::Display for Choice {
     }
 }
 
-impl Serialize for Choice {
+impl Serialize for DeviceSelection {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for Choice {
+impl<'de> Deserialize<'de> for DeviceSelection {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
     }
 }
 
 impl FromStr for Precision {
-    type Err = UnknownPlacement;
+    type Err = ParsePlacementError;
 
-    fn from_str(text: &str) -> Result<Self, UnknownPlacement> {
+    fn from_str(text: &str) -> Result<Self, ParsePlacementError> {
         match text {
             "f32" => Ok(Self::F32),
             "tf32" => Ok(Self::Tf32),
             "bf16" => Ok(Self::Bf16),
-            _ => Err(UnknownPlacement::Precision(text.to_owned())),
+            _ => Err(ParsePlacementError::Precision(text.to_owned())),
         }
     }
 }
@@ -114,18 +114,18 @@ impl fmt::Display for Precision {
 #[derive(Debug, Clone, Default)]
 pub struct Placement {
     /// The GPU, or `None` for the CPU.
-    pub device: Option<Arc<Device>>,
+    pub device: Option<Arc<CudaDevice>>,
     /// Number format of products on a GPU.
     pub precision: Precision,
     /// Streams and uploaded data that successive models reuse.
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedGpuResources>,
 }
 
 /// Idle streams and the data sets already in GPU memory.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
-    pub(super) lanes: Mutex<Vec<Arc<Lane>>>,
-    pub(super) data: Mutex<Vec<(Weak<DatasetParts>, Arc<Resident>)>>,
+pub(super) struct SharedGpuResources {
+    pub(super) lanes: Mutex<Vec<Arc<StreamLane>>>,
+    pub(super) data: Mutex<Vec<(Weak<DatasetParts>, Arc<DeviceDataset>)>>,
 }
 
 impl Placement {
@@ -133,12 +133,12 @@ impl Placement {
     ///
     /// # Errors
     /// If the requested GPU cannot be used.
-    pub fn open(choice: Choice, precision: Precision) -> Result<Self, DeviceError> {
+    pub fn open(choice: DeviceSelection, precision: Precision) -> Result<Self, DeviceError> {
         Ok(Self { device: choice.open()?, precision, ..Self::default() })
     }
 
     /// Places models on this GPU.
-    pub fn on(device: &Arc<Device>, precision: Precision) -> Self {
+    pub fn on(device: &Arc<CudaDevice>, precision: Precision) -> Self {
         Self { device: Some(Arc::clone(device)), precision, ..Self::default() }
     }
 
@@ -150,14 +150,14 @@ impl Placement {
 }
 
 /// The open GPUs by index, so that the process opens each only once.
-static OPEN: Mutex<BTreeMap<usize, Weak<Device>>> = Mutex::new(BTreeMap::new());
+static OPEN: Mutex<BTreeMap<usize, Weak<CudaDevice>>> = Mutex::new(BTreeMap::new());
 
-impl Choice {
+impl DeviceSelection {
     /// Opens the GPU, or returns `None` for the CPU. If `auto` falls back to the CPU, the reason is logged.
     ///
     /// # Errors
     /// If an explicitly requested GPU cannot be used.
-    pub fn open(self) -> Result<Option<Arc<Device>>, DeviceError> {
+    pub fn open(self) -> Result<Option<Arc<CudaDevice>>, DeviceError> {
         match self {
             Self::Cpu => Ok(None),
             Self::Cuda(ordinal) => open(ordinal).map(Some),
@@ -179,17 +179,27 @@ impl Choice {
     }
 }
 
-fn open(ordinal: usize) -> Result<Arc<Device>, DeviceError> {
+fn open(ordinal: usize) -> Result<Arc<CudaDevice>, DeviceError> {
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(device) = open.get(&ordinal).and_then(Weak::upgrade) {
         return Ok(device);
     }
-    let device = Device::open(ordinal, cache::default_folder())?;
+    let device = CudaDevice::open(ordinal, cache::default_folder())?;
     super::device::cublas()?;
     open.insert(ordinal, Arc::downgrade(&device));
     tracing::info!(gpu = device.name(), "training on a GPU");
     Ok(device)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `DeviceSelection`")]
+pub use self::DeviceSelection as Choice;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParsePlacementError`")]
+pub use self::ParsePlacementError as UnknownPlacement;
 
 #[cfg(test)]
 mod tests {
@@ -198,11 +208,11 @@ mod tests {
     #[test]
     fn devices_and_precisions_are_read_as_written() {
         for text in ["auto", "cpu", "cuda", "cuda:3"] {
-            assert_eq!(text.parse::<Choice>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<DeviceSelection>().unwrap().to_string(), text);
         }
-        assert_eq!("cuda:0".parse(), Ok(Choice::Cuda(0)));
+        assert_eq!("cuda:0".parse(), Ok(DeviceSelection::Cuda(0)));
         for text in ["gpu", "cuda:", "cuda:-1", "CPU", ""] {
-            assert!(text.parse::<Choice>().unwrap_err().to_string().contains("cuda:N"), "{text}");
+            assert!(text.parse::<DeviceSelection>().unwrap_err().to_string().contains("cuda:N"), "{text}");
         }
         for text in ["f32", "tf32", "bf16"] {
             assert_eq!(text.parse::<Precision>().unwrap().to_string(), text);
@@ -212,7 +222,7 @@ mod tests {
             );
         }
         assert!("fp16".parse::<Precision>().unwrap_err().to_string().contains("bf16"));
-        assert_eq!(Choice::Cpu.open().unwrap().map(|_| ()), None);
-        assert!(Choice::Cuda(4_000).open().is_err());
+        assert_eq!(DeviceSelection::Cpu.open().unwrap().map(|_| ()), None);
+        assert!(DeviceSelection::Cuda(4_000).open().is_err());
     }
 }

@@ -3,15 +3,15 @@
 //! All steps of one kind use the same addresses, so a step is captured once as a graph and then replayed. A
 //! counter on the GPU selects each step's examples and the slot for its metrics.
 
-use super::array::Array;
-use super::feed::{Feed, Records, Resident, records_memory};
-use super::lane::{Lane, args};
-use super::lanes::Batches;
-use super::ops::loss::{Tallies, cross_entropy};
+use super::array::DeviceArray;
+use super::batch::{BatchRecords, DeviceBatch, DeviceDataset, records_memory};
+use super::ops::loss::{StepMetrics, cross_entropy};
 use super::placement::Precision;
-use super::steps::Shape;
+use super::session_pool::BatchSchedule;
+use super::steps::StepKind;
+use super::stream_lane::{StreamLane, args};
 use crate::layout::Params;
-use crate::shards::Shard;
+use crate::shards::BatchShard;
 use crate::tape::Tape;
 use crate::tensor::Tensor;
 use crate::{EngineError, Model};
@@ -29,28 +29,28 @@ pub(super) const SQUARE_BLOCKS: usize = 512;
 
 /// The work that a captured step performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Task {
+pub(super) enum CapturedTask {
     /// Computes the loss and the number of correct predictions.
     Evaluate,
     /// Performs a local training step.
-    Step(Shape),
+    Step(StepKind),
 }
 
 /// Identifies a captured graph by the address of its data set, its batch size and its task.
-type Key = (usize, usize, Task);
+type GraphKey = (usize, usize, CapturedTask);
 
-struct Captured {
+struct CapturedStep {
     graph: CudaGraph,
-    feed: Feed,
+    feed: DeviceBatch,
     /// Keeps the data alive for as long as the graph may read it.
-    _data: Arc<Resident>,
+    _data: Arc<DeviceDataset>,
 }
 
 #[allow(unsafe_code, reason = "a graph is an address; the driver allows one thread at a time")]
 // SAFETY: a session is used by one thread at a time.
-unsafe impl Send for Captured {}
+unsafe impl Send for CapturedStep {}
 
-impl std::fmt::Debug for Captured {
+impl std::fmt::Debug for CapturedStep {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Captured")
     }
@@ -58,32 +58,32 @@ impl std::fmt::Debug for Captured {
 
 /// A stream with the buffers and graphs of one model.
 #[derive(Debug)]
-pub(super) struct Session {
-    graphs: BTreeMap<Key, Captured>,
-    pub(super) lane: Arc<Lane>,
-    pub(super) weights: Array,
-    pub(super) gradient: Array,
+pub(super) struct GpuSession {
+    graphs: BTreeMap<GraphKey, CapturedStep>,
+    pub(super) lane: Arc<StreamLane>,
+    pub(super) weights: DeviceArray,
+    pub(super) gradient: DeviceArray,
     /// A bfloat16 copy of the weights for the next forward pass. Code that changes those weights must update
     /// it.
-    pub(super) narrow: Option<Array>,
-    pub(super) numbers: Array,
-    pub(super) partial: Array,
-    pub(super) tallies: Tallies,
-    records: Array,
+    pub(super) narrow: Option<DeviceArray>,
+    pub(super) numbers: DeviceArray,
+    pub(super) partial: DeviceArray,
+    pub(super) tallies: StepMetrics,
+    records: DeviceArray,
     /// The extra vectors that plans need, by name.
-    pub(super) vectors: BTreeMap<&'static str, Array>,
+    pub(super) vectors: BTreeMap<&'static str, DeviceArray>,
 }
 
-impl Session {
-    pub(super) fn new(lane: Arc<Lane>, parameters: usize) -> Result<Self, EngineError> {
+impl GpuSession {
+    pub(super) fn new(lane: Arc<StreamLane>, parameters: usize) -> Result<Self, EngineError> {
         let narrow = lane.precision() == Precision::Bf16;
         Ok(Self {
             graphs: BTreeMap::new(),
-            weights: lane.fresh::<f32>(parameters)?,
-            gradient: lane.fresh::<f32>(parameters)?,
-            narrow: narrow.then(|| lane.fresh::<u16>(parameters)).transpose()?,
-            numbers: lane.fresh::<f32>(NUMBERS)?,
-            partial: lane.fresh::<f64>(SQUARE_BLOCKS)?,
+            weights: lane.alloc_zeroed::<f32>(parameters)?,
+            gradient: lane.alloc_zeroed::<f32>(parameters)?,
+            narrow: narrow.then(|| lane.alloc_zeroed::<u16>(parameters)).transpose()?,
+            numbers: lane.alloc_zeroed::<f32>(NUMBERS)?,
+            partial: lane.alloc_zeroed::<f64>(SQUARE_BLOCKS)?,
             tallies: tallies(&lane, 1)?,
             records: records_memory(&lane, 1)?,
             vectors: BTreeMap::new(),
@@ -102,17 +102,17 @@ impl Session {
         let w = &self.weights;
         let n = self.weights.len();
         match &self.narrow {
-            Some(narrow) => self.lane.each("narrow_all", n, args![w, narrow, n]),
+            Some(narrow) => self.lane.launch_elementwise("narrow_all", n, args![w, narrow, n]),
             None => Ok(()),
         }
     }
 
-    fn params(&self, model: &Model, at: &Array, gradient: Option<&Array>) -> Params {
+    fn params(&self, model: &Model, at: &DeviceArray, gradient: Option<&DeviceArray>) -> Params {
         Params::on_device(&model.layout, at, gradient, self.narrow.as_ref())
     }
 
     /// Enqueues a forward pass at the session's weights and returns the logits.
-    pub(super) fn forward(&self, model: &Model, feed: &Feed) -> Result<Tensor, EngineError> {
+    pub(super) fn forward(&self, model: &Model, feed: &DeviceBatch) -> Result<Tensor, EngineError> {
         let params = self.params(model, &self.weights, None);
         network(model)?.forward(&params, &shard(feed))
     }
@@ -122,8 +122,8 @@ impl Session {
     pub(super) fn backward(
         &self,
         model: &Model,
-        at: &Array,
-        feed: &Feed,
+        at: &DeviceArray,
+        feed: &DeviceBatch,
         counted: bool,
     ) -> Result<(), EngineError> {
         let params = self.params(model, at, Some(&self.gradient));
@@ -139,19 +139,25 @@ impl Session {
     }
 
     /// Enqueues a forward pass that records the loss and correct predictions.
-    fn evaluate_step(&self, model: &Model, feed: &Feed) -> Result<(), EngineError> {
+    fn evaluate_step(&self, model: &Model, feed: &DeviceBatch) -> Result<(), EngineError> {
         let logits = self.forward(model, feed)?;
         cross_entropy(&logits, feed.labels(), Some(&self.tallies), None)?;
         Ok(())
     }
 
-    fn ask(&self, model: &Model, data: &Resident, feed: &Feed, task: Task) -> Result<(), EngineError> {
+    fn enqueue_step(
+        &self,
+        model: &Model,
+        data: &DeviceDataset,
+        feed: &DeviceBatch,
+        task: CapturedTask,
+    ) -> Result<(), EngineError> {
         feed.gather(data, &self.records, &self.tallies.state)?;
         match task {
-            Task::Evaluate => self.evaluate_step(model, feed)?,
-            Task::Step(shape) => self.step(model, feed, shape)?,
+            CapturedTask::Evaluate => self.evaluate_step(model, feed)?,
+            CapturedTask::Step(shape) => self.step(model, feed, shape)?,
         }
-        self.lane.grid("advance", 1, 1, args![&self.tallies.state, feed.size()])
+        self.lane.launch_grid("advance", 1, 1, args![&self.tallies.state, feed.size()])
     }
 
     /// Grows the buffers for batches of these `sizes` and captures any missing graphs.
@@ -161,9 +167,9 @@ impl Session {
     pub(super) fn prepare(
         &mut self,
         model: &Model,
-        data: &Arc<Resident>,
+        data: &Arc<DeviceDataset>,
         sizes: &[usize],
-        task: Task,
+        task: CapturedTask,
     ) -> Result<(), EngineError> {
         let examples: usize = sizes.iter().sum();
         let steps = self.tallies.hits.len();
@@ -182,11 +188,11 @@ impl Session {
             }
             self.lane.clear(&self.tallies.state)?;
             self.lane.clear(&self.records)?;
-            let feed = Feed::new(&self.lane, data, size)?;
-            self.ask(model, data, &feed, task)?;
+            let feed = DeviceBatch::new(&self.lane, data, size)?;
+            self.enqueue_step(model, data, &feed, task)?;
             self.lane.wait()?;
-            let graph = self.lane.capture(|| self.ask(model, data, &feed, task))?;
-            self.graphs.insert(key, Captured { graph, feed, _data: Arc::clone(data) });
+            let graph = self.lane.capture(|| self.enqueue_step(model, data, &feed, task))?;
+            self.graphs.insert(key, CapturedStep { graph, feed, _data: Arc::clone(data) });
         }
         Ok(())
     }
@@ -196,19 +202,19 @@ impl Session {
     pub(super) fn run(
         &self,
         model: &Model,
-        data: &Arc<Resident>,
-        batches: &Batches,
-        task: Task,
+        data: &Arc<DeviceDataset>,
+        batches: &BatchSchedule,
+        task: CapturedTask,
         eager: bool,
         report: &mut dyn FnMut(usize) -> ControlFlow<()>,
     ) -> Result<Option<Vec<(f64, u32)>>, EngineError> {
-        let Batches { records, sizes } = batches;
+        let BatchSchedule { records, sizes } = batches;
         self.lane.clear(&self.tallies.state)?;
         self.lane.upload(&self.records, records.values())?;
         for (done, &size) in sizes.iter().enumerate() {
             let key = (Arc::as_ptr(data) as usize, size, task);
             match self.graphs.get(&key) {
-                Some(captured) if eager => self.ask(model, data, &captured.feed, task)?,
+                Some(captured) if eager => self.enqueue_step(model, data, &captured.feed, task)?,
                 Some(captured) => captured.graph.launch().map_err(super::device::DeviceError::from)?,
                 None => return Err(EngineError::Device("a step was not prepared".into())),
             }
@@ -231,11 +237,11 @@ impl Session {
     pub(super) fn logits(
         &self,
         model: &Model,
-        data: &Resident,
+        data: &DeviceDataset,
         size: usize,
-        records: &Records,
+        records: &BatchRecords,
     ) -> Result<Vec<f32>, EngineError> {
-        let state = self.lane.fresh::<u32>(2)?;
+        let state = self.lane.alloc_zeroed::<u32>(2)?;
         let count = records.len();
         let rows = records_memory(&self.lane, count)?;
         self.lane.upload(&rows, records.values())?;
@@ -244,36 +250,36 @@ impl Session {
         for size in (0..count).step_by(size.max(1)).map(|first| size.min(count - first)) {
             let feed = match feeds.entry(size) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(place) => place.insert(Feed::new(&self.lane, data, size)?),
+                Entry::Vacant(place) => place.insert(DeviceBatch::new(&self.lane, data, size)?),
             };
             feed.gather(data, &rows, &state)?;
             let logits = self.forward(model, feed)?;
             let before = all.len();
             all.resize(before + logits.len(), 0.0);
             self.lane.download(&mut all[before..], logits.array()?)?;
-            self.lane.grid("advance", 1, 1, args![&state, size])?;
+            self.lane.launch_grid("advance", 1, 1, args![&state, size])?;
         }
         self.lane.wait()?;
         Ok(all)
     }
 
     /// Returns the plan vector called `name`, allocating it on first use.
-    pub(super) fn vector(&mut self, name: &'static str) -> Result<Array, EngineError> {
+    pub(super) fn vector(&mut self, name: &'static str) -> Result<DeviceArray, EngineError> {
         if let Some(known) = self.vectors.get(name) {
             return Ok(known.clone());
         }
-        let array = self.lane.fresh::<f32>(self.weights.len())?;
+        let array = self.lane.alloc_zeroed::<f32>(self.weights.len())?;
         self.vectors.insert(name, array.clone());
         Ok(array)
     }
 
     /// Uploads a standalone batch and gathers it into GPU layout.
-    pub(super) fn feed(&self, model: &Model, batch: &data::Batch) -> Result<Feed, EngineError> {
-        let data = Resident::of_batch(&self.lane, batch, &model.info)?;
+    pub(super) fn feed(&self, model: &Model, batch: &data::Batch) -> Result<DeviceBatch, EngineError> {
+        let data = DeviceDataset::from_batch(&self.lane, batch, &model.info)?;
         let records = records_memory(&self.lane, batch.size)?;
-        self.lane.upload(&records, Records::of_batch(batch).values())?;
+        self.lane.upload(&records, BatchRecords::from_batch(batch).values())?;
         self.lane.clear(&self.tallies.state)?;
-        let feed = Feed::new(&self.lane, &data, batch.size)?;
+        let feed = DeviceBatch::new(&self.lane, &data, batch.size)?;
         feed.gather(&data, &records, &self.tallies.state)?;
         // The uploaded batch is freed on return, so wait for the gather to finish.
         self.lane.wait()?;
@@ -301,24 +307,24 @@ impl Session {
     }
 }
 
-impl Session {
+impl GpuSession {
     /// Releases the stream for use by another model.
-    pub(super) fn into_lane(self) -> Arc<Lane> {
+    pub(super) fn into_lane(self) -> Arc<StreamLane> {
         Arc::clone(&self.lane)
     }
 }
 
-impl Drop for Session {
+impl Drop for GpuSession {
     fn drop(&mut self) {
         // Pending work must finish before its memory is freed. Any error is reported by another call.
         let _ = self.lane.wait();
     }
 }
 
-fn tallies(lane: &Arc<Lane>, steps: usize) -> Result<Tallies, EngineError> {
-    let losses = lane.fresh::<f64>(steps)?;
-    let hits = lane.fresh::<u32>(steps)?;
-    Ok(Tallies { losses, hits, state: lane.fresh::<u32>(2)? })
+fn tallies(lane: &Arc<StreamLane>, steps: usize) -> Result<StepMetrics, EngineError> {
+    let losses = lane.alloc_zeroed::<f64>(steps)?;
+    let hits = lane.alloc_zeroed::<u32>(steps)?;
+    Ok(StepMetrics { losses, hits, state: lane.alloc_zeroed::<u32>(2)? })
 }
 
 fn network(model: &Model) -> Result<&dyn crate::models::Network, EngineError> {
@@ -328,6 +334,6 @@ fn network(model: &Model) -> Result<&dyn crate::models::Network, EngineError> {
     }
 }
 
-fn shard(feed: &Feed) -> Shard<'_> {
-    Shard { size: feed.size(), dense: &[], tokens: &[], labels: &[], device: Some(feed) }
+fn shard(feed: &DeviceBatch) -> BatchShard<'_> {
+    BatchShard { size: feed.size(), dense: &[], tokens: &[], labels: &[], device: Some(feed) }
 }

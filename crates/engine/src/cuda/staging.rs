@@ -13,13 +13,13 @@ const STAGED: std::ops::RangeInclusive<usize> = (64 << 10)..=(256 << 20);
 
 /// A pinned buffer that grows to the largest size requested.
 #[derive(Debug)]
-pub(super) struct Staging {
+pub(super) struct StagingBuffer {
     context: Arc<CudaContext>,
     address: usize,
     bytes: usize,
 }
 
-impl Staging {
+impl StagingBuffer {
     pub(super) fn new(context: &Arc<CudaContext>) -> Self {
         Self { context: Arc::clone(context), address: 0, bytes: 0 }
     }
@@ -58,7 +58,7 @@ impl Staging {
     }
 }
 
-impl Drop for Staging {
+impl Drop for StagingBuffer {
     fn drop(&mut self) {
         self.release();
     }

@@ -1,11 +1,11 @@
 //! Runs a plan's local training steps on a GPU. It mirrors `algorithms::local::LocalSteps` on the CPU.
 
-use super::array::Array;
-use super::feed::Feed;
-use super::lane::args;
-use super::session::{NUMBERS, SQUARE_BLOCKS, Session, Task};
+use super::array::DeviceArray;
+use super::batch::DeviceBatch;
+use super::session::{CapturedTask, GpuSession, NUMBERS, SQUARE_BLOCKS};
+use super::stream_lane::args;
 use crate::{EngineError, Model};
-use algorithms::local::{DUAL, LocalPlan, Probe, SECOND, StepSize, Update};
+use algorithms::local::{DUAL, LocalPlan, LocalUpdateRule, Probe, SECOND, StepSettings};
 use algorithms::{Vector, Vectors};
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a kernel that runs or does not")]
-pub(super) struct Shape {
+pub(super) struct StepKind {
     probe: ProbeShape,
     update: UpdateShape,
     shifted: bool,
@@ -59,8 +59,8 @@ const RHO: usize = 5;
 const ONE: usize = 11;
 const REACH: usize = 14;
 
-impl Shape {
-    pub(super) fn of(plan: &LocalPlan, size: &StepSize) -> Self {
+impl StepKind {
+    pub(super) fn from_plan(plan: &LocalPlan, size: &StepSettings) -> Self {
         let probe = match plan.probe {
             Probe::Here => ProbeShape::Here,
             Probe::Fixed(_) => ProbeShape::Fixed,
@@ -70,13 +70,13 @@ impl Shape {
         };
         let update = match plan.update {
             // Custom update rules run on the CPU.
-            Update::Sgd | Update::Own(_) => UpdateShape::Sgd,
-            Update::Sparse { .. } => UpdateShape::Sparse,
-            Update::Amsgrad { .. } => UpdateShape::Amsgrad,
-            Update::HeavyBall { .. } => UpdateShape::HeavyBall,
-            Update::Nesterov { .. } => UpdateShape::Nesterov,
-            Update::Adam { decoupled: false, .. } => UpdateShape::Adam,
-            Update::Adam { decoupled: true, .. } => UpdateShape::AdamW,
+            LocalUpdateRule::Sgd | LocalUpdateRule::Own(_) => UpdateShape::Sgd,
+            LocalUpdateRule::Sparse { .. } => UpdateShape::Sparse,
+            LocalUpdateRule::Amsgrad { .. } => UpdateShape::Amsgrad,
+            LocalUpdateRule::HeavyBall { .. } => UpdateShape::HeavyBall,
+            LocalUpdateRule::Nesterov { .. } => UpdateShape::Nesterov,
+            LocalUpdateRule::Adam { decoupled: false, .. } => UpdateShape::Adam,
+            LocalUpdateRule::Adam { decoupled: true, .. } => UpdateShape::AdamW,
         };
         Self {
             probe,
@@ -116,21 +116,25 @@ impl Shape {
 }
 
 /// Returns a round's hyperparameters in the order that the kernels expect.
-fn numbers(plan: &LocalPlan, size: &StepSize) -> [f32; NUMBERS] {
+fn numbers(plan: &LocalPlan, size: &StepSettings) -> [f32; NUMBERS] {
     let (rho, merge) = match plan.probe {
         Probe::Here | Probe::Fixed(_) => (0.0, 0.0),
         Probe::Ascent { rho } | Probe::Dynamic { rho, .. } => (rho, 0.0),
         Probe::Merged { rho, merge } => (rho, merge),
     };
     let (momentum, beta1, beta2, mix) = match plan.update {
-        Update::Sgd | Update::Own(_) | Update::Sparse { .. } => (0.0, 0.0, 0.0, 0.0),
-        Update::HeavyBall { momentum } | Update::Nesterov { momentum } => (momentum, 0.0, 0.0, 0.0),
-        Update::Amsgrad { beta1, beta2, mix, .. } => (0.0, beta1, beta2, mix),
-        Update::Adam { beta1, beta2, .. } => (0.0, beta1, beta2, 0.0),
+        LocalUpdateRule::Sgd | LocalUpdateRule::Own(_) | LocalUpdateRule::Sparse { .. } => {
+            (0.0, 0.0, 0.0, 0.0)
+        }
+        LocalUpdateRule::HeavyBall { momentum } | LocalUpdateRule::Nesterov { momentum } => {
+            (momentum, 0.0, 0.0, 0.0)
+        }
+        LocalUpdateRule::Amsgrad { beta1, beta2, mix, .. } => (0.0, beta1, beta2, mix),
+        LocalUpdateRule::Adam { beta1, beta2, .. } => (0.0, beta1, beta2, 0.0),
     };
-    let threshold = if let Update::Sparse { threshold } = plan.update { threshold } else { 0.0 };
-    let epsilon = if let Update::Adam { epsilon, .. } = plan.update { epsilon } else { 0.0 };
-    let StepSize { lr, weight_decay, clip, .. } = *size;
+    let threshold = if let LocalUpdateRule::Sparse { threshold } = plan.update { threshold } else { 0.0 };
+    let epsilon = if let LocalUpdateRule::Adam { epsilon, .. } = plan.update { epsilon } else { 0.0 };
+    let StepSettings { lr, weight_decay, clip, .. } = *size;
     let prox = plan.prox;
     let scale = plan.grad_scale;
     let clip = clip.unwrap_or(0.0);
@@ -156,9 +160,9 @@ fn numbers(plan: &LocalPlan, size: &StepSize) -> [f32; NUMBERS] {
     numbers
 }
 
-impl Session {
+impl GpuSession {
     /// Allocates the vectors that steps of this kind need.
-    pub(super) fn make_vectors(&mut self, shape: Shape) -> Result<(), EngineError> {
+    pub(super) fn make_vectors(&mut self, shape: StepKind) -> Result<(), EngineError> {
         shape.vectors().into_iter().try_for_each(|name| self.vector(name).map(drop))
     }
 
@@ -167,7 +171,7 @@ impl Session {
         &mut self,
         start: &[f32],
         plan: &LocalPlan,
-        size: &StepSize,
+        size: &StepSettings,
     ) -> Result<(), EngineError> {
         self.lane.upload(&self.numbers, &numbers(plan, size))?;
         self.place_weights(start)?;
@@ -190,13 +194,13 @@ impl Session {
             }
         }
         match &plan.update {
-            Update::Sgd | Update::Own(_) | Update::Sparse { .. } => {}
-            Update::HeavyBall { .. } | Update::Nesterov { .. } => self.zero("velocity")?,
-            Update::Adam { .. } => {
+            LocalUpdateRule::Sgd | LocalUpdateRule::Own(_) | LocalUpdateRule::Sparse { .. } => {}
+            LocalUpdateRule::HeavyBall { .. } | LocalUpdateRule::Nesterov { .. } => self.zero("velocity")?,
+            LocalUpdateRule::Adam { .. } => {
                 self.zero("first")?;
                 self.zero("second")?;
             }
-            Update::Amsgrad { second, global, .. } => {
+            LocalUpdateRule::Amsgrad { second, global, .. } => {
                 self.zero("first")?;
                 self.set("second", second)?;
                 self.set("largest", second)?;
@@ -232,44 +236,44 @@ impl Session {
         if let Probe::Dynamic { .. } = plan.probe {
             take(DUAL, "dual")?;
         }
-        if let Update::Amsgrad { .. } = plan.update {
+        if let LocalUpdateRule::Amsgrad { .. } = plan.update {
             take(SECOND, "largest")?;
         }
         Ok(carried)
     }
 
-    fn known(&self, name: &str) -> Result<&Array, EngineError> {
+    fn known(&self, name: &str) -> Result<&DeviceArray, EngineError> {
         self.vectors.get(name).ok_or_else(|| EngineError::Device(format!("there is no vector `{name}`")))
     }
 
     /// Enqueues one training step on the current batch.
-    pub(super) fn step(&self, model: &Model, feed: &Feed, shape: Shape) -> Result<(), EngineError> {
-        self.slope(model, feed, shape)?;
+    pub(super) fn step(&self, model: &Model, feed: &DeviceBatch, shape: StepKind) -> Result<(), EngineError> {
+        self.compute_gradient(model, feed, shape)?;
         self.descend(shape)?;
         if !shape.update.descends() || shape.frozen {
-            self.change(shape)?;
+            self.post_process(shape)?;
             return self.round_weights();
         }
         Ok(())
     }
 
     /// Applies soft thresholding and restores frozen weights after the update.
-    fn change(&self, shape: Shape) -> Result<(), EngineError> {
+    fn post_process(&self, shape: StepKind) -> Result<(), EngineError> {
         let w = &self.weights;
         let n = self.weights.len();
         if shape.update == UpdateShape::Sparse {
-            self.lane.each("shrink", n, args![w, &self.numbers, n])?;
+            self.lane.launch_elementwise("shrink", n, args![w, &self.numbers, n])?;
         }
         if shape.frozen {
             let start = self.known("start")?;
             let frozen = self.known("frozen")?;
-            self.lane.each("restore", n, args![w, start, frozen, n])?;
+            self.lane.launch_elementwise("restore", n, args![w, start, frozen, n])?;
         }
         Ok(())
     }
 
     /// Enqueues the weight update from the current gradient.
-    pub(super) fn descend(&self, shape: Shape) -> Result<(), EngineError> {
+    pub(super) fn descend(&self, shape: StepKind) -> Result<(), EngineError> {
         let w = &self.weights;
         let grad = &self.gradient;
         let n = self.weights.len();
@@ -277,7 +281,11 @@ impl Session {
         let numbers = &self.numbers;
         let shift = if shape.shifted { Some(self.known("shift")?) } else { None };
         if shape.scaled || shape.compat {
-            self.lane.each("correct", n, args![grad, shift, start, numbers, shape.compat, n])?;
+            self.lane.launch_elementwise(
+                "correct",
+                n,
+                args![grad, shift, start, numbers, shape.compat, n],
+            )?;
         }
         if shape.clipped {
             self.factor(true)?;
@@ -288,37 +296,46 @@ impl Session {
             let global = self.known("global")?;
             let state = args![w, grad, start, shift, first, second, largest, global];
             let rest = args![numbers, shape.clipped, n];
-            return self.lane.each("amsgrad", n, &[state.as_slice(), rest.as_slice()].concat());
+            return self.lane.launch_elementwise("amsgrad", n, &[state.as_slice(), rest.as_slice()].concat());
         }
         if shape.update.has_moments() {
             let state = args![w, grad, start, shift, self.known("first")?, self.known("second")?];
             let rest = args![numbers, shape.clipped, shape.update == UpdateShape::AdamW, n];
-            self.lane.grid("adam_start", 1, 1, args![numbers, &self.tallies.state])?;
-            return self.lane.each("adam", n, &[state.as_slice(), rest.as_slice()].concat());
+            self.lane.launch_grid("adam_start", 1, 1, args![numbers, &self.tallies.state])?;
+            return self.lane.launch_elementwise("adam", n, &[state.as_slice(), rest.as_slice()].concat());
         }
         let ahead = shape.update == UpdateShape::Nesterov;
         let rolls = ahead || shape.update == UpdateShape::HeavyBall;
         let velocity = if rolls { Some(self.known("velocity")?) } else { None };
         let vectors = args![w, self.narrow.as_ref(), grad, start, shift, velocity];
         let rest = args![numbers, shape.clipped, shape.compat, ahead, n];
-        self.lane.each("descend", n / 4 + n % 4, &[vectors.as_slice(), rest.as_slice()].concat())
+        self.lane.launch_elementwise(
+            "descend",
+            n / 4 + n % 4,
+            &[vectors.as_slice(), rest.as_slice()].concat(),
+        )
     }
 
     /// Enqueues the step's gradient, at the current weights or at the perturbed point that the plan
     /// specifies.
-    fn slope(&self, model: &Model, feed: &Feed, shape: Shape) -> Result<(), EngineError> {
+    fn compute_gradient(
+        &self,
+        model: &Model,
+        feed: &DeviceBatch,
+        shape: StepKind,
+    ) -> Result<(), EngineError> {
         let w = &self.weights;
         let grad = &self.gradient;
         let n = self.weights.len();
         if shape.probe == ProbeShape::Here {
-            return self.free(model, w, feed, shape, true);
+            return self.masked_gradient(model, w, feed, shape, true);
         }
         let probe = self.known("probe")?;
         if shape.probe == ProbeShape::Fixed {
             self.place(probe, self.known("fixed")?, ONE)?;
-            return self.free(model, probe, feed, shape, true);
+            return self.masked_gradient(model, probe, feed, shape, true);
         }
-        self.free(model, w, feed, shape, true)?;
+        self.masked_gradient(model, w, feed, shape, true)?;
         match shape.probe {
             ProbeShape::Merged => {
                 self.lane.copy(self.known("kept")?, grad)?;
@@ -327,58 +344,62 @@ impl Session {
             ProbeShape::Dynamic => {
                 let dual = self.known("dual")?;
                 let anchor = self.known("anchor")?;
-                self.lane.each("dual_direction", n, args![grad, dual, anchor, n])?;
+                self.lane.launch_elementwise("dual_direction", n, args![grad, dual, anchor, n])?;
                 self.factor(false)?;
                 self.place(probe, grad, REACH)?;
-                self.lane.each("dual_step", n, args![dual, grad, anchor, &self.numbers, n])?;
+                self.lane.launch_elementwise("dual_step", n, args![dual, grad, anchor, &self.numbers, n])?;
             }
             ProbeShape::Here | ProbeShape::Fixed | ProbeShape::Ascent => {
                 self.factor(false)?;
                 self.place(probe, grad, REACH)?;
             }
         }
-        self.free(model, probe, feed, shape, false)?;
+        self.masked_gradient(model, probe, feed, shape, false)?;
         if shape.probe == ProbeShape::Merged {
-            self.lane.each("merge", n, args![grad, self.known("kept")?, &self.numbers, n])?;
+            self.lane.launch_elementwise("merge", n, args![grad, self.known("kept")?, &self.numbers, n])?;
         }
         Ok(())
     }
 
     /// Enqueues the gradient at `at`, with frozen parameters masked to zero.
-    fn free(
+    fn masked_gradient(
         &self,
         model: &Model,
-        at: &Array,
-        feed: &Feed,
-        shape: Shape,
+        at: &DeviceArray,
+        feed: &DeviceBatch,
+        shape: StepKind,
         counted: bool,
     ) -> Result<(), EngineError> {
         self.backward(model, at, feed, counted)?;
         if shape.frozen {
             let grad = &self.gradient;
             let n = self.gradient.len();
-            self.lane.each("mask", n, args![grad, self.known("frozen")?, n])?;
+            self.lane.launch_elementwise("mask", n, args![grad, self.known("frozen")?, n])?;
         }
         Ok(())
     }
 
     /// Sets `to = w + numbers[which] · e`, the point for the next gradient.
-    fn place(&self, to: &Array, e: &Array, which: usize) -> Result<(), EngineError> {
+    fn place(&self, to: &DeviceArray, e: &DeviceArray, which: usize) -> Result<(), EngineError> {
         let n = self.weights.len();
-        self.lane.each("place", n, args![to, self.narrow.as_ref(), &self.weights, e, &self.numbers, which, n])
+        self.lane.launch_elementwise(
+            "place",
+            n,
+            args![to, self.narrow.as_ref(), &self.weights, e, &self.numbers, which, n],
+        )
     }
 
     /// Computes the clipping factor, or the ascent step length, from the gradient's norm.
     fn factor(&self, clip: bool) -> Result<(), EngineError> {
         let grad = &self.gradient;
         let n = self.gradient.len();
-        self.lane.grid("squares", SQUARE_BLOCKS, 1, args![grad, &self.partial, n])?;
-        self.lane.grid("factor", 1, 1, args![&self.partial, &self.numbers, SQUARE_BLOCKS, clip])
+        self.lane.launch_grid("squares", SQUARE_BLOCKS, 1, args![grad, &self.partial, n])?;
+        self.lane.launch_grid("factor", 1, 1, args![&self.partial, &self.numbers, SQUARE_BLOCKS, clip])
     }
 }
 
 /// Returns the task and kernel options for a local step of `plan`.
-pub(super) fn task(plan: &LocalPlan, size: &StepSize) -> (Task, Shape) {
-    let shape = Shape::of(plan, size);
-    (Task::Step(shape), shape)
+pub(super) fn task(plan: &LocalPlan, size: &StepSettings) -> (CapturedTask, StepKind) {
+    let shape = StepKind::from_plan(plan, size);
+    (CapturedTask::Step(shape), shape)
 }

@@ -5,12 +5,12 @@
 //! entry (i, j) is added to all channels of the pixels (y, x) with ⌊y k / H⌋ = i and ⌊x k / W⌋ = j. The
 //! prompt starts at zero, so it initially has no effect. The model provides losses but no gradients.
 
-use super::{Built, Image, Network, prompted::Frame, unfit};
+use super::{BuildResult, ImageInput, Network, prompted::BorderGeometry, unfit};
 use crate::{
     EngineError,
-    answers::{Answers, Question, Unanswered},
-    layout::{Init, Layout, Params, Slot},
-    shards::Shard,
+    layout::{Initialiser, ParameterLayout, Params, TensorId},
+    score_provider::{QueryError, ScoreProvider, ScoreQuery},
+    shards::BatchShard,
     tensor::{self, Tensor},
 };
 use data::DataInfo;
@@ -23,12 +23,12 @@ const SHARD: usize = 1 << 20;
 #[derive(Debug)]
 struct BlackBox {
     provider: String,
-    parts: Vec<Slot>,
+    parts: Vec<TensorId>,
     /// For each addition, the prompt tensor, the index within it and the index within an input image.
     places: Vec<PromptEntry>,
     shape: [usize; 3],
     classes: usize,
-    answers: Option<Arc<dyn Answers>>,
+    answers: Option<Arc<dyn ScoreProvider>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -44,22 +44,22 @@ pub(super) fn build(
     prompt: PromptSpec,
     classes: usize,
     info: &DataInfo,
-    layout: &mut Layout,
-) -> Built {
-    let image = Image::new("black-box", info)?;
-    let Image { channels, height, width, .. } = image;
+    layout: &mut ParameterLayout,
+) -> BuildResult {
+    let image = ImageInput::new("black-box", info)?;
+    let ImageInput { channels, height, width, .. } = image;
     if classes != image.classes {
         let text = format!("`classes` is {classes}, but the data has {}", image.classes);
         return Err(unfit("black-box", text));
     }
-    let zeros = Init::Constant(0.0);
+    let zeros = Initialiser::Constant(0.0);
     let mut places = Vec::new();
     let parts = match prompt {
         PromptSpec::Frame { padding } => {
             if 2 * padding >= height.min(width) {
                 return Err(image.too_small("black-box", 2 * padding + 1));
             }
-            let frame = Frame { height, width, channels, padding };
+            let frame = BorderGeometry { height, width, channels, padding };
             frame.visit(|part, at, place| {
                 // Convert from the border's channels-last index to the input's channels-first index.
                 let input = place % channels * height * width + place / channels;
@@ -86,8 +86,8 @@ pub(super) fn build(
 }
 
 impl Network for BlackBox {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> tensor::Result<Tensor> {
-        let refused = |why: String| EngineError::from(Unanswered::Refused(why));
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> tensor::Result<Tensor> {
+        let refused = |why: String| EngineError::from(QueryError::Refused(why));
         let Some(answers) = &self.answers else {
             return Err(refused(format!("no provider is configured for `{}`", self.provider)));
         };
@@ -101,7 +101,7 @@ impl Network for BlackBox {
                 image[*input] += parts[*part].values()[*at];
             }
         }
-        let question = Question { inputs: &inputs, shape: self.shape, classes: self.classes };
+        let question = ScoreQuery { inputs: &inputs, shape: self.shape, classes: self.classes };
         let scores = answers.scores(question)?;
         let expected = shard.size * self.classes;
         if scores.len() != expected {
@@ -118,19 +118,19 @@ impl Network for BlackBox {
         false
     }
 
-    fn ask(&mut self, answers: Arc<dyn Answers>) {
+    fn ask(&mut self, answers: Arc<dyn ScoreProvider>) {
         self.answers = Some(answers);
     }
 
-    fn answers(&self) -> Option<&dyn Answers> {
+    fn answers(&self) -> Option<&dyn ScoreProvider> {
         self.answers.as_deref()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{Frozen, Model, save_safetensors};
-    use data::{Batch, DataInfo, Inputs};
+    use crate::{FrozenModel, Model, save_safetensors};
+    use data::{Batch, BatchInputs, DataInfo};
     use spec::{ModelSpec, PromptSpec};
     use std::{collections::BTreeMap, sync::Arc};
 
@@ -138,7 +138,7 @@ mod tests {
 
     fn batch() -> Batch {
         let inputs = (0..4 * 96).map(|at| (at % 11) as f32 * 0.1 - 0.5).collect();
-        Batch { size: 4, inputs: Inputs::Dense(inputs), labels: vec![0, 1, 2, 1] }
+        Batch { size: 4, inputs: BatchInputs::Dense(inputs), labels: vec![0, 1, 2, 1] }
     }
 
     fn asked(prompt: PromptSpec) -> Model {
@@ -150,15 +150,16 @@ mod tests {
     fn a_prompt_is_added_to_what_the_provider_sees() {
         let network = ModelSpec::Mlp { hidden: vec![5] };
         let open = Model::new(&network, &INFO).unwrap();
-        let w = open.initial(3);
-        let frozen = Arc::new(Frozen::new(network, save_safetensors(&open, &w, &BTreeMap::new()).unwrap()));
+        let w = open.initial_weights(3);
+        let frozen =
+            Arc::new(FrozenModel::new(network, save_safetensors(&open, &w, &BTreeMap::new()).unwrap()));
         for prompt in [PromptSpec::Frame { padding: 1 }, PromptSpec::Grid { size: 2 }] {
-            let model = asked(prompt).answered_by(frozen.clone());
-            let zeros = model.initial(9);
+            let model = asked(prompt).with_provider(frozen.clone());
+            let zeros = model.initial_weights(9);
             assert_eq!(model.evaluate(&zeros, &batch()).unwrap(), open.evaluate(&w, &batch()).unwrap());
             // Add the prompt's constant value to the inputs directly, as a reference.
             let mut by_hand = batch();
-            let Inputs::Dense(inputs) = &mut by_hand.inputs else { unreachable!() };
+            let BatchInputs::Dense(inputs) = &mut by_hand.inputs else { unreachable!() };
             for (at, value) in inputs.iter_mut().enumerate() {
                 let (y, x) = (at / 6 % 8, at % 6);
                 let inside = matches!(prompt, PromptSpec::Grid { .. });
@@ -182,8 +183,8 @@ mod tests {
         let model = asked(PromptSpec::Grid { size: 2 });
         let error = model.evaluate(&[0.0; 4], &batch()).unwrap_err().to_string();
         assert!(error.contains("no provider is configured for `ward`"), "{error}");
-        let wrong = Arc::new(Frozen::new(ModelSpec::Linear {}, vec![1, 2, 3]));
-        let model = model.answered_by(wrong);
+        let wrong = Arc::new(FrozenModel::new(ModelSpec::Linear {}, vec![1, 2, 3]));
+        let model = model.with_provider(wrong);
         assert!(model.evaluate(&[0.0; 4], &batch()).unwrap_err().to_string().contains("weights file"));
         let error = model.gradient(&[0.0; 4], &batch(), &mut [0.0; 4]).unwrap_err().to_string();
         assert!(error.contains("is a black-box model"), "{error}");

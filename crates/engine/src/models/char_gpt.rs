@@ -44,13 +44,13 @@
 //!         return self.lm_head(self.ln_f(x))
 //! ```
 
-use super::{Built, Network, positive, text, unfit};
+use super::{BuildResult, Network, positive, text, unfit};
 use crate::layers::{Linear, Norm};
-use crate::layout::{Init, Layout, Params, Slot};
+use crate::layout::{Initialiser, ParameterLayout, Params, TensorId};
 use crate::ops::activation::{gelu, sum};
 use crate::ops::attention::causal_attention;
 use crate::ops::embedding::embedding;
-use crate::shards::Shard;
+use crate::shards::BatchShard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
@@ -61,7 +61,7 @@ const DEVIATION: f32 = 0.02;
 const POSITIONS: usize = 400;
 
 #[derive(Debug)]
-struct Block {
+struct TransformerBlock {
     ln_1: Norm,
     c_attn: Linear,
     attn_proj: Linear,
@@ -74,30 +74,34 @@ struct Block {
 struct CharGpt {
     sequence: usize,
     heads: usize,
-    wte: Slot,
-    wpe: Slot,
-    blocks: Vec<Block>,
+    wte: TensorId,
+    wpe: TensorId,
+    blocks: Vec<TransformerBlock>,
     ln_f: Norm,
     lm_head: Linear,
 }
 
-pub(super) fn build([width, heads, layers]: [usize; 3], info: &DataInfo, layout: &mut Layout) -> Built {
+pub(super) fn build(
+    [width, heads, layers]: [usize; 3],
+    info: &DataInfo,
+    layout: &mut ParameterLayout,
+) -> BuildResult {
     const MODEL: &str = "char-gpt";
     let (vocabulary, sequence) = text(MODEL, info)?;
     positive(MODEL, &[("width", width), ("heads", heads), ("layers", layers)])?;
     if !width.is_multiple_of(heads) {
         return Err(unfit(MODEL, format!("width {width} is not divisible by {heads} heads")));
     }
-    let wte = layout.tensor("wte.weight", &[vocabulary, width], Init::Normal(DEVIATION));
-    let wpe = layout.tensor("wpe.weight", &[sequence, width], Init::Normal(DEVIATION));
-    let blocks = (0..layers).map(|i| Block::new(layout, &format!("h.{i}"), width)).collect();
+    let wte = layout.tensor("wte.weight", &[vocabulary, width], Initialiser::Normal(DEVIATION));
+    let wpe = layout.tensor("wpe.weight", &[sequence, width], Initialiser::Normal(DEVIATION));
+    let blocks = (0..layers).map(|i| TransformerBlock::new(layout, &format!("h.{i}"), width)).collect();
     let ln_f = Norm::new(layout, "ln_f", width);
     let lm_head = Linear::without_bias(layout, "lm_head", width, vocabulary);
     Ok(Box::new(CharGpt { sequence, heads, wte, wpe, blocks, ln_f, lm_head }))
 }
 
-impl Block {
-    fn new(layout: &mut Layout, name: &str, width: usize) -> Self {
+impl TransformerBlock {
+    fn new(layout: &mut ParameterLayout, name: &str, width: usize) -> Self {
         Self {
             ln_1: Norm::new(layout, &format!("{name}.ln_1"), width),
             c_attn: Linear::new(layout, &format!("{name}.attn.c_attn"), width, 3 * width),
@@ -117,7 +121,7 @@ impl Block {
 }
 
 impl Network for CharGpt {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> Result<Tensor> {
         let characters = embedding(params.get(self.wte), shard.characters(), self.sequence)?;
         let mut x = sum(&characters, params.get(self.wpe), false)?;
         for block in &self.blocks {

@@ -11,42 +11,46 @@
 //!         return self.fc(self.lstm(self.embedding(x))[0]) # [batch, time, vocabulary]
 //! ```
 
-use super::{Built, Network, positive, text};
+use super::{BuildResult, Network, positive, text};
 use crate::layers::Linear;
-use crate::layout::{Init, Layout, Params, Slot};
+use crate::layout::{Initialiser, ParameterLayout, Params, TensorId};
 use crate::ops::embedding::embedding;
-use crate::ops::lstm::{Projection, lstm};
-use crate::shards::Shard;
+use crate::ops::lstm::{GateProjection, lstm};
+use crate::shards::BatchShard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
 #[derive(Debug)]
-struct Layer {
-    weight_ih: Slot,
-    weight_hh: Slot,
-    bias_ih: Slot,
-    bias_hh: Slot,
+struct LstmLayer {
+    weight_ih: TensorId,
+    weight_hh: TensorId,
+    bias_ih: TensorId,
+    bias_hh: TensorId,
 }
 
 #[derive(Debug)]
 struct CharLstm {
     sequence: usize,
-    embedding: Slot,
-    layers: Vec<Layer>,
+    embedding: TensorId,
+    layers: Vec<LstmLayer>,
     fc: Linear,
 }
 
-pub(super) fn build([embedding, hidden, layers]: [usize; 3], info: &DataInfo, layout: &mut Layout) -> Built {
+pub(super) fn build(
+    [embedding, hidden, layers]: [usize; 3],
+    info: &DataInfo,
+    layout: &mut ParameterLayout,
+) -> BuildResult {
     let (vocabulary, sequence) = text("char-lstm", info)?;
     positive("char-lstm", &[("embedding", embedding), ("hidden", hidden), ("layers", layers)])?;
-    let table = layout.tensor("embedding.weight", &[vocabulary, embedding], Init::Normal(1.0));
-    let init = Init::Uniform(1.0 / (hidden as f32).sqrt());
+    let table = layout.tensor("embedding.weight", &[vocabulary, embedding], Initialiser::Normal(1.0));
+    let init = Initialiser::Uniform(1.0 / (hidden as f32).sqrt());
     let stack = (0..layers)
         .map(|l| {
             let inputs = if l == 0 { embedding } else { hidden };
             let mut tensor =
                 |part: &str, shape: &[usize]| layout.tensor(format!("lstm.{part}_l{l}"), shape, init);
-            Layer {
+            LstmLayer {
                 weight_ih: tensor("weight_ih", &[4 * hidden, inputs]),
                 weight_hh: tensor("weight_hh", &[4 * hidden, hidden]),
                 bias_ih: tensor("bias_ih", &[4 * hidden]),
@@ -59,13 +63,13 @@ pub(super) fn build([embedding, hidden, layers]: [usize; 3], info: &DataInfo, la
 }
 
 impl Network for CharLstm {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> Result<Tensor> {
         let mut x = embedding(params.get(self.embedding), shard.characters(), self.sequence)?;
         for layer in &self.layers {
             let of_input =
-                Projection { weight: params.get(layer.weight_ih), bias: params.get(layer.bias_ih) };
+                GateProjection { weight: params.get(layer.weight_ih), bias: params.get(layer.bias_ih) };
             let of_state =
-                Projection { weight: params.get(layer.weight_hh), bias: params.get(layer.bias_hh) };
+                GateProjection { weight: params.get(layer.weight_hh), bias: params.get(layer.bias_hh) };
             x = lstm(&x, of_input, of_state)?;
         }
         self.fc.forward(params, &x)

@@ -15,27 +15,27 @@
 //!         return self.fc2(F.relu(self.fc1(x.flatten(1))))
 //! ```
 
-use super::{Built, Image, Network, prompted::Prompt};
+use super::{BuildResult, ImageInput, Network, prompted::VisualPrompt};
 use crate::layers::{Conv, Linear};
-use crate::layout::{Layout, Params};
-use crate::ops::patches::Window;
+use crate::layout::{ParameterLayout, Params};
+use crate::ops::patches::SlidingWindow;
 use crate::ops::pool::flatten;
-use crate::shards::Shard;
+use crate::shards::BatchShard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
-const SAME: Window = Window { side: 5, stride: 1, padding: 2 };
-const HALVE: Window = Window { side: 2, stride: 2, padding: 0 };
+const SAME: SlidingWindow = SlidingWindow { side: 5, stride: 1, padding: 2 };
+const HALVE: SlidingWindow = SlidingWindow { side: 2, stride: 2, padding: 0 };
 
 #[derive(Debug)]
 struct Cnn {
-    image: Image,
+    image: ImageInput,
     conv: [Conv; 2],
     fc: [Linear; 2],
 }
 
-pub(super) fn build(info: &DataInfo, layout: &mut Layout) -> Built {
-    let image = Image::new("cnn", info)?;
+pub(super) fn build(info: &DataInfo, layout: &mut ParameterLayout) -> BuildResult {
+    let image = ImageInput::new("cnn", info)?;
     let height = image.height / 4;
     let width = image.width / 4;
     if height == 0 || width == 0 {
@@ -55,7 +55,7 @@ pub(super) fn build(info: &DataInfo, layout: &mut Layout) -> Built {
 }
 
 impl Network for Cnn {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> Result<Tensor> {
         let mut x = self.image.load(params, shard)?;
         for conv in &self.conv {
             x = conv.forward_relu_pooled(params, &x, HALVE)?;
@@ -64,7 +64,7 @@ impl Network for Cnn {
         fc2.forward(params, &fc1.forward_relu(params, &flatten(&x)?)?)
     }
 
-    fn prompt(&mut self, prompt: Prompt) -> bool {
+    fn prompt(&mut self, prompt: VisualPrompt) -> bool {
         self.image.prompt = Some(prompt);
         true
     }

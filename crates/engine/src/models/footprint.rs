@@ -4,7 +4,7 @@
 
 use super::SHARD;
 use data::DataInfo;
-use spec::{ModelSpec, PromptSpec, Stem};
+use spec::{ModelSpec, PromptSpec, ResnetStem};
 
 /// Per-layer overhead in `f32` elements, for tensor names, shapes and tape entries.
 const LAYER_BOOKKEEPING: f64 = 2_048.0;
@@ -30,7 +30,7 @@ pub struct ModelFootprint {
 
 /// The batch sizes and options that determine a job's working memory.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Passes {
+pub struct WorkloadShape {
     /// Maximum number of examples in a training batch.
     pub batch: f64,
     /// Maximum number of examples in an evaluation batch.
@@ -45,7 +45,7 @@ pub struct Passes {
 
 /// Shape of one example.
 #[derive(Debug, Clone, Copy)]
-struct Shape {
+struct ExampleShape {
     channels: f64,
     height: f64,
     width: f64,
@@ -54,7 +54,7 @@ struct Shape {
     classes: f64,
 }
 
-impl Shape {
+impl ExampleShape {
     fn new(info: &DataInfo) -> Self {
         let extents = match *info {
             DataInfo::Images { channels, height, width, classes } => [channels, height, width, 1, classes],
@@ -80,7 +80,7 @@ impl Shape {
 impl ModelFootprint {
     /// Computes the sizes of `spec` on data of the shape `info`. A custom model has no activations in this process.
     pub fn new(spec: &ModelSpec, info: &DataInfo) -> Self {
-        let shape = Shape::new(info);
+        let shape = ExampleShape::new(info);
         let base = Self {
             parameters: 0.0,
             inputs: shape.scalars() + shape.positions,
@@ -138,11 +138,11 @@ impl ModelFootprint {
 
     /// Estimates the engine's working memory in `f32` elements, excluding the batch, the weights and the flat
     /// gradient.
-    pub fn working_scalars(&self, passes: Passes) -> f64 {
+    pub fn working_scalars(&self, passes: WorkloadShape) -> f64 {
         if self.activations == 0.0 {
             return 0.0;
         }
-        let Passes { batch, evaluation_batch, threads, is_clipped, has_varying_batches } = passes;
+        let WorkloadShape { batch, evaluation_batch, threads, is_clipped, has_varying_batches } = passes;
         let running = |batch: f64| (batch / self.shard).ceil().clamp(1.0, threads.max(1) as f64);
         let example = self.activations + 3.0 * self.outputs;
         let size = batch.min(self.shard);
@@ -159,7 +159,7 @@ impl ModelFootprint {
         running(batch) * self.fixed + training + evaluation + (gradients + 1.0) * self.parameters
     }
 
-    fn dense(self, shape: Shape, hidden: &[usize]) -> Self {
+    fn dense(self, shape: ExampleShape, hidden: &[usize]) -> Self {
         let mut parameters = 0.0;
         let mut width = shape.scalars();
         let mut activations = width;
@@ -171,8 +171,8 @@ impl ModelFootprint {
         Self { parameters, activations, ..self }
     }
 
-    fn lenet(self, shape: Shape) -> Self {
-        let Shape { channels, height, width, classes, .. } = shape;
+    fn lenet(self, shape: ExampleShape) -> Self {
+        let ExampleShape { channels, height, width, classes, .. } = shape;
         let padding = if height.min(width) < 32.0 { 4.0 } else { 0.0 };
         let side = |extent: f64| ((((extent + padding - 4.0) / 2.0).floor() - 4.0) / 2.0).floor().max(0.0);
         let filters = (25.0 * channels + 1.0) * 6.0 + 151.0 * 16.0;
@@ -181,23 +181,23 @@ impl ModelFootprint {
         Self { parameters: filters + dense, activations, filters, ..self }
     }
 
-    fn cnn(self, shape: Shape) -> Self {
-        let Shape { channels, height, width, classes, .. } = shape;
+    fn cnn(self, shape: ExampleShape) -> Self {
+        let ExampleShape { channels, height, width, classes, .. } = shape;
         let filters = (25.0 * channels + 1.0) * 32.0 + 801.0 * 64.0;
         let dense = (64.0 * (height / 4.0).floor() * (width / 4.0).floor() + 1.0) * 512.0 + 513.0 * classes;
         let activations = height * width * (3.0 * channels + 150.0);
         Self { parameters: filters + dense, activations, filters, ..self }
     }
 
-    fn resnet(self, shape: Shape, stem: Stem) -> Self {
+    fn resnet(self, shape: ExampleShape, stem: ResnetStem) -> Self {
         /// Parameters between the first convolution and the classifier.
         const BODY: f64 = 11_167_104.0;
-        let Shape { channels, height, width, classes, .. } = shape;
+        let ExampleShape { channels, height, width, classes, .. } = shape;
         // The first convolution's taps, the classifier's parameters per class, the total stride, and the
         // activations per pixel.
         let (taps, inputs, stride, per_pixel) = match stem {
-            Stem::Cifar => (9.0, 512.0, 8.0, 1_900.0),
-            Stem::Imagenet => (49.0, 513.0, 32.0, 190.0),
+            ResnetStem::Cifar => (9.0, 512.0, 8.0, 1_900.0),
+            ResnetStem::Imagenet => (49.0, 513.0, 32.0, 190.0),
         };
         let pixels = (height / stride).ceil() * (width / stride).ceil() * stride * stride;
         let parameters = taps * channels * 64.0 + BODY + inputs * classes;
@@ -205,7 +205,7 @@ impl ModelFootprint {
         Self { parameters, activations: pixels * (3.0 * channels + per_pixel), fixed: BODY, ..self }
     }
 
-    fn lstm(self, shape: Shape, extents: [f64; 3]) -> Self {
+    fn lstm(self, shape: ExampleShape, extents: [f64; 3]) -> Self {
         let [embedding, hidden, layers] = extents;
         let first = 4.0 * hidden * (embedding + hidden + 2.0);
         let other = 4.0 * hidden * (2.0 * hidden + 2.0);
@@ -216,9 +216,9 @@ impl ModelFootprint {
         Self { parameters, activations, fixed, ..self }
     }
 
-    fn gpt(self, shape: Shape, extents: [f64; 3]) -> Self {
+    fn gpt(self, shape: ExampleShape, extents: [f64; 3]) -> Self {
         let [width, heads, layers] = extents;
-        let Shape { positions, classes, .. } = shape;
+        let ExampleShape { positions, classes, .. } = shape;
         let parameters = width * (2.0 * classes + positions + 2.0 + layers * (12.0 * width + 13.0));
         let attention = (layers * heads + 1.0) * (positions + 32.0);
         let activations = positions * ((28.0 * layers + 16.0) * width + attention);
@@ -244,8 +244,8 @@ mod tests {
             (ModelSpec::Lenet {}, images(21)),
             (ModelSpec::Lenet {}, images(45)),
             (ModelSpec::Cnn {}, images(30)),
-            (ModelSpec::Resnet18Gn { stem: Stem::Cifar }, images(30)),
-            (ModelSpec::Resnet18Gn { stem: Stem::Imagenet }, images(30)),
+            (ModelSpec::Resnet18Gn { stem: ResnetStem::Cifar }, images(30)),
+            (ModelSpec::Resnet18Gn { stem: ResnetStem::Imagenet }, images(30)),
             (ModelSpec::CharLstm { embedding: 5, hidden: 12, layers: 3 }, text.clone()),
             (ModelSpec::CharGpt { width: 12, heads: 3, layers: 2 }, text),
             (ModelSpec::Prompted { padding: 3, base: Box::new(ModelSpec::Cnn {}) }, images(30)),

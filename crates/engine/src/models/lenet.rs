@@ -21,31 +21,31 @@
 //!         return self.fc3(x)
 //! ```
 
-use super::{Built, Image, Network, prompted::Prompt};
+use super::{BuildResult, ImageInput, Network, prompted::VisualPrompt};
 use crate::layers::{Conv, Linear};
-use crate::layout::{Layout, Params};
-use crate::ops::patches::Window;
+use crate::layout::{ParameterLayout, Params};
+use crate::ops::patches::SlidingWindow;
 use crate::ops::pool::flatten;
-use crate::shards::Shard;
+use crate::shards::BatchShard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
-const HALVE: Window = Window { side: 2, stride: 2, padding: 0 };
+const HALVE: SlidingWindow = SlidingWindow { side: 2, stride: 2, padding: 0 };
 /// Below this side length images are padded.
 const UNPADDED: usize = 32;
 
 #[derive(Debug)]
 struct LeNet {
-    image: Image,
+    image: ImageInput,
     conv: [Conv; 2],
     fc: [Linear; 3],
 }
 
-pub(super) fn build(info: &DataInfo, layout: &mut Layout) -> Built {
-    let image = Image::new("lenet", info)?;
+pub(super) fn build(info: &DataInfo, layout: &mut ParameterLayout) -> BuildResult {
+    let image = ImageInput::new("lenet", info)?;
     let padding = if image.height.min(image.width) < UNPADDED { 2 } else { 0 };
-    let first = Window { side: 5, stride: 1, padding };
-    let second = Window { side: 5, stride: 1, padding: 0 };
+    let first = SlidingWindow { side: 5, stride: 1, padding };
+    let second = SlidingWindow { side: 5, stride: 1, padding: 0 };
     let side = |extent: usize| {
         let half = HALVE.places(first.places(extent)?)?;
         HALVE.places(second.places(half)?)
@@ -68,7 +68,7 @@ pub(super) fn build(info: &DataInfo, layout: &mut Layout) -> Built {
 }
 
 impl Network for LeNet {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> Result<Tensor> {
         let mut x = self.image.load(params, shard)?;
         for conv in &self.conv {
             x = conv.forward_relu_pooled(params, &x, HALVE)?;
@@ -78,7 +78,7 @@ impl Network for LeNet {
         fc3.forward(params, &fc2.forward_relu(params, &x)?)
     }
 
-    fn prompt(&mut self, prompt: Prompt) -> bool {
+    fn prompt(&mut self, prompt: VisualPrompt) -> bool {
         self.image.prompt = Some(prompt);
         true
     }

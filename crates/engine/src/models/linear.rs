@@ -9,10 +9,10 @@
 //!         return self.fc(x.flatten(1))
 //! ```
 
-use super::{Built, Network, flat};
+use super::{BuildResult, Network, flat};
 use crate::layers::Linear;
-use crate::layout::{Layout, Params};
-use crate::shards::Shard;
+use crate::layout::{ParameterLayout, Params};
+use crate::shards::BatchShard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
@@ -22,13 +22,13 @@ struct Regression {
     fc: Linear,
 }
 
-pub(super) fn build(info: &DataInfo, layout: &mut Layout) -> Built {
+pub(super) fn build(info: &DataInfo, layout: &mut ParameterLayout) -> BuildResult {
     let (inputs, classes) = flat("linear", info)?;
     Ok(Box::new(Regression { inputs, fc: Linear::new(layout, "fc", inputs, classes) }))
 }
 
 impl Network for Regression {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> Result<Tensor> {
         self.fc.forward(params, &shard.rows(self.inputs)?)
     }
 }

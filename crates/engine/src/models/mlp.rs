@@ -13,10 +13,10 @@
 //!         return self.fc3(x)
 //! ```
 
-use super::{Built, Network, SHARD, flat, positive};
+use super::{BuildResult, Network, SHARD, flat, positive};
 use crate::layers::Linear;
-use crate::layout::{Layout, Params};
-use crate::shards::Shard;
+use crate::layout::{ParameterLayout, Params};
+use crate::shards::BatchShard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
@@ -34,7 +34,7 @@ struct Mlp {
     last: Linear,
 }
 
-pub(super) fn build(hidden: &[usize], info: &DataInfo, layout: &mut Layout) -> Built {
+pub(super) fn build(hidden: &[usize], info: &DataInfo, layout: &mut ParameterLayout) -> BuildResult {
     let (inputs, classes) = flat("mlp", info)?;
     let mut width = inputs;
     let mut layers = Vec::new();
@@ -51,7 +51,7 @@ pub(super) fn build(hidden: &[usize], info: &DataInfo, layout: &mut Layout) -> B
 }
 
 impl Network for Mlp {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> Result<Tensor> {
         let mut x = shard.rows(self.inputs)?;
         for layer in &self.hidden {
             x = layer.forward_relu(params, &x)?;

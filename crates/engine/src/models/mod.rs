@@ -11,14 +11,14 @@ mod mlp;
 mod prompted;
 mod resnet;
 
-use super::buffer::Buffer;
-use super::layout::{Init, Layout, Params};
+use super::buffer::PooledBuffer;
+use super::layout::{Initialiser, ParameterLayout, Params};
 use super::ops::loss::Loss;
-use super::shards::{self, Shard};
+use super::shards::{self, BatchShard};
 use super::tensor::{self, Tensor};
-use super::{Answers, EngineError};
-use data::{Batch, DataInfo, Inputs};
-use prompted::Prompt;
+use super::{EngineError, ScoreProvider};
+use data::{Batch, BatchInputs, DataInfo};
+use prompted::VisualPrompt;
 use spec::ModelSpec;
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const SHARD: usize = 25;
 /// A network without its weights.
 pub(super) trait Network: Send + Sync + std::fmt::Debug {
     /// Computes the logits of one shard. The last dimension is the classes, with one row per prediction.
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> tensor::Result<Tensor>;
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> tensor::Result<Tensor>;
 
     /// Returns the maximum number of examples in a shard. Smaller shards use more threads, and larger ones
     /// give small networks more efficient matrix products. Changing it changes the last bits of the results.
@@ -37,7 +37,7 @@ pub(super) trait Network: Send + Sync + std::fmt::Debug {
     }
 
     /// Sets a visual prompt. Returns `false` if the network does not take images.
-    fn prompt(&mut self, _prompt: Prompt) -> bool {
+    fn prompt(&mut self, _prompt: VisualPrompt) -> bool {
         false
     }
 
@@ -47,17 +47,17 @@ pub(super) trait Network: Send + Sync + std::fmt::Debug {
     }
 
     /// Sets the provider of a black-box model. Other networks ignore it.
-    fn ask(&mut self, _answers: Arc<dyn Answers>) {}
+    fn ask(&mut self, _answers: Arc<dyn ScoreProvider>) {}
 
     /// Returns the provider of a black-box model.
-    fn answers(&self) -> Option<&dyn Answers> {
+    fn answers(&self) -> Option<&dyn ScoreProvider> {
         None
     }
 }
 
 /// Shape of a model's inputs, and number of its predictions and classes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Task {
+pub(super) struct BatchSpec {
     /// Vocabulary for text, `None` for dense inputs.
     vocabulary: Option<usize>,
     /// Number of input values or tokens per example.
@@ -71,7 +71,7 @@ pub(super) struct Task {
     shard: usize,
 }
 
-impl Task {
+impl BatchSpec {
     /// Returns the number of predictions per example.
     pub(super) fn predictions(&self) -> usize {
         self.predictions
@@ -87,15 +87,15 @@ impl Task {
             if got == expected { Ok(()) } else { Err(EngineError::Length { what, got, expected }) }
         };
         match (&batch.inputs, self.vocabulary) {
-            (Inputs::Dense(x), None) => length("inputs of the batch", x.len(), self.inputs)?,
-            (Inputs::Tokens(x), Some(vocabulary)) => {
+            (BatchInputs::Dense(x), None) => length("inputs of the batch", x.len(), self.inputs)?,
+            (BatchInputs::Tokens(x), Some(vocabulary)) => {
                 length("characters of the batch", x.len(), self.inputs)?;
                 below("character", x, vocabulary)?;
             }
-            (Inputs::Dense(_), Some(_)) => {
+            (BatchInputs::Dense(_), Some(_)) => {
                 return Err(EngineError::Inputs { expected: "characters", got: "numbers" });
             }
-            (Inputs::Tokens(_), None) => {
+            (BatchInputs::Tokens(_), None) => {
                 return Err(EngineError::Inputs { expected: "numbers", got: "characters" });
             }
         }
@@ -108,15 +108,15 @@ impl Task {
     }
 
     /// Splits a validated batch into shards.
-    pub(super) fn shards<'a>(&self, batch: &'a Batch) -> Vec<Shard<'a>> {
+    pub(super) fn shards<'a>(&self, batch: &'a Batch) -> Vec<BatchShard<'a>> {
         let (mut dense, mut tokens): (&[f32], &[u32]) = match &batch.inputs {
-            Inputs::Dense(x) => (x, &[]),
-            Inputs::Tokens(x) => (&[], x),
+            BatchInputs::Dense(x) => (x, &[]),
+            BatchInputs::Tokens(x) => (&[], x),
         };
         let mut labels = &batch.labels[..];
         let mut shards = Vec::new();
         for size in shards::sizes(batch.size, self.shard) {
-            shards.push(Shard {
+            shards.push(BatchShard {
                 size,
                 dense: take(&mut dense, size * self.inputs),
                 tokens: take(&mut tokens, size * self.inputs),
@@ -143,19 +143,19 @@ fn below(what: &'static str, values: &[u32], limit: usize) -> Result<(), EngineE
 }
 
 /// A network and the batch shape that it expects.
-pub(super) type Fitted = (Box<dyn Network>, Task);
+pub(super) type NetworkWithSpec = (Box<dyn Network>, BatchSpec);
 
-type Built = Result<Box<dyn Network>, EngineError>;
+type BuildResult = Result<Box<dyn Network>, EngineError>;
 
 /// Builds the network for `spec` and registers its tensors in `layout`. Returns `None` for a bare parameter
 /// vector.
 pub(super) fn build(
     spec: &ModelSpec,
     info: &DataInfo,
-    layout: &mut Layout,
-) -> Result<Option<Fitted>, EngineError> {
+    layout: &mut ParameterLayout,
+) -> Result<Option<NetworkWithSpec>, EngineError> {
     if let ModelSpec::Flat { parameters } = spec {
-        layout.tensor("flat", &[*parameters], Init::Uniform(0.05));
+        layout.tensor("flat", &[*parameters], Initialiser::Uniform(0.05));
         return Ok(None);
     }
     let network = network(spec, info, layout)?;
@@ -168,11 +168,11 @@ pub(super) fn build(
         DataInfo::Text { vocabulary, sequence } => (Some(vocabulary), sequence, sequence, vocabulary),
     };
     let loss = if let DataInfo::Quantity { .. } = info { Loss::SquaredError } else { Loss::CrossEntropy };
-    let task = Task { vocabulary, inputs, predictions, outputs, loss, shard: network.shard() };
+    let task = BatchSpec { vocabulary, inputs, predictions, outputs, loss, shard: network.shard() };
     Ok(Some((network, task)))
 }
 
-fn network(spec: &ModelSpec, info: &DataInfo, layout: &mut Layout) -> Built {
+fn network(spec: &ModelSpec, info: &DataInfo, layout: &mut ParameterLayout) -> BuildResult {
     match spec {
         ModelSpec::Linear {} => linear::build(info, layout),
         ModelSpec::Mlp { hidden } => mlp::build(hidden, info, layout),
@@ -227,16 +227,16 @@ fn flat(model: &'static str, info: &DataInfo) -> Result<(usize, usize), EngineEr
 
 /// The shape of image inputs.
 #[derive(Debug, Clone, Copy)]
-struct Image {
+struct ImageInput {
     channels: usize,
     height: usize,
     width: usize,
     classes: usize,
     /// Visual prompt that is added to every image.
-    prompt: Option<Prompt>,
+    prompt: Option<VisualPrompt>,
 }
 
-impl Image {
+impl ImageInput {
     fn new(model: &'static str, info: &DataInfo) -> Result<Self, EngineError> {
         let DataInfo::Images { channels, height, width, classes } = *info else {
             let kind = if matches!(info, DataInfo::Text { .. }) { "text" } else { "feature vectors" };
@@ -255,14 +255,14 @@ impl Image {
     }
 
     /// Returns the shard's images in channels-last layout, with the prompt added if there is one.
-    fn load(&self, params: &Params, shard: &Shard<'_>) -> tensor::Result<Tensor> {
+    fn load(&self, params: &Params, shard: &BatchShard<'_>) -> tensor::Result<Tensor> {
         let Self { channels, height, width, .. } = *self;
         let shape = [shard.size, height, width, channels];
         let images = if let Some(feed) = shard.device {
             Tensor::device(feed.inputs().clone(), &shape)
         } else {
             let size = channels * height * width;
-            let mut values = Buffer::any(shard.dense.len());
+            let mut values = PooledBuffer::uninitialised(shard.dense.len());
             for (from, to) in shard.dense.chunks_exact(size).zip(values.chunks_exact_mut(size)) {
                 super::ops::pool::transpose(from, to, height * width);
             }

@@ -17,24 +17,24 @@
 //!
 //! 2p·c·(H + W − 2p) scalars: 720 for p = 2 and 32×32 in colour. Inputs are as the data set normalises them.
 
-use super::{Built, Image, unfit};
-use crate::buffer::Buffer;
+use super::{BuildResult, ImageInput, unfit};
+use crate::buffer::PooledBuffer;
 use crate::cuda;
-use crate::layout::{Init, Layout, Params, Slot};
+use crate::layout::{Initialiser, ParameterLayout, Params, TensorId};
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
 /// The tensors of a visual prompt's four sides, and their geometry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Prompt {
-    parts: [Slot; 4],
-    frame: Frame,
+pub(crate) struct VisualPrompt {
+    parts: [TensorId; 4],
+    frame: BorderGeometry,
 }
 
 /// The geometry of a prompt border on channels-last images of `height × width × channels`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Frame {
+pub(super) struct BorderGeometry {
     pub(super) height: usize,
     pub(super) width: usize,
     pub(super) channels: usize,
@@ -42,21 +42,26 @@ pub(super) struct Frame {
 }
 
 /// Registers a visual prompt's tensors and attaches the prompt to the base network.
-pub(super) fn wrap(built: Built, padding: usize, info: &DataInfo, layout: &mut Layout) -> Built {
+pub(super) fn wrap(
+    built: BuildResult,
+    padding: usize,
+    info: &DataInfo,
+    layout: &mut ParameterLayout,
+) -> BuildResult {
     let mut network = built?;
-    let image = Image::new("prompted", info)?;
-    let Image { channels, height, width, .. } = image;
+    let image = ImageInput::new("prompted", info)?;
+    let ImageInput { channels, height, width, .. } = image;
     if 2 * padding >= height || 2 * padding >= width {
         return Err(image.too_small("prompted", 2 * padding + 1));
     }
-    let frame = Frame { height, width, channels, padding };
-    if network.prompt(Prompt { parts: frame.register(Init::Normal(1.0), layout), frame }) {
+    let frame = BorderGeometry { height, width, channels, padding };
+    if network.prompt(VisualPrompt { parts: frame.register(Initialiser::Normal(1.0), layout), frame }) {
         return Ok(network);
     }
     Err(unfit("prompted", "its base takes no images; expected `lenet`, `cnn` or `resnet18-gn`"))
 }
 
-impl Prompt {
+impl VisualPrompt {
     /// Adds the prompt to the border of each image.
     pub(super) fn add(&self, params: &Params, images: &Tensor) -> Result<Tensor> {
         let [up, down, left, right] = self.parts.map(|slot| params.get(slot));
@@ -64,9 +69,9 @@ impl Prompt {
     }
 }
 
-impl Frame {
+impl BorderGeometry {
     /// Registers the tensors of the four parts.
-    pub(super) fn register(&self, init: Init, layout: &mut Layout) -> [Slot; 4] {
+    pub(super) fn register(&self, init: Initialiser, layout: &mut ParameterLayout) -> [TensorId; 4] {
         let Self { height, width, channels, padding } = *self;
         let mut part = |name: &str, rows: usize, columns: usize| {
             layout.tensor(format!("prompt.{name}"), &[1, channels, rows, columns], init)
@@ -106,15 +111,15 @@ impl Frame {
     }
 }
 
-impl Operation for Frame {
+impl Operation for BorderGeometry {
     fn on_device(&self) -> Option<Box<dyn Operation>> {
-        Some(Box::new(cuda::ops::frame::Frame::new(self.padding)))
+        Some(Box::new(cuda::ops::prompt_border::PromptBorder::new(self.padding)))
     }
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let images = inputs[0];
         let parts = &inputs[1..];
-        let mut out = Buffer::copy(images.values());
+        let mut out = PooledBuffer::copy(images.values());
         for image in out.chunks_exact_mut(self.size()) {
             self.visit(|part, at, place| image[place] += parts[part].values()[at]);
         }
@@ -138,7 +143,7 @@ impl Operation for Frame {
 mod tests {
     use super::*;
     use crate::Model;
-    use data::{Batch, Inputs};
+    use data::{Batch, BatchInputs};
     use spec::ModelSpec;
 
     const INFO: DataInfo = DataInfo::Images { channels: 3, height: 32, width: 32, classes: 10 };
@@ -151,13 +156,13 @@ mod tests {
 
     fn batch() -> Batch {
         let inputs = (0..2 * 3 * 32 * 32).map(|at| (at % 13) as f32 * 0.1 - 0.6).collect();
-        Batch { size: 2, inputs: Inputs::Dense(inputs), labels: vec![3, 7] }
+        Batch { size: 2, inputs: BatchInputs::Dense(inputs), labels: vec![3, 7] }
     }
 
     #[test]
     fn a_prompt_of_nothing_changes_nothing() {
         let (base, prompted) = models();
-        let (w, mut with) = (base.initial(4), prompted.initial(4));
+        let (w, mut with) = (base.initial_weights(4), prompted.initial_weights(4));
         assert_eq!(prompted.parameters() - base.parameters(), 720, "2p·c·(2S − 2p) of the paper's code");
         // The prompt's tensors come last.
         assert_eq!(with[..w.len()], w, "the model begins as without");
@@ -170,7 +175,7 @@ mod tests {
 
     #[test]
     fn only_the_frame_is_added() {
-        let frame = Frame { height: 5, width: 4, channels: 2, padding: 1 };
+        let frame = BorderGeometry { height: 5, width: 4, channels: 2, padding: 1 };
         let (mut seen, mut lengths) = (vec![0; frame.size()], [0; 4]);
         frame.visit(|part, at, place| {
             seen[place] += 1;

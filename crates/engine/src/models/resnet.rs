@@ -11,25 +11,25 @@
 //! net.fc = nn.Linear(512, classes, bias=False)
 //! ```
 
-use super::{Built, Image, Network, prompted::Prompt};
+use super::{BuildResult, ImageInput, Network, prompted::VisualPrompt};
 use crate::layers::{Conv, Linear, Norm};
-use crate::layout::{Layout, Params};
+use crate::layout::{ParameterLayout, Params};
 use crate::ops::activation::sum;
-use crate::ops::patches::Window;
+use crate::ops::patches::SlidingWindow;
 use crate::ops::pool::{global_mean, max_pool};
-use crate::shards::Shard;
+use crate::shards::BatchShard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
-use spec::Stem;
+use spec::ResnetStem;
 
 /// Number of groups in each group normalisation.
 const GROUPS: usize = 2;
 /// Filters of the four stages, two blocks each.
 const STAGES: [usize; 4] = [64, 128, 256, 512];
-const POOL: Window = Window { side: 3, stride: 2, padding: 1 };
+const POOL: SlidingWindow = SlidingWindow { side: 3, stride: 2, padding: 1 };
 
 #[derive(Debug)]
-struct Block {
+struct ResidualBlock {
     conv: [Conv; 2],
     norm: [Norm; 2],
     downsample: Option<(Conv, Norm)>,
@@ -37,20 +37,20 @@ struct Block {
 
 #[derive(Debug)]
 struct ResNet {
-    image: Image,
-    stem: Stem,
+    image: ImageInput,
+    stem: ResnetStem,
     conv1: Conv,
     bn1: Norm,
-    blocks: Vec<Block>,
+    blocks: Vec<ResidualBlock>,
     fc: Linear,
 }
 
-fn window(side: usize, stride: usize) -> Window {
-    Window { side, stride, padding: side / 2 }
+fn window(side: usize, stride: usize) -> SlidingWindow {
+    SlidingWindow { side, stride, padding: side / 2 }
 }
 
-impl Block {
-    fn new(layout: &mut Layout, name: &str, inputs: usize, outputs: usize, stride: usize) -> Self {
+impl ResidualBlock {
+    fn new(layout: &mut ParameterLayout, name: &str, inputs: usize, outputs: usize, stride: usize) -> Self {
         let downsample = (stride != 1 || inputs != outputs).then(|| {
             (
                 Conv::without_bias(
@@ -89,11 +89,11 @@ impl Block {
 }
 
 /// Builds the network. Any image size works, because every window is padded.
-pub(super) fn build(stem: Stem, info: &DataInfo, layout: &mut Layout) -> Built {
-    let image = Image::new("resnet18-gn", info)?;
+pub(super) fn build(stem: ResnetStem, info: &DataInfo, layout: &mut ParameterLayout) -> BuildResult {
+    let image = ImageInput::new("resnet18-gn", info)?;
     let first = match stem {
-        Stem::Cifar => window(3, 1),
-        Stem::Imagenet => window(7, 2),
+        ResnetStem::Cifar => window(3, 1),
+        ResnetStem::Imagenet => window(7, 2),
     };
     let conv1 = Conv::without_bias(layout, "conv1", image.channels, STAGES[0], first);
     let bn1 = Norm::new(layout, "bn1", STAGES[0]);
@@ -101,22 +101,22 @@ pub(super) fn build(stem: Stem, info: &DataInfo, layout: &mut Layout) -> Built {
     let mut inputs = STAGES[0];
     for (stage, outputs) in STAGES.into_iter().enumerate() {
         let stride = if stage == 0 { 1 } else { 2 };
-        blocks.push(Block::new(layout, &format!("layer{}.0", stage + 1), inputs, outputs, stride));
-        blocks.push(Block::new(layout, &format!("layer{}.1", stage + 1), outputs, outputs, 1));
+        blocks.push(ResidualBlock::new(layout, &format!("layer{}.0", stage + 1), inputs, outputs, stride));
+        blocks.push(ResidualBlock::new(layout, &format!("layer{}.1", stage + 1), outputs, outputs, 1));
         inputs = outputs;
     }
     let fc = match stem {
-        Stem::Cifar => Linear::without_bias(layout, "fc", inputs, image.classes),
-        Stem::Imagenet => Linear::new(layout, "fc", inputs, image.classes),
+        ResnetStem::Cifar => Linear::without_bias(layout, "fc", inputs, image.classes),
+        ResnetStem::Imagenet => Linear::new(layout, "fc", inputs, image.classes),
     };
     Ok(Box::new(ResNet { image, stem, conv1, bn1, blocks, fc }))
 }
 
 impl Network for ResNet {
-    fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
+    fn forward(&self, params: &Params, shard: &BatchShard<'_>) -> Result<Tensor> {
         let mut x = self.conv1.forward(params, &self.image.load(params, shard)?)?;
         x = self.bn1.group(params, &x, GROUPS, true)?;
-        if self.stem == Stem::Imagenet {
+        if self.stem == ResnetStem::Imagenet {
             x = max_pool(&x, POOL)?;
         }
         for block in &self.blocks {
@@ -125,7 +125,7 @@ impl Network for ResNet {
         self.fc.forward(params, &global_mean(&x)?)
     }
 
-    fn prompt(&mut self, prompt: Prompt) -> bool {
+    fn prompt(&mut self, prompt: VisualPrompt) -> bool {
         self.image.prompt = Some(prompt);
         true
     }

@@ -1,7 +1,7 @@
 //! Fused element-wise operations: GELU and the residual sum.
 
 use super::{column_sums, math, rectify, rectify_gradient};
-use crate::buffer::Buffer;
+use crate::buffer::PooledBuffer;
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
@@ -13,12 +13,12 @@ const PART: usize = 512;
 /// GELU. It saves its derivative for the backward pass, because the normal CDF is expensive.
 #[derive(Debug)]
 struct Gelu {
-    slope: Buffer,
+    slope: PooledBuffer,
 }
 
 /// `x · Φ(x)` with the exact normal distribution function, PyTorch's default `nn.GELU()`.
 pub(crate) fn gelu(x: &Tensor) -> Result<Tensor> {
-    apply(Gelu { slope: Buffer::default() }, &[x])
+    apply(Gelu { slope: PooledBuffer::default() }, &[x])
 }
 
 impl Operation for Gelu {
@@ -28,8 +28,8 @@ impl Operation for Gelu {
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let x = inputs[0];
-        let mut y = Buffer::any(x.len());
-        self.slope = Buffer::any(x.len());
+        let mut y = PooledBuffer::uninitialised(x.len());
+        self.slope = PooledBuffer::uninitialised(x.len());
         let parts = y.chunks_mut(PART).zip(self.slope.chunks_mut(PART)).zip(x.values().chunks(PART));
         vectorised(
             #[inline(always)]
@@ -81,7 +81,7 @@ impl Operation for Sum {
         if !a.shape().ends_with(b.shape()) {
             bail!("sum: {:?} does not end in {:?}", a.shape(), b.shape());
         }
-        let mut y = Buffer::any(a.len());
+        let mut y = PooledBuffer::uninitialised(a.len());
         vectorised(
             #[inline(always)]
             || {

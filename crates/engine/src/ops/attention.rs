@@ -7,9 +7,9 @@
 //! The next head's operands are prefetched while a head is computed. In the backward pass they are not
 //! cached, and loading them takes as long as multiplying them.
 
-use super::gemm::{Matrix, Target, Upcoming, product};
+use super::gemm::{MatrixView, OutputMatrix, PrefetchColumns, product};
 use super::math;
-use crate::buffer::{Buffer, LINE};
+use crate::buffer::{LINE, PooledBuffer};
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
@@ -24,7 +24,7 @@ const BLOCKS: usize = 8;
 struct Attention {
     heads: usize,
     /// Attention weights `[b, heads, keys, queries]` of the forward pass.
-    weights: Buffer,
+    weights: PooledBuffer,
 }
 
 /// Applies causal self-attention, in which position `i` attends to positions up to `i`.
@@ -32,19 +32,19 @@ struct Attention {
 /// `packed` is `[b, t, 3 · width]` and holds the queries, keys and values, each as `heads` runs of `width /
 /// heads`. The result is `[b, t, width]`.
 pub(crate) fn causal_attention(packed: &Tensor, heads: usize) -> Result<Tensor> {
-    apply(Attention { heads, weights: Buffer::default() }, &[packed])
+    apply(Attention { heads, weights: PooledBuffer::default() }, &[packed])
 }
 
 /// The dimensions of an attention operation.
 #[derive(Debug, Clone, Copy)]
-struct Sizes {
+struct AttentionDims {
     batch: usize,
     length: usize,
     width: usize,
     head: usize,
 }
 
-impl Sizes {
+impl AttentionDims {
     fn new(packed: &Tensor, heads: usize) -> Result<Self> {
         let [batch, length, packed] = packed.dims()?;
         if !packed.is_multiple_of(3 * heads) {
@@ -73,7 +73,7 @@ impl Sizes {
     }
 
     /// Iterates over the blocks, prefetching each block's rows of the `upcoming` operands.
-    fn blocks_prefetching(self, upcoming: &[Upcoming]) -> impl Iterator<Item = Range<usize>> {
+    fn blocks_prefetching(self, upcoming: &[PrefetchColumns]) -> impl Iterator<Item = Range<usize>> {
         self.blocks().inspect(|block| upcoming.iter().for_each(|operand| operand.prefetch(block.clone())))
     }
 
@@ -84,14 +84,20 @@ impl Sizes {
     }
 
     /// Computes `scores = keys · queriesᵀ`, skipping the keys after each block of queries.
-    fn score(self, scores: &mut [f32], keys: Head<'_>, queries: Head<'_>, upcoming: &[Upcoming]) {
+    fn score(
+        self,
+        scores: &mut [f32],
+        keys: HeadView<'_>,
+        queries: HeadView<'_>,
+        upcoming: &[PrefetchColumns],
+    ) {
         for block in self.blocks_prefetching(upcoming) {
-            let target = Target::replace(&mut scores[block.start..], self.stride());
-            let queries = Matrix::columns(queries.from(block.start), queries.stride);
+            let target = OutputMatrix::replace(&mut scores[block.start..], self.stride());
+            let queries = MatrixView::columns(queries.from(block.start), queries.stride);
             product(
                 [block.end, block.len(), self.head],
                 target,
-                Matrix::rows(keys.values, keys.stride),
+                MatrixView::rows(keys.values, keys.stride),
                 queries,
             );
         }
@@ -103,17 +109,17 @@ impl Sizes {
         to: &mut [f32],
         stride: usize,
         weights: &[f32],
-        values: Head<'_>,
-        upcoming: &[Upcoming],
+        values: HeadView<'_>,
+        upcoming: &[PrefetchColumns],
     ) {
         for block in self.blocks_prefetching(upcoming) {
-            let target = Target::replace(&mut to[block.start * stride..], stride);
-            let weights = Matrix::columns(&weights[block.start..], self.stride());
+            let target = OutputMatrix::replace(&mut to[block.start * stride..], stride);
+            let weights = MatrixView::columns(&weights[block.start..], self.stride());
             product(
                 [block.len(), self.head, block.end],
                 target,
                 weights,
-                Matrix::rows(values.values, values.stride),
+                MatrixView::rows(values.values, values.stride),
             );
         }
     }
@@ -124,13 +130,13 @@ impl Sizes {
         to: &mut [f32],
         stride: usize,
         weights: &[f32],
-        values: Head<'_>,
-        upcoming: &[Upcoming],
+        values: HeadView<'_>,
+        upcoming: &[PrefetchColumns],
     ) {
         for block in self.blocks_prefetching(upcoming) {
-            let target = Target::replace(&mut to[block.start * stride..], stride);
-            let weights = Matrix::rows(&weights[block.start * (self.stride() + 1)..], self.stride());
-            let values = Matrix::rows(values.from(block.start), values.stride);
+            let target = OutputMatrix::replace(&mut to[block.start * stride..], stride);
+            let weights = MatrixView::rows(&weights[block.start * (self.stride() + 1)..], self.stride());
+            let values = MatrixView::rows(values.from(block.start), values.stride);
             product([block.len(), self.head, self.length - block.start], target, weights, values);
         }
     }
@@ -142,28 +148,28 @@ impl Sizes {
 
     /// Returns the next head's columns in each of the `PARTS` sections of a sequence's rows, for prefetching.
     /// The last head is followed by the first head of the next sequence.
-    fn next_head<const PARTS: usize>(self, sequence: &[f32], head: usize) -> [Upcoming; PARTS] {
+    fn next_head<const PARTS: usize>(self, sequence: &[f32], head: usize) -> [PrefetchColumns; PARTS] {
         let after = (head + 1) * self.head;
         let start = if after < self.width { after } else { sequence.len() };
         std::array::from_fn(|part| {
-            Upcoming::new(sequence, start + part * self.width, PARTS * self.width, self.head)
+            PrefetchColumns::new(sequence, start + part * self.width, PARTS * self.width, self.head)
         })
     }
 
     /// Returns the next head's score matrix, for prefetching.
-    fn next_scores(self, scores: &[f32]) -> Upcoming {
-        Upcoming::new(scores, scores.len(), self.stride(), self.length)
+    fn next_scores(self, scores: &[f32]) -> PrefetchColumns {
+        PrefetchColumns::new(scores, scores.len(), self.stride(), self.length)
     }
 }
 
 /// One head's part of the rows of a sequence.
 #[derive(Debug, Clone, Copy)]
-struct Head<'a> {
+struct HeadView<'a> {
     values: &'a [f32],
     stride: usize,
 }
 
-impl<'a> Head<'a> {
+impl<'a> HeadView<'a> {
     fn from(self, position: usize) -> &'a [f32] {
         &self.values[position * self.stride..]
     }
@@ -220,7 +226,7 @@ fn hide_later_keys(lines: &mut [ScoreLanes], by: f32) {
 /// Applies a softmax to each query's scores up to its own position, and zeroes the rest of its block. `room`
 /// is scratch space with one line per key.
 #[inline(always)]
-fn causal_softmax(scores: &mut [f32], s: Sizes, room: &mut [f32]) {
+fn causal_softmax(scores: &mut [f32], s: AttentionDims, room: &mut [f32]) {
     let scale = s.scale();
     for (first, keys) in s.lines() {
         let seen = keys.min(first + LINE);
@@ -254,7 +260,7 @@ fn causal_softmax(scores: &mut [f32], s: Sizes, room: &mut [f32]) {
 
 /// Turns gradients of weights into gradients of scores, in place.
 #[inline(always)]
-fn softmax_gradient(gradient: &mut [f32], weights: &[f32], s: Sizes) {
+fn softmax_gradient(gradient: &mut [f32], weights: &[f32], s: AttentionDims) {
     let scale = s.scale();
     for (first, keys) in s.lines() {
         let places = (0..keys).map(|key| key * s.stride() + first);
@@ -284,16 +290,17 @@ impl Operation for Attention {
     }
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        let s = Sizes::new(inputs[0], self.heads)?;
-        let Sizes { length: t, width, .. } = s;
+        let s = AttentionDims::new(inputs[0], self.heads)?;
+        let AttentionDims { length: t, width, .. } = s;
         let row = 3 * width;
-        let mut y = Buffer::any(s.batch * t * width);
-        let mut weights = Buffer::any(s.batch * self.heads * s.scores());
-        let mut room = Buffer::any(t * LINE);
+        let mut y = PooledBuffer::uninitialised(s.batch * t * width);
+        let mut weights = PooledBuffer::uninitialised(s.batch * self.heads * s.scores());
+        let mut room = PooledBuffer::uninitialised(t * LINE);
         let sequences = inputs[0].values().chunks_exact(t * row).zip(y.chunks_exact_mut(t * width));
         for ((x, y), weights) in sequences.zip(weights.chunks_exact_mut(self.heads * s.scores())) {
             for (h, p) in weights.chunks_exact_mut(s.scores()).enumerate() {
-                let [queries, keys, values] = s.offsets(h).map(|at| Head { values: &x[at..], stride: row });
+                let [queries, keys, values] =
+                    s.offsets(h).map(|at| HeadView { values: &x[at..], stride: row });
                 let [next_y] = s.next_head(y, h);
                 s.score(p, keys, queries, &s.next_head::<3>(x, h));
                 vectorised(
@@ -309,21 +316,21 @@ impl Operation for Attention {
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let x = &inputs[0];
-        let s = Sizes::new(x, self.heads)?;
-        let Sizes { length: t, width, .. } = s;
+        let s = AttentionDims::new(x, self.heads)?;
+        let AttentionDims { length: t, width, .. } = s;
         let row = 3 * width;
-        let mut dx = Buffer::any(x.len());
-        let mut slopes = Buffer::zeros(s.scores());
+        let mut dx = PooledBuffer::uninitialised(x.len());
+        let mut slopes = PooledBuffer::zeros(s.scores());
         let sequences = x.values().chunks_exact(t * row).zip(gradient.values().chunks_exact(t * width));
         let sequences = sequences.zip(self.weights.chunks_exact(self.heads * s.scores()));
         for (((x, dy), weights), dx) in sequences.zip(dx.chunks_exact_mut(t * row)) {
             for (h, p) in weights.chunks_exact(s.scores()).enumerate() {
                 let [q, k, v] = s.offsets(h);
-                let [queries, keys, values] = [q, k, v].map(|at| Head { values: &x[at..], stride: row });
+                let [queries, keys, values] = [q, k, v].map(|at| HeadView { values: &x[at..], stride: row });
                 let [next_q, next_k, next_v] = s.next_head(x, h);
                 let [next_dq, next_dk, next_dv] = s.next_head(dx, h);
                 let [next_dy] = s.next_head(dy, h);
-                let dy = Head { values: &dy[h * s.head..], stride: width };
+                let dy = HeadView { values: &dy[h * s.head..], stride: width };
                 s.mix_queries(&mut dx[v..], row, p, dy, &[s.next_scores(p), next_dv]);
                 s.score(&mut slopes, values, dy, &[next_v, next_dy]);
                 vectorised(

@@ -11,13 +11,15 @@
 //!
 //! 3×3 and 5×5 convolutions with many channels use `winograd` instead, which needs fewer multiplications.
 
-use super::gemm::{Left, Matrix, Packed, Rows, Target, product, product_pieces};
-use super::patches::{Geometry, Window};
+use super::gemm::{
+    MatrixView, OutputMatrix, PackedMatrix, RowOffsets, SegmentedMatrix, product, product_pieces,
+};
+use super::patches::{ConvGeometry, SlidingWindow};
 use super::pool::{max_pool, transpose};
-use super::{add_rows, apart::Apart, column_sums, rectify_gradient, winograd};
-use crate::buffer::Buffer;
+use super::{add_rows, column_sums, per_example::PerExampleGradients, rectify_gradient, winograd};
+use crate::buffer::PooledBuffer;
 use crate::cuda;
-use crate::tape::{Operation, Split, apply, apply_as};
+use crate::tape::{Operation, PerExampleBackward, apply, apply_as};
 use crate::tensor::{Result, Tensor};
 use simd::vectorised;
 
@@ -26,7 +28,7 @@ const DEPTH: usize = 1_024;
 
 #[derive(Debug, Clone, Copy)]
 struct Conv {
-    window: Window,
+    window: SlidingWindow,
     relu: bool,
 }
 
@@ -36,7 +38,7 @@ pub(crate) fn conv(
     x: &Tensor,
     weight: &Tensor,
     bias: Option<&Tensor>,
-    window: Window,
+    window: SlidingWindow,
     relu: bool,
 ) -> Result<Tensor> {
     let op = Conv { window, relu };
@@ -52,11 +54,11 @@ pub(crate) fn conv_pooled(
     x: &Tensor,
     weight: &Tensor,
     bias: Option<&Tensor>,
-    window: Window,
-    pool: Window,
+    window: SlidingWindow,
+    pool: SlidingWindow,
 ) -> Result<Tensor> {
     if x.is_on_device()
-        && let Some(op) = cuda::ops::conv::Pooled::new(window, pool)
+        && let Some(op) = cuda::ops::conv::PooledConv::new(window, pool)
     {
         return match bias {
             Some(bias) => apply_as(Box::new(op), &[x, weight, bias]),
@@ -67,19 +69,19 @@ pub(crate) fn conv_pooled(
 }
 
 /// Zero-padded copies of a group of images, from which windows are read.
-struct Windows {
-    images: Buffer,
+struct PaddedImages {
+    images: PooledBuffer,
     /// Number of elements in a padded row.
     row: usize,
     /// Number of elements in a padded image.
     image: usize,
 }
 
-impl Windows {
-    fn new(g: &Geometry, images: &[f32]) -> Self {
+impl PaddedImages {
+    fn new(g: &ConvGeometry, images: &[f32]) -> Self {
         let row = (g.width + 2 * g.window.padding) * g.channels;
         let image = (g.height + 2 * g.window.padding) * row;
-        let mut padded = Buffer::any(images.len() / g.image() * image);
+        let mut padded = PooledBuffer::uninitialised(images.len() / g.image() * image);
         let border = g.window.padding * g.channels;
         let line = g.width * g.channels;
         for (from, to) in images.chunks_exact(g.image()).zip(padded.chunks_exact_mut(image)) {
@@ -96,13 +98,13 @@ impl Windows {
     }
 
     /// Iterates over the offset of the first window in each output row.
-    fn lines<'a>(&'a self, g: &'a Geometry) -> impl Iterator<Item = usize> + 'a {
+    fn lines<'a>(&'a self, g: &'a ConvGeometry) -> impl Iterator<Item = usize> + 'a {
         let count = self.images.len() / self.image;
         (0..count * g.rows).map(|i| i / g.rows * self.image + i % g.rows * g.window.stride * self.row)
     }
 
     /// Returns the offset of every window.
-    fn places(&self, g: &Geometry) -> Vec<usize> {
+    fn places(&self, g: &ConvGeometry) -> Vec<usize> {
         let step = g.window.stride * g.channels;
         self.lines(g).flat_map(|line| (0..g.columns).map(move |x| line + x * step)).collect()
     }
@@ -110,53 +112,59 @@ impl Windows {
 
 /// Convolves the images `x` with filters `[side, side, c, f]` into `y`. Calls `each` on every finished part
 /// of `y`.
-fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl Fn(&mut [f32])) {
-    if winograd::pays(g) {
+fn convolve(g: &ConvGeometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl Fn(&mut [f32])) {
+    if winograd::is_faster(g) {
         winograd::convolve(g, x, weight, y, &each);
     } else {
-        slide(g, x, &pack(g, weight), y, each);
+        convolve_direct(g, x, &pack(g, weight), y, each);
     }
 }
 
 /// Convolves directly, without Winograd, using filters from [`pack`].
-fn slide(g: &Geometry, x: &[f32], filters: &Packed, y: &mut [f32], each: impl Fn(&mut [f32])) {
+fn convolve_direct(
+    g: &ConvGeometry,
+    x: &[f32],
+    filters: &PackedMatrix,
+    y: &mut [f32],
+    each: impl Fn(&mut [f32]),
+) {
     let run = g.window.side * g.channels;
     let side = g.window.side;
     let group = g.group();
     let lines = lines_at_once(g);
     let result = group * g.places() * g.filters;
     for (x, y) in x.chunks(group * g.image()).zip(y.chunks_mut(result)) {
-        let windows = Windows::new(g, x);
+        let windows = PaddedImages::new(g, x);
         let places = windows.places(g);
         let segments: Vec<usize> = (0..side).map(|line| line * windows.row).collect();
-        let piece = |block: usize| Left {
+        let piece = |block: usize| SegmentedMatrix {
             data: &windows.images,
-            rows: Rows::At(&places),
+            rows: RowOffsets::At(&places),
             column: 1,
             run,
             segments: &segments[block * lines..((block + 1) * lines).min(side)],
         };
-        product_pieces(Target::replace(y, g.filters), piece, filters);
+        product_pieces(OutputMatrix::replace(y, g.filters), piece, filters);
         each(y);
     }
 }
 
 /// Returns the number of window rows processed in one kernel pass.
-fn lines_at_once(g: &Geometry) -> usize {
+fn lines_at_once(g: &ConvGeometry) -> usize {
     (DEPTH / (g.window.side * g.channels)).clamp(1, g.window.side)
 }
 
-/// Packs filters `[side, side, c, f]` for [`slide`].
-fn pack(g: &Geometry, weight: &[f32]) -> Packed {
+/// Packs filters `[side, side, c, f]` for [`convolve_direct`].
+fn pack(g: &ConvGeometry, weight: &[f32]) -> PackedMatrix {
     let side = g.window.side;
     let lines = lines_at_once(g);
     let blocks = (0..side).step_by(lines).map(|line| (side - line).min(lines) * side * g.channels);
-    Packed::by_blocks(Matrix::rows(weight, g.filters), g.filters, blocks.collect())
+    PackedMatrix::by_blocks(MatrixView::rows(weight, g.filters), g.filters, blocks.collect())
 }
 
 /// Adds the filter gradient to `dw` `[side, side, c, f]`, given the images `x` and the output gradient `dy`.
-fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
-    if winograd::pays(g) {
+fn weight_gradient(g: &ConvGeometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
+    if winograd::is_faster(g) {
         return winograd::weight_gradient(g, x, dy, dw);
     }
     let run = g.window.side * g.channels;
@@ -164,37 +172,37 @@ fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
     let group = g.group();
     let gradient = group * g.places() * filters;
     for (x, dy) in x.chunks(group * g.image()).zip(dy.chunks(gradient)) {
-        let windows = Windows::new(g, x);
+        let windows = PaddedImages::new(g, x);
         let lines: Vec<usize> = windows.lines(g).collect();
         let at_once = (DEPTH / 2 / g.columns).clamp(1, lines.len());
         let blocks = lines.chunks(at_once).map(|lines| lines.len() * g.columns);
-        let right = Packed::by_blocks(Matrix::rows(dy, filters), filters, blocks.collect());
+        let right = PackedMatrix::by_blocks(MatrixView::rows(dy, filters), filters, blocks.collect());
         for (line, dw) in dw.chunks_exact_mut(run * filters).enumerate() {
-            let piece = |block: usize| Left {
+            let piece = |block: usize| SegmentedMatrix {
                 data: &windows.images[line * windows.row..],
-                rows: Rows::Every { count: run, distance: 1 },
+                rows: RowOffsets::Every { count: run, distance: 1 },
                 column: g.window.stride * g.channels,
                 run: g.columns,
                 segments: &lines[block * at_once..((block + 1) * at_once).min(lines.len())],
             };
-            product_pieces(Target::add(dw, filters), piece, &right);
+            product_pieces(OutputMatrix::add(dw, filters), piece, &right);
         }
     }
 }
 
 /// The gradient of the images.
-fn input_gradient(g: &Geometry, weight: &[f32], dy: &[f32]) -> Buffer {
-    let Window { side, stride, padding } = g.window;
+fn input_gradient(g: &ConvGeometry, weight: &[f32], dy: &[f32]) -> PooledBuffer {
+    let SlidingWindow { side, stride, padding } = g.window;
     let c = g.channels;
     let f = g.filters;
     if stride == 1 && padding < side {
-        let mut turned = Buffer::any(weight.len());
+        let mut turned = PooledBuffer::uninitialised(weight.len());
         let taps = turned.chunks_exact_mut(c * f).rev();
         for (from, to) in weight.chunks_exact(c * f).zip(taps) {
             transpose(from, to, f);
         }
-        let back = Geometry {
-            window: Window { side, stride, padding: side - 1 - padding },
+        let back = ConvGeometry {
+            window: SlidingWindow { side, stride, padding: side - 1 - padding },
             batch: g.batch,
             height: g.rows,
             width: g.columns,
@@ -203,19 +211,19 @@ fn input_gradient(g: &Geometry, weight: &[f32], dy: &[f32]) -> Buffer {
             rows: g.height,
             columns: g.width,
         };
-        let mut dx = Buffer::any(g.batch * g.image());
+        let mut dx = PooledBuffer::uninitialised(g.batch * g.image());
         convolve(&back, dy, &turned, &mut dx, |_| {});
         return dx;
     }
     let patch = g.patch();
     let group = g.group();
-    let mut dx = Buffer::zeros(g.batch * g.image());
-    let mut patches = Buffer::any(group * g.places() * patch);
+    let mut dx = PooledBuffer::zeros(g.batch * g.image());
+    let mut patches = PooledBuffer::uninitialised(group * g.places() * patch);
     for (dy, images) in dy.chunks(group * g.places() * f).zip(dx.chunks_mut(group * g.image())) {
         let rows = dy.len() / f;
-        let left = Matrix::rows(dy, f);
-        let right = Matrix::columns(weight, f);
-        product([rows, patch, f], Target::replace(&mut patches, patch), left, right);
+        let left = MatrixView::rows(dy, f);
+        let right = MatrixView::columns(weight, f);
+        product([rows, patch, f], OutputMatrix::replace(&mut patches, patch), left, right);
         let step = g.places() * patch;
         for (image, patches) in images.chunks_exact_mut(g.image()).zip(patches.chunks_exact(step)) {
             vectorised(
@@ -235,8 +243,8 @@ impl Operation for Conv {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let x = inputs[0];
         let weight = inputs[1];
-        let g = Geometry::new(self.window, x, weight)?;
-        let mut y = Buffer::any(g.batch * g.places() * g.filters);
+        let g = ConvGeometry::new(self.window, x, weight)?;
+        let mut y = PooledBuffer::uninitialised(g.batch * g.places() * g.filters);
         let bias = inputs.get(2).map(|bias| bias.values());
         let relu = self.relu;
         convolve(&g, x.values(), weight.values(), &mut y, |y| {
@@ -251,7 +259,7 @@ impl Operation for Conv {
     fn backward(&self, inputs: &[Tensor], result: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let x = &inputs[0];
         let weight = &inputs[1];
-        let g = Geometry::new(self.window, x, weight)?;
+        let g = ConvGeometry::new(self.window, x, weight)?;
         let mut dy = gradient.into_buffer();
         if self.relu {
             rectify_gradient(&mut dy, result.values());
@@ -266,18 +274,18 @@ impl Operation for Conv {
         result: &Tensor,
         gradient: &Tensor,
         examples: usize,
-    ) -> Result<Option<Split>> {
+    ) -> Result<Option<PerExampleBackward>> {
         let x = &inputs[0];
         let weight = &inputs[1];
-        let g = Geometry::new(self.window, x, weight)?;
+        let g = ConvGeometry::new(self.window, x, weight)?;
         if g.batch != examples {
             return Ok(None);
         }
-        let mut dy = Buffer::copy(gradient.values());
+        let mut dy = PooledBuffer::copy(gradient.values());
         if self.relu {
             rectify_gradient(&mut dy, result.values());
         }
-        let (filters, bias) = apart(&g, inputs, &dy);
+        let (filters, bias) = per_example_gradients(&g, inputs, &dy);
         let mut squares: Vec<f64> = filters.squares().collect();
         if let Some(bias) = &bias {
             squares.iter_mut().zip(bias.squares()).for_each(|(sum, square)| *sum += square);
@@ -288,29 +296,33 @@ impl Operation for Conv {
             let bias = bias.map(|bias| Tensor::new(bias.weighted(factors), &[g.filters]));
             std::iter::once(Tensor::new(filters.weighted(factors), &shape)).chain(bias).collect()
         });
-        Ok(Some(Split { input, squares, weighted }))
+        Ok(Some(PerExampleBackward { input, squares, weighted }))
     }
 }
 
 /// Returns the gradients of the filters and, if present, the bias.
-fn parameter_gradients(g: &Geometry, inputs: &[Tensor], dy: &[f32]) -> Vec<Tensor> {
-    let mut dw = Buffer::zeros(inputs[1].len());
+fn parameter_gradients(g: &ConvGeometry, inputs: &[Tensor], dy: &[f32]) -> Vec<Tensor> {
+    let mut dw = PooledBuffer::zeros(inputs[1].len());
     weight_gradient(g, inputs[0].values(), dy, &mut dw);
     let bias = inputs.get(2).map(|bias| Tensor::new(column_sums(dy, g.filters), bias.shape()));
     std::iter::once(Tensor::new(dw, inputs[1].shape())).chain(bias).collect()
 }
 
 /// Returns the per-example gradients of the filters and, if present, the bias.
-fn apart(g: &Geometry, inputs: &[Tensor], dy: &[f32]) -> (Apart, Option<Apart>) {
-    let one = Geometry { batch: 1, ..*g };
-    let mut filters = Apart::zeros(g.batch, inputs[1].len());
-    let mut bias = inputs.get(2).map(|_| Apart::zeros(g.batch, g.filters));
+fn per_example_gradients(
+    g: &ConvGeometry,
+    inputs: &[Tensor],
+    dy: &[f32],
+) -> (PerExampleGradients, Option<PerExampleGradients>) {
+    let one = ConvGeometry { batch: 1, ..*g };
+    let mut filters = PerExampleGradients::zeros(g.batch, inputs[1].len());
+    let mut bias = inputs.get(2).map(|_| PerExampleGradients::zeros(g.batch, g.filters));
     let images = inputs[0].values().chunks_exact(g.image());
     let slopes = || dy.chunks_exact(g.places() * g.filters);
     for ((x, dy), dw) in images.zip(slopes()).zip(filters.each()) {
         weight_gradient(&one, x, dy, dw);
     }
-    for (dy, sums) in slopes().zip(bias.iter_mut().flat_map(Apart::each)) {
+    for (dy, sums) in slopes().zip(bias.iter_mut().flat_map(PerExampleGradients::each)) {
         add_rows(sums, dy);
     }
     (filters, bias)
@@ -386,7 +398,7 @@ mod tests {
     fn matches_plain_loops_and_differences() {
         for (i, case) in CASES.into_iter().enumerate() {
             let [b, h, w, c, f, side, stride, padding] = case;
-            let window = Window { side, stride, padding };
+            let window = SlidingWindow { side, stride, padding };
             for (relu, operands) in [(false, 3), (true, 3), (false, 2)] {
                 let inputs = [
                     tensor(&numbers(b * h * w * c, i as u64), &[b, h, w, c]).unwrap(),
@@ -413,7 +425,8 @@ mod tests {
                 tensor(&numbers(f * side * side * c, 2), &[side, side, c, f]).unwrap(),
                 tensor(&numbers(f, 9), &[f]).unwrap(),
             ];
-            let (window, case) = (Window { side, stride, padding }, [b, h, w, c, f, side, stride, padding]);
+            let (window, case) =
+                (SlidingWindow { side, stride, padding }, [b, h, w, c, f, side, stride, padding]);
             check_gradients(&inputs, &|t| conv(&t[0], &t[1], t.get(2), window, false), &|v| {
                 naive(v, case, false)
             });
@@ -427,7 +440,7 @@ mod tests {
             tensor(&numbers(9 * 72 * 2, 1), &[9, 8, 9, 2]).unwrap(),
             tensor(&numbers(54, 2), &[3, 3, 2, 3]).unwrap(),
         ];
-        let window = Window { side: 3, stride: 1, padding: 1 };
+        let window = SlidingWindow { side: 3, stride: 1, padding: 1 };
         check_gradients(&inputs, &|t| conv(&t[0], &t[1], None, window, false), &|v| naive(v, case, false));
     }
 
@@ -439,7 +452,7 @@ mod tests {
         images.iter_mut().enumerate().for_each(|(i, x)| *x += if i % 2 == 0 { 1e5 } else { -1e5 });
         let images = Tensor::leaf(images, &[examples, side, side, 1]);
         let inputs = [images, Tensor::leaf(numbers(18, 4), &[3, 3, 1, 2]), Tensor::leaf(numbers(2, 5), &[2])];
-        let mut conv = Conv { window: Window { side: 3, stride: 1, padding: 0 }, relu: false };
+        let mut conv = Conv { window: SlidingWindow { side: 3, stride: 1, padding: 0 }, relu: false };
         let result = conv.forward(&inputs.each_ref()).unwrap();
         let slopes = numbers(result.len(), 6).into_iter().map(|v| 1.0 + 1e-4 * v).collect::<Vec<_>>();
         let slopes = Tensor::new(slopes, result.shape());
@@ -449,7 +462,7 @@ mod tests {
             let mut factors = vec![0.0; examples];
             factors[one] = (1.0 / norm) as f32;
             let added = (split.weighted)(&factors);
-            let square: f64 = added.iter().map(|part| crate::ops::square(part.values())).sum();
+            let square: f64 = added.iter().map(|part| crate::ops::sum_of_squares(part.values())).sum();
             assert!((square.sqrt() - 1.0).abs() < 2e-7, "example {one}: {}", square.sqrt());
         }
     }
@@ -457,7 +470,7 @@ mod tests {
     #[test]
     fn too_small_an_image_is_an_error() {
         let inputs = [tensor(&[0.0; 4], &[1, 2, 2, 1]).unwrap(), tensor(&[0.0; 25], &[5, 5, 1, 1]).unwrap()];
-        let window = Window { side: 5, stride: 1, padding: 0 };
+        let window = SlidingWindow { side: 5, stride: 1, padding: 0 };
         let error = conv(&inputs[0], &inputs[1], None, window, false).unwrap_err();
         assert!(error.to_string().contains("does not fit"), "{error}");
     }

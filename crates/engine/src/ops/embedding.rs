@@ -1,8 +1,8 @@
 //! Embedding lookup. The backward pass scatters the gradient into the table's rows.
 
-use crate::buffer::Buffer;
+use crate::buffer::PooledBuffer;
 use crate::cuda;
-use crate::shards::Characters;
+use crate::shards::TokenInput;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
 
@@ -15,10 +15,10 @@ struct Embedding {
 
 /// Looks up the token ids `rows`, which form sequences of `length`, in `table` `[n, width]`. The result is
 /// `[sequences, length, width]`.
-pub(crate) fn embedding(table: &Tensor, rows: Characters<'_>, length: usize) -> Result<Tensor> {
+pub(crate) fn embedding(table: &Tensor, rows: TokenInput<'_>, length: usize) -> Result<Tensor> {
     match rows {
-        Characters::Host(rows) => apply(Embedding { rows: rows.to_vec(), length }, &[table]),
-        Characters::Device(rows) => {
+        TokenInput::Host(rows) => apply(Embedding { rows: rows.to_vec(), length }, &[table]),
+        TokenInput::Device(rows) => {
             apply(cuda::ops::embedding::Embedding::new(rows.clone(), length), &[table])
         }
     }
@@ -28,7 +28,7 @@ impl Operation for Embedding {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [n, width] = inputs[0].dims()?;
         let table = inputs[0].values();
-        let mut y = Buffer::any(self.rows.len() * width);
+        let mut y = PooledBuffer::uninitialised(self.rows.len() * width);
         for (y, &row) in y.chunks_exact_mut(width).zip(&self.rows) {
             let row = row as usize;
             if row >= n {
@@ -42,7 +42,7 @@ impl Operation for Embedding {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let table = &inputs[0];
         let [_, width] = table.dims()?;
-        let mut d = Buffer::zeros(table.len());
+        let mut d = PooledBuffer::zeros(table.len());
         for (&row, g) in self.rows.iter().zip(gradient.values().chunks_exact(width)) {
             let start = row as usize * width;
             for (d, &g) in d[start..start + width].iter_mut().zip(g) {
@@ -60,7 +60,7 @@ mod tests {
 
     fn check(rows: &[u32], length: usize, [n, width]: [usize; 2]) {
         let table = [tensor(&numbers(n * width, 1), &[n, width]).unwrap()];
-        check_gradients(&table, &|t| embedding(&t[0], Characters::Host(rows), length), &|v| {
+        check_gradients(&table, &|t| embedding(&t[0], TokenInput::Host(rows), length), &|v| {
             rows.iter().flat_map(|&r| v[0][r as usize * width..(r as usize + 1) * width].to_vec()).collect()
         });
     }
@@ -83,6 +83,6 @@ mod tests {
     #[test]
     fn a_row_outside_is_an_error() {
         let table = tensor(&[0.0; 4], &[2, 2]).unwrap();
-        assert!(embedding(&table, Characters::Host(&[2]), 1).is_err());
+        assert!(embedding(&table, TokenInput::Host(&[2]), 1).is_err());
     }
 }

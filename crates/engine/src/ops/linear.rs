@@ -1,11 +1,11 @@
 //! Fully connected layer `y = x Wᵀ + b`, with an optional fused ReLU.
 
-use super::gemm::{Matrix, Target, product};
-use super::{column_sums, rectify, rectify_gradient, square, weigh};
-use crate::buffer::Buffer;
+use super::gemm::{MatrixView, OutputMatrix, product};
+use super::{column_sums, rectify, rectify_gradient, scale_examples, sum_of_squares};
+use crate::buffer::PooledBuffer;
 use crate::cuda;
-use crate::late::Late;
-use crate::tape::{Operation, Split, apply};
+use crate::deferred_gradient::DeferredGradient;
+use crate::tape::{Operation, PerExampleBackward, apply};
 use crate::tensor::{Result, Tensor, bail};
 use simd::vectorised;
 
@@ -38,14 +38,14 @@ impl Operation for Linear {
             _ => bail!("linear: input {:?} does not end in {inputs}", x.shape()),
         }
         let rows = x.len() / inputs;
-        let mut y = Buffer::any(rows * outputs);
+        let mut y = PooledBuffer::uninitialised(rows * outputs);
         let size = [rows, outputs, inputs];
-        let left = Matrix::rows(x.values(), inputs);
-        let right = Matrix::columns(weight.values(), inputs);
+        let left = MatrixView::rows(x.values(), inputs);
+        let right = MatrixView::columns(weight.values(), inputs);
         if let Some(bias) = operands.get(2) {
-            product(size, Target::biased(&mut y, outputs, bias.values()), left, right);
+            product(size, OutputMatrix::biased(&mut y, outputs, bias.values()), left, right);
         } else {
-            product(size, Target::replace(&mut y, outputs), left, right);
+            product(size, OutputMatrix::replace(&mut y, outputs), left, right);
         }
         if self.relu {
             vectorised(
@@ -73,12 +73,12 @@ impl Operation for Linear {
         let x = &operands[0];
         let weight = &operands[1];
         let size = weight.dims()?;
-        if !(weight.is_leaf() && Late::pays(size, x.len() / size[1])) {
+        if !(weight.is_leaf() && DeferredGradient::saves_memory(size, x.len() / size[1])) {
             let parameters = parameter_gradients(operands, dy.values()).into_iter().map(Some);
             return Ok(std::iter::once(dx).chain(parameters).collect());
         }
         let bias = operands.get(2).map(|bias| Tensor::new(column_sums(dy.values(), size[0]), bias.shape()));
-        let dw = Tensor::of_late(Late::new(dy, x.clone(), size), weight.shape());
+        let dw = Tensor::from_deferred(DeferredGradient::new(dy, x.clone(), size), weight.shape());
         Ok([dx, Some(dw)].into_iter().chain(bias.map(Some)).collect())
     }
 
@@ -88,7 +88,7 @@ impl Operation for Linear {
         result: &Tensor,
         gradient: &Tensor,
         examples: usize,
-    ) -> Result<Option<Split>> {
+    ) -> Result<Option<PerExampleBackward>> {
         let x = operands[0].values();
         let weight = &operands[1];
         let [outputs, inputs] = weight.dims()?;
@@ -96,7 +96,7 @@ impl Operation for Linear {
             // With several rows per example, terms may cancel, so fall back to one pass per example.
             return Ok(None);
         }
-        let mut dy = Buffer::copy(gradient.values());
+        let mut dy = PooledBuffer::copy(gradient.values());
         if self.relu {
             rectify_gradient(&mut dy, result.values());
         }
@@ -104,14 +104,14 @@ impl Operation for Linear {
         // (Goodfellow 2015, arXiv:1510.01799).
         let plus = if operands.len() > 2 { 1.0 } else { 0.0 };
         let shares = x.chunks_exact(inputs).zip(dy.chunks_exact(outputs));
-        let squares = shares.map(|(x, dy)| square(dy) * (square(x) + plus)).collect();
+        let squares = shares.map(|(x, dy)| sum_of_squares(dy) * (sum_of_squares(x) + plus)).collect();
         let input = input_gradient(operands, &dy);
         let operands = operands.to_vec();
         let weighted = Box::new(move |factors: &[f32]| {
-            weigh(&mut dy, factors);
+            scale_examples(&mut dy, factors);
             parameter_gradients(&operands, &dy)
         });
-        Ok(Some(Split { input, squares, weighted }))
+        Ok(Some(PerExampleBackward { input, squares, weighted }))
     }
 }
 
@@ -120,12 +120,12 @@ fn input_gradient(operands: &[Tensor], dy: &[f32]) -> Option<Tensor> {
     let weight = &operands[1];
     x.tracked().then(|| {
         let [outputs, inputs] = [weight.shape()[0], weight.shape()[1]];
-        let mut dx = Buffer::any(x.len());
+        let mut dx = PooledBuffer::uninitialised(x.len());
         product(
             [x.len() / inputs, inputs, outputs],
-            Target::replace(&mut dx, inputs),
-            Matrix::rows(dy, outputs),
-            Matrix::rows(weight.values(), inputs),
+            OutputMatrix::replace(&mut dx, inputs),
+            MatrixView::rows(dy, outputs),
+            MatrixView::rows(weight.values(), inputs),
         );
         Tensor::new(dx, x.shape())
     })
@@ -136,12 +136,12 @@ fn parameter_gradients(operands: &[Tensor], dy: &[f32]) -> Vec<Tensor> {
     let x = &operands[0];
     let weight = &operands[1];
     let [outputs, inputs] = [weight.shape()[0], weight.shape()[1]];
-    let mut dw = Buffer::any(outputs * inputs);
+    let mut dw = PooledBuffer::uninitialised(outputs * inputs);
     product(
         [outputs, inputs, x.len() / inputs],
-        Target::replace(&mut dw, inputs),
-        Matrix::columns(dy, outputs),
-        Matrix::rows(x.values(), inputs),
+        OutputMatrix::replace(&mut dw, inputs),
+        MatrixView::columns(dy, outputs),
+        MatrixView::rows(x.values(), inputs),
     );
     let bias = operands.get(2).map(|bias| Tensor::new(column_sums(dy, outputs), bias.shape()));
     std::iter::once(Tensor::new(dw, weight.shape())).chain(bias).collect()

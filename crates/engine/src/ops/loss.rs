@@ -5,7 +5,7 @@
 //! the loss be summed in f64 and the correct predictions as integers.
 
 use super::math;
-use data::of_quantity;
+use data::decode_target;
 use simd::vectorised;
 
 /// The loss function that training minimises.
@@ -26,7 +26,7 @@ impl Loss {
         labels: &[u32],
         weights: &[f32],
         gradient: Option<(&mut [f32], f32)>,
-    ) -> Tally {
+    ) -> LossTotals {
         match self {
             Self::CrossEntropy => cross_entropy(outputs, labels, weights, gradient),
             Self::SquaredError => squared_error(outputs, labels, gradient),
@@ -36,19 +36,19 @@ impl Loss {
 
 /// The loss and accuracy totals of one shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Tally {
+pub(crate) struct LossTotals {
     /// The sum of the rows' losses. Cross-entropy is in nats.
     pub(crate) loss: f64,
     /// Number of rows whose largest logit is at the label. Ties go to the first logit.
     pub(crate) correct: u64,
 }
 
-fn squared_error(outputs: &[f32], labels: &[u32], gradient: Option<(&mut [f32], f32)>) -> Tally {
-    let errors = || outputs.iter().zip(labels).map(|(output, label)| output - of_quantity(*label));
+fn squared_error(outputs: &[f32], labels: &[u32], gradient: Option<(&mut [f32], f32)>) -> LossTotals {
+    let errors = || outputs.iter().zip(labels).map(|(output, label)| output - decode_target(*label));
     if let Some((slope, scale)) = gradient {
         slope.iter_mut().zip(errors()).for_each(|(slope, error)| *slope = 2.0 * scale * error);
     }
-    Tally { loss: errors().map(|error| f64::from(error) * f64::from(error)).sum(), correct: 0 }
+    LossTotals { loss: errors().map(|error| f64::from(error) * f64::from(error)).sum(), correct: 0 }
 }
 
 /// `logits` has one row of `classes` per label, each label below `classes`.
@@ -57,9 +57,9 @@ fn cross_entropy(
     labels: &[u32],
     weights: &[f32],
     gradient: Option<(&mut [f32], f32)>,
-) -> Tally {
+) -> LossTotals {
     let classes = logits.len() / labels.len().max(1);
-    let mut tally = Tally::default();
+    let mut tally = LossTotals::default();
     let mut row = vec![0.0; classes];
     let (mut out, scale) = gradient.map_or((None, 0.0), |(g, scale)| (Some(g), scale));
     for (i, (logits, &label)) in logits.chunks_exact(classes.max(1)).zip(labels).enumerate() {
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_squared_error_is_that_of_the_labels_number() {
-        let labels = [1.5_f32, -2.0].map(data::quantity);
+        let labels = [1.5_f32, -2.0].map(data::encode_target);
         let mut slope = [f32::NAN; 2];
         let tally = Loss::SquaredError.tally(&[1.0, 1.0], &labels, &[], Some((&mut slope, 0.5)));
         assert_eq!((tally.loss, tally.correct, slope), (9.25, 0, [-0.5, 3.0]));

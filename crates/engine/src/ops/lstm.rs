@@ -9,10 +9,10 @@
 //! sets. The working buffers are therefore time-major, with each row padded by one cache line.
 
 use super::add;
-use super::gemm::{Matrix, Packed, Target, product, product_packed};
+use super::gemm::{MatrixView, OutputMatrix, PackedMatrix, product, product_packed};
 use super::linear::linear;
 use super::math::{sigmoid, tanh};
-use crate::buffer::{Buffer, LINE};
+use crate::buffer::{LINE, PooledBuffer};
 use crate::cuda;
 use crate::tape::{Operation, apply, apply_as};
 use crate::tensor::{Result, Tensor, bail};
@@ -21,13 +21,13 @@ use std::cell::RefCell;
 
 /// The weight `[4h, _]` and bias `[4h]` of one projection onto the gates.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Projection<'a> {
+pub(crate) struct GateProjection<'a> {
     pub(crate) weight: &'a Tensor,
     pub(crate) bias: &'a Tensor,
 }
 
 /// `x` is `[b, t, n]`, the result the hidden states `[b, t, h]`. Starts from zero states.
-pub(crate) fn lstm(x: &Tensor, of_input: Projection<'_>, of_state: Projection<'_>) -> Result<Tensor> {
+pub(crate) fn lstm(x: &Tensor, of_input: GateProjection<'_>, of_state: GateProjection<'_>) -> Result<Tensor> {
     if x.is_on_device() {
         let projected = linear(x, of_input.weight, Some(of_input.bias), false)?;
         let recurrence = Box::new(cuda::ops::lstm::Recurrence::default());
@@ -38,17 +38,17 @@ pub(crate) fn lstm(x: &Tensor, of_input: Projection<'_>, of_state: Projection<'_
 
 /// The LSTM operation. It holds the forward trace until the backward pass consumes it.
 #[derive(Debug, Default)]
-struct Lstm(RefCell<Option<Trace>>);
+struct Lstm(RefCell<Option<LstmTrace>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Sizes {
+struct LstmDims {
     batch: usize,
     steps: usize,
     inputs: usize,
     hidden: usize,
 }
 
-impl Sizes {
+impl LstmDims {
     fn new(x: &Tensor, input_weight: &Tensor, state_weight: &Tensor) -> Result<Self> {
         let [batch, steps, inputs] = x.dims()?;
         let [gates, hidden] = state_weight.dims()?;
@@ -81,14 +81,14 @@ impl Sizes {
 
 /// The intermediate values of all time steps, in time-major order.
 #[derive(Debug)]
-struct Trace {
-    sizes: Sizes,
+struct LstmTrace {
+    sizes: LstmDims,
     /// Each step's previous hidden state followed by its input. One extra step holds the final state.
-    sources: Buffer,
+    sources: PooledBuffer,
     /// The activated gates. The backward pass replaces them with the gradients of their pre-activations.
-    gates: Buffer,
+    gates: PooledBuffer,
     /// The cell states, starting with the initial zeros.
-    cells: Buffer,
+    cells: PooledBuffer,
 }
 
 /// Splits a row into the input, forget, cell and output gates.
@@ -120,7 +120,7 @@ fn activate(gates: &mut [f32], before: &[f32], cell: &mut [f32], hidden: &mut [f
 }
 
 /// The inputs of the backward pass for one time step of one sequence.
-struct Step<'a> {
+struct BackwardStep<'a> {
     before: &'a [f32],
     cell: &'a [f32],
     /// The gradient of this step's hidden state from the next layer.
@@ -129,7 +129,7 @@ struct Step<'a> {
     next: &'a [f32],
 }
 
-impl Step<'_> {
+impl BackwardStep<'_> {
     /// Replaces `gates` with the gradients of their pre-activations, and propagates the cell gradient
     /// `carried` back by one step. `squashed` is scratch space for one row.
     #[inline(always)]
@@ -155,40 +155,40 @@ impl Step<'_> {
     }
 }
 
-impl Trace {
+impl LstmTrace {
     /// Creates a trace whose gates hold the projected inputs plus the bias.
-    fn new(sizes: Sizes, x: &[f32], weight: &[f32], bias: &[f32]) -> Self {
-        let Sizes { batch: b, steps: t, inputs: n, hidden: h } = sizes;
-        let mut sources = Buffer::any((t + 1) * b * sizes.narrow());
+    fn new(sizes: LstmDims, x: &[f32], weight: &[f32], bias: &[f32]) -> Self {
+        let LstmDims { batch: b, steps: t, inputs: n, hidden: h } = sizes;
+        let mut sources = PooledBuffer::uninitialised((t + 1) * b * sizes.narrow());
         sources[..b * sizes.narrow()].fill(0.0);
         for (kept, row) in sources.chunks_exact_mut(sizes.narrow()).enumerate().take(t * b) {
             row[h..h + n].copy_from_slice(&x[sizes.given(kept) * n..][..n]);
         }
-        let mut gates = Buffer::any(t * b * sizes.wide());
-        let target = Target::biased(&mut gates, sizes.wide(), bias);
+        let mut gates = PooledBuffer::uninitialised(t * b * sizes.wide());
+        let target = OutputMatrix::biased(&mut gates, sizes.wide(), bias);
         product(
             [t * b, 4 * h, n],
             target,
-            Matrix::rows(&sources[h..], sizes.narrow()),
-            Matrix::columns(weight, n),
+            MatrixView::rows(&sources[h..], sizes.narrow()),
+            MatrixView::columns(weight, n),
         );
-        let mut cells = Buffer::any((t + 1) * b * h);
+        let mut cells = PooledBuffer::uninitialised((t + 1) * b * h);
         cells[..b * h].fill(0.0);
         Self { sizes, sources, gates, cells }
     }
 
     /// Runs the recurrence and returns the hidden states.
-    fn forward(&mut self, weight: &[f32]) -> Buffer {
-        let Sizes { batch: b, steps: t, hidden: h, .. } = self.sizes;
+    fn forward(&mut self, weight: &[f32]) -> PooledBuffer {
+        let LstmDims { batch: b, steps: t, hidden: h, .. } = self.sizes;
         let wide = self.sizes.wide();
         let narrow = self.sizes.narrow();
-        let mut hidden = Buffer::any(b * t * h);
-        let weight = Packed::new(Matrix::columns(weight, h), h, 4 * h);
+        let mut hidden = PooledBuffer::uninitialised(b * t * h);
+        let weight = PackedMatrix::new(MatrixView::columns(weight, h), h, 4 * h);
         for (step, gates) in self.gates.chunks_exact_mut(b * wide).enumerate() {
             let (sources, next) = self.sources[step * b * narrow..].split_at_mut(b * narrow);
             let (before, cells) = self.cells[step * b * h..].split_at_mut(b * h);
             if step > 0 {
-                product_packed(b, Target::add(gates, wide), Matrix::rows(sources, narrow), &weight);
+                product_packed(b, OutputMatrix::add(gates, wide), MatrixView::rows(sources, narrow), &weight);
             }
             vectorised(
                 #[inline(always)]
@@ -210,21 +210,21 @@ impl Trace {
     }
 
     /// Backpropagates through time from the gradient of the hidden states. Returns the bias gradient.
-    fn backward(&mut self, weight: &[f32], above: &[f32]) -> Buffer {
-        let Sizes { batch: b, steps: t, hidden: h, .. } = self.sizes;
+    fn backward(&mut self, weight: &[f32], above: &[f32]) -> PooledBuffer {
+        let LstmDims { batch: b, steps: t, hidden: h, .. } = self.sizes;
         let wide = self.sizes.wide();
-        let mut bias = Buffer::zeros(4 * h);
-        let mut squashed = Buffer::any(h);
-        let mut next = Buffer::zeros(b * h);
-        let mut carried = Buffer::zeros(b * h);
-        let weight = Packed::new(Matrix::rows(weight, h), 4 * h, h);
+        let mut bias = PooledBuffer::zeros(4 * h);
+        let mut squashed = PooledBuffer::uninitialised(h);
+        let mut next = PooledBuffer::zeros(b * h);
+        let mut carried = PooledBuffer::zeros(b * h);
+        let weight = PackedMatrix::new(MatrixView::rows(weight, h), 4 * h, h);
         for (step, gates) in self.gates.chunks_exact_mut(b * wide).enumerate().rev() {
             vectorised(
                 #[inline(always)]
                 || {
                     for j in 0..b {
                         let kept = step * b + j;
-                        let parts = Step {
+                        let parts = BackwardStep {
                             before: &self.cells[kept * h..],
                             cell: &self.cells[(kept + b) * h..],
                             above: &above[(j * t + step) * h..],
@@ -237,7 +237,12 @@ impl Trace {
                 },
             );
             if step > 0 {
-                product_packed(b, Target::replace(&mut next, h), Matrix::rows(gates, wide), &weight);
+                product_packed(
+                    b,
+                    OutputMatrix::replace(&mut next, h),
+                    MatrixView::rows(gates, wide),
+                    &weight,
+                );
             }
         }
         bias
@@ -245,14 +250,14 @@ impl Trace {
 
     /// Returns the gradients of the input and recurrent weights, from one product over all steps. Call it
     /// after `backward`.
-    fn weight_gradients(&self) -> (Buffer, Buffer) {
-        let Sizes { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
-        let mut both = Buffer::any(4 * h * (h + n));
-        let slopes = Matrix::columns(&self.gates, self.sizes.wide());
-        let sources = Matrix::rows(&self.sources, self.sizes.narrow());
-        product([4 * h, h + n, t * b], Target::replace(&mut both, h + n), slopes, sources);
-        let mut of_input = Buffer::any(4 * h * n);
-        let mut of_state = Buffer::any(4 * h * h);
+    fn weight_gradients(&self) -> (PooledBuffer, PooledBuffer) {
+        let LstmDims { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
+        let mut both = PooledBuffer::uninitialised(4 * h * (h + n));
+        let slopes = MatrixView::columns(&self.gates, self.sizes.wide());
+        let sources = MatrixView::rows(&self.sources, self.sizes.narrow());
+        product([4 * h, h + n, t * b], OutputMatrix::replace(&mut both, h + n), slopes, sources);
+        let mut of_input = PooledBuffer::uninitialised(4 * h * n);
+        let mut of_state = PooledBuffer::uninitialised(4 * h * h);
         for (gate, row) in both.chunks_exact(h + n).enumerate() {
             of_state[gate * h..][..h].copy_from_slice(&row[..h]);
             of_input[gate * n..][..n].copy_from_slice(&row[h..]);
@@ -261,12 +266,17 @@ impl Trace {
     }
 
     /// Returns the gradient of the inputs. Call it after `backward`.
-    fn input_gradient(&self, weight: &[f32]) -> Buffer {
-        let Sizes { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
-        let mut by_step = Buffer::any(t * b * n);
-        let slopes = Matrix::rows(&self.gates, self.sizes.wide());
-        product([t * b, n, 4 * h], Target::replace(&mut by_step, n), slopes, Matrix::rows(weight, n));
-        let mut dx = Buffer::any(by_step.len());
+    fn input_gradient(&self, weight: &[f32]) -> PooledBuffer {
+        let LstmDims { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
+        let mut by_step = PooledBuffer::uninitialised(t * b * n);
+        let slopes = MatrixView::rows(&self.gates, self.sizes.wide());
+        product(
+            [t * b, n, 4 * h],
+            OutputMatrix::replace(&mut by_step, n),
+            slopes,
+            MatrixView::rows(weight, n),
+        );
+        let mut dx = PooledBuffer::uninitialised(by_step.len());
         for (kept, row) in by_step.chunks_exact(n).enumerate() {
             dx[self.sizes.given(kept) * n..][..n].copy_from_slice(row);
         }
@@ -279,13 +289,13 @@ impl Operation for Lstm {
         let [x, input_weight, input_bias, state_weight, state_bias] = inputs else {
             bail!("lstm: five operands")
         };
-        let sizes = Sizes::new(x, input_weight, state_weight)?;
+        let sizes = LstmDims::new(x, input_weight, state_weight)?;
         if [input_bias, state_bias].iter().any(|bias| bias.len() != 4 * sizes.hidden) {
             bail!("lstm: biases {:?} and {:?} do not fit the gates", input_bias.shape(), state_bias.shape());
         }
-        let mut bias = Buffer::copy(input_bias.values());
+        let mut bias = PooledBuffer::copy(input_bias.values());
         add(&mut bias, state_bias.values());
-        let mut trace = Trace::new(sizes, x.values(), input_weight.values(), &bias);
+        let mut trace = LstmTrace::new(sizes, x.values(), input_weight.values(), &bias);
         let hidden = trace.forward(state_weight.values());
         self.0.replace(Some(trace));
         Ok(Tensor::new(hidden, &[sizes.batch, sizes.steps, sizes.hidden]))
@@ -346,7 +356,11 @@ mod tests {
     }
 
     fn layer(v: &[Tensor]) -> Result<Tensor> {
-        lstm(&v[0], Projection { weight: &v[1], bias: &v[2] }, Projection { weight: &v[3], bias: &v[4] })
+        lstm(
+            &v[0],
+            GateProjection { weight: &v[1], bias: &v[2] },
+            GateProjection { weight: &v[3], bias: &v[4] },
+        )
     }
 
     fn check(case: [usize; 4]) {

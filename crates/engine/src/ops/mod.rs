@@ -10,7 +10,6 @@
 )]
 
 pub(super) mod activation;
-mod apart;
 pub(super) mod attention;
 pub(super) mod conv;
 pub(super) mod embedding;
@@ -21,12 +20,13 @@ pub(super) mod lstm;
 pub(super) mod math;
 pub(super) mod norm;
 pub(super) mod patches;
+mod per_example;
 pub(super) mod pool;
 #[cfg(test)]
 pub(super) mod testing;
 mod winograd;
 
-use super::buffer::Buffer;
+use super::buffer::PooledBuffer;
 use simd::vectorised;
 
 /// Applies a ReLU in place.
@@ -76,15 +76,15 @@ fn add_rows(sums: &mut [f32], matrix: &[f32]) {
 }
 
 /// Column sums of a matrix with rows of `width`.
-fn column_sums(matrix: &[f32], width: usize) -> Buffer {
-    let mut sums = Buffer::zeros(width);
+fn column_sums(matrix: &[f32], width: usize) -> PooledBuffer {
+    let mut sums = PooledBuffer::zeros(width);
     add_rows(&mut sums, matrix);
     sums
 }
 
 /// Returns the sum of squares in f64. The square of an f32 cannot overflow or underflow in f64, and the sum
 /// for any layer is accurate to 1e-10.
-pub(super) fn square(values: &[f32]) -> f64 {
+pub(super) fn sum_of_squares(values: &[f32]) -> f64 {
     vectorised(
         #[inline(always)]
         || {
@@ -104,7 +104,7 @@ pub(super) fn square(values: &[f32]) -> f64 {
 }
 
 /// Scales each example's share of `values` by its factor.
-fn weigh(values: &mut [f32], factors: &[f32]) {
+fn scale_examples(values: &mut [f32], factors: &[f32]) {
     let share = values.len() / factors.len().max(1);
     for (values, factor) in values.chunks_exact_mut(share.max(1)).zip(factors) {
         for v in values {

@@ -4,7 +4,7 @@
 //! large.
 
 use super::{add_rows, math, rectify, rectify_gradient};
-use crate::buffer::Buffer;
+use crate::buffer::PooledBuffer;
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
@@ -68,8 +68,8 @@ impl GroupNorm {
 
     /// Writes the gradient of one image to `dx`, and adds its weight and bias gradients to `dw` and `db`.
     #[inline(always)]
-    fn image_gradient(self, image: Image<'_>, dx: &mut [f32], dw: &mut [f32], db: &mut [f32]) {
-        let Image { x, dy, weight } = image;
+    fn image_gradient(self, image: NormBackwardInput<'_>, dx: &mut [f32], dw: &mut [f32], db: &mut [f32]) {
+        let NormBackwardInput { x, dy, weight } = image;
         let c = weight.len();
         let (mean, inverse) = self.statistics(x, c);
         let mut plain = vec![0.0f32; c];
@@ -104,7 +104,7 @@ impl GroupNorm {
 }
 
 #[derive(Clone, Copy)]
-struct Image<'a> {
+struct NormBackwardInput<'a> {
     x: &'a [f32],
     dy: &'a [f32],
     weight: &'a [f32],
@@ -123,7 +123,7 @@ impl Operation for GroupNorm {
         }
         let weight = weight.values();
         let bias = bias.values();
-        let mut y = Buffer::any(x.len());
+        let mut y = PooledBuffer::uninitialised(x.len());
         let image = height * width * c;
         let images = x.values().chunks_exact(image).zip(y.chunks_exact_mut(image));
         vectorised(
@@ -154,13 +154,13 @@ impl Operation for GroupNorm {
         if self.relu {
             rectify_gradient(&mut dy, result.values());
         }
-        let mut dx = Buffer::any(x.len());
+        let mut dx = PooledBuffer::uninitialised(x.len());
         let mut dw = vec![0.0; c];
         let mut db = vec![0.0; c];
         let size = height * width * c;
         let images = x.values().chunks_exact(size).zip(dy.chunks_exact(size)).zip(dx.chunks_exact_mut(size));
         for ((x, dy), dx) in images {
-            let image = Image { x, dy, weight: weight.values() };
+            let image = NormBackwardInput { x, dy, weight: weight.values() };
             vectorised(
                 #[inline(always)]
                 || self.image_gradient(image, dx, &mut dw, &mut db),
@@ -194,7 +194,7 @@ impl Operation for LayerNorm {
         let [x, weight, bias] = inputs else { bail!("layer norm: three operands") };
         let weight = weight.values();
         let bias = bias.values();
-        let mut y = Buffer::any(x.len());
+        let mut y = PooledBuffer::uninitialised(x.len());
         let c = weight.len();
         let rows = x.values().chunks_exact(c).zip(y.chunks_exact_mut(c));
         vectorised(
@@ -216,7 +216,7 @@ impl Operation for LayerNorm {
         let c = weight.len();
         let dy = gradient.values();
         let weights = weight.values();
-        let mut dx = Buffer::any(x.len());
+        let mut dx = PooledBuffer::uninitialised(x.len());
         let mut dw = vec![0.0f32; c];
         let mut db = vec![0.0f32; c];
         let mut hat = vec![0.0f32; c];

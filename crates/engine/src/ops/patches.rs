@@ -6,7 +6,7 @@ use crate::tensor::{Result, Tensor, bail};
 
 /// A square window that slides over an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Window {
+pub(crate) struct SlidingWindow {
     /// Side length in pixels.
     pub(crate) side: usize,
     /// Step in pixels.
@@ -15,7 +15,7 @@ pub(crate) struct Window {
     pub(crate) padding: usize,
 }
 
-impl Window {
+impl SlidingWindow {
     /// Returns the number of window positions along `extent` pixels, or `None` if the window does not fit.
     pub(crate) fn places(self, extent: usize) -> Option<usize> {
         Some((extent + 2 * self.padding).checked_sub(self.side)? / self.stride + 1)
@@ -28,8 +28,8 @@ const ROWS: usize = 256;
 
 /// Sizes of one convolution.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Geometry {
-    pub(crate) window: Window,
+pub(crate) struct ConvGeometry {
+    pub(crate) window: SlidingWindow,
     pub(crate) batch: usize,
     pub(crate) height: usize,
     pub(crate) width: usize,
@@ -41,8 +41,8 @@ pub(crate) struct Geometry {
     pub(crate) columns: usize,
 }
 
-impl Geometry {
-    pub(crate) fn new(window: Window, x: &Tensor, weight: &Tensor) -> Result<Self> {
+impl ConvGeometry {
+    pub(crate) fn new(window: SlidingWindow, x: &Tensor, weight: &Tensor) -> Result<Self> {
         let [batch, height, width, channels] = x.dims()?;
         let [side, _, inputs, filters] = weight.dims()?;
         let (Some(rows), Some(columns)) = (window.places(height), window.places(width)) else {
@@ -79,7 +79,7 @@ impl Geometry {
     /// patch that lies inside the image.
     #[inline(always)]
     fn runs(&self, mut f: impl FnMut(usize, usize, usize)) {
-        let Window { side, stride, padding } = self.window;
+        let SlidingWindow { side, stride, padding } = self.window;
         let c = self.channels;
         for oy in 0..self.rows {
             for ox in 0..self.columns {

@@ -3,8 +3,8 @@
 //! As in PyTorch, the whole gradient of a max pooling window goes to its first maximum. It is not shared
 //! among ties.
 
-use super::patches::Window;
-use crate::buffer::Buffer;
+use super::patches::SlidingWindow;
+use crate::buffer::PooledBuffer;
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
@@ -14,13 +14,13 @@ use std::ops::Range;
 
 #[derive(Debug)]
 struct MaxPool {
-    window: Window,
+    window: SlidingWindow,
     /// The position of the maximum within each window.
     chosen: Vec<u8>,
 }
 
 /// Applies max pooling, from `[b, h, w, c]` to `[b, h', w', c]`. Padding is never selected as the maximum.
-pub(crate) fn max_pool(x: &Tensor, window: Window) -> Result<Tensor> {
+pub(crate) fn max_pool(x: &Tensor, window: SlidingWindow) -> Result<Tensor> {
     apply(MaxPool { window, chosen: Vec::new() }, &[x])
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn flatten(x: &Tensor) -> Result<Tensor> {
 const LANES: usize = 8;
 
 /// One position of the pooling window.
-struct Patch {
+struct WindowPosition {
     /// Offset of the result's pixel.
     result: usize,
     /// Offset of the window's first pixel; wraps around where that is padding.
@@ -50,9 +50,9 @@ struct Patch {
 
 /// Calls `f` for each window position, in output order.
 #[inline(always)]
-fn slide(window: Window, dims: [usize; 4], mut f: impl FnMut(Patch)) -> Result<()> {
+fn slide(window: SlidingWindow, dims: [usize; 4], mut f: impl FnMut(WindowPosition)) -> Result<()> {
     let [batch, height, width, c] = dims;
-    let Window { side, stride, padding } = window;
+    let SlidingWindow { side, stride, padding } = window;
     let (Some(rows), Some(columns)) = (window.places(height), window.places(width)) else {
         bail!("a {side}×{side} window does not fit an image of {height}×{width}")
     };
@@ -62,7 +62,7 @@ fn slide(window: Window, dims: [usize; 4], mut f: impl FnMut(Patch)) -> Result<(
         for y in (0..rows).map(|row| row * stride) {
             for x in (0..columns).map(|column| column * stride) {
                 let corner = (((image * height + y) * width + x) * c).wrapping_sub(padding * (width + 1) * c);
-                f(Patch { result, corner, inside: [inside(y, height), inside(x, width)] });
+                f(WindowPosition { result, corner, inside: [inside(y, height), inside(x, width)] });
                 result += c;
             }
         }
@@ -100,7 +100,7 @@ impl Operation for MaxPool {
         let rows = self.window.places(height).unwrap_or(0);
         let columns = self.window.places(width).unwrap_or(0);
         let x = x.values();
-        let mut y = Buffer::any(batch * rows * columns * c);
+        let mut y = PooledBuffer::uninitialised(batch * rows * columns * c);
         let mut chosen = vec![0; y.len()];
         let results = &mut y[..];
         let side = self.window.side;
@@ -111,7 +111,7 @@ impl Operation for MaxPool {
                     self.window,
                     dims,
                     #[inline(always)]
-                    |Patch { result, corner, inside: [down, across] }| {
+                    |WindowPosition { result, corner, inside: [down, across] }| {
                         for channel in (0..c).step_by(LANES) {
                             // Ties go to the first position. A NaN is always selected, so that it propagates.
                             let mut best = [f32::NEG_INFINITY; LANES];
@@ -146,10 +146,10 @@ impl Operation for MaxPool {
         let side = self.window.side;
         let offsets: Vec<usize> =
             (0..side * side).map(|place| (place / side * width + place % side) * c).collect();
-        let mut dx = Buffer::zeros(x.len());
+        let mut dx = PooledBuffer::zeros(x.len());
         let sums = &mut dx[..];
         let gradient = gradient.values();
-        slide(self.window, dims, |Patch { result, corner, .. }| {
+        slide(self.window, dims, |WindowPosition { result, corner, .. }| {
             let sources = gradient[result..result + c].iter().zip(&self.chosen[result..]);
             for (channel, (g, &place)) in sources.enumerate() {
                 sums[corner.wrapping_add(offsets[usize::from(place)] + channel)] += g;
@@ -170,7 +170,7 @@ impl Operation for GlobalMean {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [batch, height, width, c] = inputs[0].dims()?;
         let scale = 1.0 / (height * width) as f32;
-        let mut y = Buffer::zeros(batch * c);
+        let mut y = PooledBuffer::zeros(batch * c);
         let images = inputs[0].values().chunks_exact(height * width * c);
         for (y, image) in y.chunks_exact_mut(c).zip(images) {
             super::add_rows(y, image);
@@ -184,7 +184,7 @@ impl Operation for GlobalMean {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let [_, height, width, c] = inputs[0].dims()?;
         let scale = 1.0 / (height * width) as f32;
-        let mut dx = Buffer::any(inputs[0].len());
+        let mut dx = PooledBuffer::uninitialised(inputs[0].len());
         let images = dx.chunks_exact_mut(height * width * c);
         for (image, g) in images.zip(gradient.values().chunks_exact(c)) {
             for pixel in image.chunks_exact_mut(c) {
@@ -208,7 +208,7 @@ impl Operation for Flatten {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [batch, height, width, c] = inputs[0].dims()?;
         let image = height * width * c;
-        let mut y = Buffer::any(inputs[0].len());
+        let mut y = PooledBuffer::uninitialised(inputs[0].len());
         for (from, to) in inputs[0].values().chunks_exact(image).zip(y.chunks_exact_mut(image)) {
             transpose(from, to, c);
         }
@@ -218,7 +218,7 @@ impl Operation for Flatten {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let [_, height, width, c] = inputs[0].dims()?;
         let image = height * width * c;
-        let mut dx = Buffer::any(inputs[0].len());
+        let mut dx = PooledBuffer::uninitialised(inputs[0].len());
         for (from, to) in gradient.values().chunks_exact(image).zip(dx.chunks_exact_mut(image)) {
             transpose(from, to, height * width);
         }
@@ -249,7 +249,7 @@ mod tests {
     use crate::tape::Tape;
     use proptest::strategy::Strategy;
 
-    const HALVE: Window = Window { side: 2, stride: 2, padding: 0 };
+    const HALVE: SlidingWindow = SlidingWindow { side: 2, stride: 2, padding: 0 };
 
     /// The gradient of the sum of all maxima.
     fn ones_back(x: &Tensor) -> Vec<f32> {
@@ -289,7 +289,7 @@ mod tests {
     fn check_maxima(case: [usize; 7]) {
         let [b, h, w, c, side, stride, padding] = case;
         let x = tensor(&numbers(b * h * w * c, side as u64), &[b, h, w, c]).unwrap();
-        let window = Window { side, stride, padding };
+        let window = SlidingWindow { side, stride, padding };
         check_gradients(&[x], &|t| max_pool(&t[0], window), &|v| naive(&v[0], case));
     }
 

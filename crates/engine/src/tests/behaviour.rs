@@ -1,9 +1,9 @@
 //! Tests the engine's parameter counts, thread independence, error handling and ability to learn.
 
 use super::{FEATURES, TEXT, batch, gradient, images, small, symmetric, weights};
-use crate::{EngineError, Model, Outcome};
-use data::{Batch, DataInfo, Inputs};
-use spec::{ModelSpec, Stem};
+use crate::{BatchMetrics, EngineError, Model};
+use data::{Batch, BatchInputs, DataInfo};
+use spec::{ModelSpec, ResnetStem};
 
 fn digits() -> DataInfo {
     DataInfo::Images { channels: 1, height: 28, width: 28, classes: 10 }
@@ -15,8 +15,8 @@ fn colours() -> DataInfo {
 
 #[test]
 fn parameter_counts_are_the_published_ones() {
-    let cifar = ModelSpec::Resnet18Gn { stem: Stem::Cifar };
-    let imagenet = ModelSpec::Resnet18Gn { stem: Stem::Imagenet };
+    let cifar = ModelSpec::Resnet18Gn { stem: ResnetStem::Cifar };
+    let imagenet = ModelSpec::Resnet18Gn { stem: ResnetStem::Imagenet };
     for (spec, info, expected) in [
         (ModelSpec::Linear {}, digits(), 7_850),
         (ModelSpec::Mlp { hidden: vec![200, 200] }, digits(), 199_210),
@@ -50,7 +50,7 @@ fn results_are_the_same_bytes_on_any_number_of_threads() {
             .into_iter()
             .map(|threads| {
                 let model = Model::new(&spec, &info).unwrap().with_threads(threads);
-                let w = model.initial(5);
+                let w = model.initial_weights(5);
                 let (outcome, grad) = gradient(&model, &w, &batch);
                 let bits: Vec<u32> = grad.iter().map(|g| g.to_bits()).collect();
                 let logits: Vec<u32> =
@@ -67,12 +67,12 @@ fn results_are_the_same_bytes_on_any_number_of_threads() {
 fn a_batch_gives_the_mean_over_its_examples() {
     let model = Model::new(&ModelSpec::Mlp { hidden: vec![9] }, &FEATURES).unwrap();
     let (w, all) = (weights(&model), batch(&FEATURES, 53));
-    let Inputs::Dense(x) = &all.inputs else { panic!("features are dense") };
+    let BatchInputs::Dense(x) = &all.inputs else { panic!("features are dense") };
     let (whole, grad) = gradient(&model, &w, &all);
     let mut sum = vec![0.0f64; grad.len()];
     let (mut loss, mut correct) = (0.0, 0);
     for i in 0..all.size {
-        let inputs = Inputs::Dense(x[i * 6..(i + 1) * 6].to_vec());
+        let inputs = BatchInputs::Dense(x[i * 6..(i + 1) * 6].to_vec());
         let one = Batch { size: 1, inputs, labels: vec![all.labels[i]] };
         let (outcome, g) = gradient(&model, &w, &one);
         loss += outcome.loss / 53.0;
@@ -89,12 +89,12 @@ fn initial_weights_follow_seed_and_name_alone() {
     let model =
         |hidden: &[usize]| Model::new(&ModelSpec::Mlp { hidden: hidden.to_vec() }, &FEATURES).unwrap();
     let (short, long) = (model(&[8]), model(&[8, 3]));
-    assert_eq!(short.initial(1), short.initial(1));
-    assert_ne!(short.initial(1), short.initial(2));
+    assert_eq!(short.initial_weights(1), short.initial_weights(1));
+    assert_ne!(short.initial_weights(1), short.initial_weights(2));
     // fc1.bias and fc1.weight come first in both models and must not depend on the later layers.
-    assert_eq!(short.initial(1)[..56], long.initial(1)[..56]);
+    assert_eq!(short.initial_weights(1)[..56], long.initial_weights(1)[..56]);
 
-    let w = Model::new(&ModelSpec::Linear {}, &digits()).unwrap().initial(3);
+    let w = Model::new(&ModelSpec::Linear {}, &digits()).unwrap().initial_weights(3);
     let bound = 1.0 / 28.0;
     assert!(w.iter().all(|v| v.abs() <= bound));
     let mean_square = w.iter().map(|v| f64::from(v * v)).sum::<f64>() / w.len() as f64;
@@ -115,7 +115,7 @@ fn initial_distributions_are_pytorchs() {
         (&gpt, "h.0.mlp.c_fc.weight", 0.125 / 3f64.sqrt(), 0.125),
     ] {
         let model = Model::new(spec, &text).unwrap();
-        let w = model.initial(0);
+        let w = model.initial_weights(0);
         let mut start = 0;
         let mut checked = false;
         for tensor in model.tensors() {
@@ -146,19 +146,19 @@ fn training_reduces_the_loss() {
         let model = Model::new(&spec, &info).unwrap();
         let mut data = batch(&info, 24);
         match &mut data.inputs {
-            Inputs::Dense(x) => {
+            BatchInputs::Dense(x) => {
                 let n = x.len() / data.size;
                 for (x, label) in x.chunks_exact_mut(n).zip(&data.labels) {
                     let centre = symmetric(n, 2000 + u64::from(*label));
                     x.iter_mut().zip(centre).for_each(|(x, c)| *x = 0.2 * *x + c as f32);
                 }
             }
-            Inputs::Tokens(x) => {
+            BatchInputs::Tokens(x) => {
                 x.iter_mut().enumerate().for_each(|(i, t)| *t = (i * 3 % 11) as u32);
                 data.labels.iter_mut().enumerate().for_each(|(i, t)| *t = ((i + 1) * 3 % 11) as u32);
             }
         }
-        let mut w = model.initial(1);
+        let mut w = model.initial_weights(1);
         let before = model.evaluate(&w, &data).unwrap();
         let (rate, steps) = match name {
             "lstm" => (2.0, 200),
@@ -190,7 +190,7 @@ fn unfit_models_are_refused_with_the_reason() {
     for (spec, info, expected) in [
         (ModelSpec::Lenet {}, TEXT, "takes images, the data is text"),
         (ModelSpec::Cnn {}, FEATURES, "takes images, the data is feature vectors"),
-        (ModelSpec::Resnet18Gn { stem: Stem::Cifar }, TEXT, "takes images"),
+        (ModelSpec::Resnet18Gn { stem: ResnetStem::Cifar }, TEXT, "takes images"),
         (ModelSpec::Mlp { hidden: vec![3] }, TEXT, "the data is text"),
         (ModelSpec::Linear {}, TEXT, "the data is text"),
         (ModelSpec::Mlp { hidden: vec![3, 0] }, FEATURES, "hidden layer is 0"),
@@ -209,7 +209,7 @@ fn unfit_models_are_refused_with_the_reason() {
     for (spec, info) in [
         (ModelSpec::Lenet {}, images(1, 12, 12)),
         (ModelSpec::Cnn {}, images(1, 4, 4)),
-        (ModelSpec::Resnet18Gn { stem: Stem::Imagenet }, images(1, 1, 1)),
+        (ModelSpec::Resnet18Gn { stem: ResnetStem::Imagenet }, images(1, 1, 1)),
     ] {
         let model = Model::new(&spec, &info).unwrap();
         assert!(model.evaluate(&weights(&model), &batch(&info, 2)).unwrap().loss.is_finite());
@@ -219,7 +219,7 @@ fn unfit_models_are_refused_with_the_reason() {
 #[test]
 fn bad_batches_are_errors() {
     let model = Model::new(&ModelSpec::Linear {}, &FEATURES).unwrap();
-    let (w, good) = (model.initial(0), batch(&FEATURES, 4));
+    let (w, good) = (model.initial_weights(0), batch(&FEATURES, 4));
     let mut grad = vec![0.0; w.len()];
     let message =
         |w: &[f32], b: &Batch, grad: &mut [f32]| model.gradient(w, b, grad).unwrap_err().to_string();
@@ -237,7 +237,7 @@ fn bad_batches_are_errors() {
         (with(&|b| b.size = usize::MAX), "inputs of the batch: 24 values where"),
         (with(&|b| b.size = 0), "the batch is empty"),
         (with(&|b| b.labels.truncate(3)), "labels of the batch: 3 values where 4 were expected"),
-        (with(&|b| b.inputs = Inputs::Tokens(vec![0; 24])), "takes numbers, the batch holds characters"),
+        (with(&|b| b.inputs = BatchInputs::Tokens(vec![0; 24])), "takes numbers, the batch holds characters"),
     ] {
         assert!(message(&w, &bad, &mut grad).contains(expected), "{}", message(&w, &bad, &mut grad));
         assert!(model.evaluate(&w, &bad).is_err() && model.logits(&w, &bad).is_err());
@@ -245,11 +245,11 @@ fn bad_batches_are_errors() {
 
     let gpt = Model::new(&ModelSpec::CharGpt { width: 4, heads: 1, layers: 1 }, &TEXT).unwrap();
     let mut text = batch(&TEXT, 2);
-    let Inputs::Tokens(tokens) = &mut text.inputs else { panic!("text is tokens") };
+    let BatchInputs::Tokens(tokens) = &mut text.inputs else { panic!("text is tokens") };
     tokens[9] = 11;
-    let error = gpt.evaluate(&gpt.initial(0), &text).unwrap_err().to_string();
+    let error = gpt.evaluate(&gpt.initial_weights(0), &text).unwrap_err().to_string();
     assert_eq!(error, "character 11 at position 9 of the batch; it must be below 11");
-    let error = gpt.evaluate(&gpt.initial(0), &good).unwrap_err().to_string();
+    let error = gpt.evaluate(&gpt.initial_weights(0), &good).unwrap_err().to_string();
     assert_eq!(error, "the model takes characters, the batch holds numbers");
 }
 
@@ -257,10 +257,10 @@ fn bad_batches_are_errors() {
 fn the_bare_vector_never_changes() {
     let model = Model::new(&ModelSpec::Flat { parameters: 9 }, &TEXT).unwrap().with_threads(2);
     assert_eq!((model.tensors()[0].name.as_str(), &model.tensors()[0].shape[..]), ("flat", &[9][..]));
-    let w = model.initial(4);
+    let w = model.initial_weights(4);
     assert!(w.iter().all(|v| v.abs() <= 0.05) && w.iter().any(|v| v.abs() > 0.01));
     let (outcome, grad) = gradient(&model, &w, &batch(&TEXT, 2));
-    assert_eq!(outcome, Outcome { loss: 0.0, correct: 0, predictions: 0 });
+    assert_eq!(outcome, BatchMetrics { loss: 0.0, correct: 0, predictions: 0 });
     assert_eq!(grad, [0.0; 9]);
     assert_eq!(model.evaluate(&w, &batch(&TEXT, 2)).unwrap(), outcome);
     assert!(model.evaluate(&w[1..], &batch(&TEXT, 2)).is_err());

@@ -2,8 +2,8 @@
 
 use super::{batch, small, weights};
 use crate::ops::testing::assert_close;
-use crate::{Clip, EngineError, Model};
-use data::{Batch, Inputs};
+use crate::{EngineError, GradientClip, Model};
+use data::{Batch, BatchInputs};
 
 /// Splits a batch into batches of one example.
 fn singles(batch: &Batch) -> Vec<Batch> {
@@ -12,8 +12,8 @@ fn singles(batch: &Batch) -> Vec<Batch> {
         .map(|i| Batch {
             size: 1,
             inputs: match &batch.inputs {
-                Inputs::Dense(x) => Inputs::Dense(x[share(x.len(), i)].to_vec()),
-                Inputs::Tokens(x) => Inputs::Tokens(x[share(x.len(), i)].to_vec()),
+                BatchInputs::Dense(x) => BatchInputs::Dense(x[share(x.len(), i)].to_vec()),
+                BatchInputs::Tokens(x) => BatchInputs::Tokens(x[share(x.len(), i)].to_vec()),
             },
             labels: batch.labels[share(batch.labels.len(), i)].to_vec(),
         })
@@ -69,7 +69,7 @@ fn every_model_matches_one_pass_for_each_example() {
             }
         }
         let mut apart = vec![0.0; w.len()];
-        model.clipped_gradient(&w, &batch, Clip::PerLayer(clip), &mut apart).unwrap();
+        model.clipped_gradient(&w, &batch, GradientClip::PerLayer(clip), &mut apart).unwrap();
         assert_close(&apart, &sum, 2e-5);
         let clip = clip * 2.0;
         let plain = model.evaluate(&w, &batch).unwrap();

@@ -1,10 +1,10 @@
 //! Tests every operation, model and plan on a GPU.
 
-use crate::cuda::{Choice, Finding, check};
+use crate::cuda::{CheckResult, DeviceSelection, check};
 
 #[test]
 fn a_gpu_computes_what_the_cpu_does() {
-    let device = match Choice::Cuda(0).open() {
+    let device = match DeviceSelection::Cuda(0).open() {
         Ok(device) => device.unwrap(),
         Err(reason) => {
             println!("skipped: {reason}");
@@ -13,7 +13,7 @@ fn a_gpu_computes_what_the_cpu_does() {
     };
     let mut findings = Vec::new();
     check(&device, &mut |finding| findings.push(finding));
-    let bad: Vec<&Finding> = findings.iter().filter(|finding| !finding.is_good()).collect();
+    let bad: Vec<&CheckResult> = findings.iter().filter(|finding| !finding.is_good()).collect();
     assert!(bad.is_empty(), "{} of {}: {bad:#?}", bad.len(), findings.len());
     assert!(findings.len() > 200, "{}", findings.len());
 }

@@ -19,7 +19,7 @@ fn mlp(hidden: usize) -> Model {
 fn weights_survive_a_round_trip() {
     for (name, spec, info) in small() {
         let model = Model::new(&spec, &info).unwrap();
-        let w = model.initial(9);
+        let w = model.initial_weights(9);
         let bytes = save_safetensors(&model, &w, &notes()).unwrap();
         assert_eq!(bytes, save_safetensors(&model, &w, &notes()).unwrap(), "{name}");
         assert_eq!(load_safetensors(&model, &bytes).unwrap(), w, "{name}");
@@ -29,7 +29,7 @@ fn weights_survive_a_round_trip() {
 #[test]
 fn the_file_holds_pytorchs_names_and_the_notes() {
     let model = mlp(4);
-    let w = model.initial(0);
+    let w = model.initial_weights(0);
     let bytes = save_safetensors(&model, &w, &notes()).unwrap();
     let (_, header) = SafeTensors::read_metadata(&bytes).unwrap();
     assert_eq!(header.metadata().clone().unwrap().into_iter().collect::<BTreeMap<_, _>>(), notes());
@@ -46,7 +46,7 @@ fn the_file_holds_pytorchs_names_and_the_notes() {
 #[test]
 fn files_of_other_models_are_refused() {
     let model = mlp(4);
-    let file = |m: &Model| save_safetensors(m, &m.initial(0), &BTreeMap::new()).unwrap();
+    let file = |m: &Model| save_safetensors(m, &m.initial_weights(0), &BTreeMap::new()).unwrap();
     let refusal = |m: &Model, bytes: &[u8]| load_safetensors(m, bytes).unwrap_err().to_string();
     assert!(refusal(&model, &file(&mlp(5))).contains("tensor fc1.bias has shape [5], expected [4]"));
     let linear = Model::new(&ModelSpec::Linear {}, &super::FEATURES).unwrap();
@@ -66,7 +66,7 @@ proptest! {
     #[test]
     fn damaged_files_never_panic(at in 0usize..400, value: u8, keep in 0usize..500) {
         let model = mlp(4);
-        let mut bytes = save_safetensors(&model, &model.initial(0), &notes()).unwrap();
+        let mut bytes = save_safetensors(&model, &model.initial_weights(0), &notes()).unwrap();
         let length = bytes.len();
         bytes[at % length] = value;
         bytes.truncate(keep.max(1).min(length));

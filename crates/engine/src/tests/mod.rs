@@ -8,8 +8,8 @@ mod files;
 mod pytorch;
 
 use super::Model;
-use data::{Batch, DataInfo, Inputs};
-use spec::{ModelSpec, Stem};
+use data::{Batch, BatchInputs, DataInfo};
+use spec::{ModelSpec, ResnetStem};
 
 /// Generates pseudo-random 32-bit integers. `record_pytorch.py` has the same function.
 fn mixed(n: usize, stream: u64) -> impl Iterator<Item = u32> {
@@ -42,7 +42,7 @@ fn weights(model: &Model) -> Vec<f32> {
 
 /// The batch that `record_pytorch.py` feeds.
 fn batch(info: &DataInfo, size: usize) -> Batch {
-    let dense = |n: usize| Inputs::Dense(symmetric(size * n, 1000).map(|v| v as f32).collect());
+    let dense = |n: usize| BatchInputs::Dense(symmetric(size * n, 1000).map(|v| v as f32).collect());
     let (inputs, classes, positions) = match *info {
         DataInfo::Images { channels, height, width, classes } => {
             (dense(channels * height * width), classes, 1)
@@ -51,7 +51,7 @@ fn batch(info: &DataInfo, size: usize) -> Batch {
         DataInfo::Quantity { .. } => panic!("no model of these tests predicts numbers"),
         DataInfo::Text { vocabulary, sequence } => {
             let tokens = mixed(size * sequence, 1000).map(|x| x % vocabulary as u32);
-            (Inputs::Tokens(tokens.collect()), vocabulary, sequence)
+            (BatchInputs::Tokens(tokens.collect()), vocabulary, sequence)
         }
     };
     Batch { size, inputs, labels: mixed(size * positions, 1001).map(|x| x % classes as u32).collect() }
@@ -72,15 +72,15 @@ fn small() -> Vec<(&'static str, ModelSpec, DataInfo)> {
         ("lenet", ModelSpec::Lenet {}, images(1, 13, 15)),
         ("cnn", ModelSpec::Cnn {}, images(2, 9, 6)),
         ("prompted", ModelSpec::Prompted { padding: 2, base: Box::new(ModelSpec::Cnn {}) }, images(2, 9, 6)),
-        ("resnet cifar", ModelSpec::Resnet18Gn { stem: Stem::Cifar }, images(3, 7, 9)),
-        ("resnet imagenet", ModelSpec::Resnet18Gn { stem: Stem::Imagenet }, images(1, 33, 35)),
+        ("resnet cifar", ModelSpec::Resnet18Gn { stem: ResnetStem::Cifar }, images(3, 7, 9)),
+        ("resnet imagenet", ModelSpec::Resnet18Gn { stem: ResnetStem::Imagenet }, images(1, 33, 35)),
         ("lstm", ModelSpec::CharLstm { embedding: 3, hidden: 5, layers: 2 }, TEXT),
         ("gpt", ModelSpec::CharGpt { width: 6, heads: 2, layers: 2 }, TEXT),
     ]
 }
 
 /// Returns the metrics and gradient at `w`.
-fn gradient(model: &Model, w: &[f32], batch: &Batch) -> (super::Outcome, Vec<f32>) {
+fn gradient(model: &Model, w: &[f32], batch: &Batch) -> (super::BatchMetrics, Vec<f32>) {
     let mut grad = vec![f32::NAN; model.parameters()];
     let outcome = model.gradient(w, batch, &mut grad).unwrap();
     (outcome, grad)

@@ -1,27 +1,27 @@
 //! Audit targets for central noise, which is either independent in each round or correlated across rounds.
 
-use super::{AuditOptions, CANARY, InjectedFault, LENGTH, Target};
+use super::{AuditOptions, AuditTarget, CANARY, InjectedFault, LENGTH};
 use crate::ExperimentError;
 use privacy::{
-    Adjacency, ClipNorm, Event, Grid, Ledger, Mechanism, Sampling, Unit,
+    Adjacency, ClipNorm, Mechanism, PrivacyEvent, PrivacyLedger, PrivacyUnit, QuantisationGrid, Sampling,
     correlated::CorrelatedNoise,
-    sampler::{Kind, Sampler},
-    strategy::{Factor, Participation, Strategy},
+    sampler::{GaussianKind, GaussianSampler},
+    strategy::{NoiseStrategy, Participation, ToeplitzFactor},
 };
 use rand_chacha::rand_core::Rng;
 use std::num::NonZeroU64;
 
 /// Quantised contributions of the canary and of all other clients.
-struct Sums {
-    grid: Grid,
+struct QuantisedContributions {
+    grid: QuantisationGrid,
     bystanders: Vec<i64>,
     canary: Vec<i64>,
 }
 
-impl Sums {
+impl QuantisedContributions {
     fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
         let norm = ClipNorm::new(1.0).map_err(ExperimentError::internal)?;
-        let grid = Grid::new(norm, length()).map_err(ExperimentError::internal)?;
+        let grid = QuantisationGrid::new(norm, length()).map_err(ExperimentError::internal)?;
         let contribution = |mut update: [f32; LENGTH], clips: bool| {
             if clips {
                 grid.clip(&mut [&mut update]).map_err(ExperimentError::internal)?;
@@ -46,38 +46,39 @@ fn count(number: u64) -> NonZeroU64 {
     NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN)
 }
 
-/// Returns the noise multiplier that is actually applied. The `NoClip` fault is injected in `Sums` instead.
+/// Returns the noise multiplier that is actually applied. The `NoClip` fault is injected in `QuantisedContributions` instead.
 fn noise(options: &AuditOptions) -> Result<privacy::NoiseMultiplier, ExperimentError> {
     let half = if options.mutation == InjectedFault::HalfNoise { 0.5 } else { 1.0 };
     privacy::NoiseMultiplier::new(half * options.noise_multiplier.get()).map_err(ExperimentError::usage)
 }
 
 /// Audit target that adds independent noise in each round.
-pub(super) struct Rounds {
+pub(super) struct IndependentNoiseTarget {
     options: AuditOptions,
-    sums: Sums,
-    sampler: Sampler,
+    sums: QuantisedContributions,
+    sampler: GaussianSampler,
 }
 
-impl Rounds {
+impl IndependentNoiseTarget {
     pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
-        let sums = Sums::new(options)?;
+        let sums = QuantisedContributions::new(options)?;
         let variance = sums.grid.variance(noise(options)?).map_err(ExperimentError::usage)?;
-        let sampler = Sampler::new(Kind::Rounded, variance).map_err(ExperimentError::usage)?;
+        let sampler =
+            GaussianSampler::new(GaussianKind::Rounded, variance).map_err(ExperimentError::usage)?;
         Ok(Self { options: options.clone(), sums, sampler })
     }
 }
 
-impl Target for Rounds {
-    fn ledger(&self) -> Result<Ledger, ExperimentError> {
-        let mut ledger = Ledger::new(Unit::Client, Adjacency::AddRemove);
+impl AuditTarget for IndependentNoiseTarget {
+    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError> {
+        let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::AddRemove);
         let sampling = if self.options.sampling_rate.get() < 1.0 {
             Sampling::Poisson { rate: self.options.sampling_rate }
         } else {
             Sampling::Everyone
         };
         let mechanism = Mechanism::Gaussian { noise_multiplier: self.options.noise_multiplier };
-        let event = Event { mechanism, sampling, count: count(u64::from(self.options.rounds)) };
+        let event = PrivacyEvent { mechanism, sampling, count: count(u64::from(self.options.rounds)) };
         ledger.record(event).map_err(ExperimentError::usage)?;
         Ok(ledger)
     }
@@ -105,11 +106,11 @@ impl Target for Rounds {
 
 /// Audit target whose noise is correlated by the square-root factorisation of the prefix-sum matrix. The
 /// canary takes part in the first round and again halfway through the run.
-pub(super) struct Correlated {
+pub(super) struct CorrelatedNoiseTarget {
     options: AuditOptions,
-    sums: Sums,
+    sums: QuantisedContributions,
     noise: CorrelatedNoise,
-    strategy: Strategy,
+    strategy: NoiseStrategy,
     participation: Participation,
     /// Coefficients of the Toeplitz factor.
     factor: Vec<f64>,
@@ -117,7 +118,7 @@ pub(super) struct Correlated {
     pattern: Vec<f64>,
 }
 
-impl Correlated {
+impl CorrelatedNoiseTarget {
     pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
         let rounds = u64::from(options.rounds);
         let participation = Participation {
@@ -125,10 +126,10 @@ impl Correlated {
             most: count(rounds.min(2)),
             separation: count(rounds.div_ceil(2)),
         };
-        let strategy = Strategy::Toeplitz { factor: Factor::SquareRoot, participation };
-        let sums = Sums::new(options)?;
+        let strategy = NoiseStrategy::Toeplitz { factor: ToeplitzFactor::SquareRoot, participation };
+        let sums = QuantisedContributions::new(options)?;
         let made = CorrelatedNoise::new(&strategy, noise(options)?, sums.grid, length());
-        let factor = Factor::SquareRoot.coefficients(rounds as usize);
+        let factor = ToeplitzFactor::SquareRoot.coefficients(rounds as usize);
         let takes_part = |round: usize| participating(participation, round);
         let at = |round: usize| (0..=round).filter(|t| takes_part(*t)).map(|t| factor[round - t]).sum();
         let pattern = (0..rounds as usize).map(at).collect();
@@ -142,13 +143,13 @@ fn participating(participation: Participation, round: usize) -> bool {
     round.is_multiple_of(step) && ((round / step) as u64) < participation.most.get()
 }
 
-impl Target for Correlated {
-    fn ledger(&self) -> Result<Ledger, ExperimentError> {
-        let mut ledger = Ledger::new(Unit::Client, Adjacency::ZeroOut);
+impl AuditTarget for CorrelatedNoiseTarget {
+    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError> {
+        let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, Adjacency::ZeroOut);
         let noise_multiplier = self.options.noise_multiplier;
         let strategy = self.strategy.clone();
         let mechanism = Mechanism::Correlated { noise_multiplier, strategy };
-        let event = Event { mechanism, sampling: Sampling::Everyone, count: NonZeroU64::MIN };
+        let event = PrivacyEvent { mechanism, sampling: Sampling::Everyone, count: NonZeroU64::MIN };
         ledger.record(event).map_err(ExperimentError::usage)?;
         Ok(ledger)
     }

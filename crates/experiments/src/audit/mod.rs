@@ -10,10 +10,10 @@ mod workers;
 
 use crate::ExperimentError;
 use privacy::{
-    Ledger, NoiseMultiplier, Probability,
+    NoiseMultiplier, PrivacyLedger, Probability,
     accountants::{gaussian, report},
-    audit::{Guesses, distinguish},
-    sampler::Key,
+    audit::{CanaryGuesses, distinguish},
+    sampler::NoiseKey,
 };
 use serde_json::{Value, json};
 
@@ -84,9 +84,9 @@ pub enum InjectedFault {
 }
 
 /// A mechanism under attack.
-trait Target: Send {
+trait AuditTarget: Send {
     /// Returns the privacy ledger that the mechanism claims for one run.
-    fn ledger(&self) -> Result<Ledger, ExperimentError>;
+    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError>;
 
     /// Simulates one run and returns the attacker's score. `number` must be unique for each run.
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError>;
@@ -106,7 +106,7 @@ impl AuditOptions {
         Ok((norm, NoiseMultiplier::new(noise).map_err(ExperimentError::usage)?))
     }
 
-    fn target(&self) -> Result<Box<dyn Target>, ExperimentError> {
+    fn target(&self) -> Result<Box<dyn AuditTarget>, ExperimentError> {
         let sampled = self.sampling_rate.get() < 1.0;
         if sampled && !matches!(self.mechanism, AuditedMechanism::Central | AuditedMechanism::DpSgd) {
             return Err(ExperimentError::usage(
@@ -114,14 +114,16 @@ impl AuditOptions {
             ));
         }
         Ok(match self.mechanism {
-            AuditedMechanism::Central => Box::new(central::Rounds::new(self)?),
-            AuditedMechanism::DpFtrl => Box::new(central::Correlated::new(self)?),
-            AuditedMechanism::DpSgd => Box::new(workers::Steps::new(self)?),
-            AuditedMechanism::Local => Box::new(workers::Uploads::new(self)?),
+            AuditedMechanism::Central => Box::new(central::IndependentNoiseTarget::new(self)?),
+            AuditedMechanism::DpFtrl => Box::new(central::CorrelatedNoiseTarget::new(self)?),
+            AuditedMechanism::DpSgd => Box::new(workers::DpSgdTarget::new(self)?),
+            AuditedMechanism::Local => Box::new(workers::LocalDpTarget::new(self)?),
             AuditedMechanism::DiscreteGaussianShares => {
-                Box::new(workers::Shared::new(self, "distributed_discrete_gaussian")?)
+                Box::new(workers::DistributedNoiseTarget::new(self, "distributed_discrete_gaussian")?)
             }
-            AuditedMechanism::SkellamShares => Box::new(workers::Shared::new(self, "skellam")?),
+            AuditedMechanism::SkellamShares => {
+                Box::new(workers::DistributedNoiseTarget::new(self, "skellam")?)
+            }
         })
     }
 
@@ -132,11 +134,11 @@ impl AuditOptions {
     }
 
     /// Derives a distinct noise key from the seed and `number`.
-    fn key(&self, number: u64) -> Key {
+    fn key(&self, number: u64) -> NoiseKey {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&self.seed.to_le_bytes());
         bytes[8..16].copy_from_slice(&number.to_le_bytes());
-        Key::new(bytes)
+        NoiseKey::new(bytes)
     }
 }
 
@@ -146,7 +148,7 @@ pub struct AuditReport {
     /// Description of the observations that the bounds rest on.
     pub evidence: String,
     /// Privacy cost that the mechanism claims.
-    pub claim: Claim,
+    pub claim: PrivacyClaim,
     /// Lower bounds that the attack proved.
     pub proved: LowerBounds,
     /// JSON object with the number of trials, or with the numbers of canaries and guesses.
@@ -164,7 +166,7 @@ impl AuditReport {
 /// Attacks the mechanism. `on_trial` is called for each of the `2 * trials` simulated runs, and never with `one_run`.
 pub fn run(options: &AuditOptions, on_trial: &(dyn Fn() + Sync)) -> Result<AuditReport, ExperimentError> {
     if options.one_run {
-        return guessed(options);
+        return audit_one_run(options);
     }
     let mut target = options.target()?;
     let claim = claim(options, &target.ledger()?)?;
@@ -187,14 +189,14 @@ pub fn run(options: &AuditOptions, on_trial: &(dyn Fn() + Sync)) -> Result<Audit
 }
 
 /// Attacks a single training run with many canaries.
-fn guessed(options: &AuditOptions) -> Result<AuditReport, ExperimentError> {
+fn audit_one_run(options: &AuditOptions) -> Result<AuditReport, ExperimentError> {
     let found = one_run::attack(options)?;
     let claim = claim(options, &found.ledger)?;
     // Split the failure probability between the ε and μ bounds (union bound).
     let bounds = if claim.mu.is_some() { 2.0 } else { 1.0 };
     let sure = Probability::new(1.0 - (1.0 - options.confidence.get()) / bounds)
         .map_err(ExperimentError::internal)?;
-    let Guesses { canaries, made, right } = found.guesses;
+    let CanaryGuesses { canaries, made, right } = found.guesses;
     let epsilon = found.guesses.epsilon(options.delta, sure).map_err(ExperimentError::usage)?;
     let mu = claim.mu.map_or(Ok(0.0), |_| found.guesses.mu(sure)).map_err(ExperimentError::usage)?;
     let from = format!("{right} right of {made} guesses about {canaries} canaries");
@@ -204,7 +206,7 @@ fn guessed(options: &AuditOptions) -> Result<AuditReport, ExperimentError> {
 
 /// Privacy cost that a mechanism claims.
 #[derive(Debug)]
-pub struct Claim {
+pub struct PrivacyClaim {
     /// Claimed ε.
     pub epsilon: f64,
     /// Claimed Gaussian DP parameter μ. `None` if the mechanism has no μ, or if `--claimed` is given.
@@ -221,15 +223,15 @@ pub struct LowerBounds {
 }
 
 /// Returns the claim from `--claimed`, or else from the privacy accountant.
-fn claim(options: &AuditOptions, ledger: &Ledger) -> Result<Claim, ExperimentError> {
+fn claim(options: &AuditOptions, ledger: &PrivacyLedger) -> Result<PrivacyClaim, ExperimentError> {
     match options.claimed {
-        Some(epsilon) if epsilon.is_finite() && epsilon >= 0.0 => Ok(Claim { epsilon, mu: None }),
+        Some(epsilon) if epsilon.is_finite() && epsilon >= 0.0 => Ok(PrivacyClaim { epsilon, mu: None }),
         Some(claimed) => Err(ExperimentError::usage(format!(
             "`--claimed` is {claimed}, expected a finite number of at least 0"
         ))),
         None => {
             let epsilon = report::epsilon(ledger, options.delta, 1).epsilon;
-            Ok(Claim { epsilon, mu: gaussian::mu(ledger, 1) })
+            Ok(PrivacyClaim { epsilon, mu: gaussian::mu(ledger, 1) })
         }
     }
 }

@@ -15,10 +15,10 @@ use crate::ExperimentError;
 use coordinator::private::PrivateAggregator;
 use data::Dataset;
 use engine::{Model, cuda::Placement, load_safetensors};
-use privacy::{Event, Journal, Ledger, audit::Guesses, sampler::ReleaseKey};
+use privacy::{PrivacyEvent, PrivacyJournal, PrivacyLedger, audit::CanaryGuesses, sampler::ReleaseKey};
 use proto::spec::RunSpec;
 use rand_chacha::rand_core::Rng;
-use simulation::training::{Notice, Setup, Stop, run};
+use simulation::training::{SimulationEvent, SimulationSetup, StopSignal, run};
 use std::{num::NonZeroU64, path::Path, time::Duration};
 
 /// Number of ordinary (non-canary) clients or records. Each has its own feature.
@@ -29,11 +29,11 @@ const CLASSES: usize = 2;
 const COINS: u64 = 1 << 32;
 
 /// Result of attacking one run.
-pub(super) struct Found {
+pub(super) struct AttackResult {
     pub(super) included: usize,
-    pub(super) guesses: Guesses,
+    pub(super) guesses: CanaryGuesses,
     /// Privacy ledger that the run claims.
-    pub(super) ledger: Ledger,
+    pub(super) ledger: PrivacyLedger,
 }
 
 /// Canary membership, and the labels of the canaries and ordinary records.
@@ -44,7 +44,7 @@ struct Canaries {
 }
 
 impl Canaries {
-    fn throw(options: &AuditOptions, release: &ReleaseKey) -> Self {
+    fn sample(options: &AuditOptions, release: &ReleaseKey) -> Self {
         let mut coins = release.stream(0, 0);
         let mut labels = release.stream(1, 0);
         let count = options.canaries as usize;
@@ -76,7 +76,7 @@ impl Canaries {
             labels.push(label);
         }
         let owners = (0..labels.len() as u32).collect();
-        Dataset::of_features(self.dimension(), CLASSES, values, labels, owners)
+        Dataset::from_features(self.dimension(), CLASSES, values, labels, owners)
     }
 
     /// Scores how far training moved the model towards each canary. A canary raises its feature's weight for
@@ -92,15 +92,15 @@ impl Canaries {
 }
 
 /// Trains a model, guesses canary membership and reads the privacy ledger.
-pub(super) fn attack(options: &AuditOptions) -> Result<Found, ExperimentError> {
-    let canaries = Canaries::throw(options, &options.key(COINS).release(0));
+pub(super) fn attack(options: &AuditOptions) -> Result<AttackResult, ExperimentError> {
+    let canaries = Canaries::sample(options, &options.key(COINS).release(0));
     let train = canaries.data();
     let (norm, noise) = options.actual()?;
     let claimed = spec(options, 1.0, options.noise_multiplier.get(), train.len())?;
     let actual = spec(options, norm, noise.get(), train.len())?;
     let folder = tempfile::tempdir().map_err(ExperimentError::internal)?;
     let model = Model::new(&actual.model, train.info()).map_err(ExperimentError::internal)?;
-    let first = model.initial(actual.seed);
+    let first = model.initial_weights(actual.seed);
     let last = train_on(actual, train, folder.path(), options)?;
     let last = load_safetensors(&model, &last).map_err(ExperimentError::internal)?;
     let place = offset(&model, "fc.weight")?;
@@ -110,15 +110,16 @@ pub(super) fn attack(options: &AuditOptions) -> Result<Found, ExperimentError> {
         f64::from(last[at]) - f64::from(first[at])
     });
     let sure = options.guesses() as usize / 2;
-    let guesses = Guesses::by_score(&scores, &canaries.included, sure).map_err(ExperimentError::usage)?;
+    let guesses =
+        CanaryGuesses::by_score(&scores, &canaries.included, sure).map_err(ExperimentError::usage)?;
     let ledger = if options.mutation == super::InjectedFault::None {
-        paid(folder.path())?
+        recorded_ledger(folder.path())?
     } else {
         // A faulty implementation would record the requested noise, not the noise it applied.
-        asked(options, &claimed, model.parameters())?
+        expected_ledger(options, &claimed, model.parameters())?
     };
     let included = canaries.included.iter().filter(|included| **included).count();
-    Ok(Found { included, guesses, ledger })
+    Ok(AttackResult { included, guesses, ledger })
 }
 
 /// Builds the run specification for the given clipping norm and noise multiplier.
@@ -175,7 +176,7 @@ fn train_on(
     options: &AuditOptions,
 ) -> Result<Vec<u8>, ExperimentError> {
     let clients = if options.mechanism == AuditedMechanism::DpSgd { 1 } else { train.len() };
-    let setup = Setup {
+    let setup = SimulationSetup {
         spec,
         clients,
         train,
@@ -187,11 +188,11 @@ fn train_on(
         memory: 1 << 30,
         // Derive the noise from the seed, so that the whole audit is reproducible.
         reproducible_noise: true,
-        stop: Stop::default(),
+        stop: StopSignal::default(),
         own: None,
         answers: None,
     };
-    let mut watch = |_: Notice<'_>| {};
+    let mut watch = |_: SimulationEvent<'_>| {};
     Ok(run(&setup, &mut watch).map_err(ExperimentError::internal)?.model)
 }
 
@@ -208,22 +209,27 @@ fn offset(model: &Model, name: &str) -> Result<usize, ExperimentError> {
 }
 
 /// Reads the privacy ledger that the run wrote.
-fn paid(folder: &Path) -> Result<Ledger, ExperimentError> {
+fn recorded_ledger(folder: &Path) -> Result<PrivacyLedger, ExperimentError> {
     let text = std::fs::read_to_string(folder.join("ledger.jsonl")).map_err(ExperimentError::internal)?;
-    Ok(Journal::parse(&text).map_err(ExperimentError::internal)?.ledger().clone())
+    Ok(PrivacyJournal::parse(&text).map_err(ExperimentError::internal)?.ledger().clone())
 }
 
 /// Computes the privacy ledger that `spec` implies, without running it.
-fn asked(options: &AuditOptions, spec: &RunSpec, length: usize) -> Result<Ledger, ExperimentError> {
+fn expected_ledger(
+    options: &AuditOptions,
+    spec: &RunSpec,
+    length: usize,
+) -> Result<PrivacyLedger, ExperimentError> {
     let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
     let aggregator =
-        PrivateAggregator::of(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
+        PrivateAggregator::from_spec(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
     let aggregator =
         aggregator.ok_or_else(|| ExperimentError::internal("the run has no privacy guarantee"))?;
-    let mut ledger = Ledger::new(aggregator.spec().unit(), aggregator.spec().adjacency());
+    let mut ledger = PrivacyLedger::new(aggregator.spec().unit(), aggregator.spec().adjacency());
     let rounds = NonZeroU64::new(u64::from(options.rounds)).unwrap_or(NonZeroU64::MIN);
-    let each =
-        aggregator.cost(1).map(|event| Event { count: event.count.saturating_mul(rounds), ..event.clone() });
+    let each = aggregator
+        .cost(1)
+        .map(|event| PrivacyEvent { count: event.count.saturating_mul(rounds), ..event.clone() });
     for event in aggregator.cost(0).cloned().into_iter().chain(each) {
         ledger.record(event).map_err(ExperimentError::usage)?;
     }

@@ -1,15 +1,15 @@
 //! Audit targets for noise that workers add: DP-SGD, local DP and distributed noise shares. They call the
 //! production training code.
 
-use super::{AuditOptions, CANARY, LENGTH, Target};
+use super::{AuditOptions, AuditTarget, CANARY, LENGTH};
 use crate::ExperimentError;
 use algorithms::Vectors;
 use coordinator::private::PrivateAggregator;
-use data::{Dataset, Source, Split};
+use data::{DataSource, Dataset, Split};
 use engine::Model;
 use privacy::{
-    Adjacency, Event, Ledger, Unit,
-    shares::{Noise, Shares},
+    Adjacency, PrivacyEvent, PrivacyLedger, PrivacyUnit,
+    shares::{NoiseShares, ShareSampler},
 };
 use proto::spec::RunSpec;
 use std::{num::NonZeroU64, sync::Arc};
@@ -26,32 +26,32 @@ fn spec(options: &AuditOptions, rest: &str, norm: f64, noise: f64) -> Result<Run
 
 fn plan(spec: &RunSpec, length: usize) -> Result<Arc<PrivacyPlan>, ExperimentError> {
     let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
-    let plan = PrivacyPlan::of(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
+    let plan = PrivacyPlan::for_run(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
     plan.map(Arc::new).ok_or_else(|| ExperimentError::internal("the run has no privacy guarantee"))
 }
 
 /// Builds a ledger that records `event` once per round.
-fn paid(
+fn ledger_for_rounds(
     options: &AuditOptions,
-    unit: Unit,
+    unit: PrivacyUnit,
     adjacency: Adjacency,
-    event: &Event,
-) -> Result<Ledger, ExperimentError> {
+    event: &PrivacyEvent,
+) -> Result<PrivacyLedger, ExperimentError> {
     let rounds = NonZeroU64::new(u64::from(options.rounds)).unwrap_or(NonZeroU64::MIN);
-    let mut ledger = Ledger::new(unit, adjacency);
-    let event = Event { count: event.count.saturating_mul(rounds), ..event.clone() };
+    let mut ledger = PrivacyLedger::new(unit, adjacency);
+    let event = PrivacyEvent { count: event.count.saturating_mul(rounds), ..event.clone() };
     ledger.record(event).map_err(ExperimentError::usage)?;
     Ok(ledger)
 }
 
 /// Audit target for local DP. The two neighbouring inputs are a vector and its negation.
-pub(super) struct Uploads {
+pub(super) struct LocalDpTarget {
     options: AuditOptions,
     claimed: Arc<PrivacyPlan>,
     actual: Arc<PrivacyPlan>,
 }
 
-impl Uploads {
+impl LocalDpTarget {
     pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
         let rest = format!(
             "model={{kind='flat',parameters={LENGTH}}}\ndata={{name='audit'}}\n[privacy]\nunit='client'\n\
@@ -68,9 +68,9 @@ impl Uploads {
     }
 }
 
-impl Target for Uploads {
-    fn ledger(&self) -> Result<Ledger, ExperimentError> {
-        paid(&self.options, Unit::Client, Adjacency::ReplaceOne, self.claimed.cost())
+impl AuditTarget for LocalDpTarget {
+    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError> {
+        ledger_for_rounds(&self.options, PrivacyUnit::Client, Adjacency::ReplaceOne, self.claimed.cost())
     }
 
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {
@@ -81,7 +81,7 @@ impl Target for Uploads {
             let private = LocalNoise::new(Arc::clone(&self.actual), key);
             let values = Arc::new(vec![sign * CANARY, 0.0, 0.0, 0.0]);
             let mut upload = Vectors::from([("delta".to_owned(), values)]);
-            private.protection(&[]).close(&mut upload).map_err(ExperimentError::internal)?;
+            private.protection(&[]).apply(&mut upload).map_err(ExperimentError::internal)?;
             score += f64::from(upload["delta"][0]);
         }
         Ok(score)
@@ -90,7 +90,7 @@ impl Target for Uploads {
 
 /// Audit target for DP-SGD at fixed weights. The data set has one ordinary record, plus the canary if it is
 /// included.
-pub(super) struct Steps {
+pub(super) struct DpSgdTarget {
     options: AuditOptions,
     claimed: Arc<PrivacyPlan>,
     actual: Arc<PrivacyPlan>,
@@ -106,13 +106,13 @@ pub(super) struct Steps {
     other: f64,
 }
 
-impl Steps {
+impl DpSgdTarget {
     pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
-        let source = Source::Digits { train: 10, test: 10, seed: options.seed };
+        let source = DataSource::Digits { train: 10, test: 10, seed: options.seed };
         let all = source.load(Split::Train, 80).map_err(ExperimentError::internal)?;
         let model =
             Model::new(&proto::spec::ModelSpec::Linear {}, all.info()).map_err(ExperimentError::internal)?;
-        let weights = model.initial(0);
+        let weights = model.initial_weights(0);
         let mut gradient = vec![0.0; model.parameters()];
         let batch = |record: usize| all.batch(&[record], None);
         let whole = model
@@ -143,7 +143,7 @@ impl Steps {
 
     /// Returns the log-likelihood ratio of observing `x` with and without the canary, marginalised over which
     /// records were sampled.
-    fn evidence(&self, x: f64) -> f64 {
+    fn log_likelihood_ratio(&self, x: f64) -> f64 {
         let q = self.options.sampling_rate.get();
         let z = self.options.noise_multiplier.get();
         let at = |mean: f64| -0.5 * ((x - mean) / z).powi(2);
@@ -164,9 +164,9 @@ fn along(direction: &[f32], gradient: &[f32]) -> f64 {
     direction.iter().zip(gradient).map(|(d, g)| f64::from(*d) * f64::from(*g)).sum()
 }
 
-impl Target for Steps {
-    fn ledger(&self) -> Result<Ledger, ExperimentError> {
-        paid(&self.options, Unit::Record, Adjacency::ZeroOut, self.claimed.cost())
+impl AuditTarget for DpSgdTarget {
+    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError> {
+        ledger_for_rounds(&self.options, PrivacyUnit::Record, Adjacency::ZeroOut, self.claimed.cost())
     }
 
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {
@@ -178,7 +178,7 @@ impl Target for Steps {
         let mut score = 0.0;
         for _ in 0..self.options.rounds {
             steps.gradient(&self.weights, &mut gradient).map_err(ExperimentError::internal)?;
-            score += self.evidence(along(&self.direction, &gradient) * expected / self.norm);
+            score += self.log_likelihood_ratio(along(&self.direction, &gradient) * expected / self.norm);
         }
         Ok(score)
     }
@@ -188,16 +188,16 @@ impl Target for Steps {
 const CLIENTS: usize = 4;
 
 /// Audit target for distributed noise. One of four clients sends either the canary or zeros.
-pub(super) struct Shared {
+pub(super) struct DistributedNoiseTarget {
     options: AuditOptions,
     claimed: PrivateAggregator,
     actual: PrivateAggregator,
     spec: RunSpec,
-    shares: Shares,
-    noise: Noise,
+    shares: NoiseShares,
+    noise: ShareSampler,
 }
 
-impl Shared {
+impl DistributedNoiseTarget {
     pub(super) fn new(options: &AuditOptions, mechanism: &str) -> Result<Self, ExperimentError> {
         let rest = format!(
             "model={{kind='flat',parameters={LENGTH}}}\ndata={{name='audit'}}\n\
@@ -207,8 +207,8 @@ impl Shared {
         let (norm, noise) = options.actual()?;
         let aggregator = |spec: &RunSpec| {
             let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
-            let aggregator =
-                PrivateAggregator::of(spec, algorithm.as_ref(), LENGTH).map_err(ExperimentError::usage)?;
+            let aggregator = PrivateAggregator::from_spec(spec, algorithm.as_ref(), LENGTH)
+                .map_err(ExperimentError::usage)?;
             aggregator.ok_or_else(|| ExperimentError::internal("the run has no privacy guarantee"))
         };
         let claimed = aggregator(&spec(options, &rest, 1.0, options.noise_multiplier.get())?)?;
@@ -221,11 +221,11 @@ impl Shared {
     }
 }
 
-impl Target for Shared {
-    fn ledger(&self) -> Result<Ledger, ExperimentError> {
+impl AuditTarget for DistributedNoiseTarget {
+    fn ledger(&self) -> Result<PrivacyLedger, ExperimentError> {
         let cost =
             self.claimed.cost(1).ok_or_else(|| ExperimentError::internal("the round has no privacy cost"))?;
-        paid(&self.options, Unit::Client, Adjacency::ZeroOut, cost)
+        ledger_for_rounds(&self.options, PrivacyUnit::Client, Adjacency::ZeroOut, cost)
     }
 
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {

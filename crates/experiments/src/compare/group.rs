@@ -4,8 +4,8 @@
 //! runs of one seed are averaged and count once.
 
 use super::{
-    read::{self, Line, Run},
-    theory::{Budget, Theory, told},
+    read::{self, FinishedRun, RoundRecord},
+    theory::{CommonBudget, TheoreticalBound, format_rankings},
 };
 use crate::{ExperimentError, Notify};
 use page::table;
@@ -20,22 +20,22 @@ const DIGEST: usize = 8;
 
 /// Runs with the same settings and the same data.
 #[derive(Debug)]
-pub(super) struct Row {
+pub(super) struct ComparisonRow {
     pub(super) label: String,
     /// The settings, by dotted key path.
     pub(super) settings: BTreeMap<String, String>,
-    pub(super) runs: Vec<Run>,
+    pub(super) runs: Vec<FinishedRun>,
 }
 
 /// A set of finished runs, grouped by their settings.
 #[derive(Debug)]
 pub struct Comparison {
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<ComparisonRow>,
 }
 
 /// Mean and standard deviation of a value across seeds.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Over {
+pub(super) struct SeedStatistics {
     /// Number of seeds that have a value.
     pub(super) n: usize,
     pub(super) mean: f64,
@@ -43,9 +43,9 @@ pub(super) struct Over {
     pub(super) sd: Option<f64>,
 }
 
-impl Over {
+impl SeedStatistics {
     /// Computes the statistics, or returns `None` if `values` is empty.
-    pub(super) fn of(values: &[f64]) -> Option<Self> {
+    pub(super) fn from_values(values: &[f64]) -> Option<Self> {
         let n = values.len();
         let mean = values.iter().sum::<f64>() / n as f64;
         let squares: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
@@ -64,20 +64,20 @@ impl Over {
 
 /// Returns the rounds, bytes and seconds needed to first reach the `target` accuracy. Simulations report
 /// virtual seconds.
-pub(super) fn reached(lines: &[Line], target: f64) -> Option<[f64; 3]> {
+pub(super) fn cost_to_target(lines: &[RoundRecord], target: f64) -> Option<[f64; 3]> {
     let at = lines.iter().position(|line| line.eval_accuracy.is_some_and(|accuracy| accuracy >= target))?;
     let bytes: u64 = lines[..=at].iter().map(|line| line.bytes).sum();
     let seconds = lines[..=at].iter().map(|line| line.seconds).sum();
     Some([at as f64 + 1.0, bytes as f64, seconds])
 }
 
-impl Row {
-    pub(super) fn theory(&self) -> Option<&Theory> {
+impl ComparisonRow {
+    pub(super) fn theory(&self) -> Option<&TheoreticalBound> {
         self.runs.first()?.theory.as_ref()
     }
 
     /// Returns `value` for each seed that has one. Repeated runs of a seed are averaged.
-    pub(super) fn by_seed(&self, value: impl Fn(&Run) -> Option<f64>) -> BTreeMap<u64, f64> {
+    pub(super) fn by_seed(&self, value: impl Fn(&FinishedRun) -> Option<f64>) -> BTreeMap<u64, f64> {
         let mut found: BTreeMap<u64, Vec<f64>> = BTreeMap::new();
         for run in &self.runs {
             if let Some(value) = value(run) {
@@ -88,9 +88,9 @@ impl Row {
         found.into_iter().map(|(seed, values)| (seed, mean(&values))).collect()
     }
 
-    pub(super) fn over(&self, value: impl Fn(&[Line]) -> Option<f64>) -> Option<Over> {
+    pub(super) fn statistics(&self, value: impl Fn(&[RoundRecord]) -> Option<f64>) -> Option<SeedStatistics> {
         let values = self.by_seed(|run| value(&run.lines));
-        Over::of(&values.into_values().collect::<Vec<_>>())
+        SeedStatistics::from_values(&values.into_values().collect::<Vec<_>>())
     }
 
     pub(super) fn seeds(&self) -> BTreeSet<u64> {
@@ -99,8 +99,8 @@ impl Row {
 
     /// Returns a warning for each seed that was run twice with different results, which suggests different
     /// data, binaries or noise.
-    fn doubts(&self) -> Vec<String> {
-        let results = |run: &Run| -> Vec<(u64, Option<f64>, BTreeMap<String, f64>)> {
+    fn warnings(&self) -> Vec<String> {
+        let results = |run: &FinishedRun| -> Vec<(u64, Option<f64>, BTreeMap<String, f64>)> {
             run.lines.iter().map(|line| (line.round, line.eval_accuracy, line.named.clone())).collect()
         };
         let differs = |seed: &u64| {
@@ -121,15 +121,15 @@ impl Row {
 
 /// The runs collected for one row.
 #[derive(Debug)]
-struct Group {
+struct RunGroup {
     settings: Value,
     /// Data digests reported by any of the runs.
     data: BTreeMap<String, String>,
-    runs: Vec<Run>,
+    runs: Vec<FinishedRun>,
 }
 
-impl Group {
-    fn fits(&self, run: &Run) -> bool {
+impl RunGroup {
+    fn fits(&self, run: &FinishedRun) -> bool {
         let differs =
             |(name, digest): (&String, &String)| self.data.get(name).is_some_and(|own| own != digest);
         self.settings == run.settings && !run.data.iter().any(differs)
@@ -139,24 +139,24 @@ impl Group {
 impl Comparison {
     /// Reads every run in the folders.
     pub fn read(folders: &[PathBuf], notify: Notify) -> Result<Self, ExperimentError> {
-        Ok(Self::of(read::runs(folders, notify)?))
+        Ok(Self::from_runs(read::read_runs(folders, notify)?))
     }
 
-    pub(super) fn of(runs: Vec<Run>) -> Self {
-        let mut groups: Vec<Group> = Vec::new();
+    pub(super) fn from_runs(runs: Vec<FinishedRun>) -> Self {
+        let mut groups: Vec<RunGroup> = Vec::new();
         for run in runs {
             if let Some(group) = groups.iter_mut().find(|group| group.fits(&run)) {
                 group.data.extend(run.data.clone());
                 group.runs.push(run);
             } else {
-                groups.push(Group {
+                groups.push(RunGroup {
                     settings: run.settings.clone(),
                     data: run.data.clone(),
                     runs: vec![run],
                 });
             }
         }
-        let of_group = |group: &Group| {
+        let of_group = |group: &RunGroup| {
             let mut settings = flatten(&group.settings);
             if let Some(schema) = group.settings["data"].get("schema") {
                 // Show the schema as a digest, because the full schema is too long for a label.
@@ -177,39 +177,39 @@ impl Comparison {
         let told = |names: &Vec<String>| names.iter().collect::<BTreeSet<_>>().len() == groups.len();
         let labels = names.filter(told).unwrap_or_else(|| labels(&settings));
         let rows = groups.into_iter().zip(labels).zip(settings);
-        let rows = rows.map(|((group, label), settings)| Row { label, settings, runs: group.runs });
+        let rows = rows.map(|((group, label), settings)| ComparisonRow { label, settings, runs: group.runs });
         Self { rows: rows.collect() }
     }
 
     /// Returns warnings about repeated seeds with inconsistent results.
-    pub fn doubts(&self) -> Vec<String> {
-        self.rows.iter().flat_map(Row::doubts).collect()
+    pub fn warnings(&self) -> Vec<String> {
+        self.rows.iter().flat_map(ComparisonRow::warnings).collect()
     }
 
     /// Formats a table of accuracies at equal rounds and at equal bytes, followed by the theoretical
     /// predictions. The shortest run sets both limits.
-    pub fn equal(&self) -> String {
-        let budget = Budget::of(&self.rows);
+    pub fn equal_budget_table(&self) -> String {
+        let budget = CommonBudget::from_rows(&self.rows);
         let rounds = format!("at {} rounds, %", budget.rounds);
         let bytes = format!("at {:.1} MB, %", budget.bytes as f64 * 1e-6);
-        let row = |row: &Row| {
+        let row = |row: &ComparisonRow| {
             let percent = |share: f64| format!("{:.2}", share * 100.0);
-            let cell = |over: Option<Over>| table::or_dash(over, |over| over.text(percent));
+            let cell = |over: Option<SeedStatistics>| table::or_dash(over, |over| over.text(percent));
             vec![
                 row.label.clone(),
-                cell(row.over(|lines| budget.by_rounds(lines))),
-                cell(row.over(|lines| budget.by_bytes(lines))),
+                cell(row.statistics(|lines| budget.by_rounds(lines))),
+                cell(row.statistics(|lines| budget.by_bytes(lines))),
             ]
         };
         let rows: Vec<Vec<String>> = self.rows.iter().map(row).collect();
         let table = table::table(&["settings", &rounds, &bytes], &rows);
-        format!("{table}\n\n{}", told(&self.rows, budget)).trim_end().to_owned()
+        format!("{table}\n\n{}", format_rankings(&self.rows, budget)).trim_end().to_owned()
     }
 }
 
 /// Returns the name of a group if all its runs are named. If a sweep has two labels for the same settings,
 /// returns `a = b`.
-fn name_of(runs: &[Run]) -> Option<String> {
+fn name_of(runs: &[FinishedRun]) -> Option<String> {
     let names: Option<BTreeSet<&str>> = runs.iter().map(|run| run.name.as_deref()).collect();
     Some(Vec::from_iter(names?).join(" = "))
 }
@@ -247,7 +247,10 @@ fn labels(settings: &[BTreeMap<String, String>]) -> Vec<String> {
     const APART: [&str; 2] = ["cohort.", "vetting."];
     let mixed = settings.iter().any(|s| s.get("mode") != settings[0].get("mode"));
     let apart = |path: &str| {
-        mixed && (path == "mode" || APART.iter().any(|part| path.starts_with(part)) || tuning(path))
+        mixed
+            && (path == "mode"
+                || APART.iter().any(|part| path.starts_with(part))
+                || is_topology_parameter(path))
     };
     let paths: BTreeSet<&String> = settings.iter().flat_map(BTreeMap::keys).collect();
     let differs =
@@ -279,18 +282,18 @@ fn labels(settings: &[BTreeMap<String, String>]) -> Vec<String> {
 }
 
 /// Returns true for topology keys other than `topology.kind`.
-fn tuning(path: &str) -> bool {
+fn is_topology_parameter(path: &str) -> bool {
     path.starts_with("topology.") && path != "topology.kind"
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use proto::{digest::Digest, event::Metrics};
+    use proto::{digest::Digest, event::RoundMetrics};
     use simulation::training;
 
-    fn metrics(round: u64, accuracy: f64) -> Metrics {
-        Metrics {
+    fn metrics(round: u64, accuracy: f64) -> RoundMetrics {
+        RoundMetrics {
             seconds: 12.34,
             participants: 4,
             rejected: 1,
@@ -299,18 +302,26 @@ pub(super) mod tests {
             eval_accuracy: Some(accuracy),
             bytes_down: 1_740_000,
             bytes_up: 999,
-            ..Metrics::new(round, Digest::of(b"m"))
+            ..RoundMetrics::new(round, Digest::hash(b"m"))
         }
     }
 
     /// Builds a run with the given accuracy in each round.
-    pub(in crate::compare) fn run(kind: &str, prox: f64, alpha: f64, seed: u64, accuracies: &[f64]) -> Run {
-        let line = |(round, accuracy): (u64, &f64)| training::Line::new(metrics(round, *accuracy)).into();
+    pub(in crate::compare) fn run(
+        kind: &str,
+        prox: f64,
+        alpha: f64,
+        seed: u64,
+        accuracies: &[f64],
+    ) -> FinishedRun {
+        let line = |(round, accuracy): (u64, &f64)| {
+            training::SimulatedRoundMetrics::new(metrics(round, *accuracy)).into()
+        };
         let lines = (0..).zip(accuracies).map(line).collect();
         let settings =
             json!({"algorithm": {"kind": kind, "prox": prox}, "data": {"partition": {"alpha": alpha}}});
         let folder = format!("{kind}{seed}").into();
-        Run {
+        FinishedRun {
             folder,
             settings,
             data: BTreeMap::new(),
@@ -326,14 +337,15 @@ pub(super) mod tests {
     #[test]
     fn a_seed_counts_once() {
         let runs = || vec![run("a", 0.1, 1.0, 0, &[0.2]), run("a", 0.1, 1.0, 1, &[0.4])];
-        let once = Comparison::of(runs());
-        let twice = Comparison::of([runs(), runs()].concat());
-        let over = |compared: &Comparison| compared.rows[0].over(|lines| lines[0].eval_accuracy).unwrap();
+        let once = Comparison::from_runs(runs());
+        let twice = Comparison::from_runs([runs(), runs()].concat());
+        let over =
+            |compared: &Comparison| compared.rows[0].statistics(|lines| lines[0].eval_accuracy).unwrap();
         assert_eq!((twice.rows.len(), over(&twice)), (1, over(&once)));
-        assert_eq!(twice.doubts(), Vec::<String>::new(), "a copy tells nothing new");
-        let other = Comparison::of([runs(), vec![run("a", 0.1, 1.0, 1, &[0.6])]].concat());
+        assert_eq!(twice.warnings(), Vec::<String>::new(), "a copy tells nothing new");
+        let other = Comparison::from_runs([runs(), vec![run("a", 0.1, 1.0, 1, &[0.6])]].concat());
         assert_eq!((over(&other).n, over(&other).mean), (2, 0.2_f64.midpoint(0.5)));
-        let doubts = other.doubts();
+        let doubts = other.warnings();
         assert!(
             doubts.len() == 1 && doubts[0].contains("seed 1 of `a` with different results"),
             "{doubts:?}"
@@ -345,13 +357,13 @@ pub(super) mod tests {
         let on = |seed: u64, digest: Option<&str>, examples: u64| {
             let mut run = run("a", 0.1, 1.0, seed, &[0.2]);
             run.settings["examples"] = json!(examples);
-            Run {
+            FinishedRun {
                 data: digest.map(|digest| ("data".to_owned(), digest.to_owned())).into_iter().collect(),
                 ..run
             }
         };
-        let label = |runs: Vec<Run>| -> Vec<(String, usize)> {
-            Comparison::of(runs).rows.into_iter().map(|row| (row.label, row.runs.len())).collect()
+        let label = |runs: Vec<FinishedRun>| -> Vec<(String, usize)> {
+            Comparison::from_runs(runs).rows.into_iter().map(|row| (row.label, row.runs.len())).collect()
         };
         let digests = vec![on(0, Some("0123456789"), 9), on(0, Some("abcdefghij"), 9), on(1, None, 9)];
         assert_eq!(label(digests), [("data=01234567".into(), 2), ("data=abcdefgh".into(), 1)]);
@@ -380,10 +392,13 @@ pub(super) mod tests {
 
     #[test]
     fn settings_that_a_sweep_names_go_by_it() {
-        let called =
-            |kind: &str, name: &str| Run { name: Some(name.into()), ..run(kind, 0.1, 1.0, 0, &[0.1]) };
-        let label =
-            |runs: Vec<Run>| Comparison::of(runs).rows.into_iter().map(|row| row.label).collect::<Vec<_>>();
+        let called = |kind: &str, name: &str| FinishedRun {
+            name: Some(name.into()),
+            ..run(kind, 0.1, 1.0, 0, &[0.1])
+        };
+        let label = |runs: Vec<FinishedRun>| {
+            Comparison::from_runs(runs).rows.into_iter().map(|row| row.label).collect::<Vec<_>>()
+        };
         assert_eq!(label(vec![called("a", "small"), called("b", "large")]), ["small", "large"]);
         let twice = vec![called("a", "small"), called("a", "base"), called("b", "large")];
         assert_eq!(label(twice), ["base = small", "large"]);
@@ -394,8 +409,9 @@ pub(super) mod tests {
 
     #[test]
     fn labels_say_what_differs() {
-        let label =
-            |runs: Vec<Run>| Comparison::of(runs).rows.into_iter().map(|row| row.label).collect::<Vec<_>>();
+        let label = |runs: Vec<FinishedRun>| {
+            Comparison::from_runs(runs).rows.into_iter().map(|row| row.label).collect::<Vec<_>>()
+        };
         assert_eq!(label(vec![run("a", 0.1, 1.0, 0, &[0.1])]), ["a"]);
         let two = vec![run("a", 0.1, 1.0, 0, &[0.1]), run("a", 0.1, 0.5, 0, &[0.1])];
         assert_eq!(label(two), ["alpha=1", "alpha=0.5"]);

@@ -1,16 +1,16 @@
 //! Compares finished runs. Runs that differ only in their seed form one row, with a mean, a standard deviation and paired
 //! significance tests.
 
-mod against;
-mod draw;
+mod final_metrics;
 mod group;
-mod measure;
+mod plot;
 mod read;
 mod report;
-mod sheet;
+mod results_table;
+mod significance;
 mod theory;
 
-pub use draw::{AccuracyCurve, svg};
 pub use group::Comparison;
-pub use report::{Question, Report};
-pub use sheet::{Sheet, csv};
+pub use plot::{AccuracyCurve, svg};
+pub use report::{ComparisonOptions, ComparisonReport};
+pub use results_table::{ResultsTable, csv};

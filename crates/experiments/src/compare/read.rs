@@ -1,20 +1,20 @@
 //! Finds finished runs in folders and reads their results.
 
-use super::theory::Theory;
+use super::theory::TheoreticalBound;
 use crate::{
     ExperimentError, FailureKind, Notify,
-    by_class::{Class, by_class},
+    by_class::{ClassMetrics, by_class},
     storage,
     trial_files::{TUNED, UNSEEN, UNSEEN_TUNED, is_unfinished},
 };
-use ::worker::rules::{digest, peer_digest};
+use ::worker::custom_algorithms::{digest, peer_digest};
 use proto::{
     digest::Digest,
-    spec::{Mode, RunSpec, schema::Schema},
+    spec::{RunMode, RunSpec, schema::Schema},
 };
 use serde::Deserialize;
 use serde_json::Value;
-use simulation::{evaluation::Confusion, training};
+use simulation::{evaluation::ConfusionMatrix, training};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -29,7 +29,7 @@ const NAMED: usize = 5;
 
 /// The settings and results of a finished run.
 #[derive(Debug, Clone)]
-pub(super) struct Run {
+pub(super) struct FinishedRun {
     pub(super) folder: PathBuf,
     /// The run file without its name and seed, plus the numbers of clients and examples. Runs in the same row
     /// have equal settings.
@@ -39,18 +39,18 @@ pub(super) struct Run {
     pub(super) seed: u64,
     /// The user's label for these settings in the sweep, if any. It does not include the seed.
     pub(super) name: Option<String>,
-    pub(super) lines: Vec<Line>,
+    pub(super) lines: Vec<RoundRecord>,
     /// Theoretical prediction, for decentralised runs only.
-    pub(super) theory: Option<Theory>,
+    pub(super) theory: Option<TheoreticalBound>,
     /// Final per-class metrics. Empty if they were not recorded or there are too many classes.
-    pub(super) classes: Vec<Class>,
+    pub(super) classes: Vec<ClassMetrics>,
     /// Final accuracies of fine-tuned and unseen clients, by their key in the summary.
     pub(super) clients: BTreeMap<&'static str, f64>,
 }
 
 /// Metrics of one round.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Line {
+pub(super) struct RoundRecord {
     pub(super) round: u64,
     /// Accuracy of the model. In a decentralised run, the mean across peers.
     pub(super) eval_accuracy: Option<f64>,
@@ -70,8 +70,8 @@ pub(super) struct Line {
     pub(super) named_worst: BTreeMap<String, f64>,
 }
 
-impl From<training::Line> for Line {
-    fn from(line: training::Line) -> Self {
+impl From<training::SimulatedRoundMetrics> for RoundRecord {
+    fn from(line: training::SimulatedRoundMetrics) -> Self {
         let metrics = line.metrics;
         let expected = line.client_accuracy_worst_decile;
         let clients = metrics.clients.as_ref();
@@ -93,7 +93,7 @@ impl From<training::Line> for Line {
 
 /// The fields of a peer's metrics record that a comparison uses.
 #[derive(Debug, Deserialize)]
-struct PeerLine {
+struct PeerRecord {
     round: u64,
     eval_accuracy: Option<f64>,
     #[serde(default)]
@@ -104,7 +104,7 @@ struct PeerLine {
 
 /// Metrics of one round, collected from all peers.
 #[derive(Debug, Default)]
-struct Round {
+struct PeerRoundTotals {
     accuracies: Vec<f64>,
     named: BTreeMap<String, Vec<f64>>,
     bytes: u64,
@@ -114,16 +114,16 @@ struct Round {
 
 /// The runs found in the searched folders.
 #[derive(Debug, Default)]
-struct Found {
-    runs: Vec<Run>,
+struct SearchResults {
+    runs: Vec<FinishedRun>,
     /// Folders of simulations that have started but not finished.
     unfinished: Vec<PathBuf>,
 }
 
 /// Reads every finished run in `folders`, sorted by folder name. Reports skipped unfinished simulations
 /// through `notify`.
-pub(super) fn runs(folders: &[PathBuf], notify: Notify) -> Result<Vec<Run>, ExperimentError> {
-    let mut found = Found::default();
+pub(super) fn read_runs(folders: &[PathBuf], notify: Notify) -> Result<Vec<FinishedRun>, ExperimentError> {
+    let mut found = SearchResults::default();
     let searched = folders.iter().try_for_each(|folder| {
         let before = found.runs.len();
         let unfinished = found.unfinished.len();
@@ -155,7 +155,7 @@ fn left_out(unfinished: &[PathBuf]) -> String {
     )
 }
 
-fn search(folder: &Path, depth: usize, found: &mut Found) -> Result<(), ExperimentError> {
+fn search(folder: &Path, depth: usize, found: &mut SearchResults) -> Result<(), ExperimentError> {
     let cannot = |error: std::io::Error| {
         ExperimentError::new(FailureKind::NotFound, format!("{}: {error}", folder.display()))
     };
@@ -178,22 +178,22 @@ fn search(folder: &Path, depth: usize, found: &mut Found) -> Result<(), Experime
     Ok(())
 }
 
-fn read(folder: &Path) -> Result<Run, ExperimentError> {
+fn read(folder: &Path) -> Result<FinishedRun, ExperimentError> {
     let damaged = |file: &str, error: &dyn std::fmt::Display| {
         ExperimentError::new(FailureKind::Data, format!("{}: {error}", folder.join(file).display()))
     };
     let spec = RunSpec::from_toml(&storage::read_text(&folder.join("run.toml"))?)
         .map_err(|error| damaged("run.toml", &error))?;
-    let alone = spec.mode == Mode::Decentralised;
+    let alone = spec.mode == RunMode::Decentralised;
     // A decentralised simulation writes a single metrics file in the coordinator's format.
     let simulated = folder.join("point.json").is_file();
     let names = spec.data.schema.as_ref().map(Schema::classes).unwrap_or_default();
     let (lines, classes) = if alone && !simulated {
         (peers(folder)?, Vec::new())
     } else {
-        let lines: Vec<training::Line> = metrics(folder)?.collect();
+        let lines: Vec<training::SimulatedRoundMetrics> = metrics(folder)?.collect();
         let classes = classes(folder, &lines, &names);
-        (lines.into_iter().map(Line::from).collect(), classes)
+        (lines.into_iter().map(RoundRecord::from).collect(), classes)
     };
     let summary = summary(folder);
     let known = |key: &'static str| Some((key, summary[key].as_f64()?));
@@ -207,7 +207,7 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
     if let Some(settings) = settings.as_object_mut() {
         settings.remove("name");
         settings.remove("seed");
-        if let Some(program) = own_digest(&spec) {
+        if let Some(program) = custom_algorithm_digest(&spec) {
             settings["algorithm"]["kind"] = spec.algorithm.label().into();
             if let Some(algorithm) = settings["algorithm"].as_object_mut() {
                 algorithm.remove("program");
@@ -238,12 +238,12 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
         }
     }
     let folder = folder.to_owned();
-    let theory = Theory::of(&spec);
-    Ok(Run { folder, settings, data, seed, name, lines, theory, classes, clients })
+    let theory = TheoreticalBound::from_spec(&spec);
+    Ok(FinishedRun { folder, settings, data, seed, name, lines, theory, classes, clients })
 }
 
 /// Returns the digest of the run's custom algorithm, if it has one.
-fn own_digest(spec: &RunSpec) -> Option<Digest> {
+fn custom_algorithm_digest(spec: &RunSpec) -> Option<Digest> {
     let of_peers = || spec.algorithm.peer_program().as_ref().map(peer_digest);
     spec.algorithm.program().as_ref().map(digest).or_else(of_peers)
 }
@@ -255,14 +255,15 @@ fn summary(folder: &Path) -> Value {
 
 /// Returns the final per-class metrics from a simulation's held-out set, or else from the workers' detailed
 /// evaluations.
-fn classes(folder: &Path, lines: &[training::Line], names: &[String]) -> Vec<Class> {
+fn classes(folder: &Path, lines: &[training::SimulatedRoundMetrics], names: &[String]) -> Vec<ClassMetrics> {
     let summary = summary(folder);
-    let known: Vec<Class> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
+    let known: Vec<ClassMetrics> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
     if !known.is_empty() {
         return known;
     }
     // Older versions stored only the confusion matrix.
-    let kept: Option<Confusion> = serde_json::from_value(summary["evaluation"]["confusion"].clone()).ok();
+    let kept: Option<ConfusionMatrix> =
+        serde_json::from_value(summary["evaluation"]["confusion"].clone()).ok();
     let mut clients = lines.iter().rev().filter_map(|line| line.metrics.clients.as_ref());
     let told = clients.find_map(|clients| Some((clients.confusion.clone()?, clients.auc.clone())));
     let found = kept.map(|confusion| (confusion, Vec::new())).or(told);
@@ -292,17 +293,17 @@ fn metrics<T: serde::de::DeserializeOwned>(folder: &Path) -> Result<std::vec::In
 }
 
 /// Reads the rounds of a decentralised run from the folders of all its peers.
-fn peers(folder: &Path) -> Result<Vec<Line>, ExperimentError> {
+fn peers(folder: &Path) -> Result<Vec<RoundRecord>, ExperimentError> {
     let cannot = |error: std::io::Error| {
         ExperimentError::new(FailureKind::NotFound, format!("{}: {error}", folder.display()))
     };
-    let mut rounds: BTreeMap<u64, Round> = BTreeMap::new();
+    let mut rounds: BTreeMap<u64, PeerRoundTotals> = BTreeMap::new();
     for entry in std::fs::read_dir(folder).map_err(cannot)? {
         let path = entry.map_err(cannot)?.path();
         if !path.join("metrics.jsonl").is_file() {
             continue;
         }
-        for line in metrics::<PeerLine>(&path)? {
+        for line in metrics::<PeerRecord>(&path)? {
             let round = rounds.entry(line.round).or_default();
             round.accuracies.extend(line.eval_accuracy);
             for (name, value) in line.eval_metrics {
@@ -317,10 +318,10 @@ fn peers(folder: &Path) -> Result<Vec<Line>, ExperimentError> {
         return Err(ExperimentError::new(FailureKind::NotFound, text));
     }
     let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
-    let line = |(round, Round { accuracies, named, bytes, seconds }): (u64, Round)| {
+    let line = |(round, PeerRoundTotals { accuracies, named, bytes, seconds }): (u64, PeerRoundTotals)| {
         let eval_accuracy = (!accuracies.is_empty()).then(|| mean(&accuracies));
         let named = named.into_iter().map(|(name, values)| (name, mean(&values))).collect();
-        Line { round, eval_accuracy, bytes, seconds, named, ..Line::default() }
+        RoundRecord { round, eval_accuracy, bytes, seconds, named, ..RoundRecord::default() }
     };
     Ok(rounds.into_iter().map(line).collect())
 }

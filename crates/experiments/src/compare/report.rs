@@ -1,11 +1,11 @@
 //! Selects the columns of a comparison and formats it as a table, CSV or JSON.
 
 use super::{
-    against::{Difference, differences, fewest, least},
-    group::{Comparison, Over, Row, reached},
-    measure::{Measure, measures},
-    sheet::{Cell, Sheet},
-    theory::{Budget, Theory},
+    final_metrics::{FinalMetric, final_metrics},
+    group::{Comparison, ComparisonRow, SeedStatistics, cost_to_target},
+    results_table::{ResultsTable, TableCell},
+    significance::{PairedDifference, differences, min_p_value, min_pairs},
+    theory::{CommonBudget, TheoreticalBound},
 };
 use crate::ExperimentError;
 use page::table;
@@ -17,7 +17,7 @@ use std::{
 
 /// Options that select what a comparison reports.
 #[derive(Debug, Clone)]
-pub struct Question {
+pub struct ComparisonOptions {
     /// Target accuracy. Adds the rounds, bytes and time needed to reach it.
     pub target: Option<f64>,
     /// Number of most recent evaluations that are averaged to give the final value.
@@ -30,30 +30,30 @@ pub struct Question {
     pub against: Option<String>,
 }
 
-impl Default for Question {
+impl Default for ComparisonOptions {
     fn default() -> Self {
         Self { target: None, last: 1, worst: false, metrics: Vec::new(), against: None }
     }
 }
 
 /// The values of one row, by metric and seed.
-type Measured = BTreeMap<Measure, BTreeMap<u64, f64>>;
+type RowValues = BTreeMap<FinalMetric, BTreeMap<u64, f64>>;
 
-/// A comparison evaluated for a [`Question`], ready to be formatted.
+/// A comparison evaluated for a [`ComparisonOptions`], ready to be formatted.
 #[derive(Debug)]
-pub struct Report<'a> {
-    rows: &'a [Row],
-    question: &'a Question,
-    measured: Vec<Measured>,
-    columns: Vec<Measure>,
-    against: Option<Against>,
+pub struct ComparisonReport<'a> {
+    rows: &'a [ComparisonRow],
+    question: &'a ComparisonOptions,
+    measured: Vec<RowValues>,
+    columns: Vec<FinalMetric>,
+    against: Option<BaselineDifferences>,
 }
 
 /// Differences from the baseline row in the first metric column.
 #[derive(Debug)]
-struct Against {
+struct BaselineDifferences {
     base: usize,
-    differences: Vec<Option<Difference>>,
+    differences: Vec<Option<PairedDifference>>,
 }
 
 impl Comparison {
@@ -61,28 +61,35 @@ impl Comparison {
     ///
     /// # Errors
     /// Fails if the options name an unknown metric or row.
-    pub fn report<'a>(&'a self, question: &'a Question) -> Result<Report<'a>, ExperimentError> {
+    pub fn report<'a>(
+        &'a self,
+        question: &'a ComparisonOptions,
+    ) -> Result<ComparisonReport<'a>, ExperimentError> {
         let rows = &self.rows;
-        let measured: Vec<Measured> = rows.iter().map(|row| measured(row, question.last)).collect();
+        let measured: Vec<RowValues> = rows.iter().map(|row| measured(row, question.last)).collect();
         let columns = columns(&measured, question)?;
         let against = question.against.as_ref().map(|name| {
             let base = find(rows, name)?;
             let values: Vec<BTreeMap<u64, f64>> =
                 measured.iter().map(|row| row.get(&columns[0]).cloned().unwrap_or_default()).collect();
-            Ok::<_, ExperimentError>(Against { base, differences: differences(&values, base) })
+            Ok::<_, ExperimentError>(BaselineDifferences { base, differences: differences(&values, base) })
         });
-        Ok(Report { rows, question, measured, columns, against: against.transpose()? })
+        Ok(ComparisonReport { rows, question, measured, columns, against: against.transpose()? })
     }
 }
 
-fn measured(row: &Row, last: usize) -> Measured {
-    let known: BTreeSet<Measure> = row.runs.iter().flat_map(|run| measures(run, last).into_keys()).collect();
-    let values = |measure: &Measure| row.by_seed(|run| measures(run, last).get(measure).copied());
+fn measured(row: &ComparisonRow, last: usize) -> RowValues {
+    let known: BTreeSet<FinalMetric> =
+        row.runs.iter().flat_map(|run| final_metrics(run, last).into_keys()).collect();
+    let values = |measure: &FinalMetric| row.by_seed(|run| final_metrics(run, last).get(measure).copied());
     known.into_iter().map(|measure| (measure.clone(), values(&measure))).collect()
 }
 
-fn columns(measured: &[Measured], question: &Question) -> Result<Vec<Measure>, ExperimentError> {
-    let all: BTreeSet<&Measure> = measured.iter().flat_map(BTreeMap::keys).collect();
+fn columns(
+    measured: &[RowValues],
+    question: &ComparisonOptions,
+) -> Result<Vec<FinalMetric>, ExperimentError> {
+    let all: BTreeSet<&FinalMetric> = measured.iter().flat_map(BTreeMap::keys).collect();
     if !question.metrics.is_empty() {
         let find = |name: &String| {
             let found = all.iter().find(|measure| measure.key() == *name);
@@ -96,20 +103,20 @@ fn columns(measured: &[Measured], question: &Question) -> Result<Vec<Measure>, E
         };
         return question.metrics.iter().map(find).collect();
     }
-    let shown = all.into_iter().filter(|measure| question.worst || !measure.is_of_worst());
-    let mut columns: Vec<Measure> = shown.cloned().collect();
+    let shown = all.into_iter().filter(|measure| question.worst || !measure.is_worst_decile());
+    let mut columns: Vec<FinalMetric> = shown.cloned().collect();
     if columns.is_empty() {
         // If no run was evaluated, show the default columns with empty cells.
-        columns = vec![Measure::Accuracy, Measure::Best];
+        columns = vec![FinalMetric::Accuracy, FinalMetric::Best];
     }
-    if question.worst && !columns.iter().any(Measure::is_of_worst) {
-        columns.push(Measure::Worst);
+    if question.worst && !columns.iter().any(FinalMetric::is_worst_decile) {
+        columns.push(FinalMetric::Worst);
     }
     Ok(columns)
 }
 
 /// Returns true if `word` is part of the row's label, or matches one of its settings in `--set` syntax.
-fn describes(word: &str, row: &Row) -> bool {
+fn describes(word: &str, row: &ComparisonRow) -> bool {
     let setting = word.split_once('=').and_then(|(path, value)| Some((row.settings.get(path)?, value)));
     let is_set = setting.is_some_and(|(set, value)| match (set.parse::<f64>(), value.parse::<f64>()) {
         (Ok(set), Ok(value)) => set == value,
@@ -119,13 +126,14 @@ fn describes(word: &str, row: &Row) -> bool {
 }
 
 /// Finds the row that `name` identifies by label, settings or folder.
-fn find(rows: &[Row], name: &str) -> Result<usize, ExperimentError> {
+fn find(rows: &[ComparisonRow], name: &str) -> Result<usize, ExperimentError> {
     if let Some(at) = rows.iter().position(|row| row.label == name) {
         return Ok(at);
     }
     // Labels separate their parts with spaces, and trial names with commas.
-    let words = |row: &Row| [' ', ','].iter().any(|gap| name.split(*gap).all(|word| describes(word, row)));
-    let holds = |row: &Row| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
+    let words =
+        |row: &ComparisonRow| [' ', ','].iter().any(|gap| name.split(*gap).all(|word| describes(word, row)));
+    let holds = |row: &ComparisonRow| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
     let found: Vec<usize> = (0..rows.len()).filter(|at| holds(&rows[*at]) || words(&rows[*at])).collect();
     let labels = |found: &[usize]| {
         found.iter().map(|at| format!("`{}`", rows[*at].label)).collect::<Vec<_>>().join(", ")
@@ -145,53 +153,54 @@ fn find(rows: &[Row], name: &str) -> Result<usize, ExperimentError> {
     }
 }
 
-impl Report<'_> {
+impl ComparisonReport<'_> {
     /// Returns the results table.
-    pub fn sheet(&self) -> Sheet {
+    pub fn table(&self) -> ResultsTable {
         let mut heading = vec!["settings".to_owned(), "seeds".to_owned()];
-        heading.extend(self.columns.iter().map(Measure::heading));
+        heading.extend(self.columns.iter().map(FinalMetric::heading));
         if self.question.target.is_some() {
             heading.extend(["rounds to target", "MB to target", "s to target"].map(str::to_owned));
         }
         if self.against.is_some() {
             heading.extend([format!("difference in {}", self.columns[0].heading()), "p".to_owned()]);
         }
-        Sheet { heading, rows: (0..self.rows.len()).map(|at| self.cells(at)).collect() }
+        ResultsTable { heading, rows: (0..self.rows.len()).map(|at| self.cells(at)).collect() }
     }
 
-    fn cells(&self, at: usize) -> Vec<Cell> {
+    fn cells(&self, at: usize) -> Vec<TableCell> {
         let row = &self.rows[at];
-        let mut cells = vec![Cell::text(&row.label), Cell::number(row.seeds().len().to_string())];
+        let mut cells = vec![TableCell::text(&row.label), TableCell::number(row.seeds().len().to_string())];
         for column in &self.columns {
-            let cell = self.over(at, column).map(|over| Cell::number(over.text(|value| column.show(value))));
+            let cell =
+                self.over(at, column).map(|over| TableCell::number(over.text(|value| column.show(value))));
             let is_best = self.best(column) == Some(at);
-            cells.push(cell.map_or_else(Cell::none, |cell| Cell { is_best, ..cell }));
+            cells.push(cell.map_or_else(TableCell::none, |cell| TableCell { is_best, ..cell }));
         }
         if let Some(target) = self.question.target {
             cells.extend(to_target(row, target));
         }
-        if let Some(Against { differences, .. }) = &self.against {
+        if let Some(BaselineDifferences { differences, .. }) = &self.against {
             let found = differences[at].as_ref();
-            let change = |over: Over| {
+            let change = |over: SeedStatistics| {
                 let column = &self.columns[0];
                 let sd = over.sd.map_or_else(String::new, |sd| format!(" ± {}", column.show(sd)));
-                Cell::number(column.show_change(over.mean) + &sd)
+                TableCell::number(column.show_change(over.mean) + &sd)
             };
             let chance = |p: f64| if p < 0.001 { "< 0.001".to_owned() } else { format!("{p:.3}") };
-            cells.push(found.and_then(Difference::over).map_or_else(Cell::none, change));
+            cells.push(found.and_then(PairedDifference::statistics).map_or_else(TableCell::none, change));
             let p = found.and_then(|found| found.p);
-            cells.push(p.map_or_else(Cell::none, |p| Cell::number(chance(p))));
+            cells.push(p.map_or_else(TableCell::none, |p| TableCell::number(chance(p))));
         }
         cells
     }
 
-    fn over(&self, at: usize, measure: &Measure) -> Option<Over> {
+    fn over(&self, at: usize, measure: &FinalMetric) -> Option<SeedStatistics> {
         let values = self.measured[at].get(measure)?;
-        Over::of(&values.values().copied().collect::<Vec<_>>())
+        SeedStatistics::from_values(&values.values().copied().collect::<Vec<_>>())
     }
 
     /// Returns the row with the best mean, if at least two rows have a value.
-    fn best(&self, measure: &Measure) -> Option<usize> {
+    fn best(&self, measure: &FinalMetric) -> Option<usize> {
         let means = (0..self.rows.len()).filter_map(|at| Some((at, self.over(at, measure)?.mean)));
         let means: Vec<(usize, f64)> = means.collect();
         let better = |best: (usize, f64), other: (usize, f64)| {
@@ -208,7 +217,7 @@ impl Report<'_> {
     /// Returns a warning if personalised models were evaluated on all labels instead of each client's label
     /// distribution.
     fn unmatched(&self) -> Option<String> {
-        let is_unmatched = |row: &&Row| {
+        let is_unmatched = |row: &&ComparisonRow| {
             let is = |key: &str, value: &str| row.settings.get(key).is_some_and(|own| own == value);
             let has_personal =
                 row.runs.iter().flat_map(|run| &run.lines).any(|line| line.personal_accuracy.is_some());
@@ -223,15 +232,15 @@ impl Report<'_> {
     }
 
     fn few_seeds(&self) -> Option<String> {
-        let Against { base, differences } = self.against.as_ref()?;
+        let BaselineDifferences { base, differences } = self.against.as_ref()?;
         let pairs = differences.iter().flatten().map(|found| found.pairs.len()).min();
         let comparisons = differences.iter().flatten().count();
-        let due = fewest(comparisons);
+        let due = min_pairs(comparisons);
         let note = |pairs: usize| {
             format!(
                 "with {pairs} common seeds p is at least {:.3}: {due} seeds are needed to detect a difference from \
                  `{}` at 0.05",
-                least(pairs, comparisons),
+                min_p_value(pairs, comparisons),
                 self.rows[*base].label
             )
         };
@@ -246,7 +255,7 @@ impl Report<'_> {
         };
         let keys: BTreeSet<&String> = self.rows.iter().flat_map(|row| row.settings.keys()).collect();
         let keys: Vec<&String> = keys.into_iter().filter(differs).collect();
-        let measures: BTreeSet<&Measure> = self.measured.iter().flat_map(BTreeMap::keys).collect();
+        let measures: BTreeSet<&FinalMetric> = self.measured.iter().flat_map(BTreeMap::keys).collect();
         let mut heading: Vec<String> = vec!["label".into()];
         heading.extend(keys.iter().map(|key| (*key).clone()));
         heading.push("seed".into());
@@ -264,13 +273,13 @@ impl Report<'_> {
                 let mut line = vec![row.label.clone()];
                 line.extend(keys.iter().map(|key| row.settings.get(*key).cloned().unwrap_or_default()));
                 line.push(seed.to_string());
-                let value = |measure: &&Measure| self.measured[at].get(*measure)?.get(&seed).copied();
+                let value = |measure: &&FinalMetric| self.measured[at].get(*measure)?.get(&seed).copied();
                 line.extend(measures.iter().map(|measure| number(value(measure))));
                 if let Some(target) = self.question.target {
-                    let to = |part: usize| row.by_seed(|run| Some(reached(&run.lines, target)?[part]));
+                    let to = |part: usize| row.by_seed(|run| Some(cost_to_target(&run.lines, target)?[part]));
                     line.extend((0..3).map(|part| number(to(part).get(&seed).copied())));
                 }
-                if let Some(Against { differences, .. }) = &self.against {
+                if let Some(BaselineDifferences { differences, .. }) = &self.against {
                     let found = differences[at].as_ref();
                     line.push(number(found.and_then(|found| found.pairs.get(&seed).copied())));
                     line.push(number(found.and_then(|found| found.p)));
@@ -283,17 +292,17 @@ impl Report<'_> {
 
     /// Returns the report as JSON.
     pub fn json(&self) -> Value {
-        let budget = Budget::of(self.rows);
+        let budget = CommonBudget::from_rows(self.rows);
         (0..self.rows.len()).map(|at| self.object(at, budget)).collect()
     }
 
-    fn object(&self, at: usize, budget: Budget) -> Value {
+    fn object(&self, at: usize, budget: CommonBudget) -> Value {
         let row = &self.rows[at];
         let target = self.question.target;
-        let json = |over: Option<Over>| over.map(Over::json);
-        let of = |measure: Measure| json(self.over(at, &measure));
+        let json = |over: Option<SeedStatistics>| over.map(SeedStatistics::json);
+        let of = |measure: FinalMetric| json(self.over(at, &measure));
         let to = |part: usize| {
-            json(target.and_then(|target| row.over(|lines| Some(reached(lines, target)?[part]))))
+            json(target.and_then(|target| row.statistics(|lines| Some(cost_to_target(lines, target)?[part]))))
         };
         let seeds = row.seeds();
         let values =
@@ -304,22 +313,22 @@ impl Report<'_> {
             metrics.insert(measure.key(), json!(json(self.over(at, measure))));
             by_seed.insert(measure.key(), values(found));
         }
-        let against = self.against.as_ref().and_then(|Against { base, differences }| {
+        let against = self.against.as_ref().and_then(|BaselineDifferences { base, differences }| {
             let found = differences[at].as_ref()?;
             Some(json!({
                 "label": self.rows[*base].label, "metric": self.columns[0].key(),
-                "difference": json(found.over()), "p": found.p,
+                "difference": json(found.statistics()), "p": found.p,
             }))
         });
         json!({
             "label": row.label, "seeds": seeds,
-            "final_accuracy": of(Measure::Accuracy), "best_accuracy": of(Measure::Best),
-            "federated_accuracy": of(Measure::Shared), "personal_accuracy": of(Measure::Personal),
+            "final_accuracy": of(FinalMetric::Accuracy), "best_accuracy": of(FinalMetric::Best),
+            "federated_accuracy": of(FinalMetric::Shared), "personal_accuracy": of(FinalMetric::Personal),
             "rounds_to_target": to(0), "bytes_to_target": to(1), "seconds_to_target": to(2),
-            "at_equal_rounds": json(row.over(|lines| budget.by_rounds(lines))),
-            "at_equal_bytes": json(row.over(|lines| budget.by_bytes(lines))),
+            "at_equal_rounds": json(row.statistics(|lines| budget.by_rounds(lines))),
+            "at_equal_bytes": json(row.statistics(|lines| budget.by_bytes(lines))),
             "metrics": metrics, "values": by_seed, "against": against,
-            "theory": row.theory().map(Theory::json),
+            "theory": row.theory().map(TheoreticalBound::json),
             "folders": row.runs.iter().map(|run| &run.folder).collect::<Vec<_>>(),
         })
     }
@@ -327,13 +336,17 @@ impl Report<'_> {
 
 /// Returns cells for the rounds, MB and seconds to reach `target`. If some seeds missed it, the cells show
 /// how many reached it.
-fn to_target(row: &Row, target: f64) -> [Cell; 3] {
+fn to_target(row: &ComparisonRow, target: f64) -> [TableCell; 3] {
     let all = row.seeds().len();
     [(0, 1.0), (1, 1e-6), (2, 1.0)].map(|(part, unit)| {
-        let over = row.over(|lines| Some(reached(lines, target)?[part]));
+        let over = row.statistics(|lines| Some(cost_to_target(lines, target)?[part]));
         let text = table::or_dash(over, |over| over.text(|value| format!("{:.1}", value * unit)));
         let some = over.map_or(0, |over| over.n);
-        if some < all { Cell::text(&format!("{text} ({some} of {all})")) } else { Cell::number(text) }
+        if some < all {
+            TableCell::text(&format!("{text} ({some} of {all})"))
+        } else {
+            TableCell::number(text)
+        }
     })
 }
 
@@ -342,12 +355,12 @@ mod tests {
     use super::*;
     use crate::{
         by_class::by_class,
-        compare::{AccuracyCurve, group::tests::run, read::Run, svg},
+        compare::{AccuracyCurve, group::tests::run, read::FinishedRun, svg},
     };
-    use simulation::evaluation::Confusion;
+    use simulation::evaluation::ConfusionMatrix;
 
-    fn ask(against: &str) -> Question {
-        Question { against: Some(against.to_owned()), ..Question::default() }
+    fn ask(against: &str) -> ComparisonOptions {
+        ComparisonOptions { against: Some(against.to_owned()), ..ComparisonOptions::default() }
     }
 
     fn near(value: &Value, want: f64) {
@@ -356,12 +369,12 @@ mod tests {
 
     #[test]
     fn seeds_are_one_row_and_numbers_are_over_them() {
-        let compared = Comparison::of(vec![
+        let compared = Comparison::from_runs(vec![
             run("a", 0.1, 1.0, 0, &[0.2, 0.6, 0.5]),
             run("a", 0.1, 1.0, 1, &[0.4, 0.5, 0.7]),
             run("b", 0.2, 1.0, 0, &[0.1, 0.2, 0.3]),
         ]);
-        let question = Question { target: Some(0.6), ..Question::default() };
+        let question = ComparisonOptions { target: Some(0.6), ..ComparisonOptions::default() };
         let report = compared.report(&question).unwrap();
         let json = report.json();
         assert_eq!((&json[0]["label"], &json[1]["label"]), (&json!("a"), &json!("b")));
@@ -374,14 +387,14 @@ mod tests {
         near(&json[0]["seconds_to_target"]["mean"], 2.5 * 12.34);
         assert_eq!(json[1]["rounds_to_target"], Value::Null);
         assert_eq!(json[1]["final_accuracy"]["sd"], Value::Null);
-        let text = report.sheet().plain();
+        let text = report.table().plain();
         assert!(text.contains("60.00 ± 14.14") && text.contains("– (0 of 1)"), "{text}");
-        let longer = Question { last: 2, ..Question::default() };
+        let longer = ComparisonOptions { last: 2, ..ComparisonOptions::default() };
         near(&compared.report(&longer).unwrap().json()[0]["final_accuracy"]["mean"], 0.575);
     }
 
     /// Builds a regression run with the given final error.
-    fn of_number(kind: &str, seed: u64, error: f64) -> Run {
+    fn of_number(kind: &str, seed: u64, error: f64) -> FinishedRun {
         let mut run = run(kind, 0.1, 1.0, seed, &[0.0]);
         run.lines[0].eval_accuracy = None;
         run.lines[0].named = [("mae".to_owned(), error), ("r2".to_owned(), 0.5)].into();
@@ -395,18 +408,18 @@ mod tests {
             let error = 2.0 + seed as f64;
             [of_number("a", seed, error), of_number("b", seed, error - 0.5)]
         });
-        let compared = Comparison::of(runs.collect());
+        let compared = Comparison::from_runs(runs.collect());
         let question = ask("a");
         let report = compared.report(&question).unwrap();
-        let text = report.sheet().plain();
-        assert_eq!(report.sheet().heading[2..], ["MAE", "R²", "difference in MAE", "p"], "no accuracies");
+        let text = report.table().plain();
+        assert_eq!(report.table().heading[2..], ["MAE", "R²", "difference in MAE", "p"], "no accuracies");
         assert!(text.contains("-0.5000 ± 0.0000") && text.contains("0.031"), "{text}");
         assert!(
-            report.sheet().markdown().contains("| b | 6 | **4.0000 ± 1.8708**"),
+            report.table().markdown().contains("| b | 6 | **4.0000 ± 1.8708**"),
             "less is better: {text}"
         );
-        let worst = Question { worst: true, ..Question::default() };
-        let heading = compared.report(&worst).unwrap().sheet().heading;
+        let worst = ComparisonOptions { worst: true, ..ComparisonOptions::default() };
+        let heading = compared.report(&worst).unwrap().table().heading;
         assert_eq!(heading[4..], ["MAE, worst tenth of clients"]);
         assert_eq!((report.notes(), &report.json()[0]["against"]), (Vec::new(), &Value::Null));
         assert_eq!(report.json()[1]["against"]["metric"], "mae");
@@ -416,28 +429,29 @@ mod tests {
     #[test]
     fn classes_go_by_name() {
         let mut run = run("a", 0.1, 1.0, 0, &[0.5]);
-        let confusion = Confusion { classes: 2, counts: vec![88, 4, 2, 6] };
+        let confusion = ConfusionMatrix { classes: 2, counts: vec![88, 4, 2, 6] };
         run.classes = by_class(&confusion, &["healthy".into(), "sick".into()], &[Some(0.9), Some(0.9)]);
         run.lines[0].worst_accuracy = Some(0.25);
-        let compared = Comparison::of(vec![run]);
-        let question = Question { worst: true, ..Question::default() };
-        let sheet = compared.report(&question).unwrap().sheet();
+        let compared = Comparison::from_runs(vec![run]);
+        let question = ComparisonOptions { worst: true, ..ComparisonOptions::default() };
+        let sheet = compared.report(&question).unwrap().table();
         let cells: Vec<&str> = sheet.rows[0].iter().map(|cell| cell.text.as_str()).collect();
         assert_eq!(
             sheet.heading[4..],
             ["worst tenth of clients, %", "F1, %", "AUC", "sensitivity healthy, %", "sensitivity sick, %"]
         );
         assert_eq!(cells, ["a", "1", "50.00", "50.00", "25.00", "81.68", "0.9000", "95.65", "75.00"]);
-        let chosen = Question { metrics: vec!["sensitivity_sick".into()], ..Question::default() };
-        assert_eq!(compared.report(&chosen).unwrap().sheet().heading[2..], ["sensitivity sick, %"]);
-        let unknown = Question { metrics: vec!["mae".into()], ..Question::default() };
+        let chosen =
+            ComparisonOptions { metrics: vec!["sensitivity_sick".into()], ..ComparisonOptions::default() };
+        assert_eq!(compared.report(&chosen).unwrap().table().heading[2..], ["sensitivity sick, %"]);
+        let unknown = ComparisonOptions { metrics: vec!["mae".into()], ..ComparisonOptions::default() };
         let refused = compared.report(&unknown).err().unwrap().message;
         assert!(refused.contains("--metric mae") && refused.contains("final_accuracy"), "{refused}");
     }
 
     #[test]
     fn a_row_is_found_by_label_or_folder() {
-        let compared = Comparison::of(vec![
+        let compared = Comparison::from_runs(vec![
             run("a", 0.1, 1.0, 0, &[0.5]),
             run("a", 0.1, 0.5, 0, &[0.5]),
             run("b", 0.1, 0.5, 0, &[0.5]),
@@ -453,7 +467,8 @@ mod tests {
 
     #[test]
     fn a_row_is_found_by_its_settings() {
-        let compared = Comparison::of(vec![run("a", 0.1, 1.0, 0, &[0.5]), run("a", 0.1, 0.5, 0, &[0.5])]);
+        let compared =
+            Comparison::from_runs(vec![run("a", 0.1, 1.0, 0, &[0.5]), run("a", 0.1, 0.5, 0, &[0.5])]);
         let found = |name: &str| find(&compared.rows, name).ok();
         assert_eq!(found("data.partition.alpha=0.5"), Some(1));
         assert_eq!(found("algorithm.kind=a data.partition.alpha=1"), Some(0));
@@ -464,7 +479,7 @@ mod tests {
 
     #[test]
     fn csv_has_a_line_for_each_seed_and_a_column_for_each_setting_that_differs() {
-        let compared = Comparison::of(vec![
+        let compared = Comparison::from_runs(vec![
             run("a", 0.1, 1.0, 0, &[0.5]),
             run("a", 0.1, 1.0, 1, &[0.7]),
             run("a", 0.1, 0.5, 0, &[0.4]),

@@ -7,14 +7,14 @@
 //! arXiv:2310.03461; the constants have not been checked against the paper). The bound ranks settings but
 //! does not predict their accuracy.
 
-use super::{group::Row, read::Line};
-use gossip::report::{Mode, Report};
+use super::{group::ComparisonRow, read::RoundRecord};
+use gossip::report::{MixingMode, TopologyReport};
 use proto::spec::RunSpec;
 use serde_json::{Value, json};
 
 /// Theoretical quantities of a decentralised run.
 #[derive(Debug, Clone)]
-pub(super) struct Theory {
+pub(super) struct TheoreticalBound {
     topology: String,
     nodes: usize,
     gap: f64,
@@ -24,15 +24,15 @@ pub(super) struct Theory {
     stability: Option<f64>,
 }
 
-impl Theory {
+impl TheoreticalBound {
     /// Computes the quantities, or returns `None` for a run with a coordinator.
-    pub(super) fn of(spec: &RunSpec) -> Option<Self> {
+    pub(super) fn from_spec(spec: &RunSpec) -> Option<Self> {
         let mixing = spec.mixing().ok()?;
-        let Report { topology, gap, topology_factor, doubling, analysis, plan, .. } =
+        let TopologyReport { topology, gap, topology_factor, doubling, analysis, plan, .. } =
             mixing.report(spec.rounds);
         let imbalance = analysis.delta.inf_w * gap;
         let stability =
-            (plan.mode == Mode::Push && imbalance > 0.0).then(|| f64::from(spec.local.lr) / imbalance);
+            (plan.mode == MixingMode::Push && imbalance > 0.0).then(|| f64::from(spec.local.lr) / imbalance);
         Some(Self { topology, nodes: mixing.nodes, gap, factor: topology_factor, doubling, stability })
     }
 
@@ -59,13 +59,13 @@ impl Theory {
 
 /// The largest numbers of rounds and bytes that every run reached.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Budget {
+pub(super) struct CommonBudget {
     pub(super) rounds: u64,
     pub(super) bytes: u64,
 }
 
-impl Budget {
-    pub(super) fn of(rows: &[Row]) -> Self {
+impl CommonBudget {
+    pub(super) fn from_rows(rows: &[ComparisonRow]) -> Self {
         let runs = || rows.iter().flat_map(|row| &row.runs);
         let rounds = runs().map(|run| run.lines.last().map_or(0, |line| line.round + 1)).min();
         let bytes = runs().map(|run| run.lines.iter().map(|line| line.bytes).sum()).min();
@@ -73,12 +73,12 @@ impl Budget {
     }
 
     /// Returns the last accuracy measured within the round budget.
-    pub(super) fn by_rounds(self, lines: &[Line]) -> Option<f64> {
+    pub(super) fn by_rounds(self, lines: &[RoundRecord]) -> Option<f64> {
         lines.iter().take_while(|line| line.round < self.rounds).filter_map(|line| line.eval_accuracy).last()
     }
 
     /// Returns the last accuracy measured within the byte budget.
-    pub(super) fn by_bytes(self, lines: &[Line]) -> Option<f64> {
+    pub(super) fn by_bytes(self, lines: &[RoundRecord]) -> Option<f64> {
         let mut sent = 0;
         let within = lines.iter().take_while(|line| {
             sent += line.bytes;
@@ -89,21 +89,24 @@ impl Budget {
 }
 
 /// Ranks the rows by their theoretical bound: federated runs first, then by topology factor.
-fn predicted(rows: &[Row]) -> Vec<&str> {
-    let factor = |row: &Row| row.theory().map_or(0.0, |theory| theory.factor.unwrap_or(f64::INFINITY));
-    let mut order: Vec<&Row> = rows.iter().collect();
+fn predicted(rows: &[ComparisonRow]) -> Vec<&str> {
+    let factor =
+        |row: &ComparisonRow| row.theory().map_or(0.0, |theory| theory.factor.unwrap_or(f64::INFINITY));
+    let mut order: Vec<&ComparisonRow> = rows.iter().collect();
     order.sort_by(|a, b| factor(a).total_cmp(&factor(b)));
     order.into_iter().map(|row| row.label.as_str()).collect()
 }
 
 /// Formats the predicted ranking and the ranking measured at equal rounds.
-pub(super) fn told(rows: &[Row], budget: Budget) -> String {
+pub(super) fn format_rankings(rows: &[ComparisonRow], budget: CommonBudget) -> String {
     let mut lines: Vec<String> = rows.iter().filter_map(|row| Some(row.theory()?.text(&row.label))).collect();
     if lines.is_empty() {
         return String::new();
     }
-    let accuracy = |row: &&Row| row.over(|lines| budget.by_rounds(lines)).map_or(f64::NAN, |over| over.mean);
-    let mut measured: Vec<&Row> = rows.iter().collect();
+    let accuracy = |row: &&ComparisonRow| {
+        row.statistics(|lines| budget.by_rounds(lines)).map_or(f64::NAN, |over| over.mean)
+    };
+    let mut measured: Vec<&ComparisonRow> = rows.iter().collect();
     measured.sort_by(|a, b| accuracy(b).total_cmp(&accuracy(a)));
     let measured: Vec<&str> = measured.into_iter().map(|row| row.label.as_str()).collect();
     lines.push(format!(
@@ -118,15 +121,15 @@ pub(super) fn told(rows: &[Row], budget: Budget) -> String {
 mod tests {
     use super::*;
 
-    fn line(round: u64, accuracy: f64, bytes: u64) -> Line {
-        Line { round, eval_accuracy: Some(accuracy), bytes, ..Line::default() }
+    fn line(round: u64, accuracy: f64, bytes: u64) -> RoundRecord {
+        RoundRecord { round, eval_accuracy: Some(accuracy), bytes, ..RoundRecord::default() }
     }
 
     #[test]
     fn budgets_cut_at_rounds_and_bytes() {
         let lines = [line(0, 0.2, 10), line(1, 0.5, 10), line(2, 0.6, 10)];
         let by = |rounds, bytes| {
-            let budget = Budget { rounds, bytes };
+            let budget = CommonBudget { rounds, bytes };
             (budget.by_rounds(&lines), budget.by_bytes(&lines))
         };
         assert_eq!(by(2, 30), (Some(0.5), Some(0.6)));
@@ -140,10 +143,10 @@ mod tests {
                 format!("name='a'\nrounds=5\n{mode}\n[model]\nkind='linear'\n[data]\nname='d'\n{graph}");
             RunSpec::from_toml(&text).unwrap()
         };
-        assert!(Theory::of(&spec("", "")).is_none());
+        assert!(TheoreticalBound::from_spec(&spec("", "")).is_none());
         let of = |graph: &str, algorithm: &str| {
             let graph = format!("[algorithm]\nkind='{algorithm}'\n[topology]\nkind='{graph}'\nnodes=16\n");
-            Theory::of(&spec("mode='decentralised'", &graph)).unwrap()
+            TheoreticalBound::from_spec(&spec("mode='decentralised'", &graph)).unwrap()
         };
         // Expected values are from the design document.
         assert!((of("ring", "dpsgd").factor.unwrap() - 62.0).abs() < 0.5);

@@ -1,23 +1,23 @@
 //! Derives the final answer from the noisy values. This is post-processing, so it has no privacy cost.
 
 use super::{
-    draw::Drawn,
-    question::{Question, SCALE},
+    noise::NoisyRelease,
+    query::{ReleaseQuery, SCALE},
 };
 use page::table;
 use privacy::Probability;
 use serde_json::{Value, json};
 
 /// Returns the answer as JSON.
-pub fn json(drawn: &Drawn) -> Value {
+pub fn json(drawn: &NoisyRelease) -> Value {
     match &drawn.question {
-        Question::Records | Question::Classes => json!(drawn.values),
-        Question::Quantiles { quantiles, up_to, .. } => {
-            let found = found(&drawn.values, quantiles, up_to.get());
+        ReleaseQuery::Records | ReleaseQuery::Classes => json!(drawn.values),
+        ReleaseQuery::Quantiles { quantiles, up_to, .. } => {
+            let found = estimate_quantiles(&drawn.values, quantiles, up_to.get());
             let rows = quantiles.iter().zip(found);
             json!(rows.map(|(p, value)| json!({ "quantile": p, "value": value })).collect::<Vec<_>>())
         }
-        Question::Metrics { up_to, .. } => {
+        ReleaseQuery::Metrics { up_to, .. } => {
             let (examples, accuracy, loss) = metrics(&drawn.values, up_to.get());
             json!({ "examples": examples, "accuracy": accuracy, "loss": loss })
         }
@@ -25,19 +25,19 @@ pub fn json(drawn: &Drawn) -> Value {
 }
 
 /// Formats the answer as a table.
-pub fn text(drawn: &Drawn) -> String {
+pub fn text(drawn: &NoisyRelease) -> String {
     match &drawn.question {
-        Question::Records => table::table(&["records", "count"], &counts(drawn, |_| "all".to_owned())),
-        Question::Classes => table::table(&["class", "count"], &counts(drawn, |at| at.to_string())),
-        Question::Quantiles { quantiles, up_to, .. } => {
-            let found = found(&drawn.values, quantiles, up_to.get());
+        ReleaseQuery::Records => table::table(&["records", "count"], &counts(drawn, |_| "all".to_owned())),
+        ReleaseQuery::Classes => table::table(&["class", "count"], &counts(drawn, |at| at.to_string())),
+        ReleaseQuery::Quantiles { quantiles, up_to, .. } => {
+            let found = estimate_quantiles(&drawn.values, quantiles, up_to.get());
             let row = |(p, value): (&Probability, Option<f64>)| {
                 vec![p.get().to_string(), table::or_dash(value, |value| format!("{value:.4}"))]
             };
             let rows: Vec<Vec<String>> = quantiles.iter().zip(found).map(row).collect();
             table::table(&["quantile", "value"], &rows)
         }
-        Question::Metrics { up_to, .. } => {
+        ReleaseQuery::Metrics { up_to, .. } => {
             let (examples, accuracy, loss) = metrics(&drawn.values, up_to.get());
             table::pairs(&[
                 ("examples", examples.to_string()),
@@ -48,7 +48,7 @@ pub fn text(drawn: &Drawn) -> String {
     }
 }
 
-fn counts(drawn: &Drawn, name: impl Fn(usize) -> String) -> Vec<Vec<String>> {
+fn counts(drawn: &NoisyRelease, name: impl Fn(usize) -> String) -> Vec<Vec<String>> {
     drawn.values.iter().enumerate().map(|(at, value)| vec![name(at), value.to_string()]).collect()
 }
 
@@ -56,7 +56,7 @@ fn counts(drawn: &Drawn, name: impl Fn(usize) -> String) -> Vec<Vec<String>> {
 ///
 /// Noise can make counts negative, so the cumulative counts are first made monotonic. A quantile is `None` if
 /// no cumulative count is positive.
-fn found(counts: &[i64], quantiles: &[Probability], up_to: f64) -> Vec<Option<f64>> {
+fn estimate_quantiles(counts: &[i64], quantiles: &[Probability], up_to: f64) -> Vec<Option<f64>> {
     let mut sum = 0;
     let running = counts.iter().scan(0_i64, |most, count| {
         sum += count;
@@ -91,12 +91,12 @@ mod tests {
     #[test]
     fn quantiles_are_where_the_counts_say_and_noise_cannot_turn_them_round() {
         let p = |p: f64| Probability::new(p).unwrap();
-        let at = |counts: &[i64], of: f64| found(counts, &[p(of)], 4.0)[0];
+        let at = |counts: &[i64], of: f64| estimate_quantiles(counts, &[p(of)], 4.0)[0];
         assert_eq!(at(&[10, 10, 10, 10], 0.5), Some(2.0));
         assert_eq!(at(&[0, 0, 40, 0], 0.25), Some(2.25));
         assert_eq!(at(&[0, 20, -30, 20], 1.0), Some(2.0));
         assert_eq!(at(&[-3, -5, 1, 0], 0.5), None);
-        let many = found(&[5, -9, 8, 3, -1, 7], &[p(0.1), p(0.5), p(0.9)], 1.0);
+        let many = estimate_quantiles(&[5, -9, 8, 3, -1, 7], &[p(0.1), p(0.5), p(0.9)], 1.0);
         assert!(many.windows(2).all(|two| two[0] <= two[1]), "{many:?}");
     }
 

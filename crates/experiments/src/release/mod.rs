@@ -10,22 +10,23 @@
 //! each. Training rounds use Starling's keyed sampler instead, so that a retry produces the same noise.
 
 pub mod answer;
-mod draw;
-mod measure;
-mod question;
+mod exact;
+mod noise;
+mod query;
 
-pub use draw::Drawn;
-pub use question::{About, Question, Read, RecordStatistic};
+pub use noise::NoisyRelease;
+pub use query::{QueryModel, RecordStatistic, ReleaseQuery, ReleaseRequest};
 
 use crate::{ExperimentError, FailureKind};
 use data::detect;
 use privacy::{
-    Adjacency, Budget, Event, Gate, Journal, Positive, Rule, Sampling, Unit,
-    accountants::{filter::Measure, report},
+    Adjacency, BudgetGate, CompositionRule, Positive, PrivacyBudget, PrivacyEvent, PrivacyJournal,
+    PrivacyUnit, Sampling,
+    accountants::{filter::CostMeasure, report},
 };
 use serde_json::json;
 use std::{fs, num::NonZeroU64, path::PathBuf};
-use worker::ledger::{LedgerFault, Ledgers, Payment};
+use worker::ledger::{LedgerError, PrivacyCharge, PrivacyLedgers};
 
 /// Adjacency relation used if the data set has no ledger yet.
 const ADJACENCY: Adjacency = Adjacency::ZeroOut;
@@ -53,7 +54,7 @@ pub struct ReleaseOptions {
 #[derive(Debug)]
 pub struct ReleaseReport {
     /// The noisy values and the query that they answer.
-    pub drawn: Drawn,
+    pub drawn: NoisyRelease,
     /// Total ε of the data set's ledger after the release.
     pub epsilon: f64,
     /// False if an earlier call had already charged this release to the ledger.
@@ -61,7 +62,7 @@ pub struct ReleaseReport {
 }
 
 /// Computes the statistic, adds noise, stores the result and charges it to the ledger, in that order.
-pub fn run(options: &ReleaseOptions, asked: &Read) -> Result<ReleaseReport, ExperimentError> {
+pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseReport, ExperimentError> {
     let failed = |error: &dyn std::fmt::Display| ExperimentError::new(FailureKind::Failed, error.to_string());
     fs::create_dir_all(&options.state_dir)
         .map_err(|error| failed(&format!("{}: {error}", options.state_dir.display())))?;
@@ -71,76 +72,78 @@ pub fn run(options: &ReleaseOptions, asked: &Read) -> Result<ReleaseReport, Expe
     let (found, source) =
         detect(&options.data).map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
     let dataset = options.dataset.clone().unwrap_or(found);
-    let mut ledgers =
-        Ledgers::open(&options.state_dir).map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
-    let file = Drawn::file(&options.state_dir, &dataset, &options.name);
-    let drawn = if let Some(kept) = draw::kept(&file, &asked.question, options.deviation)? {
+    let mut ledgers = PrivacyLedgers::open(&options.state_dir)
+        .map_err(|error| ExperimentError::new(FailureKind::Data, error))?;
+    let file = NoisyRelease::file(&options.state_dir, &dataset, &options.name);
+    let drawn = if let Some(kept) = noise::load(&file, &asked.question, options.deviation)? {
         kept
     } else {
-        let exact = measure::of(asked, &source)?;
+        let exact = exact::exact_values(asked, &source)?;
         ledgers
             .admit(&payment(options, &dataset, &ledgers, &asked.question, exact.len())?)
             .map_err(refused)?;
-        let values = draw::noised(&exact, &asked.question, options.deviation)?;
+        let values = noise::add_noise(&exact, &asked.question, options.deviation)?;
         let name = options.name.clone();
         let question = asked.question.clone();
         let deviation = options.deviation;
-        let drawn = Drawn { dataset: dataset.clone(), name, question, deviation, values };
-        drawn.keep(&file)?;
+        let drawn = NoisyRelease { dataset: dataset.clone(), name, question, deviation, values };
+        drawn.save(&file)?;
         drawn
     };
     let payment = payment(options, &dataset, &ledgers, &drawn.question, drawn.values.len())?;
     let before = lines(&ledgers, &dataset);
     let digest = blake3::hash(drawn.text()?.as_bytes());
-    ledgers.pay(&payment, &digest.to_string()).map_err(refused)?;
+    ledgers.charge(&payment, &digest.to_string()).map_err(refused)?;
     let paid = lines(&ledgers, &dataset) > before;
-    let ledger = journal(&ledgers, &drawn.dataset).map(Journal::ledger);
+    let ledger = journal(&ledgers, &drawn.dataset).map(PrivacyJournal::ledger);
     let epsilon = ledger.map_or(0.0, |ledger| report::epsilon(ledger, options.delta, 1).epsilon);
     Ok(ReleaseReport { drawn, epsilon, paid })
 }
 
-fn refused(error: LedgerFault) -> ExperimentError {
+fn refused(error: LedgerError) -> ExperimentError {
     ExperimentError::new(FailureKind::Failed, error)
 }
 
-fn lines(ledgers: &Ledgers, dataset: &str) -> usize {
+fn lines(ledgers: &PrivacyLedgers, dataset: &str) -> usize {
     journal(ledgers, dataset).map_or(0, |journal| journal.entries().len())
 }
 
-fn journal<'a>(ledgers: &'a Ledgers, dataset: &str) -> Option<&'a Journal> {
+fn journal<'a>(ledgers: &'a PrivacyLedgers, dataset: &str) -> Option<&'a PrivacyJournal> {
     ledgers.journals().find(|journal| journal.dataset() == dataset)
 }
 
 fn payment(
     options: &ReleaseOptions,
     dataset: &str,
-    ledgers: &Ledgers,
-    question: &Question,
+    ledgers: &PrivacyLedgers,
+    question: &ReleaseQuery,
     length: usize,
-) -> Result<Payment, ExperimentError> {
-    let ledger = journal(ledgers, dataset).map(Journal::ledger);
-    if let Some(ledger) = ledger.filter(|ledger| ledger.unit() != Unit::Record) {
+) -> Result<PrivacyCharge, ExperimentError> {
+    let ledger = journal(ledgers, dataset).map(PrivacyJournal::ledger);
+    if let Some(ledger) = ledger.filter(|ledger| ledger.unit() != PrivacyUnit::Record) {
         return Err(ExperimentError::usage(format!(
             "the ledger of `{dataset}` counts by {}, but a release counts by record: give it a --dataset \
              of its own",
             json!(ledger.unit()).as_str().unwrap_or_default()
         )));
     }
-    let gate = |epsilon: f64| -> Result<Gate, ExperimentError> {
-        let budget = Budget::new(epsilon, options.delta).map_err(ExperimentError::usage)?;
-        Ok(Gate {
+    let gate = |epsilon: f64| -> Result<BudgetGate, ExperimentError> {
+        let budget = PrivacyBudget::new(epsilon, options.delta).map_err(ExperimentError::usage)?;
+        Ok(BudgetGate {
             budget,
-            rule: Rule::Filter { measure: Measure::of(budget).map_err(ExperimentError::usage)? },
+            rule: CompositionRule::Filter {
+                measure: CostMeasure::from_budget(budget).map_err(ExperimentError::usage)?,
+            },
         })
     };
     let dimensions = NonZeroU64::new(length as u64).unwrap_or(NonZeroU64::MIN);
-    Ok(Payment {
+    Ok(PrivacyCharge {
         dataset: dataset.to_owned(),
         run: format!("release-{}", options.name),
         round: 1,
-        unit: Unit::Record,
-        adjacency: ledger.map_or(ADJACENCY, privacy::Ledger::adjacency),
-        event: Event {
+        unit: PrivacyUnit::Record,
+        adjacency: ledger.map_or(ADJACENCY, privacy::PrivacyLedger::adjacency),
+        event: PrivacyEvent {
             mechanism: question.mechanism(options.deviation, dimensions)?,
             sampling: Sampling::Everyone,
             count: NonZeroU64::MIN,

@@ -12,7 +12,7 @@
 use crate::Notify;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
-use simulation::training::Stop;
+use simulation::training::StopSignal;
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions, TryLockError},
@@ -44,7 +44,7 @@ const GLANCE: Duration = Duration::from_millis(10);
 
 /// The process that holds or last held a claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Holder {
+pub(super) struct ClaimHolder {
     /// Host name.
     #[serde(default)]
     machine: String,
@@ -58,8 +58,8 @@ pub(super) struct Holder {
     left: Option<String>,
 }
 
-impl Holder {
-    fn this() -> Self {
+impl ClaimHolder {
+    fn current() -> Self {
         let read = |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
         Self {
             machine: read("hostname").trim().to_owned(),
@@ -70,7 +70,7 @@ impl Holder {
     }
 }
 
-impl std::fmt::Display for Holder {
+impl std::fmt::Display for ClaimHolder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.machine.as_str() {
             "" => write!(f, "another process"),
@@ -87,16 +87,16 @@ pub(super) enum ClaimState {
     /// The trial failed. `when` is measured by the file system's clock.
     Failed { why: String, when: SystemTime },
     /// A process is running the trial.
-    Taken(Holder),
+    Taken(ClaimHolder),
     /// The holder is on another machine and has stopped sending heartbeats.
-    Silent(Holder),
+    Silent(ClaimHolder),
 }
 
 /// Claims trials on behalf of this process.
 #[derive(Debug)]
 pub(super) struct Claimant {
     /// Triggered if another process takes over a trial because this process missed its heartbeats.
-    stop: Stop,
+    stop: StopSignal,
     /// Start time of this process by the file system's clock. Trials that failed after this time are not
     /// retried.
     began: Option<SystemTime>,
@@ -114,7 +114,7 @@ struct Heartbeat {
 }
 
 impl Heartbeat {
-    fn of(path: &Path) -> Self {
+    fn observe(path: &Path) -> Self {
         // Opening the file makes network file systems refresh its cached metadata.
         let touched = File::open(path).and_then(|file| file.metadata()?.modified()).ok();
         Self { touched, at: Instant::now() }
@@ -123,10 +123,10 @@ impl Heartbeat {
 
 /// A claim that this process holds on a trial.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct TrialClaim {
     path: PathBuf,
     file: File,
-    holder: Holder,
+    holder: ClaimHolder,
     /// The heartbeat thread, which stops when the sender is dropped.
     beat: Option<(Sender<()>, JoinHandle<()>)>,
 }
@@ -158,12 +158,12 @@ fn path_of(folder: &Path, number: u64) -> PathBuf {
 }
 
 /// Returns the claim state of a trial without claiming it.
-pub(super) fn state_of(folder: &Path) -> ClaimState {
+pub(super) fn claim_state(folder: &Path) -> ClaimState {
     let Ok(Some(number)) = newest(folder) else { return ClaimState::Free };
-    look(folder, &path_of(folder, number))
+    inspect_claim(folder, &path_of(folder, number))
 }
 
-fn look(folder: &Path, path: &Path) -> ClaimState {
+fn inspect_claim(folder: &Path, path: &Path) -> ClaimState {
     // The claim file is removed when its trial finishes.
     let Ok(mut file) = OpenOptions::new().read(true).write(true).open(path) else { return ClaimState::Free };
     let mut locked = file.try_lock();
@@ -175,7 +175,7 @@ fn look(folder: &Path, path: &Path) -> ClaimState {
     }
     let mut text = String::new();
     let _ = file.read_to_string(&mut text);
-    let holder: Option<Holder> = serde_json::from_str(&text).ok();
+    let holder: Option<ClaimHolder> = serde_json::from_str(&text).ok();
     if matches!(locked, Err(TryLockError::WouldBlock)) {
         return ClaimState::Taken(holder.unwrap_or_default());
     }
@@ -188,7 +188,7 @@ fn look(folder: &Path, path: &Path) -> ClaimState {
         }
         None => {}
     }
-    let boot = Holder::this().boot;
+    let boot = ClaimHolder::current().boot;
     let is_neighbour = holder.as_ref().is_some_and(|holder| !boot.is_empty() && holder.boot == boot);
     if locked.is_ok() && is_neighbour {
         return ClaimState::Free;
@@ -202,7 +202,7 @@ fn look(folder: &Path, path: &Path) -> ClaimState {
 
 impl Claimant {
     /// Creates a claimant. `shared` is the sweep folder that other processes may also be working in.
-    pub(super) fn new(shared: Option<&Path>, stop: Stop, notify: Notify) -> Self {
+    pub(super) fn new(shared: Option<&Path>, stop: StopSignal, notify: Notify) -> Self {
         // Ignore errors: no trial can be claimed in an unwritable folder anyway.
         let began = shared.and_then(|folder| fs::create_dir_all(folder).and_then(|()| time_in(folder)).ok());
         Self { stop, began, watch: WATCH, notify, watched: Mutex::default() }
@@ -215,21 +215,21 @@ impl Claimant {
     ///
     /// # Errors
     /// Fails if the folder cannot be written.
-    pub(super) fn take(&self, folder: &Path) -> std::io::Result<Result<Claim, ClaimState>> {
+    pub(super) fn take(&self, folder: &Path) -> std::io::Result<Result<TrialClaim, ClaimState>> {
         fs::create_dir_all(folder)?;
         loop {
             let last = newest(folder)?;
-            if let Some(state) = last.and_then(|last| self.against(folder, &path_of(folder, last))) {
+            if let Some(state) = last.and_then(|last| self.blocking_state(folder, &path_of(folder, last))) {
                 return Ok(Err(state));
             }
             let mine = last.map_or(0, |last| last + 1);
             let path = path_of(folder, mine);
-            let holder = Holder::this();
+            let holder = ClaimHolder::current();
             let file = match create_claim(folder, &path, &holder) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 made => made?,
             };
-            let mut claim = Claim { path, file, holder, beat: None };
+            let mut claim = TrialClaim { path, file, holder, beat: None };
             if newest(folder)? != Some(mine) {
                 // Another process claimed the trial first.
                 claim.remove();
@@ -239,20 +239,20 @@ impl Claimant {
                 let _ = fs::remove_file(path_of(folder, older));
             }
             remove_drafts(folder);
-            claim.beat = claim.live(folder.to_owned(), mine, self.stop.clone(), self.notify);
+            claim.beat = claim.start_heartbeat(folder.to_owned(), mine, self.stop.clone(), self.notify);
             return Ok(Ok(claim));
         }
     }
 
     /// Returns the state that prevents claiming the trial, if any. `path` is its newest claim file.
-    fn against(&self, folder: &Path, path: &Path) -> Option<ClaimState> {
-        match look(folder, path) {
+    fn blocking_state(&self, folder: &Path, path: &Path) -> Option<ClaimState> {
+        match inspect_claim(folder, path) {
             ClaimState::Free => None,
             ClaimState::Failed { when, .. } if self.began.is_none_or(|began| when <= began) => None,
             ClaimState::Silent(holder) => {
                 let known = self.watched().get(path).copied();
                 let Some(first) = known else {
-                    self.watched().insert(path.to_owned(), Heartbeat::of(path));
+                    self.watched().insert(path.to_owned(), Heartbeat::observe(path));
                     return Some(ClaimState::Silent(holder));
                 };
                 (self.notify)(format!(
@@ -280,7 +280,7 @@ impl Claimant {
     /// stopped.
     fn stays_silent(&self, path: &Path, first: Heartbeat) -> bool {
         loop {
-            let beat = Heartbeat::of(path);
+            let beat = Heartbeat::observe(path);
             if beat.touched != first.touched || self.stop.is_due() {
                 return false;
             }
@@ -296,7 +296,7 @@ impl Claimant {
 ///
 /// The file is locked and written before it is renamed into place. Otherwise a kill could leave an empty file
 /// that looks like a claim from another machine.
-fn create_claim(folder: &Path, path: &Path, holder: &Holder) -> std::io::Result<File> {
+fn create_claim(folder: &Path, path: &Path, holder: &ClaimHolder) -> std::io::Result<File> {
     let create = |path: &Path| {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
         // A process that inspects the file holds the lock only briefly. If locks are unsupported, heartbeats
@@ -329,7 +329,7 @@ fn remove_drafts(folder: &Path) {
 
 /// Writes the holder in one system call, so that a kill leaves either the old or the new text. The new text
 /// must not be shorter.
-fn write_holder(file: &File, holder: &Holder) -> std::io::Result<()> {
+fn write_holder(file: &File, holder: &ClaimHolder) -> std::io::Result<()> {
     file.write_all_at(&serde_json::to_vec(holder)?, 0)?;
     file.sync_all()
 }
@@ -342,12 +342,12 @@ fn renew(file: &File) -> std::io::Result<()> {
     file.sync_all()
 }
 
-impl Claim {
-    fn live(
+impl TrialClaim {
+    fn start_heartbeat(
         &self,
         folder: PathBuf,
         mine: u64,
-        stop: Stop,
+        stop: StopSignal,
         notify: Notify,
     ) -> Option<(Sender<()>, JoinHandle<()>)> {
         let file = self.file.try_clone().ok()?;
@@ -358,7 +358,7 @@ impl Claim {
                 if newest(&folder).is_ok_and(|newest| newest > Some(mine)) {
                     let why = "another process has taken over this trial, because this process missed its heartbeats";
                     notify(format!("{}: {why}; stopping", folder.display()));
-                    stop.say();
+                    stop.request();
                     return;
                 }
             }
@@ -372,14 +372,14 @@ impl Claim {
     }
 
     /// Releases an unfinished trial. `why` is the error message, or empty after an interruption.
-    pub(super) fn give_back(mut self, why: &str) {
-        self.fall_silent();
+    pub(super) fn release(mut self, why: &str) {
+        self.stop_heartbeat();
         self.holder.left = Some(why.to_owned());
         // If the write fails, the lock is still released when this process exits.
         let _ = write_holder(&self.file, &self.holder);
     }
 
-    fn fall_silent(&mut self) {
+    fn stop_heartbeat(&mut self) {
         if let Some((end, beat)) = self.beat.take() {
             drop(end);
             let _ = beat.join();
@@ -387,9 +387,9 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for TrialClaim {
     fn drop(&mut self) {
-        self.fall_silent();
+        self.stop_heartbeat();
     }
 }
 
@@ -398,17 +398,17 @@ mod tests {
     use super::*;
 
     fn process() -> Claimant {
-        Claimant { watch: Duration::from_millis(50), ..Claimant::new(None, Stop::default(), drop) }
+        Claimant { watch: Duration::from_millis(50), ..Claimant::new(None, StopSignal::default(), drop) }
     }
 
-    fn taken(folder: &Path) -> Option<Claim> {
+    fn taken(folder: &Path) -> Option<TrialClaim> {
         process().take(folder).unwrap().ok()
     }
 
     /// Writes a claim from another machine whose last heartbeat was `silence` ago.
-    fn elsewhere(folder: &Path, silence: Duration) -> (PathBuf, Holder) {
+    fn elsewhere(folder: &Path, silence: Duration) -> (PathBuf, ClaimHolder) {
         let path = path_of(folder, 4);
-        let other = Holder { machine: "node-7".into(), boot: "b".into(), process: 9, left: None };
+        let other = ClaimHolder { machine: "node-7".into(), boot: "b".into(), process: 9, left: None };
         fs::write(&path, serde_json::to_string(&other).unwrap()).unwrap();
         let file = File::options().write(true).open(&path).unwrap();
         file.set_modified(time_in(folder).unwrap() - silence).unwrap();
@@ -422,12 +422,12 @@ mod tests {
         let first = taken(folder).unwrap();
         assert!(taken(folder).is_none());
         assert!(
-            matches!(state_of(folder), ClaimState::Taken(holder) if holder.process == std::process::id())
+            matches!(claim_state(folder), ClaimState::Taken(holder) if holder.process == std::process::id())
         );
-        first.give_back("no memory");
-        assert!(matches!(state_of(folder), ClaimState::Failed { why, .. } if why == "no memory"));
-        taken(folder).unwrap().give_back("");
-        assert_eq!(state_of(folder), ClaimState::Free);
+        first.release("no memory");
+        assert!(matches!(claim_state(folder), ClaimState::Failed { why, .. } if why == "no memory"));
+        taken(folder).unwrap().release("");
+        assert_eq!(claim_state(folder), ClaimState::Free);
         // A process that dies does not release its claim, but its lock is dropped.
         drop(taken(folder).unwrap());
         let last = taken(folder).unwrap();
@@ -470,32 +470,34 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (path, other) = elsewhere(folder.path(), SILENCE * 2);
         renew(&File::options().read(true).write(true).open(&path).unwrap()).unwrap();
-        assert_eq!(state_of(folder.path()), ClaimState::Taken(other));
+        assert_eq!(claim_state(folder.path()), ClaimState::Taken(other));
     }
 
     #[test]
     fn what_failed_is_tried_by_processes_that_begin_later() {
         let parent = tempfile::tempdir().unwrap();
         let point = parent.path().join("lr=9");
-        let early = Claimant::new(Some(parent.path()), Stop::default(), drop);
+        let early = Claimant::new(Some(parent.path()), StopSignal::default(), drop);
         // File times only advance once per clock tick.
         let tick = || {
             let now = time_in(parent.path()).unwrap();
             while time_in(parent.path()).unwrap() == now {}
         };
         tick();
-        taken(&point).unwrap().give_back("no memory");
+        taken(&point).unwrap().release("no memory");
         let refused = early.take(&point).unwrap().unwrap_err();
         assert!(matches!(refused, ClaimState::Failed { why, .. } if why == "no memory"));
         tick();
-        assert!(Claimant::new(Some(parent.path()), Stop::default(), drop).take(&point).unwrap().is_ok());
+        assert!(
+            Claimant::new(Some(parent.path()), StopSignal::default(), drop).take(&point).unwrap().is_ok()
+        );
     }
 
     #[test]
     fn of_many_that_want_a_point_one_gets_it() {
         let folder = tempfile::tempdir().unwrap();
         for _ in 0..20 {
-            let claims: Vec<Option<Claim>> = thread::scope(|scope| {
+            let claims: Vec<Option<TrialClaim>> = thread::scope(|scope| {
                 let all: Vec<_> = (0..8).map(|_| scope.spawn(|| taken(folder.path()))).collect();
                 all.into_iter().map(|one| one.join().unwrap()).collect()
             });

@@ -4,21 +4,21 @@
 use crate::trial_files::{TUNED, UNSEEN, UNSEEN_TUNED};
 use page::table;
 use serde_json::{Value, json};
-use simulation::{evaluation::Spread, training::ClientAtEnd};
+use simulation::{evaluation::ClientSpread, training::FinalClientMetrics};
 use std::collections::BTreeMap;
 
 /// Maximum number of clients that are listed individually.
 const SHOWN: usize = 20;
 
 /// Adds the per-client results and their aggregates to `summary`.
-pub(super) fn add_to(summary: &mut Value, clients: &[ClientAtEnd]) {
+pub(super) fn add_to_summary(summary: &mut Value, clients: &[FinalClientMetrics]) {
     if clients.is_empty() {
         return;
     }
     summary["by_client"] = json!(clients);
-    let spread = |is_unseen: bool, of: fn(&ClientAtEnd) -> &BTreeMap<String, f64>| {
+    let spread = |is_unseen: bool, of: fn(&FinalClientMetrics) -> &BTreeMap<String, f64>| {
         let chosen = clients.iter().filter(|client| client.is_unseen == is_unseen);
-        Spread::of(chosen.filter_map(|client| of(client).get("accuracy").copied()).collect())
+        ClientSpread::from_scores(chosen.filter_map(|client| of(client).get("accuracy").copied()).collect())
     };
     for (key, found) in [
         (TUNED, spread(false, |client| &client.tuned)),
@@ -33,7 +33,7 @@ pub(super) fn add_to(summary: &mut Value, clients: &[ClientAtEnd]) {
 }
 
 /// Formats the per-client results in `summary` as label and value pairs.
-pub fn lines(summary: &Value) -> Vec<(String, String)> {
+pub fn summary_lines(summary: &Value) -> Vec<(String, String)> {
     let percent = |key: &str| summary[key].as_f64().map(table::percent);
     let mut lines = Vec::new();
     for (key, name) in
@@ -43,7 +43,8 @@ pub fn lines(summary: &Value) -> Vec<(String, String)> {
             lines.push((name.to_owned(), format!("{mean} on average, {worst} for the worst tenth")));
         }
     }
-    let clients: Vec<ClientAtEnd> = serde_json::from_value(summary["by_client"].clone()).unwrap_or_default();
+    let clients: Vec<FinalClientMetrics> =
+        serde_json::from_value(summary["by_client"].clone()).unwrap_or_default();
     if clients.len() <= SHOWN {
         let named = clients.iter().filter(|client| !client.names.is_empty());
         lines.extend(named.map(|client| (client.names.join(" + "), line(client))));
@@ -52,8 +53,8 @@ pub fn lines(summary: &Value) -> Vec<(String, String)> {
 }
 
 /// Formats the result of a client that has a name in the data set.
-fn line(client: &ClientAtEnd) -> String {
-    let ClientAtEnd { client: name, examples, held_out, metrics, .. } = client;
+fn line(client: &FinalClientMetrics) -> String {
+    let FinalClientMetrics { client: name, examples, held_out, metrics, .. } = client;
     let accuracy = metrics.get("accuracy").map(|share| format!("accuracy {}", table::percent(*share)));
     let others = || metrics.iter().next().map(|(name, value)| format!("{name} {value:.4}"));
     let found = metrics.get("mae").map(|error| format!("mae {error:.4}"));
@@ -68,7 +69,7 @@ mod tests {
 
     #[test]
     fn hospitals_keep_their_names() {
-        let client = |number: usize, name: &str, is_unseen, accuracy: f64| ClientAtEnd {
+        let client = |number: usize, name: &str, is_unseen, accuracy: f64| FinalClientMetrics {
             client: format!("worker-{number}"),
             names: vec![name.to_owned()],
             examples: 80,
@@ -80,9 +81,9 @@ mod tests {
         let mut summary = json!({});
         let clients =
             [client(1, "north", false, 0.5), client(2, "south", false, 0.75), client(3, "west", true, 0.25)];
-        add_to(&mut summary, &clients);
+        add_to_summary(&mut summary, &clients);
         assert_eq!([&summary[TUNED], &summary[UNSEEN], &summary[UNSEEN_TUNED]], [0.875, 0.25, 0.5]);
-        let lines = lines(&summary);
+        let lines = summary_lines(&summary);
         assert_eq!(lines[0].1, "87.50 % on average, 75.00 % for the worst tenth");
         let north = "worker-1, 80 examples, accuracy 50.00 % on 10 held out";
         assert!(lines.contains(&("north".to_owned(), north.to_owned())), "{lines:?}");

@@ -2,10 +2,10 @@
 //! trials.
 
 use crate::{ExperimentError, FailureKind, Notify};
-use data::{self, Both, Dataset, Source, Split, TableKeys};
+use data::{self, DataSource, Dataset, Split, TableOptions, TrainTestSplit};
 use proto::spec::{
     DataSpec, RunSpec,
-    schema::{Content, Schema},
+    schema::{Schema, SchemaContent},
 };
 use std::{
     collections::BTreeMap,
@@ -44,11 +44,11 @@ impl FromStr for DataArg {
 
 /// Cache key: data set name, sequence length, seed of generated digits, and the run's schema and size
 /// settings.
-type Key = (String, usize, u64, String);
+type CacheKey = (String, usize, u64, String);
 
 /// A data set loaded with a run's settings.
 #[derive(Debug, Clone)]
-pub struct Loaded {
+pub struct LoadedDataset {
     /// Training examples.
     pub train: Dataset,
     /// Held-out examples.
@@ -59,22 +59,22 @@ pub struct Loaded {
 
 /// Loads and caches data sets by the names used in run files.
 #[derive(Debug)]
-pub struct Library {
+pub struct DatasetCache {
     places: Vec<DataArg>,
     examples: u32,
-    keys: TableKeys,
+    keys: TableOptions,
     notify: Notify,
-    loaded: BTreeMap<Key, Loaded>,
+    loaded: BTreeMap<CacheKey, LoadedDataset>,
 }
 
-impl Library {
+impl DatasetCache {
     /// Creates an empty cache. `examples` is the number of digits to generate, and `keys` holds the settings
     /// for tabular data.
-    pub fn new(places: &[DataArg], examples: u32, keys: TableKeys, notify: Notify) -> Self {
+    pub fn new(places: &[DataArg], examples: u32, keys: TableOptions, notify: Notify) -> Self {
         Self { places: places.to_vec(), examples, keys, notify, loaded: BTreeMap::new() }
     }
 
-    fn source(&self, spec: &RunSpec) -> Result<Source, ExperimentError> {
+    fn source(&self, spec: &RunSpec) -> Result<DataSource, ExperimentError> {
         let name = &spec.data.name;
         let own = self.places.iter().find(|place| place.name.as_deref() == Some(name));
         if let Some(place) = own.or_else(|| self.places.iter().find(|place| place.name.is_none())) {
@@ -93,7 +93,7 @@ impl Library {
             // fixes the data.
             let train = self.examples as usize;
             let test = (train / 5).clamp(10, 2_000);
-            return Ok(Source::Digits { train, test, seed: spec.division_seed() });
+            return Ok(DataSource::Digits { train, test, seed: spec.partition_seed() });
         }
         Err(ExperimentError::usage(format!(
             "where is the data set `{name}`? Give its folder or file with --data PATH"
@@ -101,32 +101,35 @@ impl Library {
     }
 
     /// Loads training and held-out examples.
-    pub fn load(&mut self, spec: &RunSpec) -> Result<Loaded, ExperimentError> {
+    pub fn load(&mut self, spec: &RunSpec) -> Result<LoadedDataset, ExperimentError> {
         let source = self.source(spec)?;
-        let drawn = matches!(source, Source::Digits { .. });
+        let drawn = matches!(source, DataSource::Digits { .. });
         let run = spec.data_to_read();
         let DataSpec { name, sequence, schema, size, fit, predicts, .. } = &run;
         let schema = schema.as_ref().map(Schema::to_json).unwrap_or_default();
         let form = format!("{schema} {size:?} {fit:?} {predicts:?}");
-        let key = (name.clone(), *sequence, if drawn { spec.division_seed() } else { 0 }, form);
+        let key = (name.clone(), *sequence, if drawn { spec.partition_seed() } else { 0 }, form);
         if let Some(known) = self.loaded.get(&key) {
             return Ok(known.clone());
         }
-        let Both { train, test, notes } = source.load_both(&run).map_err(|error| unreadable(spec, &error))?;
-        if let Some(line) = train.line() {
+        let TrainTestSplit { train, test, notes } =
+            source.load_both(&run).map_err(|error| unreadable(spec, &error))?;
+        if let Some(line) = train.summary() {
             (self.notify)(notes.iter().fold(format!("{name}: {line}"), |text, note| text + "; " + note));
         }
         if let (Some(_), None, Some(schema)) = (&spec.privacy, &spec.data.schema, train.schema()) {
             let what = match schema.content() {
-                Content::Text(_) => "the alphabet is collected from the data",
-                Content::Table(_) | Content::Images(_) => "means and deviations are measured on the data",
+                SchemaContent::Text(_) => "the alphabet is collected from the data",
+                SchemaContent::Table(_) | SchemaContent::Images(_) => {
+                    "means and deviations are measured on the data"
+                }
             };
             (self.notify)(format!(
                 "warning: {what}, which the run's privacy guarantee does not cover; set `[data.schema]` in the run file instead"
             ));
         }
         let digest = (!drawn).then(|| format!("{}{}", train.digest(), test.digest()));
-        let loaded = Loaded { train, test, digest };
+        let loaded = LoadedDataset { train, test, digest };
         if drawn {
             // Keep only the latest generated set, because one set per seed could exhaust memory.
             self.loaded.retain(|(name, ..), _| *name != key.0);
@@ -139,10 +142,10 @@ impl Library {
     ///
     /// For a table that the model was not trained on, this is every row, unless `held_out` is true. In all
     /// other cases it is the held-out split.
-    pub fn judged(&self, spec: &RunSpec, held_out: bool) -> Result<Dataset, ExperimentError> {
+    pub fn load_for_evaluation(&self, spec: &RunSpec, held_out: bool) -> Result<Dataset, ExperimentError> {
         let source = self.source(spec)?;
         let source = match (&source, &spec.data.schema) {
-            (Source::Table(table), None) => {
+            (DataSource::Table(table), None) => {
                 (self.notify)(
                     "warning: this model does not record how its inputs were scaled; the file's own scale is used".to_owned(),
                 );
@@ -153,7 +156,7 @@ impl Library {
         let run = spec.data_to_read();
         let data = if held_out { source.load_as(&run, Split::Test) } else { source.load_unseen(&run) };
         let data = data.map_err(|error| unreadable(spec, &error))?;
-        if let Some(line) = data.line() {
+        if let Some(line) = data.summary() {
             (self.notify)(line.to_owned());
         }
         Ok(data)
@@ -180,7 +183,7 @@ mod tests {
     fn a_missing_place_is_asked_for() {
         let spec =
             RunSpec::from_toml("name='x'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='mnist'").unwrap();
-        let failure = Library::new(&[], 100, TableKeys::default(), drop).load(&spec).unwrap_err();
+        let failure = DatasetCache::new(&[], 100, TableOptions::default(), drop).load(&spec).unwrap_err();
         assert!(failure.message.contains("`mnist`") && failure.message.contains("--data"), "{failure}");
     }
 }

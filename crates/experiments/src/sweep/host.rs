@@ -1,7 +1,7 @@
 //! Services that a sweep needs from the program that runs it: signals, progress display and model providers.
 
 use crate::ExperimentError;
-use engine::Answers;
+use engine::ScoreProvider;
 use proto::{event::RunEvent, spec::RunSpec};
 use std::{os::unix::net::UnixStream, sync::Arc};
 
@@ -23,7 +23,7 @@ pub trait SweepHost: Sync {
         run: &RunSpec,
         clients: usize,
         is_new: bool,
-    ) -> Result<Option<Respondent>, ExperimentError>;
+    ) -> Result<Option<BlackBoxModel>, ExperimentError>;
 }
 
 /// Progress display of one trial.
@@ -46,9 +46,9 @@ pub type ProgressFactory = fn(rounds: u64, quiet: bool) -> Box<dyn TrialProgress
 
 /// A black-box model and its version.
 #[derive(Debug, Clone)]
-pub struct Respondent {
+pub struct BlackBoxModel {
     /// The model that answers queries.
-    pub answers: Arc<dyn Answers>,
+    pub answers: Arc<dyn ScoreProvider>,
     /// Digest of a saved model, or the provider's name.
     pub version: String,
 }

@@ -3,26 +3,26 @@
 
 mod claims;
 pub mod clients;
+mod custom_model;
 mod data;
-pub mod forget;
 mod host;
-mod own;
 mod peers;
 mod plan;
-mod point;
-mod points;
+mod queue;
+mod runner;
 mod settings;
 mod status;
-mod turns;
+mod trial;
+pub mod unlearning;
 
-pub use data::{DataArg, Library, Loaded};
-pub use host::{ProgressFactory, Respondent, SweepHost, TrialProgress};
-pub use plan::{Point, Seeds, Set, Sweep};
-pub use points::{Outcome, run, whole};
-pub use status::state;
+pub use data::{DataArg, DatasetCache, LoadedDataset};
+pub use host::{BlackBoxModel, ProgressFactory, SweepHost, TrialProgress};
+pub use plan::{Seeds, Sweep, SweepAxis, Trial};
+pub use runner::{SweepOutcome, check_complete, run};
+pub use status::trial_status;
 
 use crate::Notify;
-use ::data::TableKeys;
+use ::data::TableOptions;
 use engine::cuda::Placement;
 use std::{
     path::{Path, PathBuf},
@@ -35,7 +35,7 @@ pub struct SweepOptions {
     /// Locations of the data sets.
     pub data: Vec<DataArg>,
     /// Settings for reading tabular data.
-    pub table_keys: TableKeys,
+    pub table_keys: TableOptions,
     /// Number of procedural digits to generate when the run needs no data files.
     pub examples: u32,
     /// Command that serves a custom model.
@@ -69,12 +69,12 @@ pub struct SweepOptions {
 }
 
 impl SweepOptions {
-    fn folder(&self, points: &[Point], at: usize) -> PathBuf {
+    fn folder(&self, points: &[Trial], at: usize) -> PathBuf {
         trial_folder(&self.out, points, at)
     }
 }
 
 /// Returns the folder of the trial at index `at`. A single trial writes directly to `out`.
-pub fn trial_folder(out: &Path, points: &[Point], at: usize) -> PathBuf {
+pub fn trial_folder(out: &Path, points: &[Trial], at: usize) -> PathBuf {
     if points.len() > 1 { out.join(&points[at].name) } else { out.to_owned() }
 }

@@ -1,30 +1,36 @@
 //! Runs a decentralised trial with simulated peers and writes its result files.
 
 use super::{
-    plan::Point,
-    point::{How, failure},
+    plan::Trial,
+    trial::{TrialOptions, failure},
 };
 use crate::{ExperimentError, storage};
 use page::{plot, process};
-use proto::event::{Metrics, RunEvent};
+use proto::event::{RoundMetrics, RunEvent};
 use serde_json::{Value, json};
 use simulation::{
-    peers::{self, Line, Notice, Outcome},
-    training::Setup,
+    peers::{self, PeerRoundMetrics, PeerSimulationEvent, PeerSimulationOutcome},
+    training::SimulationSetup,
 };
 use std::time::Instant;
 
 /// Runs a decentralised trial, writes its results and returns its summary.
-pub(super) fn run(point: &Point, setup: &Setup, how: &How) -> Result<Value, ExperimentError> {
+pub(super) fn run(
+    point: &Trial,
+    setup: &SimulationSetup,
+    how: &TrialOptions,
+) -> Result<Value, ExperimentError> {
     let began = Instant::now();
     let mut board = (how.progress)(setup.spec.rounds, how.quiet);
     let mut resumed = 0;
-    let mut watch = |notice: Notice<'_>| match notice {
-        Notice::Started { rounds } => {
+    let mut watch = |notice: PeerSimulationEvent<'_>| match notice {
+        PeerSimulationEvent::Started { rounds } => {
             resumed = rounds;
             board.resume(rounds, how.quiet);
         }
-        Notice::Round(line) => board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() }),
+        PeerSimulationEvent::Round(line) => {
+            board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() })
+        }
     };
     let done = peers::run_keeping_state(setup, &mut watch);
     board.finish();
@@ -33,9 +39,9 @@ pub(super) fn run(point: &Point, setup: &Setup, how: &How) -> Result<Value, Expe
 }
 
 fn results(
-    point: &Point,
-    setup: &Setup,
-    outcome: &Outcome,
+    point: &Trial,
+    setup: &SimulationSetup,
+    outcome: &PeerSimulationOutcome,
     seconds: f64,
     resumed: u64,
 ) -> Result<Value, ExperimentError> {
@@ -43,7 +49,7 @@ fn results(
     let spec = toml::to_string(&point.spec).map_err(ExperimentError::internal)?;
     storage::write_file(&path("run.toml"), spec.as_bytes())?;
     storage::write_file(&path("model.safetensors"), &outcome.model)?;
-    let metrics: Vec<Metrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
+    let metrics: Vec<RoundMetrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
     let title = if point.name.is_empty() { &point.spec.name } else { &point.name };
     // The `flat` model has no metrics to plot.
     let plot = plot::svg(title, &metrics).ok();
@@ -52,7 +58,7 @@ fn results(
     }
     let last = outcome.lines.last();
     let judged = outcome.lines.iter().rev().find(|line| line.metrics.eval_accuracy.is_some());
-    let of = |value: fn(&Line) -> Option<f64>| judged.and_then(value);
+    let of = |value: fn(&PeerRoundMetrics) -> Option<f64>| judged.and_then(value);
     let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
     Ok(json!({
         "point": point.name, "name": point.spec.name, "algorithm": point.spec.algorithm.label(),

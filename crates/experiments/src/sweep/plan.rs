@@ -1,20 +1,20 @@
 //! Expands a run file, its `[simulation]` and `[sweep]` tables and the command-line flags into trials. Every
 //! trial is validated before the first one runs.
 
-use super::settings::{FolderNames, SETTINGS, lay_over};
-use crate::{ExperimentError, rule::OwnRules};
+use super::settings::{FolderNames, SETTINGS, apply_overrides};
+use crate::{ExperimentError, custom_algorithm::CustomAlgorithmLoader};
 use data::Dataset;
 use proto::spec::{PartitionSpec, RunSpec};
 use std::{collections::BTreeSet, path::Path, str::FromStr, sync::Arc};
 use toml::{Table, Value};
-use training::objective::Command;
+use training::objective::ProcessCommand;
 
 /// Maximum number of trials in a sweep.
-const MOST: usize = 10_000;
+const MAX_TRIALS: usize = 10_000;
 
 /// A parsed `--set KEY=VALUE,…` argument: a key path and the values to try.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Set {
+pub struct SweepAxis {
     path: Vec<String>,
     values: Vec<Value>,
 }
@@ -25,7 +25,7 @@ pub struct Seeds(Vec<u64>);
 
 /// One trial of a sweep: a run with a single value for every setting.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Point {
+pub struct Trial {
     /// Unique name of the trial, which is also its folder name.
     pub name: String,
     /// The label as the user wrote it, if the name had to spell it differently.
@@ -39,7 +39,7 @@ pub struct Point {
     /// Initial weights, if an existing model is trained further.
     pub(super) weights: Option<Arc<Vec<f32>>>,
     /// Command that computes the server step of a custom algorithm in a subprocess.
-    pub(super) beside: Option<Command>,
+    pub(super) beside: Option<ProcessCommand>,
     /// True if real workers would use narrower integers for secure aggregation than the simulation does.
     pub has_narrow_sums: bool,
 }
@@ -48,12 +48,12 @@ pub struct Point {
 #[derive(Debug)]
 pub struct Sweep {
     /// The trials, in the order of the run file.
-    pub points: Vec<Point>,
+    pub points: Vec<Trial>,
 }
 
-impl Point {
+impl Trial {
     /// Returns the number of clients for this training set.
-    pub(super) fn clients_of(&self, train: &Dataset) -> Result<usize, ExperimentError> {
+    pub(super) fn client_count(&self, train: &Dataset) -> Result<usize, ExperimentError> {
         if let Some(clients) = self.clients {
             return Ok(clients);
         }
@@ -72,7 +72,7 @@ fn names_clients(spec: &RunSpec) -> bool {
     named && spec.external().is_none()
 }
 
-impl FromStr for Set {
+impl FromStr for SweepAxis {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -98,8 +98,8 @@ impl FromStr for Seeds {
             Some((from, to)) => {
                 let from = number(from)?;
                 let to = number(to)?;
-                if to.saturating_sub(from) > MOST as u64 {
-                    return Err(format!("`{text}`: more than {MOST} seeds"));
+                if to.saturating_sub(from) > MAX_TRIALS as u64 {
+                    return Err(format!("`{text}`: more than {MAX_TRIALS} seeds"));
                 }
                 (from..to).collect()
             }
@@ -152,13 +152,13 @@ fn put(table: &mut Table, path: &[String], value: Value) -> Result<(), String> {
 }
 
 /// Collects the value lists of a `[sweep]` table. Keys may be quoted paths or nested tables.
-fn axes(table: Table, above: &[String], out: &mut Vec<Set>) -> Result<(), String> {
+fn axes(table: Table, above: &[String], out: &mut Vec<SweepAxis>) -> Result<(), String> {
     for (key, inner) in table {
         let mut path = above.to_vec();
         path.extend(key.split('.').map(str::to_owned));
         match inner {
             Value::Table(inner) => axes(inner, &path, out)?,
-            Value::Array(values) if !values.is_empty() => out.push(Set { path, values }),
+            Value::Array(values) if !values.is_empty() => out.push(SweepAxis { path, values }),
             _ => return Err(format!("sweep: `{}`: expected a list of values", path.join("."))),
         }
     }
@@ -169,10 +169,10 @@ impl Sweep {
     /// Expands the text of a run file into trials. Command-line values override those in the file.
     pub fn read(
         text: &str,
-        sets: &[Set],
+        sets: &[SweepAxis],
         seeds: Option<&Seeds>,
         clients: Option<usize>,
-        rules: &mut OwnRules,
+        rules: &mut CustomAlgorithmLoader,
     ) -> Result<Self, String> {
         let mut base: Table =
             text.parse().map_err(|error: toml::de::Error| proto::nearest::explain(&error.to_string()))?;
@@ -182,7 +182,7 @@ impl Sweep {
             axes(sweep, &[], &mut varied)?;
         }
         for set in sets {
-            varied.retain(|known: &Set| known.path != set.path);
+            varied.retain(|known: &SweepAxis| known.path != set.path);
             varied.push(set.clone());
         }
         let simulation = base.remove("simulation").unwrap_or_else(|| Value::Table(Table::new()));
@@ -194,7 +194,7 @@ impl Sweep {
         if let Some(Seeds(seeds)) = seeds.or(named.as_ref()) {
             varied.retain(|known| known.path != ["seed"]);
             let values = seeds.iter().map(|seed| Value::Integer(*seed as i64)).collect();
-            varied.push(Set { path: vec!["seed".into()], values });
+            varied.push(SweepAxis { path: vec!["seed".into()], values });
         }
         if let Some(clients) = clients {
             varied.retain(|known| known.path != ["simulation", "clients"]);
@@ -205,15 +205,15 @@ impl Sweep {
         // settings.
         varied.sort_by_key(|set| set.path != [SETTINGS]);
         let count = varied.iter().try_fold(1_usize, |product, set| product.checked_mul(set.values.len()));
-        if count.is_none_or(|count| count > MOST) {
-            return Err(format!("sweep: more than {MOST} trials"));
+        if count.is_none_or(|count| count > MAX_TRIALS) {
+            return Err(format!("sweep: more than {MAX_TRIALS} trials"));
         }
-        let mut points = vec![Draft { table: base, names: Vec::new(), label: None }];
+        let mut points = vec![TrialDraft { table: base, names: Vec::new(), label: None }];
         for set in &varied {
             points = vary(points, set)?;
         }
         let finished = points.into_iter().map(|draft| finish(draft, rules));
-        let points: Vec<Point> = finished.collect::<Result<_, _>>()?;
+        let points: Vec<Trial> = finished.collect::<Result<_, _>>()?;
         let names: BTreeSet<&str> = points.iter().map(|point| point.name.as_str()).collect();
         if names.len() < points.len() {
             return Err("sweep: two trials have the same values".into());
@@ -230,7 +230,7 @@ impl Sweep {
 
     /// Returns the zero-based positions, in execution order, of the trials that `only` selects by name or
     /// one-based number. An empty list selects all trials.
-    pub fn chosen(&self, only: &[String]) -> Result<Vec<usize>, ExperimentError> {
+    pub fn select(&self, only: &[String]) -> Result<Vec<usize>, ExperimentError> {
         let order = self.order();
         if only.is_empty() {
             return Ok((0..order.len()).collect());
@@ -251,7 +251,7 @@ impl Sweep {
     }
 
     /// Resolves partition files relative to the run file if they are not found in the working directory.
-    pub fn look_beside(&mut self, run_file: &Path) {
+    pub fn resolve_partition_files(&mut self, run_file: &Path) {
         let Some(folder) = run_file.parent() else { return };
         for point in &mut self.points {
             if let Some(PartitionSpec::File { path }) = &mut point.spec.data.partition {
@@ -279,22 +279,22 @@ fn seeds_of(value: &Value) -> Result<Seeds, String> {
 
 /// A partially expanded trial.
 #[derive(Clone)]
-struct Draft {
+struct TrialDraft {
     table: Table,
     /// Parts of the trial's name.
     names: Vec<String>,
     label: Option<String>,
 }
 
-fn vary(points: Vec<Draft>, set: &Set) -> Result<Vec<Draft>, String> {
+fn vary(points: Vec<TrialDraft>, set: &SweepAxis) -> Result<Vec<TrialDraft>, String> {
     let mut out = Vec::with_capacity(points.len() * set.values.len());
     let mut folders = FolderNames::default();
     for point in points {
         for (number, value) in set.values.iter().enumerate() {
             let mut point = point.clone();
             if set.path == [SETTINGS] {
-                let label = lay_over(&mut point.table, value, number)?;
-                let name = folders.of(&label, number);
+                let label = apply_overrides(&mut point.table, value, number)?;
+                let name = folders.name_for(&label, number);
                 point.label = (label != name).then_some(label);
                 point.names.push(name);
             } else {
@@ -311,7 +311,7 @@ fn vary(points: Vec<Draft>, set: &Set) -> Result<Vec<Draft>, String> {
 
 /// Builds one part of a trial name, such as `lr=0.1`. A table value is named by its `kind`, with a number if
 /// that is ambiguous.
-fn label(set: &Set, number: usize) -> String {
+fn label(set: &SweepAxis, number: usize) -> String {
     let key = match set.path.as_slice() {
         [.., above, last] if last == "kind" => above,
         [.., last] => last,
@@ -332,8 +332,8 @@ fn label(set: &Set, number: usize) -> String {
     format!("{key}={}", text.chars().map(clean).collect::<String>())
 }
 
-fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
-    let Draft { mut table, names, label } = draft;
+fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial, String> {
+    let TrialDraft { mut table, names, label } = draft;
     let name = names.join(",");
     let at = |problem: String| if name.is_empty() { problem } else { format!("trial {name}: {problem}") };
     let Some(Value::Table(mut simulation)) = table.remove("simulation") else {
@@ -343,8 +343,8 @@ fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
     if let Some((unknown, _)) = simulation.into_iter().next() {
         return Err(at(format!("simulation: unknown key `{unknown}`, expected `clients` or `seeds`")));
     }
-    let counted = clients.as_ref().map(|clients| counted(clients).map_err(at)).transpose()?;
-    rules.fill_in(&mut table).map_err(|failure| at(failure.message))?;
+    let counted = clients.as_ref().map(|clients| parse_client_count(clients).map_err(at)).transpose()?;
+    rules.inline_formulas(&mut table).map_err(|failure| at(failure.message))?;
     let text = toml::to_string(&table).map_err(|error| at(error.to_string()))?;
     let mut spec = RunSpec::from_toml(&text).map_err(|error| at(without_line_number(&error.to_string())))?;
     // Masking does not change the model, so simulations skip it. With compression, `[secure]` is kept,
@@ -363,8 +363,8 @@ fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
     if clients.is_none() && !names_clients(&spec) {
         return Err(at(HOW_MANY.to_owned()));
     }
-    let beside = rules.process_of(&spec).map_err(at)?;
-    Ok(Point { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums })
+    let beside = rules.server_step_command(&spec).map_err(at)?;
+    Ok(Trial { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums })
 }
 
 /// Removes the line number from a parser error and keeps the quoted line. The number refers to generated
@@ -380,7 +380,7 @@ fn without_line_number(message: &str) -> String {
     }
 }
 
-fn counted(clients: &Value) -> Result<usize, String> {
+fn parse_client_count(clients: &Value) -> Result<usize, String> {
     let counted = clients.as_integer().and_then(|clients| usize::try_from(clients).ok()).filter(|n| *n > 0);
     counted.ok_or_else(|| format!("simulation.clients is {clients}, expected a number of at least 1"))
 }
@@ -401,14 +401,20 @@ mod tests {
         clients = 20
     ";
 
-    fn read(extra: &str, sets: &[&str], seeds: Option<&str>) -> Result<Vec<Point>, String> {
-        let sets: Vec<Set> = sets.iter().map(|set| set.parse().unwrap()).collect();
+    fn read(extra: &str, sets: &[&str], seeds: Option<&str>) -> Result<Vec<Trial>, String> {
+        let sets: Vec<SweepAxis> = sets.iter().map(|set| set.parse().unwrap()).collect();
         let seeds = seeds.map(|seeds| seeds.parse::<Seeds>().unwrap());
-        Sweep::read(&format!("{FILE}\n{extra}"), &sets, seeds.as_ref(), None, &mut OwnRules::default())
-            .map(|sweep| sweep.points)
+        Sweep::read(
+            &format!("{FILE}\n{extra}"),
+            &sets,
+            seeds.as_ref(),
+            None,
+            &mut CustomAlgorithmLoader::default(),
+        )
+        .map(|sweep| sweep.points)
     }
 
-    fn names(points: &[Point]) -> Vec<&str> {
+    fn names(points: &[Trial]) -> Vec<&str> {
         points.iter().map(|point| point.name.as_str()).collect()
     }
 
@@ -477,13 +483,13 @@ mod tests {
             assert!(error.contains(want), "{extra} {sets:?}: {error}");
         }
         let uncounted = FILE.replace("clients = 20", "");
-        let read = |text: &str| Sweep::read(text, &[], None, None, &mut OwnRules::default());
+        let read = |text: &str| Sweep::read(text, &[], None, None, &mut CustomAlgorithmLoader::default());
         let error = read(&uncounted).unwrap_err();
         assert!(error.contains("--clients"), "{error}");
         let named = uncounted.replace("kind = 'dirichlet', alpha = 0.5", "kind = 'natural'");
         assert_eq!(read(&named).unwrap().points[0].clients, None, "the data tell");
         for wrong in ["lr", "=3", "a..b=3", "a="] {
-            assert!(wrong.parse::<Set>().is_err(), "{wrong}");
+            assert!(wrong.parse::<SweepAxis>().is_err(), "{wrong}");
         }
         for wrong in ["", "3..3", "x", "-1"] {
             assert!(wrong.parse::<Seeds>().is_err(), "{wrong}");
@@ -507,7 +513,7 @@ mod tests {
             ("fl-simulator-mnist.toml", 33),
         ] {
             let text = std::fs::read_to_string(folder.join(file)).unwrap();
-            let sweep = Sweep::read(&text, &[], None, None, &mut OwnRules::default())
+            let sweep = Sweep::read(&text, &[], None, None, &mut CustomAlgorithmLoader::default())
                 .unwrap_or_else(|problem| panic!("{file}: {problem}"));
             assert_eq!(sweep.points.len(), points, "{file}");
         }
@@ -518,7 +524,7 @@ mod tests {
         let points = read("", &["algorithm.kind=fedavg,scaffold"], Some("0..2")).unwrap();
         let sweep = Sweep { points };
         let chosen =
-            |only: &[&str]| sweep.chosen(&only.iter().map(|&one| one.to_owned()).collect::<Vec<_>>());
+            |only: &[&str]| sweep.select(&only.iter().map(|&one| one.to_owned()).collect::<Vec<_>>());
         assert_eq!(sweep.order(), [0, 2, 1, 3], "every setting with one seed, then with the next");
         assert_eq!(chosen(&[]).unwrap(), [0, 1, 2, 3]);
         assert_eq!(chosen(&["4", "algorithm=scaffold,seed=0"]).unwrap(), [1, 3]);

@@ -9,7 +9,7 @@ pub(super) const SETTINGS: &str = "settings";
 const LABEL: &str = "label";
 
 /// Applies one entry of `settings` to a run file and returns the entry's label.
-pub(super) fn lay_over(table: &mut Table, settings: &Value, number: usize) -> Result<String, String> {
+pub(super) fn apply_overrides(table: &mut Table, settings: &Value, number: usize) -> Result<String, String> {
     let wrong = |what: &str| format!("sweep: `{SETTINGS}`, number {}: {what}", number + 1);
     let Value::Table(settings) = settings else { return Err(wrong("expected a table")) };
     let mut settings = settings.clone();
@@ -29,7 +29,7 @@ pub(super) struct FolderNames(BTreeMap<String, String>);
 impl FolderNames {
     /// Returns the folder name for a label. Appends a number if labels differ only in replaced characters,
     /// such as Greek letters.
-    pub(super) fn of(&mut self, label: &str, number: usize) -> String {
+    pub(super) fn name_for(&mut self, label: &str, number: usize) -> String {
         let clean = |c: char| if c.is_ascii_alphanumeric() || "._-=".contains(c) { c } else { '-' };
         let name: String = label.chars().map(clean).collect();
         let first = self.0.entry(name.clone()).or_insert_with(|| label.to_owned());
@@ -56,13 +56,13 @@ mod tests {
         let base = "rounds=1\n[algorithm]\nkind='feddyn'\nprox=0.1\n[local]\nlr=0.1\nbatch=5";
         let mut table: Table = base.parse().unwrap();
         let settings = format!("x={settings}").parse::<Table>().unwrap().remove("x").unwrap();
-        lay_over(&mut table, &settings, 2).map(|label| (label, table))
+        apply_overrides(&mut table, &settings, 2).map(|label| (label, table))
     }
 
     #[test]
     fn keys_are_laid_over_and_kinds_replaced() {
         let (label, table) = laid("{label='a b', algorithm={kind='fedsam'}, local={lr=0.2}}").unwrap();
-        assert_eq!((label.as_str(), FolderNames::default().of(&label, 2).as_str()), ("a b", "a-b"));
+        assert_eq!((label.as_str(), FolderNames::default().name_for(&label, 2).as_str()), ("a b", "a-b"));
         let want = "rounds=1\n[algorithm]\nkind='fedsam'\n[local]\nlr=0.2\nbatch=5";
         assert_eq!(table, want.parse().unwrap());
         assert_eq!(laid("{rounds=3}").unwrap().0, "settings=3");

@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
 use identity::{
-    Authority, Bundle, Current, Fingerprint, Identity, Role, SigningRequest, Validity, client, enrolling,
-    server,
+    CertificateAuthority, CurrentCertificate, Fingerprint, Identity, IdentityBundle, Role, SigningRequest,
+    ValidityPeriod, client, enrolment_client, server,
 };
 use rustls::{ClientConfig, ServerConfig, pki_types::ServerName};
 use std::{
@@ -22,27 +22,32 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-fn authority() -> Authority {
-    Authority::create("test", Validity::lasting(now(), YEAR)).unwrap()
+fn authority() -> CertificateAuthority {
+    CertificateAuthority::create("test", ValidityPeriod::lasting(now(), YEAR)).unwrap()
 }
 
-fn issue(authority: &Authority, role: Role, name: &str, validity: Validity) -> Bundle {
+fn issue(
+    authority: &CertificateAuthority,
+    role: Role,
+    name: &str,
+    validity: ValidityPeriod,
+) -> IdentityBundle {
     let hosts = ["coordinator.test".to_owned(), "127.0.0.1".to_owned()];
     let hosts = if role == Role::Coordinator { &hosts[..] } else { &[] };
-    Bundle::issue(authority, role, name, hosts, validity).unwrap()
+    IdentityBundle::issue(authority, role, name, hosts, validity).unwrap()
 }
 
-fn serving(authority: &Authority) -> Arc<ServerConfig> {
-    let bundle = issue(authority, Role::Coordinator, "c", Validity::lasting(now(), YEAR));
-    server(Current::new(&bundle).unwrap(), authority.certificate()).unwrap()
+fn server_config(authority: &CertificateAuthority) -> Arc<ServerConfig> {
+    let bundle = issue(authority, Role::Coordinator, "c", ValidityPeriod::lasting(now(), YEAR));
+    server(CurrentCertificate::new(&bundle).unwrap(), authority.certificate()).unwrap()
 }
 
-fn asking(root: &Authority, bundle: &Bundle) -> Arc<ClientConfig> {
-    client(Current::new(bundle).unwrap(), root.certificate()).unwrap()
+fn client_config(root: &CertificateAuthority, bundle: &IdentityBundle) -> Arc<ClientConfig> {
+    client(CurrentCertificate::new(bundle).unwrap(), root.certificate()).unwrap()
 }
 
 /// Runs a handshake. Returns the client identity that the server saw, or the error from either side.
-async fn shake(
+async fn handshake(
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     host: &str,
@@ -53,7 +58,11 @@ async fn shake(
         let mut stream = TlsAcceptor::from(server).accept(a).await.map_err(|e| format!("server: {e}"))?;
         stream.write_all(b"x").await.map_err(|e| e.to_string())?;
         stream.flush().await.map_err(|e| e.to_string())?;
-        let seen = stream.get_ref().1.peer_certificates().map(|chain| Identity::of(&chain[0]).unwrap());
+        let seen = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .map(|chain| Identity::from_certificate(&chain[0]).unwrap());
         Ok::<_, String>(seen)
     };
     let ask = async {
@@ -73,9 +82,10 @@ async fn shake(
 #[tokio::test]
 async fn a_holder_is_known_by_role_and_name() {
     let root = authority();
-    let worker = issue(&root, Role::Worker, "hospital-3", Validity::lasting(now(), 60));
+    let worker = issue(&root, Role::Worker, "hospital-3", ValidityPeriod::lasting(now(), 60));
     for host in ["coordinator.test", "127.0.0.1"] {
-        let seen = shake(serving(&root), asking(&root, &worker), host).await.unwrap().unwrap();
+        let seen =
+            handshake(server_config(&root), client_config(&root, &worker), host).await.unwrap().unwrap();
         assert_eq!((seen.role, seen.name.as_str()), (Role::Worker, "hospital-3"));
         assert_eq!(seen, *worker.identity());
         assert!(seen.not_after <= now() + 60);
@@ -85,65 +95,75 @@ async fn a_holder_is_known_by_role_and_name() {
 #[tokio::test]
 async fn strangers_are_told_apart() {
     let (root, other) = (authority(), authority());
-    let long = Validity::lasting(now(), YEAR);
+    let long = ValidityPeriod::lasting(now(), YEAR);
     let foreign = issue(&other, Role::Operator, "mallory", long);
-    let error = shake(serving(&root), asking(&root, &foreign), "coordinator.test").await.unwrap_err();
+    let error = handshake(server_config(&root), client_config(&root, &foreign), "coordinator.test")
+        .await
+        .unwrap_err();
     assert!(error.contains("UnknownIssuer") || error.contains("BadSignature"), "{error}");
 
-    let past = Validity { from: now() - 100, until: now() - 10 };
+    let past = ValidityPeriod { from: now() - 100, until: now() - 10 };
     let expired = issue(&root, Role::Worker, "late", past);
-    let error = shake(serving(&root), asking(&root, &expired), "coordinator.test").await.unwrap_err();
+    let error = handshake(server_config(&root), client_config(&root, &expired), "coordinator.test")
+        .await
+        .unwrap_err();
     assert!(error.contains("Expired") && error.contains("client: "), "{error}");
 
     // A coordinator's certificate is not valid for a client, and a worker's is not valid for a server.
     let impostor = issue(&root, Role::Coordinator, "c", long);
-    let error = shake(serving(&root), asking(&root, &impostor), "coordinator.test").await.unwrap_err();
+    let error = handshake(server_config(&root), client_config(&root, &impostor), "coordinator.test")
+        .await
+        .unwrap_err();
     assert!(error.contains("extended key usage"), "{error}");
     let worker = issue(&root, Role::Worker, "w", long);
-    let posing = server(Current::new(&worker).unwrap(), root.certificate()).unwrap();
-    shake(posing, asking(&root, &worker), "coordinator.test").await.unwrap_err();
+    let posing = server(CurrentCertificate::new(&worker).unwrap(), root.certificate()).unwrap();
+    handshake(posing, client_config(&root, &worker), "coordinator.test").await.unwrap_err();
 
     // Reject a server from a different authority, and a server with a different name.
-    let error = shake(serving(&other), asking(&root, &worker), "coordinator.test").await.unwrap_err();
+    let error = handshake(server_config(&other), client_config(&root, &worker), "coordinator.test")
+        .await
+        .unwrap_err();
     assert!(error.contains("UnknownIssuer") || error.contains("BadSignature"), "{error}");
-    let error = shake(serving(&root), asking(&root, &worker), "elsewhere.test").await.unwrap_err();
+    let error =
+        handshake(server_config(&root), client_config(&root, &worker), "elsewhere.test").await.unwrap_err();
     assert!(error.contains("not valid for name"), "{error}");
 }
 
 #[tokio::test]
 async fn a_newcomer_checks_the_authority_by_its_fingerprint() {
     let (root, other) = (authority(), authority());
-    let pinned = enrolling(root.fingerprint()).unwrap();
-    let seen = shake(serving(&root), Arc::clone(&pinned), "coordinator.test").await.unwrap();
+    let pinned = enrolment_client(root.fingerprint()).unwrap();
+    let seen = handshake(server_config(&root), Arc::clone(&pinned), "coordinator.test").await.unwrap();
     assert_eq!(seen, None, "it has no certificate yet");
-    shake(serving(&other), Arc::clone(&pinned), "coordinator.test").await.unwrap_err();
-    shake(serving(&root), pinned, "elsewhere.test").await.unwrap_err();
+    handshake(server_config(&other), Arc::clone(&pinned), "coordinator.test").await.unwrap_err();
+    handshake(server_config(&root), pinned, "elsewhere.test").await.unwrap_err();
 }
 
 #[tokio::test]
 async fn a_renewed_certificate_is_shown_without_a_restart() {
     let root = authority();
-    let old = issue(&root, Role::Worker, "w", Validity { from: now() - 100, until: now() - 1 });
-    let current = Current::new(&old).unwrap();
+    let old = issue(&root, Role::Worker, "w", ValidityPeriod { from: now() - 100, until: now() - 1 });
+    let current = CurrentCertificate::new(&old).unwrap();
     let config = client(Arc::clone(&current), root.certificate()).unwrap();
-    shake(serving(&root), Arc::clone(&config), "coordinator.test").await.unwrap_err();
-    let new = issue(&root, Role::Worker, "w", Validity::lasting(now(), 60));
+    handshake(server_config(&root), Arc::clone(&config), "coordinator.test").await.unwrap_err();
+    let new = issue(&root, Role::Worker, "w", ValidityPeriod::lasting(now(), 60));
     current.replace(&new).unwrap();
-    let seen = shake(serving(&root), config, "coordinator.test").await.unwrap();
+    let seen = handshake(server_config(&root), config, "coordinator.test").await.unwrap();
     assert_eq!(seen.as_ref(), Some(new.identity()));
 }
 
 #[tokio::test]
 async fn a_certificate_of_a_clock_that_ran_ahead_counts_at_once() {
     let root = authority();
-    let ahead = Validity { from: now() + YEAR / 2, until: now() + YEAR };
+    let ahead = ValidityPeriod { from: now() + YEAR / 2, until: now() + YEAR };
     let (worker, coordinator) =
         (issue(&root, Role::Worker, "w", ahead), issue(&root, Role::Coordinator, "c", ahead));
-    let serving = server(Current::new(&coordinator).unwrap(), root.certificate()).unwrap();
-    let seen = shake(Arc::clone(&serving), asking(&root, &worker), "coordinator.test").await.unwrap();
+    let serving = server(CurrentCertificate::new(&coordinator).unwrap(), root.certificate()).unwrap();
+    let seen =
+        handshake(Arc::clone(&serving), client_config(&root, &worker), "coordinator.test").await.unwrap();
     assert_eq!(seen.as_ref(), Some(worker.identity()));
-    let newcomer = enrolling(root.fingerprint()).unwrap();
-    assert_eq!(shake(serving, newcomer, "coordinator.test").await.unwrap(), None);
+    let newcomer = enrolment_client(root.fingerprint()).unwrap();
+    assert_eq!(handshake(serving, newcomer, "coordinator.test").await.unwrap(), None);
 }
 
 #[test]
@@ -151,17 +171,17 @@ fn a_key_stays_where_it_was_made() {
     let root = authority();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("deeper/identity.pem");
-    assert!(Bundle::load(&file).unwrap().is_none());
+    assert!(IdentityBundle::load(&file).unwrap().is_none());
     let asked = SigningRequest::open(&file).unwrap().der().unwrap();
     // Simulate a crash. The restarted process must reuse the same key.
     let request = SigningRequest::open(&file).unwrap();
     let key = identity::request_key(&asked).unwrap();
     assert_eq!(identity::request_key(&request.der().unwrap()).unwrap(), key);
-    let validity = Validity::lasting(now(), 60);
+    let validity = ValidityPeriod::lasting(now(), 60);
     let answer = root.sign(&request.der().unwrap(), Role::Worker, "w", validity).unwrap();
     let authority = root.certificate().to_vec();
     let bundle = request.complete(answer.to_vec(), authority.clone(), root.fingerprint()).unwrap();
-    assert_eq!(Bundle::load(&file).unwrap().unwrap().identity(), bundle.identity());
+    assert_eq!(IdentityBundle::load(&file).unwrap().unwrap().identity(), bundle.identity());
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(fs::read_dir(file.parent().unwrap()).unwrap().count(), 1, "nothing is left over");
 
@@ -170,7 +190,7 @@ fn a_key_stays_where_it_was_made() {
     assert!(error.contains("does not belong"), "{error}");
     let next = SigningRequest::open(&file).unwrap();
     let signed = root.sign(&next.der().unwrap(), Role::Worker, "w", validity).unwrap();
-    let trusted = Fingerprint::of(b"another");
+    let trusted = Fingerprint::from_certificate(b"another");
     let error = next.complete(signed.to_vec(), root.certificate().to_vec(), trusted).unwrap_err();
     assert!(error.to_string().contains("from authority"), "{error}");
     assert!(root.sign(b"garbage", Role::Worker, "w", validity).is_err());
@@ -187,9 +207,9 @@ fn files_of_keys_are_checked() {
     let root = authority();
     root.save(&file).unwrap();
     assert!(root.save(&file).unwrap_err().to_string().contains("authority.pem"), "never replaced");
-    assert_eq!(Authority::load(&file).unwrap().fingerprint(), root.fingerprint());
+    assert_eq!(CertificateAuthority::load(&file).unwrap().fingerprint(), root.fingerprint());
     fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
-    let error = Authority::load(&file).unwrap_err().to_string();
+    let error = CertificateAuthority::load(&file).unwrap_err().to_string();
     assert!(error.contains("644") && error.contains("chmod 600"), "{error}");
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
     let good = fs::read_to_string(&file).unwrap();
@@ -206,22 +226,23 @@ fn files_of_keys_are_checked() {
         (good.replace("MI", "!!"), "authority.pem"),
     ] {
         fs::write(&file, bad).unwrap();
-        let error = Authority::load(&file).unwrap_err().to_string();
+        let error = CertificateAuthority::load(&file).unwrap_err().to_string();
         assert!(error.contains(want) && error.contains("authority.pem"), "{error}");
     }
     fs::write(&file, good).unwrap();
-    assert!(Bundle::load(&file).unwrap_err().to_string().contains("1 certificates"));
+    assert!(IdentityBundle::load(&file).unwrap_err().to_string().contains("1 certificates"));
 }
 
 #[test]
 fn an_authority_does_not_vouch_beyond_its_end() {
-    let root = Authority::create("short", Validity::lasting(now(), 30)).unwrap();
-    let long = issue(&root, Role::Worker, "w", Validity::lasting(now(), YEAR));
+    let root = CertificateAuthority::create("short", ValidityPeriod::lasting(now(), 30)).unwrap();
+    let long = issue(&root, Role::Worker, "w", ValidityPeriod::lasting(now(), YEAR));
     assert!(long.identity().not_after <= now() + 30);
-    let late = Validity::lasting(now() + 31, 10);
-    let error = Bundle::issue(&root, Role::Worker, "w", &[], late).unwrap_err().to_string();
+    let late = ValidityPeriod::lasting(now() + 31, 10);
+    let error = IdentityBundle::issue(&root, Role::Worker, "w", &[], late).unwrap_err().to_string();
     assert!(error.contains("starling ca init"), "{error}");
     let wrong = ["not a host".to_owned()];
-    let error = Bundle::issue(&root, Role::Coordinator, "c", &wrong, Validity::lasting(now(), 9));
+    let error =
+        IdentityBundle::issue(&root, Role::Coordinator, "c", &wrong, ValidityPeriod::lasting(now(), 9));
     assert!(error.unwrap_err().to_string().contains("not a host"));
 }

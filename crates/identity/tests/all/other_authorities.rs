@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
-use identity::{Authority, Bundle, Role, Validity};
+use identity::{CertificateAuthority, IdentityBundle, Role, ValidityPeriod};
 use std::{
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt,
@@ -41,10 +41,10 @@ fn an_authority_signs_with_the_key_that_another_program_wrote() {
         for text in [[&*key, &certificate].concat(), [&*certificate, &key].concat()] {
             fs::write(&file, text).unwrap();
             fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
-            let authority = Authority::load(&file).unwrap();
+            let authority = CertificateAuthority::load(&file).unwrap();
             // In January 2050.
-            let validity = Validity::lasting(2_524_608_000, 1_000);
-            let operator = Bundle::issue(&authority, Role::Operator, "admin", &[], validity).unwrap();
+            let validity = ValidityPeriod::lasting(2_524_608_000, 1_000);
+            let operator = IdentityBundle::issue(&authority, Role::Operator, "admin", &[], validity).unwrap();
             assert_eq!(operator.authority(), authority.certificate(), "{make}");
         }
     }

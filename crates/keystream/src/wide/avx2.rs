@@ -3,7 +3,7 @@
 //! AVX2 has no rotate instruction. Rotations by 16 and 8 bits use byte shuffles, and the others combine two
 //! shifts.
 
-use super::{CONSTANTS, LANES, SHEAF, WORDS, Word};
+use super::{BATCH_WORDS, CONSTANTS, LANES, WORDS, Word};
 use std::arch::x86_64::{
     __m256i, _mm256_add_epi32, _mm256_add_epi64, _mm256_loadu_si256, _mm256_or_si256,
     _mm256_permute2x128_si256, _mm256_set1_epi32, _mm256_setr_epi64x, _mm256_shuffle_epi8, _mm256_slli_epi32,
@@ -14,10 +14,10 @@ use std::arch::x86_64::{
 /// Number of words in a register, which is also the number of blocks computed at a time.
 const REGISTER_WORDS: usize = 8;
 
-/// Writes 32 blocks in the order of [`Columns`](super::Columns).
+/// Writes 32 blocks in the order of [`ColumnOrderStream`](super::ColumnOrderStream).
 #[target_feature(enable = "avx2")]
-pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
-    for first in (0..SHEAF / WORDS).step_by(REGISTER_WORDS) {
+pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; BATCH_WORDS]) {
+    for first in (0..BATCH_WORDS / WORDS).step_by(REGISTER_WORDS) {
         let corner = first / LANES * LANES * WORDS + first % LANES;
         for (word, column) in eight_blocks(key, counter.wrapping_add(first as u64), stream).iter().enumerate()
         {
@@ -28,7 +28,7 @@ pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u3
 
 /// Writes 32 blocks in standard key stream order.
 #[target_feature(enable = "avx2")]
-pub(super) fn blocks(key: &[u32; 8], mut counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
+pub(super) fn blocks(key: &[u32; 8], mut counter: u64, stream: u64, words: &mut [u32; BATCH_WORDS]) {
     for words in words.chunks_exact_mut(REGISTER_WORDS * WORDS) {
         let halves = in_order(&eight_blocks(key, counter, stream));
         for (half, words) in halves.iter().zip(words.chunks_exact_mut(REGISTER_WORDS)) {
@@ -78,7 +78,7 @@ fn eight_blocks(key: &[u32; 8], counter: u64, stream: u64) -> [__m256i; WORDS] {
     // Hide the shuffle patterns from the compiler, which would otherwise turn each shuffle into two or three
     // instructions.
     let shuffles = std::hint::black_box([by_16, by_8]);
-    let start = beginning(key, counter, stream);
+    let start = initial_state(key, counter, stream);
     let mut x = start;
     for _ in 0..10 {
         quarters!(x, shuffles, [0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]);
@@ -94,7 +94,7 @@ fn eight_blocks(key: &[u32; 8], counter: u64, stream: u64) -> [__m256i; WORDS] {
 /// with Bernstein's 64-bit counter and 64-bit stream ID).
 #[inline]
 #[target_feature(enable = "avx2")]
-fn beginning(key: &[u32; 8], counter: u64, stream: u64) -> [__m256i; WORDS] {
+fn initial_state(key: &[u32; 8], counter: u64, stream: u64) -> [__m256i; WORDS] {
     let mut x = [_mm256_set1_epi32(stream as i32); WORDS];
     x[15] = _mm256_set1_epi32((stream >> 32) as i32);
     for i in 0..4 {

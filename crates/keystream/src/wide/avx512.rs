@@ -3,7 +3,7 @@
 //! The steps within a block depend on each other. Interleaving two sets of sixteen blocks fills all 32
 //! registers and is 1.4 times as fast as computing one set.
 
-use super::{BLOCKS, CONSTANTS, LANES, SHEAF, WORDS, Word};
+use super::{BATCH_WORDS, BLOCKS, CONSTANTS, LANES, WORDS, Word};
 use std::arch::x86_64::{
     __m512i, _mm512_add_epi32, _mm512_add_epi64, _mm512_cmplt_epu32_mask, _mm512_loadu_si512,
     _mm512_mask_add_epi32, _mm512_rol_epi32, _mm512_set1_epi32, _mm512_shuffle_i32x4, _mm512_storeu_si512,
@@ -12,7 +12,7 @@ use std::arch::x86_64::{
 };
 
 /// Counter offset of each block in a register.
-const PLACES: [u32; LANES] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
+const COUNTER_OFFSETS: [u32; LANES] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 
 /// One add, XOR and rotate step of four quarter rounds.
 macro_rules! step {
@@ -36,7 +36,7 @@ macro_rules! quarters {
 /// but with Bernstein's 64-bit counter and 64-bit stream ID).
 #[inline]
 #[target_feature(enable = "avx512f")]
-fn beginning(key: &[u32; 8], counter: u64, stream: u64) -> [__m512i; WORDS] {
+fn initial_state(key: &[u32; 8], counter: u64, stream: u64) -> [__m512i; WORDS] {
     let mut x = [_mm512_set1_epi32(stream as i32); WORDS];
     x[15] = _mm512_set1_epi32((stream >> 32) as i32);
     for i in 0..4 {
@@ -47,7 +47,7 @@ fn beginning(key: &[u32; 8], counter: u64, stream: u64) -> [__m512i; WORDS] {
     }
     let low = _mm512_set1_epi32(counter as i32);
     let high = _mm512_set1_epi32((counter >> 32) as i32);
-    x[12] = _mm512_add_epi32(low, load(&PLACES));
+    x[12] = _mm512_add_epi32(low, load(&COUNTER_OFFSETS));
     let has_carry = _mm512_cmplt_epu32_mask(x[12], low);
     x[13] = _mm512_mask_add_epi32(high, has_carry, high, _mm512_set1_epi32(1));
     x
@@ -55,9 +55,9 @@ fn beginning(key: &[u32; 8], counter: u64, stream: u64) -> [__m512i; WORDS] {
 
 /// Writes 32 blocks in column order, with one register per word position.
 #[target_feature(enable = "avx512f")]
-pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
+pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; BATCH_WORDS]) {
     let starts =
-        [beginning(key, counter, stream), beginning(key, counter.wrapping_add(LANES as u64), stream)];
+        [initial_state(key, counter, stream), initial_state(key, counter.wrapping_add(LANES as u64), stream)];
     // Forcing these vectors into memory makes the compiler align the stack, where it spills registers during
     // the rounds. Depending on where a thread's stack starts, unaligned spills cross cache lines and cost up
     // to 25% more.
@@ -77,7 +77,7 @@ pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u3
 
 /// Converts `words` from column order to standard key stream order.
 #[target_feature(enable = "avx512f")]
-pub(super) fn in_order(words: &mut [u32; SHEAF]) {
+pub(super) fn in_order(words: &mut [u32; BATCH_WORDS]) {
     for half in words.as_chunks_mut::<{ LANES * WORDS }>().0 {
         let blocks = blocks(half);
         for (block, row) in blocks.iter().zip(half.as_chunks_mut::<LANES>().0) {
@@ -101,7 +101,7 @@ fn blocks(columns: &[u32; LANES * WORDS]) -> [__m512i; LANES] {
 /// Adds the key stream to `words`, or subtracts it. `words` must cover a whole number of 32-block batches.
 #[target_feature(enable = "avx512f")]
 pub(super) fn apply<W: Word, const PLUS: bool>(key: &[u32; 8], block: u64, words: &mut [W]) {
-    let mut columns_of = [0; SHEAF];
+    let mut columns_of = [0; BATCH_WORDS];
     let sheaf = size_of_val(&columns_of) / size_of::<W>();
     let row = size_of::<__m512i>() / size_of::<W>();
     let mut counter = block;

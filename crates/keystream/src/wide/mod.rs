@@ -33,11 +33,11 @@ const WORDS: usize = 16;
 /// "expand 32-byte k"
 const CONSTANTS: [u32; 4] = [0x6170_7865, 0x3320_646e, 0x7962_2d32, 0x6b20_6574];
 /// Number of 32-bit words in a batch of 32 blocks.
-pub const SHEAF: usize = BLOCKS * WORDS;
+pub const BATCH_WORDS: usize = BLOCKS * WORDS;
 
-/// A SIMD instruction set that this processor supports. Only [`Instructions::available`] may construct one.
+/// A SIMD instruction set that this processor supports. Only [`InstructionSet::available`] may construct one.
 #[derive(Debug, Clone, Copy)]
-enum Instructions {
+enum InstructionSet {
     #[cfg(target_arch = "x86_64")]
     Avx2,
     #[cfg(target_arch = "x86_64")]
@@ -45,7 +45,7 @@ enum Instructions {
 }
 
 #[allow(unsafe_code, reason = "functions for instructions that were found when this was made")]
-impl Instructions {
+impl InstructionSet {
     /// Returns the supported instruction sets, fastest first.
     fn available() -> impl Iterator<Item = Self> {
         let found: [Option<Self>; _] = [
@@ -57,8 +57,8 @@ impl Instructions {
         found.into_iter().flatten()
     }
 
-    /// Writes 32 blocks in the order of [`Columns`].
-    fn columns(self, key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
+    /// Writes 32 blocks in the order of [`ColumnOrderStream`].
+    fn columns(self, key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; BATCH_WORDS]) {
         // SAFETY: `self` exists only if the processor supports its instructions.
         match self {
             #[cfg(target_arch = "x86_64")]
@@ -69,7 +69,7 @@ impl Instructions {
     }
 
     /// Writes 32 blocks in standard key stream order.
-    fn blocks(self, key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
+    fn blocks(self, key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; BATCH_WORDS]) {
         // SAFETY: `self` exists only if the processor supports its instructions.
         match self {
             #[cfg(target_arch = "x86_64")]
@@ -102,8 +102,8 @@ fn words_of(key: &[u8; 32]) -> [u32; 8] {
 /// Adds or subtracts the key stream, starting at `block`, for as many whole batches as fit in `words`.
 /// Returns the number of elements processed, which is 0 without SIMD support.
 pub(crate) fn apply<W: Word>(key: &[u8; 32], block: u64, words: &mut [W], sign: Sign) -> usize {
-    let Some(instructions) = Instructions::available().next() else { return 0 };
-    let sheaf = SHEAF * size_of::<u32>() / size_of::<W>();
+    let Some(instructions) = InstructionSet::available().next() else { return 0 };
+    let sheaf = BATCH_WORDS * size_of::<u32>() / size_of::<W>();
     let whole = words.len() / sheaf * sheaf;
     match sign {
         Sign::Plus => instructions.apply::<W, true>(&words_of(key), block, &mut words[..whole]),
@@ -114,25 +114,25 @@ pub(crate) fn apply<W: Word>(key: &[u8; 32], block: u64, words: &mut [W], sign: 
 
 /// A ChaCha20 random number generator that uses SIMD instructions.
 #[derive(Clone)]
-pub struct Wide {
-    instructions: Instructions,
+pub struct SimdChaCha20 {
+    instructions: InstructionSet,
     key: [u32; 8],
     stream: u64,
     /// Counter of the next block.
     counter: u64,
-    words: [u32; SHEAF],
+    words: [u32; BATCH_WORDS],
     /// Number of buffered words already consumed.
     given: usize,
 }
 
-impl Wide {
+impl SimdChaCha20 {
     /// Creates a generator at the start of stream `stream`, or returns `None` without SIMD support.
     pub fn new(key: [u8; 32], stream: u64) -> Option<Self> {
-        Instructions::available().next().map(|instructions| Self::with(instructions, key, stream))
+        InstructionSet::available().next().map(|instructions| Self::with(instructions, key, stream))
     }
 
-    fn with(instructions: Instructions, key: [u8; 32], stream: u64) -> Self {
-        Self { instructions, key: words_of(&key), stream, counter: 0, words: [0; _], given: SHEAF }
+    fn with(instructions: InstructionSet, key: [u8; 32], stream: u64) -> Self {
+        Self { instructions, key: words_of(&key), stream, counter: 0, words: [0; _], given: BATCH_WORDS }
     }
 
     fn refill(&mut self) {
@@ -153,19 +153,19 @@ impl Wide {
 }
 
 // These `Debug` implementations keep keys out of logs.
-impl fmt::Debug for Wide {
+impl fmt::Debug for SimdChaCha20 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Wide(secret)")
     }
 }
 
-impl fmt::Debug for Columns {
+impl fmt::Debug for ColumnOrderStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Columns(secret)")
     }
 }
 
-impl TryRng for Wide {
+impl TryRng for SimdChaCha20 {
     type Error = Infallible;
 
     #[inline]
@@ -204,42 +204,58 @@ impl TryRng for Wide {
 /// A batch holds word 0 of the first sixteen blocks, then word 1 of those blocks, and so on. The other
 /// sixteen blocks follow in the same order.
 #[derive(Clone)]
-pub struct Columns(Source);
+pub struct ColumnOrderStream(StreamBackend);
 
 #[derive(Clone)]
 #[expect(clippy::large_enum_variant, reason = "there is one of them at a time")]
-enum Source {
+enum StreamBackend {
     Plain(ChaCha20Rng),
-    Wide { instructions: Instructions, key: [u32; 8], stream: u64, counter: u64 },
+    Wide { instructions: InstructionSet, key: [u32; 8], stream: u64, counter: u64 },
 }
 
-impl Columns {
+impl ColumnOrderStream {
     /// Creates the stream. `plain` is the portable fallback, and must be at the start of the same key and
     /// stream.
     pub fn new(key: [u8; 32], stream: u64, plain: ChaCha20Rng) -> Self {
-        Self(match Instructions::available().next() {
-            Some(instructions) => Source::Wide { instructions, key: words_of(&key), stream, counter: 0 },
-            None => Source::Plain(plain),
+        Self(match InstructionSet::available().next() {
+            Some(instructions) => {
+                StreamBackend::Wide { instructions, key: words_of(&key), stream, counter: 0 }
+            }
+            None => StreamBackend::Plain(plain),
         })
     }
 
     /// Fills `words` with the next batch.
-    pub fn next(&mut self, words: &mut [u32; SHEAF]) {
+    pub fn next(&mut self, words: &mut [u32; BATCH_WORDS]) {
         match &mut self.0 {
-            Source::Plain(plain) => {
+            StreamBackend::Plain(plain) => {
                 for half in words.as_chunks_mut::<{ LANES * WORDS }>().0 {
                     for at in 0..LANES * WORDS {
                         half[at % WORDS * LANES + at / WORDS] = plain.next_u32();
                     }
                 }
             }
-            Source::Wide { instructions, key, stream, counter } => {
+            StreamBackend::Wide { instructions, key, stream, counter } => {
                 instructions.columns(key, *counter, *stream, words);
                 *counter = counter.wrapping_add(BLOCKS as u64);
             }
         }
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `BATCH_WORDS`")]
+pub const SHEAF: usize = BATCH_WORDS;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SimdChaCha20`")]
+pub type Wide = SimdChaCha20;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ColumnOrderStream`")]
+pub use self::ColumnOrderStream as Columns;
 
 #[cfg(test)]
 mod tests {
@@ -254,10 +270,10 @@ mod tests {
     #[cfg(target_arch = "x86_64")]
     fn the_bytes_are_those_of_the_plain_cipher() {
         let cases =
-            Instructions::available().flat_map(|with| [0, 7, u64::MAX - 3].map(|stream| (with, stream)));
+            InstructionSet::available().flat_map(|with| [0, 7, u64::MAX - 3].map(|stream| (with, stream)));
         for (instructions, stream) in cases {
             let key: [u8; 32] = std::array::from_fn(|i| (i * 37 + stream as usize % 91) as u8);
-            let mut ours = Wide::with(instructions, key, stream);
+            let mut ours = SimdChaCha20::with(instructions, key, stream);
             let mut plain = ChaCha20Rng::from_seed(key);
             plain.set_stream(stream);
             let mut bytes = [[0; 5000]; 2];
@@ -281,15 +297,16 @@ mod tests {
             plain.set_stream(9);
             plain
         };
-        let (mut here, mut anywhere) = (Columns::new([5; 32], 9, plain()), Columns(Source::Plain(plain())));
-        let (mut stream, mut words) = (plain(), [[0; SHEAF]; 2]);
+        let (mut here, mut anywhere) =
+            (ColumnOrderStream::new([5; 32], 9, plain()), ColumnOrderStream(StreamBackend::Plain(plain())));
+        let (mut stream, mut words) = (plain(), [[0; BATCH_WORDS]; 2]);
         for _ in 0..3 {
             here.next(&mut words[0]);
             anywhere.next(&mut words[1]);
             assert_eq!(words[0], words[1]);
-            let mut in_order = [0; SHEAF];
+            let mut in_order = [0; BATCH_WORDS];
             in_order.fill_with(|| stream.next_u32());
-            assert!((0..SHEAF).all(|at| {
+            assert!((0..BATCH_WORDS).all(|at| {
                 let (block, word) = (at / WORDS, at % WORDS);
                 in_order[at] == words[0][block / LANES * LANES * WORDS + word * LANES + block % LANES]
             }));
@@ -302,27 +319,27 @@ mod tests {
         let block = (1 << 32) - 21;
         let mut plain = ChaCha20Rng::from_seed([5; 32]);
         plain.set_word_pos(u128::from(block) * 16);
-        let mut columns = [0; SHEAF];
-        Columns(Source::Plain(plain.clone())).next(&mut columns);
-        let mask: Vec<i64> = (0..SHEAF).map(|_| plain.next_u64() as i64).collect();
-        for instructions in Instructions::available() {
+        let mut columns = [0; BATCH_WORDS];
+        ColumnOrderStream(StreamBackend::Plain(plain.clone())).next(&mut columns);
+        let mask: Vec<i64> = (0..BATCH_WORDS).map(|_| plain.next_u64() as i64).collect();
+        for instructions in InstructionSet::available() {
             let key = words_of(&[5; 32]);
-            let mut found = [0; SHEAF];
+            let mut found = [0; BATCH_WORDS];
             instructions.columns(&key, block, 0, &mut found);
             assert_eq!(found, columns, "{instructions:?}");
-            let mut masked = vec![0_i64; SHEAF];
+            let mut masked = vec![0_i64; BATCH_WORDS];
             instructions.apply::<_, true>(&key, block, &mut masked);
             assert_eq!(masked, mask, "{instructions:?}");
             instructions.apply::<_, false>(&key, block, &mut masked);
-            assert_eq!(masked, [0; SHEAF], "{instructions:?}");
+            assert_eq!(masked, [0; BATCH_WORDS], "{instructions:?}");
         }
     }
 
     #[test]
     #[cfg(target_arch = "x86_64")]
     fn the_counter_has_64_bits() {
-        for instructions in Instructions::available() {
-            let mut ours = Wide::with(instructions, [9; 32], 5);
+        for instructions in InstructionSet::available() {
+            let mut ours = SimdChaCha20::with(instructions, [9; 32], 5);
             let mut plain = ChaCha20Rng::from_seed([9; 32]);
             plain.set_stream(5);
             ours.counter = (1 << 32) - 21;

@@ -1,9 +1,10 @@
 //! Test workers and masking groups. A worker's keys are derived from its name, as in the golden vectors.
 
 use masks::{
-    Circle, Digest, FederationSecret, Identity, Introduction, MaskKey, Masked, Objection, Opening,
-    Participant, Receipt, Salt, Sealed, Signature, Terms, UploadSecret, VouchingKey, Width, bundle,
-    participant::{Action, Event, Owner, Record},
+    Digest, FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, Participant, ProtocolRefusal,
+    RoundParameters, Salt, ShareRequest, Signature, UploadMasking, UploadReceipt, UploadSecret,
+    UploadTrailer, WordWidth, WorkerKeys, WorkerSigningKey, bundle,
+    participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,97 +17,107 @@ pub(crate) fn digest(text: &str) -> Digest {
     blake3::hash(text.as_bytes()).into()
 }
 
-pub(crate) fn identity(name: &str) -> Identity {
-    Identity {
+pub(crate) fn identity(name: &str) -> WorkerKeys {
+    WorkerKeys {
         name: name.into(),
         mask_key: MaskKey::new(digest(&format!("{name} mask key"))),
-        vouching_key: VouchingKey::new(&digest(&format!("{name} vouching key"))),
+        vouching_key: WorkerSigningKey::new(&digest(&format!("{name} vouching key"))),
         federation: FederationSecret(digest("the hospitals' secret")),
     }
 }
 
-pub(crate) fn introduce(identity: &Identity) -> Introduction {
-    Introduction::new(RUN, &identity.name, &identity.mask_key, &identity.vouching_key)
+pub(crate) fn introduce(identity: &WorkerKeys) -> KeyAnnouncement {
+    KeyAnnouncement::new(RUN, &identity.name, &identity.mask_key, &identity.vouching_key)
 }
 
-pub(crate) fn members(names: &[&str]) -> Vec<Introduction> {
+pub(crate) fn members(names: &[&str]) -> Vec<KeyAnnouncement> {
     names.iter().map(|name| introduce(&identity(name))).collect()
 }
 
-pub(crate) fn terms(round: u64) -> Terms {
+pub(crate) fn terms(round: u64) -> RoundParameters {
     let length = LENGTH as u64;
-    Terms { run: RUN.into(), round, task: TASK, width: Width::Bits64, length, min_updates: 2 }
+    RoundParameters { run: RUN.into(), round, task: TASK, width: WordWidth::Bits64, length, min_updates: 2 }
 }
 
-pub(crate) fn circle(round: u64, names: &[&str]) -> Circle {
-    Circle::new(terms(round), members(names)).unwrap()
+pub(crate) fn circle(round: u64, names: &[&str]) -> MaskingGroup {
+    MaskingGroup::new(terms(round), members(names)).unwrap()
 }
 
 /// Returns a policy that accepts any worker and requires sums of at least three updates.
-pub(crate) fn owner() -> Owner {
-    Owner { least: 3, keys: BTreeMap::new(), is_closed: false }
+pub(crate) fn owner() -> GroupPolicy {
+    GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false }
 }
 
 pub(crate) fn worker(name: &str) -> Participant {
-    Participant::new(identity(name), owner(), Record::default())
+    Participant::new(identity(name), owner(), ParticipantRecord::default())
 }
 
 /// Returns the refusal in the last action, if there is one.
-pub(crate) fn objection(actions: &[Action]) -> Option<&Objection> {
+pub(crate) fn objection(actions: &[ParticipantAction]) -> Option<&ProtocolRefusal> {
     match actions.last()? {
-        Action::Decline { objection, .. } | Action::Object { objection, .. } => Some(objection),
+        ParticipantAction::Decline { objection, .. } | ParticipantAction::Object { objection, .. } => {
+            Some(objection)
+        }
         _ => None,
     }
 }
 
-pub(crate) fn trained(circle: &Circle, secret: &str) -> Event {
+pub(crate) fn trained(circle: &MaskingGroup, secret: &str) -> ParticipantEvent {
     let terms = circle.terms();
-    Event::Trained { round: terms.round, task: terms.task, secret: UploadSecret(digest(secret)) }
+    ParticipantEvent::Trained { round: terms.round, task: terms.task, secret: UploadSecret(digest(secret)) }
 }
 
 /// Makes `worker` upload for the group, with an upload secret derived from `secret`.
-pub(crate) fn upload(worker: &mut Participant, circle: &Circle, secret: &str) -> Result<Masked, Objection> {
-    for event in [Event::Members(Box::new(circle.clone())), trained(circle, secret)] {
+pub(crate) fn upload(
+    worker: &mut Participant,
+    circle: &MaskingGroup,
+    secret: &str,
+) -> Result<UploadMasking, ProtocolRefusal> {
+    for event in [ParticipantEvent::Members(Box::new(circle.clone())), trained(circle, secret)] {
         let actions = worker.handle(event);
         if let Some(objection) = objection(&actions) {
             return Err(objection.clone());
         }
-        if let Some(Action::Upload { masked, .. }) = actions.into_iter().next_back() {
+        if let Some(ParticipantAction::Upload { masked, .. }) = actions.into_iter().next_back() {
             return Ok(*masked);
         }
     }
     unreachable!("a worker uploads or declines")
 }
 
-pub(crate) fn receipt(circle: &Circle, masked: &Masked) -> Receipt {
-    Sealed::read(circle, &masked.sealed).unwrap().receipt()
+pub(crate) fn receipt(circle: &MaskingGroup, masked: &UploadMasking) -> UploadReceipt {
+    UploadTrailer::read(circle, &masked.sealed).unwrap().receipt()
 }
 
 pub(crate) fn vote(
     worker: &mut Participant,
     round: u64,
     salts: &BTreeMap<usize, Salt>,
-) -> Result<Signature, Objection> {
-    match worker.handle(Event::Close { round, salts: salts.clone() }).pop() {
-        Some(Action::Vote { signature, .. }) => Ok(signature),
-        Some(Action::Object { objection, .. }) => Err(objection),
+) -> Result<Signature, ProtocolRefusal> {
+    match worker.handle(ParticipantEvent::Close { round, salts: salts.clone() }).pop() {
+        Some(ParticipantAction::Vote { signature, .. }) => Ok(signature),
+        Some(ParticipantAction::Object { objection, .. }) => Err(objection),
         other => unreachable!("{other:?}"),
     }
 }
 
-pub(crate) fn reveal(worker: &mut Participant, round: u64, opening: Opening) -> Result<Vec<u8>, Objection> {
-    match worker.handle(Event::Open { round, opening }).pop() {
-        Some(Action::Reveal { shares, .. }) => Ok(shares),
-        Some(Action::Object { objection, .. }) => Err(objection),
+pub(crate) fn reveal(
+    worker: &mut Participant,
+    round: u64,
+    opening: ShareRequest,
+) -> Result<Vec<u8>, ProtocolRefusal> {
+    match worker.handle(ParticipantEvent::Open { round, opening }).pop() {
+        Some(ParticipantAction::Reveal { shares, .. }) => Ok(shares),
+        Some(ParticipantAction::Object { objection, .. }) => Err(objection),
         other => unreachable!("{other:?}"),
     }
 }
 
 /// A round in which all workers have uploaded.
 pub(crate) struct Round {
-    pub(crate) circle: Circle,
+    pub(crate) circle: MaskingGroup,
     pub(crate) workers: Vec<Participant>,
-    pub(crate) uploads: BTreeMap<usize, Masked>,
+    pub(crate) uploads: BTreeMap<usize, UploadMasking>,
 }
 
 impl Round {
@@ -118,7 +129,7 @@ impl Round {
         Self { circle, workers, uploads }
     }
 
-    pub(crate) fn receipts(&self, set: &[usize]) -> BTreeMap<usize, Receipt> {
+    pub(crate) fn receipts(&self, set: &[usize]) -> BTreeMap<usize, UploadReceipt> {
         set.iter().map(|index| (*index, receipt(&self.circle, &self.uploads[index]))).collect()
     }
 
@@ -136,11 +147,16 @@ impl Round {
     }
 
     /// Builds the share request that `helper` receives for `set`.
-    pub(crate) fn opening(&self, helper: usize, set: &[usize], votes: BTreeMap<usize, Signature>) -> Opening {
+    pub(crate) fn opening(
+        &self,
+        helper: usize,
+        set: &[usize],
+        votes: BTreeMap<usize, Signature>,
+    ) -> ShareRequest {
         let sealed =
-            |index: &usize| (*index, Sealed::read(&self.circle, &self.uploads[index].sealed).unwrap());
+            |index: &usize| (*index, UploadTrailer::read(&self.circle, &self.uploads[index].sealed).unwrap());
         let parts = set.iter().map(sealed).collect();
         let set = set.iter().copied().collect::<BTreeSet<usize>>();
-        Opening { set, votes, sealed: bundle(&self.circle, helper, &parts) }
+        ShareRequest { set, votes, sealed: bundle(&self.circle, helper, &parts) }
     }
 }

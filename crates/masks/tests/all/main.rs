@@ -1,9 +1,9 @@
 //! Tests of secure aggregation against its golden vectors, and of each protocol check.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod circles;
-mod closings;
 mod common;
-mod openings;
+mod masking_groups;
+mod share_release;
 mod specification;
+mod unmasking;
 mod vectors;

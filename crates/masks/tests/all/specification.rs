@@ -3,9 +3,10 @@
 
 use crate::common::{owner, receipt, reveal, vote};
 use masks::{
-    Circle, Digest, FederationSecret, Fingerprint, Identity, Introduction, MaskKey, Masked, Opening,
-    Participant, Sealed, Sizes, Terms, UploadSecret, VouchingKey, Width, bundle,
-    participant::{Action, Event, Record},
+    Digest, FederationSecret, Fingerprint, GroupSizes, KeyAnnouncement, MaskKey, MaskingGroup, Participant,
+    RoundParameters, ShareRequest, UploadMasking, UploadSecret, UploadTrailer, WordWidth, WorkerKeys,
+    WorkerSigningKey, bundle,
+    participant::{ParticipantAction, ParticipantEvent, ParticipantRecord},
     unmask,
 };
 use std::{
@@ -63,8 +64,9 @@ fn the_page_has_the_sizes_of_complete_groups() {
     assert!(table.len() > 5);
     for row in table {
         let members = row[0].parse().unwrap();
-        let sizes = Sizes::of(members).unwrap();
-        let found = [sizes.colluding, sizes.threshold(), sizes.least(members), members - sizes.threshold()];
+        let sizes = GroupSizes::for_members(members).unwrap();
+        let found =
+            [sizes.colluding, sizes.threshold(), sizes.min_set_size(members), members - sizes.threshold()];
         assert_eq!(row[1..], found.map(|number| number.to_string()), "{members} members");
     }
 }
@@ -90,15 +92,15 @@ fn the_page_has_the_sizes_and_failure_probabilities_of_every_sparse_group() {
     let mut next = 65;
     for row in rows("Groups of more than 64") {
         let last: usize = row[0].strip_prefix(&format!("{next} to ")).unwrap().parse().unwrap();
-        let sizes = Sizes::of(last).unwrap();
-        let Sizes { degree, helpers, colluding } = sizes;
+        let sizes = GroupSizes::for_members(last).unwrap();
+        let GroupSizes { degree, helpers, colluding } = sizes;
         assert_eq!(
             row[1..5],
             [degree, helpers, sizes.threshold(), colluding].map(|number| number.to_string())
         );
         let mut worst = [0.0_f64; 2];
         for members in next..=last {
-            assert_eq!(Sizes::of(members), Some(sizes));
+            assert_eq!(GroupSizes::for_members(members), Some(sizes));
             let in_gap = (3 * degree).div_ceil(4) - degree / 2;
             worst[0] = worst[0].max(members as f64 * tail(&ln_factorial, members, degree / 2, in_gap));
             worst[1] = worst[1].max(tail(&ln_factorial, members, helpers, colluding + 1));
@@ -109,7 +111,7 @@ fn the_page_has_the_sizes_and_failure_probabilities_of_every_sparse_group() {
         assert_eq!(row[5..], worst.map(rounded_up));
         next = last + 1;
     }
-    assert_eq!(Sizes::of(next), None);
+    assert_eq!(GroupSizes::for_members(next), None);
 }
 
 /// Named values, as the page prints them.
@@ -144,11 +146,11 @@ impl Vectors {
     }
 }
 
-fn identity(index: usize) -> Identity {
-    Identity {
+fn identity(index: usize) -> WorkerKeys {
+    WorkerKeys {
         name: format!("w{index:02}"),
         mask_key: MaskKey::new([index as u8 + 1; 32]),
-        vouching_key: VouchingKey::new(&[index as u8 + 101; 32]),
+        vouching_key: WorkerSigningKey::new(&[index as u8 + 101; 32]),
         federation: FederationSecret([255; 32]),
     }
 }
@@ -157,19 +159,19 @@ fn upload_secret(index: usize) -> Digest {
     [index as u8 + 201; 32]
 }
 
-fn group(members: usize, width: Width) -> Circle {
-    let task = masks::task("{}", 0.5, None, &BTreeMap::from([("w", (2, [170; 32]))]));
-    let terms = Terms { run: RUN.into(), round: ROUND, task, width, length: 5, min_updates: 3 };
-    let introduce = |own: Identity| Introduction::new(RUN, &own.name, &own.mask_key, &own.vouching_key);
-    Circle::new(terms, (0..members).map(identity).map(introduce).collect()).unwrap()
+fn group(members: usize, width: WordWidth) -> MaskingGroup {
+    let task = masks::task_digest("{}", 0.5, None, &BTreeMap::from([("w", (2, [170; 32]))]));
+    let terms = RoundParameters { run: RUN.into(), round: ROUND, task, width, length: 5, min_updates: 3 };
+    let introduce = |own: WorkerKeys| KeyAnnouncement::new(RUN, &own.name, &own.mask_key, &own.vouching_key);
+    MaskingGroup::new(terms, (0..members).map(identity).map(introduce).collect()).unwrap()
 }
 
-fn upload(group: &Circle, index: usize) -> (Participant, Masked) {
-    let mut worker = Participant::new(identity(index), owner(), Record::default());
-    worker.handle(Event::Members(Box::new(group.clone())));
+fn upload(group: &MaskingGroup, index: usize) -> (Participant, UploadMasking) {
+    let mut worker = Participant::new(identity(index), owner(), ParticipantRecord::default());
+    worker.handle(ParticipantEvent::Members(Box::new(group.clone())));
     let secret = UploadSecret(upload_secret(index));
-    match worker.handle(Event::Trained { round: ROUND, task: group.terms().task, secret }).pop() {
-        Some(Action::Upload { masked, .. }) => (worker, *masked),
+    match worker.handle(ParticipantEvent::Trained { round: ROUND, task: group.terms().task, secret }).pop() {
+        Some(ParticipantAction::Upload { masked, .. }) => (worker, *masked),
         other => panic!("{other:?}"),
     }
 }
@@ -178,7 +180,7 @@ fn prf(key: &Digest, label: &str, message: &[u8]) -> Digest {
     blake3::keyed_hash(key, &[label.as_bytes(), &[0], message].concat()).into()
 }
 
-fn add_keys(vectors: &mut Vectors, group: &Circle) {
+fn add_keys(vectors: &mut Vectors, group: &MaskingGroup) {
     let first = identity(0);
     let introduction = &group.members()[0];
     vectors.bytes("A[0]", introduction.mask_key);
@@ -202,7 +204,7 @@ fn add_keys(vectors: &mut Vectors, group: &Circle) {
     vectors.0.insert("fingerprint[0]".into(), Fingerprint(introduction.vouching_key).to_string());
 }
 
-fn add_round(vectors: &mut Vectors, group: &Circle) {
+fn add_round(vectors: &mut Vectors, group: &MaskingGroup) {
     let mut workers = BTreeMap::new();
     let mut uploads = BTreeMap::new();
     let mut sum = [0_i64; 5];
@@ -223,18 +225,23 @@ fn add_round(vectors: &mut Vectors, group: &Circle) {
     let receipts: BTreeMap<_, _> =
         uploads.iter().map(|(index, sent)| (*index, receipt(group, sent))).collect();
     let salts: BTreeMap<_, _> = receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect();
-    let parts =
-        uploads.iter().map(|(index, sent)| (*index, Sealed::read(group, &sent.sealed).unwrap())).collect();
+    let parts = uploads
+        .iter()
+        .map(|(index, sent)| (*index, UploadTrailer::read(group, &sent.sealed).unwrap()))
+        .collect();
     vectors.bytes("salt[0]", salts[&0]);
     vectors.bytes("C1[0,1]", &bundle(group, 1, &parts)[16..64]);
-    vectors.bytes("sid", group.closing(&salts));
+    vectors.bytes("sid", group.survivor_set_id(&salts));
     let votes: BTreeMap<_, _> =
         workers.iter_mut().map(|(helper, worker)| (*helper, vote(worker, ROUND, &salts).unwrap())).collect();
     vectors.bytes("vote[0]", &votes[&0]);
     let mut shares = BTreeMap::new();
     for (helper, worker) in &mut workers {
-        let opening =
-            Opening { set: SURVIVORS.into(), votes: votes.clone(), sealed: bundle(group, *helper, &parts) };
+        let opening = ShareRequest {
+            set: SURVIVORS.into(),
+            votes: votes.clone(),
+            sealed: bundle(group, *helper, &parts),
+        };
         shares.insert(*helper, reveal(worker, ROUND, opening).unwrap());
     }
     vectors.bytes("shares[1]", &shares[&1]);
@@ -243,7 +250,7 @@ fn add_round(vectors: &mut Vectors, group: &Circle) {
 }
 
 fn add_variants(vectors: &mut Vectors) {
-    let narrow = group(4, Width::Bits32);
+    let narrow = group(4, WordWidth::Bits32);
     vectors.bytes("gid32", narrow.id());
     for index in SURVIVORS {
         let mut words: Vec<i32> =
@@ -252,9 +259,9 @@ fn add_variants(vectors: &mut Vectors) {
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         vectors.bytes(&format!("y32[{index}]"), bytes);
     }
-    let sparse = group(65, Width::Bits64);
+    let sparse = group(65, WordWidth::Bits64);
     vectors.bytes("gid65", sparse.id());
-    vectors.numbers("helpers65", sparse.helping());
+    vectors.numbers("helpers65", sparse.helper_indices());
     vectors.numbers("N65[0]", &sparse.neighbours(0));
     vectors.bytes("trailer65[0]", blake3::hash(&upload(&sparse, 0).1.sealed).as_bytes());
 }
@@ -262,7 +269,7 @@ fn add_variants(vectors: &mut Vectors) {
 #[test]
 fn the_page_has_the_vectors_that_the_crate_computes() {
     let mut computed = Vectors::default();
-    let group = group(4, Width::Bits64);
+    let group = group(4, WordWidth::Bits64);
     add_keys(&mut computed, &group);
     add_round(&mut computed, &group);
     add_variants(&mut computed);

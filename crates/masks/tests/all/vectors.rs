@@ -2,10 +2,11 @@
 
 use crate::common::{identity, reveal, vote};
 use masks::{
-    Circle, Closing, Digest, Identity, Introduction, Masked, Masks, Objection, Opening, Participant, Sealed,
-    Secret, Sizes, Terms, UploadSecret, Width, Word, bundle,
-    closing::{self, Event as Heard},
-    participant::{Action, Event, Owner, Record},
+    Digest, GroupSizes, KeyAnnouncement, MaskSeedId, MaskingGroup, Masks, Participant, ProtocolRefusal,
+    RoundParameters, ShareRequest, UnmaskingPhase, UploadMasking, UploadSecret, UploadTrailer, Word,
+    WordWidth, WorkerKeys, bundle,
+    closing::{self, UnmaskingEvent as Heard},
+    participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,14 +41,14 @@ fn the_task_has_its_digest() {
     let task = &vectors()["task"];
     let vector = &task["vectors"][0];
     let told = BTreeMap::from([("w", (vector["length"].as_u64().unwrap(), bytes(&vector["digest"])))]);
-    let found = masks::task(task["spec"].as_str().unwrap(), 0.5, None, &told);
+    let found = masks::task_digest(task["spec"].as_str().unwrap(), 0.5, None, &told);
     assert_eq!(hex(found), task["task"]);
 }
 
 #[test]
 fn sparse_circles_have_the_shipped_sizes() {
     for row in list(&vectors()["standard"]) {
-        let sizes = Sizes::of(count(&row["members"])).unwrap();
+        let sizes = GroupSizes::for_members(count(&row["members"])).unwrap();
         let expected = ["degree", "helpers", "threshold"].map(|name| count(&row[name]));
         assert_eq!([sizes.degree, sizes.helpers, sizes.threshold()], expected);
     }
@@ -59,40 +60,47 @@ fn a_sparse_circle_has_its_order_and_its_helpers() {
     let names: Vec<String> = (0..120).map(|at| format!("w{at:03}")).collect();
     let introduce = |name: &String| {
         let identity = identity(name);
-        Introduction::new("many", name, &identity.mask_key, &identity.vouching_key)
+        KeyAnnouncement::new("many", name, &identity.mask_key, &identity.vouching_key)
     };
     let task =
         blake3::derive_key("starling secure aggregation v1 task", b"what an assignment tells everybody");
-    let terms =
-        Terms { run: "many".into(), round: 0, task, width: Width::Bits32, length: 50, min_updates: 60 };
-    let sizes = Sizes { degree: 24, helpers: 13, colluding: 4 };
-    let circle = Circle::with_sizes(terms, names.iter().map(introduce).collect(), sizes).unwrap();
+    let terms = RoundParameters {
+        run: "many".into(),
+        round: 0,
+        task,
+        width: WordWidth::Bits32,
+        length: 50,
+        min_updates: 60,
+    };
+    let sizes = GroupSizes { degree: 24, helpers: 13, colluding: 4 };
+    let circle = MaskingGroup::with_sizes(terms, names.iter().map(introduce).collect(), sizes).unwrap();
     let numbers = |name: &str| list(&graph[name]).iter().map(count).collect::<Vec<_>>();
     assert_eq!(hex(circle.id()), graph["circle"]);
-    assert_eq!(circle.helping(), numbers("helping"));
+    assert_eq!(circle.helper_indices(), numbers("helping"));
     assert_eq!(circle.neighbours(5), numbers("neighbours_of_5"));
     // Simulate a coordinator that drops all neighbours of one member.
     let others = (0..120).filter(|index| !circle.neighbours(5).contains(index)).collect::<BTreeSet<_>>();
-    assert!(matches!(circle.check_set(&others), Err(Objection::CutOff { .. })));
+    assert!(matches!(circle.check_set(&others), Err(ProtocolRefusal::CutOff { .. })));
 }
 
 /// One round of the golden vectors, run through the worker and coordinator state machines.
-struct Played<'a> {
+struct ReplayedRound<'a> {
     round: &'a Value,
-    circle: Circle,
+    circle: MaskingGroup,
     workers: Vec<Participant>,
     /// The trailer that each member uploaded.
     sealed: BTreeMap<usize, Vec<u8>>,
 }
 
-impl<'a> Played<'a> {
+impl<'a> ReplayedRound<'a> {
     fn new(round: &'a Value) -> Self {
-        let people: Vec<Identity> =
+        let people: Vec<WorkerKeys> =
             list(&round["members"]).iter().map(|member| identity(member["name"].as_str().unwrap())).collect();
         let run = round["run"].as_str().unwrap();
-        let introduce =
-            |worker: &Identity| Introduction::new(run, &worker.name, &worker.mask_key, &worker.vouching_key);
-        let members: Vec<Introduction> = people.iter().map(introduce).collect();
+        let introduce = |worker: &WorkerKeys| {
+            KeyAnnouncement::new(run, &worker.name, &worker.mask_key, &worker.vouching_key)
+        };
+        let members: Vec<KeyAnnouncement> = people.iter().map(introduce).collect();
         for (member, expected) in members.iter().zip(list(&round["members"])) {
             assert_eq!(hex(member.mask_key), expected["mask_public"]);
             assert_eq!(hex(member.vouching_key), expected["vouching_public"]);
@@ -100,17 +108,17 @@ impl<'a> Played<'a> {
         }
         let pair = people[0].mask_key.pair(&members[1].mask_key, &people[0].federation).unwrap();
         assert_eq!(hex(pair), round["pair_0_1"]);
-        let terms = Terms {
+        let terms = RoundParameters {
             run: run.into(),
             round: round["round"].as_u64().unwrap(),
             task: bytes(&round["task"]),
-            width: if round["bits"] == 64 { Width::Bits64 } else { Width::Bits32 },
+            width: if round["bits"] == 64 { WordWidth::Bits64 } else { WordWidth::Bits32 },
             length: round["length"].as_u64().unwrap(),
             min_updates: count(&round["least"]),
         };
-        let circle = Circle::new(terms, members).unwrap();
-        let owner = Owner { least: 3, keys: BTreeMap::new(), is_closed: false };
-        let worker = |identity| Participant::new(identity, owner.clone(), Record::default());
+        let circle = MaskingGroup::new(terms, members).unwrap();
+        let owner = GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false };
+        let worker = |identity| Participant::new(identity, owner.clone(), ParticipantRecord::default());
         let workers = people.into_iter().map(worker).collect();
         Self { round, circle, workers, sealed: BTreeMap::new() }
     }
@@ -120,7 +128,8 @@ impl<'a> Played<'a> {
         let silent = texts(&self.round["silent"]);
         let mut total = vec![W::wrap(0); count(&self.round["length"])];
         for (index, member) in list(&self.round["members"]).iter().enumerate() {
-            let accepted = self.workers[index].handle(Event::Members(Box::new(self.circle.clone())));
+            let accepted =
+                self.workers[index].handle(ParticipantEvent::Members(Box::new(self.circle.clone())));
             assert_eq!(accepted.len(), 1);
             if silent.contains(&member["name"].as_str().unwrap()) {
                 continue;
@@ -143,51 +152,58 @@ impl<'a> Played<'a> {
         total
     }
 
-    fn masked(&mut self, index: usize, member: &Value) -> Masked {
+    fn masked(&mut self, index: usize, member: &Value) -> UploadMasking {
         let worker = &mut self.workers[index];
         let secret = UploadSecret(bytes(&member["upload_secret"]));
         let (round, task) = (self.circle.terms().round, self.circle.terms().task);
-        match worker.handle(Event::Trained { round, task, secret }).pop() {
-            Some(Action::Upload { masked, .. }) => *masked,
+        match worker.handle(ParticipantEvent::Trained { round, task, secret }).pop() {
+            Some(ParticipantAction::Upload { masked, .. }) => *masked,
             other => panic!("{index} does not upload: {other:?}"),
         }
     }
 
     /// Runs the unmasking phase with the helpers that are online, and returns the masks to remove.
     fn open(&mut self) -> Masks {
-        let sealed: BTreeMap<usize, Sealed<'_>> =
-            self.sealed.iter().map(|(at, bytes)| (*at, Sealed::read(&self.circle, bytes).unwrap())).collect();
+        let sealed: BTreeMap<usize, UploadTrailer<'_>> = self
+            .sealed
+            .iter()
+            .map(|(at, bytes)| (*at, UploadTrailer::read(&self.circle, bytes).unwrap()))
+            .collect();
         let receipts: BTreeMap<_, _> = sealed.iter().map(|(at, sealed)| (*at, sealed.receipt())).collect();
         let salts: BTreeMap<_, _> = receipts.iter().map(|(at, receipt)| (*at, receipt.salt)).collect();
         for (at, salt) in &salts {
             assert_eq!(hex(salt), self.round["members"][at]["salt"]);
         }
-        assert_eq!(hex(self.circle.closing(&salts)), self.round["closing"]);
+        assert_eq!(hex(self.circle.survivor_set_id(&salts)), self.round["closing"]);
         let set: BTreeSet<usize> = salts.keys().copied().collect();
-        let mut closing = Closing::new(self.circle.clone(), receipts).unwrap();
+        let mut closing = UnmaskingPhase::new(self.circle.clone(), receipts).unwrap();
         let away = texts(&self.round["away"]);
         let there = (0..self.workers.len()).filter(|at| !away.contains(&self.circle.name(*at)));
-        let mut todo: Vec<closing::Action> = there.flat_map(|at| closing.handle(Heard::Joined(at))).collect();
+        let mut todo: Vec<closing::UnmaskingAction> =
+            there.flat_map(|at| closing.handle(Heard::Joined(at))).collect();
         while let Some(action) = todo.pop() {
             let round = self.circle.terms().round;
             let heard = match action {
-                closing::Action::AskVote(helper) => {
+                closing::UnmaskingAction::AskVote(helper) => {
                     let signature = vote(&mut self.workers[helper], round, &salts).unwrap();
                     if helper == 4 {
                         assert_eq!(hex(&signature), self.round["vote_of_elisabeth"]);
                     }
                     Heard::Voted { helper, signature }
                 }
-                closing::Action::AskShares { helper, votes } => {
-                    let opening =
-                        Opening { set: set.clone(), votes, sealed: bundle(&self.circle, helper, &sealed) };
+                closing::UnmaskingAction::AskShares { helper, votes } => {
+                    let opening = ShareRequest {
+                        set: set.clone(),
+                        votes,
+                        sealed: bundle(&self.circle, helper, &sealed),
+                    };
                     let shares = reveal(&mut self.workers[helper], round, opening).unwrap();
                     if helper == 4 {
                         self.compare(&set, &shares);
                     }
                     Heard::Revealed { helper, shares }
                 }
-                closing::Action::Unmask(masks) => return masks,
+                closing::UnmaskingAction::Unmask(masks) => return masks,
                 other => panic!("{other:?}"),
             };
             todo.extend(closing.handle(heard));
@@ -196,8 +212,8 @@ impl<'a> Played<'a> {
     }
 
     fn compare(&self, set: &BTreeSet<usize>, shares: &[u8]) {
-        let wanted = self.circle.wanted(set);
-        let name = |secret: &Secret| format!("{},{}", secret.of, secret.with.unwrap_or(secret.of));
+        let wanted = self.circle.required_seeds(set);
+        let name = |secret: &MaskSeedId| format!("{},{}", secret.of, secret.with.unwrap_or(secret.of));
         let found: BTreeMap<String, String> =
             wanted.iter().map(name).zip(shares.chunks(32).map(hex)).collect();
         assert_eq!(serde_json::to_value(found).unwrap(), self.round["shares_of_helper_4"]);
@@ -206,7 +222,7 @@ impl<'a> Played<'a> {
 
 /// Runs a round from the first upload to the unmasked sum.
 fn play<W: Integer>(round: &Value) {
-    let mut played = Played::new(round);
+    let mut played = ReplayedRound::new(round);
     let circle = &played.circle;
     let numbers = [circle.sizes().degree, circle.sizes().helpers, circle.sizes().threshold()];
     assert_eq!(numbers, ["degree", "helpers", "threshold"].map(|name| count(&round[name])));

@@ -31,7 +31,7 @@ pre{overflow:auto;background:#f6f7f8;padding:.6rem;font-size:13px}
 ";
 
 /// Wraps `body` in a complete HTML document.
-pub(crate) fn frame(title: &str, refresh: bool, body: &Markup) -> String {
+pub(crate) fn document(title: &str, refresh: bool, body: &Markup) -> String {
     let page = html! {
         (DOCTYPE)
         html lang="en" {
@@ -49,18 +49,18 @@ pub(crate) fn frame(title: &str, refresh: bool, body: &Markup) -> String {
 }
 
 /// Renders an error page.
-pub fn wrong(title: &str, why: &str) -> String {
-    frame(title, false, &html! { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } })
+pub fn error_page(title: &str, why: &str) -> String {
+    document(title, false, &html! { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } })
 }
 
 /// Renders a progress bar for `done` out of `due`.
-pub(crate) fn bar(done: u64, due: u64) -> Markup {
+pub(crate) fn progress_bar(done: u64, due: u64) -> Markup {
     let percent = (done as f64 / due.max(1) as f64 * 100.0).clamp(0.0, 100.0);
     html! { div class="bar" title=(format!("{done} of {due}")) { i style=(format!("width:{percent:.0}%")) {} } }
 }
 
 /// Renders pagination links for the list at `path`.
-pub(crate) fn turn(path: &str, page: usize, pages: usize) -> Markup {
+pub(crate) fn pagination(path: &str, page: usize, pages: usize) -> Markup {
     html! {
         @if pages > 1 {
             nav {
@@ -73,6 +73,14 @@ pub(crate) fn turn(path: &str, page: usize, pages: usize) -> Markup {
 }
 
 /// Embeds SVG without escaping. The SVG must come from this crate.
-pub(crate) fn picture(svg: &str) -> PreEscaped<&str> {
+pub(crate) fn inline_svg(svg: &str) -> PreEscaped<&str> {
     PreEscaped(svg)
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `error_page`")]
+pub fn wrong(title: &str, why: &str) -> String {
+    error_page(title, why)
 }

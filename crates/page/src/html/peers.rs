@@ -1,11 +1,11 @@
 //! The page that lists the peers of a decentralised run.
 
-use super::frame;
-use crate::peers::{HEADING, Peers, State};
+use super::document;
+use crate::peers::{HEADING, PeerLiveness, PeersView};
 use maud::html;
 
 /// Renders the peer list from an observer's latest view.
-pub fn peers(peers: &Peers) -> String {
+pub fn peers(peers: &PeersView) -> String {
     let title = peers.run.as_deref().unwrap_or("peers");
     let body = html! {
         nav { a href="/peers.json" { "JSON" } a href="/metrics" { "metrics" } }
@@ -14,17 +14,17 @@ pub fn peers(peers: &Peers) -> String {
         table {
             tr { @for name in HEADING { th { (name) } } }
             @for peer in &peers.peers {
-                tr class=(match peer.state { State::Alive => "", State::Suspect => "bad", State::Left => "dim" }) {
+                tr class=(match peer.state { PeerLiveness::Alive => "", PeerLiveness::Suspect => "bad", PeerLiveness::Left => "dim" }) {
                     @for cell in peer.cells() { td class="w" { (cell) } }
                 }
             }
         }
-        @for peer in peers.peers.iter().filter(|peer| peer.state == State::Suspect) {
+        @for peer in peers.peers.iter().filter(|peer| peer.state == PeerLiveness::Suspect) {
             p class="dim" {
                 (peer.name) ": " (peer.trouble.as_deref().unwrap_or("responds to this observer"))
                 @if !peer.suspected_by.is_empty() { "; not reached by " (peer.suspected_by.join(", ")) }
             }
         }
     };
-    frame(title, true, &body)
+    document(title, true, &body)
 }

@@ -1,31 +1,31 @@
 //! The detail page and the event log page of a run.
 
 use super::{
-    bar, frame, picture,
-    runs::{present, word},
+    document, inline_svg, progress_bar,
+    runs::{cohort_summary, state_label},
 };
 use crate::{
     plot,
     table::{best, bytes, instant, percent},
-    view::{Detail, Line, Privacy, Run},
+    view::{LogEntry, PrivacyView, RunDetailView, RunView},
 };
 use maud::{Markup, html};
-use proto::{event::Metrics, v1::RunState};
+use proto::{event::RoundMetrics, v1::RunState};
 
 /// Renders the detail page of a run.
-pub fn detail(detail: &Detail) -> String {
+pub fn detail(detail: &RunDetailView) -> String {
     let run = &detail.run;
     let id = &run.summary.id;
-    let drawn = plot::of_points(id, &run.points);
+    let drawn = plot::svg_from_points(id, &run.points);
     let body = html! {
         nav {
             a href="/" { "runs" } a href="/workers" { "workers" } a href=(format!("/runs/{id}/log")) { "events" }
             a href="/metrics" { "metrics" } a href=(format!("/runs/{id}.json")) { "JSON" }
         }
         h1 { (id) }
-        (facts(run, &detail.spec))
-        @if let Some(privacy) = &run.privacy { (promise(privacy)) }
-        @if let Ok(svg) = &drawn { h2 { "Curves" } (picture(svg)) }
+        (summary_section(run, &detail.spec))
+        @if let Some(privacy) = &run.privacy { (privacy_section(privacy)) }
+        @if let Ok(svg) = &drawn { h2 { "Curves" } (inline_svg(svg)) }
         (members(run))
         @if !run.rejections.is_empty() {
             h2 { "Rejected updates" }
@@ -41,11 +41,11 @@ pub fn detail(detail: &Detail) -> String {
         h2 { "Run file" }
         pre { (serde_json::to_string_pretty(&detail.spec).unwrap_or_default()) }
     };
-    frame(id, goes_on(run), &body)
+    document(id, is_active(run), &body)
 }
 
 /// Renders one page of a run's event log, starting at sequence number `from`.
-pub fn log(run: &Run, events: &[Line], from: u64, size: u64) -> String {
+pub fn log(run: &RunView, events: &[LogEntry], from: u64, size: u64) -> String {
     let id = &run.summary.id;
     let path = format!("/runs/{id}/log");
     let body = html! {
@@ -58,21 +58,21 @@ pub fn log(run: &Run, events: &[Line], from: u64, size: u64) -> String {
         p class="dim" { (run.events) " so far" }
         (lines(events))
     };
-    frame(&format!("events of {id}"), false, &body)
+    document(&format!("events of {id}"), false, &body)
 }
 
-fn goes_on(run: &Run) -> bool {
+fn is_active(run: &RunView) -> bool {
     matches!(run.summary.state(), RunState::Waiting | RunState::Running | RunState::Paused)
 }
 
-fn facts(run: &Run, spec: &serde_json::Value) -> Markup {
+fn summary_section(run: &RunView, spec: &serde_json::Value) -> Markup {
     let summary = &run.summary;
     html! {
         dl {
-            dt { "state" } dd { (word(summary.state)) @if !summary.reason.is_empty() { ": " (summary.reason) } }
-            dt { "rounds" } dd { (summary.committed) " of " (summary.rounds) " committed" (bar(summary.committed, summary.rounds)) }
+            dt { "state" } dd { (state_label(summary.state)) @if !summary.reason.is_empty() { ": " (summary.reason) } }
+            dt { "rounds" } dd { (summary.committed) " of " (summary.rounds) " committed" (progress_bar(summary.committed, summary.rounds)) }
             @if let Some(round) = run.cohort.round { dt { "round" } dd { (round) " is open" } }
-            @if !run.cohort.states.is_empty() || run.cohort.hidden { dt { "cohort" } dd { (present(run)) } }
+            @if !run.cohort.states.is_empty() || run.cohort.hidden { dt { "cohort" } dd { (cohort_summary(run)) } }
             @if let Some(last) = &run.last {
                 dt { "latest metrics" } dd { "round " (last.round) ", " (scores(last)) }
             }
@@ -91,7 +91,7 @@ fn facts(run: &Run, spec: &serde_json::Value) -> Markup {
     }
 }
 
-fn scores(line: &Metrics) -> String {
+fn scores(line: &RoundMetrics) -> String {
     let known = [
         ("accuracy", line.eval_accuracy.map(percent)),
         ("loss", line.eval_loss.map(|loss| format!("{loss:.4}"))),
@@ -107,7 +107,7 @@ fn scores(line: &Metrics) -> String {
     parts.join(", ")
 }
 
-fn promise(privacy: &Privacy) -> Markup {
+fn privacy_section(privacy: &PrivacyView) -> Markup {
     html! {
         h2 { "Privacy" }
         dl {
@@ -118,7 +118,7 @@ fn promise(privacy: &Privacy) -> Markup {
                     None => { span class="bad" { "not finite" } }
                 }
                 @match privacy.budget {
-                    Some(budget) => { " of " (budget) @if let Some(epsilon) = privacy.epsilon { (bar((epsilon * 1e6) as u64, (budget * 1e6) as u64)) } }
+                    Some(budget) => { " of " (budget) @if let Some(epsilon) = privacy.epsilon { (progress_bar((epsilon * 1e6) as u64, (budget * 1e6) as u64)) } }
                     None => { span class="dim" { ", without a budget" } }
                 }
             }
@@ -140,7 +140,7 @@ fn plain(value: impl serde::Serialize) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn members(run: &Run) -> Markup {
+fn members(run: &RunView) -> Markup {
     let cohort = &run.cohort;
     html! {
         @if !cohort.members.is_empty() {
@@ -158,7 +158,7 @@ fn members(run: &Run) -> Markup {
     }
 }
 
-fn rounds(lines: &[Metrics]) -> Markup {
+fn rounds(lines: &[RoundMetrics]) -> Markup {
     html! {
         table {
             tr { th class="n" { "round" } th { "scores" } @for name in ["updates", "rejected", "down", "up"] { th class="n" { (name) } } }
@@ -173,7 +173,7 @@ fn rounds(lines: &[Metrics]) -> Markup {
     }
 }
 
-fn lines(events: &[Line]) -> Markup {
+fn lines(events: &[LogEntry]) -> Markup {
     html! {
         table {
             tr { th class="n" { "event" } th { "time" } th { "description" } }

@@ -1,16 +1,16 @@
 //! The overview page: coordinator health, worker counts and the list of runs.
 
-use super::{bar, frame, turn};
+use super::{document, pagination, progress_bar};
 use crate::{
     describe::state,
-    plot::Point,
+    plot::PlotPoint,
     table::{bytes, percent},
-    view::{ListPage, Run, Site},
+    view::{CoordinatorView, ListPage, RunView},
 };
 use maud::{Markup, html};
 
 /// Renders the overview page.
-pub fn overview(site: &Site, runs: &ListPage<Run>) -> String {
+pub fn overview(site: &CoordinatorView, runs: &ListPage<RunView>) -> String {
     let body = html! {
         nav {
             a href="/" { "runs" } a href="/workers" { "workers" } a href="/metrics" { "metrics" }
@@ -23,13 +23,13 @@ pub fn overview(site: &Site, runs: &ListPage<Run>) -> String {
             p class="dim" { "No runs yet: " code { "starling run submit FILE" } }
         } @else {
             (table(&runs.items))
-            (turn("/", runs.page, runs.pages))
+            (pagination("/", runs.page, runs.pages))
         }
     };
-    frame("runs", true, &body)
+    document("runs", true, &body)
 }
 
-fn health(site: &Site) -> Markup {
+fn health(site: &CoordinatorView) -> Markup {
     html! {
         dl {
             dt { "state" }
@@ -48,7 +48,7 @@ fn health(site: &Site) -> Markup {
     }
 }
 
-fn table(runs: &[Run]) -> Markup {
+fn table(runs: &[RunView]) -> Markup {
     html! {
         table {
             tr {
@@ -61,12 +61,12 @@ fn table(runs: &[Run]) -> Markup {
     }
 }
 
-fn row(run: &Run) -> Markup {
+fn row(run: &RunView) -> Markup {
     let summary = &run.summary;
     let last = run.last.as_ref();
     let shown = |value: Option<String>| value.unwrap_or_else(|| "–".to_owned());
-    let newest = |of: fn(&Point) -> Option<f64>| run.points.iter().rev().find_map(of);
-    let score = run.points.iter().rev().find_map(Point::score).map(|(name, value)| match name {
+    let newest = |of: fn(&PlotPoint) -> Option<f64>| run.points.iter().rev().find_map(of);
+    let score = run.points.iter().rev().find_map(PlotPoint::score).map(|(name, value)| match name {
         "accuracy" => percent(value),
         name => format!("{name} {value:.4}"),
     });
@@ -75,10 +75,10 @@ fn row(run: &Run) -> Markup {
     html! {
         tr {
             td { a href=(format!("/runs/{}", summary.id)) { (summary.id) } br; span class="dim" { (summary.algorithm) " · " (summary.model) " · " (summary.data) } }
-            td { (word(summary.state)) @if !summary.reason.is_empty() { br; span class="dim" { (summary.reason) } } }
+            td { (state_label(summary.state)) @if !summary.reason.is_empty() { br; span class="dim" { (summary.reason) } } }
             td { (summary.committed) " of " (summary.rounds) }
-            td { (bar(summary.committed, summary.rounds)) }
-            td { (present(run)) }
+            td { (progress_bar(summary.committed, summary.rounds)) }
+            td { (cohort_summary(run)) }
             td class="n" { (shown(score)) }
             td class="n" { (shown(loss.map(|loss| format!("{loss:.4}")))) }
             td class="n" { (shown(epsilon.map(|epsilon| format!("{epsilon:.4}")))) }
@@ -91,7 +91,7 @@ fn row(run: &Run) -> Markup {
 }
 
 /// Renders a run state as a coloured label.
-pub(super) fn word(code: i32) -> Markup {
+pub(super) fn state_label(code: i32) -> Markup {
     let word = state(code);
     let class = match word {
         "failed" | "exhausted" => "bad",
@@ -102,7 +102,7 @@ pub(super) fn word(code: i32) -> Markup {
 }
 
 /// Renders the number of cohort members in each state for the current round.
-pub(super) fn present(run: &Run) -> Markup {
+pub(super) fn cohort_summary(run: &RunView) -> Markup {
     let cohort = &run.cohort;
     html! {
         @if cohort.hidden {
@@ -117,8 +117,8 @@ pub(super) fn present(run: &Run) -> Markup {
 
 /// Renders a sparkline. The y-axis runs from 0 to 1 for accuracy, and from 0 to the maximum for other
 /// metrics.
-fn spark(points: &[Point]) -> Markup {
-    let newest = points.iter().rev().find_map(Point::score);
+fn spark(points: &[PlotPoint]) -> Markup {
+    let newest = points.iter().rev().find_map(PlotPoint::score);
     let scores = points.iter().filter_map(|point| Some((point.round as f64, point.score()?)));
     let same = scores.filter(|(_, (name, _))| newest.is_some_and(|(of, _)| of == *name));
     let values: Vec<(f64, f64)> = same.map(|(round, (_, value))| (round, value)).collect();

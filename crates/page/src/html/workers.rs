@@ -1,15 +1,15 @@
 //! The page that lists workers.
 
-use super::{frame, turn};
+use super::{document, pagination};
 use crate::{
     describe::{worker_models, worker_state},
     table::ago,
-    view::Workers,
+    view::WorkerListView,
 };
 use maud::html;
 
 /// Renders one page of the worker list.
-pub fn workers(workers: &Workers) -> String {
+pub fn workers(workers: &WorkerListView) -> String {
     let census = workers.census;
     let part = &workers.part;
     let body = html! {
@@ -32,7 +32,7 @@ pub fn workers(workers: &Workers) -> String {
                 }
             }
         }
-        (turn("/workers", part.page, part.pages))
+        (pagination("/workers", part.page, part.pages))
     };
-    frame("workers", true, &body)
+    document("workers", true, &body)
 }

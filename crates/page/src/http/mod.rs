@@ -1,15 +1,15 @@
 //! A read-only HTTP/1.1 server for the dashboard, with strict resource limits.
 //!
 //! It accepts few connections, serves one request on each, and bounds the time and size of requests. A slow
-//! or misbehaving client loses only its own connection. The [`Door`] decides on TLS and access. Routing uses
+//! or misbehaving client loses only its own connection. The [`AccessPolicy`] decides on TLS and access. Routing uses
 //! axum, which generates 404 and 405 responses.
 
-mod beside;
+mod metrics_route;
 mod peers;
 mod query;
 
-pub use beside::with_metrics;
-pub use peers::of_peers;
+pub use metrics_route::with_metrics;
+pub use peers::peers_router;
 pub use query::number;
 
 use axum::{
@@ -25,7 +25,7 @@ use axum::{
 };
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use identity::{Handshakes, Identity, IdentityError, Socket};
+use identity::{HandshakeLimits, Identity, IdentityError, Socket};
 use rustls::ServerConfig;
 use std::{convert::Infallible, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 use tokio::{
@@ -41,7 +41,7 @@ use tower::ServiceExt;
 const CONNECTIONS: usize = 64;
 /// Timeout for the TLS handshake and for reading the request headers.
 const REQUEST: Duration = Duration::from_secs(5);
-/// Default timeout for producing a response. A [`Door`] can override it.
+/// Default timeout for producing a response. A [`AccessPolicy`] can override it.
 const ANSWER: Duration = Duration::from_secs(10);
 /// Extra time allowed for sending the request and reading the response.
 const TRANSFER: Duration = Duration::from_secs(20);
@@ -57,7 +57,7 @@ const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'n
 const ONLY_HERE: &str = "this page is for http://localhost and addresses of this machine only";
 
 /// Access policy of the server: TLS, authorisation and the response timeout.
-pub trait Door: Send + Sync + 'static {
+pub trait AccessPolicy: Send + Sync + 'static {
     /// Returns the TLS configuration, or `None` for plain HTTP.
     fn tls(&self) -> Option<Arc<ServerConfig>>;
 
@@ -75,9 +75,9 @@ pub trait Door: Send + Sync + 'static {
 
 /// Access policy without TLS or authentication.
 #[derive(Debug, Clone, Copy)]
-pub struct Open;
+pub struct OpenAccess;
 
-impl Door for Open {
+impl AccessPolicy for OpenAccess {
     fn tls(&self) -> Option<Arc<ServerConfig>> {
         None
     }
@@ -87,11 +87,11 @@ impl Door for Open {
     }
 }
 
-/// Like [`Open`], but with a custom response timeout.
+/// Like [`OpenAccess`], but with a custom response timeout.
 #[derive(Debug, Clone, Copy)]
-pub struct Unhurried(pub Duration);
+pub struct OpenAccessWithTimeout(pub Duration);
 
-impl Door for Unhurried {
+impl AccessPolicy for OpenAccessWithTimeout {
     fn tls(&self) -> Option<Arc<ServerConfig>> {
         None
     }
@@ -105,21 +105,21 @@ impl Door for Unhurried {
     }
 }
 
-struct Visitor {
+struct ClientConnection {
     io: Pin<Box<dyn Socket>>,
     /// The reason why access was denied, if it was.
     refused: Option<IdentityError>,
 }
 
 /// Serves requests until `stop` is cancelled.
-pub async fn serve(listener: TcpListener, router: Router, door: impl Door, stop: CancellationToken) {
+pub async fn serve(listener: TcpListener, router: Router, door: impl AccessPolicy, stop: CancellationToken) {
     // On loopback without TLS, reject other host names to prevent DNS rebinding attacks.
     let only_here = door.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let patience = door.patience();
     let door = Arc::new(door);
     let (sender, mut ready) = mpsc::channel(1);
     let open = move |io, _: SocketAddr| open(Arc::clone(&door), io);
-    let handshakes = Handshakes { at_once: CONNECTIONS, within: REQUEST };
+    let handshakes = HandshakeLimits { at_once: CONNECTIONS, within: REQUEST };
     let complain = |why: &str| tracing::debug!("the page: {why}");
     let accepting = tokio::spawn(identity::accept(listener, handshakes, open, complain, sender));
     let places = Arc::new(Semaphore::new(CONNECTIONS));
@@ -139,23 +139,24 @@ pub async fn serve(listener: TcpListener, router: Router, door: impl Door, stop:
         visits.spawn(async move {
             let _place = place;
             // A timeout only affects this client, so it needs no handling.
-            let _ = timeout(patience + TRANSFER, visit(visitor, router, only_here, patience)).await;
+            let _ =
+                timeout(patience + TRANSFER, serve_connection(visitor, router, only_here, patience)).await;
         });
     }
     accepting.abort();
     let _ = timeout(DRAIN, async { while visits.join_next().await.is_some() {} }).await;
 }
 
-async fn open<D: Door>(door: Arc<D>, io: impl Socket) -> Result<Visitor, IdentityError> {
+async fn open<D: AccessPolicy>(door: Arc<D>, io: impl Socket) -> Result<ClientConnection, IdentityError> {
     let (io, who): (Pin<Box<dyn Socket>>, _) = match door.tls() {
         None => (Box::pin(io), None),
-        Some(tls) => identity::secure(io, tls).await?,
+        Some(tls) => identity::accept_tls(io, tls).await?,
     };
-    Ok(Visitor { io, refused: door.admit(who.as_ref()).err() })
+    Ok(ClientConnection { io, refused: door.admit(who.as_ref()).err() })
 }
 
-async fn visit(visitor: Visitor, router: Router, only_here: bool, patience: Duration) {
-    let Visitor { io, refused } = visitor;
+async fn serve_connection(visitor: ClientConnection, router: Router, only_here: bool, patience: Duration) {
+    let ClientConnection { io, refused } = visitor;
     let service = service_fn(|request: Request<Incoming>| {
         let router = router.clone();
         let refused = refused.clone();
@@ -171,7 +172,7 @@ async fn visit(visitor: Visitor, router: Router, only_here: bool, patience: Dura
                     Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "this took too long; try again"),
                 },
             };
-            Ok::<_, Infallible>(guarded(answer))
+            Ok::<_, Infallible>(with_security_headers(answer))
         }
     });
     let served = http1::Builder::new()
@@ -199,7 +200,7 @@ fn is_local(headers: &HeaderMap) -> bool {
 }
 
 /// Adds security and caching headers to a response.
-fn guarded(mut answer: Response<Body>) -> Response<Body> {
+fn with_security_headers(mut answer: Response<Body>) -> Response<Body> {
     let said: [(HeaderName, &'static str); 4] = [
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -229,7 +230,7 @@ pub fn metrics(text: String) -> Response<Body> {
 
 /// Builds an HTML error response.
 pub fn failure(status: StatusCode, why: &str) -> Response<Body> {
-    content(status, "text/html; charset=utf-8", crate::html::wrong(&status.to_string(), why))
+    content(status, "text/html; charset=utf-8", crate::html::error_page(&status.to_string(), why))
 }
 
 /// Returns a 404 response, for use with [`Router::fallback`].
@@ -244,3 +245,20 @@ fn content(status: StatusCode, kind: &'static str, text: String) -> Response<Bod
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     answer
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `AccessPolicy`")]
+pub use self::AccessPolicy as Door;
+
+#[doc(hidden)]
+#[deprecated(note = "use `OpenAccess`")]
+pub use self::OpenAccess as Open;
+
+#[doc(hidden)]
+#[deprecated(note = "use `OpenAccessWithTimeout`")]
+pub use self::OpenAccessWithTimeout as Unhurried;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use peers::of_peers;

@@ -1,26 +1,26 @@
 //! Tests that pages, JSON and metrics escape untrusted text and stay small for long runs.
 
 use page::{
-    History,
-    html::{detail, log, overview, workers, wrong},
+    MetricsHistory,
+    html::{detail, error_page, log, overview, workers},
     metrics,
-    peers::{Peer, Peers, Said, State},
-    process::Usage,
+    peers::{PeerLiveness, PeerReport, PeerStatus, PeersView},
+    process::ResourceUsage,
     view::{
-        BrokenTransfers, Certificate, Cohort, Detail, Line, ListPage, Operation, Privacy, Run, Site, Worker,
-        Workers,
+        BrokenTransfers, CertificateExpiry, CohortView, CoordinatorView, ListPage, LogEntry,
+        OperationalMetrics, PrivacyView, RunDetailView, RunView, WorkerListView, WorkerView,
     },
 };
 use proto::{
     digest::Digest,
-    event::Metrics,
+    event::RoundMetrics,
     v1::{BestRound, CohortMember, ModelOffer, RunState, RunSummary, WorkerSummary},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the metrics of a typical successful round.
-fn line(round: u64, accuracy: f64) -> Metrics {
-    Metrics {
+fn line(round: u64, accuracy: f64) -> RoundMetrics {
+    RoundMetrics {
         seconds: 12.34,
         participants: 4,
         rejected: 1,
@@ -29,7 +29,7 @@ fn line(round: u64, accuracy: f64) -> Metrics {
         eval_accuracy: Some(accuracy),
         bytes_down: 1_740_000,
         bytes_up: 999,
-        ..Metrics::new(round, Digest::of(b"m"))
+        ..RoundMetrics::new(round, Digest::hash(b"m"))
     }
 }
 
@@ -40,7 +40,7 @@ fn evil() -> String {
 }
 
 /// Returns a run with markup injected into every text field.
-fn run() -> Run {
+fn run() -> RunView {
     let summary = RunSummary {
         id: evil(),
         name: evil(),
@@ -56,7 +56,7 @@ fn run() -> Run {
         notes: vec![evil()],
     };
     let member = CohortMember { worker: evil(), state: evil(), progress: evil() };
-    let cohort = Cohort {
+    let cohort = CohortView {
         hidden: false,
         round: Some(3),
         opened_ms: Some(1_500_000_000_250),
@@ -64,9 +64,9 @@ fn run() -> Run {
         states: BTreeMap::from([(evil(), 7)]),
         members: vec![member],
     };
-    let privacy = Privacy {
+    let privacy = PrivacyView {
         dataset: evil(),
-        unit: privacy::Unit::Client,
+        unit: privacy::PrivacyUnit::Client,
         adjacency: privacy::Adjacency::ZeroOut,
         mechanism: evil(),
         sampling: evil().into(),
@@ -78,23 +78,24 @@ fn run() -> Run {
         releases: 3,
         resets: 0,
     };
-    let mut history = History::default();
+    let mut history = MetricsHistory::default();
     (0..3).for_each(|round| history.push(&line(round, 0.5)));
     let rejections = BTreeMap::from([(evil(), 2)]);
-    let mut run = Run { summary, cohort, rejections, privacy: Some(privacy), events: 9, ..Run::default() };
-    run.remember(&history);
+    let mut run =
+        RunView { summary, cohort, rejections, privacy: Some(privacy), events: 9, ..RunView::default() };
+    run.copy_history(&history);
     run
 }
 
 fn pages() -> Vec<String> {
-    let event = Line { sequence: 1, time_ms: 0, text: evil(), body: evil().into() };
-    let run_detail = Detail {
+    let event = LogEntry { sequence: 1, time_ms: 0, text: evil(), body: evil().into() };
+    let run_detail = RunDetailView {
         run: run(),
         spec: serde_json::json!({ evil(): evil() }),
         metrics: vec![line(2, 0.5)],
         events: vec![event.clone()],
     };
-    let site = Site { trouble: vec![evil()], version: evil(), ..Site::default() };
+    let site = CoordinatorView { trouble: vec![evil()], version: evil(), ..CoordinatorView::default() };
     let worker = WorkerSummary {
         name: evil(),
         program: evil(),
@@ -108,8 +109,8 @@ fn pages() -> Vec<String> {
         overview(&site, &ListPage { items: vec![run()], page: 1, pages: 1 }),
         detail(&run_detail),
         log(&run(), &[event], 0, 1),
-        workers(&Workers { part, ..Workers::default() }),
-        wrong(EVIL, EVIL),
+        workers(&WorkerListView { part, ..WorkerListView::default() }),
+        error_page(EVIL, EVIL),
     ]
 }
 
@@ -124,24 +125,24 @@ fn what_strangers_write_is_never_markup() {
 
 #[test]
 fn a_run_under_way_says_how_far_it_is() {
-    let page = detail(&Detail { run: run(), ..Detail::default() });
+    let page = detail(&RunDetailView { run: run(), ..RunDetailView::default() });
     for want in
         ["3 of 9 committed", "3 is open", "1.250000 of 2", "5.2 MB down", "3 updates", "<svg", "refresh"]
     {
         assert!(page.contains(want), "{want}: {page}");
     }
-    let page = overview(&Site::default(), &ListPage { items: vec![run()], page: 1, pages: 1 });
+    let page = overview(&CoordinatorView::default(), &ListPage { items: vec![run()], page: 1, pages: 1 });
     for want in ["50.00 %", "1.2500", "<polyline", "not serving", "7 &lt;script"] {
         assert!(page.contains(want), "{want}: {page}");
     }
-    let empty = overview(&Site::default(), &ListPage::of(Vec::new(), 3, 5));
+    let empty = overview(&CoordinatorView::default(), &ListPage::new(Vec::new(), 3, 5));
     assert!(empty.contains("No runs yet"), "{empty}");
 }
 
 #[test]
 fn metrics_are_in_order_and_escaped() {
-    let site = Site { serving: true, ..Site::default() };
-    let told = || metrics::of_site(&site, &operation(), &[run(), Run::default()]);
+    let site = CoordinatorView { serving: true, ..CoordinatorView::default() };
+    let told = || metrics::encode_coordinator(&site, &operation(), &[run(), RunView::default()]);
     let text = told();
     assert_eq!(text, told());
     assert!(text.contains("starling_epsilon{run=\"<script>alert(\\\"1\\\")</script>&'\"} 1.25"), "{text}");
@@ -155,25 +156,25 @@ fn metrics_are_in_order_and_escaped() {
 }
 
 /// Returns coordinator data with every field set.
-fn operation() -> Operation {
-    let usage = Usage {
+fn operation() -> OperationalMetrics {
+    let usage = ResourceUsage {
         resident_bytes: Some(1),
         cpu_seconds: Some(1.5),
         open_files: Some(3),
         open_files_max: Some(1_024),
         started_s: Some(1.5e9),
     };
-    Operation {
-        certificates: vec![Certificate { role: "worker", name: evil(), ends_s: 1_600_000_000 }],
+    OperationalMetrics {
+        certificates: vec![CertificateExpiry { role: "worker", name: evil(), ends_s: 1_600_000_000 }],
         seen_ms: BTreeMap::from([("w-1".to_owned(), 1_500_000_000_000), ("w-2".to_owned(), 0)]),
         usage,
-        ..Operation::default()
+        ..OperationalMetrics::default()
     }
 }
 
 #[test]
 fn times_are_seconds_since_1970() {
-    let text = metrics::of_site(&Site::default(), &operation(), &[run()]);
+    let text = metrics::encode_coordinator(&CoordinatorView::default(), &operation(), &[run()]);
     for want in [
         "starling_worker_last_seen_timestamp_seconds{worker=\"w-1\"} 1500000000.0",
         "process_start_time_seconds 1500000000.0",
@@ -186,7 +187,7 @@ fn times_are_seconds_since_1970() {
     assert!(!text.contains("w-2"), "nobody knows when it was seen: {text}");
     let mut over = run();
     over.summary.state = RunState::Finished.into();
-    let text = metrics::of_site(&Site::default(), &operation(), &[over]);
+    let text = metrics::encode_coordinator(&CoordinatorView::default(), &operation(), &[over]);
     assert!(!text.contains("starling_round_deadline"), "{text}");
 }
 
@@ -194,8 +195,12 @@ fn times_are_seconds_since_1970() {
 fn counters_are_there_before_they_count() {
     let summary = RunSummary { id: "r-1".to_owned(), ..RunSummary::default() };
     let broken = Some(BrokenTransfers::default());
-    let new = Run { summary, broken, void_rounds: Some(0), ..Run::default() };
-    let text = metrics::of_site(&Site::default(), &Operation::default(), std::slice::from_ref(&new));
+    let new = RunView { summary, broken, void_rounds: Some(0), ..RunView::default() };
+    let text = metrics::encode_coordinator(
+        &CoordinatorView::default(),
+        &OperationalMetrics::default(),
+        std::slice::from_ref(&new),
+    );
     for want in [
         "starling_store_errors_total 0.0",
         "starling_enrolments_refused_total 0.0",
@@ -205,33 +210,35 @@ fn counters_are_there_before_they_count() {
     ] {
         assert!(text.contains(want), "{want}: {text}");
     }
-    let secret = Run { cohort: Cohort { hidden: true, ..Cohort::default() }, broken: None, ..new };
-    let text = metrics::of_site(&Site::default(), &Operation::default(), &[secret]);
+    let secret =
+        RunView { cohort: CohortView { hidden: true, ..CohortView::default() }, broken: None, ..new };
+    let text =
+        metrics::encode_coordinator(&CoordinatorView::default(), &OperationalMetrics::default(), &[secret]);
     assert!(!text.contains("rejected_total{") && !text.contains("broken_total{"), "{text}");
 }
 
 /// Returns the combined metrics of every kind of process.
 fn everything() -> String {
-    let newest = Metrics {
+    let newest = RoundMetrics {
         federated_loss: Some(0.5),
         federated_accuracy: Some(0.5),
         eval_metrics: BTreeMap::from([("auc".to_owned(), 0.5)]),
         ..line(3, 0.5)
     };
-    let mut history = History::default();
+    let mut history = MetricsHistory::default();
     history.push(&newest);
     let broken = Some(BrokenTransfers::default());
-    let mut run = Run { commit_seconds: Some(0.5), broken, void_rounds: Some(0), ..run() };
-    run.remember(&history);
-    let site = Site { free_bytes: Some(1), ..Site::default() };
-    let worker = Worker {
+    let mut run = RunView { commit_seconds: Some(0.5), broken, void_rounds: Some(0), ..run() };
+    run.copy_history(&history);
+    let site = CoordinatorView { free_bytes: Some(1), ..CoordinatorView::default() };
+    let worker = WorkerView {
         jobs: vec![("train", 0)],
         queries: vec![("ward".to_owned(), 0)],
         certificate: operation().certificates.pop(),
-        ..Worker::default()
+        ..WorkerView::default()
     };
     let one = Some(1.0);
-    let said = Said {
+    let said = PeerReport {
         phase: None,
         round: Some(1),
         rounds: Some(2),
@@ -248,18 +255,20 @@ fn everything() -> String {
         bytes_received: Some(1),
         epsilon: one,
     };
-    let peer = Peer {
+    let peer = PeerStatus {
         name: "p-1".to_owned(),
         address: String::new(),
         incarnation: 1,
-        state: State::Alive,
+        state: PeerLiveness::Alive,
         suspected_by: Vec::new(),
         last_heard_s: one,
         trouble: None,
         said,
     };
-    let peers = Peers { peers: vec![peer], ..Peers::default() };
-    metrics::of_site(&site, &operation(), &[run]) + &metrics::of_worker(&worker) + &peers.metrics()
+    let peers = PeersView { peers: vec![peer], ..PeersView::default() };
+    metrics::encode_coordinator(&site, &operation(), &[run])
+        + &metrics::encode_worker(&worker)
+        + &peers.metrics()
 }
 
 #[test]
@@ -278,14 +287,14 @@ fn the_manual_lists_every_metric_and_no_other() {
 
 #[test]
 fn lists_come_in_parts() {
-    let part = ListPage::of((0..23).collect(), 3, 10);
+    let part = ListPage::new((0..23).collect(), 3, 10);
     assert_eq!((part.items, part.page, part.pages), (vec![20, 21, 22], 3, 3));
-    assert_eq!(ListPage::of((0..23).collect(), 0, 10).items.len(), 10);
-    assert_eq!(ListPage::of((0..23).collect(), usize::MAX, 10).page, 3);
-    assert_eq!(ListPage::<u8>::of(Vec::new(), 9, 10).pages, 1);
-    let middle = workers(&Workers {
+    assert_eq!(ListPage::new((0..23).collect(), 0, 10).items.len(), 10);
+    assert_eq!(ListPage::new((0..23).collect(), usize::MAX, 10).page, 3);
+    assert_eq!(ListPage::<u8>::new(Vec::new(), 9, 10).pages, 1);
+    let middle = workers(&WorkerListView {
         part: ListPage { page: 2, pages: 3, ..ListPage::default() },
-        ..Workers::default()
+        ..WorkerListView::default()
     });
     assert!(middle.contains("/workers?page=1") && middle.contains("/workers?page=3"), "{middle}");
 }
@@ -295,7 +304,7 @@ const MOST: usize = 256;
 
 #[test]
 fn a_long_run_is_a_short_curve_and_exact_sums() {
-    let mut history = History::default();
+    let mut history = MetricsHistory::default();
     let rounds = 10_000;
     for round in 0..rounds {
         // Evaluate only every tenth round, as many runs do.
@@ -322,7 +331,7 @@ fn a_long_run_is_a_short_curve_and_exact_sums() {
 
 #[test]
 fn few_rounds_are_all_there() {
-    let mut history = History::default();
+    let mut history = MetricsHistory::default();
     (0..MOST as u64).for_each(|round| history.push(&line(round, 0.5)));
     assert_eq!(history.points().len(), MOST);
     assert_eq!(history.last().map(|line| line.round), Some(MOST as u64 - 1));
@@ -333,14 +342,15 @@ fn few_rounds_are_all_there() {
 
 #[test]
 fn a_run_that_predicts_a_number_shows_its_error_among_the_runs() {
-    let mut history = History::default();
+    let mut history = MetricsHistory::default();
     for (round, error) in [(0, 4.5), (1, 2.25)] {
         let named = BTreeMap::from([("mae".to_owned(), error), ("r2".to_owned(), 0.5)]);
-        let judged = Metrics { eval_accuracy: None, eval_metrics: named, ..line(round, 0.5) };
-        history.push(&Metrics { federated_accuracy: None, ..judged });
+        let judged = RoundMetrics { eval_accuracy: None, eval_metrics: named, ..line(round, 0.5) };
+        history.push(&RoundMetrics { federated_accuracy: None, ..judged });
     }
-    let mut run = Run { summary: RunSummary { id: "r-1".into(), ..RunSummary::default() }, ..Run::default() };
-    run.remember(&history);
-    let page = overview(&Site::default(), &ListPage { items: vec![run], page: 1, pages: 1 });
+    let mut run =
+        RunView { summary: RunSummary { id: "r-1".into(), ..RunSummary::default() }, ..RunView::default() };
+    run.copy_history(&history);
+    let page = overview(&CoordinatorView::default(), &ListPage { items: vec![run], page: 1, pages: 1 });
     assert!(page.contains("mae 2.2500") && page.contains("1.0,1.0 119.0,12.0"), "{page}");
 }

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
 use axum::{Router, routing::get};
-use page::http::{Unhurried, serve};
+use page::http::{OpenAccessWithTimeout, serve};
 use std::{future::pending, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -17,7 +17,7 @@ async fn an_answer_may_take_as_long_as_its_door_says() {
     let address = listener.local_addr().unwrap();
     let routes = Router::new().route("/", get(pending::<&str>));
     let moment = Duration::from_millis(1);
-    tokio::spawn(serve(listener, routes, Unhurried(moment), CancellationToken::new()));
+    tokio::spawn(serve(listener, routes, OpenAccessWithTimeout(moment), CancellationToken::new()));
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes()).await.unwrap();
     let mut answer = String::new();

@@ -1,19 +1,22 @@
 //! The simulated peers: their state machines, driver state and local training.
 
 use crate::{
-    parallel::in_order,
-    training::{STEP_MS, Setup, Shares, SimulationError, client_name},
+    parallel::parallel_map,
+    training::{ClientShards, STEP_MS, SimulationError, SimulationSetup, client_name},
 };
 use algorithms::Vector;
 use engine::Model;
 use gossip::{
-    Schedule,
-    machine::{Action, Done, Event, Machine, Member, Membership, OwnRequest, State, TrainRequest},
+    MixingSchedule,
+    machine::{
+        CustomRequest, Member, Membership, PeerAction, PeerEvent, PeerMachine, PeerState, TrainRequest,
+        TrainResult,
+    },
     sketch::sketch,
 };
 use proto::{
-    peers::id_of,
-    spec::{Mixing, RunSpec},
+    peers::peer_id,
+    spec::{MixingSpec, RunSpec},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -22,7 +25,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use training::{LocalResult, TrainError, local_run, model_for, packing_seed, steps_due};
-use worker::peer::{Form, OwnRound, PeerRound, answer, difference_seed};
+use worker::peer::{CustomPeerRound, PeerRound, WireFormat, answer, difference_seed};
 
 /// Number of rounds before an evaluation in which large models are sketched, to predict the consensus
 /// distance.
@@ -32,8 +35,8 @@ const SMALL: usize = 200_000;
 
 /// A simulated peer.
 #[derive(Debug)]
-pub(super) struct Node {
-    pub(super) machine: Machine<f32>,
+pub(super) struct SimulatedPeer {
+    pub(super) machine: PeerMachine<f32>,
     pub(super) name: String,
     /// Index of the peer's data shard.
     pub(super) share: usize,
@@ -45,7 +48,7 @@ pub(super) struct Node {
 
 /// Durable state of a peer.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Memory<M = State<f32>> {
+pub(super) struct PeerSnapshot<M = PeerState<f32>> {
     machine: M,
     last_end: Option<Vec<f32>>,
     trained: (Vec<f32>, f64),
@@ -53,43 +56,43 @@ pub(super) struct Memory<M = State<f32>> {
 
 /// A computation that a peer's state machine has requested.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Work {
+pub(super) enum PeerTask {
     /// An extra mixing step within a round, without training.
     Idle,
     /// Local training for the given round.
     Local(u64, Box<TrainRequest<f32>>),
     /// A round of a custom algorithm.
-    Own(u64, Box<OwnRequest<f32>>),
+    Own(u64, Box<CustomRequest<f32>>),
 }
 
 /// Result of local training.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Finished {
-    pub(super) done: Done<f32>,
+pub(super) struct PeerTaskResult {
+    pub(super) done: TrainResult<f32>,
     /// Sketch of the update, mean loss, and the final weights if relaxed initialisation needs them.
     facts: Option<(Vec<f32>, f64, Option<Vec<f32>>)>,
 }
 
 /// All peers, sorted by id as the topology expects.
 #[derive(Debug)]
-pub(super) struct Fleet {
+pub(super) struct SimulatedPeers {
     pub(super) spec: Arc<RunSpec>,
-    pub(super) mixing: Mixing,
-    pub(super) schedule: Schedule,
+    pub(super) mixing: MixingSpec,
+    pub(super) schedule: MixingSchedule,
     pub(super) model: Model,
-    pub(super) shares: Shares,
+    pub(super) shares: ClientShards,
     pub(super) threads: usize,
-    nodes: Vec<Mutex<Node>>,
+    nodes: Vec<Mutex<SimulatedPeer>>,
     places: BTreeMap<u64, usize>,
-    form: Form,
+    form: WireFormat,
     /// The initial model of every peer.
     origin: Vector,
 }
 
-impl Fleet {
+impl SimulatedPeers {
     /// Creates all peers in their initial state.
-    pub(super) fn new(setup: &Setup) -> Result<Self, SimulationError> {
-        let Setup { spec, train, .. } = setup;
+    pub(super) fn new(setup: &SimulationSetup) -> Result<Self, SimulationError> {
+        let SimulationSetup { spec, train, .. } = setup;
         let wrong = |text: String| SimulationError::Setup(text);
         let mixing = spec.mixing().map_err(|error| wrong(error.to_string()))?;
         let n = mixing.nodes;
@@ -102,27 +105,27 @@ impl Fleet {
                     .into(),
             ));
         }
-        let shares = Shares::of_run(spec, train, n)?;
+        let shares = ClientShards::from_spec(spec, train, n)?;
         let model = model_for(spec, train).map_err(|error| wrong(error.to_string()))?;
-        let model = model.placed(&setup.placement);
+        let model = model.with_placement(&setup.placement);
         let shapes: Vec<Vec<usize>> = model.tensors().iter().map(|tensor| tensor.shape.clone()).collect();
-        let form = Form::new(&mixing, &shapes).map_err(|error| wrong(error.to_string()))?;
-        let origin = Arc::new(model.initial(spec.seed));
+        let form = WireFormat::new(&mixing, &shapes).map_err(|error| wrong(error.to_string()))?;
+        let origin = Arc::new(model.initial_weights(spec.seed));
         let mut nodes = Vec::with_capacity(n);
-        let member = |share: usize| Member { id: id_of(&client_name(share)), incarnation: 0 };
+        let member = |share: usize| Member { id: peer_id(&client_name(share)), incarnation: 0 };
         let mut members = Membership::new((0..n).map(member));
         if mixing.config.weighted {
-            (0..n).for_each(|share| members.weigh(member(share), shares.size(share) as u64));
+            (0..n).for_each(|share| members.set_examples(member(share), shares.size(share) as u64));
         }
         for share in 0..n {
             let config = mixing.config.clone();
             let model = origin.as_ref().clone();
-            let machine = Machine::begin(config, member(share), members.clone(), 0, model);
+            let machine = PeerMachine::begin(config, member(share), members.clone(), 0, model);
             let machine = machine.map_err(|error| wrong(error.to_string()))?;
-            let machine = machine.from_origin(&origin).with_own(mixing.beside());
+            let machine = machine.from_origin(&origin).with_custom_algorithm(mixing.extra_vectors());
             let name = client_name(share);
             let trained = (Vec::new(), 0.0);
-            nodes.push(Node { machine, name, share, last_end: None, trained });
+            nodes.push(SimulatedPeer { machine, name, share, last_end: None, trained });
         }
         nodes.sort_by_key(|node| node.machine.me().id);
         let places = nodes.iter().enumerate().map(|(at, node)| (node.machine.me().id, at)).collect();
@@ -141,21 +144,21 @@ impl Fleet {
     }
 
     /// Calls `write` with the durable state of all peers.
-    pub(super) fn memories<T>(&self, write: impl FnOnce(&[Memory<&State<f32>>]) -> T) -> T {
-        let nodes: Vec<MutexGuard<'_, Node>> = (0..self.len()).map(|at| self.node(at)).collect();
-        let memory = |node: &'_ Node| (node.last_end.clone(), node.trained.clone());
+    pub(super) fn with_snapshots<T>(&self, write: impl FnOnce(&[PeerSnapshot<&PeerState<f32>>]) -> T) -> T {
+        let nodes: Vec<MutexGuard<'_, SimulatedPeer>> = (0..self.len()).map(|at| self.node(at)).collect();
+        let memory = |node: &'_ SimulatedPeer| (node.last_end.clone(), node.trained.clone());
         let all = nodes.iter().map(|node| {
             let (last_end, trained) = memory(node);
-            Memory { machine: node.machine.state(), last_end, trained }
+            PeerSnapshot { machine: node.machine.state(), last_end, trained }
         });
         write(&all.collect::<Vec<_>>())
     }
 
     /// Restores all peers from a checkpoint.
-    pub(super) fn remember(&mut self, memories: Vec<Memory>) -> Result<(), SimulationError> {
-        for (node, Memory { machine, last_end, trained }) in self.nodes.iter_mut().zip(memories) {
+    pub(super) fn restore(&mut self, memories: Vec<PeerSnapshot>) -> Result<(), SimulationError> {
+        for (node, PeerSnapshot { machine, last_end, trained }) in self.nodes.iter_mut().zip(memories) {
             let node = node.get_mut().unwrap_or_else(PoisonError::into_inner);
-            let machine = Machine::resume(self.mixing.config.clone(), machine);
+            let machine = PeerMachine::resume(self.mixing.config.clone(), machine);
             node.machine = machine.map_err(|error| SimulationError::Failed(error.to_string()))?;
             (node.last_end, node.trained) = (last_end, trained);
         }
@@ -166,22 +169,22 @@ impl Fleet {
         self.nodes.len()
     }
 
-    pub(super) fn node(&self, at: usize) -> MutexGuard<'_, Node> {
+    pub(super) fn node(&self, at: usize) -> MutexGuard<'_, SimulatedPeer> {
         self.nodes[at].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the index of the peer with this id.
-    pub(super) fn place(&self, id: u64) -> Option<usize> {
+    pub(super) fn index_of(&self, id: u64) -> Option<usize> {
         self.places.get(&id).copied()
     }
 
     /// Returns the work that a peer's state machine requests, or `None` if the peer has no push-sum weight.
-    pub(super) fn order(&self, at: usize, round: u64) -> Option<Work> {
+    pub(super) fn next_task(&self, at: usize, round: u64) -> Option<PeerTask> {
         let node = self.node(at);
-        if let Some(request) = node.machine.own_request() {
-            return Some(Work::Own(round, Box::new(request)));
+        if let Some(request) = node.machine.custom_request() {
+            return Some(PeerTask::Own(round, Box::new(request)));
         }
-        Some(Work::Local(round, Box::new(node.machine.train_request()?)))
+        Some(PeerTask::Local(round, Box::new(node.machine.train_request()?)))
     }
 
     /// Returns the duration of a peer's local training, in virtual milliseconds.
@@ -194,11 +197,11 @@ impl Fleet {
     pub(super) fn wave(
         &self,
         now: u64,
-        events: BTreeMap<usize, Vec<Event<f32>>>,
-    ) -> Vec<(usize, Vec<Action<f32>>)> {
-        let all: Vec<(usize, Mutex<Vec<Event<f32>>>)> =
+        events: BTreeMap<usize, Vec<PeerEvent<f32>>>,
+    ) -> Vec<(usize, Vec<PeerAction<f32>>)> {
+        let all: Vec<(usize, Mutex<Vec<PeerEvent<f32>>>)> =
             events.into_iter().map(|(at, events)| (at, Mutex::new(events))).collect();
-        in_order(self.threads, all.len(), |index| {
+        parallel_map(self.threads, all.len(), |index| {
             let (at, events) = &all[index];
             let events = std::mem::take(&mut *events.lock().unwrap_or_else(PoisonError::into_inner));
             let mut node = self.node(*at);
@@ -207,21 +210,26 @@ impl Fleet {
     }
 
     /// Performs the work of several peers in parallel.
-    pub(super) fn work(&self, todo: Vec<(usize, Work)>) -> Vec<(usize, Result<Finished, TrainError>)> {
-        let all: Vec<(usize, Mutex<Option<Work>>)> =
+    pub(super) fn work(
+        &self,
+        todo: Vec<(usize, PeerTask)>,
+    ) -> Vec<(usize, Result<PeerTaskResult, TrainError>)> {
+        let all: Vec<(usize, Mutex<Option<PeerTask>>)> =
             todo.into_iter().map(|(at, work)| (at, Mutex::new(Some(work)))).collect();
-        in_order(self.threads, all.len(), |index| {
+        parallel_map(self.threads, all.len(), |index| {
             let (at, work) = &all[index];
-            let work = work.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or(Work::Idle);
+            let work = work.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or(PeerTask::Idle);
             (*at, self.one(*at, work))
         })
     }
 
-    fn one(&self, at: usize, work: Work) -> Result<Finished, TrainError> {
+    fn one(&self, at: usize, work: PeerTask) -> Result<PeerTaskResult, TrainError> {
         let (round, mut request) = match work {
-            Work::Idle => return Ok(Finished { done: vec![0.0; self.origin.len()].into(), facts: None }),
-            Work::Own(round, request) => return self.own(at, round, &request),
-            Work::Local(round, request) => (round, request),
+            PeerTask::Idle => {
+                return Ok(PeerTaskResult { done: vec![0.0; self.origin.len()].into(), facts: None });
+            }
+            PeerTask::Own(round, request) => return self.own(at, round, &request),
+            PeerTask::Local(round, request) => (round, request),
         };
         let (name, share, last_end) = {
             let node = self.node(at);
@@ -233,7 +241,8 @@ impl Fleet {
         let peer_round = PeerRound { spec, local, round, last_end: last_end.as_deref() };
         let job = peer_round.job(&model, request.shift.clone());
         let go = &mut |_| ControlFlow::Continue(());
-        let LocalResult { run, loss, .. } = local_run(&self.model, &self.shares.of(share), &job, &name, go)?;
+        let LocalResult { run, loss, .. } =
+            local_run(&self.model, &self.shares.shard(share), &job, &name, go)?;
         let mut change: Vec<f32> = run.end.iter().zip(model.iter()).map(|(end, z)| end - z).collect();
         request.weigh(&mut change);
         let sketch = self.sketch(round, &change);
@@ -243,26 +252,27 @@ impl Fleet {
         let steps = run.steps.into();
         let done = answer(*request, &model, change, step, steps, &self.origin, pack)?;
         let end = (local.relax != 0.0).then_some(run.end);
-        Ok(Finished { done, facts: Some((sketch, loss, end)) })
+        Ok(PeerTaskResult { done, facts: Some((sketch, loss, end)) })
     }
 
     /// Runs one round of a custom algorithm.
-    fn own(&self, at: usize, round: u64, request: &OwnRequest<f32>) -> Result<Finished, TrainError> {
+    fn own(&self, at: usize, round: u64, request: &CustomRequest<f32>) -> Result<PeerTaskResult, TrainError> {
         let program = self.mixing.own.as_ref();
         let program = program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
         let (name, share) = {
             let node = self.node(at);
             (node.name.clone(), node.share)
         };
-        let own = OwnRound { program, request, spec: &self.spec, round };
+        let own = CustomPeerRound { program, request, spec: &self.spec, round };
         let start = own.start();
         let job = PeerRound { spec: &self.spec, local: &self.mixing.local, round, last_end: None };
         let job = job.job(&start, None);
         let go = &mut |_| ControlFlow::Continue(());
-        let LocalResult { run, loss, .. } = local_run(&self.model, &self.shares.of(share), &job, &name, go)?;
+        let LocalResult { run, loss, .. } =
+            local_run(&self.model, &self.shares.shard(share), &job, &name, go)?;
         let done = own.answer(&start, run.end, run.steps);
         let sketch = self.sketch(round, &done.change[..request.parameters]);
-        Ok(Finished { done, facts: Some((sketch, loss, None)) })
+        Ok(PeerTaskResult { done, facts: Some((sketch, loss, None)) })
     }
 
     /// Returns true if models are evaluated after `round`.
@@ -284,7 +294,7 @@ impl Fleet {
     }
 
     /// Stores the driver's part of a training result, and returns the part for the state machine.
-    pub(super) fn keep(&self, at: usize, finished: Finished) -> Done<f32> {
+    pub(super) fn record_result(&self, at: usize, finished: PeerTaskResult) -> TrainResult<f32> {
         let mut node = self.node(at);
         if let Some((sketch, loss, end)) = finished.facts {
             node.trained = (sketch, loss);

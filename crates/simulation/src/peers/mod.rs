@@ -13,34 +13,34 @@
 //! message is lost. The models match those of real peers named `worker-1`, `worker-2`, … with the same
 //! topology, seed and shards and with `barrier = "synchronous"`.
 
-mod drive;
+mod event_loop;
 mod fleet;
-mod line;
 mod round_log;
+mod round_metrics;
 
-pub use drive::{run, run_keeping_state};
-pub use line::Line;
+pub use event_loop::{run, run_keeping_state};
+pub use round_metrics::PeerRoundMetrics;
 
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
 
 /// Progress notification from a decentralised simulation.
 #[derive(Debug, Clone, Copy)]
-pub enum Notice<'a> {
+pub enum PeerSimulationEvent<'a> {
     /// The simulation has started or resumed.
     Started {
         /// Number of rounds that all peers have already completed.
         rounds: u64,
     },
     /// All peers have completed a round.
-    Round(&'a Line),
+    Round(&'a PeerRoundMetrics),
 }
 
 /// Result of a finished decentralised simulation.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Outcome {
+pub struct PeerSimulationOutcome {
     /// The records in `metrics.jsonl`.
-    pub lines: Vec<Line>,
+    pub lines: Vec<PeerRoundMetrics>,
     /// Digest of the consensus model.
     pub digest: Digest,
     /// The consensus model, `Σ w z / Σ w`, in the safetensors format.
@@ -48,14 +48,14 @@ pub struct Outcome {
     /// Number of model parameters.
     pub parameters: usize,
     /// Final state of every peer, starting with `worker-1`.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerOutcome>,
     /// Analysis of the topology, as JSON.
     pub topology: serde_json::Value,
 }
 
 /// Final state of one peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Peer {
+pub struct PeerOutcome {
     /// Name of the peer.
     pub name: String,
     /// The peer's names in the data set.
@@ -70,3 +70,20 @@ pub struct Peer {
     /// Accuracy on the whole held-out set.
     pub accuracy: Option<f64>,
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerSimulationEvent`")]
+pub use self::PeerSimulationEvent as Notice;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerSimulationOutcome`")]
+pub type Outcome = PeerSimulationOutcome;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PeerOutcome`")]
+pub type Peer = PeerOutcome;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use round_metrics::Line;

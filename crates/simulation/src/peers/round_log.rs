@@ -1,16 +1,16 @@
 //! Collects the peers' results for each round, and computes evaluation and consensus metrics.
 
-use super::{Line, fleet::Fleet};
-use crate::{evaluation::assess, parallel::in_order, training::SimulationError};
+use super::{PeerRoundMetrics, fleet::SimulatedPeers};
+use crate::{evaluation::assess, parallel::parallel_map, training::SimulationError};
 use data::Dataset;
 use gossip::{
-    predict::{Forecast, KEPT},
-    sketch::spread,
+    predict::{ConsensusForecast, KEPT},
+    sketch::mean_squared_spread,
 };
-use proto::{digest::Digest, event::Metrics, spec::ModelSpec};
+use proto::{digest::Digest, event::RoundMetrics, spec::ModelSpec};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, thread};
-use training::{Scores, scores};
+use training::{EvaluationScores, scores};
 
 /// One peer's results for a round.
 #[derive(Debug, Serialize, Deserialize)]
@@ -19,12 +19,12 @@ struct PeerReport {
     model: Vec<f32>,
     change: Vec<f32>,
     loss: f64,
-    scores: Option<Scores>,
+    scores: Option<EvaluationScores>,
 }
 
 /// A round that only some peers have finished.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Open {
+struct OpenRound {
     told: BTreeMap<usize, PeerReport>,
     /// `Σ w z`.
     sum: Vec<f64>,
@@ -33,12 +33,12 @@ struct Open {
 /// Per-round bookkeeping of a decentralised simulation.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct RoundLog {
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, OpenRound>,
     /// Sketches of the updates in recent rounds.
     changes: BTreeMap<u64, Vec<Vec<f32>>>,
     /// Rebuilt from `changes` after a restart.
     #[serde(skip)]
-    forecast: Option<Forecast>,
+    forecast: Option<ConsensusForecast>,
     /// Time at which the last round finished. `bytes` counts the traffic since then.
     closed: u64,
     pub(super) bytes: u64,
@@ -47,16 +47,16 @@ pub(super) struct RoundLog {
 }
 
 /// A peer's model at the end of a round.
-struct End {
+struct PeerRoundEnd {
     at: usize,
     w: f64,
     z: Arc<Vec<f32>>,
     sketch: Vec<f32>,
-    scores: Option<Scores>,
+    scores: Option<EvaluationScores>,
 }
 
 impl RoundLog {
-    pub(super) fn new(fleet: &Fleet) -> Self {
+    pub(super) fn new(fleet: &SimulatedPeers) -> Self {
         Self { accuracies: vec![None; fleet.len()], ..Self::default() }
     }
 
@@ -67,22 +67,23 @@ impl RoundLog {
 
     /// Records that `peers` have finished `round`. Once all peers have, returns the round's metrics and the
     /// consensus model.
-    pub(super) fn ended(
+    pub(super) fn record_finished(
         &mut self,
-        fleet: &Fleet,
+        fleet: &SimulatedPeers,
         round: u64,
         peers: &[usize],
         test: Option<&Dataset>,
         now: u64,
-    ) -> Result<Option<(Line, Vec<f32>)>, SimulationError> {
+    ) -> Result<Option<(PeerRoundMetrics, Vec<f32>)>, SimulationError> {
         let due = fleet.is_due(round);
         let flat = matches!(fleet.spec.model, ModelSpec::Flat { .. });
         let test = test.filter(|test| due && !flat && !test.is_empty());
-        let ends = in_order(fleet.threads, peers.len(), |index| look(fleet, peers[index], round, test));
+        let ends =
+            parallel_map(fleet.threads, peers.len(), |index| inspect_peer(fleet, peers[index], round, test));
         let open = self.open.entry(round).or_default();
-        let ends: Vec<End> = ends.into_iter().collect::<Result<_, _>>()?;
+        let ends: Vec<PeerRoundEnd> = ends.into_iter().collect::<Result<_, _>>()?;
         add(&mut open.sum, &ends, fleet.threads);
-        for End { at, w, sketch, scores, .. } in ends {
+        for PeerRoundEnd { at, w, sketch, scores, .. } in ends {
             self.accuracies[at] = scores.and_then(|scores| share(fleet, scores)).or(self.accuracies[at]);
             let (change, loss) = fleet.node(at).trained.clone();
             open.told.insert(at, PeerReport { w, model: sketch, change, loss, scores });
@@ -90,12 +91,12 @@ impl RoundLog {
         if open.told.len() < fleet.len() {
             return Ok(None);
         }
-        let Some(Open { told, sum }) = self.open.remove(&round) else { return Ok(None) };
+        let Some(OpenRound { told, sum }) = self.open.remove(&round) else { return Ok(None) };
         let told: Vec<PeerReport> = told.into_values().collect();
         let mass: f64 = told.iter().map(|told| told.w).sum();
         let model: Vec<f32> = sum.iter().map(|sum| (sum / mass) as f32).collect();
         let mut line = self.line(fleet, round, now, &told);
-        line.metrics.model_digest = Digest::of_vector(&model);
+        line.metrics.model_digest = Digest::hash_vector(&model);
         if let Some(test) = test {
             if fleet.model.predicts_numbers() {
                 let found = scores(&fleet.model, test, &model, &mut |_| ControlFlow::Continue(()));
@@ -108,13 +109,19 @@ impl RoundLog {
         Ok(Some((line, model)))
     }
 
-    fn line(&mut self, fleet: &Fleet, round: u64, now: u64, told: &[PeerReport]) -> Line {
+    fn line(
+        &mut self,
+        fleet: &SimulatedPeers,
+        round: u64,
+        now: u64,
+        told: &[PeerReport],
+    ) -> PeerRoundMetrics {
         let n = told.len() as f64;
         let sketches: Vec<Vec<f32>> = told.iter().map(|told| told.model.clone()).collect();
         let measured = fleet.is_measured(round);
         let changes = measured.then(|| told.iter().map(|told| told.change.clone()).collect());
         let predicted = self.predicted(fleet, round, changes).filter(|_| measured);
-        let judged: Vec<Scores> = told.iter().filter_map(|told| told.scores).collect();
+        let judged: Vec<EvaluationScores> = told.iter().filter_map(|told| told.scores).collect();
         let mean =
             |values: Vec<f64>| (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64);
         let accuracies = || judged.iter().filter_map(|scores| share(fleet, *scores));
@@ -122,20 +129,20 @@ impl RoundLog {
         let masses = || told.iter().map(|told| told.w);
         let before = std::mem::replace(&mut self.closed, now);
         let bytes = std::mem::take(&mut self.bytes);
-        Line {
-            metrics: Metrics {
+        PeerRoundMetrics {
+            metrics: RoundMetrics {
                 seconds: (now - before) as f64 / 1e3,
                 participants: told.len(),
                 train_loss: Some(told.iter().map(|told| told.loss).sum::<f64>() / n),
                 eval_loss: mean(losses.collect()),
                 eval_accuracy: mean(accuracies().collect()),
                 bytes_up: bytes,
-                ..Metrics::new(round, Digest([0; 32]))
+                ..RoundMetrics::new(round, Digest([0; 32]))
             },
             worst_accuracy: accuracies().reduce(f64::min),
             consensus_accuracy: None,
             consensus_loss: None,
-            consensus_distance: measured.then(|| spread(&sketches)),
+            consensus_distance: measured.then(|| mean_squared_spread(&sketches)),
             consensus_predicted: predicted,
             mass: masses().sum(),
             w_min: masses().fold(f64::INFINITY, f64::min),
@@ -145,10 +152,15 @@ impl RoundLog {
 }
 
 impl RoundLog {
-    fn predicted(&mut self, fleet: &Fleet, round: u64, changes: Option<Vec<Vec<f32>>>) -> Option<f64> {
+    fn predicted(
+        &mut self,
+        fleet: &SimulatedPeers,
+        round: u64,
+        changes: Option<Vec<Vec<f32>>>,
+    ) -> Option<f64> {
         let rate = |round| fleet.spec.lr(round).into();
         let forecast = self.forecast.get_or_insert_with(|| {
-            let mut forecast = Forecast::new(fleet.schedule.clone(), fleet.mixing.repeats);
+            let mut forecast = ConsensusForecast::new(fleet.schedule.clone(), fleet.mixing.repeats);
             for (round, changes) in &self.changes {
                 forecast.after(*round, Some(changes.clone()), rate);
             }
@@ -162,11 +174,11 @@ impl RoundLog {
 }
 
 /// Returns the accuracy, or `None` for a regression model.
-fn share(fleet: &Fleet, scores: Scores) -> Option<f64> {
+fn share(fleet: &SimulatedPeers, scores: EvaluationScores) -> Option<f64> {
     (!fleet.model.predicts_numbers()).then(|| scores.correct as f64 / scores.predictions as f64)
 }
 
-fn mean_loss(scores: &Scores) -> f64 {
+fn mean_loss(scores: &EvaluationScores) -> f64 {
     scores.loss_sum / scores.predictions as f64
 }
 
@@ -175,7 +187,12 @@ fn failed(error: impl std::fmt::Display) -> SimulationError {
 }
 
 /// Captures a peer's current model, and evaluates it if `test` is given.
-fn look(fleet: &Fleet, at: usize, round: u64, test: Option<&Dataset>) -> Result<End, SimulationError> {
+fn inspect_peer(
+    fleet: &SimulatedPeers,
+    at: usize,
+    round: u64,
+    test: Option<&Dataset>,
+) -> Result<PeerRoundEnd, SimulationError> {
     let (w, z) = {
         let node = fleet.node(at);
         (node.machine.mass().value(), node.machine.model())
@@ -183,19 +200,19 @@ fn look(fleet: &Fleet, at: usize, round: u64, test: Option<&Dataset>) -> Result<
     let z = z.ok_or_else(|| SimulationError::Failed("a peer is without mass".into()))?;
     let go = &mut |_| ControlFlow::Continue(());
     let scores = test.map(|test| scores(&fleet.model, test, &z, go)).transpose().map_err(failed)?;
-    Ok(End { at, w, sketch: fleet.sketch(round, &z), z, scores })
+    Ok(PeerRoundEnd { at, w, sketch: fleet.sketch(round, &z), z, scores })
 }
 
 /// Computes `sum ← sum + Σ w z`. Each coordinate is summed in peer order, so the result does not depend on
 /// the thread count.
-fn add(sum: &mut Vec<f64>, ends: &[End], threads: usize) {
+fn add(sum: &mut Vec<f64>, ends: &[PeerRoundEnd], threads: usize) {
     let Some(length) = ends.first().map(|end| end.z.len()) else { return };
     sum.resize(length, 0.0);
     let part = length.div_ceil(threads).max(1);
     thread::scope(|scope| {
         for (number, sum) in sum.chunks_mut(part).enumerate() {
             scope.spawn(move || {
-                for End { w, z, .. } in ends {
+                for PeerRoundEnd { w, z, .. } in ends {
                     let z = &z[number * part..][..sum.len()];
                     sum.iter_mut().zip(z).for_each(|(sum, z)| *sum += w * f64::from(*z));
                 }

@@ -6,18 +6,18 @@ use proto::spec::RunSpec;
 use std::collections::BTreeSet;
 
 /// Zero-based indices of the excluded clients.
-pub(super) type Absent = BTreeSet<usize>;
+pub(super) type ExcludedClients = BTreeSet<usize>;
 
 /// Samples the held-out clients with the partition seed. If any are requested, selects at least one but never
 /// all.
-pub(super) fn held_out(spec: &RunSpec, clients: usize) -> Absent {
+pub(super) fn held_out(spec: &RunSpec, clients: usize) -> ExcludedClients {
     let share = spec.evaluation.held_out_clients;
     if share == 0.0 {
-        return Absent::new();
+        return ExcludedClients::new();
     }
     let count = ((share * clients as f64).round() as usize).max(1).min(clients.saturating_sub(1));
     let mut order: Vec<usize> = (0..clients).collect();
-    order.sort_by_key(|client| seed::derive(spec.division_seed(), "held-out client", &[*client as u64]));
+    order.sort_by_key(|client| seed::derive(spec.partition_seed(), "held-out client", &[*client as u64]));
     order.into_iter().take(count).collect()
 }
 

@@ -1,13 +1,13 @@
 //! Aggregates the updates of a round or model version. Updates are accumulated on arrival, spooled to disk
 //! for a robust combiner that needs them all, or buffered in asynchronous training.
 
-use super::{SimulationError, asynchronous::Buffer};
+use super::{SimulationError, asynchronous::UpdateBuffer};
 use algorithms::{
     Algorithm, Vector, Vectors,
-    fold::{Accumulator, UploadFacts, accumulators_of, drain_into, fold_into},
-    staleness::mix,
+    fold::{Accumulator, UploadMetadata, accumulators_of, drain_into, fold_into},
+    staleness::fedasync_change,
 };
-use coordinator::{Spool, centre_name, fold_vector, machine::Buffered};
+use coordinator::{UpdateSpool, accumulate_vector, centre_name, machine::BufferedUpdate};
 use proto::spec::{AsyncSpec, RunSpec};
 use std::{path::PathBuf, sync::Arc};
 
@@ -22,9 +22,9 @@ pub(super) struct Aggregation<'a> {
     folder: PathBuf,
     accumulators: Vec<Accumulator>,
     /// The updates of the open round, where the combiner needs them all.
-    spool: Option<Spool>,
+    spool: Option<UpdateSpool>,
     /// Updates buffered for the next model version in asynchronous training.
-    pub(super) buffer: Buffer,
+    pub(super) buffer: UpdateBuffer,
     /// Mean of the buffer, while its version is committed.
     ready: Option<Vectors>,
 }
@@ -43,7 +43,7 @@ impl<'a> Aggregation<'a> {
             folder,
             accumulators: Vec::new(),
             spool: None,
-            buffer: Buffer::default(),
+            buffer: UpdateBuffer::default(),
             ready: None,
         }
     }
@@ -59,11 +59,11 @@ impl<'a> Aggregation<'a> {
         &mut self,
         worker: &str,
         upload: &Vectors,
-        facts: &UploadFacts,
+        facts: &UploadMetadata,
         draws: usize,
     ) -> Result<(), SimulationError> {
         let shapes = self.algorithm.upload(self.length);
-        if self.spec.spooled().is_some() {
+        if self.spec.spooled_combiner().is_some() {
             let kept = self.keep(worker, shapes, upload, facts, draws);
             return kept.map_err(|error| SimulationError::file(&self.folder, error));
         }
@@ -74,8 +74,8 @@ impl<'a> Aggregation<'a> {
             let x = &upload[accumulator.fold().from];
             let factor = self.spec.combiner.map_or(1.0, |combiner| combiner.factor_of(x));
             for _ in 0..draws {
-                let (sum, scale) = accumulator.parts(facts);
-                fold_vector(sum, x, scale * factor);
+                let (sum, scale) = accumulator.begin_parallel_add(facts);
+                accumulate_vector(sum, x, scale * factor);
             }
         }
         Ok(())
@@ -86,12 +86,12 @@ impl<'a> Aggregation<'a> {
         worker: &str,
         shapes: Vec<(&'static str, usize)>,
         upload: &Vectors,
-        facts: &UploadFacts,
+        facts: &UploadMetadata,
         draws: usize,
     ) -> std::io::Result<()> {
         let spool = match &mut self.spool {
             Some(spool) => spool,
-            None => self.spool.insert(Spool::create(&self.folder, shapes)?),
+            None => self.spool.insert(UpdateSpool::create(&self.folder, shapes)?),
         };
         let parts: Vec<&[f32]> = upload.values().map(|vector| vector.as_slice()).collect();
         spool.add(worker, *facts, draws, &parts)
@@ -100,7 +100,7 @@ impl<'a> Aggregation<'a> {
     /// Returns the means of the round or version, and resets the accumulators. `server` holds the server's
     /// vectors, including the combiner's centres.
     pub(super) fn means(&mut self, server: &Vectors) -> Result<Vectors, SimulationError> {
-        if let (Some(combiner), Some(spool)) = (self.spec.spooled(), self.spool.take()) {
+        if let (Some(combiner), Some(spool)) = (self.spec.spooled_combiner(), self.spool.take()) {
             let centre = |fold: &str| server.get(&centre_name(fold)).cloned();
             let combined = spool.combine(&combiner, &self.spec.folds(self.algorithm), centre);
             return combined.map_err(|error| SimulationError::Failed(error.to_string()));
@@ -125,16 +125,16 @@ impl<'a> Aggregation<'a> {
     }
 
     /// Aggregates the buffer, so that the next call to [`Self::means`] returns its mean.
-    pub(super) fn close_buffer(&mut self, rules: &AsyncSpec, buffered: &[Buffered], model: &Vector) {
+    pub(super) fn close_buffer(&mut self, rules: &AsyncSpec, buffered: &[BufferedUpdate], model: &Vector) {
         self.ready = Some(self.of_buffer(rules, buffered, model));
     }
 
     /// Empties the buffer and returns its mean. `buffered` is the state machine's metadata for the same
     /// updates.
-    fn of_buffer(&mut self, rules: &AsyncSpec, buffered: &[Buffered], model: &Vector) -> Vectors {
+    fn of_buffer(&mut self, rules: &AsyncSpec, buffered: &[BufferedUpdate], model: &Vector) -> Vectors {
         let updates = self.buffer.take();
         assert_eq!(updates.len(), buffered.len(), "the machine counts what was stored");
-        let weight = |one: &Buffered| rules.weight(one.staleness);
+        let weight = |one: &BufferedUpdate| rules.weight(one.staleness);
         match rules {
             AsyncSpec::FedBuff { .. } => {
                 let shapes = self.algorithm.upload(self.length);
@@ -145,7 +145,7 @@ impl<'a> Aggregation<'a> {
                     for ((upload, _), one) in updates.iter().zip(buffered) {
                         let x = &upload[accumulator.fold().from];
                         let factor = self.spec.combiner.map_or(1.0, |combiner| combiner.factor_of(x));
-                        let (sum, scale) = accumulator.parts(&one.fold_facts());
+                        let (sum, scale) = accumulator.begin_parallel_add(&one.fold_facts());
                         fold_into(sum, x, scale * (factor * weight(one)));
                     }
                 }
@@ -157,7 +157,7 @@ impl<'a> Aggregation<'a> {
                     self.spec.folds(self.algorithm).iter().zip(updates.into_iter().zip(buffered))
                 {
                     let mut change = upload[fold.from].to_vec();
-                    mix(&mut change, &base, model, weight(one) as f32);
+                    fedasync_change(&mut change, &base, model, weight(one) as f32);
                     means.insert(fold.into.to_owned(), Arc::new(change));
                 }
                 means

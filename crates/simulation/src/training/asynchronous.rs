@@ -4,18 +4,18 @@
 //! Asynchronous simulations have their own checkpoint file.
 
 use algorithms::{Vector, Vectors};
-use coordinator::machine::Kept;
+use coordinator::machine::StoredUpdate;
 use proto::digest::Digest;
 
 /// Buffered updates, in the same order as in the state machine's buffer.
 #[derive(Debug, Default)]
-pub(super) struct Buffer {
+pub(super) struct UpdateBuffer {
     updates: Vec<(Vectors, Vector)>,
 }
 
-impl Buffer {
+impl UpdateBuffer {
     /// Creates a buffer that holds `updates`.
-    pub(super) fn of(updates: Vec<(Vectors, Vector)>) -> Self {
+    pub(super) fn new(updates: Vec<(Vectors, Vector)>) -> Self {
         Self { updates }
     }
 
@@ -36,8 +36,8 @@ impl Buffer {
 }
 
 /// Returns the metadata by which the coordinator identifies a stored update.
-pub(super) fn kept(upload: &Vectors, steps: u32, lr: f32) -> Kept {
+pub(super) fn stored_update_metadata(upload: &Vectors, steps: u32, lr: f32) -> StoredUpdate {
     // Asynchronous algorithms upload only the model delta.
-    let digest = upload.values().next().map_or(Digest([0; 32]), |change| Digest::of_vector(change));
-    Kept { digest, steps, lr }
+    let digest = upload.values().next().map_or(Digest([0; 32]), |change| Digest::hash_vector(change));
+    StoredUpdate { digest, steps, lr }
 }

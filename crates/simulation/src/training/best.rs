@@ -1,6 +1,6 @@
 //! Retains and exports the model of the best round so far.
 
-use super::{SimulationError, round::Paused};
+use super::{SimulationError, round::AsyncCheckpoint};
 use algorithms::Vector;
 use coordinator::store::{RunRecord, Store};
 use engine::{Model, save_safetensors};
@@ -17,9 +17,9 @@ pub struct BestModel {
 }
 
 /// Loads the best model from the checkpoint of an interrupted simulation.
-pub(super) fn kept_best(
+pub(super) fn load_best(
     record: &RunRecord,
-    paused: Option<&Paused>,
+    paused: Option<&AsyncCheckpoint>,
     store: &Store,
 ) -> Result<Option<Vector>, SimulationError> {
     match (record.selected.best(), paused) {

@@ -2,14 +2,16 @@
 
 use super::{
     SimulationError,
+    custom_model::{ClientRows, CustomModelInfo, CustomModelPool},
     job_queue::JobQueue,
-    own::{Member, OwnModel, OwnModels},
     secrets::Secrets,
-    shares::Shares,
-    states::{States, load},
+    shards::ClientShards,
+    states::{ClientStates, load},
 };
-use algorithms::{Algorithm, Vector, Vectors, compress::Packing, local::LocalPlan, personal::Own};
-use coordinator::store::Blobs;
+use algorithms::{
+    Algorithm, Vector, Vectors, compress::UploadCodec, local::LocalPlan, personal::PersonalLayers,
+};
+use coordinator::store::BlobStore;
 use data::Dataset;
 use engine::Model;
 use privacy::ClipNorm;
@@ -20,13 +22,13 @@ use std::{
     sync::{Arc, Mutex, PoisonError, atomic::Ordering},
 };
 use training::{
-    ClientRound, ClientUpdate, LocalNoise, LocalResult, Outgoing, PrivacyPlan, Progress, ReportedFacts,
-    ShareMaker, TrainError, TrainJob, UploadPrivacy, clips_layers, local_run,
+    ClientRound, ClientUpdate, LocalNoise, LocalResult, NoiseShareEncoder, PreparedUpload, PrivacyPlan,
+    ReportedMetadata, StepProgress, TrainError, TrainJob, UploadPrivacy, clips_layers, local_run,
 };
 
 /// A client's training assignment for one round.
 #[derive(Debug, Clone)]
-pub(super) struct Order {
+pub(super) struct ClientAssignment {
     pub(super) client: usize,
     pub(super) name: String,
     pub(super) round: u64,
@@ -41,7 +43,7 @@ pub(super) struct Order {
 
 /// Upload and next state of a client.
 #[derive(Debug)]
-pub(super) struct Update {
+pub(super) struct TrainedUpdate {
     pub(super) examples: u64,
     pub(super) steps: u32,
     pub(super) loss: f64,
@@ -54,8 +56,8 @@ pub(super) struct Update {
 
 /// Result of an assignment.
 #[derive(Debug)]
-pub(super) enum Report {
-    Done(Box<Update>),
+pub(super) enum AssignmentResult {
+    Done(Box<TrainedUpdate>),
     Declined(TrainError),
     Broken(SimulationError),
 }
@@ -65,18 +67,18 @@ pub(super) enum Report {
 pub(super) struct SimulationContext<'a> {
     pub(super) spec: Arc<RunSpec>,
     pub(super) algorithm: &'a dyn Algorithm,
-    pub(super) packing: Option<&'a Packing>,
+    pub(super) packing: Option<&'a UploadCodec>,
     /// Personalised parts of the model, which stay on the client.
-    pub(super) own: Option<&'a Own>,
+    pub(super) own: Option<&'a PersonalLayers>,
     pub(super) model: &'a Model,
     /// The custom model and the processes that train it, if the run has one.
-    pub(super) trained_by: Option<&'a (OwnModels, OwnModel)>,
-    pub(super) shares: &'a Shares,
-    pub(super) states: &'a Mutex<States>,
-    pub(super) blobs: &'a Blobs,
+    pub(super) trained_by: Option<&'a (CustomModelPool, CustomModelInfo)>,
+    pub(super) shares: &'a ClientShards,
+    pub(super) states: &'a Mutex<ClientStates>,
+    pub(super) blobs: &'a BlobStore,
     pub(super) queue: &'a JobQueue,
     /// Generator of noise shares, for distributed differential privacy.
-    pub(super) maker: Option<&'a ShareMaker>,
+    pub(super) maker: Option<&'a NoiseShareEncoder>,
     pub(super) privacy_plan: Option<Arc<PrivacyPlan>>,
     pub(super) secrets: &'a Secrets,
 }
@@ -85,46 +87,50 @@ impl SimulationContext<'_> {
     /// Runs assignments from the queue until it closes.
     pub(super) fn serve(&self) {
         while let Some((key, order, flag)) = self.queue.next() {
-            let mut go = |_: Progress| {
+            let mut go = |_: StepProgress| {
                 if flag.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             // As in the real worker, an engine panic loses one update and does not end the run.
             let caught = catch_unwind(AssertUnwindSafe(|| self.work(order, &mut go)));
             let report = caught.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "no message".into());
-                Report::Declined(TrainError::Training(format!("internal error: {text}")))
+                AssignmentResult::Declined(TrainError::Training(format!("internal error: {text}")))
             });
             self.queue.done(key, report);
         }
     }
 
-    fn work(&self, mut order: Order, go: &mut dyn FnMut(Progress) -> ControlFlow<()>) -> Report {
+    fn work(
+        &self,
+        mut order: ClientAssignment,
+        go: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
+    ) -> AssignmentResult {
         let found = self.states.lock().unwrap_or_else(PoisonError::into_inner).find(order.client);
         let state = match load(found) {
             Ok(state) => state,
-            Err(error) => return Report::Broken(error),
+            Err(error) => return AssignmentResult::Broken(error),
         };
         let mut down = std::mem::take(&mut order.down);
         for (under, digest) in std::mem::take(&mut order.recalled) {
             match self.blobs.get(digest, Vec::new) {
                 Ok(vector) => drop(down.insert(under, vector)),
-                Err(error) => return Report::Broken(error.into()),
+                Err(error) => return AssignmentResult::Broken(error.into()),
             }
         }
         match self.train(&order, down, &state, go) {
-            Ok(update) => Report::Done(Box::new(update)),
-            Err(error) => Report::Declined(error),
+            Ok(update) => AssignmentResult::Done(Box::new(update)),
+            Err(error) => AssignmentResult::Declined(error),
         }
     }
 
     fn train(
         &self,
-        order: &Order,
+        order: &ClientAssignment,
         received: Vectors,
         state: &Vectors,
-        go: &mut dyn FnMut(Progress) -> ControlFlow<()>,
-    ) -> Result<Update, TrainError> {
-        let Order { client, name, round, lr, clip_norm, .. } = order;
+        go: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
+    ) -> Result<TrainedUpdate, TrainError> {
+        let ClientAssignment { client, name, round, lr, clip_norm, .. } = order;
         let secret = self.secrets.client(*client, *round);
         let key = secret.release(0);
         let private = self.privacy_plan.as_ref().map(|plan| LocalNoise::new(Arc::clone(plan), secret));
@@ -145,21 +151,21 @@ impl SimulationContext<'_> {
                 round: *round,
             },
         };
-        let examples = self.shares.of(*client);
+        let examples = self.shares.shard(*client);
         let mut engine = |job: &TrainJob| match self.trained_by {
             None => local_run(self.model, &examples, job, name, go),
             Some((processes, model)) => {
-                let member = Member { name, number: *client, rows: &examples.rows() };
+                let member = ClientRows { name, number: *client, rows: &examples.rows() };
                 processes.train(model, job, member, go)
             }
         };
         let done = client_round.run(received, state, &mut engine, &mut |_| ())?;
-        let ClientUpdate { vectors: Outgoing { payload, read, next }, told, own_loss } = done;
-        let ReportedFacts { examples, steps, train_loss } = told;
+        let ClientUpdate { vectors: PreparedUpload { payload, read, next }, told, own_loss } = done;
+        let ReportedMetadata { examples, steps, train_loss } = told;
         // A simulation can show the loss that clients withhold from the coordinator under central DP.
         let loss = own_loss.filter(|_| private.is_none() && self.maker.is_none()).unwrap_or(train_loss);
         let bytes = payload.values().map(|vector| vector.len() as u64 * 4).sum();
-        Ok(Update { examples, steps, loss, upload: read, bytes, next })
+        Ok(TrainedUpdate { examples, steps, loss, upload: read, bytes, next })
     }
 }
 
@@ -181,7 +187,7 @@ pub struct LocalWork<'a> {
 ///
 /// # Errors
 /// As for the worker's local training.
-pub fn bare(work: &LocalWork<'_>, client: usize, round: u64) -> Result<LocalResult, TrainError> {
+pub fn train_locally(work: &LocalWork<'_>, client: usize, round: u64) -> Result<LocalResult, TrainError> {
     let job = TrainJob {
         spec: Arc::clone(work.spec),
         round,
@@ -193,4 +199,12 @@ pub fn bare(work: &LocalWork<'_>, client: usize, round: u64) -> Result<LocalResu
     };
     let name = super::client_name(client);
     local_run(work.model, work.examples, &job, &name, &mut |_| ControlFlow::Continue(()))
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `train_locally`")]
+pub fn bare(work: &LocalWork<'_>, client: usize, round: u64) -> Result<LocalResult, TrainError> {
+    train_locally(work, client, round)
 }

@@ -1,15 +1,15 @@
 //! Evaluates the final model on each client's held-out examples, optionally after fine-tuning. This includes
 //! clients that never took part.
 
-use super::{absent::Absent, client_name, judging::Evaluator};
-use crate::parallel::in_order;
+use super::{absent::ExcludedClients, client_name, evaluator::Evaluator};
+use crate::parallel::parallel_map;
 use algorithms::{
     Vector,
     evaluation::{ACCURACY, LOSS},
     local::LocalPlan,
-    personal::Effort,
+    personal::PersonalTraining,
 };
-use data::{Dataset, matched};
+use data::{Dataset, sample_matching_labels};
 use proto::spec::{ModelSpec, PartitionSpec};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
@@ -20,7 +20,7 @@ const NAMED: usize = 1_000;
 
 /// Final evaluation results of one client.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ClientAtEnd {
+pub struct FinalClientMetrics {
     /// Name of the client in the run.
     pub client: String,
     /// The client's names in the data set.
@@ -43,7 +43,7 @@ pub struct ClientAtEnd {
 impl Evaluator<'_> {
     /// Evaluates the final model on each client, if the run requests it or the data set has at most `NAMED`
     /// named clients.
-    pub(super) fn clients_at_end(&self, w: &Vector, absent: &Absent) -> Vec<ClientAtEnd> {
+    pub(super) fn clients_at_end(&self, w: &Vector, absent: &ExcludedClients) -> Vec<FinalClientMetrics> {
         let spec = &self.spec;
         let clients = self.shares.clients();
         let asked = spec.evaluation.tuned > 0 || spec.evaluation.held_out_clients > 0.0;
@@ -54,9 +54,9 @@ impl Evaluator<'_> {
         };
         let parts = held_out_parts(self, test);
         let judge = |client: usize| {
-            let examples = self.shares.as_seen_by(client, test.subset(&parts[client]));
+            let examples = self.shares.with_client_noise(client, test.subset(&parts[client]));
             let tuned = (spec.evaluation.tuned > 0).then(|| self.tuned(client, w)).flatten();
-            ClientAtEnd {
+            FinalClientMetrics {
                 client: client_name(client),
                 names: self.shares.names(client).to_vec(),
                 examples: self.shares.size(client),
@@ -66,12 +66,13 @@ impl Evaluator<'_> {
                 tuned: tuned.map(|w| self.metrics_on(&examples, &w)).unwrap_or_default(),
             }
         };
-        in_order(self.threads, clients, judge)
+        parallel_map(self.threads, clients, judge)
     }
 
     /// Fine-tunes the model on a client's data. Returns `None` if training diverged.
     fn tuned(&self, client: usize, w: &Vector) -> Option<Vector> {
-        let effort = Effort { epochs: Some(self.spec.evaluation.tuned), ..Effort::default() };
+        let effort =
+            PersonalTraining { epochs: Some(self.spec.evaluation.tuned), ..PersonalTraining::default() };
         let spec = Arc::new(self.spec.for_effort(&effort));
         let job = TrainJob {
             // Use an unused round number to get fresh random batches.
@@ -83,7 +84,7 @@ impl Evaluator<'_> {
             private: None,
             spec,
         };
-        let examples = self.shares.of(client);
+        let examples = self.shares.shard(client);
         let go = &mut |_| ControlFlow::Continue(());
         Some(Arc::new(local_run(self.model, &examples, &job, &client_name(client), go).ok()?.run.end))
     }
@@ -105,12 +106,23 @@ impl Evaluator<'_> {
 fn held_out_parts(evaluator: &Evaluator<'_>, test: &Dataset) -> Vec<Vec<usize>> {
     let shares = evaluator.shares;
     let clients = evaluator.shares.clients();
-    let seed = evaluator.spec.division_seed();
+    let seed = evaluator.spec.partition_seed();
     let is_natural = matches!(evaluator.spec.data.partition, Some(PartitionSpec::Natural {}));
     let divided = evaluator.held_out.filter(|_| is_natural || test.labels().is_none());
     let part = |client: usize| match divided {
         Some(divided) => divided.range(client).iter().map(|example| *example as usize).collect(),
-        None => matched(test, &shares.of(client).class_histogram(), clients, &[seed, client as u64]),
+        None => sample_matching_labels(
+            test,
+            &shares.shard(client).class_histogram(),
+            clients,
+            &[seed, client as u64],
+        ),
     };
     (0..clients).map(part).collect()
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `FinalClientMetrics`")]
+pub type ClientAtEnd = FinalClientMetrics;

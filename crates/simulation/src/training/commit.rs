@@ -1,27 +1,29 @@
 //! Commits a round: computes the means, calls [`close_round`], updates client state, evaluates and builds the
 //! metrics record.
 
-use super::{Line, SimulationError, client_index, private::Released, server::Server};
+use super::{
+    SimulatedRoundMetrics, SimulationError, client_index, private::RoundRelease, server::SimulatedCoordinator,
+};
 use algorithms::{
     MODEL, RoundFacts, Vectors,
-    evaluation::{Selection, is_due},
+    evaluation::{ModelSelection, is_due},
 };
 use coordinator::{
-    closing::{Closing, Effort, close_round, digests, round_metrics, tell_noisy_metrics},
+    closing::{ClosingRound, RoundStats, apply_noisy_metrics, close_round, digests, round_metrics},
     machine::{Action, Millis},
-    private::Secret,
+    private::RoundSecret,
 };
 use proto::spec::EvaluationSpec;
 use std::{convert::Infallible, sync::Arc};
 
-impl Server<'_> {
+impl SimulatedCoordinator<'_> {
     /// Handles the state machine's [`Action::Commit`] and returns the round's metrics record.
     pub(super) fn commit(
         &mut self,
         action: Action,
         now: Millis,
-        secret: Option<&Secret>,
-    ) -> Result<Option<Line>, SimulationError> {
+        secret: Option<&RoundSecret>,
+    ) -> Result<Option<SimulatedRoundMetrics>, SimulationError> {
         let Action::Commit { round, counted, population, population_before, rejected, opened_at } = action
         else {
             return Ok(None);
@@ -29,18 +31,20 @@ impl Server<'_> {
         let facts = RoundFacts { included: counted.len(), population, population_before };
         let released = match (&mut self.private, &mut self.record.privacy) {
             (Some(private), Some(state)) => private.release(&self.spec, state, round, secret)?,
-            _ => Released::Open,
+            _ => RoundRelease::Open,
         };
         let (mut mean, facts, epsilon, told) = match released {
-            Released::Noised { means, facts, epsilon, told } => (means, facts, Some(epsilon), told),
-            Released::Paid(epsilon) => (self.aggregation.means(&self.vectors)?, facts, Some(epsilon), None),
-            Released::Open => (self.aggregation.means(&self.vectors)?, facts, None, None),
+            RoundRelease::Noised { means, facts, epsilon, told } => (means, facts, Some(epsilon), told),
+            RoundRelease::Paid(epsilon) => {
+                (self.aggregation.means(&self.vectors)?, facts, Some(epsilon), None)
+            }
+            RoundRelease::Open => (self.aggregation.means(&self.vectors)?, facts, None, None),
         };
         if let Some(program) = self.spec.algorithm.program() {
-            let moved = program.step_beside(self.beside, &self.vectors, &mut mean, &facts, &|| true);
+            let moved = program.run_external_step(self.beside, &self.vectors, &mut mean, &facts, &|| true);
             moved.map_err(|error| SimulationError::Failed(error.to_string()))?;
         }
-        let closing = Closing { algorithm: self.algorithm, round, facts, population, counted: &counted };
+        let closing = ClosingRound { algorithm: self.algorithm, round, facts, population, counted: &counted };
         let name = |server: &Vectors| Ok::<_, Infallible>(digests(server));
         let Ok(()) = close_round(&mut self.record, &mut self.vectors, &mean, &closing, name);
         if self.spec.has_client_state(self.algorithm) {
@@ -48,40 +52,40 @@ impl Server<'_> {
         }
         let (bytes_down, bytes_up) = std::mem::take(&mut self.bytes);
         let seconds = now.saturating_sub(opened_at) as f64 / 1_000.0;
-        let effort = Effort { seconds, rejected, bytes_down, bytes_up };
+        let effort = RoundStats { seconds, rejected, bytes_down, bytes_up };
         let mut metrics = round_metrics(round, self.record.vectors[MODEL], &counted, effort);
         metrics.epsilon = epsilon;
         if let Some(told) = told {
-            tell_noisy_metrics(&mut metrics, told);
+            apply_noisy_metrics(&mut metrics, told);
         }
-        Ok(Some(Line::new(metrics)))
+        Ok(Some(SimulatedRoundMetrics::new(metrics)))
     }
 
     /// Adds central evaluation results to the record, if evaluation is due.
-    pub(super) fn evaluate(&self, line: &mut Line) -> Result<(), SimulationError> {
+    pub(super) fn evaluate(&self, line: &mut SimulatedRoundMetrics) -> Result<(), SimulationError> {
         let EvaluationSpec { central, every, .. } = self.spec.evaluation;
         if central && is_due(every, line.metrics.round, self.spec.rounds) {
-            self.evaluator.judge(&self.vectors, line)?;
+            self.evaluator.evaluate_central(&self.vectors, line)?;
         }
         Ok(())
     }
 
     /// Returns true if the next round may train while this one is evaluated and stored. Clients must not read
     /// from the store, or share a provider, model process or GPU with the evaluation.
-    pub(super) fn lets_clients_ahead(&self) -> bool {
+    pub(super) fn can_train_ahead(&self) -> bool {
         let reads_store = self.spec.has_client_state(self.algorithm) || !self.algorithm.recalled().is_empty();
         let is_shared = self.evaluator.trained_by.is_some()
-            || self.model.answers().is_some()
+            || self.model.provider().is_some()
             || self.model.device().is_some();
         self.spec.asynchronous.is_none() && !reads_store && !is_shared
     }
 
     /// Applies the state machine's best-round selection. `round` is the latest round, which produced the
     /// current model.
-    pub(super) fn select(&mut self, round: u64, selection: &Selection) {
+    pub(super) fn select(&mut self, round: u64, selection: &ModelSelection) {
         if selection.best().is_some_and(|best| best.round == round) {
             self.best = Some(Arc::clone(&self.vectors[MODEL]));
         }
-        self.record.judge_by(Some(selection));
+        self.record.update_selection(Some(selection));
     }
 }

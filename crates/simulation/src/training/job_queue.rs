@@ -3,7 +3,7 @@
 //! Client threads take the earliest assignment first, and run at most a fixed window ahead of the consumed
 //! results. Memory use therefore does not depend on the cohort size.
 
-use super::client_thread::{Order, Report};
+use super::client_thread::{AssignmentResult, ClientAssignment};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -13,16 +13,16 @@ use std::{
 };
 
 /// Virtual arrival time, and a sequence number that breaks ties.
-pub(super) type Key = (u64, u64);
+pub(super) type ArrivalKey = (u64, u64);
 
 /// State that the threads share under the queue's lock.
 #[derive(Debug, Default)]
 struct QueueState {
-    todo: BTreeMap<Key, Order>,
-    running: BTreeMap<Key, Arc<AtomicBool>>,
-    done: BTreeMap<Key, Report>,
+    todo: BTreeMap<ArrivalKey, ClientAssignment>,
+    running: BTreeMap<ArrivalKey, Arc<AtomicBool>>,
+    done: BTreeMap<ArrivalKey, AssignmentResult>,
     /// Cancelled assignments that a client thread is still running.
-    dropped: BTreeSet<Key>,
+    dropped: BTreeSet<ArrivalKey>,
     closed: bool,
 }
 
@@ -45,13 +45,13 @@ impl JobQueue {
     }
 
     /// Adds an assignment.
-    pub(super) fn push(&self, key: Key, order: Order) {
+    pub(super) fn push(&self, key: ArrivalKey, order: ClientAssignment) {
         self.state().todo.insert(key, order);
         self.changed.notify_all();
     }
 
     /// Cancels an assignment and discards its result.
-    pub(super) fn cancel(&self, key: Key) {
+    pub(super) fn cancel(&self, key: ArrivalKey) {
         let mut state = self.state();
         state.todo.remove(&key);
         state.done.remove(&key);
@@ -64,7 +64,7 @@ impl JobQueue {
     }
 
     /// Waits for the result of an assignment.
-    pub(super) fn take(&self, key: Key) -> Report {
+    pub(super) fn take(&self, key: ArrivalKey) -> AssignmentResult {
         let mut state = self.state();
         loop {
             if let Some(report) = state.done.remove(&key) {
@@ -77,7 +77,7 @@ impl JobQueue {
 
     /// Waits for the next assignment and returns it with its cancellation flag. Returns `None` once the queue
     /// is closed.
-    pub(super) fn next(&self) -> Option<(Key, Order, Arc<AtomicBool>)> {
+    pub(super) fn next(&self) -> Option<(ArrivalKey, ClientAssignment, Arc<AtomicBool>)> {
         let mut state = self.state();
         loop {
             if state.closed {
@@ -95,7 +95,7 @@ impl JobQueue {
     }
 
     /// Stores the result of an assignment.
-    pub(super) fn done(&self, key: Key, report: Report) {
+    pub(super) fn done(&self, key: ArrivalKey, report: AssignmentResult) {
         let mut state = self.state();
         state.running.remove(&key);
         if !state.dropped.remove(&key) {
@@ -117,7 +117,7 @@ impl JobQueue {
 
 impl QueueState {
     /// Returns the earliest assignment if the window has room, or if it precedes everything in the window.
-    fn startable(&self, window: usize) -> Option<Key> {
+    fn startable(&self, window: usize) -> Option<ArrivalKey> {
         let (key, _) = self.todo.first_key_value()?;
         let others = [self.running.keys().next(), self.done.keys().next()];
         let first = others.into_iter().flatten().all(|other| key < other);

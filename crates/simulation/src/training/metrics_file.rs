@@ -14,13 +14,13 @@ const METRICS: &str = "metrics.jsonl";
 
 /// The open metrics file and the records written so far.
 #[derive(Debug)]
-pub(crate) struct Metrics<L> {
+pub(crate) struct MetricsFile<L> {
     path: PathBuf,
     file: File,
     pub(crate) lines: Vec<L>,
 }
 
-impl<L: Serialize + DeserializeOwned> Metrics<L> {
+impl<L: Serialize + DeserializeOwned> MetricsFile<L> {
     /// Opens the metrics file in `folder`, keeping only the first `rounds` records.
     pub(crate) fn open(folder: &Path, rounds: u64) -> Result<Self, SimulationError> {
         let path = folder.join(METRICS);

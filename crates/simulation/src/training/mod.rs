@@ -19,42 +19,42 @@ mod absent;
 mod aggregation;
 mod asynchronous;
 mod best;
+mod byzantine;
 mod client_thread;
 mod clients_at_end;
 mod commit;
+mod custom_model;
 mod error;
+mod evaluator;
 mod job_queue;
-mod judging;
-mod liars;
-mod line;
 mod metrics_file;
-mod own;
 mod private;
 mod round;
+mod round_metrics;
 mod secrets;
 mod server;
-mod shares;
+mod shards;
 mod states;
 mod stop;
 mod stragglers;
 
 pub use best::BestModel;
-pub use client_thread::{LocalWork, bare};
-pub use clients_at_end::ClientAtEnd;
+pub use client_thread::{LocalWork, train_locally};
+pub use clients_at_end::FinalClientMetrics;
+pub use custom_model::{CustomModelInfo, CustomModelPool};
 pub use error::SimulationError;
-pub use line::Line;
-pub use own::{OwnModel, OwnModels};
-pub use round::{Start, run, run_from};
+pub use round::{StartOverrides, run, run_from};
+pub use round_metrics::SimulatedRoundMetrics;
 pub use server::remove_state;
-pub use shares::Shares;
-pub use stop::Stop;
+pub use shards::ClientShards;
+pub use stop::StopSignal;
 
-pub(crate) use metrics_file::Metrics;
+pub(crate) use metrics_file::MetricsFile;
 pub(crate) use server::STATE;
 
-use crate::evaluation::{Calibration, Confusion, Spread};
+use crate::evaluation::{CalibrationEstimate, ClientSpread, ConfusionMatrix};
 use data::Dataset;
-use engine::{Answers, cuda::Placement};
+use engine::{ScoreProvider, cuda::Placement};
 use proto::{digest::Digest, event::RunEvent, spec::RunSpec};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
@@ -66,7 +66,7 @@ pub const CLIENT: &str = "worker-";
 
 /// Inputs and options of a simulation.
 #[derive(Debug, Clone)]
-pub struct Setup {
+pub struct SimulationSetup {
     /// The run specification.
     pub spec: RunSpec,
     /// Number of clients, at least 1.
@@ -88,16 +88,16 @@ pub struct Setup {
     /// Derives noise and secret sampling from the run's seed. This is for tests and gives no privacy.
     pub reproducible_noise: bool,
     /// Condition for stopping early.
-    pub stop: Stop,
+    pub stop: StopSignal,
     /// A custom model and its processes. If set, `spec`, `train` and `test` must come from that model.
-    pub own: Option<Arc<(OwnModels, OwnModel)>>,
+    pub own: Option<Arc<(CustomModelPool, CustomModelInfo)>>,
     /// Provider that answers queries to a black-box model.
-    pub answers: Option<Arc<dyn Answers>>,
+    pub answers: Option<Arc<dyn ScoreProvider>>,
 }
 
 /// Progress notification from a federated simulation.
 #[derive(Debug, Clone, Copy)]
-pub enum Notice<'a> {
+pub enum SimulationEvent<'a> {
     /// The simulation has started or resumed.
     Started {
         /// Number of rounds already committed.
@@ -106,14 +106,14 @@ pub enum Notice<'a> {
     /// An event that a real coordinator would log.
     Event(&'a RunEvent),
     /// A round has finished.
-    Round(&'a Line),
+    Round(&'a SimulatedRoundMetrics),
 }
 
 /// Result of a finished federated simulation.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Outcome {
+pub struct SimulationOutcome {
     /// The records in `metrics.jsonl`.
-    pub lines: Vec<Line>,
+    pub lines: Vec<SimulatedRoundMetrics>,
     /// The final model's digest.
     pub digest: Digest,
     /// The final model in the safetensors format.
@@ -127,26 +127,26 @@ pub struct Outcome {
     /// Number of model parameters.
     pub parameters: usize,
     /// Evaluation of the final model.
-    pub evaluation: Option<Evaluation>,
+    pub evaluation: Option<FinalEvaluation>,
     /// Per-client evaluation of the final model. Empty unless the run requests it or the data set names its
     /// clients.
-    pub clients: Vec<ClientAtEnd>,
+    pub clients: Vec<FinalClientMetrics>,
 }
 
 /// Evaluation results of the final model.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Evaluation {
+pub struct FinalEvaluation {
     /// Accuracy on the held-out set.
     pub accuracy: Option<f64>,
     /// Mean loss on the held-out set.
     pub loss: Option<f64>,
     /// Distribution of client accuracies, measured on their held-out examples or estimated from their label
     /// distributions.
-    pub clients: Option<Spread>,
+    pub clients: Option<ClientSpread>,
     /// Top-1 calibration.
-    pub calibration: Option<Calibration>,
+    pub calibration: Option<CalibrationEstimate>,
     /// Confusion matrix, or `None` for text.
-    pub confusion: Option<Confusion>,
+    pub confusion: Option<ConfusionMatrix>,
     /// Area under the ROC curve for each class. Empty if there are too many classes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auc: Vec<Option<f64>>,
@@ -161,3 +161,42 @@ pub fn client_name(index: usize) -> String {
 fn client_index(name: &str) -> Option<usize> {
     name.strip_prefix(CLIENT)?.parse::<usize>().ok()?.checked_sub(1)
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SimulationSetup`")]
+pub type Setup = SimulationSetup;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SimulationEvent`")]
+pub use self::SimulationEvent as Notice;
+
+#[doc(hidden)]
+#[deprecated(note = "use `SimulationOutcome`")]
+pub type Outcome = SimulationOutcome;
+
+#[doc(hidden)]
+#[deprecated(note = "use `FinalEvaluation`")]
+pub type Evaluation = FinalEvaluation;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use client_thread::bare;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use clients_at_end::ClientAtEnd;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use round_metrics::Line;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use custom_model::{OwnModel, OwnModels};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use round::Start;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use shards::Shares;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use stop::Stop;

@@ -7,11 +7,11 @@
 use super::{SimulationError, secrets::Secrets};
 use algorithms::{Algorithm, RoundFacts, Vectors};
 use coordinator::{
-    machine::Refusal,
-    private::{PrivacyState, PrivateAggregator, Secret, Sum},
+    machine::UpdateRejection,
+    private::{PrivacyState, PrivateAggregator, QuantisedSum, RoundSecret},
     store::RunRecord,
 };
-use privacy::{Journal, metrics::NoisyMetrics};
+use privacy::{PrivacyJournal, metrics::NoisyMetrics};
 use proto::{spec::RunSpec, v1::RejectReason};
 use std::{fs::File, io::Write, path::Path, path::PathBuf};
 
@@ -22,16 +22,16 @@ const LEDGER: &str = "ledger.jsonl";
 #[derive(Debug)]
 pub(super) struct PrivateRun<'a> {
     aggregator: &'a PrivateAggregator,
-    sum: Option<Sum>,
+    sum: Option<QuantisedSum>,
     run: String,
-    journal: Journal,
+    journal: PrivacyJournal,
     file: File,
     path: PathBuf,
 }
 
 /// The privacy outcome of a round.
 #[derive(Debug)]
-pub(super) enum Released {
+pub(super) enum RoundRelease {
     /// The run is not private, so no noise is added.
     Open,
     /// Clients have already added the noise. Holds the ε spent so far.
@@ -58,7 +58,7 @@ pub(super) fn aggregator(
 ) -> Result<Option<PrivateAggregator>, SimulationError> {
     let wrong = |text: String| SimulationError::Setup(text);
     let Some(aggregator) =
-        PrivateAggregator::of(spec, algorithm, length).map_err(|error| wrong(error.to_string()))?
+        PrivateAggregator::from_spec(spec, algorithm, length).map_err(|error| wrong(error.to_string()))?
     else {
         return Ok(None);
     };
@@ -73,8 +73,8 @@ pub(super) fn aggregator(
     Ok(Some(aggregator))
 }
 
-fn opened(aggregator: &PrivateAggregator, spec: &RunSpec) -> Journal {
-    Journal::open(&spec.data.name, aggregator.spec().unit(), aggregator.spec().adjacency())
+fn opened(aggregator: &PrivateAggregator, spec: &RunSpec) -> PrivacyJournal {
+    PrivacyJournal::open(&spec.data.name, aggregator.spec().unit(), aggregator.spec().adjacency())
 }
 
 /// Returns the privacy state before the first round.
@@ -96,7 +96,7 @@ impl<'a> PrivateRun<'a> {
     ) -> Result<Self, SimulationError> {
         let mut journal = opened(aggregator, &record.spec);
         for round in 0..=record.round {
-            pay(aggregator, &mut journal, &record.id, round)?;
+            charge(aggregator, &mut journal, &record.id, round)?;
         }
         let path = folder.join(LEDGER);
         let made = File::create(&path).and_then(|mut file| {
@@ -114,13 +114,13 @@ impl<'a> PrivateRun<'a> {
         state: &PrivacyState,
         upload: &Vectors,
         loss: f64,
-    ) -> Option<Result<(), Refusal>> {
+    ) -> Option<Result<(), UpdateRejection>> {
         if !self.aggregator.adds_noise() {
             return None;
         }
         let sum = match self.sum.take().map_or_else(|| self.aggregator.sum(state), Ok) {
             Ok(sum) => self.sum.insert(sum),
-            Err(error) => return Some(Err(Refusal::new(RejectReason::Range, error.to_string()))),
+            Err(error) => return Some(Err(UpdateRejection::new(RejectReason::Range, error.to_string()))),
         };
         let values: Vec<f32> = upload.values().flat_map(|vector| vector.iter().copied()).collect();
         let added = sum.add(&values);
@@ -140,18 +140,18 @@ impl<'a> PrivateRun<'a> {
         spec: &RunSpec,
         state: &mut PrivacyState,
         round: u64,
-        secret: Option<&Secret>,
-    ) -> Result<Released, SimulationError> {
+        secret: Option<&RoundSecret>,
+    ) -> Result<RoundRelease, SimulationError> {
         let lr = spec.lr(round);
         let rotation = spec.rotation(round);
         let aggregator = self.aggregator;
-        if let Some(line) = pay(aggregator, &mut self.journal, &self.run, round + 1)? {
+        if let Some(line) = charge(aggregator, &mut self.journal, &self.run, round + 1)? {
             let written = self.file.write_all(line.as_bytes()).and_then(|()| self.file.sync_data());
             written.map_err(|error| SimulationError::file(&self.path, error))?;
         }
         let epsilon = aggregator.epsilon(&self.journal);
         if !aggregator.adds_noise() {
-            return Ok(Released::Paid(epsilon));
+            return Ok(RoundRelease::Paid(epsilon));
         }
         let sum = self.sum.take().map_or_else(|| aggregator.sum(state), Ok)?;
         let told =
@@ -160,13 +160,13 @@ impl<'a> PrivateRun<'a> {
             Some(secret) => aggregator.release(state, sum, round, lr, secret),
             None => aggregator.release_shares(&sum, lr, rotation),
         }?;
-        Ok(Released::Noised { means, facts: aggregator.round_facts(), epsilon, told })
+        Ok(RoundRelease::Noised { means, facts: aggregator.round_facts(), epsilon, told })
     }
 }
 
-fn pay(
+fn charge(
     aggregator: &PrivateAggregator,
-    journal: &mut Journal,
+    journal: &mut PrivacyJournal,
     run: &str,
     round: u64,
 ) -> Result<Option<String>, SimulationError> {

@@ -1,10 +1,10 @@
 //! The key for a simulation's noise and secret sampling. It comes from the operating system and is stored
 //! until the simulation finishes, so that a resumed run uses the same randomness.
 
-use super::{Setup, SimulationError};
+use super::{SimulationError, SimulationSetup};
 use algorithms::seed;
-use coordinator::private::Secret;
-use privacy::sampler::Key;
+use coordinator::private::RoundSecret;
+use privacy::sampler::NoiseKey;
 use rand_chacha::rand_core::Rng;
 use std::{fs, io::Write, path::Path};
 
@@ -16,11 +16,15 @@ const CLIENTS: u32 = 1;
 
 /// The root key of a simulation.
 #[derive(Debug, Clone)]
-pub(super) struct Secrets(Key);
+pub(super) struct Secrets(NoiseKey);
 
 impl Secrets {
     /// Loads the key of a resumed simulation, or generates a new one.
-    pub(super) fn open(setup: &Setup, folder: &Path, goes_on: bool) -> Result<Self, SimulationError> {
+    pub(super) fn open(
+        setup: &SimulationSetup,
+        folder: &Path,
+        goes_on: bool,
+    ) -> Result<Self, SimulationError> {
         if setup.reproducible_noise {
             return Ok(Self::of_seed(setup.spec.seed));
         }
@@ -36,7 +40,7 @@ impl Secrets {
             })?;
             files::replace_file(&path, files::SECRET, |out| out.write_all(&bits)).map_err(fail)?;
         }
-        Ok(Self(Key::new(bits)))
+        Ok(Self(NoiseKey::new(bits)))
     }
 
     fn of_seed(from: u64) -> Self {
@@ -44,22 +48,22 @@ impl Secrets {
         for (part, chunk) in (0_u64..).zip(bits.chunks_mut(8)) {
             chunk.copy_from_slice(&seed::derive(from, "simulated secret", &[part]).to_le_bytes());
         }
-        Self(Key::new(bits))
+        Self(NoiseKey::new(bits))
     }
 
     /// Derives the secret for noise that is correlated across rounds.
-    pub(super) fn stream(&self) -> Secret {
-        Secret::new(self.bits(u64::MAX, SERVER, 0))
+    pub(super) fn stream(&self) -> RoundSecret {
+        RoundSecret::new(self.bits(u64::MAX, SERVER, 0))
     }
 
     /// Derives the server's secret for a round.
-    pub(super) fn round(&self, round: u64) -> Secret {
-        Secret::new(self.bits(round, SERVER, 0))
+    pub(super) fn round(&self, round: u64) -> RoundSecret {
+        RoundSecret::new(self.bits(round, SERVER, 0))
     }
 
     /// Derives a client's key for a round.
-    pub(super) fn client(&self, client: usize, round: u64) -> Key {
-        Key::new(self.bits(round, CLIENTS, client as u32))
+    pub(super) fn client(&self, client: usize, round: u64) -> NoiseKey {
+        NoiseKey::new(self.bits(round, CLIENTS, client as u32))
     }
 
     fn bits(&self, round: u64, kind: u32, of: u32) -> [u8; 32] {

@@ -2,24 +2,24 @@
 //! It uses the real coordinator's store.
 
 use super::{
-    Line, STEP_MS, Setup, SimulationError, Stop,
-    absent::Absent,
+    STEP_MS, SimulatedRoundMetrics, SimulationError, SimulationSetup, StopSignal,
+    absent::ExcludedClients,
     aggregation::Aggregation,
-    best::kept_best,
+    best::load_best,
+    byzantine::ByzantineClients,
     client_index, client_name,
-    judging::Evaluator,
-    liars::Liars,
-    metrics_file::Metrics,
+    evaluator::Evaluator,
+    metrics_file::MetricsFile,
     private::{self, PrivateRun},
-    round::Paused,
+    round::AsyncCheckpoint,
     secrets::Secrets,
-    shares::{Shares, noise_of},
-    states::States,
+    shards::{ClientShards, noise_of},
+    states::ClientStates,
     stragglers::slowness,
 };
 use algorithms::{
-    Algorithm, MODEL, Vector, Vectors, average::Average, buffered::BUFFERS, compress::Packing,
-    own::ServerStep, personal::Own,
+    Algorithm, MODEL, Vector, Vectors, average::AverageKind, compress::UploadCodec, custom::ServerStep,
+    model_buffers::BUFFERS, personal::PersonalLayers,
 };
 use coordinator::{
     closing::digests,
@@ -38,7 +38,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
-use training::{PrivacyPlan, ShareMaker, model_for, steps_of_round};
+use training::{NoiseShareEncoder, PrivacyPlan, model_for, steps_of_round};
 
 /// Name of the checkpoint folder, which is removed when the simulation finishes.
 pub(crate) const STATE: &str = "state";
@@ -47,33 +47,33 @@ const STORE: &str = "store";
 
 /// State of the simulated coordinator.
 #[derive(Debug)]
-pub(super) struct Server<'a> {
+pub(super) struct SimulatedCoordinator<'a> {
     pub(super) spec: Arc<RunSpec>,
     /// Metadata about the data and network, written to exported model files.
     pub(super) notes: BTreeMap<String, String>,
     pub(super) algorithm: &'a dyn Algorithm,
     pub(super) model: &'a Model,
-    pub(super) shares: &'a Shares,
+    pub(super) shares: &'a ClientShards,
     pub(super) evaluator: Evaluator<'a>,
     pub(super) store: &'a Store,
-    pub(super) states: &'a Mutex<States>,
+    pub(super) states: &'a Mutex<ClientStates>,
     pub(super) record: RunRecord,
     pub(super) vectors: Vectors,
     /// The model of the best round so far, if the run tracks it.
     pub(super) best: Option<Vector>,
     pub(super) aggregation: Aggregation<'a>,
-    pub(super) liars: Option<Liars>,
+    pub(super) liars: Option<ByzantineClients>,
     /// Each client's step time, as a multiple of the standard step time.
     slowness: Vec<f64>,
     /// The checkpoint folder.
     pub(super) folder: PathBuf,
     pub(super) private: Option<PrivateRun<'a>>,
     pub(super) secrets: &'a Secrets,
-    pub(super) metrics: Metrics<Line>,
+    pub(super) metrics: MetricsFile<SimulatedRoundMetrics>,
     pub(super) bytes: (u64, u64),
     /// Clients that were put into quarantine since the last checkpoint.
     pub(super) quarantined: Vec<String>,
-    pub(super) stop: Stop,
+    pub(super) stop: StopSignal,
     /// External implementation of a custom algorithm's server step.
     pub(super) beside: Option<&'a dyn ServerStep>,
     checkpoint: Duration,
@@ -82,19 +82,19 @@ pub(super) struct Server<'a> {
 
 /// Resources that are opened before the client threads start.
 #[derive(Debug)]
-pub(super) struct Opened {
+pub(super) struct SimulationResources {
     pub(super) algorithm: Box<dyn Algorithm>,
-    pub(super) packing: Option<Packing>,
-    pub(super) own: Option<Own>,
+    pub(super) packing: Option<UploadCodec>,
+    pub(super) own: Option<PersonalLayers>,
     pub(super) model: Model,
-    pub(super) shares: Shares,
-    held_out: Option<Shares>,
+    pub(super) shares: ClientShards,
+    held_out: Option<ClientShards>,
     pub(super) store: Store,
-    pub(super) states: Mutex<States>,
+    pub(super) states: Mutex<ClientStates>,
     pub(super) privacy_plan: Option<Arc<PrivacyPlan>>,
     pub(super) secrets: Secrets,
     aggregator: Option<PrivateAggregator>,
-    pub(super) maker: Option<ShareMaker>,
+    pub(super) maker: Option<NoiseShareEncoder>,
     record: RunRecord,
     vectors: Vectors,
     best: Option<Vector>,
@@ -102,15 +102,15 @@ pub(super) struct Opened {
     test: Option<Dataset>,
 }
 
-impl Opened {
+impl SimulationResources {
     /// Validates the setup, partitions the data and loads any checkpoint.
     pub(super) fn new(
-        setup: &Setup,
-        paused: Option<&Paused>,
-        absent: &Absent,
+        setup: &SimulationSetup,
+        paused: Option<&AsyncCheckpoint>,
+        absent: &ExcludedClients,
         weights: Option<&Vector>,
     ) -> Result<Self, SimulationError> {
-        let Setup { spec, clients, train, .. } = setup;
+        let SimulationSetup { spec, clients, train, .. } = setup;
         let wrong = |text: String| SimulationError::Setup(text);
         if *clients == 0 {
             return Err(wrong("0 clients, expected at least 1".into()));
@@ -120,18 +120,19 @@ impl Opened {
             return Err(wrong("data.noise: the CPU adds it to the inputs; expected `--device cpu`".into()));
         }
         let model = model_for(spec, train).map_err(|error| wrong(error.to_string()))?;
-        let mut model = model.placed(&setup.placement);
+        let mut model = model.with_placement(&setup.placement);
         if let Some(answers) = &setup.answers {
-            model = model.answered_by(Arc::clone(answers));
+            model = model.with_provider(Arc::clone(answers));
         }
         let tensors: Vec<Vec<usize>> = model.tensors().iter().map(|tensor| tensor.shape.clone()).collect();
         algorithm.lay_out(&tensors);
-        let mut shares = Shares::of_run(spec, train, *clients)?;
-        if let Some(liars) = Liars::of(spec, *clients, train)? {
+        let mut shares = ClientShards::from_spec(spec, train, *clients)?;
+        if let Some(liars) = ByzantineClients::from_spec(spec, *clients, train)? {
             shares.flip(liars.flipped());
         }
         let aggregator = private::aggregator(spec, algorithm.as_ref(), *clients, model.parameters())?;
-        let made = ShareMaker::of(&Arc::new(spec.clone()), algorithm.as_ref(), model.parameters());
+        let made =
+            NoiseShareEncoder::for_run(&Arc::new(spec.clone()), algorithm.as_ref(), model.parameters());
         let maker = made.map_err(|error| wrong(error.to_string()))?;
         if spec.asynchronous.is_some() && paused.is_none() {
             remove_state(&setup.folder)?;
@@ -162,25 +163,25 @@ impl Opened {
         let packing = spec
             .packing(algorithm.as_ref(), &model.named_shapes())
             .map_err(|error| wrong(error.to_string()))?;
-        let own = spec.own(&model.named_shapes()).map_err(|error| wrong(error.to_string()))?;
+        let own = spec.personal_tensors(&model.named_shapes()).map_err(|error| wrong(error.to_string()))?;
         let stateful = spec.has_client_state(algorithm.as_ref());
         let counted = if stateful { counted(&record) } else { BTreeMap::new() };
         let kind = &spec.algorithm.kind;
-        let states = Mutex::new(States::open(folder.join(CLIENTS), kind, &counted, setup.memory)?);
-        let privacy_plan = PrivacyPlan::of(spec, algorithm.as_ref(), model.parameters());
+        let states = Mutex::new(ClientStates::open(folder.join(CLIENTS), kind, &counted, setup.memory)?);
+        let privacy_plan = PrivacyPlan::for_run(spec, algorithm.as_ref(), model.parameters());
         let privacy_plan = privacy_plan.map_err(|error| wrong(error.to_string()))?.map(Arc::new);
         let test = setup.test.clone().map(|test| match noise_of(spec, *clients) {
             Some(noise) => test.with_noise(noise),
             None => test,
         });
         Ok(Self {
-            best: kept_best(&record, paused, &store)?,
+            best: load_best(&record, paused, &store)?,
             algorithm,
             packing,
             own,
             model,
             shares,
-            held_out: test.as_ref().and_then(|test| Shares::divide_held_out(setup, test)),
+            held_out: test.as_ref().and_then(|test| ClientShards::divide_held_out(setup, test)),
             test,
             store,
             states,
@@ -194,7 +195,10 @@ impl Opened {
     }
 
     /// Creates the simulated coordinator, which borrows these resources.
-    pub(super) fn server<'a>(&'a self, setup: &'a Setup) -> Result<Server<'a>, SimulationError> {
+    pub(super) fn server<'a>(
+        &'a self,
+        setup: &'a SimulationSetup,
+    ) -> Result<SimulatedCoordinator<'a>, SimulationError> {
         let record = self.record.clone();
         let spec = Arc::new(setup.spec.clone());
         let algorithm = self.algorithm.as_ref();
@@ -211,9 +215,9 @@ impl Opened {
             own: self.own.as_ref(),
             trained_by: setup.own.as_deref(),
         };
-        Ok(Server {
+        Ok(SimulatedCoordinator {
             spec,
-            notes: setup.spec.notes_with(setup.train.schema()),
+            notes: setup.spec.model_metadata_with(setup.train.schema()),
             algorithm,
             model: &self.model,
             shares: &self.shares,
@@ -223,7 +227,7 @@ impl Opened {
             vectors: self.vectors.clone(),
             best: self.best.clone(),
             aggregation: Aggregation::new(&setup.spec, algorithm, record.length as usize, folder.clone()),
-            liars: Liars::of(&setup.spec, setup.clients, &setup.train)?,
+            liars: ByzantineClients::from_spec(&setup.spec, setup.clients, &setup.train)?,
             slowness: slowness(&setup.spec, setup.clients),
             folder,
             private: self
@@ -232,7 +236,7 @@ impl Opened {
                 .map(|aggregator| PrivateRun::open(aggregator, &setup.folder, &record))
                 .transpose()?,
             secrets: &self.secrets,
-            metrics: Metrics::open(&setup.folder, record.round)?,
+            metrics: MetricsFile::open(&setup.folder, record.round)?,
             record,
             bytes: (0, 0),
             quarantined: Vec::new(),
@@ -249,24 +253,24 @@ fn counted(record: &RunRecord) -> BTreeMap<usize, u64> {
 }
 
 /// Returns the names of the participating clients.
-fn members(clients: usize, absent: &Absent) -> impl Iterator<Item = String> {
+fn members(clients: usize, absent: &ExcludedClients) -> impl Iterator<Item = String> {
     (0..clients).filter(|client| !absent.contains(client)).map(client_name)
 }
 
 /// Builds the initial run record and vectors, as the coordinator does on submission. `weights` overrides the
 /// initial weights.
 fn fresh(
-    setup: &Setup,
+    setup: &SimulationSetup,
     model: &Model,
     algorithm: &dyn Algorithm,
-    absent: &Absent,
+    absent: &ExcludedClients,
     weights: Option<&Vector>,
 ) -> Result<(RunRecord, Vectors), SimulationError> {
-    let Setup { spec, clients, .. } = setup;
+    let SimulationSetup { spec, clients, .. } = setup;
     let own = setup.own.as_deref().map(|(_, own)| (own.initial.to_vec(), own.buffers.to_vec()));
-    let initial = || weights.map_or_else(|| model.initial(spec.seed), |weights| weights.to_vec());
+    let initial = || weights.map_or_else(|| model.initial_weights(spec.seed), |weights| weights.to_vec());
     let (weights, buffers) = own.unwrap_or_else(|| (initial(), Vec::new()));
-    let vectors = spec.first_vectors(algorithm, weights, buffers);
+    let vectors = spec.initial_server_state(algorithm, weights, buffers);
     let vectors = vectors.map_err(|error| SimulationError::Setup(error.to_string()))?;
     let record = RunRecord {
         id: spec.name.clone(),
@@ -283,8 +287,8 @@ fn fresh(
     Ok((record, vectors))
 }
 
-impl Server<'_> {
-    pub(super) fn states(&self) -> std::sync::MutexGuard<'_, States> {
+impl SimulatedCoordinator<'_> {
+    pub(super) fn states(&self) -> std::sync::MutexGuard<'_, ClientStates> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -300,7 +304,7 @@ impl Server<'_> {
             ((steps * STEP_MS) as f64 * self.slowness[client]).ceil() as u64
         };
         let own = time(client);
-        if !self.liars.as_mut().is_some_and(|liars| liars.ask(client, round)) {
+        if !self.liars.as_mut().is_some_and(|liars| liars.record_assignment(client, round)) {
             return own;
         }
         (0..self.shares.clients()).map(time).max().unwrap_or(STEP_MS) + 1
@@ -333,7 +337,7 @@ impl Server<'_> {
             self.store.set_quarantine(&client, true)?;
         }
         self.store.save(&self.record, &[], None)?;
-        self.store.blobs().named(&put);
+        self.store.blobs().mark_referenced(&put);
         self.store.blobs().retain(&self.record.digests())?;
         self.states().clean();
         self.written = Instant::now();
@@ -394,7 +398,7 @@ impl Server<'_> {
 
     /// Serialises each weight average of the model as safetensors.
     pub(super) fn averages(&self) -> Result<BTreeMap<String, Vec<u8>>, SimulationError> {
-        let kept = Average::ALL.iter().filter(|which| self.vectors.contains_key(&which.vector()));
+        let kept = AverageKind::ALL.iter().filter(|which| self.vectors.contains_key(&which.vector()));
         kept.map(|which| {
             let file = self.safetensors(&which.vector(), Some(which.name()))?;
             Ok((which.name().to_owned(), file))

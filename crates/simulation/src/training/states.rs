@@ -13,11 +13,11 @@ use std::{
     io::{BufReader, BufWriter, Write},
     path::{Path, PathBuf},
 };
-use worker::client_state::{Durable, Owner, read_file, write_file};
+use worker::client_state::{DurableClientState, StateOwner, read_file, write_file};
 
 /// Where a client's state is stored.
 #[derive(Debug, Clone)]
-pub(super) enum Held {
+pub(super) enum StateStorage {
     /// The client has no state yet, which is treated as zero.
     Empty,
     /// In memory, with the round that produced it.
@@ -29,21 +29,21 @@ pub(super) enum Held {
 /// The location and owner of a client's state.
 #[derive(Debug)]
 pub(super) struct StateLocation {
-    held: Held,
+    held: StateStorage,
     /// Path of the state's file, if it is in one.
     path: PathBuf,
-    owner: Owner,
+    owner: StateOwner,
 }
 
 /// The states of all clients of a run.
 #[derive(Debug)]
-pub(super) struct States {
+pub(super) struct ClientStates {
     folder: PathBuf,
     algorithm: String,
     /// Committed states.
-    current: BTreeMap<usize, Held>,
+    current: BTreeMap<usize, StateStorage>,
     /// States that the open round would leave.
-    pending: BTreeMap<usize, Held>,
+    pending: BTreeMap<usize, StateStorage>,
     /// Clients whose in-memory state has not been written to a file.
     dirty: BTreeSet<usize>,
     /// Files to delete once the store no longer refers to them.
@@ -56,7 +56,7 @@ fn size(state: &Vectors) -> u64 {
     state.values().map(|vector| vector.len() as u64 * 4).sum()
 }
 
-impl States {
+impl ClientStates {
     /// Opens the state folder and deletes uncommitted files. `counted` maps each client to its last committed
     /// round.
     pub(super) fn open(
@@ -75,7 +75,7 @@ impl States {
                 fs::remove_file(&file).map_err(|error| SimulationError::file(&file, error))?;
             }
         }
-        let current = counted.iter().map(|(client, round)| (*client, Held::File(*round))).collect();
+        let current = counted.iter().map(|(client, round)| (*client, StateStorage::File(*round))).collect();
         Ok(Self {
             folder,
             algorithm: algorithm.to_owned(),
@@ -88,36 +88,40 @@ impl States {
         })
     }
 
-    fn owner(&self, client: usize) -> Owner {
-        Owner { worker: client_name(client), run: "simulation".into(), algorithm: self.algorithm.clone() }
+    fn owner(&self, client: usize) -> StateOwner {
+        StateOwner {
+            worker: client_name(client),
+            run: "simulation".into(),
+            algorithm: self.algorithm.clone(),
+        }
     }
 
     /// Locates a client's state, so that the caller can read the file without holding the lock.
     pub(super) fn find(&self, client: usize) -> StateLocation {
-        let held = self.current.get(&client).cloned().unwrap_or(Held::Empty);
-        let round = if let Held::File(round) = held { round } else { 0 };
+        let held = self.current.get(&client).cloned().unwrap_or(StateStorage::Empty);
+        let round = if let StateStorage::File(round) = held { round } else { 0 };
         StateLocation { held, path: path(&self.folder, client, round), owner: self.owner(client) }
     }
 
     /// Stages the state that a client will keep if the round commits.
-    pub(super) fn offer(&mut self, client: usize, round: u64, next: Vectors) -> Result<(), SimulationError> {
+    pub(super) fn stage(&mut self, client: usize, round: u64, next: Vectors) -> Result<(), SimulationError> {
         let bytes = size(&next);
-        if let Some(Held::Memory(_, again)) = self.pending.remove(&client) {
+        if let Some(StateStorage::Memory(_, again)) = self.pending.remove(&client) {
             self.bytes -= size(&again);
         }
         let held = if self.bytes + bytes <= self.budget {
             self.bytes += bytes;
-            Held::Memory(round, next)
+            StateStorage::Memory(round, next)
         } else {
             write(&path(&self.folder, client, round), &self.owner(client), round, next)?;
-            Held::File(round)
+            StateStorage::File(round)
         };
         self.pending.insert(client, held);
         Ok(())
     }
 
     /// Discards all staged states.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn discard_pending(&mut self) {
         for (client, held) in std::mem::take(&mut self.pending) {
             self.drop_held(client, held);
         }
@@ -127,7 +131,7 @@ impl States {
     pub(super) fn commit(&mut self, counted: impl Iterator<Item = usize>) {
         for client in counted {
             let Some(held) = self.pending.remove(&client) else { continue };
-            if let Held::Memory(..) = held {
+            if let StateStorage::Memory(..) = held {
                 self.dirty.insert(client);
             } else {
                 self.dirty.remove(&client);
@@ -136,15 +140,15 @@ impl States {
                 self.drop_held(client, old);
             }
         }
-        self.give_up();
+        self.discard_pending();
     }
 
-    fn drop_held(&mut self, client: usize, held: Held) {
+    fn drop_held(&mut self, client: usize, held: StateStorage) {
         match held {
-            Held::Empty => {}
-            Held::File(round) => self.obsolete.push(path(&self.folder, client, round)),
+            StateStorage::Empty => {}
+            StateStorage::File(round) => self.obsolete.push(path(&self.folder, client, round)),
             // A checkpoint may also have written this state to a file.
-            Held::Memory(round, state) => {
+            StateStorage::Memory(round, state) => {
                 self.bytes -= size(&state);
                 self.obsolete.push(path(&self.folder, client, round));
             }
@@ -154,7 +158,7 @@ impl States {
     /// Writes unsaved states to files. Must be called before the store refers to them.
     pub(super) fn write(&mut self) -> Result<(), SimulationError> {
         for client in std::mem::take(&mut self.dirty) {
-            if let Some(Held::Memory(round, state)) = self.current.get(&client) {
+            if let Some(StateStorage::Memory(round, state)) = self.current.get(&client) {
                 write(&path(&self.folder, client, *round), &self.owner(client), *round, state.clone())?;
             }
         }
@@ -175,8 +179,8 @@ fn path(folder: &Path, client: usize, round: u64) -> PathBuf {
     folder.join(format!("{client}-{round}.state"))
 }
 
-fn write(path: &Path, owner: &Owner, round: u64, state: Vectors) -> Result<(), SimulationError> {
-    let durable = Durable { state, round: Some(round), pending: None };
+fn write(path: &Path, owner: &StateOwner, round: u64, state: Vectors) -> Result<(), SimulationError> {
+    let durable = DurableClientState { state, round: Some(round), pending: None };
     let written = || {
         let mut out = BufWriter::with_capacity(1 << 20, File::create(path)?);
         write_file(&mut out, owner, &durable)?;
@@ -185,13 +189,13 @@ fn write(path: &Path, owner: &Owner, round: u64, state: Vectors) -> Result<(), S
     written().map_err(|error| SimulationError::file(path, error))
 }
 
-/// Loads the state that [`States::find`] located.
+/// Loads the state that [`ClientStates::find`] located.
 pub(super) fn load(location: StateLocation) -> Result<Vectors, SimulationError> {
     let StateLocation { held, path, owner } = location;
     match held {
-        Held::Empty => Ok(Vectors::new()),
-        Held::Memory(_, state) => Ok(state),
-        Held::File(_) => {
+        StateStorage::Empty => Ok(Vectors::new()),
+        StateStorage::Memory(_, state) => Ok(state),
+        StateStorage::File(_) => {
             let fail = |error: &dyn std::fmt::Display| SimulationError::file(&path, error);
             let file = File::open(&path).map_err(|error| fail(&error))?;
             let size = file.metadata().map_err(|error| fail(&error))?.len();
@@ -221,11 +225,11 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let open = |counted: &[(usize, u64)]| {
                 let counted = counted.iter().copied().collect();
-                States::open(folder.path().to_owned(), "scaffold", &counted, budget).unwrap()
+                ClientStates::open(folder.path().to_owned(), "scaffold", &counted, budget).unwrap()
             };
             let mut states = open(&[]);
-            states.offer(3, 0, state(1.0)).unwrap();
-            states.offer(5, 0, state(2.0)).unwrap();
+            states.stage(3, 0, state(1.0)).unwrap();
+            states.stage(5, 0, state(2.0)).unwrap();
             assert_eq!(load(states.find(3)).unwrap(), Vectors::new());
             states.commit([3].into_iter());
             assert_eq!(load(states.find(3)).unwrap(), state(1.0));
@@ -234,13 +238,13 @@ mod tests {
             states.clean();
             assert_eq!(files(folder.path()), BTreeSet::from(["3-0.state".to_owned()]));
             // Simulate a kill after a write that the store never recorded.
-            states.offer(3, 1, state(3.0)).unwrap();
+            states.stage(3, 1, state(3.0)).unwrap();
             states.commit([3].into_iter());
             states.write().unwrap();
             let mut states = open(&[(3, 0)]);
             assert_eq!(load(states.find(3)).unwrap(), state(1.0));
             assert_eq!(files(folder.path()), BTreeSet::from(["3-0.state".to_owned()]));
-            states.offer(3, 1, state(4.0)).unwrap();
+            states.stage(3, 1, state(4.0)).unwrap();
             states.commit([3].into_iter());
             states.write().unwrap();
             states.clean();

@@ -11,24 +11,38 @@ use std::{
 /// A stop request with an optional deadline. Once it is due, the simulation stops before its next round.
 /// Clones share the request.
 #[derive(Debug, Clone, Default)]
-pub struct Stop {
+pub struct StopSignal {
     at: Option<Instant>,
     said: Arc<AtomicBool>,
 }
 
-impl Stop {
+impl StopSignal {
     /// Creates a signal that becomes due at `instant`, if given.
     pub fn at(instant: Option<Instant>) -> Self {
         Self { at: instant, said: Arc::default() }
     }
 
     /// Requests a stop.
-    pub fn say(&self) {
+    pub fn request(&self) {
         self.said.store(true, Ordering::Relaxed);
     }
 
     /// Returns true if a stop was requested or the deadline has passed.
     pub fn is_due(&self) -> bool {
         self.said.load(Ordering::Relaxed) || self.at.is_some_and(|at| Instant::now() >= at)
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `StopSignal`")]
+pub type Stop = StopSignal;
+
+impl StopSignal {
+    #[doc(hidden)]
+    #[deprecated(note = "use `request`")]
+    pub fn say(&self) {
+        Self::request(self);
     }
 }

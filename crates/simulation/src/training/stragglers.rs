@@ -23,7 +23,7 @@ pub(super) fn slowness(spec: &RunSpec, clients: usize) -> Vec<f64> {
 
 /// Samples a standard normal value with the Box-Muller transform.
 fn normal(key: u64, client: u64) -> f64 {
-    let unit = |part| seed::unit(seed::derive(key, "speed", &[client, part]));
+    let unit = |part| seed::unit_interval(seed::derive(key, "speed", &[client, part]));
     (-2.0 * (1.0 - unit(0)).ln()).sqrt() * (std::f64::consts::TAU * unit(1)).cos()
 }
 

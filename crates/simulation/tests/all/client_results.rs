@@ -1,9 +1,11 @@
 //! Tests per-client evaluation of the final model: fine-tuning, unseen clients and client names from the data
 //! set.
 
-use data::{Dataset, Source, Split};
+use data::{DataSource, Dataset, Split};
 use proto::spec::RunSpec;
-use simulation::training::{ClientAtEnd, Outcome, Setup, SimulationError, Stop, run};
+use simulation::training::{
+    FinalClientMetrics, SimulationError, SimulationOutcome, SimulationSetup, StopSignal, run,
+};
 use std::time::Duration;
 
 const CLIENTS: usize = 10;
@@ -15,15 +17,15 @@ fn spec(rest: &str) -> RunSpec {
     RunSpec::from_toml(&text).expect("a run file")
 }
 
-fn go(spec: RunSpec, train: Dataset, threads: usize) -> Outcome {
+fn go(spec: RunSpec, train: Dataset, threads: usize) -> SimulationOutcome {
     attempt(spec, train, threads).expect("it comes to its end")
 }
 
-fn attempt(spec: RunSpec, train: Dataset, threads: usize) -> Result<Outcome, SimulationError> {
+fn attempt(spec: RunSpec, train: Dataset, threads: usize) -> Result<SimulationOutcome, SimulationError> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let test =
-        Source::Digits { train: 600, test: 200, seed: 0 }.load(Split::Test, 0).expect("digits are drawn");
-    let setup = Setup {
+        DataSource::Digits { train: 600, test: 200, seed: 0 }.load(Split::Test, 0).expect("digits are drawn");
+    let setup = SimulationSetup {
         spec,
         clients: CLIENTS,
         train,
@@ -34,7 +36,7 @@ fn attempt(spec: RunSpec, train: Dataset, threads: usize) -> Result<Outcome, Sim
         checkpoint: Duration::from_hours(1),
         memory: 1 << 30,
         reproducible_noise: true,
-        stop: Stop::default(),
+        stop: StopSignal::default(),
         own: None,
         answers: None,
     };
@@ -42,17 +44,18 @@ fn attempt(spec: RunSpec, train: Dataset, threads: usize) -> Result<Outcome, Sim
 }
 
 fn digits() -> Dataset {
-    Source::Digits { train: 600, test: 200, seed: 0 }.load(Split::Train, 0).expect("digits are drawn")
+    DataSource::Digits { train: 600, test: 200, seed: 0 }.load(Split::Train, 0).expect("digits are drawn")
 }
 
 #[test]
 fn unseen_clients_take_no_part_and_fine_tuning_helps_each_on_its_labels() {
     let keys = "partition={kind='pathological',classes=2}\n[evaluation]\ntuned=2\nheld_out_clients=0.2";
     let outcome = go(spec(keys), digits(), 1);
-    let unseen = |client: &&ClientAtEnd| client.is_unseen;
+    let unseen = |client: &&FinalClientMetrics| client.is_unseen;
     assert_eq!((outcome.clients.len(), outcome.clients.iter().filter(unseen).count()), (CLIENTS, 2));
     assert_eq!(outcome.lines[0].metrics.participants, 8);
-    let mean = |of: fn(&ClientAtEnd) -> f64| outcome.clients.iter().map(of).sum::<f64>() / CLIENTS as f64;
+    let mean =
+        |of: fn(&FinalClientMetrics) -> f64| outcome.clients.iter().map(of).sum::<f64>() / CLIENTS as f64;
     let (before, after) =
         (mean(|client| client.metrics["accuracy"]), mean(|client| client.tuned["accuracy"]));
     assert!(after > before + 0.1, "{before} {after}");
@@ -90,7 +93,7 @@ fn noise_on_the_inputs_makes_the_task_harder() {
 #[test]
 fn each_client_is_judged_with_the_noise_that_it_has() {
     let clients = go(spec("partition={kind='iid'}\nnoise=2.0\n[evaluation]\ntuned=1"), digits(), 1).clients;
-    let sum = |some: &[ClientAtEnd]| some.iter().map(|client| client.metrics["accuracy"]).sum::<f64>();
+    let sum = |some: &[FinalClientMetrics]| some.iter().map(|client| client.metrics["accuracy"]).sum::<f64>();
     let (first, last) = (sum(&clients[..3]), sum(&clients[7..]));
     assert!(first > last, "the last have most: {first} {last}");
 }

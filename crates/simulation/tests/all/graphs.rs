@@ -1,11 +1,11 @@
 //! Tests decentralised simulation: determinism across threads and interruptions, every algorithm, and exact
 //! averaging on suitable graphs.
 
-use data::{Dataset, Source, Split};
+use data::{DataSource, Dataset, Split};
 use proto::spec::RunSpec;
 use simulation::{
-    peers::{Line, Notice, Outcome, run},
-    training::{Setup, SimulationError, Stop},
+    peers::{PeerRoundMetrics, PeerSimulationEvent, PeerSimulationOutcome, run},
+    training::{SimulationError, SimulationSetup, StopSignal},
 };
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -14,7 +14,7 @@ use std::{
 };
 
 fn data() -> (Dataset, Dataset) {
-    let source = Source::Digits { train: 160, test: 40, seed: 0 };
+    let source = DataSource::Digits { train: 160, test: 40, seed: 0 };
     let load = |split| source.load(split, 0).expect("digits are drawn");
     (load(Split::Train), load(Split::Test))
 }
@@ -28,9 +28,9 @@ fn spec(algorithm: &str, topology: &str) -> RunSpec {
     RunSpec::from_toml(&text).expect("a run file")
 }
 
-fn setup(spec: RunSpec, folder: &Path) -> Setup {
+fn setup(spec: RunSpec, folder: &Path) -> SimulationSetup {
     let (train, test) = data();
-    Setup {
+    SimulationSetup {
         clients: spec.topology.as_ref().expect("peers").nodes,
         spec,
         train,
@@ -41,13 +41,13 @@ fn setup(spec: RunSpec, folder: &Path) -> Setup {
         checkpoint: Duration::from_hours(1),
         memory: 0,
         reproducible_noise: false,
-        stop: Stop::default(),
+        stop: StopSignal::default(),
         own: None,
         answers: None,
     }
 }
 
-fn go(change: impl FnOnce(&mut Setup), spec: RunSpec) -> Outcome {
+fn go(change: impl FnOnce(&mut SimulationSetup), spec: RunSpec) -> PeerSimulationOutcome {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut setup = setup(spec, folder.path());
     change(&mut setup);
@@ -73,9 +73,9 @@ const CASES: [(&str, &str); 9] = [
 ];
 
 /// Runs a simulation and kills it after `notices` notifications.
-fn dies_after(setup: &Setup, notices: usize) -> Option<Outcome> {
+fn dies_after(setup: &SimulationSetup, notices: usize) -> Option<PeerSimulationOutcome> {
     let mut left = notices;
-    let mut watch = |_: Notice<'_>| {
+    let mut watch = |_: PeerSimulationEvent<'_>| {
         assert!(left > 0, "killed, as planned");
         left -= 1;
     };
@@ -103,7 +103,8 @@ fn threads_and_interruptions_change_nothing() {
         assert!(deaths > 1, "{algorithm}");
         assert_eq!(outcome, one, "{algorithm}: interruptions");
         let text = std::fs::read_to_string(folder.path().join("metrics.jsonl")).expect("its lines");
-        let lines: Vec<Line> = text.lines().map(|line| serde_json::from_str(line).expect("a line")).collect();
+        let lines: Vec<PeerRoundMetrics> =
+            text.lines().map(|line| serde_json::from_str(line).expect("a line")).collect();
         assert_eq!(lines, one.lines, "{algorithm}");
     }
 }
@@ -112,20 +113,20 @@ fn threads_and_interruptions_change_nothing() {
 fn a_simulation_that_is_stopped_goes_on() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut setup = setup(spec("'sgp'", "kind='one-peer-exponential'"), folder.path());
-    let stop = Stop::default();
+    let stop = StopSignal::default();
     setup.stop = stop.clone();
     let mut seen = 0;
     let stopped = run(&setup, &mut |notice| {
-        seen += usize::from(matches!(notice, Notice::Round(_)));
+        seen += usize::from(matches!(notice, PeerSimulationEvent::Round(_)));
         if seen == 2 {
-            stop.say();
+            stop.request();
         }
     });
     assert!(matches!(stopped, Err(SimulationError::Stopped { rounds: 2 })), "{stopped:?}");
-    setup.stop = Stop::default();
+    setup.stop = StopSignal::default();
     let mut rounds = None;
     let outcome = run(&setup, &mut |notice| {
-        if let Notice::Started { rounds: before } = notice {
+        if let PeerSimulationEvent::Started { rounds: before } = notice {
             rounds = Some(before);
         }
     });
@@ -138,7 +139,7 @@ fn every_rule_keeps_its_mass_and_learns() {
     for row in gossip::rules::RULES {
         let topology = match row.name {
             "relaysgd" => "kind='path'",
-            _ if row.mode == gossip::report::Mode::Push => "kind='directed-ring'",
+            _ if row.mode == gossip::report::MixingMode::Push => "kind='directed-ring'",
             _ => "kind='ring'",
         };
         let outcome = go(|setup| setup.threads = 2, spec(&format!("'{}'", row.name), topology));
@@ -185,7 +186,7 @@ fn bytes_are_those_of_the_design() {
 
 #[test]
 fn what_cannot_be_simulated_is_said() {
-    let refused = |change: &dyn Fn(&mut Setup)| {
+    let refused = |change: &dyn Fn(&mut SimulationSetup)| {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let mut setup = setup(spec("'sgp'", "kind='ring'"), folder.path());
         change(&mut setup);

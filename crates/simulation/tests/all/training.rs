@@ -2,9 +2,12 @@
 //! registered algorithm.
 
 use algorithms::rules::RULES;
-use data::{Both, Dataset, Source, Split, TextKey, epoch_order};
+use data::{DataSource, Dataset, Split, TextKey, TrainTestSplit, epoch_order};
 use proto::{digest::Digest, event::RunEvent, spec::RunSpec};
-use simulation::training::{Line, Notice, Outcome, Setup, SimulationError, Stop, run};
+use simulation::training::{
+    SimulatedRoundMetrics, SimulationError, SimulationEvent, SimulationOutcome, SimulationSetup, StopSignal,
+    run,
+};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -14,7 +17,7 @@ use std::{
 const CLIENTS: usize = 12;
 
 fn data() -> (Dataset, Dataset) {
-    let source = Source::Digits { train: 240, test: 60, seed: 0 };
+    let source = DataSource::Digits { train: 240, test: 60, seed: 0 };
     (
         source.load(Split::Train, 0).expect("digits are drawn"),
         source.load(Split::Test, 0).expect("digits are drawn"),
@@ -29,9 +32,9 @@ fn spec(algorithm: &str, rest: &str) -> RunSpec {
     RunSpec::from_toml(&text).expect("a run file")
 }
 
-fn setup(spec: RunSpec, folder: &Path) -> Setup {
+fn setup(spec: RunSpec, folder: &Path) -> SimulationSetup {
     let (train, test) = data();
-    Setup {
+    SimulationSetup {
         spec,
         clients: CLIENTS,
         train,
@@ -42,15 +45,15 @@ fn setup(spec: RunSpec, folder: &Path) -> Setup {
         checkpoint: Duration::from_hours(1),
         memory: 1 << 30,
         reproducible_noise: true,
-        stop: Stop::default(),
+        stop: StopSignal::default(),
         own: None,
         answers: None,
     }
 }
 
-fn quiet(_: Notice<'_>) {}
+fn quiet(_: SimulationEvent<'_>) {}
 
-fn go(change: impl FnOnce(&mut Setup), spec: RunSpec) -> Outcome {
+fn go(change: impl FnOnce(&mut SimulationSetup), spec: RunSpec) -> SimulationOutcome {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut setup = setup(spec, folder.path());
     change(&mut setup);
@@ -111,8 +114,8 @@ fn random_russian_letters_cannot_be_predicted() {
     let text = "name='s'\nrounds=2\n[model]\nkind='char-lstm'\nhidden=16\nlayers=1\n[data]\nname='letters'\n\
                 sequence=20\npartition={kind='iid'}\n[local]\nlr=1.0\nclip=5.0\n";
     let spec = RunSpec::from_toml(text).expect("a run file");
-    let source = Source::Text { path, key: TextKey::None, encoding: None };
-    let Both { train, test, .. } = source.load_both(&spec.data).expect("a text");
+    let source = DataSource::Text { path, key: TextKey::None, encoding: None };
+    let TrainTestSplit { train, test, .. } = source.load_both(&spec.data).expect("a text");
     let outcome = go(|setup| (setup.train, setup.test) = (train, Some(test)), spec);
     let accuracy = outcome.lines.last().and_then(|line| line.metrics.eval_accuracy);
     assert!(accuracy.is_some_and(|share| share < 0.2), "{accuracy:?}");
@@ -123,7 +126,7 @@ fn averages_of_the_model_are_evaluated_and_exported_beside_it() {
     let plain = go(|_| (), spec("fedavg", ""));
     let averaged = go(|_| (), spec("fedavg", AVERAGED));
     assert_eq!(averaged.model, plain.model, "training does not see them");
-    let line = |outcome: &Outcome, round: usize| outcome.lines[round].metrics.clone();
+    let line = |outcome: &SimulationOutcome, round: usize| outcome.lines[round].metrics.clone();
     assert_eq!(line(&averaged, 0).averages.keys().collect::<Vec<_>>(), ["ema"], "SWA begins with round 1");
     let last = line(&averaged, 3);
     for name in ["ema", "swa"] {
@@ -171,9 +174,9 @@ fn a_robust_combiner_withstands_what_a_mean_does_not() {
 }
 
 /// Runs a simulation and kills it after `notices` notifications. Returns the outcome if it finished first.
-fn dies_after(setup: &Setup, notices: usize) -> Option<Outcome> {
+fn dies_after(setup: &SimulationSetup, notices: usize) -> Option<SimulationOutcome> {
     let mut left = notices;
-    let mut watch = |_: Notice<'_>| {
+    let mut watch = |_: SimulationEvent<'_>| {
         assert!(left > 0, "killed, as planned");
         left -= 1;
     };
@@ -203,7 +206,8 @@ fn an_interrupted_simulation_goes_on_with_the_same_bytes() {
             assert!(deaths > 1, "{algorithm}");
             assert_eq!(outcome, undisturbed, "{algorithm}, {checkpoint:?}");
             let text = std::fs::read_to_string(folder.path().join("metrics.jsonl")).unwrap();
-            let lines: Vec<Line> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            let lines: Vec<SimulatedRoundMetrics> =
+                text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
             assert_eq!(lines, undisturbed.lines);
         }
     }
@@ -218,8 +222,8 @@ fn what_was_done_is_not_done_again() {
     let mut started = None;
     let mut opened = Vec::new();
     run(&setup, &mut |notice| match notice {
-        Notice::Started { rounds } => started = Some(rounds),
-        Notice::Event(RunEvent::RoundOpened { round, .. }) => opened.push(*round),
+        SimulationEvent::Started { rounds } => started = Some(rounds),
+        SimulationEvent::Event(RunEvent::RoundOpened { round, .. }) => opened.push(*round),
         _ => {}
     })
     .unwrap();
@@ -239,7 +243,7 @@ fn every_algorithm_can_be_simulated() {
         let mut setup = setup(spec, folder.path());
         setup.threads = 2;
         let outcome = run(&setup, &mut |notice| {
-            if let Notice::Event(
+            if let SimulationEvent::Event(
                 event @ (RunEvent::UpdateRejected { .. } | RunEvent::WorkerDeclined { .. }),
             ) = notice
             {
@@ -316,7 +320,7 @@ fn the_deadline_is_one_of_virtual_time() {
     let folder = tempfile::tempdir().unwrap();
     let mut late = Vec::new();
     let outcome = run(&setup(spec, folder.path()), &mut |notice| {
-        if let Notice::Event(RunEvent::Late { workers, .. }) = notice {
+        if let SimulationEvent::Event(RunEvent::Late { workers, .. }) = notice {
             late.push(workers.clone());
         }
     })
@@ -329,7 +333,7 @@ fn the_deadline_is_one_of_virtual_time() {
 
 #[test]
 fn what_cannot_work_is_said() {
-    let failed = |change: &dyn Fn(&mut Setup)| {
+    let failed = |change: &dyn Fn(&mut SimulationSetup)| {
         let folder = tempfile::tempdir().unwrap();
         let mut setup = setup(spec("fedavg", ""), folder.path());
         change(&mut setup);
@@ -366,7 +370,7 @@ fn a_private_simulation_pays_for_every_round_and_is_the_same_again() {
             }
             let outcome = run(&setup, &mut quiet).expect("it comes to its end");
             let ledger = std::fs::read_to_string(folder.path().join("ledger.jsonl")).expect("a ledger");
-            (outcome, privacy::Journal::parse(&ledger).expect("a journal"))
+            (outcome, privacy::PrivacyJournal::parse(&ledger).expect("a journal"))
         };
         let (outcome, journal) = once(1, None);
         assert_eq!(journal.ledger().events().len(), releases);
@@ -402,7 +406,7 @@ fn clients_that_add_noise_are_the_same_on_any_threads_and_after_an_interruption(
             }
             let outcome = run(&setup, &mut quiet).expect("it comes to its end");
             let ledger = std::fs::read_to_string(folder.path().join("ledger.jsonl")).expect("a ledger");
-            (outcome, privacy::Journal::parse(&ledger).expect("a journal"))
+            (outcome, privacy::PrivacyJournal::parse(&ledger).expect("a journal"))
         };
         let (outcome, journal) = once(1, None, false);
         assert_eq!(journal.ledger().events().len(), releases);
@@ -426,7 +430,7 @@ fn many_versions(algorithm: &str, rest: &str) -> RunSpec {
     RunSpec { rounds: 20, ..spec(algorithm, rest) }
 }
 
-fn digests(outcome: &Outcome) -> Vec<Digest> {
+fn digests(outcome: &SimulationOutcome) -> Vec<Digest> {
     outcome.lines.iter().map(|line| line.metrics.model_digest).collect()
 }
 
@@ -440,7 +444,8 @@ fn without_rounds_threads_change_nothing_and_the_slow_are_behind() {
         assert_eq!(told.len(), 20);
         assert!(told.iter().any(|told| told.max_staleness > 1), "{algorithm}: somebody is slow");
         let fast = go(|_| (), many_versions(algorithm, section));
-        let time = |outcome: &Outcome| outcome.lines.iter().map(|line| line.metrics.seconds).sum::<f64>();
+        let time =
+            |outcome: &SimulationOutcome| outcome.lines.iter().map(|line| line.metrics.seconds).sum::<f64>();
         assert!(time(&fast) < time(&one) && one.evaluation.is_some(), "{algorithm}");
     }
 }
@@ -461,8 +466,8 @@ fn where_nobody_is_behind_the_definitions_agree() {
     assert_eq!(buffered, alone(""));
     // Accumulation rounds to 2^-23 divided by the number of examples, but mixing does not round.
     assert_eq!(mixed.len(), buffered.len());
-    let near = |a: &Outcome, b: &Outcome| {
-        let loss = |outcome: &Outcome| outcome.lines.last().and_then(|line| line.metrics.eval_loss);
+    let near = |a: &SimulationOutcome, b: &SimulationOutcome| {
+        let loss = |outcome: &SimulationOutcome| outcome.lines.last().and_then(|line| line.metrics.eval_loss);
         (loss(a).expect("a loss") - loss(b).expect("a loss")).abs() < 1e-4
     };
     let one = |rest: &str| go(|setup| setup.clients = 1, spec("fedavg", rest));
@@ -479,16 +484,16 @@ fn without_rounds_an_interruption_changes_nothing() {
         (setup.checkpoint, setup.threads) = (Duration::ZERO, 2);
         let (mut deaths, mut starts) = (0, Vec::new());
         let outcome = loop {
-            let (mut left, stop) = (25 + deaths, Stop::default());
+            let (mut left, stop) = (25 + deaths, StopSignal::default());
             setup.stop = stop.clone();
-            let mut watch = |notice: Notice<'_>| {
-                if let Notice::Started { rounds } = notice {
+            let mut watch = |notice: SimulationEvent<'_>| {
+                if let SimulationEvent::Started { rounds } = notice {
                     starts.push(rounds);
                 }
                 left -= 1;
                 // Alternate between requesting a stop and killing the run.
                 if left == 0 && deaths % 2 == 0 {
-                    stop.say();
+                    stop.request();
                 }
                 assert!(left > 0 || deaths % 2 == 0, "killed, as planned");
             };
@@ -510,8 +515,8 @@ fn an_update_that_is_too_old_is_given_up_and_said() {
     let section = FEDASYNC.replace("alpha=0.5", "alpha=0.5\nmax_staleness=2");
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut said = Vec::new();
-    let mut watch = |notice: Notice<'_>| {
-        if let Notice::Event(RunEvent::UpdateRejected { reason, detail, .. }) = notice {
+    let mut watch = |notice: SimulationEvent<'_>| {
+        if let SimulationEvent::Event(RunEvent::UpdateRejected { reason, detail, .. }) = notice {
             said.push((reason.clone(), detail.clone()));
         }
     };
@@ -523,6 +528,8 @@ fn an_update_that_is_too_old_is_given_up_and_said() {
     );
     let counted: usize = outcome.lines.iter().map(|line| line.metrics.rejected).sum();
     assert!(counted > 0 && counted <= said.len());
-    let old = |line: &Line| line.metrics.asynchronous.as_ref().is_some_and(|told| told.max_staleness > 2);
+    let old = |line: &SimulatedRoundMetrics| {
+        line.metrics.asynchronous.as_ref().is_some_and(|told| told.max_staleness > 2)
+    };
     assert!(!outcome.lines.iter().any(old));
 }

@@ -1,6 +1,6 @@
 //! The schema of an image dataset: its class names and the common format of its images.
 
-use super::{Disagreement, VALUES_MAX, fold};
+use super::{SchemaConflict, VALUES_MAX, normalise};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub struct ImageSchema {
     pub width: usize,
     /// How images with a different aspect ratio are resized. Default: `crop`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub fit: Fit,
+    pub fit: ImageFit,
     /// Significant bits per sample, from 8 to 16. Default: 8.
     #[serde(default = "eight", skip_serializing_if = "is_eight")]
     pub bits: u8,
@@ -29,7 +29,7 @@ pub struct ImageSchema {
 
 /// A site's description of its images: class names, format and exact pixel sums.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ImageSite {
+pub struct ImageDescription {
     /// Name of the site.
     pub site: String,
     /// Classes and format of the site's images. `mean` and `std` cover only this site.
@@ -46,9 +46,9 @@ pub struct ImageSite {
 ///
 /// # Errors
 /// Fails if image sizes or bit depths differ. The error names the key to change.
-pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Disagreement> {
+pub(super) fn negotiate_image_schema(mut all: Vec<ImageDescription>) -> Result<ImageSchema, SchemaConflict> {
     all.sort_by(|a, b| a.site.cmp(&b.site));
-    let (first, others) = all.split_first().ok_or(Disagreement::Nobody("images"))?;
+    let (first, others) = all.split_first().ok_or(SchemaConflict::Nobody("images"))?;
     let ImageSchema { height, width, fit, bits, .. } = first.images;
     let mut classes: Vec<String> = first.images.classes.clone();
     for other in others {
@@ -56,7 +56,7 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
         let apart = |here: String, there: String, key| {
             let here = format!("{here} at {}", first.site);
             let there = format!("{there} at {}", other.site);
-            Err(Disagreement::Images { here, there, key })
+            Err(SchemaConflict::Images { here, there, key })
         };
         if (there.height, there.width, there.fit) != (height, width, fit) {
             let here = format!("have {height} × {width} pixels");
@@ -66,20 +66,22 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
             return apart(format!("use {bits} bits a sample"), there.bits.to_string(), "bits");
         }
         for class in &there.classes {
-            if !classes.iter().any(|known| fold(known) == fold(class)) {
+            if !classes.iter().any(|known| normalise_value(known) == normalise_value(class)) {
                 classes.push(class.clone());
             }
         }
     }
     // Keep the class order if all sites agree on it, because the initial weights may depend on it.
     if all.iter().any(|site| site.images.classes != classes) {
-        classes.sort_by_key(|class| fold(class));
+        classes.sort_by_key(|class| normalise_value(class));
     }
     let channels = all.iter().map(|site| site.images.channels).max().unwrap_or(1);
     let pixels: u128 = all.iter().map(|site| u128::from(site.count)).sum::<u128>() * (height * width) as u128;
-    let sum = |of: fn(&ImageSite) -> &Vec<u64>, channel: usize| -> u128 {
+    let sum = |of: fn(&ImageDescription) -> &Vec<u64>, channel: usize| -> u128 {
         // When other sites have colour images, a greyscale image counts as three equal channels.
-        let at = |site: &ImageSite| of(site).get(channel).or_else(|| of(site).first()).copied().unwrap_or(0);
+        let at = |site: &ImageDescription| {
+            of(site).get(channel).or_else(|| of(site).first()).copied().unwrap_or(0)
+        };
         all.iter().map(|site| u128::from(at(site))).sum()
     };
     let mut mean = Vec::new();
@@ -90,7 +92,7 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
         let spread = pixels.checked_mul(squares).zip(total.checked_mul(total));
         let spread = spread.and_then(|(squares, total)| squares.checked_sub(total));
         let (Some(spread), Some(all)) = (spread, pixels.checked_mul(pixels)) else {
-            return Err(Disagreement::Sums);
+            return Err(SchemaConflict::Sums);
         };
         let variance = spread as f64 / all.max(1) as f64;
         mean.push(total as f64 / pixels.max(1) as f64 / 255.0);
@@ -103,7 +105,7 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
 /// How an image is resized to the run's image size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fit {
+pub enum ImageFit {
     /// Scales the image to cover the target size, then crops the centre.
     #[default]
     Crop,
@@ -116,14 +118,14 @@ pub enum Fit {
 /// Target size of images, in pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Size {
+pub enum ImageSize {
     /// A single number for both height and width.
     Square(u16),
     /// A pair `[height, width]`.
     Sides([u16; 2]),
 }
 
-impl Size {
+impl ImageSize {
     /// Returns the height and width, each at least 1.
     pub fn rows_and_columns(self) -> (usize, usize) {
         let [height, width] = match self {
@@ -135,8 +137,8 @@ impl Size {
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks with a reference")]
-fn is_default(fit: &Fit) -> bool {
-    *fit == Fit::default()
+fn is_default(fit: &ImageFit) -> bool {
+    *fit == ImageFit::default()
 }
 
 fn eight() -> u8 {
@@ -150,14 +152,14 @@ fn is_eight(bits: &u8) -> bool {
 
 impl ImageSchema {
     /// Returns whether the two schemas are equal apart from `mean` and `std`.
-    pub(super) fn has_form_of(&self, other: &Self) -> bool {
+    pub(super) fn has_same_format(&self, other: &Self) -> bool {
         let scale = |images: &Self| (images.mean.clone(), images.std.clone());
         let (mean, std) = scale(other);
         Self { mean, std, ..self.clone() } == *other
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
-        let different: BTreeSet<String> = self.classes.iter().map(|class| fold(class)).collect();
+        let different: BTreeSet<String> = self.classes.iter().map(|class| normalise_value(class)).collect();
         if different.len() != self.classes.len() || !(1..=VALUES_MAX).contains(&self.classes.len()) {
             return Err(format!("expected 1 to {VALUES_MAX} `classes`, no two alike"));
         }
@@ -177,37 +179,53 @@ impl ImageSchema {
     }
 }
 
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ImageDescription`")]
+pub type ImageSite = ImageDescription;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ImageFit`")]
+pub use self::ImageFit as Fit;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ImageSize`")]
+pub use self::ImageSize as Size;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn site(name: &str, classes: &[&str], values: &[u64]) -> ImageSite {
+    fn site(name: &str, classes: &[&str], values: &[u64]) -> ImageDescription {
         let images = ImageSchema {
             classes: classes.iter().map(|class| (*class).to_owned()).collect(),
             channels: 1,
             height: 1,
             width: 1,
-            fit: Fit::Crop,
+            fit: ImageFit::Crop,
             bits: 8,
             mean: vec![0.0],
             std: vec![1.0],
         };
         let squares = values.iter().map(|x| x * x).sum();
         let (count, sums) = (values.len() as u64, vec![values.iter().sum()]);
-        ImageSite { site: name.to_owned(), images, count, sums, squares: vec![squares] }
+        ImageDescription { site: name.to_owned(), images, count, sums, squares: vec![squares] }
     }
 
     #[test]
     fn a_class_that_a_site_lacks_keeps_its_number() {
         let (one, two) = (site("a", &["scratched"], &[0, 255]), site("b", &["Good", "Scratched"], &[255, 0]));
-        let agreed = agree_on_images(vec![two.clone(), one.clone()]).unwrap();
-        assert_eq!(agreed, agree_on_images(vec![one.clone(), two]).unwrap());
+        let agreed = negotiate_image_schema(vec![two.clone(), one.clone()]).unwrap();
+        assert_eq!(agreed, negotiate_image_schema(vec![one.clone(), two]).unwrap());
         assert_eq!(
             (agreed.classes, agreed.mean, agreed.std),
             (vec!["Good".into(), "scratched".into()], vec![0.5], vec![0.5])
         );
         let mut large = site("c", &["good"], &[1]);
         large.images.width = 2;
-        assert!(agree_on_images(vec![one, large]).unwrap_err().to_string().contains("the same `size`"));
+        assert!(
+            negotiate_image_schema(vec![one, large]).unwrap_err().to_string().contains("the same `size`")
+        );
     }
 }

@@ -5,27 +5,30 @@
 //! schema as `[data.schema]` in the run file, or generate it with `starling schema`. Records, messages and
 //! model files store it as JSON.
 
-mod agreement;
-mod disagreement;
-mod exact;
-mod fold;
+mod conflict;
+mod exact_sums;
 mod images;
+mod negotiation;
+mod normalise;
 mod public_scale;
 mod site;
 mod text;
 
-pub use agreement::{Agreed, ColumnFacts, Description, LEAST, ToldColumn, agree};
-pub use disagreement::{Disagreement, Disagreements};
-pub use exact::Moments;
-pub use fold::{fold, fold_name};
-pub use images::{Fit, ImageSchema, ImageSite, Size};
+pub use conflict::{SchemaConflict, SchemaConflicts};
+pub use exact_sums::Moments;
+pub use images::{ImageDescription, ImageFit, ImageSchema, ImageSize};
+pub use negotiation::{
+    ColumnSummary, MIN_REPORTED_ROWS, NegotiatedSchema, ReportedColumn, TableDescription,
+    negotiate_table_schema,
+};
+pub use normalise::{normalise_name, normalise_value};
 pub use public_scale::template;
-pub use site::{Site, agree_on};
-pub use text::{ALPHABET_MAX, TextSchema, TextSite, agree_on_text, composed};
+pub use site::{SiteDescription, negotiate_schema};
+pub use text::{ALPHABET_MAX, TextDescription, TextSchema, negotiate_text_schema, to_nfc};
 
 pub(crate) use public_scale::looks_measured;
 
-use images::agree_on_images;
+use images::negotiate_image_schema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -64,20 +67,20 @@ pub enum SchemaError {
 
 /// Schema of a run's data.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "Versioned")]
+#[serde(try_from = "VersionedSchema")]
 pub struct Schema {
     /// Version of the schema format, currently 1. It increases with changes that older releases must not
     /// ignore.
     version: u32,
     /// Description of the data.
     #[serde(flatten)]
-    content: Content,
+    content: SchemaContent,
 }
 
 /// Description of a table, image or text dataset, selected by `kind`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-pub enum Content {
+pub enum SchemaContent {
     /// Tabular data.
     Table(TableSchema),
     /// Images with one label each.
@@ -132,7 +135,7 @@ pub enum ColumnKind {
 
 /// Scaling of a regression target. Models are trained on (x − `mean`) / `std`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Quantity {
+pub struct TargetScale {
     /// Mean over all sites.
     pub mean: f64,
     /// Standard deviation over all sites; above 0.
@@ -158,10 +161,10 @@ impl TableSchema {
     }
 
     /// Returns the scaling of the regression target, or `None` for classification.
-    pub fn quantity(&self) -> Option<Quantity> {
+    pub fn quantity(&self) -> Option<TargetScale> {
         let ColumnKind::Number { mean, std, unit } = &self.label.kind else { return None };
         let std = if *std > 0.0 { *std } else { 1.0 };
-        Some(Quantity { mean: *mean, std, unit: unit.clone() })
+        Some(TargetScale { mean: *mean, std, unit: unit.clone() })
     }
 
     /// Returns the class names, or an empty vector for regression.
@@ -182,7 +185,7 @@ impl TableSchema {
         for column in self.columns.iter().chain([&self.label]) {
             let Column { name, kind } = column;
             let wrong = |what: &str| Err(format!("column `{name}`: {what}"));
-            if !names.insert(fold_name(name)) {
+            if !names.insert(normalise_name(name)) {
                 return wrong("the name occurs twice");
             }
             match kind {
@@ -192,7 +195,8 @@ impl TableSchema {
                     return wrong("expected a finite `mean` and a `std` of at least 0");
                 }
                 ColumnKind::Category { values } => {
-                    let different: BTreeSet<String> = values.iter().map(|value| fold(value)).collect();
+                    let different: BTreeSet<String> =
+                        values.iter().map(|value| normalise_value(value)).collect();
                     if different.len() != values.len() || !(1..=VALUES_MAX).contains(&values.len()) {
                         return wrong(&format!("expected 1 to {VALUES_MAX} `values`, no two alike"));
                     }
@@ -206,42 +210,42 @@ impl TableSchema {
 
 impl From<ImageSchema> for Schema {
     fn from(images: ImageSchema) -> Self {
-        Self { version: VERSION, content: Content::Images(images) }
+        Self { version: VERSION, content: SchemaContent::Images(images) }
     }
 }
 
 impl From<TableSchema> for Schema {
     fn from(table: TableSchema) -> Self {
-        Self { version: VERSION, content: Content::Table(table) }
+        Self { version: VERSION, content: SchemaContent::Table(table) }
     }
 }
 
 impl From<TextSchema> for Schema {
     fn from(text: TextSchema) -> Self {
-        Self { version: VERSION, content: Content::Text(text) }
+        Self { version: VERSION, content: SchemaContent::Text(text) }
     }
 }
 
 impl Schema {
     /// Returns the table, image or text schema.
-    pub fn content(&self) -> &Content {
+    pub fn content(&self) -> &SchemaContent {
         &self.content
     }
 
     /// Returns the class names, or an empty vector for regression and text.
     pub fn classes(&self) -> Vec<String> {
         match &self.content {
-            Content::Table(table) => table.classes(),
-            Content::Images(images) => images.classes.clone(),
-            Content::Text(_) => Vec::new(),
+            SchemaContent::Table(table) => table.classes(),
+            SchemaContent::Images(images) => images.classes.clone(),
+            SchemaContent::Text(_) => Vec::new(),
         }
     }
 
     /// Returns the scaling of the regression target, or `None` for classification.
-    pub fn quantity(&self) -> Option<Quantity> {
+    pub fn quantity(&self) -> Option<TargetScale> {
         match &self.content {
-            Content::Table(table) => table.quantity(),
-            Content::Images(_) | Content::Text(_) => None,
+            SchemaContent::Table(table) => table.quantity(),
+            SchemaContent::Images(_) | SchemaContent::Text(_) => None,
         }
     }
 
@@ -254,26 +258,26 @@ impl Schema {
     /// images.
     pub fn predicts(&self) -> &str {
         match &self.content {
-            Content::Table(table) => &table.label.name,
-            Content::Images(_) => "",
-            Content::Text(_) => "next character",
+            SchemaContent::Table(table) => &table.label.name,
+            SchemaContent::Images(_) => "",
+            SchemaContent::Text(_) => "next character",
         }
     }
 
     /// Returns the number of feature columns, or 0 for images and text.
     pub fn columns(&self) -> usize {
         match &self.content {
-            Content::Table(table) => table.columns.len(),
-            Content::Images(_) | Content::Text(_) => 0,
+            SchemaContent::Table(table) => table.columns.len(),
+            SchemaContent::Images(_) | SchemaContent::Text(_) => 0,
         }
     }
 
     /// Returns the length of the model's input vector, or the vocabulary size for text.
     pub fn inputs(&self) -> usize {
         match &self.content {
-            Content::Table(table) => table.dimension(),
-            Content::Images(images) => images.channels * images.height * images.width,
-            Content::Text(text) => text.vocabulary(),
+            SchemaContent::Table(table) => table.dimension(),
+            SchemaContent::Images(images) => images.channels * images.height * images.width,
+            SchemaContent::Text(text) => text.vocabulary(),
         }
     }
 
@@ -295,7 +299,7 @@ impl Schema {
         struct File<'a> {
             data: Data<'a>,
         }
-        if let Content::Text(text) = &self.content {
+        if let SchemaContent::Text(text) = &self.content {
             return text.to_run_file(self.version);
         }
         toml::to_string(&File { data: Data { schema: self } }).expect("names and finite numbers only")
@@ -304,16 +308,16 @@ impl Schema {
 
 /// A partly parsed schema, used to check the version before the content.
 #[derive(Deserialize)]
-struct Versioned {
+struct VersionedSchema {
     version: u32,
     #[serde(flatten)]
     content: serde_json::Map<String, serde_json::Value>,
 }
 
-impl TryFrom<Versioned> for Schema {
+impl TryFrom<VersionedSchema> for Schema {
     type Error = SchemaError;
 
-    fn try_from(read: Versioned) -> Result<Self, SchemaError> {
+    fn try_from(read: VersionedSchema) -> Result<Self, SchemaError> {
         let version = read.version;
         if version > VERSION {
             return Err(SchemaError::Version(version));
@@ -322,17 +326,17 @@ impl TryFrom<Versioned> for Schema {
         let columns = written.get_mut("columns").and_then(serde_json::Value::as_array_mut);
         columns.into_iter().flatten().try_for_each(scale_by_range)?;
         written.get_mut("label").map_or(Ok(()), scale_by_range)?;
-        let mut content: Content = serde_json::from_value(written.into())
+        let mut content: SchemaContent = serde_json::from_value(written.into())
             .map_err(|error| SchemaError::Content(crate::nearest::explain(&error.to_string())))?;
-        if let Content::Text(text) = &mut content {
+        if let SchemaContent::Text(text) = &mut content {
             // Texts never contain carriage returns, but an editor may have added them to the run file as line
             // endings.
             text.alphabet.retain(|character| character != '\r');
         }
         let checked = match &content {
-            Content::Table(table) => table.check(),
-            Content::Images(images) => images.check(),
-            Content::Text(text) => text.check(),
+            SchemaContent::Table(table) => table.check(),
+            SchemaContent::Images(images) => images.check(),
+            SchemaContent::Text(text) => text.check(),
         };
         checked.map_err(SchemaError::Content)?;
         Ok(Self { version, content })
@@ -356,6 +360,34 @@ fn scale_by_range(column: &mut serde_json::Value) -> Result<(), SchemaError> {
     column.insert("std".to_owned(), ((high - low) / 12.0_f64.sqrt()).into());
     Ok(())
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SchemaContent`")]
+pub use self::SchemaContent as Content;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TargetScale`")]
+pub type Quantity = TargetScale;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use negotiation::{Agreed, ColumnFacts, Description, LEAST, ToldColumn, agree};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use conflict::{Disagreement, Disagreements};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use normalise::{fold, fold_name};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use images::{Fit, ImageSite, Size};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use site::{Site, agree_on};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use text::{TextSite, agree_on_text, composed};
 
 #[cfg(test)]
 mod tests {
@@ -384,7 +416,7 @@ mod tests {
         let text = schema.to_run_file();
         let read: toml::Table = text.parse().unwrap();
         assert_eq!(read["data"]["schema"].clone().try_into::<Schema>().unwrap(), schema, "{text}");
-        let Content::Table(table) = schema.content() else { panic!("a table") };
+        let SchemaContent::Table(table) = schema.content() else { panic!("a table") };
         assert_eq!(table.dimension(), 1 + 3 + 1);
         assert_eq!(schema.classes(), ["benign", "malignant"]);
     }
@@ -398,7 +430,9 @@ mod tests {
             );
             Schema::from_json(&text)
         };
-        let Content::Table(table) = read("\"range\":[0,120]").unwrap().content else { panic!("a table") };
+        let SchemaContent::Table(table) = read("\"range\":[0,120]").unwrap().content else {
+            panic!("a table")
+        };
         let ColumnKind::Number { mean, std, .. } = table.columns[0].kind else { panic!("a number") };
         assert_eq!((mean, std), (60.0, 120.0 / 12.0_f64.sqrt()));
         for wrong in ["\"range\":[3,3]", "\"range\":[0]", "\"range\":[0,1],\"mean\":0.5"] {

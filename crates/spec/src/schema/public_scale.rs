@@ -4,7 +4,7 @@
 //! A schema does not record its origin, because all releases must serialise it identically. The heuristic
 //! therefore counts digits: people write short numbers, whereas measured statistics have many digits.
 
-use super::{ColumnKind, Content, Schema, TableSchema, TextSchema, VERSION};
+use super::{ColumnKind, Schema, SchemaContent, TableSchema, TextSchema, VERSION};
 use std::fmt::Write as _;
 
 /// Maximum significant digits in a handwritten `range` bound.
@@ -17,15 +17,17 @@ const CHANNEL_DIGITS: usize = 4;
 /// Returns whether a schema's scaling or alphabet appears to be computed from data.
 pub(crate) fn looks_measured(schema: &Schema) -> bool {
     match schema.content() {
-        Content::Table(table) => table.columns.iter().chain([&table.label]).any(|column| match column.kind {
-            ColumnKind::Number { mean, std, .. } => !is_handwritten(mean, std),
-            ColumnKind::YesNo {} | ColumnKind::Category { .. } => false,
-        }),
+        SchemaContent::Table(table) => {
+            table.columns.iter().chain([&table.label]).any(|column| match column.kind {
+                ColumnKind::Number { mean, std, .. } => !is_handwritten(mean, std),
+                ColumnKind::YesNo {} | ColumnKind::Category { .. } => false,
+            })
+        }
         // Constants may have passed through `f32`.
-        Content::Images(images) => {
+        SchemaContent::Images(images) => {
             !images.mean.iter().chain(&images.std).all(|x| is_short(*x, CHANNEL_DIGITS, 1e-7 * x.abs()))
         }
-        Content::Text(text) => *text != TextSchema::plain(),
+        SchemaContent::Text(text) => *text != TextSchema::plain(),
     }
 }
 

@@ -1,30 +1,31 @@
 //! A site's description of its table, images or text, as used in schema negotiation.
 
 use super::{
-    Agreed, COLUMNS_MAX, Description, Disagreement, Disagreements, ImageSite, LEAST, SchemaError, TextSite,
-    VALUES_MAX, agree, agree_on_images, agree_on_text, fold_name,
+    COLUMNS_MAX, ImageDescription, MIN_REPORTED_ROWS, NegotiatedSchema, SchemaConflict, SchemaConflicts,
+    SchemaError, TableDescription, TextDescription, VALUES_MAX, negotiate_image_schema,
+    negotiate_table_schema, negotiate_text_schema, normalise_name,
 };
 use serde::{Deserialize, Serialize};
 
 /// Description of a site's data.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Site {
+pub enum SiteDescription {
     /// Image format, class names and pixel sums.
-    Images(ImageSite),
+    Images(ImageDescription),
     /// Columns of a table.
-    Table(Description),
+    Table(TableDescription),
     /// Characters of a text.
-    Text(TextSite),
+    Text(TextDescription),
 }
 
-impl Site {
+impl SiteDescription {
     /// Returns a mutable reference to the site's name.
     pub fn name_mut(&mut self) -> &mut String {
         match self {
-            Self::Images(ImageSite { site, .. })
-            | Self::Table(Description { site, .. })
-            | Self::Text(TextSite { site, .. }) => site,
+            Self::Images(ImageDescription { site, .. })
+            | Self::Table(TableDescription { site, .. })
+            | Self::Text(TextDescription { site, .. }) => site,
         }
     }
 
@@ -33,7 +34,7 @@ impl Site {
     pub fn replaces(&self, old: &Self) -> bool {
         match (self, old) {
             (Self::Images(now), Self::Images(old)) => {
-                old.site == now.site && old.images.has_form_of(&now.images)
+                old.site == now.site && old.images.has_same_format(&now.images)
             }
             _ => true,
         }
@@ -41,16 +42,16 @@ impl Site {
 
     /// Reuses previously reported sums wherever so few rows have changed that the difference would reveal
     /// individual values. `before` holds the earlier descriptions of all this owner's sites.
-    pub fn repeat(&mut self, before: &[Self]) {
+    pub fn reuse_previous_sums(&mut self, before: &[Self]) {
         match self {
             Self::Images(now) => {
                 let same = before.iter().find_map(|site| match site {
-                    Self::Images(old) if old.site == now.site && old.images.has_form_of(&now.images) => {
+                    Self::Images(old) if old.site == now.site && old.images.has_same_format(&now.images) => {
                         Some(old)
                     }
                     _ => None,
                 });
-                if let Some(old) = same.filter(|old| old.count.abs_diff(now.count) < LEAST) {
+                if let Some(old) = same.filter(|old| old.count.abs_diff(now.count) < MIN_REPORTED_ROWS) {
                     now.clone_from(old);
                 }
             }
@@ -61,10 +62,10 @@ impl Site {
                 });
                 let Some(old) = same else { return };
                 for column in now.columns.iter_mut().chain([&mut now.label]) {
-                    let name = fold_name(&column.name);
+                    let name = normalise_name(&column.name);
                     let mut known = old.columns.iter().chain([&old.label]);
-                    if let Some(old) = known.find(|old| fold_name(&old.name) == name) {
-                        column.told.repeat(&old.told);
+                    if let Some(old) = known.find(|old| normalise_name(&old.name) == name) {
+                        column.told.reuse_previous_sums(&old.told);
                     }
                 }
             }
@@ -79,12 +80,12 @@ impl Site {
     /// Fails if the description is inconsistent or exceeds the size limits.
     pub fn check(&self) -> Result<(), SchemaError> {
         match self {
-            Self::Images(ImageSite { images, sums, squares, .. }) => {
+            Self::Images(ImageDescription { images, sums, squares, .. }) => {
                 images.check().map_err(SchemaError::Images)?;
                 let is_whole = sums.len() == images.channels && squares.len() == images.channels;
                 if is_whole { Ok(()) } else { Err(SchemaError::Sums) }
             }
-            Self::Table(Description { label, columns, .. }) => {
+            Self::Table(TableDescription { label, columns, .. }) => {
                 let most = columns.iter().chain([label]).map(|column| column.told.values().len()).max();
                 let is_small = columns.len() <= COLUMNS_MAX && most <= Some(VALUES_MAX);
                 if is_small { Ok(()) } else { Err(SchemaError::Size) }
@@ -98,60 +99,81 @@ impl Site {
 ///
 /// # Errors
 /// Returns every conflict that prevents a common schema.
-pub fn agree_on(sites: Vec<Site>) -> Result<Agreed, Disagreements> {
+pub fn negotiate_schema(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
     let mut tables = Vec::new();
     let mut images = Vec::new();
     let mut texts = Vec::new();
     for site in sites {
         match site {
-            Site::Images(site) => images.push(site),
-            Site::Table(site) => tables.push(site),
-            Site::Text(site) => texts.push(site),
+            SiteDescription::Images(site) => images.push(site),
+            SiteDescription::Table(site) => tables.push(site),
+            SiteDescription::Text(site) => texts.push(site),
         }
     }
     let kinds = [("tables", tables.len()), ("images", images.len()), ("text", texts.len())];
     let kinds: Vec<&str> = kinds.into_iter().filter(|(_, sites)| *sites > 0).map(|(kind, _)| kind).collect();
     if kinds.len() > 1 {
-        return Err(Disagreement::Kinds(kinds.join(" and some have ")).into());
+        return Err(SchemaConflict::Kinds(kinds.join(" and some have ")).into());
     }
     if !texts.is_empty() {
-        return Ok(agree_on_text(&texts));
+        return Ok(negotiate_text_schema(&texts));
     }
     if !images.is_empty() {
-        let schema = agree_on_images(images)?;
-        return Ok(Agreed { schema: schema.into(), notes: Vec::new() });
+        let schema = negotiate_image_schema(images)?;
+        return Ok(NegotiatedSchema { schema: schema.into(), notes: Vec::new() });
     }
     // A table with very few rows is not reliable evidence of a column's type or absence.
-    let (mut small, large): (Vec<Description>, Vec<Description>) =
-        tables.into_iter().partition(Description::is_small);
+    let (mut small, large): (Vec<TableDescription>, Vec<TableDescription>) =
+        tables.into_iter().partition(TableDescription::is_small);
     let tables = if large.is_empty() { std::mem::take(&mut small) } else { large };
     let left_out = small.iter().map(|site| format!("{} has too few rows to influence the schema", site.site));
     let left_out: Vec<String> = left_out.collect();
-    agree(tables).map(|agreed| Agreed { notes: [left_out, agreed.notes].concat(), ..agreed })
+    negotiate_table_schema(tables)
+        .map(|agreed| NegotiatedSchema { notes: [left_out, agreed.notes].concat(), ..agreed })
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `SiteDescription`")]
+pub use self::SiteDescription as Site;
+
+#[doc(hidden)]
+#[deprecated(note = "use `negotiate_schema`")]
+pub fn agree_on(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
+    negotiate_schema(sites)
+}
+
+impl SiteDescription {
+    #[doc(hidden)]
+    #[deprecated(note = "use `reuse_previous_sums`")]
+    pub fn repeat(&mut self, before: &[Self]) {
+        Self::reuse_previous_sums(self, before);
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{ColumnFacts, Moments, ToldColumn},
+        super::{ColumnSummary, Moments, ReportedColumn},
         *,
     };
 
-    fn table(rows: usize) -> Site {
+    fn table(rows: usize) -> SiteDescription {
         let column = |name: &str| {
             let mut moments = Moments::default();
             assert!((0..rows).all(|row| moments.push(row as f64)));
-            ToldColumn { name: name.to_owned(), told: ColumnFacts::Number { unit: None, moments } }
+            ReportedColumn { name: name.to_owned(), told: ColumnSummary::Number { unit: None, moments } }
         };
         let (label, columns) = (column("cost"), vec![column("age")]);
-        Site::Table(Description { site: "a".to_owned(), label, columns, is_ordered: false })
+        SiteDescription::Table(TableDescription { site: "a".to_owned(), label, columns, is_ordered: false })
     }
 
     #[test]
     fn one_more_row_changes_no_sum_of_inputs_and_label() {
         let before = table(10);
         let mut now = table(11);
-        now.repeat(std::slice::from_ref(&before));
+        now.reuse_previous_sums(std::slice::from_ref(&before));
         assert_eq!(now, before);
     }
 }

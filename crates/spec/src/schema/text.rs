@@ -1,8 +1,8 @@
 //! The schema of a text dataset: the alphabet of characters that have their own token index.
 //!
-//! Sites report only which characters occur at least [`LEAST`](super::LEAST) times, never the text itself.
+//! Sites report only which characters occur at least [`MIN_REPORTED_ROWS`](super::MIN_REPORTED_ROWS) times, never the text itself.
 
-use super::{Agreed, SchemaError};
+use super::{NegotiatedSchema, SchemaError};
 use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
@@ -23,10 +23,10 @@ pub struct TextSchema {
 
 /// Description of a site's text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TextSite {
+pub struct TextDescription {
     /// Name of the site.
     pub site: String,
-    /// Characters that occur at least [`LEAST`](super::LEAST) times, sorted by code point.
+    /// Characters that occur at least [`MIN_REPORTED_ROWS`](super::MIN_REPORTED_ROWS) times, sorted by code point.
     pub characters: String,
 }
 
@@ -65,7 +65,7 @@ impl TextSchema {
     }
 }
 
-impl TextSite {
+impl TextDescription {
     pub(super) fn check(&self) -> Result<(), SchemaError> {
         if self.characters.chars().count() <= ALPHABET_MAX { Ok(()) } else { Err(SchemaError::Characters) }
     }
@@ -76,7 +76,7 @@ impl TextSite {
 ///
 /// If no site has characters outside [`TextSchema::plain`], that alphabet is used, so the model matches one
 /// trained without a schema. If there are too many characters, those reported by the most sites are kept.
-pub fn agree_on_text(sites: &[TextSite]) -> Agreed {
+pub fn negotiate_text_schema(sites: &[TextDescription]) -> NegotiatedSchema {
     let mut told: BTreeMap<char, usize> = BTreeMap::new();
     for site in sites {
         let characters: BTreeSet<char> = site.characters.chars().collect();
@@ -85,7 +85,7 @@ pub fn agree_on_text(sites: &[TextSite]) -> Agreed {
         }
     }
     if told.keys().all(|character| is_plain(*character)) {
-        return Agreed { schema: TextSchema::plain().into(), notes: Vec::new() };
+        return NegotiatedSchema { schema: TextSchema::plain().into(), notes: Vec::new() };
     }
     let mut characters: Vec<(char, usize)> = told.into_iter().collect();
     let mut notes = Vec::new();
@@ -100,28 +100,47 @@ pub fn agree_on_text(sites: &[TextSite]) -> Agreed {
         characters.sort_unstable();
     }
     let alphabet = characters.into_iter().map(|(character, _)| character).collect();
-    Agreed { schema: TextSchema { alphabet }.into(), notes }
+    NegotiatedSchema { schema: TextSchema { alphabet }.into(), notes }
 }
 
 /// Normalises `text` to NFC, the form that alphabets use, in which a letter and its accent are one character.
-pub fn composed(text: String) -> String {
+pub fn to_nfc(text: String) -> String {
     if is_nfc(&text) { text } else { text.nfc().collect() }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TextDescription`")]
+pub type TextSite = TextDescription;
+
+#[doc(hidden)]
+#[deprecated(note = "use `negotiate_text_schema`")]
+pub fn agree_on_text(sites: &[TextDescription]) -> NegotiatedSchema {
+    negotiate_text_schema(sites)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `to_nfc`")]
+pub fn composed(text: String) -> String {
+    to_nfc(text)
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{Content, Schema, Site, agree_on},
+        super::{Schema, SchemaContent, SiteDescription, negotiate_schema},
         *,
     };
 
-    fn site(name: &str, characters: &str) -> TextSite {
-        TextSite { site: name.to_owned(), characters: characters.to_owned() }
+    fn site(name: &str, characters: &str) -> TextDescription {
+        TextDescription { site: name.to_owned(), characters: characters.to_owned() }
     }
 
-    fn alphabet(sites: &[TextSite]) -> String {
-        let schema = agree_on(sites.iter().cloned().map(Site::Text).collect()).unwrap().schema;
-        let Content::Text(text) = schema.content() else { panic!("text") };
+    fn alphabet(sites: &[TextDescription]) -> String {
+        let schema =
+            negotiate_schema(sites.iter().cloned().map(SiteDescription::Text).collect()).unwrap().schema;
+        let SchemaContent::Text(text) = schema.content() else { panic!("text") };
         text.alphabet.clone()
     }
 
@@ -142,9 +161,9 @@ mod tests {
     fn characters_of_few_sites_are_left_out_first() {
         let many = |from: u32| (from..).filter_map(char::from_u32).take(ALPHABET_MAX).collect::<String>();
         let (one, other) = (site("a", &many(0x4e00)), site("b", &many(0x4e01)));
-        let agreed = agree_on_text(&[one, other]);
+        let agreed = negotiate_text_schema(&[one, other]);
         assert_eq!(agreed.notes.len(), 1);
-        let Content::Text(text) = agreed.schema.content() else { panic!("text") };
+        let SchemaContent::Text(text) = agreed.schema.content() else { panic!("text") };
         assert_eq!(text.alphabet, many(0x4e00));
     }
 
@@ -167,6 +186,6 @@ mod tests {
 
     #[test]
     fn a_letter_and_its_accent_are_one_character() {
-        assert_eq!(composed("Mu\u{308}nchen".to_owned()), "München");
+        assert_eq!(to_nfc("Mu\u{308}nchen".to_owned()), "München");
     }
 }

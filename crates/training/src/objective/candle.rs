@@ -4,8 +4,8 @@
 //! run uses those of one worker. With dropout, two otherwise identical runs also differ.
 
 use super::{
-    Abilities, Anatomy, ClientData, MiniBatch, Objective, ObjectiveError, TensorInfo,
-    arrangement::Arrangement,
+    ClientData, MiniBatch, ModelCapabilities, ModelTensors, Objective, ObjectiveError, TensorInfo,
+    tensor_order::TensorOrder,
 };
 use algorithms::evaluation::Metrics;
 use candle_core::{DType, Device, Result, Tensor, Var};
@@ -15,7 +15,7 @@ use spec::ExternalModel;
 
 /// Numbers of training and held-out examples of a candle model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Examples {
+pub struct ExampleCounts {
     /// Number of training examples.
     pub train: usize,
     /// Number of held-out examples.
@@ -31,23 +31,23 @@ struct Variable {
 }
 
 /// Trains the variables of a candle model.
-pub struct Candle<L, M> {
+pub struct CandleObjective<L, M> {
     variables: Vec<Variable>,
     device: Device,
-    examples: Examples,
+    examples: ExampleCounts,
     loss: L,
     measure: M,
     /// Example indices of each mini-batch in the current epoch.
     batches: Vec<Vec<usize>>,
 }
 
-impl<L, M> std::fmt::Debug for Candle<L, M> {
+impl<L, M> std::fmt::Debug for CandleObjective<L, M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Candle").field("variables", &self.variables.len()).finish_non_exhaustive()
     }
 }
 
-impl<L, M> Candle<L, M>
+impl<L, M> CandleObjective<L, M>
 where
     L: FnMut(&[usize]) -> Result<Tensor> + Send,
     M: FnMut(Split) -> Result<Metrics> + Send,
@@ -60,7 +60,7 @@ where
     ///
     /// # Panics
     /// Panics if another thread panicked while it held the map's lock.
-    pub fn new(map: &VarMap, device: &Device, examples: Examples, loss: L, measure: M) -> Result<Self> {
+    pub fn new(map: &VarMap, device: &Device, examples: ExampleCounts, loss: L, measure: M) -> Result<Self> {
         let known = map.data().lock().expect("nobody panics with the map");
         let variable = |(name, var): (&String, &Var)| {
             let info = TensorInfo { name: name.clone(), shape: var.dims().to_vec() };
@@ -110,12 +110,16 @@ fn scalars(tensor: &Tensor) -> Result<Vec<f32>> {
     tensor.flatten_all()?.to_dtype(DType::F32)?.to_vec1()
 }
 
-impl<L, M> Objective for Candle<L, M>
+impl<L, M> Objective for CandleObjective<L, M>
 where
     L: FnMut(&[usize]) -> Result<Tensor> + Send,
     M: FnMut(Split) -> Result<Metrics> + Send,
 {
-    fn open(&mut self, model: &ExternalModel, _seed: u64) -> std::result::Result<Anatomy, ObjectiveError> {
+    fn open(
+        &mut self,
+        model: &ExternalModel,
+        _seed: u64,
+    ) -> std::result::Result<ModelTensors, ObjectiveError> {
         if let Some((key, _)) = model.options.iter().next() {
             let text = format!(
                 "`model.options.{key}`: this model is built in advance and takes no options; remove the key"
@@ -124,20 +128,20 @@ where
         }
         let trained =
             |variables: &[Variable]| variables.iter().map(|variable| variable.info.clone()).collect();
-        let own = Anatomy { trained: trained(&self.variables), ..Anatomy::default() };
-        Arrangement::of(model, &own)?;
+        let own = ModelTensors { trained: trained(&self.variables), ..ModelTensors::default() };
+        TensorOrder::new(model, &own)?;
         let place =
             |variable: &Variable| model.tensors.iter().position(|(name, _)| *name == variable.info.name);
         self.variables.sort_by_key(place);
-        Ok(Anatomy { trained: trained(&self.variables), ..Anatomy::default() })
+        Ok(ModelTensors { trained: trained(&self.variables), ..ModelTensors::default() })
     }
 
     fn is_open(&self) -> bool {
         true
     }
 
-    fn abilities(&self) -> Abilities {
-        Abilities { gradient: true, evaluate: true, ..Abilities::default() }
+    fn abilities(&self) -> ModelCapabilities {
+        ModelCapabilities { gradient: true, evaluate: true, ..ModelCapabilities::default() }
     }
 
     fn examples(
@@ -186,3 +190,13 @@ fn failed(error: &candle_core::Error) -> ObjectiveError {
     tracing::warn!(%error, "the candle model failed");
     ObjectiveError::Training("the candle model failed; this worker's log says why".into())
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ExampleCounts`")]
+pub type Examples = ExampleCounts;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CandleObjective`")]
+pub type Candle<L, M> = CandleObjective<L, M>;

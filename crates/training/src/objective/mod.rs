@@ -3,22 +3,22 @@
 //! The worker handles everything else: batch sampling, the optimiser step, client state, privacy and
 //! compression. Every algorithm can therefore train any model that provides gradients.
 
-mod arrangement;
 #[cfg(feature = "candle")]
 mod candle;
 mod micro_batches;
-mod planned;
+mod planned_steps;
 mod private_steps;
 mod process;
+mod tensor_order;
 mod trainer;
 
 #[cfg(feature = "candle")]
-pub use candle::{Candle, Examples};
-pub use planned::{PlannedSteps, Walked};
-pub use process::{Command, Process, ServerProcess, SharedVector, wait_until_closed};
+pub use candle::{CandleObjective, ExampleCounts};
+pub use planned_steps::{PlannedSteps, PlannedStepsResult};
+pub use process::{ModelProcess, ProcessCommand, ServerProcess, SharedVector, wait_until_closed};
 pub use trainer::ObjectiveTrainer;
 
-use crate::{RecordBound, Report};
+use crate::{ProgressCallback, RecordBound};
 use algorithms::{Vectors, evaluation::Metrics};
 use data::Split;
 use spec::ExternalModel;
@@ -42,7 +42,7 @@ impl TensorInfo {
 
 /// A model's tensors, grouped into trainable parameters, buffers and frozen parameters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Anatomy {
+pub struct ModelTensors {
     /// Trainable tensors, in their order in the flat vector.
     pub trained: Vec<TensorInfo>,
     /// Buffers that the forward pass updates, such as BatchNorm statistics.
@@ -54,7 +54,7 @@ pub struct Anatomy {
 /// Optional operations that a model supports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a question that a model answers or not")]
-pub struct Abilities {
+pub struct ModelCapabilities {
     /// Gradients of mini-batches.
     pub gradient: bool,
     /// Sums of clipped gradients of single examples.
@@ -67,7 +67,7 @@ pub struct Abilities {
     pub evaluate: bool,
 }
 
-impl Abilities {
+impl ModelCapabilities {
     /// Returns the protocol names of the supported operations.
     pub fn names(self) -> Vec<String> {
         let all = [
@@ -93,7 +93,7 @@ pub struct MiniBatch {
 
 /// Parameters for a model's custom training loop.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Fit {
+pub struct FitRequest {
     /// Round number.
     pub round: u64,
     /// Learning rate of this round.
@@ -102,7 +102,7 @@ pub struct Fit {
 
 /// Result of a model's custom training loop.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Fitted {
+pub struct FitResult {
     /// Local steps, if the loop counts them.
     pub steps: Option<u32>,
     /// Mean loss over the steps, if the loop knows it.
@@ -186,13 +186,13 @@ pub trait Objective: Send {
     ///
     /// # Errors
     /// Fails if the model cannot be built with these options.
-    fn open(&mut self, model: &ExternalModel, seed: u64) -> Result<Anatomy, ObjectiveError>;
+    fn open(&mut self, model: &ExternalModel, seed: u64) -> Result<ModelTensors, ObjectiveError>;
 
     /// Returns whether the model from the last [`Self::open`] is still usable.
     fn is_open(&self) -> bool;
 
     /// Returns the operations that the model supports. The result is only exact once the model is open.
-    fn abilities(&self) -> Abilities;
+    fn abilities(&self) -> ModelCapabilities;
 
     /// Counts the examples in a split. `client` is a simulated client's index, or `None` for the worker
     /// itself.
@@ -310,8 +310,8 @@ pub trait Objective: Send {
         &mut self,
         _start: &[f32],
         _run: PlannedSteps<'_>,
-        _report: Report<'_>,
-    ) -> Result<Walked, ObjectiveError> {
+        _report: ProgressCallback<'_>,
+    ) -> Result<PlannedStepsResult, ObjectiveError> {
         Err(ObjectiveError::Training("this model cannot run local steps itself".into()))
     }
 
@@ -319,7 +319,7 @@ pub trait Objective: Send {
     ///
     /// # Errors
     /// Fails if the loop fails or the model has no custom loop.
-    fn fit(&mut self, _w: &mut [f32], _run: Fit) -> Result<Fitted, ObjectiveError> {
+    fn fit(&mut self, _w: &mut [f32], _run: FitRequest) -> Result<FitResult, ObjectiveError> {
         Err(ObjectiveError::Training("this model has no custom training loop".into()))
     }
 
@@ -339,3 +339,31 @@ pub trait Objective: Send {
         Ok(Vec::new())
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ModelTensors`")]
+pub type Anatomy = ModelTensors;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ModelCapabilities`")]
+pub type Abilities = ModelCapabilities;
+
+#[doc(hidden)]
+#[deprecated(note = "use `FitRequest`")]
+pub type Fit = FitRequest;
+
+#[doc(hidden)]
+#[deprecated(note = "use `FitResult`")]
+pub type Fitted = FitResult;
+
+#[cfg(feature = "candle")]
+#[allow(deprecated, reason = "released names stay available")]
+pub use candle::{Candle, Examples};
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use planned_steps::Walked;
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use process::{Command, Process};

@@ -1,22 +1,23 @@
 //! Local training of custom models, with the same example order and the same steps as for built-in models.
 
 use super::{
-    Anatomy, ClientData, Fit, Fitted, Objective, ObjectiveError, PlannedSteps, RunMemory, TensorInfo, Walked,
+    ClientData, FitRequest, FitResult, ModelTensors, Objective, ObjectiveError, PlannedSteps,
+    PlannedStepsResult, RunMemory, TensorInfo,
     micro_batches::{MicroBatches, StepRequest, gradient_of_parts},
     private_steps::PrivateRecords,
 };
 use crate::{
-    EvaluateJob, LocalNoise, LocalResult, Measured, Offer, Opened, Progress, Report, Scores, Share, Train,
-    TrainError, TrainJob,
-    cores::Cores,
-    local::{batch_order, diverged, finished, step_size},
+    DataShard, EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult,
+    OfferedModel, ProgressCallback, StepProgress, Train, TrainError, TrainJob,
+    engine_trainer::{batch_order, diverged, finished, step_size},
     steps_due,
+    thread_limit::ThreadLimit,
 };
 use algorithms::{
     LocalRun, Vector, axpy,
-    buffered::BUFFERS,
     evaluation::{LOSS, Metrics},
-    local::{LocalSteps, Probe, Update},
+    local::{LocalSteps, LocalUpdateRule, Probe},
+    model_buffers::BUFFERS,
     seed,
 };
 use data::{Dataset, Split, partition};
@@ -24,7 +25,7 @@ use spec::{ExternalModel, PartitionSpec, RunSpec};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Maximum number of example indices sent in one request.
-const ANNOUNCED_MAX: usize = 1 << 20;
+const MAX_INDICES_PER_REQUEST: usize = 1 << 20;
 /// Number of times a local run restarts after the model's process exits, before the round is declined.
 const RESTARTS: usize = 3;
 
@@ -36,7 +37,7 @@ pub struct ObjectiveTrainer<O> {
     objective: O,
     /// Name of the worker.
     worker: String,
-    share: Option<Share>,
+    share: Option<DataShard>,
     opened: Option<OpenModel>,
     /// Id of the run that the last job belonged to.
     run: Option<String>,
@@ -47,7 +48,7 @@ pub struct ObjectiveTrainer<O> {
 struct OpenModel {
     asked: ExternalModel,
     seed: u64,
-    anatomy: Anatomy,
+    anatomy: ModelTensors,
     /// Initial values of the buffers, cached on first use.
     first_buffers: Option<Vec<f32>>,
     /// Cached shard of a partitioned data set: the partition scheme, its seed and this worker's example
@@ -73,7 +74,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
 
     /// Sets the shard to train on when a run partitions one data set among workers.
     #[must_use]
-    pub fn with_share(self, share: Option<Share>) -> Self {
+    pub fn with_share(self, share: Option<DataShard>) -> Self {
         Self { share, ..self }
     }
 
@@ -81,7 +82,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
     ///
     /// # Errors
     /// Fails if the model cannot be built or differs from the run's.
-    pub fn open_model(&mut self, spec: &RunSpec) -> Result<&Anatomy, TrainError> {
+    pub fn open_model(&mut self, spec: &RunSpec) -> Result<&ModelTensors, TrainError> {
         let asked = spec.external().ok_or_else(|| {
             let text = "this worker trains only custom models; expected `model.kind = \"external\"`";
             TrainError::Model(text.into())
@@ -113,13 +114,13 @@ impl<O: Objective> ObjectiveTrainer<O> {
     fn part(&mut self, spec: &RunSpec) -> Result<Option<Vec<usize>>, TrainError> {
         let (Some(division), Some(share)) = (&spec.data.partition, self.share) else { return Ok(None) };
         let opened = self.opened.as_mut().expect("a part is asked for after the model was opened");
-        let seed = spec.division_seed();
+        let seed = spec.partition_seed();
         if let Some((known, by, part)) = &opened.part
             && (known, *by) == (division, seed)
         {
             return Ok(Some(part.clone()));
         }
-        let all = Dataset::of_labels(self.objective.labels()?);
+        let all = Dataset::from_labels(self.objective.labels()?);
         let parts = partition(&all, division, share.of, seed);
         let parts = parts.map_err(|error| TrainError::Data(error.to_string()))?;
         let part = parts.into_iter().nth(share.index);
@@ -135,17 +136,17 @@ impl<O: Objective> ObjectiveTrainer<O> {
         &mut self,
         job: &TrainJob,
         client: ClientData<'_>,
-        report: Report<'_>,
+        report: ProgressCallback<'_>,
     ) -> Result<LocalResult, TrainError> {
         let mut restarts = 0;
         loop {
             match self.attempt(job, client, report) {
                 Ok(result) => return Ok(result),
-                Err(TrainAttempt::Failed(error)) => return Err(error),
-                Err(TrainAttempt::Gone(text)) if restarts == RESTARTS => {
+                Err(AttemptError::Failed(error)) => return Err(error),
+                Err(AttemptError::Gone(text)) if restarts == RESTARTS => {
                     return Err(TrainError::Training(text));
                 }
-                Err(TrainAttempt::Gone(text)) => {
+                Err(AttemptError::Gone(text)) => {
                     restarts += 1;
                     tracing::warn!(round = job.round, text, "restarting the local run");
                 }
@@ -157,8 +158,8 @@ impl<O: Objective> ObjectiveTrainer<O> {
         &mut self,
         job: &TrainJob,
         client: ClientData<'_>,
-        report: Report<'_>,
-    ) -> Result<LocalResult, TrainAttempt> {
+        report: ProgressCallback<'_>,
+    ) -> Result<LocalResult, AttemptError> {
         let has_buffers = !self.open_model(&job.spec)?.buffers.is_empty();
         let examples = match client.examples {
             Some(examples) => examples.len(),
@@ -175,7 +176,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             return Err(TrainError::Model(text).into());
         }
         let can_step = self.objective.abilities().gradient;
-        if let Update::Own(step) = &job.plan.update
+        if let LocalUpdateRule::Own(step) = &job.plan.update
             && !step.shown().is_empty()
         {
             self.objective.show(step.shown())?;
@@ -189,7 +190,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             let cores = local.cores();
             let records = PrivateRecords { objective: local.objective, client, count: examples };
             return records.train(job, private, cores, report).map_err(|error| match error {
-                TrainError::Training(text) if !self.objective.is_open() => TrainAttempt::Gone(text),
+                TrainError::Training(text) if !self.objective.is_open() => AttemptError::Gone(text),
                 other => other.into(),
             });
         }
@@ -227,7 +228,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
         &mut self,
         job: &EvaluateJob,
         client: ClientData<'_>,
-    ) -> Result<Measured, TrainError> {
+    ) -> Result<EvaluationResult, TrainError> {
         self.open_model(&job.spec)?;
         self.put_buffers(job.buffers.as_ref(), client)?;
         Ok(self.objective.evaluate(&job.model, client, Split::Test)?.into())
@@ -263,19 +264,19 @@ impl<O: Objective> ObjectiveTrainer<O> {
 
 /// Why an attempt at a local run failed.
 #[derive(Debug)]
-enum TrainAttempt {
+enum AttemptError {
     /// The model's process exited, so the run can be retried.
     Gone(String),
     Failed(TrainError),
 }
 
-impl From<TrainError> for TrainAttempt {
+impl From<TrainError> for AttemptError {
     fn from(error: TrainError) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<ObjectiveError> for TrainAttempt {
+impl From<ObjectiveError> for AttemptError {
     fn from(error: ObjectiveError) -> Self {
         match error {
             ObjectiveError::Gone(text) => Self::Gone(text),
@@ -307,7 +308,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
     /// Returns an epoch's mini-batches as indices into the data set.
     fn epoch(&self, epoch: u64) -> Vec<Vec<usize>> {
         let job = self.job;
-        let mut order = batch_order(job, seed::word(self.client.name), self.examples, epoch);
+        let mut order = batch_order(job, seed::hash_name(self.client.name), self.examples, epoch);
         if let Some(own) = self.client.examples {
             for example in &mut order {
                 *example = own[*example];
@@ -317,15 +318,15 @@ impl<O: Objective> ObjectiveRun<'_, O> {
     }
 
     fn begin(&mut self, epoch: u64, batches: &[Vec<usize>]) -> Result<(), ObjectiveError> {
-        let seed = epoch_seed(self.job, seed::word(self.client.name), epoch);
+        let seed = epoch_seed(self.job, seed::hash_name(self.client.name), epoch);
         self.objective.begin(self.client.number, batches, seed)
     }
 
     /// Returns the thread limit for optimiser steps. It is the model's limit if it has one. Otherwise a
     /// simulated client gets one thread and a worker gets all.
-    fn cores(&self) -> Cores {
+    fn cores(&self) -> ThreadLimit {
         let unnamed = || if self.client.number.is_some() { 1 } else { rayon::current_num_threads() };
-        Cores(self.objective.threads().unwrap_or_else(unnamed))
+        ThreadLimit(self.objective.threads().unwrap_or_else(unnamed))
     }
 
     /// Chooses the storage for the weights and the gradient.
@@ -342,17 +343,17 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         Ok([if is_here { weights } else { own() }, if is_whole { gradient } else { own() }])
     }
 
-    fn run(mut self, report: Report<'_>) -> Result<LocalResult, TrainAttempt> {
+    fn run(mut self, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
         let job = self.job;
         let due = steps_due(&job.spec, job.round, self.examples);
-        let is_short = due as usize * job.spec.batch(job.round) <= ANNOUNCED_MAX;
+        let is_short = due as usize * job.spec.batch(job.round) <= MAX_INDICES_PER_REQUEST;
         // The process cannot run a custom algorithm's steps, so it is only asked for gradients.
-        let is_known = !matches!(job.plan.update, Update::Own(_));
+        let is_known = !matches!(job.plan.update, LocalUpdateRule::Own(_));
         if is_short && is_known && job.spec.local.accumulate <= 1 && self.objective.can_walk() {
-            return self.walk(due, report);
+            return self.run_planned_steps(due, report);
         }
         let memory = self.memory()?;
-        let mut local_steps = LocalSteps::within(&job.model, &job.plan, step_size(job), memory);
+        let mut local_steps = LocalSteps::with_memory(&job.model, &job.plan, step_size(job), memory);
         let cores = self.cores();
         let mut start_loss = None;
         if job.plan.start_loss {
@@ -380,7 +381,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
                 if !loss.is_finite() {
                     return Err(diverged(job, "the loss", done).into());
                 }
-                if report(Progress { done: done.into(), due: due.into() }).is_break() {
+                if report(StepProgress { done: done.into(), due: due.into() }).is_break() {
                     return Err(TrainError::Cancelled.into());
                 }
             }
@@ -407,7 +408,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
     }
 
     /// Has the model execute all steps in one request.
-    fn walk(self, due: u32, report: Report<'_>) -> Result<LocalResult, TrainAttempt> {
+    fn run_planned_steps(self, due: u32, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
         let job = self.job;
         let is_moved = job.plan.offset.is_some();
         let start = if is_moved { Arc::new(self.start()) } else { Arc::clone(&job.model) };
@@ -420,33 +421,35 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         let planned = PlannedSteps {
             client: self.client.number,
             batches: &batches,
-            seed: epoch_seed(job, seed::word(self.client.name), 0),
+            seed: epoch_seed(job, seed::hash_name(self.client.name), 0),
             plan: &job.plan,
             size,
         };
-        let Walked { end, loss, steps, carried } = self.objective.walk(&start, planned, report)?;
+        let PlannedStepsResult { end, loss, steps, carried } =
+            self.objective.walk(&start, planned, report)?;
         if !loss.is_finite() {
             return Err(diverged(job, "the loss", steps).into());
         }
-        if report(Progress { done: due.into(), due: due.into() }).is_break() {
+        if report(StepProgress { done: due.into(), due: due.into() }).is_break() {
             return Err(TrainError::Cancelled.into());
         }
-        let reach = job.plan.update.reach(steps);
+        let reach = job.plan.update.effective_steps(steps);
         let run = LocalRun { start_loss, carried, reach, ..LocalRun::new(start, end, steps, size.lr) };
         Ok(finished(job, run, self.examples, loss)?)
     }
 
     /// Runs the model's custom training loop. The algorithm only sets the initial weights and uses the final
     /// ones.
-    fn fit(mut self) -> Result<LocalResult, TrainAttempt> {
+    fn fit(mut self) -> Result<LocalResult, AttemptError> {
         let job = self.job;
-        job.spec.check_own_loop().map_err(|error| TrainError::Model(error.to_string()))?;
+        job.spec.check_custom_loop().map_err(|error| TrainError::Model(error.to_string()))?;
         let start = self.start();
         let due = steps_due(&job.spec, job.round, self.examples);
         let batches = self.batches(due);
         self.begin(0, &batches)?;
         let mut end = start.clone();
-        let Fitted { steps, loss } = self.objective.fit(&mut end, Fit { round: job.round, lr: job.lr })?;
+        let FitResult { steps, loss } =
+            self.objective.fit(&mut end, FitRequest { round: job.round, lr: job.lr })?;
         let run = LocalRun::new(Arc::new(start), end, steps.unwrap_or(due).max(1), job.lr);
         if loss.is_some_and(|loss| !loss.is_finite()) {
             return Err(diverged(job, "the loss", run.steps).into());
@@ -470,8 +473,8 @@ fn mean_loss(metrics: &Metrics) -> Result<f64, ObjectiveError> {
 }
 
 impl<O: Objective> Train for ObjectiveTrainer<O> {
-    fn offers(&self) -> Vec<Offer> {
-        vec![Offer { name: self.name.clone(), can: self.objective.abilities().names() }]
+    fn offers(&self) -> Vec<OfferedModel> {
+        vec![OfferedModel { name: self.name.clone(), can: self.objective.abilities().names() }]
     }
 
     fn begin_job(&mut self, run: &str, _spec: &RunSpec) -> Result<(), TrainError> {
@@ -515,7 +518,7 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
         Ok(if model.is_empty() { anatomy.trained.iter().map(named).collect() } else { model })
     }
 
-    fn train(&mut self, job: &TrainJob, report: Report<'_>) -> Result<LocalResult, TrainError> {
+    fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
         self.open_model(&job.spec)?;
         let name = self.worker.clone();
         let part = self.part(&job.spec)?;
@@ -523,14 +526,14 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
         self.train_client(job, client, report)
     }
 
-    fn open(&mut self, spec: &RunSpec) -> Result<Opened, TrainError> {
-        let Anatomy { trained, buffers, frozen } = self.open_model(spec)?.clone();
+    fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
+        let ModelTensors { trained, buffers, frozen } = self.open_model(spec)?.clone();
         let named = |tensor: &TensorInfo| {
             (tensor.name.clone(), tensor.shape.iter().map(|length| *length as u64).collect())
         };
         let mut initial = self.objective.initial(spec.seed)?;
         let first_buffers = initial.split_off(trained.iter().map(TensorInfo::scalars).sum());
-        Ok(Opened {
+        Ok(InitialModel {
             tensors: trained.iter().map(named).collect(),
             initial,
             examples: self.objective.examples(None, Split::Train)? as u64,
@@ -544,11 +547,19 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
         Ok(self.tensors(spec)?.iter().map(|(_, shape)| shape.iter().product()).collect())
     }
 
-    fn evaluate(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Scores, TrainError> {
+    fn evaluate(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationScores, TrainError> {
         Ok(self.measure(job, report)?.scores)
     }
 
-    fn measure(&mut self, job: &EvaluateJob, _report: Report<'_>) -> Result<Measured, TrainError> {
+    fn measure(
+        &mut self,
+        job: &EvaluateJob,
+        _report: ProgressCallback<'_>,
+    ) -> Result<EvaluationResult, TrainError> {
         let name = self.worker.clone();
         self.measure_client(job, ClientData { name: &name, number: None, examples: None })
     }

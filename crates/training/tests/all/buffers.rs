@@ -2,14 +2,14 @@
 
 use algorithms::{
     Algorithm, MODEL, Vector, Vectors,
-    buffered::BUFFERS,
-    local::{LocalSteps, StepSize},
+    local::{LocalSteps, StepSettings},
+    model_buffers::BUFFERS,
     personal::OWN_BUFFERS,
 };
-use privacy::sampler::Key;
+use privacy::sampler::NoiseKey;
 use spec::RunSpec;
 use std::sync::Arc;
-use training::{ClientRound, LocalResult, Outgoing, TrainError, TrainJob, UploadPrivacy};
+use training::{ClientRound, LocalResult, PreparedUpload, TrainError, TrainJob, UploadPrivacy};
 
 const RUN: &str = "name='b'\nrounds=2\n[model]\nkind='external'\nname='cnn'\ntensors=[['bn.weight',[2]],['fc.weight',[2]]]\n\
     buffers=[['bn.mean',[1]],['bn.var',[1]]]\n";
@@ -18,7 +18,7 @@ const FIRST: [f32; 2] = [0.0, 1.0];
 
 /// Trains for two steps with a model whose buffers increase by one in each step.
 fn trained(job: &TrainJob) -> Result<LocalResult, TrainError> {
-    let size = StepSize { lr: job.lr, weight_decay: 0.0, clip: None, compat: false };
+    let size = StepSettings { lr: job.lr, weight_decay: 0.0, clip: None, compat: false };
     let mut local_steps = LocalSteps::new(&job.model, &job.plan, size);
     let mut buffers = job.buffers.as_ref().map_or_else(|| FIRST.to_vec(), |buffers| buffers.to_vec());
     for _ in 0..2 {
@@ -36,16 +36,17 @@ fn trained(job: &TrainJob) -> Result<LocalResult, TrainError> {
 }
 
 /// Runs one client round from `state`. Returns the algorithm and the prepared upload.
-fn round(sections: &str, state: &Vectors) -> (Box<dyn Algorithm>, Outgoing) {
+fn round(sections: &str, state: &Vectors) -> (Box<dyn Algorithm>, PreparedUpload) {
     let spec = Arc::new(RunSpec::from_toml(&[RUN, sections].concat()).expect("a run file"));
     let tensors = spec.external().expect("a model of somebody's own").tensors.clone();
     let algorithm = spec.make_algorithm().expect("an algorithm");
-    let server = spec.first_vectors(algorithm.as_ref(), vec![1.0; 4], FIRST.to_vec()).expect("a server");
+    let server =
+        spec.initial_server_state(algorithm.as_ref(), vec![1.0; 4], FIRST.to_vec()).expect("a server");
     let sent = [MODEL].into_iter().chain(algorithm.down().iter().copied());
     let down = sent.map(|name| (name.to_owned(), Arc::clone(&server[name]))).collect();
-    let own = spec.own(&tensors).expect("there are such");
+    let own = spec.personal_tensors(&tensors).expect("there are such");
     let packing = spec.packing(algorithm.as_ref(), &tensors).expect("a packing");
-    let key = Key::new([0; 32]).release(0);
+    let key = NoiseKey::new([0; 32]).release(0);
     let client_round = ClientRound {
         spec: &spec,
         algorithm: algorithm.as_ref(),

@@ -6,13 +6,13 @@
 
 use algorithms::{
     Algorithm, MODEL, RoundFacts, Vector, Vectors,
-    buffered::BUFFERS,
-    fold::{UploadFacts, accumulators},
+    fold::{UploadMetadata, accumulators},
+    model_buffers::BUFFERS,
     rules::RULES,
 };
-use data::{DataInfo, Dataset, Inputs};
+use data::{BatchInputs, DataInfo, Dataset};
 use engine::Model;
-use privacy::sampler::Key;
+use privacy::sampler::NoiseKey;
 use rustix::process::{Pid, Signal, kill_process};
 use spec::RunSpec;
 use std::{
@@ -26,9 +26,9 @@ use std::{
 };
 use tempfile::TempDir;
 use training::{
-    ClientRound, ClientUpdate, EvaluateJob, LocalNoise, Outgoing, PrivacyPlan, Share, Train, TrainError,
-    TrainJob, UploadPrivacy, local_run,
-    objective::{Command, Objective, ObjectiveError, ObjectiveTrainer, Process},
+    ClientRound, ClientUpdate, DataShard, EvaluateJob, LocalNoise, PreparedUpload, PrivacyPlan, Train,
+    TrainError, TrainJob, UploadPrivacy, local_run,
+    objective::{ModelProcess, Objective, ObjectiveError, ObjectiveTrainer, ProcessCommand},
     scores,
 };
 
@@ -51,22 +51,22 @@ fn python() -> Option<PathBuf> {
     found
 }
 
-struct Bed {
+struct TestBed {
     data: Dataset,
     engine: Model,
     folder: TempDir,
 }
 
-impl Bed {
+impl TestBed {
     fn new() -> Self {
         // Use random pixels. With equal neighbours, a rounding error would decide which input of a pooling
         // layer gets the gradient.
         let info = DataInfo::Images { channels: 1, height: 28, width: 28, classes: 10 };
-        let data = Dataset::of_noise(&info, EXAMPLES);
+        let data = Dataset::random(&info, EXAMPLES);
         let engine = Model::new(&spec::ModelSpec::Lenet {}, data.info()).expect("a LeNet");
         let bed = Self { data, engine, folder: tempfile::tempdir().expect("a folder") };
         let all = bed.data.batch(&(0..EXAMPLES).collect::<Vec<_>>(), None);
-        let Inputs::Dense(inputs) = all.inputs else { panic!("images") };
+        let BatchInputs::Dense(inputs) = all.inputs else { panic!("images") };
         fs::write(bed.folder.path().join("inputs"), bytemuck::cast_slice(&inputs)).expect("room");
         fs::write(bed.folder.path().join("labels"), bytemuck::cast_slice(&all.labels)).expect("room");
         bed
@@ -79,7 +79,7 @@ impl Bed {
         format!("kind='external'\nname='lenet'\ntensors={tensors}")
     }
 
-    fn process(&self, python: &Path, worker: &str) -> ObjectiveTrainer<Process> {
+    fn process(&self, python: &Path, worker: &str) -> ObjectiveTrainer<ModelProcess> {
         self.process_with(python, worker, None)
     }
 
@@ -89,7 +89,7 @@ impl Bed {
         python: &Path,
         worker: &str,
         more: Option<(&str, &str)>,
-    ) -> ObjectiveTrainer<Process> {
+    ) -> ObjectiveTrainer<ModelProcess> {
         let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
         let script = root.join("tests/fixtures/lenet.py");
         let text = |path: PathBuf| path.to_str().expect("a path in UTF-8").to_owned();
@@ -100,8 +100,8 @@ impl Bed {
             ("PROCESS".to_owned(), text(self.folder.path().join("process"))),
         ]);
         env.extend(more.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        let command = Command { command: vec![text(python.to_owned()), text(script)], dir: None, env };
-        let process = Process::start("lenet", command, 1).expect("a process that answers");
+        let command = ProcessCommand { command: vec![text(python.to_owned()), text(script)], dir: None, env };
+        let process = ModelProcess::start("lenet", command, 1).expect("a process that answers");
         ObjectiveTrainer::new("lenet", process, worker)
     }
 }
@@ -121,15 +121,15 @@ fn run_file(kind: &str, model: &str) -> Arc<RunSpec> {
 type Engine<'a> = dyn FnMut(&str, &TrainJob) -> Result<training::LocalResult, TrainError> + 'a;
 
 /// Runs all rounds and returns the final model and client states.
-fn federation(spec: &Arc<RunSpec>, bed: &Bed, train: &mut Engine<'_>) -> (Vector, Vec<Vectors>) {
+fn federation(spec: &Arc<RunSpec>, bed: &TestBed, train: &mut Engine<'_>) -> (Vector, Vec<Vectors>) {
     let mut algorithm = spec.algorithm.make().expect("a rule");
     let shapes: Vec<Vec<usize>> = bed.engine.named_shapes().into_iter().map(|(_, shape)| shape).collect();
     algorithm.lay_out(&shapes);
-    let initial = Arc::new(bed.engine.initial(5));
+    let initial = Arc::new(bed.engine.initial_weights(5));
     let algorithm: &dyn Algorithm = algorithm.as_ref();
-    let mut server = algorithms::fresh_server(algorithm, initial);
+    let mut server = algorithms::initial_server_state(algorithm, initial);
     let mut states = vec![Vectors::new(); WORKERS.len()];
-    let key = Key::new([0; 32]).release(0);
+    let key = NoiseKey::new([0; 32]).release(0);
     for round in 0..spec.rounds {
         let mut folds = accumulators(algorithm, server[MODEL].len());
         for (worker, state) in WORKERS.iter().zip(&mut states) {
@@ -149,8 +149,9 @@ fn federation(spec: &Arc<RunSpec>, bed: &Bed, train: &mut Engine<'_>) -> (Vector
                 privacy: UploadPrivacy::none(&key, round),
             };
             let sent = client_round.run(down, state, &mut |job| train(worker, job), &mut |_| ());
-            let ClientUpdate { vectors: Outgoing { payload, next, .. }, told, .. } = sent.expect("an update");
-            let facts = UploadFacts { examples: told.examples, steps: told.steps, lr: client_round.lr };
+            let ClientUpdate { vectors: PreparedUpload { payload, next, .. }, told, .. } =
+                sent.expect("an update");
+            let facts = UploadMetadata { examples: told.examples, steps: told.steps, lr: client_round.lr };
             for fold in &mut folds {
                 let from = fold.fold().from;
                 fold.accumulate(&payload[from], &facts);
@@ -176,7 +177,7 @@ fn distance(a: &[f32], b: &[f32]) -> f32 {
     a.iter().zip(b).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max)
 }
 
-fn go(_: training::Progress) -> ControlFlow<()> {
+fn go(_: training::StepProgress) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
@@ -196,10 +197,10 @@ fn every_algorithm_moves_a_pytorch_model_that_takes_all_steps_at_once() {
 /// processes.
 fn agree(more: Option<(&str, &str)>) {
     let Some(python) = python() else { return };
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut processes: BTreeMap<&str, _> =
         WORKERS.iter().map(|worker| (*worker, bed.process_with(&python, worker, more))).collect();
-    let initial = bed.engine.initial(5);
+    let initial = bed.engine.initial_weights(5);
     let mut far = Vec::new();
     for rule in RULES {
         let built_in = run_file(rule.name, "kind='lenet'");
@@ -226,8 +227,8 @@ fn agree(more: Option<(&str, &str)>) {
 #[test]
 fn private_steps_are_those_of_the_built_in_model() {
     let Some(python) = python() else { return };
-    let bed = Bed::new();
-    let model: Vector = Arc::new(bed.engine.initial(5));
+    let bed = TestBed::new();
+    let model: Vector = Arc::new(bed.engine.initial_weights(5));
     let mut trainer = bed.process(&python, "site-1");
     let mut broken = bed.process_with(&python, "site-1", Some(("BROKEN", "1")));
     for clipping in ["flat", "per_layer"] {
@@ -239,9 +240,10 @@ fn private_steps_are_those_of_the_built_in_model() {
             );
             let spec = Arc::new(RunSpec::from_toml(&text).expect("a run file"));
             let algorithm = spec.algorithm.make().expect("a rule");
-            let plan = PrivacyPlan::of(&spec, algorithm.as_ref(), bed.engine.parameters()).expect("a plan");
+            let plan =
+                PrivacyPlan::for_run(&spec, algorithm.as_ref(), bed.engine.parameters()).expect("a plan");
             // Both models use the same record samples and the same noise.
-            let private = LocalNoise::new(Arc::new(plan.expect("noise on steps")), Key::new([3; 32]));
+            let private = LocalNoise::new(Arc::new(plan.expect("noise on steps")), NoiseKey::new([3; 32]));
             let plan = algorithms::local::LocalPlan::default();
             let model = Arc::clone(&model);
             TrainJob { spec, round: 0, lr: 0.05, model, plan, buffers: None, private: Some(private) }
@@ -268,7 +270,7 @@ fn a_package_that_does_not_isolate_records_is_refused_for_private_steps() {
     for reply in replies {
         theirs.write_all(&[&(reply.len() as u32).to_le_bytes(), reply.as_bytes()].concat()).expect("room");
     }
-    let refusal = Process::over("lenet", ours, 1).expect("a greeting").begin_private();
+    let refusal = ModelProcess::from_socket("lenet", ours, 1).expect("a greeting").begin_private();
     let Err(ObjectiveError::Model(text)) = refusal else { panic!("{refusal:?}") };
     assert!(text.contains("upgrade the Python package"), "{text}");
     let mut requests = Vec::new();
@@ -279,12 +281,13 @@ fn a_package_that_does_not_isolate_records_is_refused_for_private_steps() {
 #[test]
 fn mini_batches_in_parts_move_a_model_as_whole_ones() {
     let Some(python) = python() else { return };
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut trainer = bed.process(&python, "site-1");
     let mut trained = |accumulate: usize| {
         let mut spec = RunSpec::clone(&run_file("fedavg", &bed.own_lenet()));
         spec.local.accumulate = accumulate;
-        let (model, plan) = (Arc::new(bed.engine.initial(5)), algorithms::local::LocalPlan::default());
+        let (model, plan) =
+            (Arc::new(bed.engine.initial_weights(5)), algorithms::local::LocalPlan::default());
         let job =
             TrainJob { spec: spec.into(), round: 0, lr: 0.05, model, plan, buffers: None, private: None };
         trainer.train(&job, &mut go).expect("a local run").run.end
@@ -298,13 +301,14 @@ fn mini_batches_in_parts_move_a_model_as_whole_ones() {
 #[test]
 fn each_run_divides_the_data_by_its_own_seed() {
     let Some(python) = python() else { return };
-    let bed = Bed::new();
-    let trainer = || bed.process(&python, "site-1").with_share(Some(Share { index: 0, of: 2 }));
-    let trained = |trainer: &mut ObjectiveTrainer<Process>, seed: u64| {
+    let bed = TestBed::new();
+    let trainer = || bed.process(&python, "site-1").with_share(Some(DataShard { index: 0, of: 2 }));
+    let trained = |trainer: &mut ObjectiveTrainer<ModelProcess>, seed: u64| {
         let mut spec = RunSpec::clone(&run_file("fedavg", &bed.own_lenet()));
         spec.data.partition = Some(spec::PartitionSpec::Iid {});
         spec.data.partition_seed = Some(seed);
-        let (model, plan) = (Arc::new(bed.engine.initial(5)), algorithms::local::LocalPlan::default());
+        let (model, plan) =
+            (Arc::new(bed.engine.initial_weights(5)), algorithms::local::LocalPlan::default());
         let job =
             TrainJob { spec: spec.into(), round: 0, lr: 0.05, model, plan, buffers: None, private: None };
         trainer.train(&job, &mut go).expect("a local run").run.end
@@ -318,8 +322,8 @@ fn each_run_divides_the_data_by_its_own_seed() {
 #[test]
 fn a_process_that_dies_in_a_step_costs_no_bit() {
     let Some(python) = python() else { return };
-    let bed = Bed::new();
-    let model: Vector = Arc::new(bed.engine.initial(5));
+    let bed = TestBed::new();
+    let model: Vector = Arc::new(bed.engine.initial_weights(5));
     let spec = run_file("fedavg", &bed.own_lenet());
     let plan = algorithms::local::LocalPlan::default();
     let job = TrainJob { spec, round: 0, lr: 0.05, model, plan, buffers: None, private: None };
@@ -342,8 +346,8 @@ fn a_process_that_dies_in_a_step_costs_no_bit() {
 #[test]
 fn held_out_examples_are_judged_alike() {
     let Some(python) = python() else { return };
-    let bed = Bed::new();
-    let model: Vector = Arc::new(bed.engine.initial(5));
+    let bed = TestBed::new();
+    let model: Vector = Arc::new(bed.engine.initial_weights(5));
     let job =
         EvaluateJob { spec: run_file("fedavg", &bed.own_lenet()), model: Arc::clone(&model), buffers: None };
     let own = bed.process(&python, "site-1").evaluate(&job, &mut go).expect("scores");
@@ -359,7 +363,7 @@ fn held_out_examples_are_judged_alike() {
 fn statistics_go_in_and_out_by_name_and_stay_with_nobody() {
     const KEYS: [&str; 2] = ["norm.running_mean", "norm.running_var"];
     let Some(python) = python() else { return };
-    let bed = Bed::new();
+    let bed = TestBed::new();
     let mut trainer = bed.process_with(&python, "site-1", Some(("NORM", "1")));
     let tensors = trainer.tensors(&run_file("fedavg", "kind='external'\nname='lenet'")).expect("a model");
     let listed = |keys: [&str; 2]| {

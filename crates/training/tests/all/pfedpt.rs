@@ -3,16 +3,16 @@
 
 use algorithms::{
     Algorithm, MODEL, Vector, Vectors,
-    local::{LocalSteps, StepSize},
-    personal::{OWN, Own},
+    local::{LocalSteps, StepSettings},
+    personal::{OWN, PersonalLayers},
 };
-use data::{Batch, DataInfo, Inputs};
+use data::{Batch, BatchInputs, DataInfo};
 use engine::{EngineError, Model};
-use privacy::sampler::Key;
+use privacy::sampler::NoiseKey;
 use serde::Deserialize;
 use spec::RunSpec;
 use std::{collections::BTreeMap, sync::Arc};
-use training::{ClientRound, LocalResult, Outgoing, TrainError, TrainJob, UploadPrivacy};
+use training::{ClientRound, LocalResult, PreparedUpload, TrainError, TrainJob, UploadPrivacy};
 
 const RUN: &str = "name='p'\nrounds=2\n[model]\nkind='prompted'\npadding=2\nbase={kind='lenet'}\n[data]\nname='d'\n\
                    [local]\nsteps=2\nbatch=6\nlr=0.05\n[personal]\ntensors=['prompt.*']\norder='alternate'\nsteps=3\n\
@@ -35,12 +35,12 @@ struct Round {
 fn batch() -> Batch {
     let pixel = |n: usize, at: usize| (0.31 * at as f64 + 1.7 * n as f64).sin() as f32;
     let inputs = (0..6).flat_map(|n| (0..144).map(move |at| pixel(n, at))).collect();
-    Batch { size: 6, inputs: Inputs::Dense(inputs), labels: (0..6).map(|n| n % 4).collect() }
+    Batch { size: 6, inputs: BatchInputs::Dense(inputs), labels: (0..6).map(|n| n % 4).collect() }
 }
 
 /// Performs a local run on one fixed batch and records the loss of each step.
 fn run(model: &Model, job: &TrainJob, losses: &mut Vec<f64>) -> Result<LocalResult, TrainError> {
-    let size = StepSize { lr: job.lr, weight_decay: 0.0, clip: None, compat: false };
+    let size = StepSettings { lr: job.lr, weight_decay: 0.0, clip: None, compat: false };
     let mut local_steps = LocalSteps::new(&job.model, &job.plan, size);
     for _ in 0..job.spec.local.steps.expect("steps are given") {
         let loss = local_steps.step(|w, grad| Ok::<_, EngineError>(model.gradient(w, &batch(), grad)?.loss));
@@ -70,16 +70,17 @@ fn prompts_follow_the_reference_and_stay_at_home() {
     let model = Model::new(&spec.model, &INFO).expect("a prompted LeNet");
     let (d, all) = (reference.parameters, model.parameters());
     assert_eq!(all - d, 80, "2p(2S − 2p)");
-    let own =
-        Own::new(&["prompt.*".to_owned()], &model.named_lengths()).expect("there are such").expect("some");
-    assert_eq!(own.own().as_ref(), std::slice::from_ref(&(d..all)));
+    let own = PersonalLayers::new(&["prompt.*".to_owned()], &model.named_lengths())
+        .expect("there are such")
+        .expect("some");
+    assert_eq!(own.personal().as_ref(), std::slice::from_ref(&(d..all)));
     let rule = spec.algorithm.make().expect("FedAvg");
     let algorithm: &dyn Algorithm = rule.as_ref();
     let mut w: Vec<f32> = (0..d).map(|i| (0.15 * (0.73 * i as f64 + 0.4).sin()) as f32).collect();
     w.extend((0..80).map(|i| (1.3 * f64::from(i)).cos() as f32));
     let mut server: Vector = Arc::new(w);
     let mut state = Vectors::new();
-    let key = Key::new([0; 32]).release(0);
+    let key = NoiseKey::new([0; 32]).release(0);
     for (round, want) in (0..).zip(&reference.rounds) {
         let before = (state.get(OWN).map_or(server[d..].to_vec(), |own| own.to_vec()), every(&server, d));
         let client_round = ClientRound {
@@ -95,7 +96,7 @@ fn prompts_follow_the_reference_and_stay_at_home() {
         let down: Vectors = BTreeMap::from([(MODEL.to_owned(), Arc::clone(&server))]);
         let mut train = |job: &TrainJob| run(&model, job, &mut losses);
         let update = client_round.run(down, &state, &mut train, &mut |_| ()).expect("an update");
-        let Outgoing { payload, next, .. } = update.vectors;
+        let PreparedUpload { payload, next, .. } = update.vectors;
         assert_eq!(payload.len(), 1, "one vector travels");
         let delta = payload.values().next().expect("the change of the model");
         assert!(delta[d..].iter().all(|x| x.to_bits() == 0), "nothing of the prompt");

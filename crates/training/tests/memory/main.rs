@@ -4,9 +4,9 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use algorithms::{MODEL, Vectors, rules::RULES};
-use data::{Footprint, Inventory, Source, Split};
-use engine::cuda::{Choice, Precision};
-use privacy::sampler::Key;
+use data::{DataSource, FileInventory, MemoryFootprint, Split};
+use engine::cuda::{DeviceSelection, Precision};
+use privacy::sampler::NoiseKey;
 use spec::RunSpec;
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -20,8 +20,8 @@ use std::{
     },
 };
 use training::{
-    ClientRound, EngineTrainer, EvaluateJob, LocalNoise, PrivacyPlan, Resources, ShareMaker, Train,
-    TrainError, TrainJob, UploadPrivacy,
+    ClientRound, EngineTrainer, EvaluateJob, LocalNoise, NoiseShareEncoder, PrivacyPlan, Train, TrainError,
+    TrainJob, TrainerResources, UploadPrivacy,
     memory::{Workload, check_planned_batches, check_run, estimate},
 };
 
@@ -79,19 +79,26 @@ fn run_file(keys: &str, data: &str) -> RunSpec {
     RunSpec::from_toml(&format!("name='r'\nrounds=2\n{keys}\n[data]\nname='d'\n{data}")).unwrap()
 }
 
-fn trainer(source: &Source, threads: usize, limit: u64) -> EngineTrainer {
+fn trainer(source: &DataSource, threads: usize, limit: u64) -> EngineTrainer {
     let datasets = [("d".to_owned(), source.clone())].into();
-    let (device, precision) = (Choice::Cpu, Precision::default());
-    EngineTrainer::new(Resources { worker: "w".into(), datasets, share: None, threads, device, precision })
-        .with_memory_limit(limit)
+    let (device, precision) = (DeviceSelection::Cpu, Precision::default());
+    EngineTrainer::new(TrainerResources {
+        worker: "w".into(),
+        datasets,
+        share: None,
+        threads,
+        device,
+        precision,
+    })
+    .with_memory_limit(limit)
 }
 
-fn source(kind: &str, path: &Path) -> Source {
+fn source(kind: &str, path: &Path) -> DataSource {
     serde_json::from_value(serde_json::json!({"kind": kind, "path": path})).unwrap()
 }
 
 /// A table of 2,000 rows, and a schema that turns its one input into `values` numbers.
-fn wide_table(folder: &Path, values: usize) -> (Source, String) {
+fn wide_table(folder: &Path, values: usize) -> (DataSource, String) {
     let rows = (0..2_000).fold("age,ill\n".to_owned(), |mut text, row| {
         writeln!(text, "{},{}", row % 70, ["a", "b"][row % 2]).unwrap();
         text
@@ -109,7 +116,7 @@ const LONG_SCHEMA: &str = "schema={version=1,kind='table',columns=[{name='crp',k
                            label={name='ill',kind='category',values=['a','b']}}";
 
 /// A table that needs more memory to be parsed than its inputs do.
-fn long_table(folder: &Path) -> Source {
+fn long_table(folder: &Path) -> DataSource {
     let rows = (0..20_000).fold("patient,age,crp,ill\n".to_owned(), |mut text, row| {
         writeln!(text, "patient-{row},{},{}.5,{}", row % 70, row % 199, ["a", "b"][row % 2]).unwrap();
         text
@@ -119,7 +126,7 @@ fn long_table(folder: &Path) -> Source {
 }
 
 /// A folder of 20 small colour images in two classes.
-fn image_folder(folder: &Path) -> Source {
+fn image_folder(folder: &Path) -> DataSource {
     let image = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/tests/saved_images/plain.png");
     for number in 0..20 {
         let class = folder.join("images").join(["a", "b"][number % 2]);
@@ -136,10 +143,10 @@ fn work(trainer: &mut EngineTrainer, spec: &Arc<RunSpec>) {
     let algorithm = spec.make_algorithm().unwrap();
     let algorithm = algorithm.as_ref();
     let packing = spec.packing(algorithm, &trainer.tensors(spec).unwrap()).unwrap();
-    let maker = ShareMaker::of(spec, algorithm, length).unwrap();
-    let plan = PrivacyPlan::of(spec, algorithm, length).unwrap().filter(|_| spec.has_local_noise());
-    let private = plan.map(|plan| LocalNoise::new(Arc::new(plan), Key::new([1; 32])));
-    let key = Key::new([2; 32]).release(0);
+    let maker = NoiseShareEncoder::for_run(spec, algorithm, length).unwrap();
+    let plan = PrivacyPlan::for_run(spec, algorithm, length).unwrap().filter(|_| spec.has_local_noise());
+    let private = plan.map(|plan| LocalNoise::new(Arc::new(plan), NoiseKey::new([1; 32])));
+    let key = NoiseKey::new([2; 32]).release(0);
     let model = Arc::new(trainer.open(spec).unwrap().initial);
     let go = &mut |_| ControlFlow::Continue(());
     let mut state = Vectors::new();
@@ -175,12 +182,12 @@ fn work(trainer: &mut EngineTrainer, spec: &Arc<RunSpec>) {
 }
 
 /// Returns the ratio of a run's memory estimate to its measured peak.
-fn ratio(source: &Source, spec: RunSpec, threads: usize) -> f64 {
+fn ratio(source: &DataSource, spec: RunSpec, threads: usize) -> f64 {
     // Files are read on all threads of the pool, whose size would otherwise be the machine's.
     let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().unwrap();
     pool.install(|| {
         let info = source.load_for(&spec.data, Split::Train).unwrap().info().clone();
-        let data = Footprint::new(source, &Inventory::new(source), &spec);
+        let data = MemoryFootprint::new(source, &FileInventory::new(source), &spec);
         let estimated = estimate(&spec, &Workload { info, data, threads });
         let measured = peak_of(|| work(&mut trainer(source, threads, estimated), &Arc::new(spec)));
         estimated as f64 / measured as f64
@@ -205,7 +212,7 @@ const LOCAL_NOISE: &str = "privacy={unit='client',adjacency='replace_one',mechan
 fn the_estimate_of_each_model_is_between_one_and_four_times_its_measured_peak() {
     let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
-    let digits = |train, test| Source::Digits { train, test, seed: 1 };
+    let digits = |train, test| DataSource::Digits { train, test, seed: 1 };
     let (table, schema) = wide_table(folder.path(), 2_000);
     let images = image_folder(folder.path());
     let speech = "To be, or not to be, that is the question.\n".repeat(40);
@@ -240,7 +247,7 @@ fn the_estimate_of_each_model_is_between_one_and_four_times_its_measured_peak() 
 #[test]
 fn the_estimate_of_each_algorithm_is_between_one_and_four_times_its_measured_peak() {
     let _alone = alone();
-    let digits = Source::Digits { train: 4, test: 2, seed: 1 };
+    let digits = DataSource::Digits { train: 4, test: 2, seed: 1 };
     let rules = RULES.iter().map(|rule| format!("algorithm={{kind='{}'}}", rule.name));
     let others = [
         "local.optimizer={kind='adam'}",
@@ -313,7 +320,7 @@ fn a_run_that_enlarges_the_data_too_much_is_refused_before_they_are_loaded() {
 fn a_model_that_is_too_large_for_the_shape_of_the_data_is_refused_before_it_is_built() {
     let _alone = alone();
     let spec = run_file("model={kind='mlp',hidden=[65536]}", "");
-    let mut trainer = trainer(&Source::Digits { train: 4, test: 2, seed: 1 }, 1, 100_000_000);
+    let mut trainer = trainer(&DataSource::Digits { train: 4, test: 2, seed: 1 }, 1, 100_000_000);
     trainer.begin_job("r", &spec).unwrap();
     assert!(matches!(trainer.open(&spec), Err(TrainError::Data(text)) if text.contains("policy.memory")));
 }

@@ -6,19 +6,19 @@
 use gossip::{
     Mass, Params,
     machine::{
-        Action, Barrier, Body, Config, Content, Done, Envelope, Event, Machine, Member, Membership, Method,
-        Phase,
+        Envelope, Member, Membership, MessageBody, MixingMethod, PeerAction, PeerEvent, PeerMachine,
+        PeerMachineConfig, RoundBarrier, RoundPhase, TrainResult, TransferKind,
     },
     make,
-    report::Mode,
-    seed::Stream,
+    report::MixingMode,
+    seed::RandomStream,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-pub type Node = Machine<f64>;
+pub type Node = PeerMachine<f64>;
 
 /// The network's fault rates.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +43,7 @@ enum Due {
     Trained {
         member: Member,
         round: u64,
-        done: Done<f64>,
+        done: TrainResult<f64>,
     },
     Tick(Member),
     /// A peer sends its membership to another peer.
@@ -93,10 +93,10 @@ pub struct Net {
     pub counted: u64,
     /// Number of times that Σ y was checked against Σ g.
     pub tracked: u64,
-    /// The largest number of missed rounds that each node has detected. See `Machine::missed`.
+    /// The largest number of missed rounds that each node has detected. See `PeerMachine::missed`.
     pub missed: BTreeMap<u64, u64>,
-    config: Config,
-    stream: Stream,
+    config: PeerMachineConfig,
+    stream: RandomStream,
     queue: BTreeMap<(u64, u64), Due>,
     order: u64,
     published: Option<(Membership, Mass)>,
@@ -104,30 +104,45 @@ pub struct Net {
     own: Option<usize>,
 }
 
-pub fn config(kind: &str, keys: serde_json::Value, mode: Mode, barrier: Barrier) -> Config {
+pub fn config(
+    kind: &str,
+    keys: serde_json::Value,
+    mode: MixingMode,
+    barrier: RoundBarrier,
+) -> PeerMachineConfig {
     let params: Params = serde_json::from_value(keys).unwrap();
     let topology = Arc::from(make(kind, &params).unwrap());
-    let method = Method::Average;
+    let method = MixingMethod::Average;
     let (w_min, deadline_ms, retry_ms) = (0.3, None, 20);
-    Config { topology, mode, method, weighted: false, barrier, seed: 5, w_min, deadline_ms, retry_ms }
+    PeerMachineConfig {
+        topology,
+        mode,
+        method,
+        weighted: false,
+        barrier,
+        seed: 5,
+        w_min,
+        deadline_ms,
+        retry_ms,
+    }
 }
 
 impl Net {
-    pub fn new(config: Config, nodes: u64, seed: u64) -> Self {
+    pub fn new(config: PeerMachineConfig, nodes: u64, seed: u64) -> Self {
         Self::sized(config, nodes, seed, 0)
     }
 
     /// Creates a network whose nodes have unequal numbers of examples.
-    pub fn sized(config: Config, nodes: u64, seed: u64, sizes: u64) -> Self {
+    pub fn sized(config: PeerMachineConfig, nodes: u64, seed: u64, sizes: u64) -> Self {
         Self::made(config, nodes, seed, sizes, None)
     }
 
     /// Creates a network that runs gradient tracking as a custom algorithm.
-    pub fn with_own_tracking(config: Config, nodes: u64, seed: u64) -> Self {
+    pub fn with_own_tracking(config: PeerMachineConfig, nodes: u64, seed: u64) -> Self {
         Self::made(config, nodes, seed, 0, Some(1))
     }
 
-    fn made(config: Config, nodes: u64, seed: u64, sizes: u64, own: Option<usize>) -> Self {
+    fn made(config: PeerMachineConfig, nodes: u64, seed: u64, sizes: u64, own: Option<usize>) -> Self {
         let members = Membership::new((0..nodes).map(|id| Member { id, incarnation: 0 }));
         let mut net = Self {
             now: 0,
@@ -146,19 +161,19 @@ impl Net {
             tracked: 0,
             missed: BTreeMap::new(),
             config,
-            stream: Stream::new(seed, "network", &[]),
+            stream: RandomStream::new(seed, "network", &[]),
             queue: BTreeMap::new(),
             order: 0,
             published: None,
             own,
         };
-        let mut tasks = Stream::new(seed, "tasks", &[]);
+        let mut tasks = RandomStream::new(seed, "tasks", &[]);
         for id in 0..nodes + 8 {
             let diagonal = (0..3).map(|_| 0.5 + 1.5 * tasks.unit()).collect();
             net.tasks.insert(id, (diagonal, (0..3).map(|_| 4.0 * tasks.unit() - 2.0).collect()));
         }
         let mut all = members.clone();
-        members.live().into_iter().for_each(|member| all.weigh(member, net.examples(member)));
+        members.live().into_iter().for_each(|member| all.set_examples(member, net.examples(member)));
         for member in members.live() {
             net.start(member, all.clone(), 0, vec![0.0; 3]);
         }
@@ -167,9 +182,9 @@ impl Net {
     }
 
     /// Runs a node's local steps on its quadratic `Σ (a/2)(x − c)²`.
-    fn train(&self, node: &Node) -> Done<f64> {
+    fn train(&self, node: &Node) -> TrainResult<f64> {
         let (a, c) = &self.tasks[&node.me().id];
-        if let Some(request) = node.own_request() {
+        if let Some(request) = node.custom_request() {
             let (x, tracked) = request.mixed.split_at(3);
             let slope: Vec<f64> = (0..3).map(|k| a[k] * (x[k] - c[k])).collect();
             let y = |k: usize| request.kept.as_ref().map_or(slope[k], |kept| tracked[k] + slope[k] - kept[k]);
@@ -231,12 +246,12 @@ impl Net {
 
     /// Reseeds the network's faults and delays, keeping the same objectives.
     pub fn reseed(&mut self, seed: u64) {
-        self.stream = Stream::new(seed, "network", &[]);
+        self.stream = RandomStream::new(seed, "network", &[]);
     }
 
     /// Redoes the first round's training with the current settings.
     pub fn begin_again(&mut self) {
-        let dones: BTreeMap<u64, Done<f64>> =
+        let dones: BTreeMap<u64, TrainResult<f64>> =
             self.peers.iter().map(|(id, peer)| (*id, self.train(&peer.node))).collect();
         for due in self.queue.values_mut() {
             if let Due::Trained { member, done, .. } = due {
@@ -261,20 +276,21 @@ impl Net {
     }
 
     fn start(&mut self, member: Member, membership: Membership, round: u64, model: Vec<f64>) {
-        let node = Machine::begin(self.config.clone(), member, membership, round, model).unwrap();
-        self.install(node.from_origin(&ORIGIN).with_own(self.own));
+        let node = PeerMachine::begin(self.config.clone(), member, membership, round, model).unwrap();
+        self.install(node.from_origin(&ORIGIN).with_custom_algorithm(self.own));
     }
 
     fn install(&mut self, node: Node) {
         let id = node.me().id;
         self.peers.insert(id, Peer { node, down: false, left: false, wake: None });
-        self.event(id, Event::Start);
+        self.event(id, PeerEvent::Start);
     }
 
     /// Returns the membership, round and model of a peer that `id` can reach.
     fn sponsor(&mut self, id: u64) -> Option<(Membership, (u64, Vec<f64>))> {
         let side = self.cut.contains(&id);
-        let able = |node: &&Node| node.phase() != Phase::Leaving && self.cut.contains(&node.me().id) == side;
+        let able =
+            |node: &&Node| node.phase() != RoundPhase::Leaving && self.cut.contains(&node.me().id) == side;
         let others: Vec<u64> = self.up().filter(able).map(|node| node.me().id).filter(|o| *o != id).collect();
         let sponsor = *others.get(self.stream.below(others.len()))?;
         let node = &self.peers[&sponsor].node;
@@ -289,7 +305,7 @@ impl Net {
             member = member.max(old.node.membership().next(id));
         }
         membership.admit(member);
-        membership.weigh(member, self.examples(member));
+        membership.set_examples(member, self.examples(member));
         self.start(member, membership, round, model);
     }
 
@@ -298,7 +314,7 @@ impl Net {
         let Some(peer) = self.peers.get(&id).filter(|peer| peer.down) else { return };
         let stored = serde_json::to_string(peer.node.state()).unwrap();
         let state = serde_json::from_str(&stored).unwrap();
-        self.install(Machine::resume(self.config.clone(), state).unwrap());
+        self.install(PeerMachine::resume(self.config.clone(), state).unwrap());
     }
 
     pub fn crash(&mut self, id: u64) {
@@ -313,18 +329,18 @@ impl Net {
         let mut membership = teller.node.membership().clone();
         let Some(member) = membership.live().into_iter().find(|member| member.id == id) else { return };
         membership.evict(member);
-        self.event(tell, Event::Membership(membership));
+        self.event(tell, PeerEvent::Membership(membership));
     }
 
     pub fn leave(&mut self, id: u64) {
-        self.event(id, Event::Leave);
+        self.event(id, PeerEvent::Leave);
     }
 
     pub fn suspect(&mut self, by: u64, id: u64, suspected: bool) {
-        self.event(by, Event::Suspected { id, suspected });
+        self.event(by, PeerEvent::Suspected { id, suspected });
     }
 
-    fn event(&mut self, id: u64, event: Event<f64>) {
+    fn event(&mut self, id: u64, event: PeerEvent<f64>) {
         let Some(peer) = self.peers.get_mut(&id).filter(|peer| !peer.down && !peer.left) else { return };
         let actions = peer.node.handle(event, self.now);
         for action in actions {
@@ -333,25 +349,25 @@ impl Net {
         self.check();
     }
 
-    fn act(&mut self, id: u64, action: Action<f64>) {
+    fn act(&mut self, id: u64, action: PeerAction<f64>) {
         match action {
-            Action::Send(envelope) => self.transmit(&envelope),
-            Action::Train { round } => {
+            PeerAction::Send(envelope) => self.transmit(&envelope),
+            PeerAction::Train { round } => {
                 let node = &self.peers[&id].node;
                 let (member, done) = (node.me(), self.train(node));
                 let after = 1 + self.stream.below(self.training) as u64;
                 self.schedule(after, Due::Trained { member, round, done });
             }
-            Action::WakeAt(at) => {
+            PeerAction::WakeAt(at) => {
                 let peer = self.peers.get_mut(&id).unwrap();
                 peer.wake = Some(at);
                 let (member, after) = (peer.node.me(), at.saturating_sub(self.now));
                 self.schedule(after, Due::Tick(member));
             }
-            Action::Left => self.peers.get_mut(&id).unwrap().left = true,
-            Action::Evicted => self.come_back(id),
-            Action::Epoch { .. } => {}
-            Action::Ignored(what) => panic!("{what}"),
+            PeerAction::Left => self.peers.get_mut(&id).unwrap().left = true,
+            PeerAction::Evicted => self.come_back(id),
+            PeerAction::Epoch { .. } => {}
+            PeerAction::Ignored(what) => panic!("{what}"),
         }
     }
 
@@ -366,7 +382,7 @@ impl Net {
         let mut membership = node.membership().clone();
         let me = membership.next(id);
         membership.admit(me);
-        membership.weigh(me, self.examples(me));
+        membership.set_examples(me, self.examples(me));
         self.start(me, membership, node.round(), model);
     }
 
@@ -394,17 +410,17 @@ impl Net {
                     let most = self.missed.entry(envelope.to.id).or_default();
                     *most = peer.node.missed(&envelope).max(*most);
                 }
-                self.event(envelope.to.id, Event::Received(envelope));
+                self.event(envelope.to.id, PeerEvent::Received(envelope));
             }
             Due::Message(_) => {}
             Due::Trained { member, round, done } => {
                 let training = |peer: &Peer| {
                     peer.node.me() == member
                         && peer.node.round() == round
-                        && peer.node.phase() == Phase::Training
+                        && peer.node.phase() == RoundPhase::Training
                 };
                 if self.peers.get(&member.id).is_some_and(training) {
-                    self.event(member.id, Event::Trained { round, done });
+                    self.event(member.id, PeerEvent::Trained { round, done });
                 }
             }
             Due::Tick(member) => {
@@ -413,7 +429,7 @@ impl Net {
                     .get(&member.id)
                     .is_some_and(|peer| peer.wake == Some(at) && peer.node.me() == member)
                 {
-                    self.event(member.id, Event::Tick);
+                    self.event(member.id, PeerEvent::Tick);
                 }
             }
             Due::Gossip => self.gossip(),
@@ -427,7 +443,7 @@ impl Net {
             && self.reachable(a, b)
         {
             let membership = self.peers[&a].node.membership().clone();
-            self.event(b, Event::Membership(membership));
+            self.event(b, PeerEvent::Membership(membership));
         }
         self.schedule(5, Due::Gossip);
     }
@@ -449,10 +465,10 @@ impl Net {
 
     /// Returns the mass that `from` has sent and `to` has not yet accepted.
     pub fn on_link(from: &Node, to: &Node) -> Mass {
-        match from.under_way(to.me()) {
+        match from.in_flight(to.me()) {
             Some(transfer) if !to.has_taken(from.me(), transfer.seq) => match transfer.content {
-                Content::Share { mass } => mass,
-                Content::Offer { .. } => Mass::ZERO,
+                TransferKind::Share { mass } => mass,
+                TransferKind::Offer { .. } => Mass::ZERO,
             },
             _ => Mass::ZERO,
         }
@@ -460,7 +476,7 @@ impl Net {
 
     /// Returns the first coordinate of the numerator that `from` has sent and `to` has not yet accepted.
     pub fn payload_on_link(from: &Node, to: &Node) -> f64 {
-        let under_way = from.under_way(to.me()).filter(|transfer| !to.has_taken(from.me(), transfer.seq));
+        let under_way = from.in_flight(to.me()).filter(|transfer| !to.has_taken(from.me(), transfer.seq));
         under_way.map_or(0.0, |transfer| transfer.payload[0])
     }
 
@@ -486,7 +502,7 @@ impl Net {
         for peer in self.peers.values() {
             assert!(peer.node.balanced(), "{:?}", peer.node.me());
             assert!(peer.node.mass() >= Mass::ZERO);
-            if !peer.left && peer.node.phase() != Phase::Leaving {
+            if !peer.left && peer.node.phase() != RoundPhase::Leaving {
                 self.lowest_mass = self.lowest_mass.min(peer.node.mass().value());
             }
         }
@@ -523,10 +539,10 @@ impl Net {
             count(1.0, &node.numerator()[3..]);
         }
         for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (from, to))) {
-            let Some(transfer) = from.under_way(to.me()) else { continue };
+            let Some(transfer) = from.in_flight(to.me()) else { continue };
             match (transfer.content, to.has_taken(from.me(), transfer.seq)) {
-                (Content::Offer { .. }, true) => return None,
-                (Content::Share { .. }, false) if transfer.epoch == from.membership().epoch() => {
+                (TransferKind::Offer { .. }, true) => return None,
+                (TransferKind::Share { .. }, false) if transfer.epoch == from.membership().epoch() => {
                     count(1.0, &transfer.payload[3..]);
                 }
                 _ => {}
@@ -559,7 +575,7 @@ impl Net {
     }
 
     /// Delivers a message directly to `to`, bypassing the network.
-    pub fn inject(&mut self, from: Member, to: Member, body: Body<f64>) {
-        self.event(to.id, Event::Received(Envelope { from, to, body }));
+    pub fn inject(&mut self, from: Member, to: Member, body: MessageBody<f64>) {
+        self.event(to.id, PeerEvent::Received(Envelope { from, to, body }));
     }
 }

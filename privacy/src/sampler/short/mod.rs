@@ -27,11 +27,11 @@ use std::num::NonZeroU64;
 use rand_chacha::rand_core::Rng;
 
 use super::{
-    ReleaseKey, Stream,
-    fixed::Fixed,
+    NoiseStream, ReleaseKey,
+    fixed::Fixed384,
     table::{Ratio, aliases, density, probabilities},
 };
-use keystream::{Columns, SHEAF};
+use keystream::{BATCH_WORDS, ColumnOrderStream};
 use simd::vectorised;
 
 const SLOT_BITS: u32 = 12;
@@ -41,9 +41,9 @@ const FREE_BITS: u32 = 31 - SLOT_BITS;
 /// Minimum number of fraction bits, which keeps ties with a slot's cut rare.
 const LEAST_FRACTION_BITS: u32 = 5;
 /// Bit of the vector number that selects the auxiliary stream.
-const BESIDE: u32 = 1 << 31;
+const AUXILIARY_STREAM: u32 = 1 << 31;
 /// Number of samples per batch.
-pub const DRAWS: usize = SHEAF;
+pub const DRAWS: usize = BATCH_WORDS;
 
 /// The range of −ln(height) in which `f64` may decide, and the safety margin on the position. From 2⁻²⁰ to
 /// 13.8, the logarithm of a 64-bit height is accurate to 2⁻⁴⁴, so y (below 1,350) is accurate to 3e-11.
@@ -52,29 +52,29 @@ const SURE_PLACE: f64 = 1e-9;
 
 /// A sampler of the rounded Gaussian that uses 32 random bits per sample.
 #[derive(Debug, Clone)]
-pub struct Short {
+pub struct GaussianSampler32 {
     /// The alias table. From the least significant bit, each entry holds the slot's alias and the leading
     /// bits of its cut. Outcome 0 is the residual, and outcome `j + 1` is the box of block `j`.
     slots: Box<[u32; SLOTS]>,
     exact_cuts: Vec<[u64; 3]>,
-    fields: Fields,
+    fields: BitLayout,
     /// The standard deviation in blocks, σ/w.
     scale: f64,
     /// `w²/2σ²`
     kappa: Ratio,
-    exact_kappa: Fixed,
+    exact_kappa: Fixed384,
 }
 
 /// Bit layout of a sample's 32 random bits.
 #[derive(Debug, Clone, Copy)]
-struct Fields {
+struct BitLayout {
     /// Number of bits for the position within a block, in units of ½.
     offset_bits: u32,
     offset_mask: u32,
     fraction_mask: u32,
 }
 
-impl Fields {
+impl BitLayout {
     fn new(offset_bits: u32) -> Self {
         let mask = |bits: u32| (1 << bits) - 1;
         Self { offset_bits, offset_mask: mask(offset_bits), fraction_mask: mask(FREE_BITS - offset_bits) }
@@ -116,9 +116,9 @@ impl Fields {
     }
 }
 
-impl Short {
+impl GaussianSampler32 {
     /// Creates a sampler with this variance. Returns `None` if the standard deviation is not from 2^7 to
-    /// 2^21, in which case use a [`Sampler`](super::Sampler).
+    /// 2^21, in which case use a [`GaussianSampler`](super::GaussianSampler).
     pub fn new(variance: NonZeroU64) -> Option<Self> {
         let variance = variance.get();
         let width = (variance.ilog2() / 2).checked_sub(7)?;
@@ -138,10 +138,10 @@ impl Short {
         Some(Self {
             slots: Box::new(std::array::from_fn(slot)),
             exact_cuts: aliases.iter().map(|(cut, _)| cut.unwrap_or([u64::MAX; 3])).collect(),
-            fields: Fields::new(offset_bits),
+            fields: BitLayout::new(offset_bits),
             scale: (variance as f64).sqrt() / (1_u64 << width) as f64,
             kappa,
-            exact_kappa: Fixed::ratio(kappa.numerator, kappa.denominator),
+            exact_kappa: Fixed384::ratio(kappa.numerator, kappa.denominator),
         })
     }
 
@@ -149,12 +149,12 @@ impl Short {
     ///
     /// # Panics
     /// Panics if the vector's number is 2^31 or more.
-    pub fn draws_of(&self, release: &ReleaseKey, vector: u32, shard: u32) -> Draws<'_> {
-        assert!(vector < BESIDE, "short draws: vector {vector}, expected one below 2^31");
-        Draws {
+    pub fn draws_of(&self, release: &ReleaseKey, vector: u32, shard: u32) -> NoiseBatches<'_> {
+        assert!(vector < AUXILIARY_STREAM, "short draws: vector {vector}, expected one below 2^31");
+        NoiseBatches {
             sampler: self,
             columns: release.columns(vector, shard),
-            beside: release.stream(vector | BESIDE, shard),
+            beside: release.stream(vector | AUXILIARY_STREAM, shard),
             words: [0; DRAWS],
             slots: [0; DRAWS],
             noise: [0; DRAWS],
@@ -163,7 +163,7 @@ impl Short {
     }
 
     /// Returns whether the fraction in `word` is below the slot's cut. Ties are broken with more random bits.
-    fn is_own(&self, word: u32, slot: u32, random: &mut impl Rng) -> bool {
+    fn is_below_cut(&self, word: u32, slot: u32, random: &mut impl Rng) -> bool {
         let fraction = self.fields.fraction(word);
         let cut = slot >> SLOT_BITS;
         if fraction != cut {
@@ -171,7 +171,7 @@ impl Short {
         }
         let bits = FREE_BITS - self.fields.offset_bits;
         let mut leading = u64::from(fraction);
-        let exact = &self.exact_cuts[Fields::slot(word) as usize];
+        let exact = &self.exact_cuts[BitLayout::slot(word) as usize];
         for limb in exact {
             let more = random.next_u64();
             let draw = leading << (64 - bits) | more >> bits;
@@ -186,17 +186,17 @@ impl Short {
     /// Completes the sample that starts with `word`, using as many further random bits as needed.
     fn decide(&self, mut word: u32, random: &mut impl Rng) -> i32 {
         loop {
-            let own = Fields::slot(word);
+            let own = BitLayout::slot(word);
             let slot = self.slots[own as usize];
             let (noise, open) = self.fields.propose(word, slot);
             if !open {
                 return noise;
             }
-            let outcome = if self.is_own(word, slot, random) { own } else { slot & (SLOTS as u32 - 1) };
+            let outcome = if self.is_below_cut(word, slot, random) { own } else { slot & (SLOTS as u32 - 1) };
             if let Some(block) = outcome.checked_sub(1) {
                 return self.fields.noise(word, block, self.fields.offset(word));
             }
-            if let Some((block, offset)) = self.rest(random) {
+            if let Some((block, offset)) = self.sample_residual(random) {
                 return self.fields.noise(word, block as u32, offset as u32);
             }
             word = random.next_u32();
@@ -204,7 +204,7 @@ impl Short {
     }
 
     /// Samples a point in the residual. Returns its block and offset, or `None` if it lies above the density.
-    fn rest(&self, random: &mut impl Rng) -> Option<(u64, u64)> {
+    fn sample_residual(&self, random: &mut impl Rng) -> Option<(u64, u64)> {
         let [height, place] = [random.next_u64(), random.next_u64()];
         let one = 2.0_f64.powi(-64);
         let log = -libm::log((height as f64 + 0.5) * one);
@@ -216,16 +216,25 @@ impl Short {
             && part > SURE_PLACE
             && part < 1.0 - SURE_PLACE
             && (t - part).abs() > SURE_PLACE;
-        let (block, kept) =
-            if sure { (block, t < part) } else { self.rest_exactly([height, place], block, random) };
+        let (block, kept) = if sure {
+            (block, t < part)
+        } else {
+            self.sample_residual_exactly([height, place], block, random)
+        };
         kept.then(|| (block, place >> (64 - self.fields.offset_bits)))
     }
 
     /// Decides a residual sample with 192 more bits each of height and position, starting from an estimate of
     /// the block. The probability that these bits are insufficient is below 2⁻²⁰⁰.
     #[cold]
-    fn rest_exactly(&self, [height, place]: [u64; 2], mut block: u64, random: &mut impl Rng) -> (u64, bool) {
-        let mut more = |first| Fixed([first, random.next_u64(), random.next_u64(), random.next_u64(), 0, 0]);
+    fn sample_residual_exactly(
+        &self,
+        [height, place]: [u64; 2],
+        mut block: u64,
+        random: &mut impl Rng,
+    ) -> (u64, bool) {
+        let mut more =
+            |first| Fixed384([first, random.next_u64(), random.next_u64(), random.next_u64(), 0, 0]);
         let height = more(height);
         let t = more(place);
         while block < SLOTS as u64 && density(block + 1, self.kappa) > height {
@@ -235,16 +244,16 @@ impl Short {
             block -= 1;
         }
         let scaled = self.exact_kappa.mul(t);
-        let fall = Fixed::exp_negative(0, scaled.times(2 * block).add(scaled.mul(t)));
+        let fall = Fixed384::exp_negative(0, scaled.times(2 * block).add(scaled.mul(t)));
         (block, height < density(block, self.kappa).mul(fall))
     }
 }
 
 /// A generator of noise in batches of [`DRAWS`] samples.
-pub struct Draws<'a> {
-    sampler: &'a Short,
-    columns: Columns,
-    beside: Stream,
+pub struct NoiseBatches<'a> {
+    sampler: &'a GaussianSampler32,
+    columns: ColumnOrderStream,
+    beside: NoiseStream,
     words: [u32; DRAWS],
     slots: [u32; DRAWS],
     noise: [i32; DRAWS],
@@ -253,17 +262,17 @@ pub struct Draws<'a> {
 }
 
 // Keeps the noise out of logs.
-impl std::fmt::Debug for Draws<'_> {
+impl std::fmt::Debug for NoiseBatches<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Draws(secret)")
     }
 }
 
-impl Draws<'_> {
+impl NoiseBatches<'_> {
     /// Returns the next batch of samples, each with magnitude at most 14σ + 1.
     pub fn next_batch(&mut self) -> &[i32; DRAWS] {
         self.columns.next(&mut self.words);
-        look(&self.sampler.slots, &self.words, &mut self.slots);
+        look_up_slots(&self.sampler.slots, &self.words, &mut self.slots);
         vectorised(
             #[inline(always)]
             || self.propose(),
@@ -291,11 +300,21 @@ impl Draws<'_> {
 
 /// Looks up each sample's slot. This is a separate scalar loop, because SIMD gathers are slow.
 #[inline(never)]
-fn look(slots: &[u32; SLOTS], words: &[u32; DRAWS], found: &mut [u32; DRAWS]) {
+fn look_up_slots(slots: &[u32; SLOTS], words: &[u32; DRAWS], found: &mut [u32; DRAWS]) {
     for (found, word) in found.iter_mut().zip(words) {
-        *found = slots[Fields::slot(*word) as usize];
+        *found = slots[BitLayout::slot(*word) as usize];
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `GaussianSampler32`")]
+pub type Short = GaussianSampler32;
+
+#[doc(hidden)]
+#[deprecated(note = "use `NoiseBatches`")]
+pub type Draws<'a> = NoiseBatches<'a>;
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Tests of the 32-bit sampler against the exact distribution, and of its fast paths against the exact slow
 //! path.
 
-use super::super::{Key, Kind, tests::score};
+use super::super::{GaussianKind, NoiseKey, tests::score};
 use super::*;
 
 fn variance(x: u64) -> NonZeroU64 {
@@ -12,8 +12,8 @@ fn variance(x: u64) -> NonZeroU64 {
 const VARIANCES: [u64; 5] = [1 << 14, 1 << 20, 5_000_000_000, (1 << 34) + 12_345, (1 << 42) - 1];
 
 fn draw(squared: u64, count: usize, key: u8) -> Vec<i64> {
-    let short = Short::new(variance(squared)).unwrap();
-    let release = Key::new([key; 32]).release(squared);
+    let short = GaussianSampler32::new(variance(squared)).unwrap();
+    let release = NoiseKey::new([key; 32]).release(squared);
     let mut draws = short.draws_of(&release, 0, 3);
     let batches = (0..count.div_ceil(DRAWS)).flat_map(|_| *draws.next_batch());
     batches.map(i64::from).take(count).collect()
@@ -23,7 +23,7 @@ fn draw(squared: u64, count: usize, key: u8) -> Vec<i64> {
 fn draws_follow_the_exact_law() {
     for squared in VARIANCES {
         let draws = draw(squared, 800_000, 7);
-        let z = score(Kind::Rounded, variance(squared), &draws);
+        let z = score(GaussianKind::Rounded, variance(squared), &draws);
         assert!(z.abs() < 4.5, "{squared}: {z}");
         let mean = draws.iter().map(|x| *x as f64).sum::<f64>() / draws.len() as f64;
         assert!(mean.abs() < 5.0 * (squared as f64 / draws.len() as f64).sqrt(), "{squared}: {mean}");
@@ -33,7 +33,7 @@ fn draws_follow_the_exact_law() {
 #[test]
 fn only_variances_that_fit_are_taken() {
     for squared in [1, (1 << 14) - 1, 1 << 42, 1 << 60] {
-        assert!(Short::new(variance(squared)).is_none(), "{squared}");
+        assert!(GaussianSampler32::new(variance(squared)).is_none(), "{squared}");
     }
 }
 
@@ -42,10 +42,10 @@ fn only_variances_that_fit_are_taken() {
 #[test]
 fn a_batch_is_what_single_draws_give_on_every_machine() {
     for squared in VARIANCES {
-        let short = Short::new(variance(squared)).unwrap();
-        let release = Key::new([3; 32]).release(squared);
+        let short = GaussianSampler32::new(variance(squared)).unwrap();
+        let release = NoiseKey::new([3; 32]).release(squared);
         let mut draws = short.draws_of(&release, 5, 2);
-        let (mut stream, mut beside) = (release.stream(5, 2), release.stream(5 | BESIDE, 2));
+        let (mut stream, mut beside) = (release.stream(5, 2), release.stream(5 | AUXILIARY_STREAM, 2));
         let mut open = 0;
         for _ in 0..40 {
             let mut words = [0; DRAWS];
@@ -64,8 +64,8 @@ fn a_batch_is_what_single_draws_give_on_every_machine() {
 }
 
 /// A generator that always returns the same value.
-struct Stuck(u64);
-impl rand_chacha::rand_core::TryRng for Stuck {
+struct ConstantRng(u64);
+impl rand_chacha::rand_core::TryRng for ConstantRng {
     type Error = std::convert::Infallible;
     fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
         Ok(self.0 as u32)
@@ -84,7 +84,7 @@ impl rand_chacha::rand_core::TryRng for Stuck {
 #[test]
 fn slots_have_the_exact_probabilities() {
     for squared in [1 << 14, 5_000_000_000, (1 << 42) - 1] {
-        let short = Short::new(variance(squared)).unwrap();
+        let short = GaussianSampler32::new(variance(squared)).unwrap();
         let bits = FREE_BITS - short.fields.offset_bits;
         let mut bounds = vec![[0_u32; 2]; SLOTS];
         for (own, slot) in (0..).zip(*short.slots) {
@@ -95,8 +95,8 @@ fn slots_have_the_exact_probabilities() {
             if cut < 1 << bits {
                 // The cut is somewhere between this fraction and the next.
                 let word = (own << (32 - SLOT_BITS)) as u32 | cut << (short.fields.offset_bits + 1);
-                let [low, high] =
-                    [Stuck(0), Stuck(u64::MAX)].map(|mut random| short.is_own(word, slot, &mut random));
+                let [low, high] = [ConstantRng(0), ConstantRng(u64::MAX)]
+                    .map(|mut random| short.is_below_cut(word, slot, &mut random));
                 assert!(!high && low == (short.exact_cuts[own] != [0; 3]));
                 bounds[own][1] += 1;
                 bounds[other][0] -= 1;
@@ -116,20 +116,20 @@ fn slots_have_the_exact_probabilities() {
 
 /// Counts the accepted residual samples in each quarter of each block. If `slow` is set, always uses the
 /// exact path.
-fn rests(short: &Short, count: usize, slow: bool) -> Vec<f64> {
-    let mut random = Key::new([u8::from(slow); 32]).release(9).stream(0, 0);
+fn rests(short: &GaussianSampler32, count: usize, slow: bool) -> Vec<f64> {
+    let mut random = NoiseKey::new([u8::from(slow); 32]).release(9).stream(0, 0);
     let mut kept = vec![0.0; 4 * SLOTS];
     let quarter = |block: u64, offset: u64| (4 * block + (offset << 2 >> short.fields.offset_bits)) as usize;
     for _ in 0..count {
         if !slow {
-            if let Some((block, offset)) = short.rest(&mut random) {
+            if let Some((block, offset)) = short.sample_residual(&mut random) {
                 kept[quarter(block, offset)] += 1.0;
             }
             continue;
         }
         let [height, place] = [random.next_u64(), random.next_u64()];
         let guess = (-2.0 * (height as f64 * 2.0_f64.powi(-64)).ln()).sqrt() * short.scale;
-        let (block, keep) = short.rest_exactly([height, place], guess as u64, &mut random);
+        let (block, keep) = short.sample_residual_exactly([height, place], guess as u64, &mut random);
         if keep {
             kept[quarter(block, place >> (64 - short.fields.offset_bits))] += 1.0;
         }
@@ -139,7 +139,7 @@ fn rests(short: &Short, count: usize, slow: bool) -> Vec<f64> {
 
 #[test]
 fn the_rest_is_what_the_boxes_leave_of_the_density_by_either_way() {
-    let short = Short::new(variance(5_000_000_000)).unwrap();
+    let short = GaussianSampler32::new(variance(5_000_000_000)).unwrap();
     let kappa = short.kappa.numerator as f64 / short.kappa.denominator as f64;
     let density = |x: f64| (-kappa * x * x).exp();
     for (slow, count) in [(false, 2_000_000), (true, 20_000)] {
@@ -163,8 +163,8 @@ fn the_rest_is_what_the_boxes_leave_of_the_density_by_either_way() {
 
 #[test]
 fn the_ways_agree_wherever_the_fast_one_is_sure() {
-    let short = Short::new(variance(5_000_000_000)).unwrap();
-    let mut random = Key::new([8; 32]).release(1).stream(0, 0);
+    let short = GaussianSampler32::new(variance(5_000_000_000)).unwrap();
+    let mut random = NoiseKey::new([8; 32]).release(1).stream(0, 0);
     let mut kept = [0; 2];
     for _ in 0..3_000 {
         let height = random.next_u64();
@@ -172,8 +172,9 @@ fn the_ways_agree_wherever_the_fast_one_is_sure() {
         // Test near the acceptance boundary, where a wrong safety margin would show.
         let near = (y.fract() + 1e-8 * (random.next_u64() % 21) as f64 - 1e-7).clamp(0.0, 0.999_999);
         let place = (near * 2.0_f64.powi(64)) as u64;
-        let exact = short.rest_exactly([height, place], y as u64 + random.next_u64() % 2, &mut random);
-        let fast = short.rest(&mut Told(vec![place, height]));
+        let exact =
+            short.sample_residual_exactly([height, place], y as u64 + random.next_u64() % 2, &mut random);
+        let fast = short.sample_residual(&mut ScriptedRng(vec![place, height]));
         assert_eq!(
             fast,
             exact.1.then_some((exact.0, place >> (64 - short.fields.offset_bits))),
@@ -185,8 +186,8 @@ fn the_ways_agree_wherever_the_fast_one_is_sure() {
 }
 
 /// A generator that returns the given values in reverse order.
-struct Told(Vec<u64>);
-impl rand_chacha::rand_core::TryRng for Told {
+struct ScriptedRng(Vec<u64>);
+impl rand_chacha::rand_core::TryRng for ScriptedRng {
     type Error = std::convert::Infallible;
     fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
         Ok(self.try_next_u64()? as u32)
@@ -202,10 +203,10 @@ impl rand_chacha::rand_core::TryRng for Told {
 
 #[test]
 fn the_ends_of_the_rest_are_in_bounds() {
-    let short = Short::new(variance(1 << 34)).unwrap();
+    let short = GaussianSampler32::new(variance(1 << 34)).unwrap();
     for height in [0, 1, u64::MAX - 1, u64::MAX] {
         for place in [0, 1 << 63, u64::MAX] {
-            let found = short.rest(&mut Told(vec![place, height]));
+            let found = short.sample_residual(&mut ScriptedRng(vec![place, height]));
             assert!(
                 found.is_none_or(|(block, offset)| block < 3_600 && offset < 1 << short.fields.offset_bits)
             );
@@ -215,9 +216,9 @@ fn the_ends_of_the_rest_are_in_bounds() {
 
 #[test]
 fn draws_follow_from_key_and_shard_alone() {
-    let short = Short::new(variance(1 << 32)).unwrap();
+    let short = GaussianSampler32::new(variance(1 << 32)).unwrap();
     let batch = |key: u8, place: (u32, u32)| {
-        let release = Key::new([key; 32]).release(4);
+        let release = NoiseKey::new([key; 32]).release(4);
         *short.draws_of(&release, place.0, place.1).next_batch()
     };
     assert_eq!(batch(1, (0, 0)), batch(1, (0, 0)));
@@ -228,6 +229,6 @@ fn draws_follow_from_key_and_shard_alone() {
         .iter()
         .fold(0_u64, |digest, x| digest.wrapping_mul(0x100_0000_01b3) ^ *x as u64);
     assert_eq!(digest, 12_262_969_176_896_130_510);
-    let release = Key::new([1; 32]).release(4);
+    let release = NoiseKey::new([1; 32]).release(4);
     assert_eq!(format!("{:?}", short.draws_of(&release, 0, 0)), "Draws(secret)");
 }

@@ -4,7 +4,10 @@
 
 use std::num::NonZeroU64;
 
-use privacy::{Adjacency, Event, Ledger, Mechanism, NoiseMultiplier, Positive, Probability, Sampling, Unit};
+use privacy::{
+    Adjacency, Mechanism, NoiseMultiplier, Positive, PrivacyEvent, PrivacyLedger, PrivacyUnit, Probability,
+    Sampling,
+};
 use serde_json::Value;
 
 /// Returns all reference cases of the given kinds.
@@ -53,17 +56,17 @@ pub(crate) fn poisson(rate: f64) -> Sampling {
     if rate == 1.0 { Sampling::Everyone } else { Sampling::Poisson { rate: probability(rate) } }
 }
 
-pub(crate) fn ledger(adjacency: Adjacency, events: &[(Mechanism, Sampling, u64)]) -> Ledger {
-    let mut ledger = Ledger::new(Unit::Client, adjacency);
+pub(crate) fn ledger(adjacency: Adjacency, events: &[(Mechanism, Sampling, u64)]) -> PrivacyLedger {
+    let mut ledger = PrivacyLedger::new(PrivacyUnit::Client, adjacency);
     for (mechanism, sampling, times) in events {
-        let event = Event { mechanism: mechanism.clone(), sampling: *sampling, count: count(*times) };
+        let event = PrivacyEvent { mechanism: mechanism.clone(), sampling: *sampling, count: count(*times) };
         ledger.record(event).unwrap();
     }
     ledger
 }
 
 /// Builds the ledger of a Poisson-sampled Gaussian mechanism from a case's fields.
-pub(crate) fn sampled_gaussian(case: &Value) -> Ledger {
+pub(crate) fn sampled_gaussian(case: &Value) -> PrivacyLedger {
     let rate = case["q"].as_f64().unwrap_or(1.0);
     let events = [(gaussian(number(case, "sigma")), poisson(rate), whole(case, "steps"))];
     ledger(Adjacency::AddRemove, &events)

@@ -2,10 +2,10 @@
 //! worker.
 
 use super::{
-    network::{Parcel, Upload},
+    network::{SimMessage, Upload},
     world::World,
 };
-use crate::schedules::Vice;
+use crate::schedules::ByzantineBehaviour;
 use proto::digest::Digest;
 use worker::session::JobId;
 
@@ -16,13 +16,13 @@ const FLOOD: u32 = 20;
 
 /// The part of a virtual worker that sends faulty uploads.
 #[derive(Debug)]
-pub(super) struct Saboteur {
+pub(super) struct ByzantineUploader {
     worker: usize,
     /// Earlier uploads, kept for replaying.
     sent: Vec<Upload>,
 }
 
-impl Saboteur {
+impl ByzantineUploader {
     pub(super) fn new(worker: usize) -> Self {
         Self { worker, sent: Vec::new() }
     }
@@ -33,19 +33,19 @@ impl Saboteur {
         &mut self,
         world: &mut World,
         id: JobId,
-        vice: Vice,
+        vice: ByzantineBehaviour,
         offers: u32,
         mut upload: Upload,
     ) {
-        let beside = |upload: &Upload| Parcel::Upload(NO_JOB, Box::new(upload.clone()));
+        let beside = |upload: &Upload| SimMessage::Upload(NO_JOB, Box::new(upload.clone()));
         match vice {
-            Vice::Mute => return,
-            Vice::Flood => {
+            ByzantineBehaviour::Mute => return,
+            ByzantineBehaviour::Flood => {
                 for _ in 1..FLOOD {
                     world.send_from(self.worker, &beside(&upload));
                 }
             }
-            Vice::Replay => {
+            ByzantineBehaviour::Replay => {
                 // Replay only earlier rounds. Accepting either of two honest uploads for the same round is
                 // harmless.
                 let round = upload.header.round;
@@ -56,32 +56,32 @@ impl Saboteur {
                     self.sent.push(upload.clone());
                 }
             }
-            Vice::Rounds if offers % 2 == 1 => upload.header.round += 1,
-            Vice::Rounds => upload.header.round = upload.header.round.wrapping_sub(1),
-            vice => spoil(vice, &mut upload),
+            ByzantineBehaviour::Rounds if offers % 2 == 1 => upload.header.round += 1,
+            ByzantineBehaviour::Rounds => upload.header.round = upload.header.round.wrapping_sub(1),
+            vice => corrupt(vice, &mut upload),
         }
-        world.send_from(self.worker, &Parcel::Upload(id, Box::new(upload)));
+        world.send_from(self.worker, &SimMessage::Upload(id, Box::new(upload)));
     }
 }
 
 /// Corrupts an upload so that it must be rejected.
-fn spoil(vice: Vice, upload: &mut Upload) {
+fn corrupt(vice: ByzantineBehaviour, upload: &mut Upload) {
     let Upload { header, values } = upload;
     match vice {
-        Vice::NotANumber => values[0] = f32::NAN,
-        Vice::Infinite => values[0] = f32::INFINITY,
-        Vice::Huge => values[0] = 1e30,
-        Vice::Shape => {
+        ByzantineBehaviour::NotANumber => values[0] = f32::NAN,
+        ByzantineBehaviour::Infinite => values[0] = f32::INFINITY,
+        ByzantineBehaviour::Huge => values[0] = 1e30,
+        ByzantineBehaviour::Shape => {
             values.push(0.0);
             header.vectors[0].length += 1;
         }
-        Vice::Examples => header.examples = u64::MAX,
-        Vice::LearningRate => header.lr *= 2.0,
+        ByzantineBehaviour::Examples => header.examples = u64::MAX,
+        ByzantineBehaviour::LearningRate => header.lr *= 2.0,
         _ => {}
     }
     let payload: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
-    header.digest = Digest::of(&payload).0.to_vec();
-    if vice == Vice::Digest {
+    header.digest = Digest::hash(&payload).0.to_vec();
+    if vice == ByzantineBehaviour::Digest {
         header.digest[0] ^= 1;
     }
 }

@@ -2,14 +2,14 @@
 //! schedule's end time. Crashed processes restart, and partitions and disk failures end, on their own.
 
 use super::{
-    Federation, Happening,
+    Federation, SimEvent,
     network::{DOWN, UP},
-    working::{Mood, Worker},
+    virtual_worker::{TrainingBehaviour, VirtualWorker},
     world::World,
 };
 use crate::schedules::Millis;
-use coordinator::machine::{Command, Event};
-use worker::client_state::Durable;
+use coordinator::machine::{Event, OperatorCommand};
+use worker::client_state::DurableClientState;
 
 /// A fault, or a recovery from one.
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +41,7 @@ const PAUSE: Millis = 6_000;
 const FUSE: Millis = 12;
 
 /// Schedules the next fault of this kind, unless faults will have stopped by then.
-fn plan(world: &mut World, fault: Fault) {
+fn schedule_next(world: &mut World, fault: Fault) {
     let faults = &world.schedule.faults;
     let rate = match fault {
         Fault::Cut(_) => faults.cuts,
@@ -61,12 +61,12 @@ fn plan(world: &mut World, fault: Fault) {
     if let Some(wait) = world.dice.wait(rate)
         && world.now + wait < world.schedule.faults.until
     {
-        world.after(wait, Happening::Fault(fault));
+        world.after(wait, SimEvent::Fault(fault));
     }
 }
 
 /// Samples the time at which a failure that starts now ends, no later than the end of all faults.
-fn mended(world: &mut World) -> Millis {
+fn recovery_time(world: &mut World) -> Millis {
     let most = world.schedule.faults.down_ms;
     (world.now + world.dice.between(50, most)).min(world.schedule.faults.until)
 }
@@ -74,7 +74,7 @@ fn mended(world: &mut World) -> Millis {
 /// Cuts up to half of the workers off, in one direction or in both.
 fn partition(world: &mut World) {
     world.report.incidents.partitions += 1;
-    let until = mended(world);
+    let until = recovery_time(world);
     let directions: &[usize] = match world.dice.between(0, 3) {
         0 => &[UP],
         1 => &[DOWN],
@@ -90,7 +90,7 @@ fn partition(world: &mut World) {
     }
 }
 
-impl Worker {
+impl VirtualWorker {
     /// Crashes the worker and schedules its restart. Does nothing if it is already down.
     fn down(&mut self, world: &mut World) {
         if !self.is_up() {
@@ -103,7 +103,7 @@ impl Worker {
             world.cut(id);
         }
         let wait = world.dice.between(50, world.schedule.faults.down_ms);
-        world.after(wait, Happening::Fault(Fault::WorkerBack(self.number)));
+        world.after(wait, SimEvent::Fault(Fault::WorkerBack(self.number)));
     }
 
     fn lose_disk(&mut self, world: &mut World) {
@@ -111,7 +111,7 @@ impl Worker {
         world.note(&format!("{}: the disk is gone", self.name));
         let lost = std::mem::take(&mut self.disk);
         // Keep the lost state, because the coordinator's aggregate still includes this worker's updates.
-        if lost != Durable::default() {
+        if lost != DurableClientState::default() {
             self.ghost = Some(lost);
             world.excused.insert(self.number);
         }
@@ -119,7 +119,7 @@ impl Worker {
 
     fn fill_disk(&mut self, world: &mut World) {
         world.report.incidents.full_disks += 1;
-        self.disk_full_until = mended(world);
+        self.disk_full_until = recovery_time(world);
         world.excused.insert(self.number);
         world.note(&format!("{}: the disk takes no writes", self.name));
     }
@@ -128,19 +128,19 @@ impl Worker {
 impl Federation {
     pub(super) fn plan_faults(&mut self) {
         for worker in 0..self.workers.len() {
-            plan(&mut self.world, Fault::Cut(worker));
-            plan(&mut self.world, Fault::WorkerCrash(worker));
-            plan(&mut self.world, Fault::DiskLoss(worker));
-            plan(&mut self.world, Fault::DiskFull(worker));
-            plan(&mut self.world, Fault::Slow(worker));
-            plan(&mut self.world, Fault::Stuck(worker));
+            schedule_next(&mut self.world, Fault::Cut(worker));
+            schedule_next(&mut self.world, Fault::WorkerCrash(worker));
+            schedule_next(&mut self.world, Fault::DiskLoss(worker));
+            schedule_next(&mut self.world, Fault::DiskFull(worker));
+            schedule_next(&mut self.world, Fault::Slow(worker));
+            schedule_next(&mut self.world, Fault::Stuck(worker));
         }
-        plan(&mut self.world, Fault::Partition);
-        plan(&mut self.world, Fault::CoordinatorCrash);
-        plan(&mut self.world, Fault::StoreFailure);
-        plan(&mut self.world, Fault::Pause);
-        plan(&mut self.world, Fault::SyncFailure);
-        plan(&mut self.world, Fault::Backup);
+        schedule_next(&mut self.world, Fault::Partition);
+        schedule_next(&mut self.world, Fault::CoordinatorCrash);
+        schedule_next(&mut self.world, Fault::StoreFailure);
+        schedule_next(&mut self.world, Fault::Pause);
+        schedule_next(&mut self.world, Fault::SyncFailure);
+        schedule_next(&mut self.world, Fault::Backup);
     }
 
     /// Injects a fault and schedules the next one of its kind.
@@ -164,8 +164,8 @@ impl Federation {
                 }
             }
             Fault::DiskFull(worker) => workers[worker].fill_disk(world),
-            Fault::Slow(worker) => workers[worker].mood = Mood::Slow,
-            Fault::Stuck(worker) => workers[worker].mood = Mood::Stuck,
+            Fault::Slow(worker) => workers[worker].mood = TrainingBehaviour::Slow,
+            Fault::Stuck(worker) => workers[worker].mood = TrainingBehaviour::Stuck,
             Fault::WorkerBack(worker) => workers[worker].up(world),
             // Crash either immediately or in the middle of the next few actions, with equal probability.
             Fault::CoordinatorCrash => {
@@ -179,11 +179,11 @@ impl Federation {
             }
             Fault::CoordinatorBack => {
                 coordinator.up(world);
-                return plan(world, Fault::CoordinatorCrash);
+                return schedule_next(world, Fault::CoordinatorCrash);
             }
             Fault::StoreFailure => {
                 world.report.incidents.store_failures += 1;
-                coordinator.store.fails_until = mended(world);
+                coordinator.store.fails_until = recovery_time(world);
                 world.note("the store takes no writes");
             }
             Fault::SyncFailure => {
@@ -196,19 +196,19 @@ impl Federation {
                 coordinator.store.back_up();
                 let left = world.schedule.faults.until - world.now;
                 let wait = world.dice.between(1_000, BACKUP).min(left);
-                return world.after(wait, Happening::Fault(Fault::Restore));
+                return world.after(wait, SimEvent::Fault(Fault::Restore));
             }
             Fault::Restore => {
                 coordinator.restore(world);
                 // The backup may have been taken during a pause that has since ended.
                 if coordinator.store.record.restored().paused {
-                    world.after(500, Happening::Fault(Fault::Resume));
+                    world.after(500, SimEvent::Fault(Fault::Resume));
                 }
                 return;
             }
             Fault::Pause | Fault::Resume => return self.operate(fault),
         }
-        plan(world, fault);
+        schedule_next(world, fault);
     }
 
     /// An operator pauses the run, or resumes it.
@@ -216,22 +216,22 @@ impl Federation {
         let Self { world, coordinator, .. } = self;
         // An operator whose command fails tries again.
         if !coordinator.is_up() {
-            return world.after(500, Happening::Fault(fault));
+            return world.after(500, SimEvent::Fault(fault));
         }
         if matches!(fault, Fault::Pause) {
             world.report.incidents.pauses += 1;
             world.note("the operator pauses the run");
-            coordinator.machine(world, Event::Command(Command::Pause));
+            coordinator.machine(world, Event::Command(OperatorCommand::Pause));
             let wait = world.dice.between(100, PAUSE);
-            return world.after(wait, Happening::Fault(Fault::Resume));
+            return world.after(wait, SimEvent::Fault(Fault::Resume));
         }
         world.note("the operator resumes the run");
-        coordinator.machine(world, Event::Command(Command::Resume));
+        coordinator.machine(world, Event::Command(OperatorCommand::Resume));
         // If the coordinator did not respond, the operator retries.
         if coordinator.is_up() && !coordinator.is_stalled() {
-            plan(world, Fault::Pause);
+            schedule_next(world, Fault::Pause);
         } else {
-            world.after(500, Happening::Fault(fault));
+            world.after(500, SimEvent::Fault(fault));
         }
     }
 }

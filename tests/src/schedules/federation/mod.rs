@@ -1,46 +1,46 @@
 //! The simulator's event loop. It pops the next event, dispatches it and checks the invariants.
 //!
-//! The [`Coordinator`] and its [`Worker`]s interact only through the [`World`], and each message arrives as a
+//! The [`VirtualCoordinator`] and its [`VirtualWorker`]s interact only through the [`World`], and each message arrives as a
 //! later event. Events carry the incarnation of their process, and are ignored if it has crashed since.
 
 mod byzantine;
+mod commits;
 mod faults;
 mod network;
-mod noising;
 mod process;
 mod receiving;
 mod releases;
-mod serving;
 mod sessions;
 mod store;
-mod storing;
 mod uploads;
 mod versions;
-mod working;
+mod virtual_coordinator;
+mod virtual_worker;
+mod worker_privacy;
 mod world;
 
-use crate::schedules::{Millis, Report, Schedule, ScheduleError, invariants};
+use crate::schedules::{Millis, Schedule, ScheduleError, ScheduleReport, invariants};
+use commits::Commit;
 use coordinator::{machine, store::RunRecord};
 use faults::Fault;
-use network::Parcel;
-use noising::Sealing;
-use serving::{Coordinator, Input};
+use network::SimMessage;
 use std::sync::Arc;
-use storing::Commit;
-use uploads::Call;
+use uploads::UploadCall;
+use virtual_coordinator::{Input, VirtualCoordinator};
+use virtual_worker::{JobStep, VirtualWorker};
 use worker::{
-    client_state::Durable,
-    message::Say,
-    session::{Event, JobId, Token},
+    client_state::DurableClientState,
+    message::OutgoingMessage,
+    session::{JobId, SessionEvent, TimerToken},
 };
-use working::{Step, Worker};
+use worker_privacy::SharedPrivacySettings;
 use world::World;
 
 /// An event in the simulator's queue.
 #[derive(Debug)]
-enum Happening {
+enum SimEvent {
     /// A message arrives.
-    Arrival { connection: u64, parcel: Box<Parcel> },
+    Arrival { connection: u64, parcel: Box<SimMessage> },
     /// The worker learns whether its connection is open.
     Opened { connection: u64 },
     /// The worker learns that its connection broke.
@@ -50,13 +50,13 @@ enum Happening {
     /// The coordinator checks whether a session has timed out.
     Quiet { connection: u64 },
     /// A timer of a worker's session.
-    Fired { worker: usize, life: u32, token: Token },
+    Fired { worker: usize, life: u32, token: TimerToken },
     /// A worker's job takes its next step.
-    Job { worker: usize, life: u32, job: JobId, step: Step },
+    Job { worker: usize, life: u32, job: JobId, step: JobStep },
     /// A timer of the round machine.
-    Timer { life: u32, at: Millis, token: machine::Token },
+    Timer { life: u32, at: Millis, token: machine::MachineTimer },
     /// An upload's payload has been fully received.
-    Payload { life: u32, call: Box<Call> },
+    Payload { life: u32, call: Box<UploadCall> },
     /// One write of a commit reaches the coordinator's disk.
     Written { life: u32, commit: Box<Commit> },
     /// The coordinator learns that a commit is durable.
@@ -73,21 +73,21 @@ enum Happening {
 #[derive(Debug)]
 struct Federation {
     world: World,
-    coordinator: Coordinator,
-    workers: Vec<Worker>,
+    coordinator: VirtualCoordinator,
+    workers: Vec<VirtualWorker>,
 }
 
 /// Runs a schedule until it finishes, exceeds its time bound or violates an invariant.
 ///
 /// # Errors
 /// Fails if the schedule is invalid. A violated invariant is recorded in the report instead.
-pub fn run(schedule: &Schedule) -> Result<Report, ScheduleError> {
+pub fn run(schedule: &Schedule) -> Result<ScheduleReport, ScheduleError> {
     let mut federation = Federation::new(schedule)?;
-    federation.go();
+    federation.run_event_loop();
     let Federation { world: World { now, mut report, .. }, coordinator, .. } = federation;
     report.server = coordinator.store.vectors();
     if report.violation.is_none() {
-        let standing = coordinator.standing();
+        let standing = coordinator.describe_phase();
         let checked = invariants::bounded(schedule, &report).map_err(|why| format!("{why}; {standing}"));
         report.require("bounded", now, checked);
     }
@@ -97,12 +97,13 @@ pub fn run(schedule: &Schedule) -> Result<Report, ScheduleError> {
 impl Federation {
     fn new(schedule: &Schedule) -> Result<Self, ScheduleError> {
         let world = World::new(schedule)?;
-        let sealing = Arc::new(Sealing::new(&world));
-        let workers = (0..schedule.workers).map(|number| Worker::new(number, &world, Arc::clone(&sealing)));
-        Ok(Self { workers: workers.collect(), coordinator: Coordinator::new(&world), world })
+        let sealing = Arc::new(SharedPrivacySettings::new(&world));
+        let workers =
+            (0..schedule.workers).map(|number| VirtualWorker::new(number, &world, Arc::clone(&sealing)));
+        Ok(Self { workers: workers.collect(), coordinator: VirtualCoordinator::new(&world), world })
     }
 
-    fn go(&mut self) {
+    fn run_event_loop(&mut self) {
         self.coordinator.up(&mut self.world);
         for worker in &mut self.workers {
             worker.up(&mut self.world);
@@ -116,74 +117,74 @@ impl Federation {
             }
             self.world.now = at;
             report.events += 1;
-            self.happen(happening);
+            self.dispatch(happening);
         }
         if self.world.report.finished.is_some() {
             self.check_balance();
         }
     }
 
-    fn happen(&mut self, happening: Happening) {
+    fn dispatch(&mut self, happening: SimEvent) {
         let Self { world, coordinator, workers } = self;
         match happening {
-            Happening::Arrival { connection, parcel } => self.arrive(connection, *parcel),
-            Happening::Opened { connection } => {
+            SimEvent::Arrival { connection, parcel } => self.arrive(connection, *parcel),
+            SimEvent::Opened { connection } => {
                 let Some(worker) = world.network.holder(connection) else { return };
                 let answered = coordinator.is_up() && world.network.worker_of(connection).is_some();
-                let lost = || Event::Lost("nobody answers".to_owned());
-                workers[worker].session(world, if answered { Event::Opened } else { lost() });
+                let lost = || SessionEvent::Lost("nobody answers".to_owned());
+                workers[worker].session(world, if answered { SessionEvent::Opened } else { lost() });
             }
-            Happening::WorkerLost { connection } => {
+            SimEvent::WorkerLost { connection } => {
                 let Some(worker) = world.network.holder(connection) else { return };
-                workers[worker].session(world, Event::Lost("the connection broke".to_owned()));
+                workers[worker].session(world, SessionEvent::Lost("the connection broke".to_owned()));
             }
-            Happening::Fired { worker, life, token } => {
+            SimEvent::Fired { worker, life, token } => {
                 if workers[worker].life == life {
-                    workers[worker].session(world, Event::Fired(token));
+                    workers[worker].session(world, SessionEvent::Fired(token));
                 }
             }
-            Happening::Job { worker, life, job, step } => {
+            SimEvent::Job { worker, life, job, step } => {
                 if workers[worker].life == life {
                     workers[worker].step(world, coordinator, job, step);
                 }
             }
-            Happening::Fault(fault) => self.fault(fault),
-            happening => self.happen_to_coordinator(happening),
+            SimEvent::Fault(fault) => self.fault(fault),
+            happening => self.dispatch_to_coordinator(happening),
         }
     }
 
-    fn happen_to_coordinator(&mut self, happening: Happening) {
+    fn dispatch_to_coordinator(&mut self, happening: SimEvent) {
         let Self { world, coordinator, .. } = self;
         let sessions = &mut coordinator.process.sessions;
         let now = coordinator.life;
         match happening {
-            Happening::CoordinatorLost { connection } => {
+            SimEvent::CoordinatorLost { connection } => {
                 if let Some(event) = sessions.leave(world, connection, "the connection broke") {
                     coordinator.machine(world, event);
                 }
             }
-            Happening::Quiet { connection } => {
-                if let Some(event) = sessions.look(world, connection) {
+            SimEvent::Quiet { connection } => {
+                if let Some(event) = sessions.check_timeout(world, connection) {
                     coordinator.machine(world, event);
                 }
             }
-            Happening::Timer { life, at, token } if life == now => {
+            SimEvent::Timer { life, at, token } if life == now => {
                 coordinator.input(world, Input::Timer(at, token));
             }
-            Happening::Payload { life, call } if life == now => {
+            SimEvent::Payload { life, call } if life == now => {
                 coordinator.input(world, Input::Payload(call));
             }
-            Happening::Written { life, commit } if life == now => {
+            SimEvent::Written { life, commit } if life == now => {
                 let is_durable = coordinator.written(world, commit);
                 if is_durable {
                     self.check_balance();
                 }
             }
-            Happening::Committed { life, record } if life == now => {
+            SimEvent::Committed { life, record } if life == now => {
                 coordinator.input(world, Input::Committed(record));
             }
-            Happening::Retry { life } if life == now => coordinator.retry(world),
-            Happening::Quarantine { life, worker } if life == now => {
+            SimEvent::Retry { life } if life == now => coordinator.retry(world),
+            SimEvent::Quarantine { life, worker } if life == now => {
                 coordinator.machine(world, machine::Event::Quarantine { worker, on: true });
             }
             // Ignore events of an earlier incarnation.
@@ -192,27 +193,27 @@ impl Federation {
     }
 
     /// Delivers a message if both ends of its connection are still alive.
-    fn arrive(&mut self, connection: u64, parcel: Parcel) {
+    fn arrive(&mut self, connection: u64, parcel: SimMessage) {
         let Self { world, coordinator, workers } = self;
         let worker = world.network.worker_of(connection).filter(|_| coordinator.is_up());
         let Some(worker) = worker else { return };
         let is_held = world.network.holder(connection).is_some();
         match parcel {
-            Parcel::Ordered(command) if is_held => {
-                workers[worker].hear(&command);
-                workers[worker].session(world, Event::Received(command));
+            SimMessage::Ordered(command) if is_held => {
+                workers[worker].track_rounds(&command);
+                workers[worker].session(world, SessionEvent::Received(command));
             }
-            Parcel::Verdict(job, decision) if is_held => workers[worker].verdict(world, job, &decision),
-            Parcel::Ordered(_) | Parcel::Verdict(..) => {}
-            Parcel::Upload(job, upload) => {
-                let call = Call { connection, worker, job, upload: *upload };
+            SimMessage::Verdict(job, decision) if is_held => workers[worker].verdict(world, job, &decision),
+            SimMessage::Ordered(_) | SimMessage::Verdict(..) => {}
+            SimMessage::Upload(job, upload) => {
+                let call = UploadCall { connection, worker, job, upload: *upload };
                 coordinator.input(world, Input::Offer(Box::new(call)));
             }
             said => {
-                if matches!(said, Parcel::Said(Say::Hello)) {
-                    coordinator.learn_of_lost(world, workers[worker].heard);
+                if matches!(said, SimMessage::Said(OutgoingMessage::Hello)) {
+                    coordinator.charge_missing_rounds(world, workers[worker].heard);
                 }
-                if let Some(event) = coordinator.process.sessions.hear(world, connection, worker, said) {
+                if let Some(event) = coordinator.process.sessions.receive(world, connection, worker, said) {
                     coordinator.machine(world, event);
                 }
             }
@@ -224,7 +225,7 @@ impl Federation {
         let Self { world, coordinator, workers } = self;
         let store = &coordinator.store;
         let members = workers.iter().filter(|worker| store.record.members.contains(&worker.name));
-        let settled = |worker: &Worker| {
+        let settled = |worker: &VirtualWorker| {
             let committed = store.counted(&worker.name);
             let own = invariants::settled(&worker.disk, committed);
             // The state that a worker lost with its disk remains part of the server's mean.
@@ -234,7 +235,7 @@ impl Federation {
             };
             (state, committed)
         };
-        let states: Vec<(Durable, Option<u64>)> = members.map(settled).collect();
+        let states: Vec<(DurableClientState, Option<u64>)> = members.map(settled).collect();
         let vectors = store.vectors();
         let algorithm = Arc::clone(&world.algorithm);
         for name in algorithm.mirrored() {

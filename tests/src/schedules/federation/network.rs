@@ -2,13 +2,13 @@
 //! are separate calls and may be reordered. A broken connection loses its in-flight messages, and often one
 //! side finds out only through missing heartbeats.
 
-use super::{Happening, world::World};
+use super::{SimEvent, world::World};
 use crate::schedules::Millis;
-use coordinator::machine::{Decision, Federated};
+use coordinator::machine::{PredictionTotals, UploadDecision};
 use proto::v1::UploadHeader;
 use std::collections::BTreeMap;
 use worker::{
-    message::{Command, Say},
+    message::{CoordinatorCommand, OutgoingMessage},
     session::JobId,
 };
 
@@ -22,23 +22,23 @@ pub(super) struct Upload {
 
 /// A message.
 #[derive(Debug, Clone)]
-pub(super) enum Parcel {
+pub(super) enum SimMessage {
     /// A session message from a worker.
-    Said(Say),
+    Said(OutgoingMessage),
     /// A worker's training progress.
     Progress(u64, u64),
     /// A worker reports its evaluation of a round's model.
-    Evaluated(u64, Federated),
+    Evaluated(u64, PredictionTotals),
     /// An upload call from a worker.
     Upload(JobId, Box<Upload>),
     /// A session message from the coordinator.
-    Ordered(Command),
+    Ordered(CoordinatorCommand),
     /// The verdict on an upload.
-    Verdict(JobId, Decision),
+    Verdict(JobId, UploadDecision),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum DeliveryKind {
     /// Loss breaks the connection.
     Stream,
     /// A periodic message. The next one makes up for a loss.
@@ -47,14 +47,14 @@ enum Kind {
     Call,
 }
 
-impl Parcel {
-    fn kind(&self) -> Kind {
+impl SimMessage {
+    fn kind(&self) -> DeliveryKind {
         match self {
-            Self::Said(Say::Heartbeat { .. }) | Self::Progress(..) | Self::Ordered(Command::Heartbeat) => {
-                Kind::Beat
-            }
-            Self::Said(_) | Self::Evaluated(..) | Self::Ordered(_) => Kind::Stream,
-            Self::Upload(..) | Self::Verdict(..) => Kind::Call,
+            Self::Said(OutgoingMessage::Heartbeat { .. })
+            | Self::Progress(..)
+            | Self::Ordered(CoordinatorCommand::Heartbeat) => DeliveryKind::Beat,
+            Self::Said(_) | Self::Evaluated(..) | Self::Ordered(_) => DeliveryKind::Stream,
+            Self::Upload(..) | Self::Verdict(..) => DeliveryKind::Call,
         }
     }
 
@@ -84,7 +84,7 @@ struct Connection {
 
 /// A worker's network link to the coordinator.
 #[derive(Debug, Clone, Default)]
-struct Line {
+struct WorkerLink {
     /// Connection that the worker holds.
     held: Option<u64>,
     /// End time of the current partition in each direction.
@@ -96,12 +96,12 @@ struct Line {
 pub(super) struct Network {
     connections: BTreeMap<u64, Connection>,
     issued: u64,
-    lines: Vec<Line>,
+    lines: Vec<WorkerLink>,
 }
 
 impl Network {
     pub(super) fn new(workers: usize) -> Self {
-        Self { connections: BTreeMap::new(), issued: 0, lines: vec![Line::default(); workers] }
+        Self { connections: BTreeMap::new(), issued: 0, lines: vec![WorkerLink::default(); workers] }
     }
 
     /// Connection that a worker holds.
@@ -155,7 +155,7 @@ impl World {
         // During a partition there is no response, so the session's own timeout must detect the failure.
         if !self.is_blocked(worker, UP) && !self.is_blocked(worker, DOWN) {
             let wait = self.delay();
-            self.after(wait, Happening::Opened { connection: id });
+            self.after(wait, SimEvent::Opened { connection: id });
         }
     }
 
@@ -168,33 +168,37 @@ impl World {
     }
 
     /// Sends over the connection that a worker holds.
-    pub(super) fn send_from(&mut self, worker: usize, parcel: &Parcel) {
+    pub(super) fn send_from(&mut self, worker: usize, parcel: &SimMessage) {
         if let Some(id) = self.network.held_by(worker) {
             self.send(id, parcel);
         }
     }
 
     /// Sends a message, which may be delayed, duplicated or dropped.
-    pub(super) fn send(&mut self, id: u64, parcel: &Parcel) {
+    pub(super) fn send(&mut self, id: u64, parcel: &SimMessage) {
         let Some(worker) = self.network.connections.get(&id).map(|connection| connection.worker) else {
             return;
         };
         let kind = parcel.kind();
         let faults = self.schedule.faults;
-        let calm = self.is_calm();
+        let calm = self.faults_stopped();
         if self.is_blocked(worker, parcel.direction()) {
-            return self.swallow(id, kind);
+            return self.drop_silently(id, kind);
         }
         let luck = self.dice.unit();
         let copies = match luck {
             _ if calm => 1,
             luck if luck < faults.drop => 0,
-            luck if luck < faults.drop + faults.duplicate && (faults.silent || kind == Kind::Call) => 2,
+            luck if luck < faults.drop + faults.duplicate
+                && (faults.silent || kind == DeliveryKind::Call) =>
+            {
+                2
+            }
             _ => 1,
         };
         if copies == 0 {
             self.report.incidents.dropped += 1;
-            if kind == Kind::Stream && !faults.silent {
+            if kind == DeliveryKind::Stream && !faults.silent {
                 self.cut(id);
             }
         }
@@ -202,21 +206,21 @@ impl World {
         for _ in 0..copies {
             let at = self.arrival(id, parcel);
             let parcel = Box::new(parcel.clone());
-            self.queue.push(at, Happening::Arrival { connection: id, parcel });
+            self.queue.push(at, SimEvent::Arrival { connection: id, parcel });
         }
     }
 
     /// Returns the arrival time of a message sent now. It follows earlier messages on its stream unless it is
     /// reordered.
-    fn arrival(&mut self, id: u64, parcel: &Parcel) -> Millis {
+    fn arrival(&mut self, id: u64, parcel: &SimMessage) -> Millis {
         let at = self.now + self.delay();
         let overtakes = self.schedule.faults.reorder > 0.0
-            && !self.is_calm()
+            && !self.faults_stopped()
             && self.dice.unit() < self.schedule.faults.reorder;
         if overtakes {
             self.report.incidents.reordered += 1;
         }
-        let ordered = !overtakes && parcel.kind() != Kind::Call;
+        let ordered = !overtakes && parcel.kind() != DeliveryKind::Call;
         match self.network.connections.get_mut(&id).filter(|_| ordered) {
             Some(connection) => {
                 let last = &mut connection.last[parcel.direction()];
@@ -228,9 +232,11 @@ impl World {
     }
 
     /// Drops a message in a partition without notifying either side. A stream that loses a message is broken.
-    fn swallow(&mut self, id: u64, kind: Kind) {
+    fn drop_silently(&mut self, id: u64, kind: DeliveryKind) {
         self.report.incidents.dropped += 1;
-        if let Some(connection) = self.network.connections.get_mut(&id).filter(|_| kind == Kind::Stream) {
+        if let Some(connection) =
+            self.network.connections.get_mut(&id).filter(|_| kind == DeliveryKind::Stream)
+        {
             connection.is_broken = true;
         }
     }
@@ -244,11 +250,11 @@ impl World {
         self.report.incidents.cuts += 1;
         if self.dice.unit() < 0.7 {
             let wait = self.delay();
-            self.after(wait, Happening::WorkerLost { connection: id });
+            self.after(wait, SimEvent::WorkerLost { connection: id });
         }
         if self.dice.unit() < 0.7 {
             let wait = self.delay();
-            self.after(wait, Happening::CoordinatorLost { connection: id });
+            self.after(wait, SimEvent::CoordinatorLost { connection: id });
         }
     }
 
@@ -257,7 +263,7 @@ impl World {
         if let Some(id) = self.network.lines[worker].held.take() {
             let wait = self.delay();
             if !self.is_blocked(worker, UP) {
-                self.after(wait, Happening::CoordinatorLost { connection: id });
+                self.after(wait, SimEvent::CoordinatorLost { connection: id });
             }
         }
     }

@@ -1,30 +1,33 @@
 //! The virtual coordinator's in-memory state, which a crash erases, and the invariants checked on it.
 
 use super::{
-    serving::Input,
     sessions::{Sessions, number},
-    store::Store,
-    uploads::{Call, Uploads},
-    working::PREDICTIONS,
+    store::VirtualStore,
+    uploads::{RoundUploads, UploadCall},
+    virtual_coordinator::Input,
+    virtual_worker::PREDICTIONS,
     world::World,
 };
-use crate::schedules::{Millis, Vice, invariants};
-use coordinator::machine::{Action, Decision, Event, Federated, Machine, Member, Phase, Refusal, Token};
+use crate::schedules::{ByzantineBehaviour, Millis, invariants};
+use coordinator::machine::{
+    Action, Event, MachineTimer, MemberState, PredictionTotals, RoundMachine, RunPhase, UpdateRejection,
+    UploadDecision,
+};
 use proto::{event::RunEvent, v1::RejectReason};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The coordinator's in-memory state.
 #[derive(Debug, Default)]
-pub(super) struct Process {
+pub(super) struct CoordinatorMemory {
     /// `None` while the coordinator is down.
-    pub(super) machine: Option<Machine>,
+    pub(super) machine: Option<RoundMachine>,
     pub(super) sessions: Sessions,
-    pub(super) uploads: Uploads,
-    pub(super) timers: BTreeSet<(Millis, Token)>,
+    pub(super) uploads: RoundUploads,
+    pub(super) timers: BTreeSet<(Millis, MachineTimer)>,
     /// Whether a commit is on its way to the disk.
     pub(super) is_committing: bool,
     /// In an asynchronous run, updates that arrived during a commit.
-    pub(super) held: Vec<Call>,
+    pub(super) held: Vec<UploadCall>,
     /// Actions that wait for the disk, and those that came after them.
     pub(super) due: VecDeque<Action>,
     pub(super) inbox: VecDeque<Input>,
@@ -32,12 +35,12 @@ pub(super) struct Process {
     pub(super) pause: Millis,
     /// Number of further actions before an injected crash.
     pub(super) fuse: Option<u64>,
-    pub(super) observed: Observed,
+    pub(super) observed: InvariantState,
 }
 
 /// State that the invariant checks keep for one incarnation of the coordinator.
 #[derive(Debug, Default)]
-pub(super) struct Observed {
+pub(super) struct InvariantState {
     /// Consecutive rejections for which each worker was at fault.
     strikes: BTreeMap<String, u32>,
     /// Time at which each worker was last assigned or made progress.
@@ -49,14 +52,14 @@ pub(super) struct Observed {
 }
 
 /// Workers that the open round waits for.
-fn awaited(machine: &Machine) -> impl Iterator<Item = &str> {
-    let training = machine.cohort().iter().filter(|(_, member)| **member == Member::Training);
+fn awaited(machine: &RoundMachine) -> impl Iterator<Item = &str> {
+    let training = machine.cohort().iter().filter(|(_, member)| **member == MemberState::Training);
     training.map(|(worker, _)| worker.as_str())
 }
 
-impl Process {
+impl CoordinatorMemory {
     /// Checks between two inputs that every wait has a timeout.
-    pub(super) fn check_armed(&self, world: &mut World, store: &Store) {
+    pub(super) fn check_armed(&self, world: &mut World, store: &VirtualStore) {
         let Some(machine) = &self.machine else { return };
         let phase = machine.phase();
         let round = machine.round();
@@ -68,8 +71,8 @@ impl Process {
             let checked = invariants::versions(&store.record.versions, stored, |digest| store.has(digest));
             return world.require("versions", checked);
         }
-        let open = *phase == Phase::Training;
-        let outside = invariants::Outside {
+        let open = *phase == RunPhase::Training;
+        let outside = invariants::WaitContext {
             committing: self.is_committing,
             said_waiting,
             lost: awaited(machine).filter(|worker| open && !machine.is_connected(worker)).collect(),
@@ -78,35 +81,38 @@ impl Process {
     }
 
     /// Checks that a closing round does not exclude a worker that could still meet the deadline.
-    pub(super) fn check_patient(&self, world: &mut World) {
+    pub(super) fn check_no_early_close(&self, world: &mut World) {
         let Some(machine) = self.machine.as_ref().filter(|machine| machine.async_state().is_none()) else {
             return;
         };
         let awaited: Vec<&str> = awaited(machine).collect();
-        world.require("patient", invariants::patient(&awaited, world.now, self.observed.deadline));
+        world.require(
+            "patient",
+            invariants::waits_until_deadline(&awaited, world.now, self.observed.deadline),
+        );
     }
 
     /// Checks a verdict, and counts rejections in a row.
     pub(super) fn check_verdict(
         &mut self,
         world: &mut World,
-        store: &Store,
+        store: &VirtualStore,
         name: &str,
-        decision: &Decision,
+        decision: &UploadDecision,
     ) {
-        let honest = number(name).and_then(|worker| world.vice(worker)).is_none();
+        let honest = number(name).and_then(|worker| world.byzantine_behaviour(worker)).is_none();
         let strikes = &mut self.observed.strikes;
         let wrong = match decision {
-            Decision::Reject(Refusal { reason, detail }) if reason.is_fault() => {
+            UploadDecision::Reject(UpdateRejection { reason, detail }) if reason.is_fault() => {
                 *strikes.entry(name.to_owned()).or_default() += 1;
                 honest.then(|| format!("{name} is honest and was rejected: {detail}"))
             }
-            Decision::Accept => {
+            UploadDecision::Accept => {
                 strikes.remove(name);
                 let quarantined = store.quarantine.contains(name);
                 quarantined.then(|| format!("an update of {name} was accepted, which is in quarantine"))
             }
-            Decision::Reject(Refusal { reason: RejectReason::Quarantined, .. }) => {
+            UploadDecision::Reject(UpdateRejection { reason: RejectReason::Quarantined, .. }) => {
                 honest.then(|| format!("{name} is honest and in quarantine"))
             }
             _ => None,
@@ -116,7 +122,7 @@ impl Process {
 
     /// Checks that workers with too many rejections are quarantined, unless the coordinator is down or
     /// stalled.
-    pub(super) fn check_quarantine(&self, world: &mut World, store: &Store) {
+    pub(super) fn check_quarantine(&self, world: &mut World, store: &VirtualStore) {
         if self.machine.is_some() && self.due.is_empty() {
             let after = world.spec.vetting.quarantine_after;
             let checked = invariants::quarantine(&self.observed.strikes, after, &store.quarantine);
@@ -132,7 +138,8 @@ impl Process {
             RunEvent::UpdateRejected { .. } => world.report.incidents.rejected += 1,
             RunEvent::WorkerDeclined { worker, .. } => {
                 let may_refuse = |worker: usize| {
-                    world.excused.contains(&worker) || world.vice(worker) == Some(Vice::Refuse)
+                    world.excused.contains(&worker)
+                        || world.byzantine_behaviour(worker) == Some(ByzantineBehaviour::Refuse)
                 };
                 if !number(worker).is_some_and(may_refuse) {
                     world.require("nobody refuses", Err(format!("{event:?}")));
@@ -145,9 +152,9 @@ impl Process {
     /// Records that a worker made progress on its current task.
     pub(super) fn note_progress(&mut self, world: &World, event: &Event) {
         let Event::Progress { worker, round, .. } = event else { return };
-        let is_open = |machine: &Machine| match machine.async_state() {
+        let is_open = |machine: &RoundMachine| match machine.async_state() {
             Some(async_state) => async_state.tasks.get(worker) == Some(round),
-            None => machine.round() == *round && *machine.phase() == Phase::Training,
+            None => machine.round() == *round && *machine.phase() == RunPhase::Training,
         };
         if self.machine.as_ref().is_some_and(is_open) {
             self.observed.moved.insert(worker.clone(), world.now);
@@ -155,7 +162,7 @@ impl Process {
     }
 
     /// Checks that the machine classifies stragglers correctly at the time it reports them.
-    pub(super) fn check_motion(&mut self, world: &mut World, actions: &[Action]) {
+    pub(super) fn check_stragglers(&mut self, world: &mut World, actions: &[Action]) {
         for action in actions {
             match action {
                 Action::Assign { worker, .. } => {
@@ -186,7 +193,7 @@ impl Process {
 }
 
 /// Checks the sums of a federated evaluation.
-pub(super) fn check_evaluation(world: &mut World, sums: &Federated) {
+pub(super) fn check_evaluation(world: &mut World, sums: &PredictionTotals) {
     let most = world.schedule.workers as u64 * PREDICTIONS;
     let sound = sums.loss_sum.is_finite() && sums.correct <= sums.predictions && sums.predictions <= most;
     let checked = if sound { Ok(()) } else { Err(format!("the sums of an evaluation are {sums:?}")) };

@@ -3,50 +3,50 @@
 //! a verdict.
 
 use super::{
-    Happening,
-    network::Parcel,
-    process::Process,
-    releases::Releases,
+    SimEvent,
+    network::SimMessage,
+    process::CoordinatorMemory,
+    releases::PrivateReleases,
     sessions::name,
-    store::Store,
-    uploads::{Call, shapes},
+    store::VirtualStore,
+    uploads::{UploadCall, shapes},
     world::World,
 };
 use crate::schedules::{Mutation, invariants};
 use coordinator::{
-    machine::{Decision, Event, Facts, Kept, Refusal},
+    machine::{Event, StoredUpdate, UpdateRejection, UpdateStats, UploadDecision},
     store::RunRecord,
 };
 use proto::v1::RejectReason;
 
 /// The parts of the coordinator that handle an upload. Methods return the resulting machine event, if any.
-pub(super) struct Receiver<'a> {
+pub(super) struct UploadReceiver<'a> {
     /// The coordinator's incarnation, which counts its crashes.
     pub(super) life: u32,
     pub(super) record: &'a RunRecord,
-    pub(super) process: &'a mut Process,
-    pub(super) store: &'a mut Store,
-    pub(super) releases: &'a mut Releases,
+    pub(super) process: &'a mut CoordinatorMemory,
+    pub(super) store: &'a mut VirtualStore,
+    pub(super) releases: &'a mut PrivateReleases,
 }
 
-impl Receiver<'_> {
+impl UploadReceiver<'_> {
     /// Handles an upload header according to the machine's decision.
-    pub(super) fn offered(&mut self, world: &mut World, call: Call) -> Option<(Call, Event)> {
+    pub(super) fn offered(&mut self, world: &mut World, call: UploadCall) -> Option<(UploadCall, Event)> {
         let machine = self.process.machine.as_ref()?;
         match machine.offer(&name(call.worker), call.upload.header.round) {
-            Decision::Accept => {
+            UploadDecision::Accept => {
                 let wait = world.dice.between(0, 100);
-                world.after(wait, Happening::Payload { life: self.life, call: Box::new(call) });
+                world.after(wait, SimEvent::Payload { life: self.life, call: Box::new(call) });
             }
-            Decision::Duplicate => {
+            UploadDecision::Duplicate => {
                 if world.has(Mutation::CountTwice) {
                     let _ = self.add(world, &call);
                 }
                 if !world.has(Mutation::SilentDuplicate) {
-                    self.answer(world, &call, Decision::Duplicate);
+                    self.answer(world, &call, UploadDecision::Duplicate);
                 }
             }
-            Decision::Reject(refusal) => {
+            UploadDecision::Reject(refusal) => {
                 let event = rejection(world, &call, refusal);
                 return Some((call, event));
             }
@@ -55,12 +55,12 @@ impl Receiver<'_> {
     }
 
     /// Handles a complete payload.
-    pub(super) fn deliver(&mut self, world: &mut World, call: &Call) -> Option<Event> {
+    pub(super) fn deliver(&mut self, world: &mut World, call: &UploadCall) -> Option<Event> {
         let header = &call.upload.header;
         let values = &call.upload.values;
         let algorithm = world.algorithm.as_ref();
         let length = world.schedule.dimension;
-        let vetted = coordinator::vet(header, values, &world.spec, algorithm, length);
+        let vetted = coordinator::validate_upload(header, values, &world.spec, algorithm, length);
         if let Err(refusal) = vetted
             && !world.has(Mutation::SkipVetting)
         {
@@ -73,16 +73,19 @@ impl Receiver<'_> {
         let machine = self.process.machine.as_ref()?;
         let worker = name(call.worker);
         let round = header.round;
-        let facts =
-            Facts { examples: header.examples, train_loss: Some(header.train_loss), seconds: header.seconds };
-        let wanted = machine.offer(&worker, round) == Decision::Accept;
+        let facts = UpdateStats {
+            examples: header.examples,
+            train_loss: Some(header.train_loss),
+            seconds: header.seconds,
+        };
+        let wanted = machine.offer(&worker, round) == UploadDecision::Accept;
         if wanted {
-            let harmful = world.vice(call.worker).filter(|vice| vice.is_rejected());
+            let harmful = world.byzantine_behaviour(call.worker).filter(|vice| vice.is_rejected());
             world.require("accepted", invariants::accepted(&worker, harmful, values));
         }
         if machine.async_state().is_some() {
             let digest = self.store.put_update(values.clone());
-            let kept = Kept { digest, steps: header.steps, lr: header.lr };
+            let kept = StoredUpdate { digest, steps: header.steps, lr: header.lr };
             return Some(Event::Stored { worker, round, facts, kept });
         }
         if wanted {
@@ -98,7 +101,7 @@ impl Receiver<'_> {
     }
 
     /// Adds an update to the open round.
-    fn add(&mut self, world: &World, call: &Call) -> Result<(), Refusal> {
+    fn add(&mut self, world: &World, call: &UploadCall) -> Result<(), UpdateRejection> {
         let uploads = &mut self.process.uploads;
         self.releases.add(self.record, uploads, call).unwrap_or_else(|| {
             uploads.fold(world, call);
@@ -107,14 +110,14 @@ impl Receiver<'_> {
     }
 
     /// Sends a verdict.
-    pub(super) fn answer(&mut self, world: &mut World, call: &Call, decision: Decision) {
+    pub(super) fn answer(&mut self, world: &mut World, call: &UploadCall, decision: UploadDecision) {
         self.process.check_verdict(world, self.store, &name(call.worker), &decision);
-        world.send(call.connection, &Parcel::Verdict(call.job, decision));
+        world.send(call.connection, &SimMessage::Verdict(call.job, decision));
     }
 }
 
-fn rejection(world: &World, call: &Call, refusal: Refusal) -> Event {
-    let Refusal { reason, detail } = refusal;
+fn rejection(world: &World, call: &UploadCall, refusal: UpdateRejection) -> Event {
+    let UpdateRejection { reason, detail } = refusal;
     let reason = if world.has(Mutation::BlameEverybody) { RejectReason::Facts } else { reason };
     Event::Rejected { worker: name(call.worker), round: call.upload.header.round, reason, detail }
 }

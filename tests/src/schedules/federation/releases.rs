@@ -2,30 +2,30 @@
 //! `coordinator::run::private`, and records every release across restarts.
 
 use super::{
-    store::Store,
-    uploads::{Call, Uploads},
+    store::VirtualStore,
+    uploads::{RoundUploads, UploadCall},
     world::World,
 };
 use crate::schedules::{Mutation, invariants};
 use algorithms::{Vectors, seed};
 use coordinator::{
-    machine::{Machine, Refusal},
-    private::{PrivacyState, PrivateAggregator, Secret, Sum},
-    store::{RunRecord, pay_missing},
+    machine::{RoundMachine, UpdateRejection},
+    private::{PrivacyState, PrivateAggregator, QuantisedSum, RoundSecret},
+    store::{RunRecord, charge_missing_rounds},
 };
-use privacy::{ClipNorm, Journal};
+use privacy::{ClipNorm, PrivacyJournal};
 use std::{collections::BTreeMap, num::NonZeroU64};
 
 const GRID: &str = "a grid suits the norm";
 
 /// The aggregator of a private run, and the release history used by the invariant checks.
 #[derive(Debug)]
-pub(super) struct Releases {
+pub(super) struct PrivateReleases {
     aggregator: Option<PrivateAggregator>,
     /// Number of secrets given to the machine.
     secrets: u64,
     /// Every noised sum, with its noise.
-    noised: Vec<invariants::Noised>,
+    noised: Vec<invariants::NoisedSum>,
     /// The clipping norm for each round, as implied by the committed rounds.
     norms: BTreeMap<u64, f64>,
 }
@@ -36,24 +36,24 @@ pub(super) struct Release<'a> {
     pub(super) round: u64,
     pub(super) participants: &'a [String],
     /// Secret that the round was opened with.
-    pub(super) secret: Option<Secret>,
+    pub(super) secret: Option<RoundSecret>,
     /// The coordinator's incarnation.
     pub(super) life: u32,
     /// The round in which that incarnation started.
     pub(super) began: u64,
 }
 
-impl Releases {
+impl PrivateReleases {
     pub(super) fn new(world: &World) -> Self {
         let aggregator =
-            PrivateAggregator::of(&world.spec, world.algorithm.as_ref(), world.schedule.dimension);
+            PrivateAggregator::from_spec(&world.spec, world.algorithm.as_ref(), world.schedule.dimension);
         let aggregator = aggregator.expect("the schedule's promise can be kept");
         Self { aggregator, secrets: 0, noised: Vec::new(), norms: BTreeMap::new() }
     }
 
     /// Initialises the privacy state in `record`, and returns a ledger charged with any cost due before the
     /// first round.
-    pub(super) fn submit(&mut self, world: &World, record: &mut RunRecord) -> Option<Journal> {
+    pub(super) fn submit(&mut self, world: &World, record: &mut RunRecord) -> Option<PrivacyJournal> {
         let aggregator = self.aggregator.as_ref()?;
         let mut state = aggregator.start().expect("the operating system gives randomness");
         state.stream = state.stream.map(|_| secret(world, 0));
@@ -61,9 +61,9 @@ impl Releases {
         record.privacy = Some(state);
         let unit = aggregator.spec().unit();
         let adjacency = aggregator.spec().adjacency();
-        let mut ledger = Some(Journal::open(&world.spec.data.name, unit, adjacency));
+        let mut ledger = Some(PrivacyJournal::open(&world.spec.data.name, unit, adjacency));
         if !world.has(Mutation::ReleaseBeforeLedger) {
-            self.pay(world, &mut ledger, 0);
+            self.charge(world, &mut ledger, 0);
         }
         ledger
     }
@@ -83,30 +83,30 @@ impl Releases {
     pub(super) fn pay_missing(
         &self,
         world: &World,
-        ledger: &mut Option<Journal>,
+        ledger: &mut Option<PrivacyJournal>,
         heard: u64,
         missing: NonZeroU64,
     ) {
         let (Some(aggregator), Some(ledger)) = (&self.aggregator, ledger) else { return };
         if let Some(event) = aggregator.cost(1) {
-            pay_missing(ledger, world.run.as_str(), heard, event, missing)
+            charge_missing_rounds(ledger, world.run.as_str(), heard, event, missing)
                 .expect("the event is one of the ledger's unit");
         }
     }
 
     /// Gives the machine a secret if it needs one.
-    pub(super) fn lend(&mut self, world: &World, machine: &mut Machine) {
+    pub(super) fn supply_secret(&mut self, world: &World, machine: &mut RoundMachine) {
         if machine.needs_secret() {
             self.secrets += 1;
-            machine.lend(secret(world, self.secrets));
+            machine.provide_secret(secret(world, self.secrets));
         }
     }
 
-    /// Charges a release to the ledger at most once, as `Store::release` does.
-    pub(super) fn pay(&self, world: &World, ledger: &mut Option<Journal>, release: u64) {
+    /// Charges a release to the ledger at most once, as `VirtualStore::release` does.
+    pub(super) fn charge(&self, world: &World, ledger: &mut Option<PrivacyJournal>, release: u64) {
         let (Some(aggregator), Some(ledger)) = (&self.aggregator, ledger) else { return };
         let run = world.run.as_str();
-        if let Some(event) = aggregator.cost(release).filter(|_| !ledger.paid(run, release)) {
+        if let Some(event) = aggregator.cost(release).filter(|_| !ledger.is_charged(run, release)) {
             ledger.release(run, release, event.clone()).expect("the event is one of the ledger's unit");
         }
     }
@@ -122,9 +122,9 @@ impl Releases {
     pub(super) fn add(
         &self,
         record: &RunRecord,
-        uploads: &mut Uploads,
-        call: &Call,
-    ) -> Option<Result<(), Refusal>> {
+        uploads: &mut RoundUploads,
+        call: &UploadCall,
+    ) -> Option<Result<(), UpdateRejection>> {
         let (aggregator, state) = self.summing(record)?;
         let sum = uploads.sum.get_or_insert_with(|| aggregator.sum(state).expect(GRID));
         Some(add(aggregator, sum, call))
@@ -135,7 +135,7 @@ impl Releases {
     pub(super) fn mean(
         &mut self,
         world: &mut World,
-        uploads: &mut Uploads,
+        uploads: &mut RoundUploads,
         record: &mut RunRecord,
         release: &Release<'_>,
     ) -> Option<Vectors> {
@@ -148,7 +148,7 @@ impl Releases {
             let _ = add(&aggregator, &mut by_name, call);
         }
         let sum = uploads.sum.take().unwrap_or_else(fresh);
-        world.require("once", invariants::once(release.participants, &[sum.count()]));
+        world.require("once", invariants::no_double_counting(release.participants, &[sum.count()]));
         let same = if sum == by_name { Ok(()) } else { Err(format!("{sum:?} is {by_name:?} by names")) };
         world.require("aggregate", same);
         if aggregator.has_shares() {
@@ -162,20 +162,20 @@ impl Releases {
         &mut self,
         world: &mut World,
         aggregator: &PrivateAggregator,
-        sum: &Sum,
+        sum: &QuantisedSum,
         state: &mut PrivacyState,
         release: &Release<'_>,
     ) -> Vectors {
         let Release { round, life, began, .. } = *release;
         let kept = release.secret.clone().expect("a round with noise was opened with its secret");
-        let fresh = |mutant: Mutation, kept: &Secret| {
+        let fresh = |mutant: Mutation, kept: &RoundSecret| {
             if world.has(mutant) { secret(world, 1_000 + u64::from(life)) } else { kept.clone() }
         };
         let mut noised = sum.clone();
         let mut moved = state.clone();
         moved.stream = moved.stream.map(|stream| fresh(Mutation::FreshNoise, &stream));
         let at = if world.has(Mutation::StreamFromStart) { round - began } else { round };
-        let noise = |state: &mut PrivacyState, sum: &mut Sum, round: u64, secret: &Secret| {
+        let noise = |state: &mut PrivacyState, sum: &mut QuantisedSum, round: u64, secret: &RoundSecret| {
             aggregator.add_noise(state, sum, round, secret).expect("the noise is in bounds");
         };
         // Isolate the round's noise by adding it to an empty sum.
@@ -199,7 +199,7 @@ impl Releases {
             .release_metrics(sum, round, &fresh(Mutation::FreshMetrics, &kept))
             .expect("within bounds");
         let norm = moved.norm.get();
-        let next = invariants::Noised { round, sum: sum.quanta().to_vec(), noise: added, norm, told };
+        let next = invariants::NoisedSum { round, sum: sum.quanta().to_vec(), noise: added, norm, told };
         let checked = match &aggregator.plan().strategy {
             None => invariants::noise(&self.noised, &next),
             Some(_) => invariants::correlated(&self.noised, &next, &bare(state)),
@@ -211,7 +211,7 @@ impl Releases {
     }
 
     /// Checks that a durable round is in the ledger and that no worker exceeded its participation limit.
-    pub(super) fn check(&mut self, world: &mut World, store: &Store, round: u64) {
+    pub(super) fn check(&mut self, world: &mut World, store: &VirtualStore, round: u64) {
         let (Some(aggregator), Some(ledger), Some(state)) =
             (&self.aggregator, &store.ledger, &store.record.privacy)
         else {
@@ -219,7 +219,7 @@ impl Releases {
         };
         let before = aggregator.cost(0).is_some();
         let rounds = &world.report.rounds;
-        let paid = invariants::paid(rounds, ledger.entries(), world.run.as_str(), before);
+        let paid = invariants::releases_are_charged(rounds, ledger.entries(), world.run.as_str(), before);
         let capped = aggregator
             .spec()
             .participation()
@@ -240,11 +240,11 @@ impl Releases {
 fn mean_of_shares(
     world: &mut World,
     aggregator: &PrivateAggregator,
-    mut sum: Sum,
+    mut sum: QuantisedSum,
     release: &Release<'_>,
 ) -> Vectors {
     let least = aggregator.plan().shares.map_or(0, |shares| shares.least().get());
-    world.require("enough", invariants::enough(release.participants.len(), least));
+    world.require("enough", invariants::enough_shares(release.participants.len(), least));
     // Planted defect: pad a round that has too few shares with noiseless zeros.
     while world.has(Mutation::FewShares) && (sum.count() as u64) < least {
         let zeros = vec![0.0; sum.quanta().len()];
@@ -255,18 +255,22 @@ fn mean_of_shares(
     aggregator.release_shares(&sum, lr, rotation).expect("rounds with too few shares are not committed")
 }
 
-fn add(aggregator: &PrivateAggregator, sum: &mut Sum, call: &Call) -> Result<(), Refusal> {
+fn add(
+    aggregator: &PrivateAggregator,
+    sum: &mut QuantisedSum,
+    call: &UploadCall,
+) -> Result<(), UpdateRejection> {
     sum.add(&call.upload.values)?;
     aggregator.count(sum, Some(call.upload.header.train_loss));
     Ok(())
 }
 
 /// Derives a secret from the schedule's seed, so that runs are reproducible.
-fn secret(world: &World, number: u64) -> Secret {
+fn secret(world: &World, number: u64) -> RoundSecret {
     let mut bits = [0; 32];
     for (part, chunk) in (0_u64..).zip(bits.chunks_mut(8)) {
         let word = seed::derive(world.schedule.seed, "secret", &[number, part]);
         chunk.copy_from_slice(&word.to_le_bytes());
     }
-    Secret::new(bits)
+    RoundSecret::new(bits)
 }

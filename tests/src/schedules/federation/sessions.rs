@@ -1,12 +1,12 @@
 //! The virtual coordinator's sessions, mirroring `coordinator::service`. It tracks connected workers,
 //! timeouts and name conflicts.
 
-use super::{Happening, network::Parcel, world::World};
+use super::{SimEvent, network::SimMessage, world::World};
 use crate::schedules::Millis;
 use coordinator::machine::Event;
 use proto::{PROTOCOL_VERSION, limits, v1::ErrorCode};
 use std::collections::BTreeMap;
-use worker::message::{Command, Say};
+use worker::message::{CoordinatorCommand, OutgoingMessage};
 
 const SILENCE: Millis = limits::SILENCE.as_millis() as Millis;
 
@@ -33,35 +33,35 @@ pub(super) fn number(worker: &str) -> Option<usize> {
 
 impl Sessions {
     /// Handles a message from a worker and returns the resulting machine event, if any.
-    pub(super) fn hear(
+    pub(super) fn receive(
         &mut self,
         world: &mut World,
         connection: u64,
         worker: usize,
-        said: Parcel,
+        said: SimMessage,
     ) -> Option<Event> {
         let known = self.0.get_mut(&worker).filter(|session| session.connection == connection);
         match (known, said) {
-            (Some(_), Parcel::Progress(round, done)) => {
+            (Some(_), SimMessage::Progress(round, done)) => {
                 Some(Event::Progress { worker: name(worker), round, mark: (0, done) })
             }
-            (Some(_), Parcel::Evaluated(round, report)) => {
+            (Some(_), SimMessage::Evaluated(round, report)) => {
                 Some(Event::Evaluated { worker: name(worker), round, report: report.into() })
             }
-            (Some(session), Parcel::Said(say)) => {
+            (Some(session), SimMessage::Said(say)) => {
                 session.seen = world.now;
                 match say {
-                    Say::Heartbeat { .. } => {
-                        world.send(connection, &Parcel::Ordered(Command::Heartbeat));
+                    OutgoingMessage::Heartbeat { .. } => {
+                        world.send(connection, &SimMessage::Ordered(CoordinatorCommand::Heartbeat));
                         None
                     }
-                    Say::Decline { round, reason, detail, .. } => {
+                    OutgoingMessage::Decline { round, reason, detail, .. } => {
                         Some(Event::Declined { worker: name(worker), round, reason, detail })
                     }
-                    Say::Hello | Say::Answer(_) => None,
+                    OutgoingMessage::Hello | OutgoingMessage::Answer(_) => None,
                 }
             }
-            (None, Parcel::Said(Say::Hello)) => self.enter(world, connection, worker),
+            (None, SimMessage::Said(OutgoingMessage::Hello)) => self.enter(world, connection, worker),
             _ => None,
         }
     }
@@ -69,18 +69,18 @@ impl Sessions {
     fn enter(&mut self, world: &mut World, connection: u64, worker: usize) -> Option<Event> {
         if self.0.get(&worker).is_some_and(|old| world.now - old.seen < SILENCE / 2) {
             let detail = format!("`{}` is already connected", name(worker));
-            let refusal = Command::Refusal { code: ErrorCode::Name, detail };
-            world.send(connection, &Parcel::Ordered(refusal));
+            let refusal = CoordinatorCommand::Refusal { code: ErrorCode::Name, detail };
+            world.send(connection, &SimMessage::Ordered(refusal));
             return None;
         }
         self.0.insert(worker, Session { connection, seen: world.now });
-        let welcome = Command::Welcome {
+        let welcome = CoordinatorCommand::Welcome {
             version: PROTOCOL_VERSION,
             heartbeat: limits::HEARTBEAT,
             silence: limits::SILENCE,
         };
-        world.send(connection, &Parcel::Ordered(welcome));
-        world.after(SILENCE, Happening::Quiet { connection });
+        world.send(connection, &SimMessage::Ordered(welcome));
+        world.after(SILENCE, SimEvent::Quiet { connection });
         world.note(&format!("the coordinator welcomes {}", name(worker)));
         Some(Event::Joined { worker: name(worker) })
     }
@@ -90,12 +90,12 @@ impl Sessions {
     }
 
     /// Ends the session if it has timed out, and otherwise schedules the next check.
-    pub(super) fn look(&mut self, world: &mut World, connection: u64) -> Option<Event> {
+    pub(super) fn check_timeout(&mut self, world: &mut World, connection: u64) -> Option<Event> {
         let due = self.0[&self.worker_on(connection)?].seen + SILENCE;
         if due <= world.now {
             return self.leave(world, connection, "no sign of life");
         }
-        world.queue.push(due, Happening::Quiet { connection });
+        world.queue.push(due, SimEvent::Quiet { connection });
         None
     }
 
@@ -108,10 +108,10 @@ impl Sessions {
     }
 
     /// Sends a command to a worker if it is connected.
-    pub(super) fn tell(&self, world: &mut World, worker: &str, command: Command) {
+    pub(super) fn send_command(&self, world: &mut World, worker: &str, command: CoordinatorCommand) {
         let session = number(worker).and_then(|worker| self.0.get(&worker));
         if let Some(session) = session {
-            world.send(session.connection, &Parcel::Ordered(command));
+            world.send(session.connection, &SimMessage::Ordered(command));
         }
     }
 }

@@ -4,20 +4,20 @@ use super::world::World;
 use crate::schedules::{Millis, Mutation, invariants};
 use algorithms::{Vector, Vectors};
 use coordinator::{closing::digests, store::RunRecord};
-use privacy::Journal;
+use privacy::PrivacyJournal;
 use proto::{digest::Digest, event::RunEvent};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-use worker::message::Wanted;
+use worker::message::RemoteVector;
 
 /// The coordinator's disk.
 #[derive(Debug, Clone)]
-pub(super) struct Store {
+pub(super) struct VirtualStore {
     pub(super) record: RunRecord,
     /// Privacy ledger of the data set.
-    pub(super) ledger: Option<Journal>,
+    pub(super) ledger: Option<PrivacyJournal>,
     pub(super) quarantine: BTreeSet<String>,
     pub(super) log: EventLog,
     /// Time until which writes fail.
@@ -36,8 +36,13 @@ pub(super) struct Store {
     kept: [BTreeSet<Digest>; 2],
 }
 
-impl Store {
-    pub(super) fn new(world: &World, record: RunRecord, ledger: Option<Journal>, server: &Vectors) -> Self {
+impl VirtualStore {
+    pub(super) fn new(
+        world: &World,
+        record: RunRecord,
+        ledger: Option<PrivacyJournal>,
+        server: &Vectors,
+    ) -> Self {
         let mut store = Self {
             record,
             ledger,
@@ -76,9 +81,9 @@ impl Store {
     }
 
     /// Returns the reference to a vector for use in an assignment.
-    pub(super) fn wanted(&self, name: &str, digest: Digest) -> Option<Wanted> {
+    pub(super) fn wanted(&self, name: &str, digest: Digest) -> Option<RemoteVector> {
         let length = self.blobs.get(&digest)?.len() as u64;
-        Some(Wanted { name: name.to_owned(), digest, length })
+        Some(RemoteVector { name: name.to_owned(), digest, length })
     }
 
     /// Returns the last committed round that aggregated an update from `worker`.
@@ -95,7 +100,7 @@ impl Store {
 
     /// Writes an update that no record references yet.
     pub(super) fn put_update(&mut self, values: Vec<f32>) -> Digest {
-        let digest = Digest::of_vector(&values);
+        let digest = Digest::hash_vector(&values);
         self.blobs.insert(digest, Arc::new(values));
         self.kept[0].insert(digest);
         digest
@@ -219,7 +224,7 @@ impl EventLog {
     }
 
     /// Returns whether the log records the commit of `round`.
-    pub(super) fn tells_of(&self, round: u64) -> bool {
+    pub(super) fn has_commit(&self, round: u64) -> bool {
         let committed = |event: &RunEvent| matches!(event, RunEvent::RoundCommitted { round: said, .. } if *said == round);
         self.stored.iter().any(|(_, event)| committed(event))
     }

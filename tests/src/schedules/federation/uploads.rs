@@ -5,25 +5,25 @@ use super::{network::Upload, world::World};
 use crate::schedules::{Mutation, invariants};
 use algorithms::{
     Vectors,
-    fold::{Accumulator, Fold, UploadFacts, accumulators},
+    fold::{Accumulator, Fold, UploadMetadata, accumulators},
 };
-use coordinator::private::Sum;
+use coordinator::private::QuantisedSum;
 use std::{collections::BTreeMap, sync::Arc};
 use worker::session::JobId;
 
 /// An upload that the coordinator is handling.
 #[derive(Debug, Clone)]
-pub(super) struct Call {
+pub(super) struct UploadCall {
     pub(super) connection: u64,
     pub(super) worker: usize,
     pub(super) job: JobId,
     pub(super) upload: Upload,
 }
 
-impl Call {
-    fn facts(&self) -> UploadFacts {
+impl UploadCall {
+    fn facts(&self) -> UploadMetadata {
         let header = &self.upload.header;
-        UploadFacts { examples: header.examples, steps: header.steps, lr: header.lr }
+        UploadMetadata { examples: header.examples, steps: header.steps, lr: header.lr }
     }
 
     /// Returns the named vector from the concatenated payload.
@@ -45,18 +45,18 @@ pub(super) fn shapes(world: &World) -> Vec<(&'static str, usize)> {
 
 /// Updates of the open round.
 #[derive(Debug, Default)]
-pub(super) struct Uploads {
+pub(super) struct RoundUploads {
     accumulators: Vec<Accumulator>,
     /// Sum of the updates in a private run, which does not use the accumulators.
-    pub(super) sum: Option<Sum>,
+    pub(super) sum: Option<QuantisedSum>,
     /// Accepted updates by their workers' names.
-    pub(super) accepted: BTreeMap<String, Call>,
+    pub(super) accepted: BTreeMap<String, UploadCall>,
     /// Workers in the order in which their updates came.
     arrivals: Vec<String>,
 }
 
-impl Uploads {
-    pub(super) fn fold(&mut self, world: &World, call: &Call) {
+impl RoundUploads {
+    pub(super) fn fold(&mut self, world: &World, call: &UploadCall) {
         if self.accumulators.is_empty() {
             self.accumulators = accumulators(world.algorithm.as_ref(), world.schedule.dimension);
         }
@@ -67,7 +67,7 @@ impl Uploads {
     }
 
     /// Remembers an update that was added.
-    pub(super) fn accept(&mut self, worker: String, call: &Call) {
+    pub(super) fn accept(&mut self, worker: String, call: &UploadCall) {
         self.arrivals.push(worker.clone());
         self.accepted.insert(worker, call.clone());
     }
@@ -75,7 +75,7 @@ impl Uploads {
     /// Returns the round's mean, and checks it against the announced `participants`.
     pub(super) fn mean(&mut self, world: &mut World, participants: &[String]) -> Vectors {
         let folded: Vec<usize> = self.accumulators.iter().map(Accumulator::count).collect();
-        world.require("once", invariants::once(participants, &folded));
+        world.require("once", invariants::no_double_counting(participants, &folded));
         let mean = if world.has(Mutation::ArrivalOrder) {
             self.mean_by_arrival(world)
         } else {

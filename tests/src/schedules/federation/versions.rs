@@ -1,14 +1,14 @@
 //! Asynchronous runs in the virtual coordinator, mirroring `coordinator::run::asynchronous`. An update is
 //! durable before the machine sees it, and each version is built from the stored updates.
 
-use super::{store::Store, uploads::mean_of, world::World};
+use super::{store::VirtualStore, uploads::mean_of, world::World};
 use crate::schedules::{Mutation, invariants};
 use algorithms::{
     MODEL, Vector, Vectors,
     fold::{accumulators, fold_into},
-    staleness::mix,
+    staleness::fedasync_change,
 };
-use coordinator::{machine::Buffered, store::RunRecord};
+use coordinator::{machine::BufferedUpdate, store::RunRecord};
 use proto::{digest::Digest, spec::AsyncSpec};
 use std::sync::Arc;
 
@@ -16,47 +16,56 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 pub(super) struct AsyncUpdates {
     /// Updates of committed versions.
-    counted: invariants::Counted,
+    counted: invariants::UpdateSet,
     /// Updates that were confirmed to their workers.
-    told: invariants::Counted,
+    told: invariants::UpdateSet,
 }
 
 impl AsyncUpdates {
     /// Records that the version built from `buffer` is durable.
-    pub(super) fn count(&mut self, buffer: &[Buffered]) {
+    pub(super) fn count(&mut self, buffer: &[BufferedUpdate]) {
         self.counted.extend(buffer.iter().map(|one| (one.worker.clone(), one.version)));
     }
 
     /// Records and checks a confirmation sent to a worker.
-    pub(super) fn tell(&mut self, world: &mut World, store: &Store, worker: &str, version: u64) {
+    pub(super) fn record_confirmation(
+        &mut self,
+        world: &mut World,
+        store: &VirtualStore,
+        worker: &str,
+        version: u64,
+    ) {
         if let Some(async_state) = &store.record.async_state {
-            world.require("told", invariants::told(worker, version, &self.counted, async_state));
+            world.require(
+                "told",
+                invariants::confirmation_is_durable(worker, version, &self.counted, async_state),
+            );
             self.told.insert((worker.to_owned(), version));
         }
     }
 
     /// Checks at the end of a run that no confirmed update was lost. `last` is the final buffer.
-    pub(super) fn check_end(&self, world: &mut World, last: &[Buffered]) {
+    pub(super) fn check_end(&self, world: &mut World, last: &[BufferedUpdate]) {
         world.require("told", invariants::nothing_lost(&self.told, &self.counted, last));
     }
 }
 
 /// A model version to be built from a buffer of updates.
 #[derive(Debug)]
-pub(super) struct Version<'a> {
+pub(super) struct PendingVersion<'a> {
     pub(super) rules: AsyncSpec,
     pub(super) number: u64,
-    pub(super) buffer: Vec<Buffered>,
+    pub(super) buffer: Vec<BufferedUpdate>,
     /// Record of the version before.
     pub(super) record: &'a RunRecord,
-    pub(super) store: &'a Store,
+    pub(super) store: &'a VirtualStore,
 }
 
-impl Version<'_> {
+impl PendingVersion<'_> {
     /// The mean of the buffer.
     pub(super) fn mean(mut self, world: &mut World, seen: &AsyncUpdates) -> Vectors {
         let most = self.rules.max_staleness();
-        world.require("counted", invariants::counted(self.number, &self.buffer, &seen.counted, most));
+        world.require("counted", invariants::aggregated_once(self.number, &self.buffer, &seen.counted, most));
         if world.has(Mutation::FreshWeight) {
             for one in &mut self.buffer {
                 one.staleness = 0;
@@ -80,7 +89,7 @@ impl Version<'_> {
         for accumulator in &mut sums {
             for one in &self.buffer {
                 let weight = self.rules.weight(one.staleness);
-                let (sum, scale) = accumulator.parts(&one.fold_facts());
+                let (sum, scale) = accumulator.begin_parallel_add(&one.fold_facts());
                 fold_into(sum, &self.fetch(one.kept.digest), scale * weight);
             }
         }
@@ -92,7 +101,7 @@ impl Version<'_> {
         let base = self.record.model_of(one.version).expect("the model of a buffered update is kept");
         let mut change = self.fetch(one.kept.digest).to_vec();
         let w = self.fetch(self.record.vectors[MODEL]);
-        mix(&mut change, &self.fetch(base), &w, self.rules.weight(one.staleness) as f32);
+        fedasync_change(&mut change, &self.fetch(base), &w, self.rules.weight(one.staleness) as f32);
         let into = world.algorithm.folds()[0].into.to_owned();
         Vectors::from([(into, Arc::new(change))])
     }
@@ -103,11 +112,11 @@ impl Version<'_> {
         let w = model_before(world, self.number);
         let examples: u64 = self.buffer.iter().map(|one| one.facts.examples).sum();
         for (k, mean) in mean.iter().enumerate() {
-            let own = |one: &Buffered| f64::from(self.fetch(one.kept.digest)[k]);
-            let weight = |one: &Buffered| self.rules.weight(self.number - one.version);
+            let own = |one: &BufferedUpdate| f64::from(self.fetch(one.kept.digest)[k]);
+            let weight = |one: &BufferedUpdate| self.rules.weight(self.number - one.version);
             let exact: f64 = match self.rules {
                 AsyncSpec::FedBuff { .. } => {
-                    let weighted = |one: &Buffered| one.facts.examples as f64 * weight(one) * own(one);
+                    let weighted = |one: &BufferedUpdate| one.facts.examples as f64 * weight(one) * own(one);
                     self.buffer.iter().map(weighted).sum::<f64>() / examples as f64
                 }
                 AsyncSpec::FedAsync { .. } => {

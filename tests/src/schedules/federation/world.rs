@@ -2,8 +2,11 @@
 //!
 //! The coordinator and workers borrow it while they act, and communicate only through it.
 
-use super::{Happening, network::Network};
-use crate::schedules::{Millis, Mutation, Report, Schedule, ScheduleError, Vice, dice::Dice, queue::Queue};
+use super::{SimEvent, network::Network};
+use crate::schedules::{
+    ByzantineBehaviour, Millis, Mutation, Schedule, ScheduleError, ScheduleReport, queue::EventQueue,
+    rng::SeededRng,
+};
 use algorithms::Algorithm;
 use proto::{names::RunId, spec::RunSpec};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -16,15 +19,15 @@ pub(super) struct World {
     pub(super) algorithm: Arc<dyn Algorithm>,
     pub(super) run: RunId,
     pub(super) now: Millis,
-    pub(super) queue: Queue<Happening>,
+    pub(super) queue: EventQueue<SimEvent>,
     /// Randomness for the network, disks and faults.
-    pub(super) dice: Dice,
+    pub(super) dice: SeededRng,
     /// Randomness for local training, kept separate so that it does not depend on message timing.
-    pub(super) training: Dice,
+    pub(super) training: SeededRng,
     pub(super) network: Network,
     /// Workers whose disk has failed or was lost: they may refuse to train.
     pub(super) excused: BTreeSet<usize>,
-    pub(super) report: Report,
+    pub(super) report: ScheduleReport,
 }
 
 impl World {
@@ -35,18 +38,18 @@ impl World {
             spec: Arc::new(spec),
             run: "r-1".parse().expect("r-1 is a name"),
             now: 0,
-            queue: Queue::default(),
-            dice: Dice::new(schedule.seed, "network"),
-            training: Dice::new(schedule.seed, "noise"),
+            queue: EventQueue::default(),
+            dice: SeededRng::new(schedule.seed, "network"),
+            training: SeededRng::new(schedule.seed, "noise"),
             network: Network::new(schedule.workers),
             excused: BTreeSet::new(),
-            report: Report::new(schedule),
+            report: ScheduleReport::new(schedule),
             schedule: schedule.clone(),
         })
     }
 
     /// Whether the faults have stopped.
-    pub(super) fn is_calm(&self) -> bool {
+    pub(super) fn faults_stopped(&self) -> bool {
         self.now >= self.schedule.faults.until
     }
 
@@ -61,12 +64,12 @@ impl World {
     }
 
     /// Returns the worker's Byzantine behaviour, if it has one.
-    pub(super) fn vice(&self, worker: usize) -> Option<Vice> {
+    pub(super) fn byzantine_behaviour(&self, worker: usize) -> Option<ByzantineBehaviour> {
         self.schedule.byzantine.get(worker).copied()
     }
 
     /// Schedules an event `wait` milliseconds from now.
-    pub(super) fn after(&mut self, wait: Millis, happening: Happening) {
+    pub(super) fn after(&mut self, wait: Millis, happening: SimEvent) {
         self.queue.push(self.now + wait, happening);
     }
 

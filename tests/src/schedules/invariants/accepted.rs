@@ -1,13 +1,13 @@
 //! Invariant: an update that must be rejected never reaches the aggregate.
 
-use crate::schedules::Vice;
+use crate::schedules::ByzantineBehaviour;
 
 /// Checks an update that is about to be accumulated. `harmful` is the worker's behaviour, if it requires
 /// rejection.
 ///
 /// # Errors
 /// Fails if the update must be rejected or has a non-finite value.
-pub fn accepted(worker: &str, harmful: Option<Vice>, values: &[f32]) -> Result<(), String> {
+pub fn accepted(worker: &str, harmful: Option<ByzantineBehaviour>, values: &[f32]) -> Result<(), String> {
     if let Some(vice) = harmful {
         return Err(format!("an update of {worker} was accepted, which does {vice:?}"));
     }

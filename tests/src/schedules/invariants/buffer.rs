@@ -1,20 +1,25 @@
 //! Invariants of asynchronous runs: each update is aggregated once, with the correct staleness, and no
 //! confirmed update is lost.
 
-use coordinator::machine::{AsyncState, Buffered};
+use coordinator::machine::{AsyncState, BufferedUpdate};
 use std::collections::BTreeSet;
 
 /// Updates by worker and the version that they were trained on.
-pub type Counted = BTreeSet<(String, u64)>;
+pub type UpdateSet = BTreeSet<(String, u64)>;
 
 /// Checks the `buffer` from which version `round` is committed. `before` holds the updates of all earlier
 /// versions, across coordinator restarts.
 ///
 /// # Errors
 /// Fails if an update is aggregated twice, is too stale, or has the wrong staleness.
-pub fn counted(round: u64, buffer: &[Buffered], before: &Counted, max_staleness: u64) -> Result<(), String> {
+pub fn aggregated_once(
+    round: u64,
+    buffer: &[BufferedUpdate],
+    before: &UpdateSet,
+    max_staleness: u64,
+) -> Result<(), String> {
     let mut all = before.clone();
-    for Buffered { worker, version, staleness, .. } in buffer {
+    for BufferedUpdate { worker, version, staleness, .. } in buffer {
         if !all.insert((worker.clone(), *version)) {
             return Err(format!("the update of {worker} on version {version} is counted again in {round}"));
         }
@@ -32,7 +37,12 @@ pub fn counted(round: u64, buffer: &[Buffered], before: &Counted, max_staleness:
 ///
 /// # Errors
 /// Fails if it is in neither.
-pub fn told(worker: &str, version: u64, counted: &Counted, disk: &AsyncState) -> Result<(), String> {
+pub fn confirmation_is_durable(
+    worker: &str,
+    version: u64,
+    counted: &UpdateSet,
+    disk: &AsyncState,
+) -> Result<(), String> {
     let in_buffer = disk.buffer.iter().any(|one| one.worker == worker && one.version == version);
     if in_buffer || counted.contains(&(worker.to_owned(), version)) {
         return Ok(());
@@ -44,7 +54,7 @@ pub fn told(worker: &str, version: u64, counted: &Counted, disk: &AsyncState) ->
 ///
 /// # Errors
 /// Names the first lost update.
-pub fn nothing_lost(told: &Counted, counted: &Counted, last: &[Buffered]) -> Result<(), String> {
+pub fn nothing_lost(told: &UpdateSet, counted: &UpdateSet, last: &[BufferedUpdate]) -> Result<(), String> {
     let waits = |(worker, version): &&(String, u64)| {
         last.iter().any(|one| one.worker == *worker && one.version == *version)
     };

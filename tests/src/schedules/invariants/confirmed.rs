@@ -1,16 +1,20 @@
 //! Invariant: a worker's client state includes a round only if the coordinator durably committed that round
 //! with the worker's update.
 
-use crate::schedules::Committed;
-use worker::client_state::Durable;
+use crate::schedules::CommittedRound;
+use worker::client_state::DurableClientState;
 
 /// Checks the state of `worker` against the committed rounds.
 ///
 /// # Errors
 /// Fails if the state includes a round that is not durable or did not aggregate the worker's update.
-pub fn confirmed(worker: &str, durable: &Durable, rounds: &[Committed]) -> Result<(), String> {
+pub fn confirmed(
+    worker: &str,
+    durable: &DurableClientState,
+    rounds: &[CommittedRound],
+) -> Result<(), String> {
     let Some(round) = durable.round else { return Ok(()) };
-    let included = |committed: &Committed| {
+    let included = |committed: &CommittedRound| {
         committed.round == round && committed.participants.iter().any(|participant| participant == worker)
     };
     if rounds.iter().rev().any(included) {

@@ -9,7 +9,7 @@ use privacy::metrics::NoisyMetrics;
 
 /// A record of one noised sum.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Noised {
+pub struct NoisedSum {
     /// The round.
     pub round: u64,
     /// The sum without noise.
@@ -26,8 +26,8 @@ pub struct Noised {
 ///
 /// # Errors
 /// Fails if the same sum gets different noise, or different sums get the same noise.
-pub fn noise(before: &[Noised], next: &Noised) -> Result<(), String> {
-    let Noised { round, sum, noise, norm, told } = next;
+pub fn noise(before: &[NoisedSum], next: &NoisedSum) -> Result<(), String> {
+    let NoisedSum { round, sum, noise, norm, told } = next;
     for old in before {
         let same_sum = old.round == *round && old.sum == *sum;
         if same_sum && old.noise != *noise {
@@ -51,8 +51,8 @@ pub fn noise(before: &[Noised], next: &Noised) -> Result<(), String> {
 /// # Errors
 /// Fails if the round's noise differs from `straight` or from an earlier attempt, or repeats another round's
 /// noise.
-pub fn correlated(before: &[Noised], next: &Noised, straight: &[i64]) -> Result<(), String> {
-    let Noised { round, noise, .. } = next;
+pub fn correlated(before: &[NoisedSum], next: &NoisedSum, straight: &[i64]) -> Result<(), String> {
+    let NoisedSum { round, noise, .. } = next;
     if noise != straight {
         return Err(format!("round {round} got {noise:?}, without interruptions it would be {straight:?}"));
     }

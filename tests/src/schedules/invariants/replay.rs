@@ -1,12 +1,12 @@
 //! Invariant: the same seed reproduces the same events, times and models.
 
-use crate::schedules::Report;
+use crate::schedules::ScheduleReport;
 
 /// Compares two runs of the same schedule.
 ///
 /// # Errors
 /// Fails if the reports differ.
-pub fn replay(first: &Report, second: &Report) -> Result<(), String> {
+pub fn replay(first: &ScheduleReport, second: &ScheduleReport) -> Result<(), String> {
     if first == second {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 //! stored.
 
 use crate::schedules::Millis;
-use coordinator::machine::{AsyncState, Phase, Token};
+use coordinator::machine::{AsyncState, MachineTimer, RunPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks that version `round` will make progress, given the pending `timers`. `said` is whether a `Waiting`
@@ -11,26 +11,28 @@ use std::collections::{BTreeMap, BTreeSet};
 /// # Errors
 /// Fails if a task has no timeout, or if no worker is training and nothing will change that.
 pub fn tasks(
-    phase: &Phase,
+    phase: &RunPhase,
     round: u64,
     async_state: &AsyncState,
-    timers: &BTreeSet<(Millis, Token)>,
+    timers: &BTreeSet<(Millis, MachineTimer)>,
     said: bool,
 ) -> Result<(), String> {
-    if *phase != Phase::Training {
+    if *phase != RunPhase::Training {
         return Ok(());
     }
-    let any = |which: &dyn Fn(&Token) -> bool| timers.iter().any(|(_, token)| which(token));
+    let any = |which: &dyn Fn(&MachineTimer) -> bool| timers.iter().any(|(_, token)| which(token));
     let ends = |task: &str, of: u64| {
-        any(&|token| matches!(token, Token::Task { worker, version } if worker == task && *version == of))
+        any(
+            &|token| matches!(token, MachineTimer::Task { worker, version } if worker == task && *version == of),
+        )
     };
     if let Some((worker, version)) =
         async_state.tasks.iter().find(|(worker, version)| !ends(worker, **version))
     {
         return Err(format!("{worker} trains version {version}, and nothing gives that up"));
     }
-    let asks = any(&|token| matches!(token, Token::Deadline { round: of, .. } if *of == round));
-    let comes = any(&|token| matches!(token, Token::Rejoin { .. }));
+    let asks = any(&|token| matches!(token, MachineTimer::Deadline { round: of, .. } if *of == round));
+    let comes = any(&|token| matches!(token, MachineTimer::Rejoin { .. }));
     if async_state.tasks.is_empty() && !(said || asks || comes) {
         return Err(format!("nobody trains version {round}, and nothing says so or ends it"));
     }

@@ -6,11 +6,11 @@
 //! unseeded randomness. A seed therefore reproduces the faults and, if rounds wait for every peer, each
 //! round's models bit for bit.
 
-mod books;
-mod scene;
+mod mass_audit;
+mod scenario;
 mod schedule;
 
-use scene::{Outcome, centre, play};
+use scenario::{Outcome, centre, run_scenario};
 use schedule::{FOUNDERS, Fault, KINDS, Schedule};
 use std::collections::BTreeSet;
 
@@ -26,8 +26,8 @@ fn seeds() -> std::ops::Range<u64> {
     first.parse().expect("a seed")..last.parse().expect("a seed")
 }
 
-fn sound(schedule: &Schedule) -> Outcome {
-    play(schedule).unwrap_or_else(|why| panic!("{why}"))
+fn run_and_check(schedule: &Schedule) -> Outcome {
+    run_scenario(schedule).unwrap_or_else(|why| panic!("{why}"))
 }
 
 /// Returns the largest distance of any parameter from the remaining peers' joint optimum.
@@ -51,7 +51,7 @@ fn mass_is_kept_at_every_moment_and_training_converges() {
     for seed in seeds() {
         let schedule = Schedule::of(seed);
         let began = std::time::Instant::now();
-        let outcome = sound(&schedule);
+        let outcome = run_and_check(&schedule);
         let off = distance(&outcome);
         println!(
             "seed {seed}, way {}: {:.0} s in {:.1} s, {} epochs, mass counted {} times, {off:.3} from the optimum",
@@ -73,7 +73,7 @@ fn faults_that_nobody_is_given_up_for_leave_no_trace_in_any_model() {
     for seed in 0..3 {
         let schedule = Schedule::gentle(seed);
         let began = std::time::Instant::now();
-        let (calm, outcome) = (sound(&schedule.calm()), sound(&schedule));
+        let (calm, outcome) = (run_and_check(&schedule.without_faults()), run_and_check(&schedule));
         assert!(calm.seconds < outcome.seconds, "the faults cost no time");
         assert_eq!(outcome.models, calm.models, "seed {seed}");
         let both = |key: &&(usize, u64)| calm.rounds.contains_key(*key);
@@ -89,7 +89,7 @@ fn faults_that_nobody_is_given_up_for_leave_no_trace_in_any_model() {
 
 #[test]
 fn a_peer_that_is_cut_off_waits_for_the_network_instead_of_going_on_alone() {
-    let outcome = sound(&Schedule::long(Fault::Alone, 3));
+    let outcome = run_and_check(&Schedule::long(Fault::Alone, 3));
     // It may finish the round in progress, and the next one if all its inputs had already arrived.
     assert!(outcome.alone <= 2, "{} rounds", outcome.alone);
     assert!(left_out(&outcome, 3) > 50, "it did the rounds of the others after them");
@@ -97,13 +97,13 @@ fn a_peer_that_is_cut_off_waits_for_the_network_instead_of_going_on_alone() {
 
 #[test]
 fn a_peer_that_was_down_for_a_while_goes_on_in_the_round_of_the_others() {
-    let outcome = sound(&Schedule::long(Fault::Crash, 3));
+    let outcome = run_and_check(&Schedule::long(Fault::Crash, 3));
     assert!(left_out(&outcome, 3) > 50, "{} rounds", left_out(&outcome, 3));
 }
 
 #[test]
 fn two_sides_that_have_both_gone_on_keep_what_they_trained() {
-    let outcome = sound(&Schedule::long(Fault::Sides, 2));
+    let outcome = run_and_check(&Schedule::long(Fault::Sides, 2));
     let left_out: Vec<usize> = (0..FOUNDERS).map(|peer| left_out(&outcome, peer)).collect();
     assert_eq!(left_out, [0; FOUNDERS]);
 }

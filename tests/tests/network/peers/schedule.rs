@@ -51,7 +51,7 @@ pub(crate) const KINDS: [Fault; 10] = [
 
 /// A fault with its time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Step {
+pub(crate) struct TimedFault {
     /// Start time, in virtual milliseconds after all peers have started.
     pub(crate) from: u64,
     /// End time, on the same clock.
@@ -64,7 +64,7 @@ pub(crate) struct Step {
     pub(crate) fault: Fault,
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for TimedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { from, until, a, b, fault } = self;
         write!(f, "{from:>6} to {until:>6} ms  {fault:?} {a} {b}")
@@ -72,7 +72,7 @@ impl fmt::Display for Step {
 }
 
 /// Mixing configurations: algorithm, topology and barrier.
-const WAYS: [(&str, &str, &str); 5] = [
+const MIXING_CONFIGS: [(&str, &str, &str); 5] = [
     ("sgp", "one-peer-exponential", "synchronous"),
     ("sgp", "static-exponential", "asynchronous"),
     ("sgp", "directed-ring", "bounded"),
@@ -85,18 +85,18 @@ const WAYS: [(&str, &str, &str); 5] = [
 pub(crate) struct Schedule {
     pub(crate) seed: u64,
     pub(crate) way: usize,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<TimedFault>,
     /// Number of rounds, for runs that end by themselves.
     pub(crate) rounds: u64,
     evict_after_s: f64,
 }
 
-struct Dice {
+struct SeededRng {
     key: u64,
     draws: u64,
 }
 
-impl Dice {
+impl SeededRng {
     fn new(seed: u64, what: &str, index: u64) -> Self {
         Self { key: seed::derive(seed, what, &[index]), draws: 0 }
     }
@@ -119,7 +119,7 @@ impl Schedule {
         let mut staying: Vec<usize> = (0..FOUNDERS).collect();
         let mut joined = false;
         for row in 0..2 {
-            let mut dice = Dice::new(seed, "faults", row);
+            let mut dice = SeededRng::new(seed, "faults", row);
             let mut from = dice.below(300, 4_000);
             while from < SAFETY_MS {
                 let mut fault = KINDS[dice.below(0, KINDS.len() as u64) as usize];
@@ -140,19 +140,19 @@ impl Schedule {
                 if matches!(fault, Fault::Gone | Fault::Leave) {
                     staying.retain(|other| *other != a);
                 }
-                steps.push(Step { from, until: from + lasts, a, b, fault });
+                steps.push(TimedFault { from, until: from + lasts, a, b, fault });
                 from += lasts + dice.below(300, 5_000);
             }
         }
         steps.sort_by_key(|step| step.from);
-        let way = (seed % WAYS.len() as u64) as usize;
+        let way = (seed % MIXING_CONFIGS.len() as u64) as usize;
         Self { seed, way, steps, rounds: 1_000_000, evict_after_s: EVICT_S }
     }
 
     /// Generates faults that end before any peer is suspected. Rounds wait for every peer, so the result must
     /// match a fault-free run.
     pub(crate) fn gentle(seed: u64) -> Self {
-        let mut dice = Dice::new(seed, "gentle", 0);
+        let mut dice = SeededRng::new(seed, "gentle", 0);
         let mut steps = Vec::new();
         let mut from = dice.below(200, 600);
         while from < 8_000 {
@@ -161,7 +161,7 @@ impl Schedule {
             let until = from + dice.below(100, 1_200);
             let a = dice.below(0, FOUNDERS as u64) as usize;
             let b = (a + dice.below(1, FOUNDERS as u64) as usize) % FOUNDERS;
-            steps.push(Step { from, until, a, b, fault });
+            steps.push(TimedFault { from, until, a, b, fault });
             from = until + dice.below(100, 900);
         }
         let way = [0, 3, 4][(seed % 3) as usize];
@@ -170,12 +170,12 @@ impl Schedule {
 
     /// Generates a single fault that lasts far longer than peers wait for each other, but causes no eviction.
     pub(crate) fn long(fault: Fault, peer: usize) -> Self {
-        let step = Step { from: 1_000, until: 21_000, a: peer, b: peer, fault };
+        let step = TimedFault { from: 1_000, until: 21_000, a: peer, b: peer, fault };
         Self { seed: 1, way: 0, steps: vec![step], rounds: 300, evict_after_s: 600.0 }
     }
 
     /// Returns the same schedule without faults.
-    pub(crate) fn calm(&self) -> Self {
+    pub(crate) fn without_faults(&self) -> Self {
         Self { steps: Vec::new(), ..self.clone() }
     }
 
@@ -195,7 +195,7 @@ impl Schedule {
     /// The run file.
     pub(crate) fn spec(&self) -> String {
         let Self { seed, rounds, evict_after_s, .. } = self;
-        let (algorithm, graph, barrier) = WAYS[self.way];
+        let (algorithm, graph, barrier) = MIXING_CONFIGS[self.way];
         format!(
             "name='ring'\nmode='decentralised'\nrounds={rounds}\nseed={seed}\n[model]\nkind='flat'\nparameters=30\n\
              [data]\nname='none'\n[algorithm]\nkind='{algorithm}'\n[local]\nsteps=3\nlr=0.02\n[evaluation]\nevery=0\n\

@@ -3,12 +3,14 @@
 //! A panic there is a bug in the engine or a data reader. It is caught and the job is declined, so that one
 //! run cannot take the worker down for the others.
 
-use super::{Account, Ended, Reporter, Spent, limits};
+use super::{JobError, PrivacyAccount, PrivacySpent, ProgressReporter, limits};
 use crate::{
-    client_state::{Durable, Facts, Pending, StateError, States, Verdict},
+    client_state::{
+        AssignmentAction, ClientStateStore, DurableClientState, PendingUpload, StateError, UpdateMetadata,
+    },
     message::{Assignment, decline_reason},
 };
-use algorithms::{Algorithm, MODEL, Vector, Vectors, compress::Packing, personal::Own};
+use algorithms::{Algorithm, MODEL, Vector, Vectors, compress::UploadCodec, personal::PersonalLayers};
 use data::Split;
 use proto::{
     digest::Digest,
@@ -25,22 +27,23 @@ use std::{
 use tokio::{task::spawn_blocking, time::Instant};
 use tokio_util::sync::CancellationToken;
 use training::{
-    ClientRound, ClientUpdate, EvaluateJob, Judged, LocalNoise, Opened, Outgoing, Progress, ReportedFacts,
-    ShareMaker, Train, TrainError, TrainJob, UploadPrivacy, buffers, clips_layers, draw_key, personal_model,
+    ClientRound, ClientUpdate, EvaluateJob, InitialModel, LocalNoise, NoiseShareEncoder, PreparedUpload,
+    ReportedMetadata, StepProgress, Train, TrainError, TrainJob, UploadPrivacy, WorkerEvaluation, buffers,
+    clips_layers, generate_key, personal_model,
 };
 
 /// Next step for an assignment.
-pub(super) enum Next {
+pub(super) enum NextStep {
     /// Train from this client state.
     Train(Vectors),
     /// Resend the pending upload.
-    Offer(Pending),
+    Offer(PendingUpload),
     /// Do nothing, because the update was already aggregated.
     Counted,
 }
 
 /// The inputs of one training job.
-pub(super) struct Task {
+pub(super) struct TrainingTask {
     pub(super) order: Assignment,
     pub(super) algorithm: Arc<dyn Algorithm>,
     pub(super) down: Vectors,
@@ -50,8 +53,8 @@ pub(super) struct Task {
 /// The trainer, client state and privacy ledgers that a job uses on its blocking thread.
 struct JobContext {
     trainer: Box<dyn Train>,
-    states: States,
-    account: Account,
+    states: ClientStateStore,
+    account: PrivacyAccount,
     /// Minimum number of records behind a score or an update without noise.
     min_records: u64,
 }
@@ -63,13 +66,13 @@ impl JobContext {
     }
 
     /// Builds the evaluation job for this worker's personalised model, if the run has one.
-    fn personal(&mut self, run: &RunId, job: &EvaluateJob) -> Result<Option<EvaluateJob>, Ended> {
+    fn personal(&mut self, run: &RunId, job: &EvaluateJob) -> Result<Option<EvaluateJob>, JobError> {
         let spec = &job.spec;
-        let algorithm = spec.make_algorithm().map_err(wrong)?;
+        let algorithm = spec.make_algorithm().map_err(spec_error)?;
         if !spec.has_personal_models(algorithm.as_ref()) {
             return Ok(None);
         }
-        let own = own(self.trainer.as_mut(), spec)?;
+        let own = personal_tensors(self.trainer.as_mut(), spec)?;
         let state = &self.states.get(run, &spec.algorithm.kind, true)?.state;
         let model = personal_model(spec, algorithm.as_ref(), own.as_ref(), &job.model, state);
         let buffers = buffers(own.as_ref(), job.buffers.as_ref(), state);
@@ -80,7 +83,7 @@ impl JobContext {
 /// Owns the `JobContext` and lends it to one blocking job at a time.
 pub(super) struct BlockingTrainer(Option<JobContext>);
 
-impl From<TrainError> for Ended {
+impl From<TrainError> for JobError {
     fn from(error: TrainError) -> Self {
         if let TrainError::Source { text, .. } = &error {
             // Log the full text locally only, because it may quote a cell.
@@ -90,71 +93,80 @@ impl From<TrainError> for Ended {
     }
 }
 
-impl From<StateError> for Ended {
+impl From<StateError> for JobError {
     fn from(error: StateError) -> Self {
         Self::Declined(DeclineReason::State, error.to_string())
     }
 }
 
 impl BlockingTrainer {
-    pub(super) fn new(trainer: Box<dyn Train>, states: States, account: Account, min_records: u64) -> Self {
+    pub(super) fn new(
+        trainer: Box<dyn Train>,
+        states: ClientStateStore,
+        account: PrivacyAccount,
+        min_records: u64,
+    ) -> Self {
         Self(Some(JobContext { trainer, states, account, min_records }))
     }
 
-    async fn lend<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &mut self,
-        work: impl FnOnce(&mut JobContext) -> Result<T, Ended> + Send + 'static,
-    ) -> Result<T, Ended> {
-        let mut context = self.0.take().ok_or(Ended::Cancelled)?;
+        work: impl FnOnce(&mut JobContext) -> Result<T, JobError> + Send + 'static,
+    ) -> Result<T, JobError> {
+        let mut context = self.0.take().ok_or(JobError::Cancelled)?;
         let lent = spawn_blocking(move || {
             let done = catch_unwind(AssertUnwindSafe(|| work(&mut context)));
             (context, done)
         });
         // The task fails to run only if the runtime is shutting down.
-        let (context, done) = lent.await.map_err(|_| Ended::Cancelled)?;
+        let (context, done) = lent.await.map_err(|_| JobError::Cancelled)?;
         self.0 = Some(context);
         done.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            Err(Ended::Failed(DeclineReason::Training, format!("internal error of the worker: {text}")))
+            Err(JobError::Failed(DeclineReason::Training, format!("internal error of the worker: {text}")))
         })
     }
 
     /// Reconciles the client state with the coordinator's record and returns the next step.
-    pub(super) async fn next(&mut self, order: &Assignment, stateful: bool) -> Result<Next, Ended> {
+    pub(super) async fn next(&mut self, order: &Assignment, stateful: bool) -> Result<NextStep, JobError> {
         let (order, basis) = (order.clone(), order.basis());
-        self.lend(move |context| {
+        self.run_blocking(move |context| {
             let Assignment { run, round, committed, .. } = &order;
-            let keeps = keeps(&order.spec, stateful);
+            let keeps = must_persist_state(&order.spec, stateful);
             let durable = context.states.get(run, &order.spec.algorithm.kind, keeps)?;
             if order.begins_anew {
-                durable.begin_anew(basis);
+                durable.reset_shared_state(basis);
             }
-            match durable.assigned(*round, basis, *committed, stateful) {
-                Verdict::Counted => Ok(Next::Counted),
-                Verdict::Offer => Ok(durable.pending.clone().map_or(Next::Counted, Next::Offer)),
-                Verdict::Train => Ok(Next::Train(durable.state.clone())),
-                Verdict::Lost { ours } => Err(Ended::Declined(DeclineReason::State, lost(ours, *committed))),
+            match durable.on_assignment(*round, basis, *committed, stateful) {
+                AssignmentAction::Counted => Ok(NextStep::Counted),
+                AssignmentAction::Offer => {
+                    Ok(durable.pending.clone().map_or(NextStep::Counted, NextStep::Offer))
+                }
+                AssignmentAction::Train => Ok(NextStep::Train(durable.state.clone())),
+                AssignmentAction::Lost { ours } => {
+                    Err(JobError::Declined(DeclineReason::State, lost_state_message(ours, *committed)))
+                }
             }
         })
         .await
     }
 
     /// Announces a job that does not use the trainer's data, so that the trainer can refuse one that exceeds the memory.
-    pub(super) async fn announce(&mut self, run: &RunId, spec: &Arc<RunSpec>) -> Result<(), Ended> {
+    pub(super) async fn announce(&mut self, run: &RunId, spec: &Arc<RunSpec>) -> Result<(), JobError> {
         let (run, spec) = (run.clone(), Arc::clone(spec));
-        self.lend(move |context| Ok(context.trainer.begin_job(run.as_str(), &spec)?)).await
+        self.run_blocking(move |context| Ok(context.trainer.begin_job(run.as_str(), &spec)?)).await
     }
 
     /// Loads the data of an admitted job, checks that `split` has enough records, and returns the model's length.
-    pub(super) async fn begin(
+    pub(super) async fn load_data(
         &mut self,
         run: &RunId,
         spec: &Arc<RunSpec>,
         split: Split,
-    ) -> Result<usize, Ended> {
+    ) -> Result<usize, JobError> {
         let (run, spec) = (run.clone(), Arc::clone(spec));
-        self.lend(move |context| {
+        self.run_blocking(move |context| {
             context.trainer.begin_job(run.as_str(), &spec)?;
             let length = context.trainer.prepare(&spec)?;
             let minimum = context.min_records_for(&spec);
@@ -173,8 +185,8 @@ impl BlockingTrainer {
     }
 
     /// Builds the run's initial model.
-    pub(super) async fn open(&mut self, run: RunId, spec: Arc<RunSpec>) -> Result<Opened, Ended> {
-        self.lend(move |context| {
+    pub(super) async fn open(&mut self, run: RunId, spec: Arc<RunSpec>) -> Result<InitialModel, JobError> {
+        self.run_blocking(move |context| {
             context.trainer.begin_job(run.as_str(), &spec)?;
             Ok(context.trainer.open(&spec)?)
         })
@@ -187,33 +199,33 @@ impl BlockingTrainer {
         order: &Assignment,
         algorithm: Arc<dyn Algorithm>,
         length: usize,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), JobError> {
         let order = order.clone();
-        self.lend(move |context| context.account.admit(&order, algorithm.as_ref(), length)).await
+        self.run_blocking(move |context| context.account.admit(&order, algorithm.as_ref(), length)).await
     }
 
     /// Frees a run's reserved budget after one of its jobs has failed, because the run may never continue.
     pub(super) async fn release_budget(&mut self, run: &RunId) {
         let run = run.clone();
-        note(self.lend(move |context| context.account.release(&run)).await);
+        log_state_error(self.run_blocking(move |context| context.account.release(&run)).await);
     }
 
     /// Charges a pending upload to the ledger, if its run has noise that this worker adds.
-    pub(super) async fn pay(
+    pub(super) async fn charge(
         &mut self,
         order: &Assignment,
         algorithm: Arc<dyn Algorithm>,
-        pending: &Pending,
-    ) -> Result<Option<Spent>, Ended> {
+        pending: &PendingUpload,
+    ) -> Result<Option<PrivacySpent>, JobError> {
         if !order.spec.charges_workers() {
             return Ok(None);
         }
         let order = order.clone();
         let pending = pending.clone();
-        self.lend(move |context| {
+        self.run_blocking(move |context| {
             context.trainer.begin_job(order.run.as_str(), &order.spec)?;
             let length = context.trainer.prepare(&order.spec)?;
-            context.account.pay(&order, algorithm.as_ref(), length, &pending)
+            context.account.charge(&order, algorithm.as_ref(), length, &pending)
         })
         .await
     }
@@ -221,31 +233,31 @@ impl BlockingTrainer {
     /// Trains and stores the upload as pending, before anything leaves the machine.
     pub(super) async fn train(
         &mut self,
-        task: Task,
-        mut reporter: Reporter,
+        task: TrainingTask,
+        mut reporter: ProgressReporter,
         cancel: CancellationToken,
-    ) -> Result<Pending, Ended> {
-        self.lend(move |context| {
+    ) -> Result<PendingUpload, JobError> {
+        self.run_blocking(move |context| {
             let run = task.order.run.clone();
             let round = task.order.round;
-            let mut report = |progress: Progress| {
+            let mut report = |progress: StepProgress| {
                 reporter.report(progress.done, progress.due);
-                go_on(&cancel)
+                check_cancelled(&cancel)
             };
             let kind = task.order.spec.algorithm.kind.clone();
             let stateful = task.order.spec.has_client_state(task.algorithm.as_ref());
-            let keeps = keeps(&task.order.spec, stateful);
+            let keeps = must_persist_state(&task.order.spec, stateful);
             let length = task.down[MODEL].len();
-            let private = context.account.private(&task.order.spec, task.algorithm.as_ref(), length)?;
+            let private = context.account.local_noise(&task.order.spec, task.algorithm.as_ref(), length)?;
             let worker = context.states.worker().clone();
             let minimum = context.min_records_for(&task.order.spec);
             let (pending, records) =
                 local_run(context.trainer.as_mut(), task, &worker, private.as_ref(), &mut report)?;
             // For trainers that could not count their records beforehand.
             limits::check_records(records, minimum, "training")?;
-            let Facts { steps, train_loss, seconds, .. } = pending.facts;
+            let UpdateMetadata { steps, train_loss, seconds, .. } = pending.facts;
             tracing::info!(%run, round, steps, train_loss, seconds, "trained");
-            let durable: &mut Durable = context.states.get(&run, &kind, keeps)?;
+            let durable: &mut DurableClientState = context.states.get(&run, &kind, keeps)?;
             durable.pending = Some(pending.clone());
             context.states.save(&run)?;
             Ok(pending)
@@ -254,14 +266,14 @@ impl BlockingTrainer {
     }
 
     /// Reconstructs the model from the algorithm's compressed download.
-    pub(super) async fn unpack(&mut self, spec: Arc<RunSpec>, words: Vector) -> Result<Vector, Ended> {
-        self.lend(move |context| {
-            let algorithm = spec.make_algorithm().map_err(wrong)?;
+    pub(super) async fn unpack(&mut self, spec: Arc<RunSpec>, words: Vector) -> Result<Vector, JobError> {
+        self.run_blocking(move |context| {
+            let algorithm = spec.make_algorithm().map_err(spec_error)?;
             let tensors = context.trainer.tensors(&spec)?;
             let shapes: Vec<Vec<usize>> = tensors.into_iter().map(|(_, dimensions)| dimensions).collect();
             let made = algorithm.unpack(&words, &shapes).ok_or_else(|| {
                 let detail = "the compressed model cannot be decoded".to_owned();
-                Ended::Declined(DeclineReason::Transfer, detail)
+                JobError::Declined(DeclineReason::Transfer, detail)
             })?;
             Ok(Arc::new(made))
         })
@@ -274,9 +286,9 @@ impl BlockingTrainer {
         run: RunId,
         job: EvaluateJob,
         cancel: CancellationToken,
-    ) -> Result<Judged, Ended> {
-        self.lend(move |context| {
-            let report = &mut |_| go_on(&cancel);
+    ) -> Result<WorkerEvaluation, JobError> {
+        self.run_blocking(move |context| {
+            let report = &mut |_| check_cancelled(&cancel);
             let shared = context.trainer.measure(&job, report)?;
             let minimum = context.min_records;
             if minimum > 1 && context.trainer.count_records(&job.spec, Split::Test)?.is_none() {
@@ -291,16 +303,16 @@ impl BlockingTrainer {
                 None => None,
                 Some(job) => Some(context.trainer.measure(&job, report)?.scores),
             };
-            Ok(Judged { shared, personal, details })
+            Ok(WorkerEvaluation { shared, personal, details })
         })
         .await
     }
 
-    pub(super) async fn settle(&mut self, run: RunId, round: u64, included: bool) {
+    pub(super) async fn on_round_committed(&mut self, run: RunId, round: u64, included: bool) {
         let settled = self
-            .lend(move |context| {
+            .run_blocking(move |context| {
                 let made = context.states.upload(&run);
-                let known = context.states.closed(&run, round, included)?;
+                let known = context.states.on_round_committed(&run, round, included)?;
                 let dropped = made.into_values().filter_map(|vector| Arc::try_unwrap(vector).ok());
                 dropped.for_each(|vector| context.trainer.reuse(vector));
                 if known || included {
@@ -309,48 +321,48 @@ impl BlockingTrainer {
                 Ok(())
             })
             .await;
-        note(settled);
+        log_state_error(settled);
     }
 
     /// Drops the cached data and the reserved budget of a run, and keeps its client state.
     pub(super) async fn release(&mut self, run: RunId) {
-        let released = self.lend(move |context| {
+        let released = self.run_blocking(move |context| {
             context.trainer.release_run(run.as_str());
             context.account.release(&run)
         });
-        note(released.await);
+        log_state_error(released.await);
     }
 
     pub(super) async fn forget(&mut self, run: RunId, finished: bool) {
-        let forget = if finished { States::put_aside } else { States::forget };
-        let forgotten = self.lend(move |context| {
+        let forget = if finished { ClientStateStore::archive } else { ClientStateStore::forget };
+        let forgotten = self.run_blocking(move |context| {
             context.trainer.release_run(run.as_str());
             let released = context.account.release(&run);
             forget(&mut context.states, &run)?;
             released
         });
-        note(forgotten.await);
+        log_state_error(forgotten.await);
     }
 }
 
 /// Logs a failure to update the state. The next assignment can still reconcile from the file.
-fn note(settled: Result<(), Ended>) {
-    if let Err(Ended::Declined(_, detail) | Ended::Failed(_, detail)) = settled {
+fn log_state_error(settled: Result<(), JobError>) {
+    if let Err(JobError::Declined(_, detail) | JobError::Failed(_, detail)) = settled {
         tracing::warn!(detail, "client state was not brought up to date on disk");
     }
 }
 
 /// Returns whether a run's state must be persisted. This includes noised uploads, which would otherwise be
 /// charged twice, and masked uploads, of which two versions must never be in flight.
-fn keeps(spec: &RunSpec, stateful: bool) -> bool {
-    stateful || spec.has_local_noise() || spec.has_shares() || spec.secure.is_some()
+fn must_persist_state(spec: &RunSpec, stateful: bool) -> bool {
+    stateful || spec.has_local_noise() || spec.has_noise_shares() || spec.secure.is_some()
 }
 
-fn go_on(cancel: &CancellationToken) -> ControlFlow<()> {
+fn check_cancelled(cancel: &CancellationToken) -> ControlFlow<()> {
     if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
 }
 
-fn lost(ours: Option<u64>, counted: Option<u64>) -> String {
+fn lost_state_message(ours: Option<u64>, counted: Option<u64>) -> String {
     let round =
         |round: Option<u64>| round.map_or_else(|| "no round".into(), |round| format!("round {round}"));
     let cause = if ours > counted {
@@ -368,47 +380,47 @@ fn lost(ours: Option<u64>, counted: Option<u64>) -> String {
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
-fn wrong(error: SpecError) -> Ended {
-    Ended::Declined(DeclineReason::Spec, error.to_string())
+fn spec_error(error: SpecError) -> JobError {
+    JobError::Declined(DeclineReason::Spec, error.to_string())
 }
 
 fn packing(
     engine: &mut dyn Train,
     spec: &RunSpec,
     algorithm: &dyn Algorithm,
-) -> Result<Option<Packing>, Ended> {
+) -> Result<Option<UploadCodec>, JobError> {
     if !spec.packs_uploads() {
         return Ok(None);
     }
     let tensors = engine.tensors(spec)?;
-    spec.packing(algorithm, &tensors).map_err(wrong)
+    spec.packing(algorithm, &tensors).map_err(spec_error)
 }
 
 /// Returns the layout of the model's personal tensors, if the run has any.
-fn own(engine: &mut dyn Train, spec: &RunSpec) -> Result<Option<Own>, Ended> {
+fn personal_tensors(engine: &mut dyn Train, spec: &RunSpec) -> Result<Option<PersonalLayers>, JobError> {
     if spec.personal.is_none() {
         return Ok(None);
     }
     let tensors = engine.tensors(spec)?;
-    spec.own(&tensors).map_err(wrong)
+    spec.personal_tensors(&tensors).map_err(spec_error)
 }
 
 /// Trains and builds the upload. Also returns the trainer's number of records.
 fn local_run(
     engine: &mut dyn Train,
-    task: Task,
+    task: TrainingTask,
     worker: &WorkerName,
     private: Option<&LocalNoise>,
-    report: &mut dyn FnMut(Progress) -> ControlFlow<()>,
-) -> Result<(Pending, u64), Ended> {
-    let Task { order, algorithm, down, state } = task;
+    report: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
+) -> Result<(PendingUpload, u64), JobError> {
+    let TrainingTask { order, algorithm, down, state } = task;
     let basis = order.basis();
     let packing = packing(engine, &order.spec, algorithm.as_ref())?;
     let Assignment { round, lr, spec, clip_norm, .. } = order;
-    let maker = ShareMaker::of(&spec, algorithm.as_ref(), down[MODEL].len())?;
+    let maker = NoiseShareEncoder::for_run(&spec, algorithm.as_ref(), down[MODEL].len())?;
     let layers = if clips_layers(&spec) { engine.layers(&spec)? } else { Vec::new() };
-    let own = own(engine, &spec)?;
-    let key = draw_key()?.release(0);
+    let own = personal_tensors(engine, &spec)?;
+    let key = generate_key()?.release(0);
     let privacy =
         UploadPrivacy { maker: maker.as_ref(), private, clip_norm, layers: &layers, key: &key, round };
     let client = ClientRound {
@@ -445,11 +457,11 @@ fn local_run(
         }
     };
     let ClientUpdate { vectors, told, .. } = client.run(down, &state, &mut train, &mut seen)?;
-    let Outgoing { payload, next, .. } = vectors;
+    let PreparedUpload { payload, next, .. } = vectors;
     // The training time would reveal the number of examples.
-    let seconds = if privacy.promises_nothing() { trained_in.as_secs_f64() } else { 0.0 };
-    let ReportedFacts { examples, steps, train_loss } = told;
-    let facts = Facts { examples, steps, lr, train_loss, seconds };
+    let seconds = if privacy.is_non_private() { trained_in.as_secs_f64() } else { 0.0 };
+    let ReportedMetadata { examples, steps, train_loss } = told;
+    let facts = UpdateMetadata { examples, steps, lr, train_loss, seconds };
     let digest = Digest(*hasher.finalize().as_bytes());
-    Ok((Pending { round, basis, facts, digest, upload: payload, next }, records))
+    Ok((PendingUpload { round, basis, facts, digest, upload: payload, next }, records))
 }

@@ -3,10 +3,10 @@
 //! Everything that depends on the site's records is written to the disclosure record before a job sends it.
 //! Failure messages are reduced to what the owner allows.
 
-use super::{Ended, account::Spent};
+use super::{JobError, privacy_account::PrivacySpent};
 use crate::{
     Config,
-    admission::{Admitted, JobKind, admit},
+    admission::{AdmittedJob, JobKind, admit},
     disclosures::{Disclosure, DisclosureKind, DisclosureLog},
 };
 use proto::{
@@ -23,14 +23,14 @@ pub(super) const HIDDEN_FAILURE: &str =
     "this site cannot do the job; its owner finds the cause in the worker's log";
 
 /// Admits jobs and records what they disclose.
-pub(super) struct Gateway {
+pub(super) struct DisclosureGateway {
     config: Arc<Config>,
     log: Arc<Mutex<DisclosureLog>>,
 }
 
 /// Proof that a job was admitted. A job needs it to record, and therefore to send, anything.
 #[derive(Clone)]
-pub(super) struct Permit {
+pub(super) struct JobPermit {
     config: Arc<Config>,
     log: Arc<Mutex<DisclosureLog>>,
     run: RunId,
@@ -42,17 +42,22 @@ pub(super) struct Permit {
 
 /// A disclosure that is about to be sent.
 #[derive(Debug)]
-pub(super) struct Release {
+pub(super) struct PendingDisclosure {
     kind: DisclosureKind,
     bytes: u64,
     digest: Digest,
-    spent: Option<Spent>,
+    spent: Option<PrivacySpent>,
     text: Option<String>,
 }
 
-impl Release {
+impl PendingDisclosure {
     /// Describes a release of vectors by their size and digest.
-    pub(super) fn vectors(kind: DisclosureKind, bytes: u64, digest: Digest, spent: Option<Spent>) -> Self {
+    pub(super) fn vectors(
+        kind: DisclosureKind,
+        bytes: u64,
+        digest: Digest,
+        spent: Option<PrivacySpent>,
+    ) -> Self {
         Self { kind, bytes, digest, spent, text: None }
     }
 
@@ -70,18 +75,18 @@ impl Release {
         parts.extend(others.into_iter().filter(|(is_sent, _)| *is_sent).map(|(_, name)| name.to_owned()));
         let encoded = proto::metrics::encode_report(report);
         let text = Some(parts.join("; "));
-        let digest = Digest::of(&encoded);
+        let digest = Digest::hash(&encoded);
         Self { kind: DisclosureKind::Scores, bytes: encoded.len() as u64, digest, spent: None, text }
     }
 
     /// Describes a release of text. The disclosure record keeps a copy.
     pub(super) fn text(kind: DisclosureKind, text: &str) -> Self {
-        let digest = Digest::of(text.as_bytes());
+        let digest = Digest::hash(text.as_bytes());
         Self { kind, bytes: text.len() as u64, digest, spent: None, text: Some(text.to_owned()) }
     }
 }
 
-impl Gateway {
+impl DisclosureGateway {
     pub(super) fn new(config: &Config) -> Self {
         let log = Arc::new(Mutex::new(DisclosureLog::new(&config.state_dir)));
         Self { config: Arc::new(config.clone()), log }
@@ -94,11 +99,11 @@ impl Gateway {
         round: u64,
         spec: &Arc<RunSpec>,
         kind: JobKind,
-    ) -> Result<Permit, Ended> {
-        let Admitted { submitter } = admit(&self.config, run, spec, kind)
-            .map_err(|refusal| Ended::Declined(refusal.reason, refusal.detail))?;
+    ) -> Result<JobPermit, JobError> {
+        let AdmittedJob { submitter } = admit(&self.config, run, spec, kind)
+            .map_err(|refusal| JobError::Declined(refusal.reason, refusal.detail))?;
         let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
-        Ok(Permit {
+        Ok(JobPermit {
             config: Arc::clone(&self.config),
             log: Arc::clone(&self.log),
             run: run.clone(),
@@ -109,38 +114,38 @@ impl Gateway {
     }
 }
 
-impl Permit {
+impl JobPermit {
     /// Writes a release to the disclosure record. It must not be sent if that fails.
-    pub(super) async fn record(&self, release: Release) -> Result<(), Ended> {
+    pub(super) async fn record(&self, release: PendingDisclosure) -> Result<(), JobError> {
         // A benchmark's `flat` model discloses nothing at a worker without data.
         if matches!(self.spec.model, ModelSpec::Flat { .. }) && self.config.datasets.is_empty() {
             return Ok(());
         }
         let permit = self.clone();
-        let written = spawn_blocking(move || permit.write(release)).await.map_err(|_| Ended::Cancelled)?;
+        let written = spawn_blocking(move || permit.write(release)).await.map_err(|_| JobError::Cancelled)?;
         written.map_err(|error| {
             let folder = self.config.state_dir.display();
             tracing::error!(%error, "cannot write the disclosure record in {folder}; nothing is sent until it can");
-            Ended::Declined(DeclineReason::State, "this worker cannot write its disclosure record".to_owned())
+            JobError::Declined(DeclineReason::State, "this worker cannot write its disclosure record".to_owned())
         })
     }
 
     /// Converts a failure that may depend on the data into the refusal that the owner allows, and records
     /// that refusal.
-    pub(super) async fn disclose(&self, ended: Ended) -> Ended {
-        let Ended::Failed(reason, detail) = ended else { return ended };
+    pub(super) async fn disclose(&self, ended: JobError) -> JobError {
+        let JobError::Failed(reason, detail) = ended else { return ended };
         let (reason, detail) = if self.config.hides_failures() {
             tracing::warn!(run = %self.run, cause = detail, "the job failed; the cause stays at this site");
             (DeclineReason::Data, HIDDEN_FAILURE.to_owned())
         } else {
             (reason, detail)
         };
-        let recorded = self.record(Release::text(DisclosureKind::Failure, &detail)).await;
-        recorded.err().unwrap_or(Ended::Declined(reason, detail))
+        let recorded = self.record(PendingDisclosure::text(DisclosureKind::Failure, &detail)).await;
+        recorded.err().unwrap_or(JobError::Declined(reason, detail))
     }
 
-    fn write(&self, release: Release) -> std::io::Result<()> {
-        let Release { kind, bytes, digest, spent, mut text } = release;
+    fn write(&self, release: PendingDisclosure) -> std::io::Result<()> {
+        let PendingDisclosure { kind, bytes, digest, spent, mut text } = release;
         let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
         let run_file = self.spec.to_json();
         log.store(&run_file)?;
@@ -154,7 +159,7 @@ impl Permit {
             round: self.round,
             kind,
             data: self.config.ledger_name(&self.spec),
-            run_file: Digest::of(run_file.as_bytes()),
+            run_file: Digest::hash(run_file.as_bytes()),
             submitter: self.submitter.clone(),
             bytes,
             digest,

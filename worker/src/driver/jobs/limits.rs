@@ -1,23 +1,23 @@
 //! The limits of a site's policy that can only be checked while a job runs: the number of records, and time.
 
-use super::Ended;
-use algorithms::evaluation::Details;
+use super::JobError;
+use algorithms::evaluation::EvaluationDetails;
 use proto::v1::DeclineReason;
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// Fails if a result would be based on fewer than `minimum` records. The message does not reveal the actual
 /// count.
-pub(super) fn check_records(records: u64, minimum: u64, what: &str) -> Result<(), Ended> {
+pub(super) fn check_records(records: u64, minimum: u64, what: &str) -> Result<(), JobError> {
     if minimum <= 1 || records >= minimum {
         return Ok(());
     }
     let detail = format!("this worker has fewer than {minimum} {what} records (`policy.min_records`)");
-    Err(Ended::Failed(DeclineReason::Data, detail))
+    Err(JobError::Failed(DeclineReason::Data, detail))
 }
 
 /// Returns whether every class that occurs has at least `minimum` records.
-pub(super) fn has_enough_per_class(details: &Details, minimum: u64) -> bool {
+pub(super) fn has_enough_per_class(details: &EvaluationDetails, minimum: u64) -> bool {
     let mut by_class: BTreeMap<u32, u64> = BTreeMap::new();
     for cell in &details.confusion {
         *by_class.entry(cell.label).or_default() += cell.count;
@@ -26,11 +26,11 @@ pub(super) fn has_enough_per_class(details: &Details, minimum: u64) -> bool {
 }
 
 /// Runs `work`, and cancels the token that it was given once `limit` seconds have passed.
-pub(super) async fn within<T, F: Future<Output = Result<T, Ended>>>(
+pub(super) async fn with_time_limit<T, F: Future<Output = Result<T, JobError>>>(
     limit: Option<NonZeroU64>,
     cancel: &CancellationToken,
     work: impl FnOnce(CancellationToken) -> F,
-) -> Result<T, Ended> {
+) -> Result<T, JobError> {
     let token = cancel.child_token();
     let mut work = std::pin::pin!(work(token.clone()));
     let Some(seconds) = limit else { return work.await };
@@ -40,12 +40,12 @@ pub(super) async fn within<T, F: Future<Output = Result<T, Ended>>>(
     token.cancel();
     // Wait for the work to finish, because it has borrowed the trainer.
     match work.await {
-        Err(Ended::Cancelled) if !cancel.is_cancelled() => {
+        Err(JobError::Cancelled) if !cancel.is_cancelled() => {
             let detail = format!(
                 "the job was stopped after {seconds} s, this site's limit (`policy.round_seconds`); use fewer local \
                  steps or epochs"
             );
-            Err(Ended::Failed(DeclineReason::Training, detail))
+            Err(JobError::Failed(DeclineReason::Training, detail))
         }
         done => done,
     }

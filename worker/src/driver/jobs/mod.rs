@@ -4,33 +4,33 @@
 //! disk I/O. Cancellation is immediate during network waits and takes effect at the next step during
 //! training. It never interrupts a write of client state.
 
-mod account;
 mod blocking_trainer;
-mod describe;
-mod first;
+mod data_description;
 mod gateway;
 mod limits;
-mod masked;
+mod masked_upload;
+mod privacy_account;
+mod run_setup;
 
-use super::{Tagged, report::Reporter, secure::Masking};
+use super::{TaggedEvent, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
     Config,
     admission::JobKind,
-    client_state::{Pending, States},
+    client_state::{ClientStateStore, PendingUpload},
     disclosures::DisclosureKind,
-    message::{self, Assignment, Evaluation, Opening, Wanted},
-    policy::Policy,
-    session::{Event, JobId, Work},
-    transfer::{Cache, Line, TransferError, Verdict, fetch, upload_bytes},
+    message::{self, Assignment, EvaluationAssignment, RemoteVector, RunSetupRequest},
+    policy::SitePolicy,
+    session::{JobId, JobSpec, SessionEvent},
+    transfer::{SessionWatch, TransferError, UploadOutcome, VectorCache, fetch, upload_bytes},
 };
-pub(super) use account::Account;
-use account::Spent;
 use algorithms::{Algorithm, MODEL, Vector, Vectors};
-use blocking_trainer::{BlockingTrainer, Next};
+use blocking_trainer::{BlockingTrainer, NextStep};
 use bytes::Bytes;
 use data::Split;
-pub(super) use describe::{Described, Descriptions};
-use gateway::{Gateway, Permit, Release};
+pub(super) use data_description::{DataDescriber, DescribableDatasets};
+use gateway::{DisclosureGateway, JobPermit, PendingDisclosure};
+pub(super) use privacy_account::PrivacyAccount;
+use privacy_account::PrivacySpent;
 use proto::{
     chunk::bytes_of,
     digest::Digest,
@@ -45,28 +45,28 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
-use training::{EvaluateJob, Judged, Train};
+use training::{EvaluateJob, Train, WorkerEvaluation};
 
 /// A job to execute, with its id and cancellation token.
-pub(super) struct Order {
+pub(super) struct JobRequest {
     pub(super) id: JobId,
-    pub(super) work: Work,
+    pub(super) work: JobSpec,
     pub(super) cancel: CancellationToken,
 }
 
 /// Reason why a job did not complete.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum JobError {
     /// The job is obsolete or the worker is stopping.
     Cancelled,
     /// The job is declined for a reason that does not depend on the site's records.
     Declined(DeclineReason, String),
     /// The job failed in a way that may depend on the site's records. It may only be reported through
-    /// [`Permit::disclose`].
+    /// [`JobPermit::disclose`].
     Failed(DeclineReason, String),
 }
 
-impl From<TransferError> for Ended {
+impl From<TransferError> for JobError {
     fn from(error: TransferError) -> Self {
         match error {
             TransferError::Stopping(_) => Self::Cancelled,
@@ -76,28 +76,28 @@ impl From<TransferError> for Ended {
 }
 
 /// An update that is encoded and ready to send.
-struct Upload {
+struct EncodedUpload {
     header: v1::UploadHeader,
     /// The payload, in order.
     parts: Vec<Bytes>,
     /// Digest of the inputs that the update was computed from.
     basis: Digest,
     /// The ledger's total after this update, if the update was charged.
-    spent: Option<Spent>,
+    spent: Option<PrivacySpent>,
 }
 
 /// Executes jobs and holds the state that they share.
-pub(super) struct Jobs {
+pub(super) struct JobRunner {
     worker: WorkerName,
-    line: Line,
-    cache: Cache,
+    line: SessionWatch,
+    cache: VectorCache,
     trainer: BlockingTrainer,
-    descriptions: Descriptions,
-    gateway: Gateway,
-    policy: Policy,
+    descriptions: DataDescriber,
+    gateway: DisclosureGateway,
+    policy: SitePolicy,
     /// Runs whose step counts are in the disclosure record.
     reported: BTreeSet<RunId>,
-    masking: Option<Masking>,
+    masking: Option<MaskingHandle>,
     /// Whether the owner allows scores to be shown under the worker's name.
     tells_scores: bool,
     /// Number of compute threads.
@@ -109,23 +109,23 @@ pub(super) struct Jobs {
     began: Instant,
 }
 
-impl Jobs {
+impl JobRunner {
     pub(super) fn new(
         config: &Config,
-        line: Line,
+        line: SessionWatch,
         trainer: Box<dyn Train>,
-        states: States,
-        account: Account,
-        descriptions: Descriptions,
-        masking: Option<Masking>,
+        states: ClientStateStore,
+        account: PrivacyAccount,
+        descriptions: DataDescriber,
+        masking: Option<MaskingHandle>,
     ) -> Self {
         Self {
             worker: config.name.clone(),
             line,
-            cache: Cache::default(),
+            cache: VectorCache::default(),
             trainer: BlockingTrainer::new(trainer, states, account, config.effective_policy().min_records),
             descriptions,
-            gateway: Gateway::new(config),
+            gateway: DisclosureGateway::new(config),
             policy: config.effective_policy(),
             reported: BTreeSet::new(),
             masking,
@@ -137,26 +137,32 @@ impl Jobs {
     }
 
     /// Executes jobs until the channel closes.
-    pub(super) async fn serve(mut self, mut orders: mpsc::Receiver<Order>, events: mpsc::Sender<Tagged>) {
-        while let Some(Order { id, work, cancel }) = orders.recv().await {
+    pub(super) async fn serve(
+        mut self,
+        mut orders: mpsc::Receiver<JobRequest>,
+        events: mpsc::Sender<TaggedEvent>,
+    ) {
+        while let Some(JobRequest { id, work, cancel }) = orders.recv().await {
             self.began = Instant::now();
             match work {
-                Work::Train(assignment) => self.train_or_decline(&assignment, &cancel).await,
-                Work::Evaluate(evaluation) => self.evaluate_or_report(&evaluation, &cancel).await,
-                Work::Open(opening) => self.open_or_decline(&opening, &cancel).await,
-                Work::Settle { run, round, included } => self.trainer.settle(run, round, included).await,
-                Work::Release { run } => {
+                JobSpec::Train(assignment) => self.train_or_decline(&assignment, &cancel).await,
+                JobSpec::Evaluate(evaluation) => self.evaluate_or_report(&evaluation, &cancel).await,
+                JobSpec::Open(opening) => self.open_or_decline(&opening, &cancel).await,
+                JobSpec::Settle { run, round, included } => {
+                    self.trainer.on_round_committed(run, round, included).await
+                }
+                JobSpec::Release { run } => {
                     self.cache.forget(&run);
                     self.trainer.release(run).await;
                 }
-                Work::Forget { run, finished } => {
+                JobSpec::Forget { run, finished } => {
                     self.cache.forget(&run);
                     self.faulty.remove(&run);
                     self.reported.remove(&run);
                     self.trainer.forget(run, finished).await;
                 }
             }
-            let _ = events.send((None, Event::Ended(id))).await;
+            let _ = events.send((None, SessionEvent::Ended(id))).await;
         }
     }
 
@@ -167,7 +173,7 @@ impl Jobs {
             Ok(permit) => match self.train(order, &permit, cancel).await {
                 Ok(()) => return,
                 Err(ended) => {
-                    if matches!(ended, Ended::Failed(..)) {
+                    if matches!(ended, JobError::Failed(..)) {
                         self.trainer.release_budget(run).await;
                     }
                     permit.disclose(ended).await
@@ -177,16 +183,16 @@ impl Jobs {
         decline(&mut self.line, run, *round, ended, cancel).await;
     }
 
-    async fn open_or_decline(&mut self, order: &Opening, cancel: &CancellationToken) {
+    async fn open_or_decline(&mut self, order: &RunSetupRequest, cancel: &CancellationToken) {
         let kind = JobKind::before_first_round(&order.spec);
         let ended = match self.gateway.admit(&order.run, 0, &order.spec, kind) {
             Err(refusal) => refusal,
             Ok(permit) => {
                 let Self { trainer, line, worker, descriptions, .. } = self;
                 let done = if kind == JobKind::Schema {
-                    first::describe(trainer, descriptions, line, order, &permit, cancel).await
+                    run_setup::describe(trainer, descriptions, line, order, &permit, cancel).await
                 } else {
-                    first::upload_weights(trainer, line, worker, order, &permit, cancel).await
+                    run_setup::upload_weights(trainer, line, worker, order, &permit, cancel).await
                 };
                 let Err(ended) = done else { return };
                 permit.disclose(ended).await
@@ -198,31 +204,37 @@ impl Jobs {
     async fn train(
         &mut self,
         order: &Assignment,
-        permit: &Permit,
+        permit: &JobPermit,
         cancel: &CancellationToken,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), JobError> {
         let Assignment { run, round, .. } = order;
         let algorithm: Arc<dyn Algorithm> = match order.spec.make_algorithm() {
             Ok(algorithm) => algorithm.into(),
-            Err(error) => return Err(Ended::Declined(DeclineReason::Spec, error.to_string())),
+            Err(error) => return Err(JobError::Declined(DeclineReason::Spec, error.to_string())),
         };
         tracing::info!(%run, round, algorithm = order.spec.algorithm.kind, "assigned");
         let pending = match self.trainer.next(order, order.spec.has_client_state(algorithm.as_ref())).await? {
-            Next::Counted => {
+            NextStep::Counted => {
                 tracing::info!(%run, round, "nothing to do: this round's update was already accepted");
                 return Ok(());
             }
-            Next::Offer(pending) => pending,
-            Next::Train(state) => self.train_locally(order, &algorithm, state, permit, cancel).await?,
+            NextStep::Offer(pending) => pending,
+            NextStep::Train(state) => self.train_locally(order, &algorithm, state, permit, cancel).await?,
         };
         if order.spec.secure.is_some() {
-            return self.offer_masked(order, algorithm, &pending, permit, cancel).await;
+            return self.upload_masked(order, algorithm, &pending, permit, cancel).await;
         }
-        let spent = self.trainer.pay(order, algorithm, &pending).await?;
+        let spent = self.trainer.charge(order, algorithm, &pending).await?;
         let element = if order.spec.packs_uploads() { ElementType::Packed } else { ElementType::F32 };
         let header = message::upload_header(run, &self.worker, &pending, element);
         let parts = pending.upload.values().map(bytes_of).collect();
-        self.deliver(run, Upload { header, parts, basis: pending.basis, spent }, permit, cancel).await
+        self.record_and_upload(
+            run,
+            EncodedUpload { header, parts, basis: pending.basis, spent },
+            permit,
+            cancel,
+        )
+        .await
     }
 
     /// Checks the budget, loads the data, fetches the model and trains.
@@ -231,45 +243,53 @@ impl Jobs {
         order: &Assignment,
         algorithm: &Arc<dyn Algorithm>,
         state: Vectors,
-        permit: &Permit,
+        permit: &JobPermit,
         cancel: &CancellationToken,
-    ) -> Result<Pending, Ended> {
+    ) -> Result<PendingUpload, JobError> {
         let Assignment { run, round, spec, .. } = order;
         if spec.charges_workers() {
             // Check the budget before reading any data. The announced length is validated against the model
             // below.
-            let length = wanted(order, MODEL)?.length;
+            let length = find_vector(order, MODEL)?.length;
             self.trainer.admit(order, Arc::clone(algorithm), length as usize).await?;
         }
-        let length = self.trainer.begin(run, spec, Split::Train).await?;
-        let down = self.vectors(order, algorithm.as_ref(), length, cancel).await?;
-        let mut reporter = Reporter::new(&self.line, run, *round, Phase::Training, self.began);
+        let length = self.trainer.load_data(run, spec, Split::Train).await?;
+        let down = self.fetch_vectors(order, algorithm.as_ref(), length, cancel).await?;
+        let mut reporter = ProgressReporter::new(&self.line, run, *round, Phase::Training, self.began);
         // The number of steps would reveal that of the records.
         let hides_steps = spec.secure.is_some() || spec.privacy.is_some();
-        let _clock = hides_steps.then(|| reporter.keep_to_clock());
+        let _clock = hides_steps.then(|| reporter.report_on_timer());
         if !hides_steps && spec.local.steps.is_none() && !self.reported.contains(run) {
-            permit.record(Release::vectors(DisclosureKind::StepCounts, 0, Digest::of(&[]), None)).await?;
+            permit
+                .record(PendingDisclosure::vectors(DisclosureKind::StepCounts, 0, Digest::hash(&[]), None))
+                .await?;
             self.reported.insert(run.clone());
         }
         let watched = self.masking.as_ref().filter(|_| spec.secure.is_some());
-        let watched = watched.map(|masking| masking.unless_refused(run, *round, cancel));
+        let watched = watched.map(|masking| masking.cancel_on_rejection(run, *round, cancel));
         let cancel = watched.as_ref().map_or(cancel, |(token, _)| token);
-        let task =
-            blocking_trainer::Task { order: order.clone(), algorithm: Arc::clone(algorithm), down, state };
-        limits::within(self.policy.round_seconds, cancel, |token| self.trainer.train(task, reporter, token))
-            .await
+        let task = blocking_trainer::TrainingTask {
+            order: order.clone(),
+            algorithm: Arc::clone(algorithm),
+            down,
+            state,
+        };
+        limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
+            self.trainer.train(task, reporter, token)
+        })
+        .await
     }
 
     /// Downloads the model and the algorithm's other vectors, for a model with `length` parameters.
-    async fn vectors(
+    async fn fetch_vectors(
         &mut self,
         order: &Assignment,
         algorithm: &dyn Algorithm,
         length: usize,
         cancel: &CancellationToken,
-    ) -> Result<Vectors, Ended> {
+    ) -> Result<Vectors, JobError> {
         let wanted = |name: &str| {
-            let vector = wanted(order, name)?;
+            let vector = find_vector(order, name)?;
             check_length(vector, algorithm.length_of(name, length))?;
             Ok(vector.clone())
         };
@@ -277,7 +297,8 @@ impl Jobs {
         // Recalled vectors are optional, because a worker without an aggregated update receives none.
         let again = again.filter(|name| order.vectors.iter().any(|vector| vector.name == *name));
         let names = algorithm.down().iter().copied().chain(again);
-        let (model, others) = (wanted(MODEL)?, names.map(wanted).collect::<Result<Vec<Wanted>, Ended>>()?);
+        let (model, others) =
+            (wanted(MODEL)?, names.map(wanted).collect::<Result<Vec<RemoteVector>, JobError>>()?);
         let packed =
             algorithm.packed().and_then(|name| order.vectors.iter().find(|vector| vector.name == name));
         let named = others.iter().chain([&model]).chain(packed).map(|vector| vector.digest);
@@ -286,57 +307,57 @@ impl Jobs {
         let round = order.round;
         let spec = &order.spec;
         let mut down = Vectors::new();
-        down.insert(MODEL.to_owned(), self.model(run, round, spec, &model, packed, cancel).await?);
+        down.insert(MODEL.to_owned(), self.fetch_model(run, round, spec, &model, packed, cancel).await?);
         for vector in others {
-            let value = self.vector(run, round, &vector, cancel).await?;
+            let value = self.fetch_vector(run, round, &vector, cancel).await?;
             down.insert(vector.name, value);
         }
         Ok(down)
     }
 
     /// Obtains a model from the cache, by decompressing a smaller download, or by downloading it in full.
-    async fn model(
+    async fn fetch_model(
         &mut self,
         run: &RunId,
         round: u64,
         spec: &Arc<RunSpec>,
-        model: &Wanted,
-        packed: Option<&Wanted>,
+        model: &RemoteVector,
+        packed: Option<&RemoteVector>,
         cancel: &CancellationToken,
-    ) -> Result<Vector, Ended> {
+    ) -> Result<Vector, JobError> {
         let shorter = packed.filter(|packed| packed.length < model.length);
         let Some(packed) = shorter.filter(|_| self.cache.get(&model.digest).is_none()) else {
-            return self.vector(run, round, model, cancel).await;
+            return self.fetch_vector(run, round, model, cancel).await;
         };
-        let words = self.vector(run, round, packed, cancel).await?;
+        let words = self.fetch_vector(run, round, packed, cancel).await?;
         let made = self.trainer.unpack(Arc::clone(spec), words).await?;
-        let digest = Digest::of_vector(&made);
+        let digest = Digest::hash_vector(&made);
         if digest != model.digest {
             let detail =
                 format!("`{}` decodes to the model {digest}, expected {}", packed.name, model.digest);
-            return Err(Ended::Declined(DeclineReason::Transfer, detail));
+            return Err(JobError::Declined(DeclineReason::Transfer, detail));
         }
         self.cache.insert(digest, Arc::clone(&made));
         Ok(made)
     }
 
-    async fn vector(
+    async fn fetch_vector(
         &mut self,
         run: &RunId,
         round: u64,
-        wanted: &Wanted,
+        wanted: &RemoteVector,
         cancel: &CancellationToken,
-    ) -> Result<Vector, Ended> {
+    ) -> Result<Vector, JobError> {
         if let Some(held) = self.cache.get(&wanted.digest) {
             return Ok(held);
         }
         let began = Instant::now();
         let length = wanted.length as usize;
-        let mut reporter = Reporter::new(&self.line, run, round, Phase::Fetching, self.began);
+        let mut reporter = ProgressReporter::new(&self.line, run, round, Phase::Fetching, self.began);
         let mut report = |done| reporter.report(done, length as u64 * 4);
-        let room = self.cache.room(length);
+        let room = self.cache.take_buffer(length);
         let fetching = fetch(&mut self.line, run.as_str(), wanted.digest, room, &mut report);
-        let vector = Arc::new(unless(cancel, fetching).await??);
+        let vector = Arc::new(unless_cancelled(cancel, fetching).await??);
         let mb = length as f64 * 4e-6;
         let seconds = began.elapsed().as_secs_f64();
         tracing::info!(%run, round, vector = wanted.name, mb, seconds, "fetched");
@@ -345,30 +366,35 @@ impl Jobs {
     }
 
     /// Writes an update to the disclosure record and uploads it.
-    async fn deliver(
+    async fn record_and_upload(
         &mut self,
         run: &RunId,
-        upload: Upload,
-        permit: &Permit,
+        upload: EncodedUpload,
+        permit: &JobPermit,
         cancel: &CancellationToken,
-    ) -> Result<(), Ended> {
-        let Upload { header, parts, basis, spent } = upload;
+    ) -> Result<(), JobError> {
+        let EncodedUpload { header, parts, basis, spent } = upload;
         let round = header.round;
         if let Some((_, why)) = self.faulty.get(run).filter(|(faulty, _)| *faulty == basis) {
             let detail = format!("the coordinator has already rejected this update: {why}");
-            return Err(Ended::Failed(DeclineReason::Training, detail));
+            return Err(JobError::Failed(DeclineReason::Training, detail));
         }
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
-        permit.record(Release::vectors(DisclosureKind::Update, bytes, digest_of(&header), spent)).await?;
-        let mut reporter = Reporter::new(&self.line, run, round, Phase::Uploading, self.began);
+        permit
+            .record(PendingDisclosure::vectors(DisclosureKind::Update, bytes, digest_of(&header), spent))
+            .await?;
+        let mut reporter = ProgressReporter::new(&self.line, run, round, Phase::Uploading, self.began);
         let mut report = |done| reporter.report(done, bytes);
         let began = Instant::now();
-        let verdict = unless(cancel, upload_bytes(&mut self.line, &header, &parts, &mut report)).await?;
+        let verdict =
+            unless_cancelled(cancel, upload_bytes(&mut self.line, &header, &parts, &mut report)).await?;
         let mb = bytes as f64 * 1e-6;
         let seconds = began.elapsed().as_secs_f64();
         match verdict {
-            Ok(Verdict::Counted { again }) => tracing::info!(%run, round, mb, seconds, again, "uploaded"),
-            Ok(Verdict::Rejected { reason, detail }) => {
+            Ok(UploadOutcome::Counted { again }) => {
+                tracing::info!(%run, round, mb, seconds, again, "uploaded")
+            }
+            Ok(UploadOutcome::Rejected { reason, detail }) => {
                 let reason_text = reason.label();
                 tracing::warn!(%run, round, reason = reason_text, detail, "the coordinator rejected this update");
                 if reason.is_fault() {
@@ -381,42 +407,48 @@ impl Jobs {
         Ok(())
     }
 
-    async fn evaluate_or_report(&mut self, order: &Evaluation, cancel: &CancellationToken) {
-        let Evaluation { run, round, .. } = order;
+    async fn evaluate_or_report(&mut self, order: &EvaluationAssignment, cancel: &CancellationToken) {
+        let EvaluationAssignment { run, round, .. } = order;
         let report = match self.evaluate_and_record(order, cancel).await {
             Ok(report) => report,
-            Err(Ended::Cancelled) => return,
+            Err(JobError::Cancelled) => return,
             // Send an empty report, so that the coordinator does not wait for one.
-            Err(Ended::Declined(_, detail) | Ended::Failed(_, detail)) => {
+            Err(JobError::Declined(_, detail) | JobError::Failed(_, detail)) => {
                 tracing::warn!(%run, round, detail, "cannot evaluate, reporting no predictions");
-                message::report(run, *round, Judged::default(), self.tells_scores)
+                message::report(run, *round, WorkerEvaluation::default(), self.tells_scores)
             }
         };
         tracing::info!(%run, round, predictions = report.predictions, correct = report.correct, "evaluated");
-        tell(&mut self.line, Body::Evaluation(report), cancel).await;
+        send_when_connected(&mut self.line, Body::Evaluation(report), cancel).await;
     }
 
     async fn evaluate_and_record(
         &mut self,
-        order: &Evaluation,
+        order: &EvaluationAssignment,
         cancel: &CancellationToken,
-    ) -> Result<v1::EvaluationReport, Ended> {
-        let Evaluation { run, round, spec, .. } = order;
+    ) -> Result<v1::EvaluationReport, JobError> {
+        let EvaluationAssignment { run, round, spec, .. } = order;
         let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation)?;
         let scores = match self.evaluate(order, cancel).await {
-            Err(failure @ Ended::Failed(..)) => {
-                permit.record(Release::text(DisclosureKind::Failure, "an evaluation without scores")).await?;
+            Err(failure @ JobError::Failed(..)) => {
+                permit
+                    .record(PendingDisclosure::text(DisclosureKind::Failure, "an evaluation without scores"))
+                    .await?;
                 return Err(failure);
             }
             scores => scores?,
         };
         let report = message::report(run, *round, scores, self.tells_scores);
-        permit.record(Release::scores(&report)).await?;
+        permit.record(PendingDisclosure::scores(&report)).await?;
         Ok(report)
     }
 
-    async fn evaluate(&mut self, order: &Evaluation, cancel: &CancellationToken) -> Result<Judged, Ended> {
-        let length = self.trainer.begin(&order.run, &order.spec, Split::Test).await?;
+    async fn evaluate(
+        &mut self,
+        order: &EvaluationAssignment,
+        cancel: &CancellationToken,
+    ) -> Result<WorkerEvaluation, JobError> {
+        let length = self.trainer.load_data(&order.run, &order.spec, Split::Test).await?;
         check_length(&order.model, length)?;
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
             self.cache.keep_also(&order.run, vector.digest);
@@ -424,74 +456,85 @@ impl Jobs {
         let run = &order.run;
         let round = order.round;
         let spec = &order.spec;
-        let model = self.model(run, round, spec, &order.model, order.packed.as_ref(), cancel).await?;
-        let buffers = self.buffers(order, cancel).await?;
+        let model = self.fetch_model(run, round, spec, &order.model, order.packed.as_ref(), cancel).await?;
+        let buffers = self.fetch_buffers(order, cancel).await?;
         let job = EvaluateJob { spec: Arc::clone(&order.spec), model, buffers };
-        limits::within(self.policy.round_seconds, cancel, |token| {
+        limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
             self.trainer.evaluate(run.clone(), job, token)
         })
         .await
     }
 
     /// Downloads the buffers of the model to evaluate, if it has any.
-    async fn buffers(
+    async fn fetch_buffers(
         &mut self,
-        order: &Evaluation,
+        order: &EvaluationAssignment,
         cancel: &CancellationToken,
-    ) -> Result<Option<Vector>, Ended> {
+    ) -> Result<Option<Vector>, JobError> {
         let Some(buffers) = &order.buffers else { return Ok(None) };
         let length = order.spec.external().map_or(0, ExternalModel::buffer_scalars);
         check_length(buffers, length)?;
-        self.vector(&order.run, order.round, buffers, cancel).await.map(Some)
+        self.fetch_vector(&order.run, order.round, buffers, cancel).await.map(Some)
     }
 }
 
 /// Tells the coordinator why a job did not complete.
-async fn decline(line: &mut Line, run: &RunId, round: u64, ended: Ended, cancel: &CancellationToken) {
+async fn decline(
+    line: &mut SessionWatch,
+    run: &RunId,
+    round: u64,
+    ended: JobError,
+    cancel: &CancellationToken,
+) {
     let (reason, detail) = match ended {
-        Ended::Cancelled => return tracing::info!(%run, round, "stopped"),
-        Ended::Declined(reason, detail) => (reason, detail),
-        Ended::Failed(..) => (DeclineReason::Data, gateway::HIDDEN_FAILURE.to_owned()),
+        JobError::Cancelled => return tracing::info!(%run, round, "stopped"),
+        JobError::Declined(reason, detail) => (reason, detail),
+        JobError::Failed(..) => (DeclineReason::Data, gateway::HIDDEN_FAILURE.to_owned()),
     };
     tracing::warn!(%run, round, reason = reason.label(), detail, "declined");
     let decline =
         v1::Decline { run: run.to_string(), round, reason: reason.into(), detail, ..v1::Decline::default() };
-    tell(line, Body::Decline(decline), cancel).await;
+    send_when_connected(line, Body::Decline(decline), cancel).await;
 }
 
 /// Sends a message, waiting for a session if there is none.
-async fn tell(line: &mut Line, body: Body, cancel: &CancellationToken) {
+async fn send_when_connected(line: &mut SessionWatch, body: Body, cancel: &CancellationToken) {
     let telling = async {
         if let Ok(live) = line.live().await {
             let _ = live.out.send(WorkerMessage { body: Some(body) }).await;
         }
     };
-    let _ = unless(cancel, telling).await;
+    let _ = unless_cancelled(cancel, telling).await;
 }
 
-async fn unless<T>(cancel: &CancellationToken, work: impl Future<Output = T>) -> Result<T, Ended> {
+async fn unless_cancelled<T>(
+    cancel: &CancellationToken,
+    work: impl Future<Output = T>,
+) -> Result<T, JobError> {
     tokio::select! {
         biased;
-        () = cancel.cancelled() => Err(Ended::Cancelled),
+        () = cancel.cancelled() => Err(JobError::Cancelled),
         done = work => Ok(done),
     }
 }
 
-fn wanted<'a>(order: &'a Assignment, name: &str) -> Result<&'a Wanted, Ended> {
+fn find_vector<'a>(order: &'a Assignment, name: &str) -> Result<&'a RemoteVector, JobError> {
     let found = order.vectors.iter().find(|vector| vector.name == name);
-    found.ok_or_else(|| Ended::Declined(DeclineReason::Spec, format!("the assignment lacks vector `{name}`")))
+    found.ok_or_else(|| {
+        JobError::Declined(DeclineReason::Spec, format!("the assignment lacks vector `{name}`"))
+    })
 }
 
 /// Checks a vector's length. A mismatch counts as data-dependent, because the model's length can depend on
 /// the number of classes.
-fn check_length(vector: &Wanted, length: usize) -> Result<(), Ended> {
+fn check_length(vector: &RemoteVector, length: usize) -> Result<(), JobError> {
     if vector.length == length as u64 {
         return Ok(());
     }
-    let Wanted { name, length: given, .. } = vector;
+    let RemoteVector { name, length: given, .. } = vector;
     let detail =
         format!("vector `{name}` has {given} elements, but the model has {length} on this worker's data");
-    Err(Ended::Failed(DeclineReason::Spec, detail))
+    Err(JobError::Failed(DeclineReason::Spec, detail))
 }
 
 /// Returns the payload digest from a header that this worker built.

@@ -5,7 +5,7 @@ mod secure;
 mod two_tables;
 
 use super::*;
-use crate::testing::{Conversation, Coordinator, MockState};
+use crate::mock_coordinator::{MockCoordinator, MockSession, MockState};
 use algorithms::{LocalRun, Vector};
 use proto::{
     chunk::bytes_of,
@@ -32,7 +32,9 @@ use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
     health_client::HealthClient,
 };
-use training::{EvaluateJob, LocalResult, Progress, Report, Scores, TrainError, TrainJob};
+use training::{
+    EvaluateJob, EvaluationScores, LocalResult, ProgressCallback, StepProgress, TrainError, TrainJob,
+};
 
 /// Model length, which spans five chunks.
 const LENGTH: usize = 300_000;
@@ -56,14 +58,14 @@ impl Train for Halving {
         }
     }
 
-    fn train(&mut self, job: &TrainJob, report: Report<'_>) -> Result<LocalResult, TrainError> {
+    fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
         self.trained.fetch_add(1, Ordering::SeqCst);
         assert_ne!(job.round, BUG, "the bug");
         if job.round == STUBBORN {
             thread::sleep(Duration::from_secs(1));
         }
         if job.round >= ENDLESS {
-            while report(Progress { done: 0, due: 1 }).is_continue() {
+            while report(StepProgress { done: 0, due: 1 }).is_continue() {
                 thread::sleep(Duration::from_millis(1));
             }
             return Err(TrainError::Cancelled);
@@ -74,8 +76,16 @@ impl Train for Halving {
         Ok(LocalResult { run, examples: 7, loss: 0.25 })
     }
 
-    fn evaluate(&mut self, job: &EvaluateJob, _: Report<'_>) -> Result<Scores, TrainError> {
-        Ok(Scores { predictions: job.model.len() as u64, correct: 1, loss_sum: f64::from(job.model[1]) })
+    fn evaluate(
+        &mut self,
+        job: &EvaluateJob,
+        _: ProgressCallback<'_>,
+    ) -> Result<EvaluationScores, TrainError> {
+        Ok(EvaluationScores {
+            predictions: job.model.len() as u64,
+            correct: 1,
+            loss_sum: f64::from(job.model[1]),
+        })
     }
 }
 
@@ -86,7 +96,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn start(coordinator: &Coordinator, dir: &Path) -> Self {
+    fn start(coordinator: &MockCoordinator, dir: &Path) -> Self {
         Self::configured(config(coordinator, dir))
     }
 
@@ -108,15 +118,15 @@ impl Worker {
     }
 }
 
-fn config(coordinator: &Coordinator, dir: &Path) -> Config {
+fn config(coordinator: &MockCoordinator, dir: &Path) -> Config {
     let mut config = Config::new("w1".parse().unwrap());
     config.coordinator.clone_from(&coordinator.address);
     config.state_dir = dir.to_owned();
     config
 }
 
-async fn bed() -> (Coordinator, TempDir, Worker, Conversation) {
-    let mut coordinator = Coordinator::start().await;
+async fn bed() -> (MockCoordinator, TempDir, Worker, MockSession) {
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = Worker::start(&coordinator, dir.path());
     let session = coordinator.session().await;
@@ -151,16 +161,16 @@ fn assignment(round: u64, w: &v1::VectorRef) -> v1::Assignment {
 }
 
 /// Builds a SCAFFOLD assignment for `round`, including the control variate.
-fn scaffold(coordinator: &Coordinator, round: u64, committed: Option<u64>) -> v1::Assignment {
-    let w = coordinator.hold(&model(1.0));
-    let c = coordinator.hold(&Arc::new(vec![0.25; LENGTH]));
+fn scaffold(coordinator: &MockCoordinator, round: u64, committed: Option<u64>) -> v1::Assignment {
+    let w = coordinator.publish(&model(1.0));
+    let c = coordinator.publish(&Arc::new(vec![0.25; LENGTH]));
     let c = v1::VectorRef { name: "c".into(), ..c };
     let spec = spec("scaffold").to_json();
     v1::Assignment { spec, committed, vectors: vec![w.clone(), c], ..assignment(round, &w) }
 }
 
 /// Waits for all earlier jobs by requesting an evaluation. Jobs run in order.
-async fn idle(session: &mut Conversation, w: &v1::VectorRef) {
+async fn idle(session: &mut MockSession, w: &v1::VectorRef) {
     let mut evaluated = spec("fedavg");
     evaluated.evaluation.federated = true;
     let request = v1::EvaluationRequest {
@@ -171,26 +181,26 @@ async fn idle(session: &mut Conversation, w: &v1::VectorRef) {
         packed: None,
         buffers: None,
     };
-    session.order(Order::Evaluate(request)).await;
-    let Body::Evaluation(report) = session.hear().await else { panic!("no report") };
+    session.send(Order::Evaluate(request)).await;
+    let Body::Evaluation(report) = session.next_message().await else { panic!("no report") };
     assert_eq!((report.predictions, report.correct, report.loss_sum), (LENGTH as u64, 1, 2.0));
 }
 
 /// Returns the bytes and digest of the `delta` that results from halving `w`.
 fn halved(w: &Vector) -> (Vec<u8>, Vec<u8>) {
     let delta: Vector = Arc::new(w.iter().map(|w| w * 0.5 - w).collect());
-    (bytes_of(&delta).to_vec(), Digest::of_vector(&delta).0.to_vec())
+    (bytes_of(&delta).to_vec(), Digest::hash_vector(&delta).0.to_vec())
 }
 
 #[tokio::test]
 async fn an_assignment_becomes_an_upload_and_a_held_model_is_not_fetched_again() {
     let (coordinator, _dir, worker, session) = bed().await;
     let w = model(1.0);
-    let held = coordinator.hold(&w);
-    session.order(Order::Assignment(assignment(0, &held))).await;
+    let held = coordinator.publish(&w);
+    session.send(Order::Assignment(assignment(0, &held))).await;
     coordinator.until("the first upload", |state| state.judged.len() == 1).await;
-    session.order(Order::Closed(v1::RoundClosed { run: "r-1".into(), round: 0, included: true })).await;
-    session.order(Order::Assignment(assignment(1, &held))).await;
+    session.send(Order::Closed(v1::RoundClosed { run: "r-1".into(), round: 0, included: true })).await;
+    session.send(Order::Assignment(assignment(1, &held))).await;
     coordinator.until("the second upload", |state| state.judged.len() == 2).await;
     let (bytes, digest) = halved(&w);
     {
@@ -209,9 +219,9 @@ async fn an_assignment_becomes_an_upload_and_a_held_model_is_not_fetched_again()
 #[tokio::test]
 async fn the_same_assignment_again_offers_the_same_bytes_without_training() {
     let (coordinator, _dir, worker, mut session) = bed().await;
-    let held = coordinator.hold(&model(1.0));
+    let held = coordinator.publish(&model(1.0));
     for _ in 0..3 {
-        session.order(Order::Assignment(assignment(0, &held))).await;
+        session.send(Order::Assignment(assignment(0, &held))).await;
         idle(&mut session, &held).await;
     }
     assert_eq!(worker.trained(), 1);
@@ -228,9 +238,9 @@ async fn the_same_assignment_again_offers_the_same_bytes_without_training() {
 async fn a_lost_connection_costs_neither_the_training_nor_the_bytes_sent() {
     let (mut coordinator, _dir, worker, session) = bed().await;
     let w = model(1.0);
-    let held = coordinator.hold(&w);
+    let held = coordinator.publish(&w);
     coordinator.state().cut_upload.extend([2, 0, 0]);
-    session.order(Order::Assignment(assignment(0, &held))).await;
+    session.send(Order::Assignment(assignment(0, &held))).await;
     let (bytes, digest) = halved(&w);
     let half = |state: &MockState| {
         state.payloads.get(&digest).is_some_and(|payload| payload.len() >= 2 * CHUNK_BYTES)
@@ -238,7 +248,7 @@ async fn a_lost_connection_costs_neither_the_training_nor_the_bytes_sent() {
     coordinator.until("half an upload", half).await;
     session.cut().await;
     let session = coordinator.session().await;
-    session.order(Order::Assignment(assignment(0, &held))).await;
+    session.send(Order::Assignment(assignment(0, &held))).await;
     coordinator.until("the rest", |state| state.payloads[&digest] == bytes).await;
     assert_eq!(worker.trained(), 1);
     let asked = coordinator.state().asked.clone();
@@ -251,14 +261,14 @@ async fn a_lost_connection_costs_neither_the_training_nor_the_bytes_sent() {
 
 #[tokio::test]
 async fn client_state_survives_a_restart_and_its_loss_is_declined() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let mut digests = Vec::new();
     // Round 0 is aggregated and round 1 is not, so round 2 starts from the state of round 0.
     for (round, committed) in [(0, None), (1, Some(0)), (2, Some(0))] {
         let worker = Worker::start(&coordinator, dir.path());
         let session = coordinator.session().await;
-        session.order(Order::Assignment(scaffold(&coordinator, round, committed))).await;
+        session.send(Order::Assignment(scaffold(&coordinator, round, committed))).await;
         coordinator.until("an offer", |state| state.offers.iter().any(|offer| offer.round == round)).await;
         digests.push(coordinator.state().offers.last().unwrap().digest.clone());
         worker.stop().await;
@@ -268,8 +278,8 @@ async fn client_state_survives_a_restart_and_its_loss_is_declined() {
     let other = tempfile::tempdir().unwrap();
     let worker = Worker::start(&coordinator, other.path());
     let mut session = coordinator.session().await;
-    session.order(Order::Assignment(scaffold(&coordinator, 3, Some(2)))).await;
-    let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
+    session.send(Order::Assignment(scaffold(&coordinator, 3, Some(2)))).await;
+    let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert_eq!(decline.reason(), DeclineReason::State);
     assert!(decline.detail.contains("round 2"), "{}", decline.detail);
     assert_eq!(worker.trained(), 0);
@@ -278,13 +288,13 @@ async fn client_state_survives_a_restart_and_its_loss_is_declined() {
 
 #[tokio::test]
 async fn a_pending_upload_survives_a_crash_to_the_byte() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let mut trained = 0;
     for offers in 1..=2 {
         let worker = Worker::start(&coordinator, dir.path());
         let session = coordinator.session().await;
-        session.order(Order::Assignment(scaffold(&coordinator, 0, None))).await;
+        session.send(Order::Assignment(scaffold(&coordinator, 0, None))).await;
         coordinator.until("an offer", |state| state.judged.len() == offers).await;
         trained += worker.trained();
         worker.stop().await;
@@ -297,17 +307,17 @@ async fn a_pending_upload_survives_a_crash_to_the_byte() {
 #[tokio::test]
 async fn a_faulty_update_is_not_sent_again() {
     let (coordinator, _dir, worker, mut session) = bed().await;
-    let held = coordinator.hold(&model(1.0));
+    let held = coordinator.publish(&model(1.0));
     let verdict = v1::UploadVerdict {
         outcome: v1::Outcome::Rejected.into(),
         reason: v1::RejectReason::Norm.into(),
         detail: "norm 9, at most 1".into(),
     };
     coordinator.state().verdicts.push_back(verdict);
-    session.order(Order::Assignment(assignment(0, &held))).await;
+    session.send(Order::Assignment(assignment(0, &held))).await;
     idle(&mut session, &held).await;
-    session.order(Order::Assignment(assignment(0, &held))).await;
-    let Body::Decline(decline) = session.hear().await else { panic!("nobody may wait for it") };
+    session.send(Order::Assignment(assignment(0, &held))).await;
+    let Body::Decline(decline) = session.next_message().await else { panic!("nobody may wait for it") };
     assert!(decline.detail.contains("norm 9, at most 1"), "{}", decline.detail);
     idle(&mut session, &held).await;
     assert_eq!((coordinator.state().offers.len(), worker.trained()), (1, 1));
@@ -317,7 +327,7 @@ async fn a_faulty_update_is_not_sent_again() {
 #[tokio::test]
 async fn what_cannot_be_trained_is_declined_and_the_worker_goes_on() {
     let (coordinator, _dir, worker, mut session) = bed().await;
-    let held = coordinator.hold(&model(1.0));
+    let held = coordinator.publish(&model(1.0));
     let short = v1::VectorRef { length: 5, ..held.clone() };
     let mut lenet = spec("fedavg");
     lenet.model = ModelSpec::Lenet {};
@@ -330,12 +340,12 @@ async fn what_cannot_be_trained_is_declined_and_the_worker_goes_on() {
         (assignment(BUG, &held), DeclineReason::Training, "the bug"),
     ];
     for (assignment, reason, detail) in wrong {
-        session.order(Order::Assignment(assignment)).await;
-        let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
+        session.send(Order::Assignment(assignment)).await;
+        let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
         assert_eq!(decline.reason(), reason);
         assert!(decline.detail.contains(detail), "{}", decline.detail);
     }
-    session.order(Order::Assignment(assignment(BUG + 1, &held))).await;
+    session.send(Order::Assignment(assignment(BUG + 1, &held))).await;
     coordinator.until("an offer", |state| state.offers.len() == 1).await;
     worker.stop().await;
 }
@@ -343,24 +353,24 @@ async fn what_cannot_be_trained_is_declined_and_the_worker_goes_on() {
 #[tokio::test]
 async fn abandoned_training_stops_and_shutdown_does_not_wait_for_it() {
     let (coordinator, dir, worker, session) = bed().await;
-    let held = coordinator.hold(&model(1.0));
-    session.order(Order::Assignment(assignment(ENDLESS, &held))).await;
+    let held = coordinator.publish(&model(1.0));
+    session.send(Order::Assignment(assignment(ENDLESS, &held))).await;
     coordinator.until("the fetch", |state| !state.fetches.is_empty()).await;
     let reason = v1::AbandonReason::Paused.into();
-    session.order(Order::Abandon(v1::Abandon { run: "r-1".into(), round: ENDLESS, reason })).await;
-    session.order(Order::Assignment(assignment(5, &held))).await;
+    session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: ENDLESS, reason })).await;
+    session.send(Order::Assignment(assignment(5, &held))).await;
     coordinator.until("an offer", |state| state.offers.len() == 1).await;
-    session.order(Order::Assignment(assignment(ENDLESS + 1, &held))).await;
+    session.send(Order::Assignment(assignment(ENDLESS + 1, &held))).await;
     let began = Instant::now();
     worker.stop().await;
     assert!(began.elapsed() < Duration::from_secs(5));
     // The stopped worker has released its lock.
-    States::open(dir.path(), &"w1".parse().unwrap()).unwrap();
+    ClientStateStore::open(dir.path(), &"w1".parse().unwrap()).unwrap();
 }
 
 #[tokio::test]
 async fn refusals_are_survived_or_end_the_worker() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     coordinator.state().refusals.extend([ErrorCode::Name, ErrorCode::Draining]);
     let dir = tempfile::tempdir().unwrap();
     let worker = Worker::start(&coordinator, dir.path());
@@ -376,13 +386,13 @@ fn free_address() -> SocketAddr {
 }
 
 /// Waits for the next change of a service's status.
-async fn told(changes: &mut Streaming<HealthCheckResponse>) -> ServingStatus {
+async fn next_status(changes: &mut Streaming<HealthCheckResponse>) -> ServingStatus {
     timeout(Duration::from_secs(20), changes.message()).await.expect("no change").unwrap().unwrap().status()
 }
 
 #[tokio::test]
 async fn health_follows_the_session_and_the_drain() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let address = free_address();
     coordinator.state().refusals.push_back(ErrorCode::Draining);
@@ -397,9 +407,9 @@ async fn health_follows_the_session_and_the_drain() {
     };
     let request = |service: &str| HealthCheckRequest { service: service.to_owned() };
     let mut changes = client.watch(request("starling.v1.Worker")).await.unwrap().into_inner();
-    let mut status = told(&mut changes).await;
+    let mut status = next_status(&mut changes).await;
     if status == ServingStatus::NotServing {
-        status = told(&mut changes).await;
+        status = next_status(&mut changes).await;
     }
     assert_eq!(status, ServingStatus::Serving);
     for service in ["", "starling.v1.Worker"] {
@@ -408,16 +418,16 @@ async fn health_follows_the_session_and_the_drain() {
     }
     assert_eq!(client.check(request("other")).await.unwrap_err().code(), tonic::Code::NotFound);
     coordinator.session().await.cut().await;
-    assert_eq!(told(&mut changes).await, ServingStatus::NotServing);
-    assert_eq!(told(&mut changes).await, ServingStatus::Serving, "it came back");
-    let held = coordinator.hold(&model(1.0));
+    assert_eq!(next_status(&mut changes).await, ServingStatus::NotServing);
+    assert_eq!(next_status(&mut changes).await, ServingStatus::Serving, "it came back");
+    let held = coordinator.publish(&model(1.0));
     let session = coordinator.session().await;
-    session.order(Order::Assignment(assignment(STUBBORN, &held))).await;
+    session.send(Order::Assignment(assignment(STUBBORN, &held))).await;
     while worker.trained.load(Ordering::SeqCst) == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     worker.stop.send(()).unwrap();
-    assert_eq!(told(&mut changes).await, ServingStatus::NotServing);
+    assert_eq!(next_status(&mut changes).await, ServingStatus::NotServing);
     assert!(!worker.running.is_finished(), "a step is being computed");
     let now = client.check(request("")).await.unwrap().into_inner().status();
     assert_eq!(now, ServingStatus::NotServing);
@@ -443,16 +453,16 @@ async fn metrics_at(address: SocketAddr, host: &str) -> String {
 
 #[tokio::test]
 async fn an_edge_node_asks_its_worker_for_metrics() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let address = free_address();
     let worker = Worker::configured(Config { health: Some(address), ..config(&coordinator, dir.path()) });
     let host = address.to_string();
     let early = metrics_at(address, &host).await;
     assert!(early.contains("starling_worker_jobs_total{kind=\"train\"} 0.0"), "{early}");
-    let held = coordinator.hold(&model(1.0));
+    let held = coordinator.publish(&model(1.0));
     let session = coordinator.session().await;
-    session.order(Order::Assignment(assignment(3, &held))).await;
+    session.send(Order::Assignment(assignment(3, &held))).await;
     while worker.trained() == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -473,7 +483,7 @@ async fn an_edge_node_asks_its_worker_for_metrics() {
 
 #[tokio::test]
 async fn a_health_address_in_use_ends_the_start() {
-    let coordinator = Coordinator::start().await;
+    let coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();

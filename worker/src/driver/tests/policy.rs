@@ -7,8 +7,8 @@ const LOCAL_NOISE: &str = "[privacy]\nunit='client'\nadjacency='replace_one'\nme
     clip_norm=1.0\ndelta=1e-5\nsampling={kind='everyone'}\n";
 
 /// Starts a worker with the data set `d` and the given configuration keys, and accepts its session.
-async fn site(keys: &str) -> (Coordinator, TempDir, Worker, Conversation) {
-    let mut coordinator = Coordinator::start().await;
+async fn site(keys: &str) -> (MockCoordinator, TempDir, Worker, MockSession) {
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let written: Config = toml::from_str(&format!("name = 'w1'\ndata.d.kind = 'digits'\n{keys}")).unwrap();
     let config = Config { coordinator: coordinator.address.clone(), state_dir: dir.path().into(), ..written };
@@ -22,9 +22,9 @@ fn noised(multiplier: f64) -> String {
     RunSpec::from_toml(&format!("{run}{LOCAL_NOISE}noise_multiplier={multiplier:?}")).unwrap().to_json()
 }
 
-async fn declined(session: &mut Conversation, assignment: v1::Assignment) -> v1::Decline {
-    session.order(Order::Assignment(assignment)).await;
-    let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
+async fn declined(session: &mut MockSession, assignment: v1::Assignment) -> v1::Decline {
+    session.send(Order::Assignment(assignment)).await;
+    let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     decline
 }
 
@@ -39,7 +39,7 @@ async fn every_failure_leaves_a_guarded_site_as_the_same_sentence() {
     let budget = "data.other.kind = 'digits'\nbudgets.other = { epsilon = 1.0, delta = 1e-6 }";
     for keys in ["describes_data = false", &secure, budget] {
         let (coordinator, dir, worker, mut session) = site(keys).await;
-        let held = coordinator.hold(&model(1.0));
+        let held = coordinator.publish(&model(1.0));
         let panicked = declined(&mut session, assignment(BUG, &held)).await;
         let other_length = declined(&mut session, assignment(0, &v1::VectorRef { length: 5, ..held })).await;
         assert_eq!((panicked.reason, &panicked.detail), (other_length.reason, &other_length.detail));
@@ -52,19 +52,19 @@ async fn every_failure_leaves_a_guarded_site_as_the_same_sentence() {
 #[tokio::test]
 async fn too_few_records_give_neither_an_update_nor_scores() {
     let (coordinator, _dir, worker, mut session) = site("policy.min_records = 300001").await;
-    let held = coordinator.hold(&model(1.0));
+    let held = coordinator.publish(&model(1.0));
     let decline = declined(&mut session, assignment(0, &held)).await;
     assert!(decline.detail.contains("fewer than 300001 training records"), "{}", decline.detail);
     let mut evaluated = spec("fedavg");
     evaluated.evaluation.federated = true;
     let (run, spec, model) = ("r-1".into(), evaluated.to_json(), Some(held.clone()));
-    session.order(Order::Evaluate(v1::EvaluationRequest { run, spec, model, ..Default::default() })).await;
-    let Body::Evaluation(report) = session.hear().await else { panic!("no report") };
+    session.send(Order::Evaluate(v1::EvaluationRequest { run, spec, model, ..Default::default() })).await;
+    let Body::Evaluation(report) = session.next_message().await else { panic!("no report") };
     assert_eq!(report, v1::EvaluationReport { run: "r-1".into(), ..Default::default() });
     let token_noise = v1::Assignment { spec: noised(0.001), ..assignment(1, &held) };
     assert!(declined(&mut session, token_noise).await.detail.contains("hides no record"));
     assert!(coordinator.state().offers.is_empty());
-    session.order(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(2, &held) })).await;
+    session.send(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(2, &held) })).await;
     coordinator.until("the noised update", |state| state.judged.len() == 1).await;
     worker.stop().await;
 }
@@ -72,10 +72,10 @@ async fn too_few_records_give_neither_an_update_nor_scores() {
 #[tokio::test]
 async fn a_round_is_stopped_at_the_time_limit_and_the_worker_goes_on() {
     let (coordinator, _dir, worker, mut session) = site("policy.round_seconds = 1").await;
-    let held = coordinator.hold(&model(1.0));
+    let held = coordinator.publish(&model(1.0));
     let decline = declined(&mut session, assignment(ENDLESS, &held)).await;
     assert!(decline.detail.contains("after 1 s") && decline.detail.contains("round_seconds"), "{decline:?}");
-    session.order(Order::Assignment(assignment(0, &held))).await;
+    session.send(Order::Assignment(assignment(0, &held))).await;
     coordinator.until("the next update", |state| state.judged.len() == 1).await;
     worker.stop().await;
 }
@@ -83,10 +83,8 @@ async fn a_round_is_stopped_at_the_time_limit_and_the_worker_goes_on() {
 #[tokio::test]
 async fn progress_of_a_private_run_counts_no_steps() {
     let (coordinator, _dir, worker, mut session) = site("").await;
-    let held = coordinator.hold(&model(1.0));
-    session
-        .order(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(ENDLESS, &held) }))
-        .await;
+    let held = coordinator.publish(&model(1.0));
+    session.send(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(ENDLESS, &held) })).await;
     // A step-driven report would arrive before the first timer-driven one.
     let mut progress = v1::Progress::default();
     while progress.phase() != v1::Phase::Training {
@@ -100,10 +98,10 @@ async fn progress_of_a_private_run_counts_no_steps() {
 #[tokio::test]
 async fn what_left_is_in_the_record_and_what_cannot_be_recorded_does_not_leave() {
     let (coordinator, dir, worker, mut session) = site("").await;
-    let held = coordinator.hold(&model(1.0));
-    session.order(Order::Assignment(assignment(0, &held))).await;
+    let held = coordinator.publish(&model(1.0));
+    session.send(Order::Assignment(assignment(0, &held))).await;
     idle(&mut session, &held).await;
-    session.order(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(1, &held) })).await;
+    session.send(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(1, &held) })).await;
     coordinator.until("both updates", |state| state.judged.len() == 2).await;
     let lines = record(&dir);
     let kinds: Vec<_> =
@@ -127,14 +125,14 @@ async fn what_left_is_in_the_record_and_what_cannot_be_recorded_does_not_leave()
 #[tokio::test]
 async fn a_failed_run_frees_the_budget_that_it_has_reserved() {
     let (coordinator, _dir, worker, mut session) = site("budgets.d = { epsilon = 3.0, delta = 1e-5 }").await;
-    let held = coordinator.hold(&model(1.0));
+    let held = coordinator.publish(&model(1.0));
     let first = v1::Assignment { spec: noised(11.0), ..assignment(0, &held) };
     let second = v1::Assignment { run: "r-2".into(), ..first.clone() };
-    session.order(Order::Assignment(first)).await;
+    session.send(Order::Assignment(first)).await;
     assert!(declined(&mut session, second.clone()).await.detail.contains("reserved for r-1"));
     let reason = v1::AbandonReason::Failed.into();
-    session.order(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
-    session.order(Order::Assignment(second)).await;
+    session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
+    session.send(Order::Assignment(second)).await;
     coordinator.until("the second run's update", |state| state.judged.len() == 2).await;
     worker.stop().await;
 }

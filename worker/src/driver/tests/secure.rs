@@ -1,48 +1,50 @@
 //! Tests what a worker sends under secure aggregation, and when, against a mock coordinator.
 
 use super::*;
-use crate::secure::Secure;
-use masks::{Circle, FederationSecret, Introduction, MaskKey, Terms, VouchingKey, Width};
+use crate::secure::SecureConfig;
+use masks::{
+    FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, RoundParameters, WordWidth, WorkerSigningKey,
+};
 use proto::{secure, spec::SecureSpec};
 
 /// Starts a worker that has the federation secret.
-fn masking(coordinator: &Coordinator, dir: &Path) -> Worker {
-    let secure = Some(Secure::new(FederationSecret([9; 32])));
+fn masking(coordinator: &MockCoordinator, dir: &Path) -> Worker {
+    let secure = Some(SecureConfig::new(FederationSecret([9; 32])));
     Worker::configured(Config { secure, ..config(coordinator, dir) })
 }
 
 /// Builds round 0 of a secure run, with a model whose updates fit the fixed-point range.
-fn secure_assignment(coordinator: &Coordinator) -> v1::Assignment {
+fn secure_assignment(coordinator: &MockCoordinator) -> v1::Assignment {
     let mut spec = spec("fedavg");
     spec.secure = Some(SecureSpec::default());
-    v1::Assignment { spec: spec.to_json(), ..assignment(0, &coordinator.hold(&model(1e-4))) }
+    v1::Assignment { spec: spec.to_json(), ..assignment(0, &coordinator.publish(&model(1e-4))) }
 }
 
-async fn introduction(session: &mut Conversation) -> Introduction {
-    session.order(Order::Introduce(v1::Introduce { run: "r-1".into() })).await;
-    let Body::Introduction(said) = session.hear().await else { panic!("no introduction") };
-    secure::introduction(&said).unwrap()
+async fn introduction(session: &mut MockSession) -> KeyAnnouncement {
+    session.send(Order::Introduce(v1::Introduce { run: "r-1".into() })).await;
+    let Body::Introduction(said) = session.next_message().await else { panic!("no introduction") };
+    secure::parse_introduction(&said).unwrap()
 }
 
 /// Builds a masking group of the worker and two others.
-fn members(worker: Introduction, assignment: &v1::Assignment) -> v1::Mask {
+fn members(worker: KeyAnnouncement, assignment: &v1::Assignment) -> v1::Mask {
     let other = |name: &str, seed: u8| {
-        Introduction::new("r-1", name, &MaskKey::new([seed; 32]), &VouchingKey::new(&[seed; 32]))
+        KeyAnnouncement::new("r-1", name, &MaskKey::new([seed; 32]), &WorkerSigningKey::new(&[seed; 32]))
     };
-    let terms = Terms {
+    let terms = RoundParameters {
         run: "r-1".into(),
         round: assignment.round,
-        task: secure::task(assignment).unwrap(),
-        width: Width::Bits64,
+        task: secure::assignment_digest(assignment).unwrap(),
+        width: WordWidth::Bits64,
         length: spec("fedavg").ring_length(spec("fedavg").make_algorithm().unwrap().as_ref(), LENGTH) as u64,
         min_updates: 3,
     };
-    secure::mask(&Circle::new(terms, vec![worker, other("w2", 2), other("w3", 3)]).unwrap())
+    secure::mask_message(&MaskingGroup::new(terms, vec![worker, other("w2", 2), other("w3", 3)]).unwrap())
 }
 
 #[tokio::test]
 async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_restart() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let assignment = secure_assignment(&coordinator);
     let mut trained = 0;
@@ -50,8 +52,8 @@ async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_
         let worker = masking(&coordinator, dir.path());
         let mut session = coordinator.session().await;
         let members = members(introduction(&mut session).await, &assignment);
-        session.order(Order::Assignment(assignment.clone())).await;
-        session.order(Order::Mask(members)).await;
+        session.send(Order::Assignment(assignment.clone())).await;
+        session.send(Order::Mask(members)).await;
         coordinator.until("a masked update", |state| state.judged.len() == offers).await;
         trained += worker.trained();
         worker.stop().await;
@@ -68,16 +70,16 @@ async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_
 
 #[tokio::test]
 async fn an_update_of_another_model_stays_where_it_is() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
     let mut session = coordinator.session().await;
     let assignment = secure_assignment(&coordinator);
     let others = v1::Assignment { lr: 0.25, ..assignment.clone() };
     let members = members(introduction(&mut session).await, &others);
-    session.order(Order::Assignment(assignment)).await;
-    session.order(Order::Mask(members)).await;
-    let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
+    session.send(Order::Assignment(assignment)).await;
+    session.send(Order::Mask(members)).await;
+    let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert!(decline.detail.contains("names a different task"), "{}", decline.detail);
     assert!(coordinator.state().offers.is_empty());
     worker.stop().await;
@@ -90,8 +92,8 @@ async fn without_the_secret_a_secure_run_is_declined_with_advice() {
         Order::Introduce(v1::Introduce { run: "r-1".into() }),
         Order::Assignment(secure_assignment(&coordinator)),
     ] {
-        session.order(order).await;
-        let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
+        session.send(order).await;
+        let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
         assert_eq!(decline.reason(), DeclineReason::Secure);
         assert!(decline.detail.contains("`starling worker secret`"), "{}", decline.detail);
     }
@@ -100,19 +102,19 @@ async fn without_the_secret_a_secure_run_is_declined_with_advice() {
 
 #[tokio::test]
 async fn a_run_that_would_show_updates_is_declined_by_an_owner_with_a_secret() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
     let mut session = coordinator.session().await;
-    session.order(Order::Assignment(assignment(0, &coordinator.hold(&model(1.0))))).await;
-    let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
+    session.send(Order::Assignment(assignment(0, &coordinator.publish(&model(1.0))))).await;
+    let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert_eq!((decline.reason(), worker.trained()), (DeclineReason::Secure, 0));
     worker.stop().await;
 }
 
 #[tokio::test]
 async fn keys_go_with_a_run_that_has_failed() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
     let mut session = coordinator.session().await;
@@ -120,14 +122,14 @@ async fn keys_go_with_a_run_that_has_failed() {
     let key = dir.path().join("secure/r-1.key");
     assert!(key.exists());
     let reason = v1::AbandonReason::Failed.into();
-    session.order(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
+    session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
     coordinator.until("the end of the key", |_| !key.exists()).await;
     worker.stop().await;
 }
 
 #[tokio::test]
 async fn a_noise_share_is_not_uploaded_again_under_another_history() {
-    let mut coordinator = Coordinator::start().await;
+    let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
     let mut session = coordinator.session().await;
@@ -140,20 +142,20 @@ async fn a_noise_share_is_not_uploaded_again_under_another_history() {
     let length = spec.ring_length(spec.make_algorithm().unwrap().as_ref(), LENGTH) as u64;
     let assignment = v1::Assignment { spec: spec.to_json(), ..secure_assignment(&coordinator) };
     for history in [1, 2] {
-        session.order(Order::Welcome(v1::Welcome { history, ..v1::Welcome::default() })).await;
+        session.send(Order::Welcome(v1::Welcome { history, ..v1::Welcome::default() })).await;
         let members = v1::Mask { length, ..members(introduction(&mut session).await, &assignment) };
-        session.order(Order::Mask(members)).await;
+        session.send(Order::Mask(members)).await;
         // Steps are answered in order, so the worker has accepted the members by now.
         introduction(&mut session).await;
-        session.order(Order::Assignment(assignment.clone())).await;
+        session.send(Order::Assignment(assignment.clone())).await;
         coordinator.until("the first upload", |state| !state.judged.is_empty()).await;
         if history == 1 {
             // Ends the job and keeps its update, as a pause does.
             let reason = v1::AbandonReason::Paused.into();
-            session.order(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
+            session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
         }
     }
-    let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
+    let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert_eq!(decline.reason(), DeclineReason::Secure, "{}", decline.detail);
     assert_eq!((worker.trained(), coordinator.state().judged.len()), (1, 1));
     worker.stop().await;

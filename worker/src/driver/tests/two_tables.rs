@@ -8,7 +8,7 @@
 
 use super::*;
 use algorithms::seed;
-use proto::spec::schema::Content;
+use proto::spec::schema::SchemaContent;
 use training::EngineTrainer;
 
 const ROWS: usize = 60;
@@ -126,7 +126,8 @@ fn run_file(choices: &mut Choices, mechanism: &str) -> RunSpec {
 
 /// Returns the model's length, from the schema if there is one and otherwise from the first table.
 fn model_length(spec: &RunSpec, first_table: &mut EngineTrainer) -> usize {
-    let Some(Content::Table(table)) = spec.data.schema.as_ref().map(proto::spec::schema::Schema::content)
+    let Some(SchemaContent::Table(table)) =
+        spec.data.schema.as_ref().map(proto::spec::schema::Schema::content)
     else {
         return first_table.prepare(&RunSpec { privacy: None, ..spec.clone() }).unwrap_or(6);
     };
@@ -139,8 +140,8 @@ fn model_length(spec: &RunSpec, first_table: &mut EngineTrainer) -> usize {
 
 /// A worker with a budget, and what its coordinator receives.
 struct Site {
-    coordinator: Coordinator,
-    session: Conversation,
+    coordinator: MockCoordinator,
+    session: MockSession,
     config: Config,
     _running: AbortOnDropHandle<Result<(), WorkerError>>,
     _folder: TempDir,
@@ -148,7 +149,7 @@ struct Site {
 
 impl Site {
     async fn start(table: &str) -> Self {
-        let mut coordinator = Coordinator::start().await;
+        let mut coordinator = MockCoordinator::start().await;
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ward.csv");
         std::fs::write(&path, table).unwrap();
@@ -168,11 +169,13 @@ impl Site {
     /// Requests every kind of job and returns all responses, without the digests of noised updates. The run
     /// file determines whether the first request is for a schema or for initial weights.
     async fn answers(&mut self, run: &str, spec: &RunSpec, weights: &Vector) -> Vec<String> {
-        let model = self.coordinator.hold(weights);
+        let model = self.coordinator.publish(weights);
         let (run, json) = (run.to_owned(), spec.to_json());
         let first = v1::FirstWeightsRequest { run: run.clone(), spec: json.clone() };
-        let control =
-            v1::VectorRef { name: "c".into(), ..self.coordinator.hold(&Arc::new(vec![0.0; weights.len()])) };
+        let control = v1::VectorRef {
+            name: "c".into(),
+            ..self.coordinator.publish(&Arc::new(vec![0.0; weights.len()]))
+        };
         let vectors = vec![model.clone(), control];
         let training = v1::Assignment {
             run: run.clone(),
@@ -184,19 +187,19 @@ impl Site {
         let scores =
             v1::EvaluationRequest { run: run.clone(), spec: json, model: Some(model), ..Default::default() };
         for order in [Order::Model(first), Order::Assignment(training), Order::Evaluate(scores)] {
-            self.session.order(order).await;
+            self.session.send(order).await;
         }
         // Jobs are done in order, and an evaluation always has an answer.
         let mut answers = Vec::new();
         loop {
-            let answer = self.session.hear().await;
+            let answer = self.session.next_message().await;
             answers.push(format!("{answer:?}"));
             if matches!(answer, Body::Evaluation(_)) {
                 break;
             }
         }
         let reason = v1::AbandonReason::Cancelled.into();
-        self.session.order(Order::Abandon(v1::Abandon { run, round: 0, reason })).await;
+        self.session.send(Order::Abandon(v1::Abandon { run, round: 0, reason })).await;
         let mut state = self.coordinator.state();
         answers.extend(state.fetches.drain(..).map(|fetch| format!("fetch {fetch:?}")));
         for mut header in state.offers.drain(..) {

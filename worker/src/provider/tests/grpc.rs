@@ -2,11 +2,11 @@
 
 use crate::Config;
 use crate::provider::{
-    Client, ProviderConfig,
-    tests::{UNDER_WAY, patiently},
+    ModelProviderClient, ProviderConfig,
+    tests::{UNDER_WAY, poll_until_done},
     used,
 };
-use engine::{Answers, Question, Unanswered};
+use engine::{QueryError, ScoreProvider, ScoreQuery};
 use proto::v1::{
     ScoreReply, ScoreRequest,
     provider_server::{Provider, ProviderServer},
@@ -28,7 +28,7 @@ use tonic::{
 
 /// The mock provider's reaction to a request.
 #[derive(Debug, Clone, Copy)]
-enum Does {
+enum MockBehaviour {
     /// Answers with this version of its model.
     Answer(&'static str),
     /// Fails with this code and an optional retry delay in milliseconds.
@@ -41,14 +41,14 @@ enum Does {
 
 type Seen = Arc<Mutex<Vec<ScoreRequest>>>;
 
-struct Moody {
-    does: Vec<Does>,
+struct ScriptedProvider {
+    does: Vec<MockBehaviour>,
     seen: Seen,
     keys: Arc<Mutex<Vec<String>>>,
 }
 
 #[tonic::async_trait]
-impl Provider for Moody {
+impl Provider for ScriptedProvider {
     async fn score(&self, request: Request<ScoreRequest>) -> Result<Response<ScoreReply>, Status> {
         let key = request.metadata().get("authorization").map(|key| key.to_str().unwrap().to_owned());
         self.keys.lock().unwrap().extend(key);
@@ -62,13 +62,13 @@ impl Provider for Moody {
             self.does[(seen.len() - 1).min(self.does.len() - 1)]
         };
         let version = match does {
-            Does::Answer(version) => version,
-            Does::Shorten => {
+            MockBehaviour::Answer(version) => version,
+            MockBehaviour::Shorten => {
                 scores.pop();
                 "1"
             }
-            Does::Ponder => std::future::pending().await,
-            Does::Fail(code, wait) => {
+            MockBehaviour::Ponder => std::future::pending().await,
+            MockBehaviour::Fail(code, wait) => {
                 let mut told = MetadataMap::new();
                 if let Some(wait) = wait {
                     told.insert("grpc-retry-pushback-ms", wait.parse().unwrap());
@@ -81,8 +81,8 @@ impl Provider for Moody {
 }
 
 /// Starts a local provider that performs the reactions in order and then repeats the last one.
-fn provider(does: &[Does]) -> (SocketAddr, Seen, Arc<Mutex<Vec<String>>>) {
-    let moody = Moody { does: does.to_vec(), seen: Seen::default(), keys: Arc::default() };
+fn provider(does: &[MockBehaviour]) -> (SocketAddr, Seen, Arc<Mutex<Vec<String>>>) {
+    let moody = ScriptedProvider { does: does.to_vec(), seen: Seen::default(), keys: Arc::default() };
     let (seen, keys) = (Arc::clone(&moody.seen), Arc::clone(&moody.keys));
     let (told, address) = mpsc::channel();
     thread::spawn(move || {
@@ -97,25 +97,25 @@ fn provider(does: &[Does]) -> (SocketAddr, Seen, Arc<Mutex<Vec<String>>>) {
     (address.recv().unwrap(), seen, keys)
 }
 
-fn client(folder: &Path, address: SocketAddr) -> Client {
+fn client(folder: &Path, address: SocketAddr) -> ModelProviderClient {
     let provider = json!({
         "url": format!("http://{address}"), "protocol": "grpc", "data": [], "queries": 100, "batch": 3,
     });
     let provider: ProviderConfig = serde_json::from_value(provider).unwrap();
     let config = Config { state_dir: folder.to_owned(), ..Config::new("w1".parse().unwrap()) };
-    Client::new("ward", &provider, &config).unwrap()
+    ModelProviderClient::new("ward", &provider, &config).unwrap()
 }
 
-const FOUR: Question<'static> =
-    Question { inputs: &[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0], shape: [1, 1, 2], classes: 2 };
+const FOUR: ScoreQuery<'static> =
+    ScoreQuery { inputs: &[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0], shape: [1, 1, 2], classes: 2 };
 const SCORES: [f32; 8] = [0.0, 3.0, 0.0, 7.0, 0.0, 11.0, 0.0, 15.0];
 
 #[test]
 fn questions_are_answered_over_one_connection_or_another() {
     let folder = tempfile::tempdir().unwrap();
-    let (address, seen, keys) = provider(&[Does::Answer("1")]);
+    let (address, seen, keys) = provider(&[MockBehaviour::Answer("1")]);
     let client = client(folder.path(), address);
-    assert_eq!(patiently(&client, FOUR).unwrap(), SCORES);
+    assert_eq!(poll_until_done(&client, FOUR).unwrap(), SCORES);
     let shapes: Vec<Vec<u64>> = seen.lock().unwrap().iter().map(|ask| ask.shape.clone()).collect();
     assert_eq!(shapes, [[3, 1, 1, 2], [1, 1, 1, 2]]);
     assert!(keys.lock().unwrap().is_empty(), "it has no key");
@@ -126,22 +126,22 @@ fn questions_are_answered_over_one_connection_or_another() {
 #[test]
 fn what_may_pass_is_asked_again_and_counted_unless_it_was_turned_away() {
     for (does, wait, counted) in [
-        (Does::Fail(Code::ResourceExhausted, Some("7000")), Some(7), 4),
-        (Does::Fail(Code::ResourceExhausted, Some("-1")), None, 4),
-        (Does::Fail(Code::Unavailable, Some("2000")), Some(2), 7),
-        (Does::Fail(Code::Internal, None), None, 7),
+        (MockBehaviour::Fail(Code::ResourceExhausted, Some("7000")), Some(7), 4),
+        (MockBehaviour::Fail(Code::ResourceExhausted, Some("-1")), None, 4),
+        (MockBehaviour::Fail(Code::Unavailable, Some("2000")), Some(2), 7),
+        (MockBehaviour::Fail(Code::Internal, None), None, 7),
     ] {
         let folder = tempfile::tempdir().unwrap();
-        let (address, seen, _) = provider(&[does, Does::Answer("1")]);
+        let (address, seen, _) = provider(&[does, MockBehaviour::Answer("1")]);
         let client = client(folder.path(), address);
         client.begin();
-        let later = patiently(&client, FOUR);
-        let Err(Unanswered::Later { after, why }) = later else { panic!("{does:?}: {later:?}") };
+        let later = poll_until_done(&client, FOUR);
+        let Err(QueryError::Later { after, why }) = later else { panic!("{does:?}: {later:?}") };
         match wait {
             Some(wait) => assert_eq!(after, Duration::from_secs(wait), "{why}"),
             None => assert!((0.5..=1.0).contains(&after.as_secs_f64()), "{does:?}: {after:?}"),
         }
-        assert_eq!(patiently(&client, FOUR).unwrap(), SCORES);
+        assert_eq!(poll_until_done(&client, FOUR).unwrap(), SCORES);
         let seen = seen.lock().unwrap();
         assert_eq!(seen[0], seen[1], "the same request");
         drop(client);
@@ -152,29 +152,30 @@ fn what_may_pass_is_asked_again_and_counted_unless_it_was_turned_away() {
 #[test]
 fn what_will_not_pass_is_refused() {
     for (does, want) in [
-        (Does::Fail(Code::Unauthenticated, None), "ward answers Unauthenticated"),
-        (Does::Fail(Code::InvalidArgument, None), "ward answers InvalidArgument"),
-        (Does::Shorten, "ward: the answer has 3 rows of 2 scores, expected 3 of 2 finite numbers"),
+        (MockBehaviour::Fail(Code::Unauthenticated, None), "ward answers Unauthenticated"),
+        (MockBehaviour::Fail(Code::InvalidArgument, None), "ward answers InvalidArgument"),
+        (MockBehaviour::Shorten, "ward: the answer has 3 rows of 2 scores, expected 3 of 2 finite numbers"),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let (address, _, _) = provider(&[does]);
-        let refused = Unanswered::Refused(want.into());
-        assert_eq!(patiently(&client(folder.path(), address), FOUR), Err(refused));
+        let refused = QueryError::Refused(want.into());
+        assert_eq!(poll_until_done(&client(folder.path(), address), FOUR), Err(refused));
     }
 }
 
 #[test]
 fn an_answer_that_is_given_up_leaves_a_client_that_asks_again() {
     let folder = tempfile::tempdir().unwrap();
-    let (address, seen, _) = provider(&[Does::Answer("1"), Does::Ponder, Does::Answer("2")]);
+    let (address, seen, _) =
+        provider(&[MockBehaviour::Answer("1"), MockBehaviour::Ponder, MockBehaviour::Answer("2")]);
     let client = client(folder.path(), address);
     client.begin();
     while seen.lock().unwrap().len() < 2 {
         assert_eq!(client.scores(FOUR), Err(UNDER_WAY));
     }
     client.give_up();
-    let changed = Unanswered::Changed { before: "1".into(), now: "2".into() };
-    assert_eq!(patiently(&client, FOUR), Err(changed));
+    let changed = QueryError::Changed { before: "1".into(), now: "2".into() };
+    assert_eq!(poll_until_done(&client, FOUR), Err(changed));
     client.begin();
-    assert_eq!(patiently(&client, FOUR).unwrap(), SCORES);
+    assert_eq!(poll_until_done(&client, FOUR).unwrap(), SCORES);
 }

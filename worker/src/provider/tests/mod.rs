@@ -3,9 +3,12 @@
 
 mod grpc;
 
-use super::{Client, Patient, ProviderConfig, budget::Budget, exchange::quoted, used, used_openly};
+use super::{
+    InteractiveProvider, ModelProviderClient, ProviderConfig, budget::QueryBudget, public_query_count,
+    transport::redact_and_truncate, used,
+};
 use crate::Config;
-use engine::{Answers, Question, Unanswered};
+use engine::{QueryError, ScoreProvider, ScoreQuery};
 use serde_json::{Value, json};
 use spec::RunSpec;
 use std::{
@@ -20,7 +23,7 @@ use std::{
 
 /// The mock provider's reaction to a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Does {
+enum MockBehaviour {
     /// Answers with this version of its model.
     Answer(&'static str),
     /// Responds with this status and header.
@@ -38,7 +41,7 @@ type Seen = Arc<Mutex<Vec<Value>>>;
 
 /// Starts a local provider that performs the reactions in order and then repeats the last one. A class's
 /// score is the sum of the input times the class index.
-fn provider(does: &[Does]) -> (String, Seen) {
+fn provider(does: &[MockBehaviour]) -> (String, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/score", listener.local_addr().unwrap());
     let (seen, does) = (Seen::default(), does.to_vec());
@@ -76,18 +79,18 @@ fn read(stream: &TcpStream) -> Option<Value> {
 }
 
 /// Responds to a request and returns whether to keep the connection open.
-fn answer(mut stream: &TcpStream, request: &Value, does: Does) -> bool {
+fn answer(mut stream: &TcpStream, request: &Value, does: MockBehaviour) -> bool {
     let (status, header, body) = match does {
-        Does::Ponder => return true,
-        Does::Say(status, header) => (status, header, "go away".to_owned()),
-        Does::Tell(status, text) => (status, "", text.to_owned()),
-        Does::Answer(version) => ("200 OK", "", scores(request, version)),
-        Does::Half => ("200 OK", "", scores(request, "1")),
+        MockBehaviour::Ponder => return true,
+        MockBehaviour::Say(status, header) => (status, header, "go away".to_owned()),
+        MockBehaviour::Tell(status, text) => (status, "", text.to_owned()),
+        MockBehaviour::Answer(version) => ("200 OK", "", scores(request, version)),
+        MockBehaviour::Half => ("200 OK", "", scores(request, "1")),
     };
     let length = body.len();
     let head = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n{header}\r\n");
-    let sent = if does == Does::Half { &body[..length / 2] } else { &body };
-    stream.write_all(format!("{head}{sent}").as_bytes()).is_ok() && does != Does::Half
+    let sent = if does == MockBehaviour::Half { &body[..length / 2] } else { &body };
+    stream.write_all(format!("{head}{sent}").as_bytes()).is_ok() && does != MockBehaviour::Half
 }
 
 fn scores(request: &Value, version: &str) -> String {
@@ -103,18 +106,21 @@ fn config(folder: &Path, url: &str, queries: u64) -> (ProviderConfig, Config) {
     (serde_json::from_value(provider).unwrap(), config)
 }
 
-fn client(folder: &Path, url: &str, queries: u64) -> Client {
+fn client(folder: &Path, url: &str, queries: u64) -> ModelProviderClient {
     let (provider, config) = config(folder, url, queries);
-    Client::new("ward", &provider, &config).unwrap()
+    ModelProviderClient::new("ward", &provider, &config).unwrap()
 }
 
 /// Queries the scores of images of 1 × 2 pixels.
-fn ask(client: &Client, inputs: &[f32]) -> Result<Vec<f32>, Unanswered> {
-    patiently(client, Question { inputs, shape: [1, 1, 2], classes: 2 })
+fn ask(client: &ModelProviderClient, inputs: &[f32]) -> Result<Vec<f32>, QueryError> {
+    poll_until_done(client, ScoreQuery { inputs, shape: [1, 1, 2], classes: 2 })
 }
 
 /// Polls until the response arrives.
-pub(super) fn patiently(client: &Client, question: Question<'_>) -> Result<Vec<f32>, Unanswered> {
+pub(super) fn poll_until_done(
+    client: &ModelProviderClient,
+    question: ScoreQuery<'_>,
+) -> Result<Vec<f32>, QueryError> {
     loop {
         let answer = client.scores(question);
         if answer != Err(UNDER_WAY) {
@@ -123,14 +129,14 @@ pub(super) fn patiently(client: &Client, question: Question<'_>) -> Result<Vec<f
     }
 }
 
-pub(super) const UNDER_WAY: Unanswered = Unanswered::Wait { after: Duration::ZERO };
+pub(super) const UNDER_WAY: QueryError = QueryError::Wait { after: Duration::ZERO };
 
 const FOUR: [f32; 8] = [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0];
 
 #[test]
 fn questions_are_cut_into_requests_and_answered_in_order() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let client = client(folder.path(), &url, 100);
     assert_eq!(ask(&client, &FOUR).unwrap(), [0.0, 3.0, 0.0, 7.0, 0.0, 11.0, 0.0, 15.0]);
     {
@@ -147,17 +153,17 @@ fn questions_are_cut_into_requests_and_answered_in_order() {
 #[test]
 fn what_may_pass_is_asked_again_under_the_same_id() {
     for (does, wait, counted) in [
-        (Does::Say("429 Too Many Requests", "Retry-After: 7\r\n"), Some(7), 3),
-        (Does::Say("503 Service Unavailable", "Retry-After: 2\r\n"), Some(2), 6),
-        (Does::Say("500 Internal Server Error", ""), None, 6),
-        (Does::Half, None, 6),
-        (Does::Tell("200 OK", "{\"scores\": [[0.0"), None, 6),
+        (MockBehaviour::Say("429 Too Many Requests", "Retry-After: 7\r\n"), Some(7), 3),
+        (MockBehaviour::Say("503 Service Unavailable", "Retry-After: 2\r\n"), Some(2), 6),
+        (MockBehaviour::Say("500 Internal Server Error", ""), None, 6),
+        (MockBehaviour::Half, None, 6),
+        (MockBehaviour::Tell("200 OK", "{\"scores\": [[0.0"), None, 6),
     ] {
         let folder = tempfile::tempdir().unwrap();
-        let (url, seen) = provider(&[does, Does::Answer("1")]);
+        let (url, seen) = provider(&[does, MockBehaviour::Answer("1")]);
         let client = client(folder.path(), &url, 100);
         let later = ask(&client, &FOUR[..6]);
-        let Err(Unanswered::Later { after, why }) = later else { panic!("{does:?}: {later:?}") };
+        let Err(QueryError::Later { after, why }) = later else { panic!("{does:?}: {later:?}") };
         match wait {
             Some(wait) => assert_eq!(after, Duration::from_secs(wait), "{why}"),
             None => assert!((0.5..=1.0).contains(&after.as_secs_f64()), "{does:?}: {after:?}"),
@@ -173,10 +179,14 @@ fn what_may_pass_is_asked_again_under_the_same_id() {
 #[test]
 fn an_answer_that_is_there_is_not_paid_for_twice() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1"), Does::Say("503 Busy", ""), Does::Answer("1")]);
+    let (url, seen) = provider(&[
+        MockBehaviour::Answer("1"),
+        MockBehaviour::Say("503 Busy", ""),
+        MockBehaviour::Answer("1"),
+    ]);
     let client = client(folder.path(), &url, 100);
     client.begin();
-    assert!(matches!(ask(&client, &FOUR), Err(Unanswered::Later { .. })));
+    assert!(matches!(ask(&client, &FOUR), Err(QueryError::Later { .. })));
     assert_eq!(ask(&client, &FOUR).unwrap().len(), 8);
     assert_eq!(seen.lock().unwrap().len(), 3, "the first request, and the second twice");
 }
@@ -184,11 +194,11 @@ fn an_answer_that_is_there_is_not_paid_for_twice() {
 #[test]
 fn losses_are_compared_within_one_version_of_the_model() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1"), Does::Answer("2")]);
+    let (url, seen) = provider(&[MockBehaviour::Answer("1"), MockBehaviour::Answer("2")]);
     let client = client(folder.path(), &url, 100);
     client.begin();
     ask(&client, &FOUR[..2]).unwrap();
-    let changed = Unanswered::Changed { before: "1".into(), now: "2".into() };
+    let changed = QueryError::Changed { before: "1".into(), now: "2".into() };
     assert_eq!(ask(&client, &FOUR[2..4]), Err(changed));
     client.begin();
     ask(&client, &FOUR[..2]).unwrap();
@@ -202,37 +212,37 @@ fn losses_are_compared_within_one_version_of_the_model() {
 fn what_will_not_pass_is_refused_without_the_providers_words() {
     let long: &'static str = "x".repeat(1 << 17).leak();
     for (does, want) in [
-        (Does::Say("401 Unauthorized", ""), "ward answers 401 Unauthorized"),
-        (Does::Say("302 Found", "Location: http://127.0.0.1/\r\n"), "ward answers 302 Found"),
-        (Does::Tell("404 Not Found", long), "ward answers 404 Not Found"),
-        (Does::Tell("200 OK", long), "ward: the answer is longer than 65728 bytes"),
+        (MockBehaviour::Say("401 Unauthorized", ""), "ward answers 401 Unauthorized"),
+        (MockBehaviour::Say("302 Found", "Location: http://127.0.0.1/\r\n"), "ward answers 302 Found"),
+        (MockBehaviour::Tell("404 Not Found", long), "ward answers 404 Not Found"),
+        (MockBehaviour::Tell("200 OK", long), "ward: the answer is longer than 65728 bytes"),
         (
-            Does::Tell("200 OK", "{\"scores\": [[\"a secret\"]]}"),
+            MockBehaviour::Tell("200 OK", "{\"scores\": [[\"a secret\"]]}"),
             "ward: the answer has no `scores` that can be read",
         ),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let (url, seen) = provider(&[does]);
-        let refused = Unanswered::Refused(want.into());
+        let refused = QueryError::Refused(want.into());
         assert_eq!(ask(&client(folder.path(), &url, 100), &FOUR), Err(refused));
         assert_eq!(seen.lock().unwrap().len(), 1);
     }
     let folder = tempfile::tempdir().unwrap();
-    let (url, _) = provider(&[Does::Answer("1")]);
-    let question = Question { inputs: &FOUR, shape: [1, 1, 2], classes: 3 };
-    let error = patiently(&client(folder.path(), &url, 100), question).unwrap_err().to_string();
+    let (url, _) = provider(&[MockBehaviour::Answer("1")]);
+    let question = ScoreQuery { inputs: &FOUR, shape: [1, 1, 2], classes: 3 };
+    let error = poll_until_done(&client(folder.path(), &url, 100), question).unwrap_err().to_string();
     assert!(error.contains("3 rows of 2 scores, expected 3 of 3"), "{error}");
 }
 
 #[test]
 fn the_same_inputs_in_another_question_are_another_request() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let client = client(folder.path(), &url, 100);
     client.begin();
     for (shape, classes) in [([1, 1, 2], 2), ([1, 2, 1], 2), ([1, 1, 2], 3)] {
         // The mock only returns scores for two classes.
-        let answer = patiently(&client, Question { inputs: &FOUR[..2], shape, classes });
+        let answer = poll_until_done(&client, ScoreQuery { inputs: &FOUR[..2], shape, classes });
         assert_eq!(answer.is_ok(), classes == 2, "{answer:?}");
     }
     let ids: BTreeSet<String> =
@@ -243,7 +253,7 @@ fn the_same_inputs_in_another_question_are_another_request() {
 #[test]
 fn a_worker_that_is_killed_never_asks_more_than_its_budget() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Say("500 Lost", ""), Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Say("500 Lost", ""), MockBehaviour::Answer("1")]);
     let asked = || {
         let count = |request: &Value| request["shape"][0].as_u64().unwrap();
         seen.lock().unwrap().iter().map(count).sum::<u64>()
@@ -254,7 +264,7 @@ fn a_worker_that_is_killed_never_asks_more_than_its_budget() {
         for at in 0..400_u16 {
             client.begin();
             match ask(&client, &[f32::from(at), 0.0, 1.0, 2.0]) {
-                Err(Unanswered::Refused(why)) => {
+                Err(QueryError::Refused(why)) => {
                     last = why;
                     break;
                 }
@@ -271,11 +281,11 @@ fn a_worker_that_is_killed_never_asks_more_than_its_budget() {
 #[test]
 fn a_budget_that_is_damaged_or_too_small_asks_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let small = client(folder.path(), &url, 2);
     let why = small.admit(400).unwrap_err().to_string();
     assert!(why.contains("0 of 2 queries used, and 400 more are needed"), "{why}");
-    assert!(matches!(ask(&small, &FOUR), Err(Unanswered::Refused(_))));
+    assert!(matches!(ask(&small, &FOUR), Err(QueryError::Refused(_))));
     drop(small);
     std::fs::write(folder.path().join("queries/ward.json"), "{").unwrap();
     let error = ask(&client(folder.path(), &url, 100), &FOUR).unwrap_err().to_string();
@@ -286,9 +296,9 @@ fn a_budget_that_is_damaged_or_too_small_asks_nothing() {
 #[test]
 fn an_answer_that_takes_long_is_waited_for_in_moments_and_can_be_given_up() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Ponder, Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Ponder, MockBehaviour::Answer("1")]);
     let client = client(folder.path(), &url, 100);
-    let question = Question { inputs: &FOUR[..2], shape: [1, 1, 2], classes: 2 };
+    let question = ScoreQuery { inputs: &FOUR[..2], shape: [1, 1, 2], classes: 2 };
     while seen.lock().unwrap().is_empty() {
         assert_eq!(client.scores(question), Err(UNDER_WAY));
     }
@@ -302,7 +312,7 @@ fn an_answer_that_takes_long_is_waited_for_in_moments_and_can_be_given_up() {
 #[test]
 fn the_same_question_can_be_asked_twice_in_a_run() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let client = client(folder.path(), &url, 100);
     let run = |name: &str| {
         let text = format!("name='{name}'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='scans'\n");
@@ -332,17 +342,21 @@ fn the_same_question_can_be_asked_twice_in_a_run() {
 #[test]
 fn whoever_judges_a_prompt_waits_for_the_answers_and_pays_once() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) =
-        provider(&[Does::Say("503 Busy", "Retry-After: 1\r\n"), Does::Answer("1"), Does::Answer("2")]);
+    let (url, seen) = provider(&[
+        MockBehaviour::Say("503 Busy", "Retry-After: 1\r\n"),
+        MockBehaviour::Answer("1"),
+        MockBehaviour::Answer("2"),
+    ]);
     let (provider, config) = config(folder.path(), &url, 100);
     let config = Config { providers: [("ward".to_owned(), provider)].into(), ..config };
-    let open =
-        |name: &str, inputs| Patient::open(&config, name, inputs, |_| ()).map_err(|why| why.to_string());
+    let open = |name: &str, inputs| {
+        InteractiveProvider::open(&config, name, inputs, |_| ()).map_err(|why| why.to_string())
+    };
     assert!(open("word", 4).unwrap_err().contains("[provider.word]"));
     assert!(open("ward", 101).unwrap_err().contains("101 more are needed"));
     let patient = open("ward", 4).unwrap();
     assert!(open("ward", 4).unwrap_err().contains("another worker uses it"));
-    let question = |inputs| Question { inputs, shape: [1, 1, 2], classes: 2 };
+    let question = |inputs| ScoreQuery { inputs, shape: [1, 1, 2], classes: 2 };
     let all = patient.scores(question(&FOUR)).unwrap();
     let asked = seen.lock().unwrap().len();
     assert_eq!(patient.scores(question(&FOUR[2..6])).unwrap(), all[2..6]);
@@ -353,14 +367,14 @@ fn whoever_judges_a_prompt_waits_for_the_answers_and_pays_once() {
 #[test]
 fn whoever_judges_many_examples_pays_once_for_each() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let (provider, config) = config(folder.path(), &url, 100);
     let config = Config { providers: [("ward".to_owned(), provider)].into(), ..config };
     let asked = |kept: usize| {
         let before = seen.lock().unwrap().len();
-        let patient = Patient::open(&config, "ward", 4, |_| ()).unwrap().keeping(kept);
+        let patient = InteractiveProvider::open(&config, "ward", 4, |_| ()).unwrap().with_cache_size(kept);
         for inputs in [&FOUR[..4], &FOUR[4..], &FOUR[..4], &FOUR[4..]] {
-            patient.scores(Question { inputs, shape: [1, 1, 2], classes: 2 }).unwrap();
+            patient.scores(ScoreQuery { inputs, shape: [1, 1, 2], classes: 2 }).unwrap();
         }
         seen.lock().unwrap().len() - before
     };
@@ -371,12 +385,14 @@ fn whoever_judges_many_examples_pays_once_for_each() {
 fn whoever_judges_a_prompt_is_told_that_the_model_has_changed() {
     static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let folder = tempfile::tempdir().unwrap();
-    let (url, _) = provider(&[Does::Answer("1"), Does::Answer("1"), Does::Answer("2")]);
+    let (url, _) =
+        provider(&[MockBehaviour::Answer("1"), MockBehaviour::Answer("1"), MockBehaviour::Answer("2")]);
     let (provider, config) = config(folder.path(), &url, 100);
     let config = Config { providers: [("ward".to_owned(), provider)].into(), ..config };
-    let patient = Patient::open(&config, "ward", 4, |text| TOLD.lock().unwrap().push(text)).unwrap();
+    let patient =
+        InteractiveProvider::open(&config, "ward", 4, |text| TOLD.lock().unwrap().push(text)).unwrap();
     for inputs in FOUR.chunks(2) {
-        patient.scores(Question { inputs, shape: [1, 1, 2], classes: 2 }).unwrap();
+        patient.scores(ScoreQuery { inputs, shape: [1, 1, 2], classes: 2 }).unwrap();
     }
     let told = TOLD.lock().unwrap();
     assert!(told.len() == 1 && told[0].contains("from version `1` to `2`"), "{told:?}");
@@ -385,16 +401,19 @@ fn whoever_judges_a_prompt_is_told_that_the_model_has_changed() {
 #[test]
 fn no_log_has_the_key_that_a_provider_repeats() {
     let said = "No such key:\n  sk-1234. Ask\u{a0}ann for another";
-    assert_eq!(quoted(said, Some("Bearer sk-1234")), "No such key: (the key). Ask ann for another");
+    assert_eq!(
+        redact_and_truncate(said, Some("Bearer sk-1234")),
+        "No such key: (the key). Ask ann for another"
+    );
     for key in [None, Some("Bearer "), Some("Bearer sk-9")] {
-        assert_eq!(quoted(said, key), "No such key: sk-1234. Ask ann for another");
+        assert_eq!(redact_and_truncate(said, key), "No such key: sk-1234. Ask ann for another");
     }
 }
 
 #[test]
 fn examples_go_only_where_their_owner_lets_them() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, _) = provider(&[Does::Answer("1")]);
+    let (url, _) = provider(&[MockBehaviour::Answer("1")]);
     let client = client(folder.path(), &url, 100);
     let run = |data: &str| {
         let text = format!("name='p'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='{data}'\n");
@@ -409,12 +428,12 @@ fn examples_go_only_where_their_owner_lets_them() {
 fn metrics_tell_the_same_whatever_private_runs_have_asked() {
     let told = |private: u64| {
         let folder = tempfile::tempdir().unwrap();
-        let mut budget = Budget::open(folder.path(), "ward", 10_000).unwrap();
+        let mut budget = QueryBudget::open(folder.path(), "ward", 10_000).unwrap();
         let mut told = Vec::new();
         for _ in 0..30 {
             for (queries, is_private) in [(private, true), (90, false)] {
                 budget.take(queries, is_private).unwrap();
-                told.push(used_openly(folder.path(), "ward").unwrap());
+                told.push(public_query_count(folder.path(), "ward").unwrap());
             }
         }
         told
@@ -426,13 +445,13 @@ fn metrics_tell_the_same_whatever_private_runs_have_asked() {
 #[test]
 fn a_rate_is_kept_and_a_range_cuts_inputs_off() {
     let folder = tempfile::tempdir().unwrap();
-    let (url, seen) = provider(&[Does::Answer("1")]);
+    let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let (provider, config) = config(folder.path(), &url, 100);
     let provider = ProviderConfig { per_minute: Some(60), range: Some([0.0, 1.5]), ..provider };
-    let client = Client::new("ward", &provider, &config).unwrap();
+    let client = ModelProviderClient::new("ward", &provider, &config).unwrap();
     assert_eq!(ask(&client, &[-1.0, 2.0]).unwrap(), [0.0, 1.5]);
     let later = ask(&client, &[1.0, 1.0]);
-    assert!(matches!(later, Err(Unanswered::Wait { after }) if after <= Duration::from_secs(1)), "{later:?}");
+    assert!(matches!(later, Err(QueryError::Wait { after }) if after <= Duration::from_secs(1)), "{later:?}");
     assert_eq!(seen.lock().unwrap().len(), 1);
 }
 
@@ -480,12 +499,12 @@ fn configurations_that_cannot_work_are_named() {
     let folder = tempfile::tempdir().unwrap();
     let (provider, config) = config(folder.path(), far, 1);
     let provider = ProviderConfig { key_env: Some("STARLING_TEST_NO_SUCH_KEY".into()), ..provider };
-    let error = Client::new("ward", &provider, &config).unwrap_err();
+    let error = ModelProviderClient::new("ward", &provider, &config).unwrap_err();
     assert!(error.contains("STARLING_TEST_NO_SUCH_KEY"), "{error}");
     let ca = folder.path().join("empty.pem");
     std::fs::write(&ca, "").unwrap();
     let url = "https://ward.example/score".to_owned();
     let provider = ProviderConfig { url, key_env: None, ca: Some(ca), ..provider };
-    let error = Client::new("ward", &provider, &config).unwrap_err();
+    let error = ModelProviderClient::new("ward", &provider, &config).unwrap_err();
     assert!(error.contains("empty.pem: it holds no certificate"), "{error}");
 }

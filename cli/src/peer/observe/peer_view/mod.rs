@@ -4,7 +4,7 @@
 //! Each peer is trusted about itself. Its reports about other peers are used to discover them, and are
 //! otherwise shown as that peer's claims.
 
-use page::peers::{Peer, Peers, Said, State};
+use page::peers::{PeerLiveness, PeerReport, PeerStatus, PeersView};
 use proto::{
     names::WorkerName,
     v1::{PeerStatusReply, PeerSummary},
@@ -16,11 +16,11 @@ use std::{
 };
 
 /// Maximum number of tracked peers, which limits the effect of fabricated members.
-const MOST: usize = 1_024;
+const MAX_PEERS: usize = 1_024;
 /// Departed peers are polled once in this many polls, because they may return.
-const SELDOM: u64 = 10;
+const SLOW_POLL_PERIOD: u64 = 10;
 /// Maximum length of text from a peer, in characters.
-const WORDS: usize = 120;
+const MAX_TEXT_CHARS: usize = 120;
 
 /// The address of a peer to poll.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,14 +33,14 @@ pub(super) struct PeerAddress {
 
 /// The observer's knowledge of one peer.
 #[derive(Debug, Clone, Default)]
-struct Known {
+struct KnownPeer {
     /// The address that the peer reported or, until it responds, the address that others reported.
     address: String,
     /// The latest incarnation that any peer reported. `gone` is true if that incarnation has left
     /// permanently.
     incarnation: u64,
     gone: bool,
-    said: Said,
+    said: PeerReport,
     /// Time of the last reply, in Unix milliseconds.
     heard: Option<u64>,
     answers: bool,
@@ -54,7 +54,7 @@ struct Known {
 pub(super) struct PeerView {
     bootstrap: Vec<PeerAddress>,
     run: Option<String>,
-    peers: BTreeMap<String, Known>,
+    peers: BTreeMap<String, KnownPeer>,
     ignored: BTreeSet<String>,
     looks: u64,
     now: u64,
@@ -68,21 +68,22 @@ impl PeerView {
     }
 
     /// Starts a poll and returns the bootstrap addresses to query.
-    pub(super) fn begin(&mut self, now_ms: u64) -> Vec<PeerAddress> {
+    pub(super) fn start_poll(&mut self, now_ms: u64) -> Vec<PeerAddress> {
         self.looks += 1;
         self.now = now_ms;
         self.ignored.clear();
         // While known peers respond, query the bootstrap addresses only occasionally.
         let lost = self.peers.values().all(|known| !known.answers);
-        if lost || self.looks.is_multiple_of(SELDOM) { self.bootstrap.clone() } else { Vec::new() }
+        if lost || self.looks.is_multiple_of(SLOW_POLL_PERIOD) { self.bootstrap.clone() } else { Vec::new() }
     }
 
     /// Returns the known peers to query in this poll.
     pub(super) fn members(&self) -> Vec<PeerAddress> {
-        let due = |known: &&Known| {
-            !known.address.is_empty() && (!known.gone || known.answers || self.looks.is_multiple_of(SELDOM))
+        let due = |known: &&KnownPeer| {
+            !known.address.is_empty()
+                && (!known.gone || known.answers || self.looks.is_multiple_of(SLOW_POLL_PERIOD))
         };
-        let place = |(name, known): (&String, &Known)| PeerAddress {
+        let place = |(name, known): (&String, &KnownPeer)| PeerAddress {
             address: known.address.clone(),
             name: Some(name.clone()),
         };
@@ -90,7 +91,7 @@ impl PeerView {
     }
 
     /// Records a peer's status reply.
-    pub(super) fn heard(&mut self, from: &PeerAddress, reply: &PeerStatusReply) {
+    pub(super) fn record_reply(&mut self, from: &PeerAddress, reply: &PeerStatusReply) {
         let Some(name) = &from.name else {
             // This reply came from a bootstrap address. Its sender is queried again by name.
             for member in &reply.members {
@@ -99,20 +100,23 @@ impl PeerView {
             return;
         };
         if reply.name != *name {
-            return self.silent(from, &format!("it calls itself `{}`", words(&reply.name)));
+            return self.record_failure(from, &format!("it calls itself `{}`", sanitise_text(&reply.name)));
         }
         if self.run.as_ref().is_some_and(|run| *run != reply.run) {
-            return self.silent(from, &format!("it belongs to another run, `{}`", words(&reply.run)));
+            return self.record_failure(
+                from,
+                &format!("it belongs to another run, `{}`", sanitise_text(&reply.run)),
+            );
         }
-        self.run.get_or_insert_with(|| words(&reply.run));
+        self.run.get_or_insert_with(|| sanitise_text(&reply.run));
         for member in &reply.members {
             self.learn(member, Some(name));
         }
         let missed = reply.members.iter().filter(|of| of.name != *name && !(of.live && of.reachable));
-        let misses = missed.take(MOST).map(|of| (of.name.clone(), life(of))).collect();
+        let misses = missed.take(MAX_PEERS).map(|of| (of.name.clone(), incarnation_of(of))).collect();
         let Some(known) = self.peers.get_mut(name) else { return };
         known.misses = misses;
-        known.said = said(reply);
+        known.said = reported_status(reply);
         if let Some(member) = reply.member {
             // A peer is the authority on its own incarnation.
             (known.incarnation, known.gone) = (member.incarnation, reply.phase == "over");
@@ -121,11 +125,11 @@ impl PeerView {
     }
 
     /// Records that a peer did not respond or sent an invalid reply.
-    pub(super) fn silent(&mut self, from: &PeerAddress, why: &str) {
+    pub(super) fn record_failure(&mut self, from: &PeerAddress, why: &str) {
         let Some(known) = from.name.as_ref().and_then(|name| self.peers.get_mut(name)) else { return };
         known.answers = false;
         known.misses.clear();
-        known.trouble = Some(words(why));
+        known.trouble = Some(sanitise_text(why));
     }
 
     /// Merges the report of peer `by` about a member. `by` is `None` for a bootstrap address.
@@ -135,10 +139,11 @@ impl PeerView {
         if member.member.is_some_and(|of| *name == format!("{:016x}", of.id)) {
             return;
         }
-        if name.parse::<WorkerName>().is_err() || (self.peers.len() >= MOST && !self.peers.contains_key(name))
+        if name.parse::<WorkerName>().is_err()
+            || (self.peers.len() >= MAX_PEERS && !self.peers.contains_key(name))
         {
-            if self.ignored.len() < MOST {
-                self.ignored.insert(words(name));
+            if self.ignored.len() < MAX_PEERS {
+                self.ignored.insert(sanitise_text(name));
             }
             return;
         }
@@ -148,29 +153,29 @@ impl PeerView {
             return;
         }
         if !member.address.is_empty() {
-            known.address = words(&member.address);
+            known.address = sanitise_text(&member.address);
         }
-        match life(member).cmp(&known.incarnation) {
-            Ordering::Greater => (known.incarnation, known.gone) = (life(member), !member.live),
+        match incarnation_of(member).cmp(&known.incarnation) {
+            Ordering::Greater => (known.incarnation, known.gone) = (incarnation_of(member), !member.live),
             Ordering::Equal => known.gone |= !member.live,
             Ordering::Less => {}
         }
     }
 
     /// Returns a snapshot of the run's peers.
-    pub(super) fn peers(&self) -> Peers {
-        let peer = |(name, known): (&String, &Known)| {
+    pub(super) fn peers(&self) -> PeersView {
+        let peer = |(name, known): (&String, &KnownPeer)| {
             let misses =
-                |other: &Known| other.misses.get(name).is_some_and(|life| *life >= known.incarnation);
+                |other: &KnownPeer| other.misses.get(name).is_some_and(|life| *life >= known.incarnation);
             let accusers =
                 self.peers.iter().filter(|(_, other)| other.answers && !known.gone && misses(other));
             let suspected_by: Vec<String> = accusers.map(|(other, _)| other.clone()).collect();
             let state = match (known.answers, known.gone) {
-                (_, true) => State::Left,
-                (true, false) if suspected_by.is_empty() => State::Alive,
-                _ => State::Suspect,
+                (_, true) => PeerLiveness::Left,
+                (true, false) if suspected_by.is_empty() => PeerLiveness::Alive,
+                _ => PeerLiveness::Suspect,
             };
-            Peer {
+            PeerStatus {
                 name: name.clone(),
                 address: known.address.clone(),
                 incarnation: known.incarnation,
@@ -181,7 +186,7 @@ impl PeerView {
                 said: known.said.clone(),
             }
         };
-        Peers {
+        PeersView {
             run: self.run.clone(),
             time_ms: self.now,
             peers: self.peers.iter().map(peer).collect(),
@@ -190,21 +195,21 @@ impl PeerView {
     }
 }
 
-fn life(member: &PeerSummary) -> u64 {
+fn incarnation_of(member: &PeerSummary) -> u64 {
     member.member.map_or(0, |member| member.incarnation)
 }
 
 /// Removes control characters from untrusted text and truncates it for display.
-fn words(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(WORDS).collect()
+fn sanitise_text(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect()
 }
 
-fn said(reply: &PeerStatusReply) -> Said {
+fn reported_status(reply: &PeerStatusReply) -> PeerReport {
     let line: Value = serde_json::from_str(&reply.metrics).unwrap_or_default();
     let float = |key: &str| line[key].as_f64();
     let finite = |value: f64| Some(value).filter(|value| value.is_finite());
-    Said {
-        phase: Some(words(&reply.phase)),
+    PeerReport {
+        phase: Some(sanitise_text(&reply.phase)),
         round: Some(reply.round),
         rounds: Some(reply.rounds),
         epoch: Some(reply.epoch),

@@ -46,23 +46,23 @@ fn at(name: &str) -> PeerAddress {
 /// Returns the view after the first poll of three peers that know each other.
 fn three() -> PeerView {
     let mut view = PeerView::new(&["first:1".into()]);
-    let first = view.begin(1_000);
+    let first = view.start_poll(1_000);
     assert_eq!(first, [PeerAddress { address: "first:1".into(), name: None }]);
     let members = || vec![member("a", 1), member("b", 1), member("c", 1)];
-    view.heard(&first[0], &reply("a", members()));
+    view.record_reply(&first[0], &reply("a", members()));
     assert_eq!(view.members(), [at("a"), at("b"), at("c")], "who answered without a name is asked again");
-    assert_eq!(view.peers().count(State::Alive), 0, "nobody has spoken for itself yet");
+    assert_eq!(view.peers().count(PeerLiveness::Alive), 0, "nobody has spoken for itself yet");
     for name in ["a", "b", "c"] {
-        view.heard(&at(name), &reply(name, members()));
+        view.record_reply(&at(name), &reply(name, members()));
     }
     view
 }
 
-fn states(view: &PeerView) -> Vec<(String, State)> {
+fn states(view: &PeerView) -> Vec<(String, PeerLiveness)> {
     view.peers().peers.into_iter().map(|peer| (peer.name, peer.state)).collect()
 }
 
-fn state(view: &PeerView, name: &str) -> State {
+fn state(view: &PeerView, name: &str) -> PeerLiveness {
     states(view).into_iter().find(|(known, _)| known == name).unwrap().1
 }
 
@@ -70,7 +70,7 @@ fn state(view: &PeerView, name: &str) -> State {
 fn who_answers_is_shown_as_it_says() {
     let view = three();
     let peers = view.peers();
-    assert_eq!((peers.run.as_deref(), peers.count(State::Alive), peers.ignored), (Some("ring"), 3, 0));
+    assert_eq!((peers.run.as_deref(), peers.count(PeerLiveness::Alive), peers.ignored), (Some("ring"), 3, 0));
     let a = &peers.peers[0];
     assert_eq!((&*a.name, a.incarnation, a.last_heard_s), ("a", 1, Some(0.0)));
     assert_eq!((a.said.round, a.said.bytes_sent, a.said.mass), (Some(7), Some(80), Some(3.0)));
@@ -85,64 +85,67 @@ fn who_answers_is_shown_as_it_says() {
 #[test]
 fn who_dies_is_suspect_then_gone_and_may_come_back() {
     let mut view = three();
-    assert_eq!(view.begin(3_500), [], "the first address is not needed any more");
-    view.heard(&at("a"), &reply("a", vec![member("a", 1), unreachable("c", 1)]));
-    view.silent(&at("c"), "connection refused");
+    assert_eq!(view.start_poll(3_500), [], "the first address is not needed any more");
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1), unreachable("c", 1)]));
+    view.record_failure(&at("c"), "connection refused");
     let c = view.peers().peers[2].clone();
-    assert_eq!((c.state, c.last_heard_s, c.suspected_by), (State::Suspect, Some(2.5), vec!["a".to_owned()]));
+    assert_eq!(
+        (c.state, c.last_heard_s, c.suspected_by),
+        (PeerLiveness::Suspect, Some(2.5), vec!["a".to_owned()])
+    );
     assert_eq!(c.trouble.as_deref(), Some("connection refused"));
     assert_eq!(c.said.round, Some(7), "what it said last");
 
-    view.begin(4_500);
-    view.heard(&at("a"), &reply("a", vec![member("a", 1), dead("c", 1)]));
-    assert_eq!(state(&view, "c"), State::Left);
+    view.start_poll(4_500);
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1), dead("c", 1)]));
+    assert_eq!(state(&view, "c"), PeerLiveness::Left);
     // The peer has left permanently, even if another peer has not noticed yet.
-    view.heard(&at("b"), &reply("b", vec![member("b", 1), member("c", 1)]));
-    assert_eq!(state(&view, "c"), State::Left);
+    view.record_reply(&at("b"), &reply("b", vec![member("b", 1), member("c", 1)]));
+    assert_eq!(state(&view, "c"), PeerLiveness::Left);
     assert!(!view.members().contains(&at("c")), "asked now and then only");
 
-    view.heard(&at("a"), &reply("a", vec![member("a", 1), member("c", 2)]));
-    assert_eq!(state(&view, "c"), State::Suspect, "a new life that has not spoken yet");
-    view.heard(&at("c"), &reply("c", vec![member("c", 2)]));
-    assert_eq!((state(&view, "c"), view.peers().peers[2].incarnation), (State::Alive, 2));
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1), member("c", 2)]));
+    assert_eq!(state(&view, "c"), PeerLiveness::Suspect, "a new life that has not spoken yet");
+    view.record_reply(&at("c"), &reply("c", vec![member("c", 2)]));
+    assert_eq!((state(&view, "c"), view.peers().peers[2].incarnation), (PeerLiveness::Alive, 2));
 }
 
 #[test]
 fn who_answers_here_but_not_there_is_suspect() {
     let mut view = three();
-    view.heard(&at("a"), &reply("a", vec![member("a", 1), unreachable("b", 1)]));
-    assert_eq!(state(&view, "b"), State::Suspect);
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1), unreachable("b", 1)]));
+    assert_eq!(state(&view, "b"), PeerLiveness::Suspect);
     // The suspicions of an unresponsive peer are dropped.
-    view.silent(&at("a"), "");
-    assert_eq!(state(&view, "b"), State::Alive);
+    view.record_failure(&at("a"), "");
+    assert_eq!(state(&view, "b"), PeerLiveness::Alive);
 }
 
 #[test]
 fn a_peer_is_believed_about_itself_alone() {
     let mut view = three();
     // A peer's own incarnation overrides reports from others.
-    view.heard(&at("a"), &reply("a", vec![member("a", 1), dead("b", 99)]));
-    view.heard(&at("b"), &reply("b", vec![member("b", 1)]));
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1), dead("b", 99)]));
+    view.record_reply(&at("b"), &reply("b", vec![member("b", 1)]));
     let b = view.peers().peers[1].clone();
-    assert_eq!((b.state, b.incarnation, b.suspected_by), (State::Suspect, 1, vec!["a".to_owned()]));
-    view.heard(&at("a"), &reply("a", vec![member("a", 1)]));
-    assert_eq!(state(&view, "b"), State::Alive);
+    assert_eq!((b.state, b.incarnation, b.suspected_by), (PeerLiveness::Suspect, 1, vec!["a".to_owned()]));
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1)]));
+    assert_eq!(state(&view, "b"), PeerLiveness::Alive);
     // A peer's own address overrides reports from others.
     let mut moved = member("b", 1);
     moved.address = "elsewhere:1".into();
-    view.heard(&at("a"), &reply("a", vec![member("a", 1), moved.clone()]));
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1), moved.clone()]));
     assert!(view.members().contains(&at("b")));
-    view.silent(&at("b"), "");
-    view.heard(&at("a"), &reply("a", vec![member("a", 1), moved]));
+    view.record_failure(&at("b"), "");
+    view.record_reply(&at("a"), &reply("a", vec![member("a", 1), moved]));
     let elsewhere = PeerAddress { address: "elsewhere:1".into(), name: Some("b".into()) };
     assert!(view.members().contains(&elsewhere), "it does not answer: perhaps it moved");
     // A reply with the wrong name or run counts as no reply.
-    view.heard(&at("a"), &reply("b", vec![member("b", 1)]));
-    assert_eq!(state(&view, "a"), State::Suspect);
+    view.record_reply(&at("a"), &reply("b", vec![member("b", 1)]));
+    assert_eq!(state(&view, "a"), PeerLiveness::Suspect);
     let other = PeerStatusReply { run: "other".into(), ..reply("c", vec![member("c", 1)]) };
-    view.heard(&at("c"), &other);
+    view.record_reply(&at("c"), &other);
     let c = view.peers().peers[2].clone();
-    assert!(c.state == State::Suspect && c.trouble.is_some_and(|why| why.contains("another run")));
+    assert!(c.state == PeerLiveness::Suspect && c.trouble.is_some_and(|why| why.contains("another run")));
 }
 
 #[test]
@@ -157,11 +160,11 @@ fn babble_is_bounded_and_harmless() {
         holding: f64::INFINITY,
         ..reply("a", [vec![member("a", 1)], members].concat())
     };
-    view.heard(&at("a"), &evil);
-    view.heard(&at("a"), &PeerStatusReply { metrics: "[1,2".into(), ..evil.clone() });
+    view.record_reply(&at("a"), &evil);
+    view.record_reply(&at("a"), &PeerStatusReply { metrics: "[1,2".into(), ..evil.clone() });
     let peers = view.peers();
-    assert_eq!(peers.peers.len(), MOST);
-    assert!(peers.ignored > 100 && peers.ignored <= MOST, "{}", peers.ignored);
+    assert_eq!(peers.peers.len(), MAX_PEERS);
+    assert!(peers.ignored > 100 && peers.ignored <= MAX_PEERS, "{}", peers.ignored);
     let text = peers.text();
     assert!(!text.contains('\u{1b}') && text.contains("ignored"), "{}", peers.headline());
     assert!(text.len() < 600_000, "{}", text.len());

@@ -10,11 +10,11 @@
 
 use algorithms::{
     Algorithm, LocalRun, MODEL, Params, RoundFacts, Scalar, Vector, Vectors,
-    fold::{UploadFacts, Weighting, accumulators},
-    fresh_server,
-    local::{LocalPlan, LocalSteps, StepSize},
+    fold::{UploadMetadata, Weighting, accumulators},
+    initial_server_state,
+    local::{LocalPlan, LocalSteps, StepSettings},
     make_as,
-    personal::{OWN, Own},
+    personal::{OWN, PersonalLayers},
 };
 use serde::Deserialize;
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
@@ -91,7 +91,7 @@ impl Mean for f32 {
         let mut folds = accumulators(algorithm, d);
         for Sent { vectors, examples, steps, lr } in sent {
             for fold in &mut folds {
-                let facts = UploadFacts { examples: *examples, steps: *steps, lr: *lr };
+                let facts = UploadMetadata { examples: *examples, steps: *steps, lr: *lr };
                 fold.accumulate(&vectors[fold.fold().from], &facts);
             }
         }
@@ -147,7 +147,7 @@ impl<S: Mean> Federation<S> {
         let clients = problem.sizes.len();
         Self {
             problem: problem.clone(),
-            server: fresh_server(algorithm.as_ref(), Arc::new(w)),
+            server: initial_server_state(algorithm.as_ref(), Arc::new(w)),
             algorithm,
             states: vec![Vectors::new(); clients],
             recalled: vec![None; clients],
@@ -194,7 +194,7 @@ impl<S: Mean> Federation<S> {
 
     /// Runs a client's local steps, starting at `from`.
     pub fn walk(&self, client: usize, from: &Vector<S>, plan: &LocalPlan<S>, lr: f64) -> LocalRun<S> {
-        let size = StepSize {
+        let size = StepSettings {
             lr: S::of(lr),
             weight_decay: S::of(self.weight_decay),
             clip: self.clip.map(S::of),
@@ -261,7 +261,7 @@ impl<S: Mean> Federation<S> {
     }
 
     /// Runs a round of all clients with personal layers, handling those layers as a worker does.
-    pub fn personal_round(&mut self, t: usize, own: &Own, parts: &mut [Vectors<S>]) {
+    pub fn personal_round(&mut self, t: usize, own: &PersonalLayers, parts: &mut [Vectors<S>]) {
         let lr = self.lr * self.lr_decay.powi(t as i32);
         let mut sent = Vec::new();
         for client in 0..self.states.len() {
@@ -272,7 +272,7 @@ impl<S: Mean> Federation<S> {
             let (steps, examples) = (run.steps, self.problem.sizes[client] as u64);
             parts[client].insert(OWN.to_owned(), own.take(&mut run));
             let mut finished = self.algorithm.finish(run, &down, &self.states[client]);
-            own.blank(&mut finished.upload);
+            own.zero_personal(&mut finished.upload);
             self.states[client] = finished.next;
             sent.push(Sent { vectors: finished.upload, examples, steps, lr: S::of(lr) });
         }

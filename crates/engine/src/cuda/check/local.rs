@@ -3,28 +3,28 @@
 //! Also checks that the GPU result is bit-identical when repeated, run without CUDA graphs, or run
 //! concurrently.
 
-use super::super::device::Device;
-use super::super::lanes::{Batches, DeviceJob, DeviceRun};
+use super::super::device::CudaDevice;
 use super::super::placement::{Placement, Precision};
-use super::{Finding, error, finding, numbers};
+use super::super::session_pool::{BatchSchedule, DeviceJob, DeviceRun};
+use super::{CheckResult, error, finding, numbers};
 use crate::{EngineError, Model};
-use algorithms::local::{LocalPlan, LocalSteps, Probe, StepSize, Update};
-use algorithms::{Vector, personal::Ranges};
+use algorithms::local::{LocalPlan, LocalSteps, LocalUpdateRule, Probe, StepSettings};
+use algorithms::{Vector, personal::IndexRanges};
 use data::{DataInfo, Dataset, stream};
 use spec::ModelSpec;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-const SIZE: StepSize = StepSize { lr: 0.05, weight_decay: 0.01, clip: None, compat: false };
+const SIZE: StepSettings = StepSettings { lr: 0.05, weight_decay: 0.01, clip: None, compat: false };
 /// The example indices of each batch. One is smaller, like the last batch of an epoch.
 const BATCHES: [&[usize]; 4] =
     [&[3, 1, 4, 15, 9, 2, 6], &[5, 35, 8, 9, 7, 9, 3], &[2, 3, 8], &[4, 6, 2, 6, 4, 3, 3]];
 
-fn plans(d: usize) -> Vec<(&'static str, LocalPlan, StepSize)> {
+fn plans(d: usize) -> Vec<(&'static str, LocalPlan, StepSettings)> {
     let vector = |stream| Arc::new(numbers(d, stream).into_iter().map(|v| 0.01 * v).collect::<Vec<_>>());
     let positive = || Arc::new(numbers(d, 35).into_iter().map(|v| 0.1 + v.abs()).collect::<Vec<_>>());
     let plain = LocalPlan::default;
-    let clipped = StepSize { clip: Some(0.5), ..SIZE };
+    let clipped = StepSettings { clip: Some(0.5), ..SIZE };
     let with = |probe| LocalPlan { probe, ..plain() };
     let corrected = LocalPlan {
         grad_scale: 0.7,
@@ -33,49 +33,62 @@ fn plans(d: usize) -> Vec<(&'static str, LocalPlan, StepSize)> {
         offset: Some(vector(32)),
         ..plain()
     };
-    let update =
-        Update::Amsgrad { beta1: 0.9, beta2: 0.99, mix: 0.1, second: positive(), global: vector(36) };
-    let adam = |decoupled| Update::Adam { beta1: 0.9, beta2: 0.99, epsilon: 1e-3, decoupled };
-    let frozen: Ranges = [3..d / 3, d / 2..d - 5].into();
+    let update = LocalUpdateRule::Amsgrad {
+        beta1: 0.9,
+        beta2: 0.99,
+        mix: 0.1,
+        second: positive(),
+        global: vector(36),
+    };
+    let adam = |decoupled| LocalUpdateRule::Adam { beta1: 0.9, beta2: 0.99, epsilon: 1e-3, decoupled };
+    let frozen: IndexRanges = [3..d / 3, d / 2..d - 5].into();
     let dynamic = Probe::Dynamic { rho: 0.05, dual: vector(33), anchor: vector(34) };
     vec![
         ("sgd", plain(), SIZE),
         ("shift, prox, scale, offset, start loss", LocalPlan { start_loss: true, ..corrected.clone() }, SIZE),
         ("clip", corrected.clone(), clipped),
-        ("clip, compat", corrected.clone(), StepSize { compat: true, ..clipped }),
+        ("clip, compat", corrected.clone(), StepSettings { compat: true, ..clipped }),
         ("fixed probe", with(Probe::Fixed(vector(37))), SIZE),
         ("sam", with(Probe::Ascent { rho: 0.1 }), clipped),
         ("merged", with(Probe::Merged { rho: 0.1, merge: 0.6 }), SIZE),
         ("dynamic", LocalPlan { shift: Some(vector(38)), ..with(dynamic) }, SIZE),
-        ("heavy ball", LocalPlan { update: Update::HeavyBall { momentum: 0.9 }, ..plain() }, SIZE),
-        ("nesterov", LocalPlan { update: Update::Nesterov { momentum: 0.9 }, ..corrected.clone() }, clipped),
+        ("heavy ball", LocalPlan { update: LocalUpdateRule::HeavyBall { momentum: 0.9 }, ..plain() }, SIZE),
+        (
+            "nesterov",
+            LocalPlan { update: LocalUpdateRule::Nesterov { momentum: 0.9 }, ..corrected.clone() },
+            clipped,
+        ),
         ("adam", LocalPlan { update: adam(false), ..corrected.clone() }, clipped),
         ("adamw", LocalPlan { update: adam(true), ..plain() }, SIZE),
-        ("sparse", LocalPlan { update: Update::Sparse { threshold: 0.1 }, ..plain() }, SIZE),
+        ("sparse", LocalPlan { update: LocalUpdateRule::Sparse { threshold: 0.1 }, ..plain() }, SIZE),
         ("frozen", LocalPlan { frozen: Some(frozen), ..corrected.clone() }, clipped),
         ("amsgrad", LocalPlan { update, ..corrected }, clipped),
     ]
 }
 
-struct Setting {
+struct LocalRunFixture {
     cpu: Model,
     gpu: Model,
     examples: Dataset,
     start: Vector,
 }
 
-impl Setting {
-    fn new(device: &Arc<Device>, spec: &ModelSpec, examples: Dataset) -> Result<Self, EngineError> {
+impl LocalRunFixture {
+    fn new(device: &Arc<CudaDevice>, spec: &ModelSpec, examples: Dataset) -> Result<Self, EngineError> {
         let cpu = Model::new(spec, examples.info())?;
         let placement = Placement::on(device, Precision::F32);
-        let gpu = Model::new(spec, examples.info())?.placed(&placement);
-        let start = Arc::new(cpu.initial(5));
+        let gpu = Model::new(spec, examples.info())?.with_placement(&placement);
+        let start = Arc::new(cpu.initial_weights(5));
         Ok(Self { cpu, gpu, examples, start })
     }
 
     /// Runs the plan on the CPU. Returns the final weights, the last loss and the state carried between
     /// rounds.
-    fn walk(&self, plan: &LocalPlan, size: StepSize) -> Result<(Vec<f32>, f64, Vec<Vector>), EngineError> {
+    fn run_on_cpu(
+        &self,
+        plan: &LocalPlan,
+        size: StepSettings,
+    ) -> Result<(Vec<f32>, f64, Vec<Vector>), EngineError> {
         let mut local_steps = LocalSteps::new(&self.start, plan, size);
         let mut rng = stream("check", &[]);
         let mut loss = 0.0;
@@ -87,8 +100,8 @@ impl Setting {
         Ok((run.end, loss, run.carried.into_values().collect()))
     }
 
-    fn run(&self, plan: &LocalPlan, size: StepSize, eager: bool) -> Result<DeviceRun, EngineError> {
-        let mut batches = Batches::default();
+    fn run(&self, plan: &LocalPlan, size: StepSettings, eager: bool) -> Result<DeviceRun, EngineError> {
+        let mut batches = BatchSchedule::default();
         let mut rng = stream("check", &[]);
         for indices in BATCHES {
             batches.push(&self.examples, indices, Some(&mut rng));
@@ -100,8 +113,8 @@ impl Setting {
     }
 
     /// Returns the largest relative error of the weight change, the last loss and the carried state.
-    fn compare(&self, plan: &LocalPlan, size: StepSize) -> Result<f64, EngineError> {
-        let (end, loss, carried) = self.walk(plan, size)?;
+    fn compare(&self, plan: &LocalPlan, size: StepSettings) -> Result<f64, EngineError> {
+        let (end, loss, carried) = self.run_on_cpu(plan, size)?;
         let (run, losses) = self.run(plan, size, false)?;
         let moved =
             |end: &[f32]| -> Vec<f32> { end.iter().zip(run.start.iter()).map(|(e, s)| e - s).collect() };
@@ -123,7 +136,7 @@ impl Setting {
 
     /// Returns 0 if a run is bit-identical to a repeat, to a run without CUDA graphs, and to three concurrent
     /// runs.
-    fn repeat(&self, plan: &LocalPlan, size: StepSize) -> Result<f64, EngineError> {
+    fn repeat(&self, plan: &LocalPlan, size: StepSettings) -> Result<f64, EngineError> {
         let first = self.run(plan, size, false)?;
         let mut same = first == self.run(plan, size, false)? && first == self.run(plan, size, true)?;
         std::thread::scope(|scope| {
@@ -137,7 +150,7 @@ impl Setting {
 }
 
 /// Checks every plan on images, and the first two plans on features and text.
-pub(super) fn check(device: &Arc<Device>, tell: &mut dyn FnMut(Finding)) {
+pub(super) fn check(device: &Arc<CudaDevice>, tell: &mut dyn FnMut(CheckResult)) {
     let colours = DataInfo::Images { channels: 3, height: 9, width: 8, classes: 4 };
     let settings = [
         ("cnn", ModelSpec::Cnn {}, colours),
@@ -149,7 +162,7 @@ pub(super) fn check(device: &Arc<Device>, tell: &mut dyn FnMut(Finding)) {
         ),
     ];
     for (name, spec, info) in settings {
-        let setting = match Setting::new(device, &spec, Dataset::of_noise(&info, 40)) {
+        let setting = match LocalRunFixture::new(device, &spec, Dataset::random(&info, 40)) {
             Ok(setting) => setting,
             Err(failure) => {
                 tell(finding(format!("local runs of {name}"), 0.0, Err(failure)));

@@ -9,7 +9,7 @@ mod local;
 mod models;
 mod ops;
 
-use super::device::Device;
+use super::device::CudaDevice;
 use super::placement::Precision;
 use crate::EngineError;
 use algorithms::seed;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// The result of one comparison between GPU and CPU.
 #[derive(Debug, Clone)]
-pub struct Finding {
+pub struct CheckResult {
     /// Name of what was compared.
     pub what: String,
     /// The largest relative error, ‖GPU − CPU‖ / ‖CPU‖.
@@ -28,7 +28,7 @@ pub struct Finding {
     pub failure: Option<String>,
 }
 
-impl Finding {
+impl CheckResult {
     /// Returns whether the check passed. A NaN error fails.
     pub fn is_good(&self) -> bool {
         self.failure.is_none() && self.error <= self.limit
@@ -36,7 +36,7 @@ impl Finding {
 }
 
 /// Runs all checks on `device`, calling `tell` with each result as it completes.
-pub fn check(device: &Arc<Device>, tell: &mut dyn FnMut(Finding)) {
+pub fn check(device: &Arc<CudaDevice>, tell: &mut dyn FnMut(CheckResult)) {
     for precision in [Precision::F32, Precision::Tf32, Precision::Bf16] {
         ops::check(device, precision, tell);
         models::check(device, precision, tell);
@@ -53,10 +53,10 @@ fn limit(precision: Precision, f32: f64) -> f64 {
 }
 
 /// A finding from the error of a comparison.
-fn finding(what: String, limit: f64, error: Result<f64, EngineError>) -> Finding {
+fn finding(what: String, limit: f64, error: Result<f64, EngineError>) -> CheckResult {
     match error {
-        Ok(error) => Finding { what, error, limit, failure: None },
-        Err(failure) => Finding { what, error: f64::NAN, limit, failure: Some(failure.to_string()) },
+        Ok(error) => CheckResult { what, error, limit, failure: None },
+        Err(failure) => CheckResult { what, error: f64::NAN, limit, failure: Some(failure.to_string()) },
     }
 }
 
@@ -73,11 +73,17 @@ fn error(got: &[f32], want: &[f32]) -> f64 {
 
 /// Returns `n` pseudo-random numbers in [-1, 1).
 fn numbers(n: usize, stream: u64) -> Vec<f32> {
-    (0..n as u64).map(|i| (2.0 * seed::unit(seed::mix(i ^ (stream << 40))) - 1.0) as f32).collect()
+    (0..n as u64).map(|i| (2.0 * seed::unit_interval(seed::mix(i ^ (stream << 40))) - 1.0) as f32).collect()
 }
 
 /// Returns `n` pseudo-random indices below `limit`.
 fn indices(n: usize, limit: usize, stream: u64) -> Vec<u32> {
-    let unit = |i: u64| seed::unit(seed::mix(i ^ (stream << 40)));
+    let unit = |i: u64| seed::unit_interval(seed::mix(i ^ (stream << 40)));
     (0..n as u64).map(|i| (unit(i) * limit as f64) as u32).collect()
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CheckResult`")]
+pub type Finding = CheckResult;

@@ -1,11 +1,11 @@
 //! Compares whole models on GPU and CPU: the loss, gradient and logits of one batch.
 
-use super::super::device::Device;
+use super::super::device::CudaDevice;
 use super::super::placement::{Placement, Precision};
-use super::{Finding, error, finding, indices, limit, numbers};
+use super::{CheckResult, error, finding, indices, limit, numbers};
 use crate::{EngineError, Model};
-use data::{Batch, DataInfo, Inputs};
-use spec::{ModelSpec, Stem};
+use data::{Batch, BatchInputs, DataInfo};
+use spec::{ModelSpec, ResnetStem};
 use std::sync::Arc;
 
 fn cases() -> Vec<(&'static str, ModelSpec, DataInfo)> {
@@ -22,15 +22,15 @@ fn cases() -> Vec<(&'static str, ModelSpec, DataInfo)> {
             ModelSpec::Prompted { padding: 2, base: Box::new(ModelSpec::Cnn {}) },
             images(3, 9, 6),
         ),
-        ("resnet18-gn", ModelSpec::Resnet18Gn { stem: Stem::Cifar }, images(3, 7, 9)),
-        ("resnet18-gn, imagenet", ModelSpec::Resnet18Gn { stem: Stem::Imagenet }, images(1, 33, 35)),
+        ("resnet18-gn", ModelSpec::Resnet18Gn { stem: ResnetStem::Cifar }, images(3, 7, 9)),
+        ("resnet18-gn, imagenet", ModelSpec::Resnet18Gn { stem: ResnetStem::Imagenet }, images(1, 33, 35)),
         ("char-lstm", ModelSpec::CharLstm { embedding: 3, hidden: 5, layers: 2 }, text.clone()),
         ("char-gpt", ModelSpec::CharGpt { width: 6, heads: 2, layers: 2 }, text),
     ]
 }
 
 fn batch(info: &DataInfo, size: usize) -> Batch {
-    let dense = |n: usize| Inputs::Dense(numbers(size * n, 21));
+    let dense = |n: usize| BatchInputs::Dense(numbers(size * n, 21));
     let (inputs, classes, positions) = match *info {
         DataInfo::Images { channels, height, width, classes } => {
             (dense(channels * height * width), classes, 1)
@@ -39,7 +39,7 @@ fn batch(info: &DataInfo, size: usize) -> Batch {
         // Regression models run only on the CPU.
         DataInfo::Quantity { dimension } => (dense(dimension), 1, 1),
         DataInfo::Text { vocabulary, sequence } => {
-            (Inputs::Tokens(indices(size * sequence, vocabulary, 22)), vocabulary, sequence)
+            (BatchInputs::Tokens(indices(size * sequence, vocabulary, 22)), vocabulary, sequence)
         }
     };
     Batch { size, inputs, labels: indices(size * positions, classes, 23) }
@@ -48,7 +48,7 @@ fn batch(info: &DataInfo, size: usize) -> Batch {
 /// Returns the largest relative error of the loss, gradient and logits. Fails if the prediction counts
 /// differ.
 fn worst(cpu: &Model, gpu: &Model, batch: &Batch) -> Result<f64, EngineError> {
-    let w = cpu.initial(9);
+    let w = cpu.initial_weights(9);
     let mut want = vec![0.0; w.len()];
     let mut got = vec![f32::NAN; w.len()];
     let outcome = cpu.gradient(&w, batch, &mut want)?;
@@ -68,12 +68,12 @@ fn worst(cpu: &Model, gpu: &Model, batch: &Batch) -> Result<f64, EngineError> {
 }
 
 /// Checks all models.
-pub(super) fn check(device: &Arc<Device>, precision: Precision, tell: &mut dyn FnMut(Finding)) {
+pub(super) fn check(device: &Arc<CudaDevice>, precision: Precision, tell: &mut dyn FnMut(CheckResult)) {
     let placement = Placement::on(device, precision);
     for (name, spec, info) in cases() {
         for size in [1, 7] {
             let compared = Model::new(&spec, &info).and_then(|cpu| {
-                let gpu = Model::new(&spec, &info)?.placed(&placement);
+                let gpu = Model::new(&spec, &info)?.with_placement(&placement);
                 worst(&cpu, &gpu, &batch(&info, size))
             });
             // Rounding errors from reduced precision accumulate through the layers.

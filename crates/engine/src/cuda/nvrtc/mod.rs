@@ -13,7 +13,7 @@ use std::ptr::{null, null_mut};
 
 /// A file of kernels, compiled as one module.
 #[derive(Debug, Clone, Copy)]
-pub struct Source {
+pub struct KernelSource {
     /// The file's name.
     pub name: &'static str,
     /// CUDA C++ source, which must not `#include` any file.
@@ -21,7 +21,7 @@ pub struct Source {
 }
 
 #[cfg(test)]
-impl Source {
+impl KernelSource {
     /// Iterates over the kernel names, which follow `extern "C" __global__ void ` and any launch bounds.
     pub(super) fn kernels(&self) -> impl Iterator<Item = &'static str> {
         self.text.split("extern \"C\" __global__ void ").skip(1).map(|rest| {
@@ -38,7 +38,7 @@ pub(super) const OPTIONS: [&str; 2] = ["--std=c++17", "--fmad=false"];
 
 /// The loaded NVRTC library.
 #[derive(Debug)]
-pub struct Compiler {
+pub struct KernelCompiler {
     library: Library,
     path: PathBuf,
     version: (u32, u32),
@@ -49,7 +49,7 @@ type Size = unsafe extern "C" fn(Program, *mut usize) -> c_int;
 type Text = unsafe extern "C" fn(Program, *mut c_char) -> c_int;
 
 #[allow(unsafe_code, reason = "a C library: signatures are those of nvrtc.h of CUDA 12 and 13")]
-impl Compiler {
+impl KernelCompiler {
     /// Loads the library.
     ///
     /// # Errors
@@ -87,7 +87,7 @@ impl Compiler {
     ///
     /// # Errors
     /// The compiler's log.
-    pub fn compile(&self, source: &Source, major: u32, minor: u32) -> Result<Vec<u8>, DeviceError> {
+    pub fn compile(&self, source: &KernelSource, major: u32, minor: u32) -> Result<Vec<u8>, DeviceError> {
         let architecture = format!("--gpu-architecture=sm_{major}{minor}");
         let options = [OPTIONS.as_slice(), &[&architecture]].concat();
         let options: Vec<CString> = options.into_iter().map(text).collect::<Result<_, _>>()?;
@@ -111,7 +111,7 @@ impl Compiler {
         Err(DeviceError::Compiler(format!("{} for sm_{major}{minor}: error {code}\n{log}", source.name)))
     }
 
-    fn program(&self, source: &Source) -> Result<Open<'_>, DeviceError> {
+    fn program(&self, source: &KernelSource) -> Result<ProgramHandle<'_>, DeviceError> {
         type Create = unsafe extern "C" fn(
             *mut Program,
             *const c_char,
@@ -132,10 +132,10 @@ impl Compiler {
         if code != 0 {
             return Err(DeviceError::Compiler(format!("NVRTC: error {code}")));
         }
-        Ok(Open { compiler: self, program, _strings: [body, name] })
+        Ok(ProgramHandle { compiler: self, program, _strings: [body, name] })
     }
 
-    fn read(&self, program: &Open<'_>, size: &[u8], bytes: &[u8]) -> Result<Vec<u8>, DeviceError> {
+    fn read(&self, program: &ProgramHandle<'_>, size: &[u8], bytes: &[u8]) -> Result<Vec<u8>, DeviceError> {
         let mut length = 0;
         // SAFETY: as in nvrtc.h; the buffer has the size that NVRTC itself gave.
         unsafe {
@@ -156,15 +156,15 @@ impl Compiler {
 }
 
 /// An NVRTC program handle, which is destroyed on drop.
-struct Open<'a> {
-    compiler: &'a Compiler,
+struct ProgramHandle<'a> {
+    compiler: &'a KernelCompiler,
     program: Program,
     /// The source and its name, which the program may refer to.
     _strings: [CString; 2],
 }
 
 #[allow(unsafe_code, reason = "a C library")]
-impl Drop for Open<'_> {
+impl Drop for ProgramHandle<'_> {
     fn drop(&mut self) {
         type Destroy = unsafe extern "C" fn(*mut Program) -> c_int;
         // SAFETY: as in nvrtc.h; the program is destroyed once.
@@ -179,6 +179,16 @@ impl Drop for Open<'_> {
 fn text(text: &str) -> Result<CString, DeviceError> {
     CString::new(text).map_err(|_| DeviceError::Compiler("a source or an option holds a zero byte".into()))
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `KernelSource`")]
+pub type Source = KernelSource;
+
+#[doc(hidden)]
+#[deprecated(note = "use `KernelCompiler`")]
+pub type Compiler = KernelCompiler;
 
 #[cfg(test)]
 mod tests;

@@ -4,12 +4,12 @@
 //! `libnvrtc.so.*`. Without it the test says that it was skipped; where `STARLING_NVRTC_NEEDED` is set,
 //! as in continuous integration, it fails instead.
 
-use crate::cuda::lane::KERNELS;
-use crate::cuda::nvrtc::{Compiler, Source};
+use crate::cuda::nvrtc::{KernelCompiler, KernelSource};
+use crate::cuda::stream_lane::KERNELS;
 
 #[test]
 fn every_kernel_compiles_for_two_generations() {
-    let compiler = match Compiler::open() {
+    let compiler = match KernelCompiler::open() {
         Ok(compiler) => compiler,
         Err(reason) => {
             assert!(std::env::var_os("STARLING_NVRTC_NEEDED").is_none(), "{reason}");
@@ -27,7 +27,7 @@ fn every_kernel_compiles_for_two_generations() {
             assert!(found, "{name} is not in the code for {major}.{minor}");
         }
     }
-    let wrong = Source { name: "wrong.cu", text: "extern \"C\" __global__ void f() { no }" };
+    let wrong = KernelSource { name: "wrong.cu", text: "extern \"C\" __global__ void f() { no }" };
     let log = compiler.compile(&wrong, 8, 0).unwrap_err().to_string();
     assert!(log.contains("wrong.cu") && log.contains("no"), "{log}");
 }

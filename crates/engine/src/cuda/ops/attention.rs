@@ -1,7 +1,7 @@
 //! Causal self-attention on packed queries, keys and values.
 
-use super::super::array::Array;
-use super::super::lane::{Arg, Lane, args};
+use super::super::array::DeviceArray;
+use super::super::stream_lane::{KernelArg, StreamLane, args};
 use super::{THREADS, gradient_of};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
@@ -13,12 +13,12 @@ const TILE: usize = 16;
 pub(crate) struct Attention {
     heads: usize,
     /// The attention weights `[batch, heads, length, length]`, saved for the backward pass.
-    weights: Option<Array>,
+    weights: Option<DeviceArray>,
 }
 
 /// The dimensions of an attention operation.
 #[derive(Clone, Copy)]
-struct Sizes {
+struct AttentionDims {
     batch: usize,
     heads: usize,
     length: usize,
@@ -26,7 +26,7 @@ struct Sizes {
     head: usize,
 }
 
-impl Sizes {
+impl AttentionDims {
     fn new(packed: &Tensor, heads: usize) -> Result<Self> {
         let [batch, length, packed] = packed.dims()?;
         if !packed.is_multiple_of(3 * heads) {
@@ -40,21 +40,35 @@ impl Sizes {
     }
 
     /// Computes `out = factor · a bᵀ` on and below the diagonal.
-    fn products(self, lane: &Lane, a: Side<'_>, b: Side<'_>, out: &Array, factor: f32) -> Result<()> {
+    fn products(
+        self,
+        lane: &StreamLane,
+        a: StridedMatrix<'_>,
+        b: StridedMatrix<'_>,
+        out: &DeviceArray,
+        factor: f32,
+    ) -> Result<()> {
         let tiles = self.length.div_ceil(TILE);
-        let sizes = [self.heads, self.length, self.head, a.stride, b.stride].map(Arg::from);
-        let places = [a.start(), b.start(), Arg::from(out)];
+        let sizes = [self.heads, self.length, self.head, a.stride, b.stride].map(KernelArg::from);
+        let places = [a.start(), b.start(), KernelArg::from(out)];
         let arguments = [places.as_slice(), &sizes, args![factor, tiles]].concat();
-        lane.grid("attention_products", tiles * tiles, self.batch * self.heads, &arguments)
+        lane.launch_grid("attention_products", tiles * tiles, self.batch * self.heads, &arguments)
     }
 
     /// Computes weighted sums of the rows of `a`. `kernel` takes the weights from either the rows or the
     /// columns of `m`.
-    fn mix(self, lane: &Lane, kernel: &'static str, m: &Array, a: Side<'_>, out: Side<'_>) -> Result<()> {
+    fn mix(
+        self,
+        lane: &StreamLane,
+        kernel: &'static str,
+        m: &DeviceArray,
+        a: StridedMatrix<'_>,
+        out: StridedMatrix<'_>,
+    ) -> Result<()> {
         let blocks = (self.length * self.head).div_ceil(THREADS);
-        let sizes = [self.heads, self.length, self.head, a.stride, out.stride].map(Arg::from);
+        let sizes = [self.heads, self.length, self.head, a.stride, out.stride].map(KernelArg::from);
         let arguments = [args![m].as_slice(), &[a.start(), out.start()], &sizes].concat();
-        lane.grid(kernel, blocks, self.batch * self.heads, &arguments)
+        lane.launch_grid(kernel, blocks, self.batch * self.heads, &arguments)
     }
 
     /// Returns the number of blocks for a softmax with one warp per row.
@@ -65,20 +79,20 @@ impl Sizes {
 
 /// A strided matrix inside an array. It starts at element `offset`, and its rows are `stride` elements apart.
 #[derive(Clone, Copy)]
-struct Side<'a> {
-    array: &'a Array,
+struct StridedMatrix<'a> {
+    array: &'a DeviceArray,
     offset: usize,
     stride: usize,
 }
 
-impl Side<'_> {
-    fn start(self) -> Arg {
-        Arg::Pointer(self.array.pointer() + 4 * self.offset as u64)
+impl StridedMatrix<'_> {
+    fn start(self) -> KernelArg {
+        KernelArg::Pointer(self.array.pointer() + 4 * self.offset as u64)
     }
 }
 
-fn side(array: &Array, offset: usize, stride: usize) -> Side<'_> {
-    Side { array, offset, stride }
+fn side(array: &DeviceArray, offset: usize, stride: usize) -> StridedMatrix<'_> {
+    StridedMatrix { array, offset, stride }
 }
 
 impl Attention {
@@ -89,7 +103,7 @@ impl Attention {
 
 impl Operation for Attention {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        let s = Sizes::new(inputs[0], self.heads)?;
+        let s = AttentionDims::new(inputs[0], self.heads)?;
         let x = inputs[0].array()?;
         let lane = x.lane();
         let row = 3 * s.width;
@@ -98,14 +112,14 @@ impl Operation for Attention {
         let [q, k, v] = [0, s.width, 2 * s.width].map(|at| side(x, at, row));
         s.products(lane, q, k, &weights, s.scale())?;
         let rows = s.batch * s.heads * s.length;
-        lane.grid("attention_softmax", s.softmax_blocks(), 1, args![&weights, rows, s.length])?;
+        lane.launch_grid("attention_softmax", s.softmax_blocks(), 1, args![&weights, rows, s.length])?;
         s.mix(lane, "attention_rows", &weights, v, side(&y, 0, s.width))?;
         self.weights = Some(weights);
         Ok(Tensor::device(y, &[s.batch, s.length, s.width]))
     }
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
-        let s = Sizes::new(&inputs[0], self.heads)?;
+        let s = AttentionDims::new(&inputs[0], self.heads)?;
         let Some(weights) = &self.weights else { bail!("attention: backward before forward") };
         let x = inputs[0].array()?;
         let dx = gradient_of(&inputs[0])?;
@@ -119,7 +133,7 @@ impl Operation for Attention {
         s.products(lane, dy, v, &scores, 1.0)?;
         let rows = s.batch * s.heads * s.length;
         let sizes = args![&scores, weights, rows, s.length, s.scale()];
-        lane.grid("attention_softmax_back", s.softmax_blocks(), 1, sizes)?;
+        lane.launch_grid("attention_softmax_back", s.softmax_blocks(), 1, sizes)?;
         s.mix(lane, "attention_rows", &scores, k, dq)?;
         s.mix(lane, "attention_columns", &scores, q, dk)?;
         Ok(vec![Some(Tensor::device(dx, inputs[0].shape()))])

@@ -1,11 +1,11 @@
 //! Convolution on the GPU, as one matrix product of the filters with the im2col matrix of the whole batch.
 
-use super::super::array::Array;
-use super::super::lane::{Arg, Lane, args};
+use super::super::array::DeviceArray;
+use super::super::matmul::{MatrixOperand, StridedBatch};
 use super::super::placement::Precision;
-use super::super::product::{Factor, StridedBatch};
-use super::{THREADS, factor, finish, gradient_of, slopes, sum_segments};
-use crate::ops::patches::{Geometry, Window};
+use super::super::stream_lane::{KernelArg, StreamLane, args};
+use super::{THREADS, finish, gradient_of, product_operand, relu_backward, sum_segments};
+use crate::ops::patches::{ConvGeometry, SlidingWindow};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 use std::sync::Arc;
@@ -22,14 +22,14 @@ const WINDOWS: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct Conv {
-    window: Window,
+    window: SlidingWindow,
     relu: bool,
     /// The im2col matrix `[channels · side², batch · places]`, saved for the backward pass.
-    windows: Option<Array>,
+    windows: Option<DeviceArray>,
 }
 
 /// The dimensions of a batch's im2col matrix.
-struct Layout {
+struct Im2colShape {
     /// Number of rows. `padded` includes the rows of zero padding.
     patch: usize,
     padded: usize,
@@ -37,8 +37,8 @@ struct Layout {
     places: usize,
 }
 
-impl Layout {
-    fn new(g: &Geometry, precision: Precision) -> Self {
+impl Im2colShape {
+    fn new(g: &ConvGeometry, precision: Precision) -> Self {
         let patch = g.patch();
         let places = g.batch * g.places();
         // Tensor cores are slow if the inner dimension is unaligned.
@@ -48,21 +48,21 @@ impl Layout {
 }
 
 impl Conv {
-    pub(crate) fn new(window: Window, relu: bool) -> Self {
+    pub(crate) fn new(window: SlidingWindow, relu: bool) -> Self {
         Self { window, relu, windows: None }
     }
 
     /// Returns whether this is a 1×1 convolution whose im2col matrix is the input itself.
     fn is_product(&self) -> bool {
-        let Window { side, stride, padding } = self.window;
+        let SlidingWindow { side, stride, padding } = self.window;
         side == 1 && stride == 1 && padding == 0
     }
 
-    fn windows(&self, g: &Geometry, x: &Array) -> Result<Array> {
+    fn windows(&self, g: &ConvGeometry, x: &DeviceArray) -> Result<DeviceArray> {
         let lane = x.lane();
-        let Layout { patch, padded, places } = Layout::new(g, lane.precision());
+        let Im2colShape { patch, padded, places } = Im2colShape::new(g, lane.precision());
         if self.is_product() {
-            return factor(x);
+            return product_operand(x);
         }
         let (out, kernel) = match lane.precision() {
             Precision::Bf16 => (lane.scratch::<u16>(padded * places)?, "im2col_narrow"),
@@ -71,25 +71,25 @@ impl Conv {
         let step = if g.columns.is_multiple_of(4) { 4 } else { 1 };
         let blocks = (places / step).div_ceil(THREADS).clamp(1, 1_024);
         let arguments = [args![x, &out, g.channels].as_slice(), &sizes(g)].concat();
-        lane.grid(kernel, blocks, g.channels * g.window.side + padded - patch, &arguments)?;
+        lane.launch_grid(kernel, blocks, g.channels * g.window.side + padded - patch, &arguments)?;
         Ok(out)
     }
 
     /// Multiplies the filters by the im2col matrix, giving `[filters, batch · places]`. Saves that matrix for
     /// the backward pass.
-    fn product(&mut self, g: &Geometry, x: &Tensor, weight: &Tensor) -> Result<Array> {
+    fn product(&mut self, g: &ConvGeometry, x: &Tensor, weight: &Tensor) -> Result<DeviceArray> {
         let windows = self.windows(g, x.array()?)?;
         let lane = windows.lane();
-        let Layout { patch, padded, places } = Layout::new(g, lane.precision());
-        let mut w = factor(weight.array()?)?;
+        let Im2colShape { patch, padded, places } = Im2colShape::new(g, lane.precision());
+        let mut w = product_operand(weight.array()?)?;
         let depth = if self.is_product() { patch } else { padded };
         if depth > patch {
             w = widened(lane, &w, g.filters, patch, depth)?;
         }
         let y = lane.scratch::<f32>(g.filters * places)?;
-        let left = Factor::rows(&w, depth);
-        let right = Factor::rows(&windows, places);
-        lane.product([g.filters, places, depth], left, right, Factor::rows(&y, places), false)?;
+        let left = MatrixOperand::rows(&w, depth);
+        let right = MatrixOperand::rows(&windows, places);
+        lane.product([g.filters, places, depth], left, right, MatrixOperand::rows(&y, places), false)?;
         self.windows = weight.tracked().then(|| windows.clone());
         Ok(y)
     }
@@ -98,10 +98,10 @@ impl Conv {
     /// precision.
     fn product_back(
         &self,
-        g: &Geometry,
+        g: &ConvGeometry,
         x: &Tensor,
         weight: &Tensor,
-        dy: &Array,
+        dy: &DeviceArray,
     ) -> Result<[Option<Tensor>; 2]> {
         let Some(windows) = &self.windows else { bail!("convolution: backward before forward") };
         let dw = gradient_of(weight)?;
@@ -110,41 +110,60 @@ impl Conv {
         if !x.tracked() {
             return Ok([None, dw]);
         }
-        let w = factor(weight.array()?)?;
+        let w = product_operand(weight.array()?)?;
         Ok([Some(Tensor::device(self.collect(g, &w, dy, x)?, x.shape())), dw])
     }
 
     /// Computes the gradient of the filters. It is a small matrix of long sums, so the sums are split into
     /// parts.
-    fn filters_back(&self, g: &Geometry, dy: &Array, windows: &Array, dw: &Array) -> Result<()> {
+    fn filters_back(
+        &self,
+        g: &ConvGeometry,
+        dy: &DeviceArray,
+        windows: &DeviceArray,
+        dw: &DeviceArray,
+    ) -> Result<()> {
         let lane = dy.lane();
-        let Layout { patch, padded, places } = Layout::new(g, lane.precision());
-        let left = Factor::rows(dy, places);
-        let right = Factor::columns(windows, places);
+        let Im2colShape { patch, padded, places } = Im2colShape::new(g, lane.precision());
+        let left = MatrixOperand::rows(dy, places);
+        let right = MatrixOperand::columns(windows, places);
         let width = if self.is_product() { patch } else { padded };
         let parts = parts_of(places, g.filters * width);
         if parts == 1 {
-            return lane.product([g.filters, patch, places], left, right, Factor::rows(dw, patch), false);
+            return lane.product(
+                [g.filters, patch, places],
+                left,
+                right,
+                MatrixOperand::rows(dw, patch),
+                false,
+            );
         }
         let depth = places / parts;
         let size = g.filters * width;
         let partial = lane.scratch::<f32>(parts * size)?;
-        let to = Factor::rows(&partial, width);
+        let to = MatrixOperand::rows(&partial, width);
         let batch = StridedBatch { count: parts, apart: [depth, depth, size] };
         lane.products([g.filters, width, depth], left, right, to, false, batch)?;
         let sizes = args![&partial, dw, dw.len(), parts, patch, width, size];
-        lane.grid("sum_parts", dw.len().div_ceil(32), 1, sizes)
+        lane.launch_grid("sum_parts", dw.len().div_ceil(32), 1, sizes)
     }
 
     /// Computes the gradient of the input by col2im.
-    fn collect(&self, g: &Geometry, weight: &Array, dy: &Array, x: &Tensor) -> Result<Array> {
+    fn collect(
+        &self,
+        g: &ConvGeometry,
+        weight: &DeviceArray,
+        dy: &DeviceArray,
+        x: &Tensor,
+    ) -> Result<DeviceArray> {
         let lane = dy.lane();
         let n = g.batch * g.places();
         let dx = gradient_of(x)?;
-        let left = Factor::columns(weight, g.patch());
-        let right = Factor::rows(dy, n);
-        let product =
-            |to: &Array| lane.product([g.patch(), n, g.filters], left, right, Factor::rows(to, n), false);
+        let left = MatrixOperand::columns(weight, g.patch());
+        let right = MatrixOperand::rows(dy, n);
+        let product = |to: &DeviceArray| {
+            lane.product([g.patch(), n, g.filters], left, right, MatrixOperand::rows(to, n), false)
+        };
         if self.is_product() {
             product(&dx)?;
             return Ok(dx);
@@ -153,7 +172,7 @@ impl Conv {
         let length = g.patch() * n;
         let windows = if narrow { lane.scratch::<u16>(length)? } else { lane.scratch::<f32>(length)? };
         product(&windows)?;
-        let Window { side, stride, padding } = g.window;
+        let SlidingWindow { side, stride, padding } = g.window;
         let kernel = planes_kernel(side, narrow);
         let threads = g.height * g.columns / 4;
         // The specialised kernel also requires that the windows of a row span the whole input row.
@@ -163,12 +182,12 @@ impl Conv {
             let own = THREADS / threads;
             let shape = args![g.batch, g.height, g.width, g.rows, g.columns, padding];
             let arguments = [args![&windows, &dx, planes, own].as_slice(), shape].concat();
-            lane.grid(kernel, planes.div_ceil(own), 1, &arguments)?;
+            lane.launch_grid(kernel, planes.div_ceil(own), 1, &arguments)?;
             return Ok(dx);
         }
         let kernel = if narrow { "col2im_narrow" } else { "col2im_wide" };
         let places = args![&windows, &dx, dx.len()];
-        lane.each(kernel, dx.len(), &[places.as_slice(), &sizes(g)].concat())?;
+        lane.launch_elementwise(kernel, dx.len(), &[places.as_slice(), &sizes(g)].concat())?;
         Ok(dx)
     }
 }
@@ -196,26 +215,32 @@ fn planes_kernel(side: usize, narrow: bool) -> Option<&'static str> {
 }
 
 /// Pads rows of `width` elements with zeros to `stride` elements.
-fn widened(lane: &Arc<Lane>, x: &Array, rows: usize, width: usize, stride: usize) -> Result<Array> {
+fn widened(
+    lane: &Arc<StreamLane>,
+    x: &DeviceArray,
+    rows: usize,
+    width: usize,
+    stride: usize,
+) -> Result<DeviceArray> {
     let n = rows * stride;
     let (out, kernel) = match x.size() {
         2 => (lane.scratch::<u16>(n)?, "pad_narrow"),
         _ => (lane.scratch::<f32>(n)?, "pad_wide"),
     };
-    lane.each(kernel, n, args![x, &out, n, width, stride])?;
+    lane.launch_elementwise(kernel, n, args![x, &out, n, width, stride])?;
     Ok(out)
 }
 
-fn sizes(g: &Geometry) -> [Arg; 8] {
-    let Window { side, stride, padding } = g.window;
-    [g.batch, g.height, g.width, g.rows, g.columns, side, stride, padding].map(Arg::from)
+fn sizes(g: &ConvGeometry) -> [KernelArg; 8] {
+    let SlidingWindow { side, stride, padding } = g.window;
+    [g.batch, g.height, g.width, g.rows, g.columns, side, stride, padding].map(KernelArg::from)
 }
 
 impl Operation for Conv {
     fn forward(&mut self, operands: &[&Tensor]) -> Result<Tensor> {
         let x = operands[0];
         let weight = operands[1];
-        let g = Geometry::new(self.window, x, weight)?;
+        let g = ConvGeometry::new(self.window, x, weight)?;
         let y = self.product(&g, x, weight)?;
         let inner = g.batch * g.places();
         finish(&y, operands.get(2).copied(), inner, g.filters, self.relu, None)?;
@@ -230,9 +255,9 @@ impl Operation for Conv {
     ) -> Result<Vec<Option<Tensor>>> {
         let x = &operands[0];
         let weight = &operands[1];
-        let g = Geometry::new(self.window, x, weight)?;
+        let g = ConvGeometry::new(self.window, x, weight)?;
         let rectified = if self.relu { Some(result.array()?) } else { None };
-        let (wide, dy) = slopes(gradient.array()?, rectified)?;
+        let (wide, dy) = relu_backward(gradient.array()?, rectified)?;
         drop(gradient);
         let mut gradients = Vec::from(self.product_back(&g, x, weight, &dy)?);
         if let Some(bias) = operands.get(2) {
@@ -246,26 +271,26 @@ impl Operation for Conv {
 
 /// Fused convolution, ReLU and max pooling with non-overlapping windows.
 #[derive(Debug)]
-pub(crate) struct Pooled {
+pub(crate) struct PooledConv {
     conv: Conv,
     side: usize,
     /// The position of the maximum within each pooling window.
-    chosen: Option<Array>,
+    chosen: Option<DeviceArray>,
 }
 
-impl Pooled {
+impl PooledConv {
     /// Returns `None` if the pooling windows overlap, are padded or have a side of 16 or more.
-    pub(crate) fn new(window: Window, pool: Window) -> Option<Self> {
+    pub(crate) fn new(window: SlidingWindow, pool: SlidingWindow) -> Option<Self> {
         let apart = pool.side == pool.stride && pool.padding == 0 && pool.side < 16;
         apart.then(|| Self { conv: Conv::new(window, true), side: pool.side, chosen: None })
     }
 }
 
-impl Operation for Pooled {
+impl Operation for PooledConv {
     fn forward(&mut self, operands: &[&Tensor]) -> Result<Tensor> {
         let x = operands[0];
         let weight = operands[1];
-        let g = Geometry::new(self.conv.window, x, weight)?;
+        let g = ConvGeometry::new(self.conv.window, x, weight)?;
         let side = self.side;
         let rows = g.rows / self.side;
         let columns = g.columns / self.side;
@@ -279,7 +304,7 @@ impl Operation for Pooled {
         let y = lane.scratch::<f32>(n)?;
         let chosen = lane.scratch::<u8>(n)?;
         let sizes = args![&from, bias, &y, &chosen, n, g.batch, g.rows, g.columns, rows, columns, side];
-        lane.each("relu_pool", n, sizes)?;
+        lane.launch_elementwise("relu_pool", n, sizes)?;
         self.chosen = Some(chosen);
         Ok(Tensor::device(y, &[g.batch, rows, columns, g.filters]))
     }
@@ -287,7 +312,7 @@ impl Operation for Pooled {
     fn backward(&self, operands: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let x = &operands[0];
         let weight = &operands[1];
-        let g = Geometry::new(self.conv.window, x, weight)?;
+        let g = ConvGeometry::new(self.conv.window, x, weight)?;
         let side = self.side;
         let rows = g.rows / self.side;
         let columns = g.columns / self.side;
@@ -303,8 +328,8 @@ impl Operation for Pooled {
         let partial = lane.scratch::<f32>(g.filters * parts)?;
         let from = gradient.array()?;
         let shape = [g.batch, g.rows, g.columns, rows, columns, side];
-        let arguments = [args![from, chosen, &dy, &partial].as_slice(), &shape.map(Arg::from)].concat();
-        lane.grid(kernel, parts, g.filters, &arguments)?;
+        let arguments = [args![from, chosen, &dy, &partial].as_slice(), &shape.map(KernelArg::from)].concat();
+        lane.launch_grid(kernel, parts, g.filters, &arguments)?;
         drop(gradient);
         let mut gradients = Vec::from(self.conv.product_back(&g, x, weight, &dy)?);
         if let Some(bias) = operands.get(2) {

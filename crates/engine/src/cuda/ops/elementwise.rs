@@ -1,7 +1,7 @@
 //! GELU, residual sums, and the sum of two gradients.
 
-use super::super::lane::args;
-use super::{gradient_of, slopes, sum_columns};
+use super::super::stream_lane::args;
+use super::{gradient_of, relu_backward, sum_columns};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 
@@ -12,14 +12,14 @@ impl Operation for Gelu {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let x = inputs[0].array()?;
         let y = x.lane().scratch::<f32>(x.len())?;
-        x.lane().each("gelu", x.len(), args![x, &y, x.len()])?;
+        x.lane().launch_elementwise("gelu", x.len(), args![x, &y, x.len()])?;
         Ok(Tensor::device(y, inputs[0].shape()))
     }
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let dx = gradient_of(&inputs[0])?;
         let places = args![inputs[0].array()?, gradient.array()?, &dx, dx.len()];
-        dx.lane().each("gelu_back", dx.len(), places)?;
+        dx.lane().launch_elementwise("gelu_back", dx.len(), places)?;
         Ok(vec![Some(Tensor::device(dx, inputs[0].shape()))])
     }
 }
@@ -45,7 +45,7 @@ impl Operation for Sum {
         let b = &inputs[1];
         let rectified = if self.relu { Some(result.array()?) } else { None };
         let da = match rectified {
-            Some(_) => Tensor::device(slopes(gradient.array()?, rectified)?.0, a.shape()),
+            Some(_) => Tensor::device(relu_backward(gradient.array()?, rectified)?.0, a.shape()),
             None => gradient,
         };
         if !b.tracked() {
@@ -66,6 +66,6 @@ impl Operation for Sum {
 pub(crate) fn added(a: &Tensor, b: &Tensor, relu: bool) -> Result<Tensor> {
     let x = a.array()?;
     let y = x.lane().scratch::<f32>(x.len())?;
-    x.lane().each("sum_act", x.len(), args![x, b.array()?, &y, x.len(), b.len(), relu])?;
+    x.lane().launch_elementwise("sum_act", x.len(), args![x, b.array()?, &y, x.len(), b.len(), relu])?;
     Ok(Tensor::device(y, a.shape()))
 }

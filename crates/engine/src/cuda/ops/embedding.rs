@@ -1,20 +1,20 @@
 //! Embedding lookup on the GPU.
 
-use super::super::array::Array;
-use super::super::lane::args;
+use super::super::array::DeviceArray;
+use super::super::stream_lane::args;
 use super::{gradient_of, sum_columns};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Embedding {
-    rows: Array,
+    rows: DeviceArray,
     length: usize,
 }
 
 impl Embedding {
     /// Creates a lookup of the token ids in `rows`, which form sequences of `length`.
-    pub(crate) fn new(rows: Array, length: usize) -> Self {
+    pub(crate) fn new(rows: DeviceArray, length: usize) -> Self {
         Self { rows, length }
     }
 }
@@ -28,7 +28,11 @@ impl Operation for Embedding {
         let [_, width] = inputs[0].dims()?;
         let table = inputs[0].array()?;
         let y = table.lane().scratch::<f32>(self.rows.len() * width)?;
-        table.lane().each("embedding", y.len(), args![table, &self.rows, &y, y.len(), width])?;
+        table.lane().launch_elementwise(
+            "embedding",
+            y.len(),
+            args![table, &self.rows, &y, y.len(), width],
+        )?;
         Ok(Tensor::device(y, &[self.rows.len() / self.length, self.length, width]))
     }
 
@@ -40,10 +44,10 @@ impl Operation for Embedding {
         let parts = (count / 64).clamp(1, 32);
         let dy = gradient.array()?;
         if parts == 1 {
-            lane.grid("embedding_back", n, 1, args![dy, &self.rows, &d, count, width])?;
+            lane.launch_grid("embedding_back", n, 1, args![dy, &self.rows, &d, count, width])?;
         } else {
             let partial = lane.scratch::<f32>(parts * n * width)?;
-            lane.grid("embedding_back", n, parts, args![dy, &self.rows, &partial, count, width])?;
+            lane.launch_grid("embedding_back", n, parts, args![dy, &self.rows, &partial, count, width])?;
             sum_columns(lane, &partial, &d, parts, n * width)?;
         }
         Ok(vec![Some(Tensor::device(d, inputs[0].shape()))])

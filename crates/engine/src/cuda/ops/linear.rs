@@ -1,8 +1,8 @@
 //! Fully connected layer.
 
-use super::super::array::Array;
-use super::super::product::Factor;
-use super::{factor, finish, gradient_of, slopes, sum_columns, twin};
+use super::super::array::DeviceArray;
+use super::super::matmul::MatrixOperand;
+use super::{bf16_scratch, finish, gradient_of, product_operand, relu_backward, sum_columns};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 
@@ -11,7 +11,7 @@ use crate::tensor::{Result, Tensor, bail};
 pub(crate) struct Linear {
     pub(crate) relu: bool,
     /// The input in the product's precision, saved for the backward pass.
-    x: Option<Array>,
+    x: Option<DeviceArray>,
 }
 
 impl Linear {
@@ -31,14 +31,14 @@ impl Operation for Linear {
             _ => bail!("linear: input {:?} does not end in {inputs}", x.shape()),
         }
         let rows = x.len() / inputs;
-        let x = factor(x.array()?)?;
-        let w = factor(weight.array()?)?;
+        let x = product_operand(x.array()?)?;
+        let w = product_operand(weight.array()?)?;
         let y = x.lane().scratch::<f32>(rows * outputs)?;
-        let left = Factor::rows(&x, inputs);
-        let right = Factor::columns(&w, inputs);
-        x.lane().product([rows, outputs, inputs], left, right, Factor::rows(&y, outputs), false)?;
+        let left = MatrixOperand::rows(&x, inputs);
+        let right = MatrixOperand::columns(&w, inputs);
+        x.lane().product([rows, outputs, inputs], left, right, MatrixOperand::rows(&y, outputs), false)?;
         // A ReLU output feeds another layer, so write its bfloat16 copy now.
-        let narrow = if self.relu { twin(x.lane(), y.len())? } else { None };
+        let narrow = if self.relu { bf16_scratch(x.lane(), y.len())? } else { None };
         finish(&y, operands.get(2).copied(), 1, outputs, self.relu, narrow.as_ref())?;
         self.x = Some(x);
         Ok(Tensor::device(y.with_leaf(None, narrow), &shape))
@@ -55,23 +55,23 @@ impl Operation for Linear {
         let [outputs, inputs] = weight.dims()?;
         let rows = x.len() / inputs;
         let rectified = if self.relu { Some(result.array()?) } else { None };
-        let (wide, dy) = slopes(gradient.array()?, rectified)?;
+        let (wide, dy) = relu_backward(gradient.array()?, rectified)?;
         let lane = dy.lane();
         let Some(kept) = &self.x else { bail!("linear: backward before forward") };
 
         let mut gradients = vec![None];
         if x.tracked() {
             let dx = gradient_of(x)?;
-            let w = factor(weight.array()?)?;
-            let left = Factor::rows(&dy, outputs);
-            let right = Factor::rows(&w, inputs);
-            lane.product([rows, inputs, outputs], left, right, Factor::rows(&dx, inputs), false)?;
+            let w = product_operand(weight.array()?)?;
+            let left = MatrixOperand::rows(&dy, outputs);
+            let right = MatrixOperand::rows(&w, inputs);
+            lane.product([rows, inputs, outputs], left, right, MatrixOperand::rows(&dx, inputs), false)?;
             gradients[0] = Some(Tensor::device(dx, x.shape()));
         }
         let dw = gradient_of(weight)?;
-        let left = Factor::columns(&dy, outputs);
-        let right = Factor::rows(kept, inputs);
-        lane.product([outputs, inputs, rows], left, right, Factor::rows(&dw, inputs), false)?;
+        let left = MatrixOperand::columns(&dy, outputs);
+        let right = MatrixOperand::rows(kept, inputs);
+        lane.product([outputs, inputs, rows], left, right, MatrixOperand::rows(&dw, inputs), false)?;
         gradients.push(Some(Tensor::device(dw, weight.shape())));
         if let Some(bias) = operands.get(2) {
             let db = gradient_of(bias)?;

@@ -1,16 +1,16 @@
 //! The recurrent part of an LSTM layer. Each time step is one matrix product and one kernel.
 
-use super::super::array::Array;
-use super::super::lane::args;
-use super::super::product::Factor;
-use super::{factor, gradient_of, sum_columns};
+use super::super::array::DeviceArray;
+use super::super::matmul::MatrixOperand;
+use super::super::stream_lane::args;
+use super::{gradient_of, product_operand, sum_columns};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 
 #[derive(Debug, Default)]
 pub(crate) struct Recurrence {
     /// Activated gates `[b, t, 4h]` and cells `[b, t, h]`.
-    memory: Option<(Array, Array)>,
+    memory: Option<(DeviceArray, DeviceArray)>,
 }
 
 fn sizes(projected: &Tensor, weight: &Tensor) -> Result<[usize; 3]> {
@@ -30,15 +30,19 @@ impl Operation for Recurrence {
         let w = weight.array()?;
         let lane = x.lane();
         let gates = lane.scratch::<f32>(x.len())?;
-        lane.each("bias_act", x.len(), args![x, &gates, None, bias.array()?, x.len(), 1, 4 * h, false])?;
+        lane.launch_elementwise(
+            "bias_act",
+            x.len(),
+            args![x, &gates, None, bias.array()?, x.len(), 1, 4 * h, false],
+        )?;
         let [cells, hidden] = [lane.scratch::<f32>(b * t * h)?, lane.scratch::<f32>(b * t * h)?];
         for step in 0..t {
             if step > 0 {
-                let before = Factor::rows(&hidden, t * h).from((step - 1) * h);
-                let to = Factor::rows(&gates, t * 4 * h).from(step * 4 * h);
-                lane.product([b, 4 * h, h], before, Factor::columns(w, h), to, true)?;
+                let before = MatrixOperand::rows(&hidden, t * h).from((step - 1) * h);
+                let to = MatrixOperand::rows(&gates, t * 4 * h).from(step * 4 * h);
+                lane.product([b, 4 * h, h], before, MatrixOperand::columns(w, h), to, true)?;
             }
-            lane.each("lstm_step", b * h, args![&gates, &cells, &hidden, b, t, h, step])?;
+            lane.launch_elementwise("lstm_step", b * h, args![&gates, &cells, &hidden, b, t, h, step])?;
         }
         self.memory = Some((gates, cells));
         Ok(Tensor::device(hidden, &[b, t, h]))
@@ -55,20 +59,26 @@ impl Operation for Recurrence {
         let [next, carried] = [lane.scratch::<f32>(b * h)?, lane.scratch::<f32>(b * h)?];
         for step in (0..t).rev() {
             let places = args![gates, cells, above, &next, &carried, &slopes, b, t, h, step];
-            lane.each("lstm_step_back", b * h, places)?;
+            lane.launch_elementwise("lstm_step_back", b * h, places)?;
             if step > 0 {
-                let from = Factor::rows(&slopes, t * 4 * h).from(step * 4 * h);
-                lane.product([b, h, 4 * h], from, Factor::rows(w, h), Factor::rows(&next, h), false)?;
+                let from = MatrixOperand::rows(&slopes, t * 4 * h).from(step * 4 * h);
+                lane.product(
+                    [b, h, 4 * h],
+                    from,
+                    MatrixOperand::rows(w, h),
+                    MatrixOperand::rows(&next, h),
+                    false,
+                )?;
             }
         }
         let late = lane.scratch::<f32>(b * t * h)?;
-        lane.each("lstm_late", late.len(), args![result.array()?, &late, late.len(), t, h])?;
+        lane.launch_elementwise("lstm_late", late.len(), args![result.array()?, &late, late.len(), t, h])?;
         let [dw, db] = [gradient_of(weight)?, gradient_of(bias)?];
-        let left = factor(&slopes)?;
-        let right = factor(&late)?;
-        let left = Factor::columns(&left, 4 * h);
-        let right = Factor::rows(&right, h);
-        lane.product([4 * h, h, b * t], left, right, Factor::rows(&dw, h), false)?;
+        let left = product_operand(&slopes)?;
+        let right = product_operand(&late)?;
+        let left = MatrixOperand::columns(&left, 4 * h);
+        let right = MatrixOperand::rows(&right, h);
+        lane.product([4 * h, h, b * t], left, right, MatrixOperand::rows(&dw, h), false)?;
         sum_columns(lane, &slopes, &db, b * t, 4 * h)?;
         Ok(vec![
             Some(Tensor::device(slopes, projected.shape())),

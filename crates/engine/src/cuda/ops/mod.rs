@@ -9,22 +9,22 @@ pub(crate) mod attention;
 pub(crate) mod conv;
 pub(crate) mod elementwise;
 pub(crate) mod embedding;
-pub(crate) mod frame;
 pub(crate) mod linear;
 pub(crate) mod loss;
 pub(crate) mod lstm;
 pub(crate) mod norm;
 pub(crate) mod pool;
+pub(crate) mod prompt_border;
 
-use super::array::Array;
-use super::lane::{Lane, THREADS, args};
+use super::array::DeviceArray;
 use super::placement::Precision;
+use super::stream_lane::{StreamLane, THREADS, args};
 use crate::tensor::{Result, Tensor};
 use std::sync::Arc;
 
 /// Returns the array for the gradient of `tensor`: its slice of the flat gradient if it is a parameter, or
 /// else scratch memory.
-fn gradient_of(tensor: &Tensor) -> Result<Array> {
+fn gradient_of(tensor: &Tensor) -> Result<DeviceArray> {
     let array = tensor.array()?;
     match array.gradient() {
         Some(place) => Ok(place.clone()),
@@ -33,22 +33,22 @@ fn gradient_of(tensor: &Tensor) -> Result<Array> {
 }
 
 /// Returns `array` in the precision used for matrix products, converting it to bfloat16 if necessary.
-fn factor(array: &Array) -> Result<Array> {
+fn product_operand(array: &DeviceArray) -> Result<DeviceArray> {
     let lane = array.lane();
     if lane.precision() != Precision::Bf16 {
         return Ok(array.clone());
     }
-    if let Some(narrow) = array.narrow() {
+    if let Some(narrow) = array.bf16_copy() {
         return Ok(narrow.clone());
     }
     let narrow = lane.scratch::<u16>(array.len())?;
-    lane.each("narrow_all", array.len(), args![array, &narrow, array.len()])?;
+    lane.launch_elementwise("narrow_all", array.len(), args![array, &narrow, array.len()])?;
     Ok(narrow)
 }
 
 /// Backpropagates `gradient` through the ReLU whose output was `result`, if any. Returns it both in f32 and
 /// in the product's precision.
-fn slopes(gradient: &Array, result: Option<&Array>) -> Result<(Array, Array)> {
+fn relu_backward(gradient: &DeviceArray, result: Option<&DeviceArray>) -> Result<(DeviceArray, DeviceArray)> {
     let lane = gradient.lane();
     let n = gradient.len();
     let narrow = match lane.precision() {
@@ -58,7 +58,7 @@ fn slopes(gradient: &Array, result: Option<&Array>) -> Result<(Array, Array)> {
     let wide = if result.is_some() { Some(lane.scratch::<f32>(n)?) } else { None };
     if wide.is_some() || narrow.is_some() {
         let places = args![gradient, result, wide.as_ref(), narrow.as_ref(), n];
-        lane.each("relu_back", n, places)?;
+        lane.launch_elementwise("relu_back", n, places)?;
     }
     let wide = wide.unwrap_or_else(|| gradient.clone());
     let factor = narrow.unwrap_or_else(|| wide.clone());
@@ -71,7 +71,13 @@ fn lanes(length: usize) -> usize {
 }
 
 /// Sums each of `segments` consecutive runs of `length` values into `out`.
-fn sum_segments(lane: &Arc<Lane>, x: &Array, out: &Array, segments: usize, length: usize) -> Result<()> {
+fn sum_segments(
+    lane: &Arc<StreamLane>,
+    x: &DeviceArray,
+    out: &DeviceArray,
+    segments: usize,
+    length: usize,
+) -> Result<()> {
     let parts = (length / 2_048).clamp(1, 64);
     if parts == 1 {
         return segments_of(lane, x, out, segments, length, 1);
@@ -82,16 +88,16 @@ fn sum_segments(lane: &Arc<Lane>, x: &Array, out: &Array, segments: usize, lengt
 }
 
 fn segments_of(
-    lane: &Arc<Lane>,
-    x: &Array,
-    out: &Array,
+    lane: &Arc<StreamLane>,
+    x: &DeviceArray,
+    out: &DeviceArray,
     segments: usize,
     length: usize,
     parts: usize,
 ) -> Result<()> {
     let lanes = lanes(length / parts);
     let blocks = segments.div_ceil(THREADS / lanes);
-    lane.grid("sum_segments", blocks, parts, args![x, out, segments, length, lanes])
+    lane.launch_grid("sum_segments", blocks, parts, args![x, out, segments, length, lanes])
 }
 
 /// Returns the number of parts that a column sum over `rows` rows is split into.
@@ -100,35 +106,41 @@ fn parts(rows: usize) -> usize {
 }
 
 /// Sums each column of a `rows` × `width` matrix into `out`.
-fn sum_columns(lane: &Arc<Lane>, x: &Array, out: &Array, rows: usize, width: usize) -> Result<()> {
+fn sum_columns(
+    lane: &Arc<StreamLane>,
+    x: &DeviceArray,
+    out: &DeviceArray,
+    rows: usize,
+    width: usize,
+) -> Result<()> {
     let parts = parts(rows);
     let columns = width.div_ceil(32);
     if parts == 1 {
-        return lane.grid("sum_columns", columns, 1, args![x, out, rows, width]);
+        return lane.launch_grid("sum_columns", columns, 1, args![x, out, rows, width]);
     }
     let partial = lane.scratch::<f32>(parts * width)?;
-    lane.grid("sum_columns", columns, parts, args![x, &partial, rows, width])?;
-    lane.grid("sum_columns", columns, 1, args![&partial, out, parts, width])
+    lane.launch_grid("sum_columns", columns, parts, args![x, &partial, rows, width])?;
+    lane.launch_grid("sum_columns", columns, 1, args![&partial, out, parts, width])
 }
 
 /// Adds the bias to `y` in place, applies an optional ReLU and copies the result to `narrow`. Element i uses
 /// bias `i / inner % width`. `y` must not be shared yet.
 fn finish(
-    y: &Array,
+    y: &DeviceArray,
     bias: Option<&Tensor>,
     inner: usize,
     width: usize,
     relu: bool,
-    narrow: Option<&Array>,
+    narrow: Option<&DeviceArray>,
 ) -> Result<()> {
     let bias = bias.map(Tensor::array).transpose()?;
     if bias.is_none() && !relu && narrow.is_none() {
         return Ok(());
     }
-    y.lane().each("bias_act", y.len(), args![y, y, narrow, bias, y.len(), inner, width, relu])
+    y.lane().launch_elementwise("bias_act", y.len(), args![y, y, narrow, bias, y.len(), inner, width, relu])
 }
 
 /// Allocates a bfloat16 copy of `n` values, if products use bfloat16.
-fn twin(lane: &Arc<Lane>, n: usize) -> Result<Option<Array>> {
+fn bf16_scratch(lane: &Arc<StreamLane>, n: usize) -> Result<Option<DeviceArray>> {
     (lane.precision() == Precision::Bf16).then(|| lane.scratch::<u16>(n)).transpose()
 }

@@ -1,7 +1,7 @@
 //! Group and layer normalisation.
 
-use super::super::array::Array;
-use super::super::lane::args;
+use super::super::array::DeviceArray;
+use super::super::stream_lane::args;
 use super::{THREADS, gradient_of, lanes, parts, sum_columns, sum_segments};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
@@ -11,7 +11,7 @@ pub(crate) struct GroupNorm {
     groups: usize,
     relu: bool,
     /// Mean and inverse deviation `[batch, groups]`.
-    statistics: Option<(Array, Array)>,
+    statistics: Option<(DeviceArray, DeviceArray)>,
 }
 
 impl GroupNorm {
@@ -37,9 +37,9 @@ impl Operation for GroupNorm {
         let [means, squares] = [lane.scratch::<f32>(c * batch)?, lane.scratch::<f32>(c * batch)?];
         let lanes = lanes(inner);
         let blocks = (c * batch).div_ceil(THREADS / lanes);
-        lane.grid("plane_moments", blocks, 1, args![x, &means, &squares, c * batch, inner, lanes])?;
+        lane.launch_grid("plane_moments", blocks, 1, args![x, &means, &squares, c * batch, inner, lanes])?;
         let places = args![&means, &squares, &mean, &inverse, c, batch, inner];
-        lane.grid("group_moments", self.groups, batch, places)?;
+        lane.launch_grid("group_moments", self.groups, batch, places)?;
         let factors = args![
             x,
             &y,
@@ -54,7 +54,7 @@ impl Operation for GroupNorm {
             self.groups,
             self.relu
         ];
-        lane.each("group_norm", x.len(), factors)?;
+        lane.launch_elementwise("group_norm", x.len(), factors)?;
         self.statistics = Some((mean, inverse));
         Ok(Tensor::device(y, shape))
     }
@@ -72,7 +72,7 @@ impl Operation for GroupNorm {
         let [plain, scaled] = [lane.scratch::<f32>(c * batch)?, lane.scratch::<f32>(c * batch)?];
         let lanes = lanes(inner);
         let sizes = args![x, dy, y, mean, inverse, &plain, &scaled, c, batch, inner, groups, lanes];
-        lane.grid("group_sums", (c * batch).div_ceil(THREADS / lanes), 1, sizes)?;
+        lane.launch_grid("group_sums", (c * batch).div_ceil(THREADS / lanes), 1, sizes)?;
         let [dw, db] = [gradient_of(weight)?, gradient_of(bias)?];
         sum_segments(lane, &scaled, &dw, c, batch)?;
         sum_segments(lane, &plain, &db, c, batch)?;
@@ -81,11 +81,11 @@ impl Operation for GroupNorm {
                 [lane.scratch::<f32>(batch * groups)?, lane.scratch::<f32>(batch * groups)?];
             let w = weight.array()?;
             let sizes = args![&plain, &scaled, w, &first, &second, c, batch, inner];
-            lane.grid("group_totals", groups, batch, sizes)?;
+            lane.launch_grid("group_totals", groups, batch, sizes)?;
             let dx = gradient_of(input)?;
             let n = x.len();
             let sizes = args![x, dy, y, &dx, mean, inverse, &first, &second, w, n, c, batch, inner, groups];
-            lane.each("group_norm_back", n, sizes)?;
+            lane.launch_elementwise("group_norm_back", n, sizes)?;
             Some(Tensor::device(dx, input.shape()))
         } else {
             None
@@ -97,7 +97,7 @@ impl Operation for GroupNorm {
 #[derive(Debug, Default)]
 pub(crate) struct LayerNorm {
     /// Mean and inverse deviation of each row.
-    statistics: Option<(Array, Array)>,
+    statistics: Option<(DeviceArray, DeviceArray)>,
 }
 
 impl Operation for LayerNorm {
@@ -111,7 +111,7 @@ impl Operation for LayerNorm {
         let y = lane.scratch::<f32>(x.len())?;
         let [mean, inverse] = [lane.scratch::<f32>(rows)?, lane.scratch::<f32>(rows)?];
         let sizes = args![x, &y, &mean, &inverse, weight.array()?, bias.array()?, rows, width, lanes];
-        lane.grid("layer_norm", rows.div_ceil(THREADS / lanes), 1, sizes)?;
+        lane.launch_grid("layer_norm", rows.div_ceil(THREADS / lanes), 1, sizes)?;
         self.statistics = Some((mean, inverse));
         Ok(Tensor::device(y, input.shape()))
     }
@@ -127,7 +127,7 @@ impl Operation for LayerNorm {
         let lanes = lanes(width);
         let dx = gradient_of(input)?;
         let sizes = args![x, dy, &dx, mean, inverse, weight.array()?, rows, width, lanes];
-        lane.grid("layer_norm_back", rows.div_ceil(THREADS / lanes), 1, sizes)?;
+        lane.launch_grid("layer_norm_back", rows.div_ceil(THREADS / lanes), 1, sizes)?;
         let [dw, db] = [gradient_of(weight)?, gradient_of(bias)?];
         let parts = parts(rows);
         let [pw, pb] = match parts {
@@ -135,7 +135,7 @@ impl Operation for LayerNorm {
             _ => [lane.scratch::<f32>(parts * width)?, lane.scratch::<f32>(parts * width)?],
         };
         let sizes = args![x, dy, mean, inverse, &pw, &pb, rows, width];
-        lane.grid("layer_norm_columns", width.div_ceil(32), parts, sizes)?;
+        lane.launch_grid("layer_norm_columns", width.div_ceil(32), parts, sizes)?;
         if parts > 1 {
             sum_columns(lane, &pw, &dw, parts, width)?;
             sum_columns(lane, &pb, &db, parts, width)?;

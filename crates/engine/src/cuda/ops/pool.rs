@@ -1,21 +1,21 @@
 //! Max pooling, global average pooling and flattening on the GPU.
 
-use super::super::array::Array;
-use super::super::lane::args;
-use super::{gradient_of, twin};
-use crate::ops::patches::Window;
+use super::super::array::DeviceArray;
+use super::super::stream_lane::args;
+use super::{bf16_scratch, gradient_of};
+use crate::ops::patches::SlidingWindow;
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 
 #[derive(Debug)]
 pub(crate) struct MaxPool {
-    window: Window,
+    window: SlidingWindow,
     /// The position of the maximum within each window.
-    chosen: Option<Array>,
+    chosen: Option<DeviceArray>,
 }
 
 impl MaxPool {
-    pub(crate) fn new(window: Window) -> Self {
+    pub(crate) fn new(window: SlidingWindow) -> Self {
         Self { window, chosen: None }
     }
 
@@ -35,9 +35,9 @@ impl Operation for MaxPool {
         let n = batch * rows * columns * c;
         let y = x.lane().scratch::<f32>(n)?;
         let chosen = x.lane().scratch::<u8>(n)?;
-        let Window { side, stride, padding } = self.window;
+        let SlidingWindow { side, stride, padding } = self.window;
         let sizes = args![x, &y, &chosen, n, height, width, rows, columns, side, stride, padding];
-        x.lane().each("max_pool", n, sizes)?;
+        x.lane().launch_elementwise("max_pool", n, sizes)?;
         self.chosen = Some(chosen);
         Ok(Tensor::device(y, &[batch, rows, columns, c]))
     }
@@ -48,10 +48,10 @@ impl Operation for MaxPool {
         let (rows, columns) = self.places(height, width)?;
         let Some(chosen) = &self.chosen else { bail!("maximum: backward before forward") };
         let dx = gradient_of(x)?;
-        let Window { side, stride, padding } = self.window;
+        let SlidingWindow { side, stride, padding } = self.window;
         let dy = gradient.array()?;
         let sizes = args![dy, chosen, &dx, dx.len(), height, width, rows, columns, side, stride, padding];
-        dx.lane().each("max_pool_back", dx.len(), sizes)?;
+        dx.lane().launch_elementwise("max_pool_back", dx.len(), sizes)?;
         Ok(vec![Some(Tensor::device(dx, x.shape()))])
     }
 }
@@ -65,7 +65,11 @@ impl Operation for GlobalMean {
         let x = inputs[0].array()?;
         let inner = height * width;
         let y = x.lane().scratch::<f32>(batch * c)?;
-        x.lane().each("global_mean", y.len(), args![x, &y, y.len(), c, batch, inner, 1.0 / inner as f32])?;
+        x.lane().launch_elementwise(
+            "global_mean",
+            y.len(),
+            args![x, &y, y.len(), c, batch, inner, 1.0 / inner as f32],
+        )?;
         Ok(Tensor::device(y, &[batch, c]))
     }
 
@@ -74,7 +78,7 @@ impl Operation for GlobalMean {
         let dx = gradient_of(&inputs[0])?;
         let inner = height * width;
         let sizes = args![gradient.array()?, &dx, dx.len(), c, batch, inner, 1.0 / inner as f32];
-        dx.lane().each("global_mean_back", dx.len(), sizes)?;
+        dx.lane().launch_elementwise("global_mean_back", dx.len(), sizes)?;
         Ok(vec![Some(Tensor::device(dx, inputs[0].shape()))])
     }
 }
@@ -88,9 +92,9 @@ impl Operation for Flatten {
         let [batch, height, width, c] = inputs[0].dims()?;
         let x = inputs[0].array()?;
         let y = x.lane().scratch::<f32>(x.len())?;
-        let narrow = twin(x.lane(), x.len())?;
+        let narrow = bf16_scratch(x.lane(), x.len())?;
         let sizes = args![x, &y, narrow.as_ref(), y.len(), c, batch, height * width];
-        x.lane().each("swap_outer", y.len(), sizes)?;
+        x.lane().launch_elementwise("swap_outer", y.len(), sizes)?;
         Ok(Tensor::device(y.with_leaf(None, narrow), &[batch, height * width * c]))
     }
 
@@ -98,7 +102,7 @@ impl Operation for Flatten {
         let [batch, height, width, c] = inputs[0].dims()?;
         let dx = gradient_of(&inputs[0])?;
         let sizes = args![gradient.array()?, &dx, None, dx.len(), batch, c, height * width];
-        dx.lane().each("swap_outer", dx.len(), sizes)?;
+        dx.lane().launch_elementwise("swap_outer", dx.len(), sizes)?;
         Ok(vec![Some(Tensor::device(dx, inputs[0].shape()))])
     }
 }

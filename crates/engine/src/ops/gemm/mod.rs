@@ -8,21 +8,21 @@
 
 #![allow(clippy::needless_pass_by_value, reason = "a destination is consumed: it is written")]
 
-mod near;
-mod order;
+mod column_prefetch;
+mod loop_order;
 mod pack;
+mod pack_left;
 mod sparse;
 mod tile;
 mod transpose;
-mod upcoming;
 mod vector;
 
+pub(crate) use column_prefetch::PrefetchColumns;
 pub(crate) use sparse::SparseProduct;
-pub(crate) use upcoming::Upcoming;
 
-use crate::buffer::Buffer;
+use crate::buffer::PooledBuffer;
 use std::ops::Range;
-use tile::{BEST, Kernel, Starts, Tile};
+use tile::{BEST, MicroKernel, TileArgs, TileRowOffsets};
 
 /// Maximum depth (inner dimension) of one pass, chosen so that a panel stays in cache.
 const DEPTH: usize = 512;
@@ -30,25 +30,25 @@ const DEPTH: usize = 512;
 const BLOCK: usize = 64 * 1_024;
 
 /// Returns the name of the instruction set that matrix products use on this CPU.
-pub fn instructions() -> &'static str {
+pub fn gemm_instruction_set() -> &'static str {
     BEST.name
 }
 
 /// A read-only matrix inside a slice: element `(i, j)` lies at `i · row + j · column`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Matrix<'a> {
+pub(crate) struct MatrixView<'a> {
     data: &'a [f32],
     row: usize,
     column: usize,
 }
 
-impl<'a> Matrix<'a> {
+impl<'a> MatrixView<'a> {
     /// Creates a row-major matrix whose rows are `stride` elements apart.
     pub(crate) fn rows(data: &'a [f32], stride: usize) -> Self {
         Self { data, row: stride, column: 1 }
     }
 
-    /// The transpose of [`Matrix::rows`].
+    /// The transpose of [`MatrixView::rows`].
     pub(crate) fn columns(data: &'a [f32], stride: usize) -> Self {
         Self { data, row: 1, column: stride }
     }
@@ -63,7 +63,7 @@ impl<'a> Matrix<'a> {
 
 /// The output matrix of a product, with rows `stride` elements apart.
 #[derive(Debug)]
-pub(crate) struct Target<'a> {
+pub(crate) struct OutputMatrix<'a> {
     data: &'a mut [f32],
     stride: usize,
     add: bool,
@@ -71,7 +71,7 @@ pub(crate) struct Target<'a> {
     bias: Option<&'a [f32]>,
 }
 
-impl<'a> Target<'a> {
+impl<'a> OutputMatrix<'a> {
     /// Creates an output that the product overwrites.
     pub(crate) fn replace(data: &'a mut [f32], stride: usize) -> Self {
         Self { data, stride, add: false, bias: None }
@@ -88,10 +88,10 @@ impl<'a> Target<'a> {
     }
 
     /// Returns the output for one block of the depth. Every block after the first accumulates.
-    fn part(&mut self, is_first: bool) -> Target<'_> {
+    fn part(&mut self, is_first: bool) -> OutputMatrix<'_> {
         let add = self.add || !is_first;
         let bias = self.bias.filter(|_| is_first);
-        Target { data: &mut *self.data, stride: self.stride, add, bias }
+        OutputMatrix { data: &mut *self.data, stride: self.stride, add, bias }
     }
 
     /// Returns pointers to a tile's output and to the values added to it, with the row stride of the latter.
@@ -112,7 +112,7 @@ impl<'a> Target<'a> {
 
 /// The row offsets of a left operand.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Rows<'a> {
+pub(crate) enum RowOffsets<'a> {
     /// Rows at equal distances.
     Every { count: usize, distance: usize },
     /// Rows at these offsets.
@@ -122,9 +122,9 @@ pub(crate) enum Rows<'a> {
 /// A left operand whose rows may overlap and consist of several segments. Element `(i, s · run + p)` is at
 /// `row i + segment s + p · column`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Left<'a> {
+pub(crate) struct SegmentedMatrix<'a> {
     pub(crate) data: &'a [f32],
-    pub(crate) rows: Rows<'a>,
+    pub(crate) rows: RowOffsets<'a>,
     pub(crate) column: usize,
     pub(crate) run: usize,
     pub(crate) segments: &'a [usize],
@@ -132,30 +132,30 @@ pub(crate) struct Left<'a> {
 
 /// A right operand packed in the order in which the kernel reads it.
 #[derive(Debug)]
-pub(crate) struct Packed {
-    values: Buffer,
+pub(crate) struct PackedMatrix {
+    values: PooledBuffer,
     /// The depth of each consecutive block. Every block spans all columns.
     blocks: Vec<usize>,
     columns: usize,
 }
 
-impl Packed {
+impl PackedMatrix {
     /// Packs a `depth × columns` matrix in blocks of equal depth.
-    pub(crate) fn new(matrix: Matrix<'_>, depth: usize, columns: usize) -> Self {
+    pub(crate) fn new(matrix: MatrixView<'_>, depth: usize, columns: usize) -> Self {
         let count = depth.div_ceil(DEPTH);
         let blocks = (0..count).map(|i| depth * (i + 1) / count - depth * i / count).collect();
         Self::in_blocks(*BEST, matrix, columns, blocks)
     }
 
     /// Packs a matrix in blocks of these depths.
-    pub(crate) fn by_blocks(matrix: Matrix<'_>, columns: usize, blocks: Vec<usize>) -> Self {
+    pub(crate) fn by_blocks(matrix: MatrixView<'_>, columns: usize, blocks: Vec<usize>) -> Self {
         Self::in_blocks(*BEST, matrix, columns, blocks)
     }
 
-    fn in_blocks(kernel: Kernel, matrix: Matrix<'_>, columns: usize, blocks: Vec<usize>) -> Self {
+    fn in_blocks(kernel: MicroKernel, matrix: MatrixView<'_>, columns: usize, blocks: Vec<usize>) -> Self {
         let depth = blocks.iter().sum();
         matrix.check("right", depth, columns);
-        let mut values = Buffer::any(pack::packed_length(kernel, depth, columns));
+        let mut values = PooledBuffer::uninitialised(pack::packed_length(kernel, depth, columns));
         let mut rest = &mut values[..];
         let mut first = 0;
         for &block in &blocks {
@@ -166,7 +166,7 @@ impl Packed {
         Self { values, blocks, columns }
     }
 
-    fn block(&self, kernel: Kernel, index: usize) -> &[f32] {
+    fn block(&self, kernel: MicroKernel, index: usize) -> &[f32] {
         let before = self.blocks[..index].iter().sum();
         let start = pack::packed_length(kernel, before, self.columns);
         &self.values[start..start + pack::packed_length(kernel, self.blocks[index], self.columns)]
@@ -177,11 +177,17 @@ impl Packed {
 ///
 /// # Panics
 /// If a slice is too short for its matrix.
-pub(crate) fn product(size: [usize; 3], c: Target<'_>, a: Matrix<'_>, b: Matrix<'_>) {
+pub(crate) fn product(size: [usize; 3], c: OutputMatrix<'_>, a: MatrixView<'_>, b: MatrixView<'_>) {
     product_with(*BEST, size, c, a, b);
 }
 
-fn product_with(kernel: Kernel, [m, n, k]: [usize; 3], c: Target<'_>, a: Matrix<'_>, b: Matrix<'_>) {
+fn product_with(
+    kernel: MicroKernel,
+    [m, n, k]: [usize; 3],
+    c: OutputMatrix<'_>,
+    a: MatrixView<'_>,
+    b: MatrixView<'_>,
+) {
     if k == 0 && (!c.add || c.bias.is_some()) {
         for row in (0..m).map(|i| i * c.stride) {
             match c.bias {
@@ -191,11 +197,11 @@ fn product_with(kernel: Kernel, [m, n, k]: [usize; 3], c: Target<'_>, a: Matrix<
         }
         return;
     }
-    order::product(kernel, [m, n, k], c, a, b);
+    loop_order::product(kernel, [m, n, k], c, a, b);
 }
 
 /// Like [`product`], with a right operand that is already packed.
-pub(crate) fn product_packed(m: usize, mut c: Target<'_>, a: Matrix<'_>, b: &Packed) {
+pub(crate) fn product_packed(m: usize, mut c: OutputMatrix<'_>, a: MatrixView<'_>, b: &PackedMatrix) {
     let mut first = 0;
     for (index, &depth) in b.blocks.iter().enumerate() {
         let target = c.part(index == 0);
@@ -205,7 +211,11 @@ pub(crate) fn product_packed(m: usize, mut c: Target<'_>, a: Matrix<'_>, b: &Pac
 }
 
 /// Like [`product`], with a segmented left operand. Block `i` of `b` is multiplied by `pieces(i)`.
-pub(crate) fn product_pieces<'a>(mut c: Target<'_>, pieces: impl Fn(usize) -> Left<'a>, b: &Packed) {
+pub(crate) fn product_pieces<'a>(
+    mut c: OutputMatrix<'_>,
+    pieces: impl Fn(usize) -> SegmentedMatrix<'a>,
+    b: &PackedMatrix,
+) {
     for index in 0..b.blocks.len() {
         let target = c.part(index == 0);
         multiply(*BEST, target, pieces(index), b.block(*BEST, index), b.columns);
@@ -218,35 +228,41 @@ pub(crate) fn panel_width() -> usize {
 }
 
 /// Like [`product`], with a right operand that is one row-major panel of [`panel_width`] columns.
-pub(crate) fn product_panel(c: Target<'_>, left: Left<'_>, panel: &[f32]) {
+pub(crate) fn product_panel(c: OutputMatrix<'_>, left: SegmentedMatrix<'_>, panel: &[f32]) {
     multiply(*BEST, c, left, panel, panel_width());
 }
 
 /// Like [`multiply`], for the first `m` rows and the `depth` range of an ordinary matrix.
 fn multiply_plain(
-    kernel: Kernel,
-    c: Target<'_>,
-    a: Matrix<'_>,
+    kernel: MicroKernel,
+    c: OutputMatrix<'_>,
+    a: MatrixView<'_>,
     m: usize,
     depth: Range<usize>,
     panels: &[f32],
     n: usize,
 ) {
-    if near::pays(a, n) {
-        return near::multiply(kernel, c, a, m, depth, panels, n);
+    if pack_left::is_worthwhile(a, n) {
+        return pack_left::multiply(kernel, c, a, m, depth, panels, n);
     }
-    let rows = Rows::Every { count: m, distance: a.row };
+    let rows = RowOffsets::Every { count: m, distance: a.row };
     let segments = &[depth.start * a.column];
-    let left = Left { data: a.data, rows, column: a.column, run: depth.len(), segments };
+    let left = SegmentedMatrix { data: a.data, rows, column: a.column, run: depth.len(), segments };
     multiply(kernel, c, left, panels, n);
 }
 
 /// Computes all tiles for one block of the depth.
 #[allow(unsafe_code, reason = "the kernel takes pointers; every bound is checked here")]
-fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n: usize) {
+fn multiply(
+    kernel: MicroKernel,
+    mut c: OutputMatrix<'_>,
+    left: SegmentedMatrix<'_>,
+    panels: &[f32],
+    n: usize,
+) {
     let (m, furthest) = match left.rows {
-        Rows::Every { count, distance } => (count, count.saturating_sub(1) * distance),
-        Rows::At(offsets) => (offsets.len(), offsets.iter().copied().max().unwrap_or(0)),
+        RowOffsets::Every { count, distance } => (count, count.saturating_sub(1) * distance),
+        RowOffsets::At(offsets) => (offsets.len(), offsets.iter().copied().max().unwrap_or(0)),
     };
     let depth = left.run * left.segments.len();
     if m == 0 || n == 0 || depth == 0 {
@@ -263,11 +279,13 @@ fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n
         for (first, used, _) in pack::panels(kernel, n) {
             for rows in tiles.clone() {
                 let (offset, starts) = match left.rows {
-                    Rows::Every { distance, .. } => (rows.start * distance, Starts::Every(distance)),
-                    Rows::At(offsets) => (0, Starts::At(offsets[rows.clone()].as_ptr())),
+                    RowOffsets::Every { distance, .. } => {
+                        (rows.start * distance, TileRowOffsets::Every(distance))
+                    }
+                    RowOffsets::At(offsets) => (0, TileRowOffsets::At(offsets[rows.clone()].as_ptr())),
                 };
                 let (result, base, base_stride) = c.place(rows.start, first);
-                let tile = Tile {
+                let tile = TileArgs {
                     left: left.data[offset..].as_ptr(),
                     starts,
                     rows: rows.len(),
@@ -290,6 +308,14 @@ fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n
             }
         }
     }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `gemm_instruction_set`")]
+pub fn instructions() -> &'static str {
+    gemm_instruction_set()
 }
 
 #[cfg(test)]
@@ -318,10 +344,13 @@ mod tests {
                 }
                 for kernel in tile::available() {
                     let mut c = start.clone();
-                    let target =
-                        if add { Target::add(&mut c, n + 2) } else { Target::replace(&mut c, n + 2) };
-                    let left = if ta { Matrix::columns(&a, m) } else { Matrix::rows(&a, k) };
-                    let right = if tb { Matrix::columns(&b, k) } else { Matrix::rows(&b, n) };
+                    let target = if add {
+                        OutputMatrix::add(&mut c, n + 2)
+                    } else {
+                        OutputMatrix::replace(&mut c, n + 2)
+                    };
+                    let left = if ta { MatrixView::columns(&a, m) } else { MatrixView::rows(&a, k) };
+                    let right = if tb { MatrixView::columns(&b, k) } else { MatrixView::rows(&b, n) };
                     product_with(kernel, [m, n, k], target, left, right);
                     assert_close(&c, &want, 1e-5);
                 }
@@ -332,10 +361,15 @@ mod tests {
     #[test]
     fn nothing_to_sum_gives_zero() {
         let mut c = [1.0; 4];
-        product([2, 2, 0], Target::replace(&mut c, 2), Matrix::rows(&[], 0), Matrix::rows(&[], 2));
+        product(
+            [2, 2, 0],
+            OutputMatrix::replace(&mut c, 2),
+            MatrixView::rows(&[], 0),
+            MatrixView::rows(&[], 2),
+        );
         assert_eq!(c, [0.0; 4]);
-        let biased = Target::biased(&mut c, 2, &[1.0, 2.0]);
-        product([2, 2, 0], biased, Matrix::rows(&[], 0), Matrix::rows(&[], 2));
+        let biased = OutputMatrix::biased(&mut c, 2, &[1.0, 2.0]);
+        product([2, 2, 0], biased, MatrixView::rows(&[], 0), MatrixView::rows(&[], 2));
         assert_eq!(c, [1.0, 2.0, 1.0, 2.0]);
     }
 
@@ -345,9 +379,9 @@ mod tests {
         let mut c = [0.0; 4];
         product(
             [2, 2, 2],
-            Target::replace(&mut c, 2),
-            Matrix::rows(&[0.0; 3], 2),
-            Matrix::rows(&[0.0; 4], 2),
+            OutputMatrix::replace(&mut c, 2),
+            MatrixView::rows(&[0.0; 3], 2),
+            MatrixView::rows(&[0.0; 4], 2),
         );
     }
 }

@@ -3,8 +3,8 @@
 //! A panel is two registers wide, or one if that is enough for the last columns. It is stored row by row, so
 //! the kernel reads it sequentially. Results for padding columns are never stored.
 
-use super::Matrix;
-use super::tile::Kernel;
+use super::MatrixView;
+use super::tile::MicroKernel;
 use super::transpose::transpose;
 use super::vector::prefetch;
 use crate::buffer::LINE;
@@ -13,12 +13,12 @@ use crate::buffer::LINE;
 const ROWS_AT_ONCE: usize = 8;
 
 /// Returns the packed size of a `depth × n` matrix, in elements.
-pub(super) fn packed_length(kernel: Kernel, depth: usize, n: usize) -> usize {
+pub(super) fn packed_length(kernel: MicroKernel, depth: usize, n: usize) -> usize {
     depth * n.next_multiple_of(kernel.lanes)
 }
 
 /// Iterates over the panels for `n` columns, as (first column, columns in use, width).
-pub(super) fn panels(kernel: Kernel, n: usize) -> impl Iterator<Item = (usize, usize, usize)> {
+pub(super) fn panels(kernel: MicroKernel, n: usize) -> impl Iterator<Item = (usize, usize, usize)> {
     (0..n).step_by(2 * kernel.lanes).map(move |first| {
         let used = (n - first).min(2 * kernel.lanes);
         (first, used, kernel.width(used))
@@ -27,8 +27,8 @@ pub(super) fn panels(kernel: Kernel, n: usize) -> impl Iterator<Item = (usize, u
 
 /// Packs rows `rows` and all `n` columns of `matrix`.
 pub(super) fn pack(
-    kernel: Kernel,
-    matrix: Matrix<'_>,
+    kernel: MicroKernel,
+    matrix: MatrixView<'_>,
     rows: std::ops::Range<usize>,
     n: usize,
     to: &mut [f32],
@@ -48,17 +48,18 @@ pub(super) fn pack(
                 (1, 16) => copy_rows(from, matrix.row, 16, part, 16),
                 (1, 32) => copy_rows(from, matrix.row, 32, part, 32),
                 (1, _) => copy_rows(from, matrix.row, used, part, width),
-                _ => copy_columns(kernel, Matrix { data: from, ..matrix }, used, part, width),
+                _ => copy_columns(kernel, MatrixView { data: from, ..matrix }, used, part, width),
             }
         }
     }
 }
 
 /// Fills a panel with `used` columns of `from`.
-fn copy_columns(kernel: Kernel, from: Matrix<'_>, used: usize, panel: &mut [f32], width: usize) {
+fn copy_columns(kernel: MicroKernel, from: MatrixView<'_>, used: usize, panel: &mut [f32], width: usize) {
     let depth = panel.len() / width;
     for left in (0..used).step_by(kernel.lanes) {
-        let columns = Matrix { data: &from.data[left * from.column..], row: from.column, column: from.row };
+        let columns =
+            MatrixView { data: &from.data[left * from.column..], row: from.column, column: from.row };
         transpose(kernel, columns, kernel.lanes.min(used - left), depth, &mut panel[left..], width);
     }
 }

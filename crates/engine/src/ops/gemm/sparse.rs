@@ -7,9 +7,9 @@
 
 #![allow(unsafe_code, reason = "a matrix kernel; `new` and `multiply` check every bound")]
 
-use super::tile::{BEST, Kernel};
-use super::vector::{Vector, prefetch};
-use crate::buffer::{Buffer, LINE};
+use super::tile::{BEST, MicroKernel};
+use super::vector::{SimdVector, prefetch};
+use crate::buffer::{LINE, PooledBuffer};
 use algorithms::is_finite;
 use simd::vectorised;
 use std::ops::Range;
@@ -38,7 +38,7 @@ pub(crate) struct SparseProduct<'a> {
 
 /// One call of the kernel: a strip of consecutive rows of the result.
 #[derive(Debug)]
-pub(super) struct Strip<'a> {
+pub(super) struct SparseStrip<'a> {
     /// The bit mask of non-zero terms for each row.
     terms: &'a [u64],
     /// The left operand, starting at the first row's coefficient, with row stride `left_stride`.
@@ -76,18 +76,18 @@ impl<'a> SparseProduct<'a> {
         self.multiply(*BEST, rows, to);
     }
 
-    fn multiply(&self, kernel: Kernel, rows: Range<usize>, to: &mut [f32]) {
+    fn multiply(&self, kernel: MicroKernel, rows: Range<usize>, to: &mut [f32]) {
         let Self { left, right, columns, .. } = *self;
         assert_eq!(to.len(), rows.len() * columns, "destination of another size");
         let registers = registers(kernel, columns);
         let width = registers * kernel.lanes;
-        let mut near = Buffer::any(right.len() / columns * width);
+        let mut near = PooledBuffer::uninitialised(right.len() / columns * width);
         // The last strip ends with the row, and may write some columns a second time.
         for first in (0..columns).step_by(width).map(|first| first.min(columns - width)) {
             for (to, from) in near.chunks_exact_mut(width).zip(right.chunks_exact(columns)) {
                 to.copy_from_slice(&from[first..][..width]);
             }
-            let mut strip = Strip {
+            let mut strip = SparseStrip {
                 terms: &self.terms[rows.clone()],
                 left: &left[rows.start..],
                 left_stride: self.terms.len(),
@@ -120,16 +120,16 @@ fn nonzeros(matrix: &[f32], columns: usize) -> Vec<u64> {
 }
 
 /// Returns the strip width in registers: the narrowest that still gives the fewest strips.
-fn registers(kernel: Kernel, columns: usize) -> usize {
+fn registers(kernel: MicroKernel, columns: usize) -> usize {
     let all = columns.div_ceil(kernel.lanes);
     let most = REGISTERS.min(WIDEST / kernel.lanes);
     all.div_ceil(all.div_ceil(most))
 }
 
-/// SAFETY: the contract of `Kernel::strip` must hold, with `N` registers.
+/// SAFETY: the contract of `MicroKernel::strip` must hold, with `N` registers.
 #[inline(always)]
-pub(super) unsafe fn compute<V: Vector, const N: usize>(strip: &mut Strip<'_>) {
-    let Strip { terms, left, left_stride, stride, .. } = *strip;
+pub(super) unsafe fn compute<V: SimdVector, const N: usize>(strip: &mut SparseStrip<'_>) {
+    let SparseStrip { terms, left, left_stride, stride, .. } = *strip;
     let width = N * V::LANES;
     for (i, (&(mut terms), row)) in terms.iter().zip(strip.result.chunks_mut(stride)).enumerate() {
         let row = row[..width].as_mut_ptr();
@@ -156,7 +156,7 @@ pub(super) unsafe fn compute<V: Vector, const N: usize>(strip: &mut Strip<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Matrix, Target, product_with, tile::available};
+    use super::super::{MatrixView, OutputMatrix, product_with, tile::available};
     use super::*;
     use crate::ops::testing::numbers;
 
@@ -174,8 +174,14 @@ mod tests {
             let sparse = SparseProduct::new(&left, &right, [m, n]).unwrap();
             for kernel in available() {
                 let mut dense = vec![f32::NAN; m * n];
-                let target = Target::replace(&mut dense, n);
-                product_with(kernel, [m, n, k], target, Matrix::columns(&left, m), Matrix::rows(&right, n));
+                let target = OutputMatrix::replace(&mut dense, n);
+                product_with(
+                    kernel,
+                    [m, n, k],
+                    target,
+                    MatrixView::columns(&left, m),
+                    MatrixView::rows(&right, n),
+                );
                 let mut parts = vec![f32::NAN; m * n];
                 let (top, bottom) = parts.split_at_mut(3 * n);
                 sparse.multiply(kernel, 0..3, top);

@@ -6,9 +6,9 @@
 
 #![allow(unsafe_code, reason = "a matrix kernel; `multiply` in `mod.rs` checks every bound")]
 
-use super::sparse::Strip;
-use super::transpose::Square;
-use super::vector::{Plain, Vector, prefetch};
+use super::sparse::SparseStrip;
+use super::transpose::BlockTranspose;
+use super::vector::{PortableVector, SimdVector, prefetch};
 use crate::buffer::LINE;
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -24,7 +24,7 @@ const UNROLLED_ROWS: usize = 5;
 
 /// The row offsets of a tile's left operand.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Starts {
+pub(super) enum TileRowOffsets {
     /// Rows at multiples of this stride.
     Every(usize),
     /// Rows at the offsets in this list.
@@ -33,11 +33,11 @@ pub(super) enum Starts {
 
 /// The arguments of one micro-kernel call.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Tile {
+pub(super) struct TileArgs {
     /// First element of the left factor, before any offset.
     pub(super) left: *const f32,
     /// The row offsets of the left operand.
-    pub(super) starts: Starts,
+    pub(super) starts: TileRowOffsets,
     /// Rows in use, at least 1.
     pub(super) rows: usize,
     /// The left operand's stride along the depth.
@@ -66,7 +66,7 @@ pub(super) struct Tile {
 
 /// The micro-kernels for one instruction set.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Kernel {
+pub(super) struct MicroKernel {
     /// The name of the instruction set.
     pub(super) name: &'static str,
     /// Number of elements in a register. A narrow panel is one register wide, and a full panel two.
@@ -77,17 +77,17 @@ pub(super) struct Kernel {
     ///
     /// Safety: every element that the tile refers to must be in borrowed memory, and the output must be
     /// borrowed exclusively. The CPU must support the kernel's instructions.
-    pub(super) run: unsafe fn(&Tile),
+    pub(super) run: unsafe fn(&TileArgs),
     /// Computes one strip of a sparse product.
     ///
     /// Safety: each term's coefficient and strip must be readable, and the CPU must support the kernel's
     /// instructions.
-    pub(super) strip: unsafe fn(&mut Strip<'_>),
+    pub(super) strip: unsafe fn(&mut SparseStrip<'_>),
     /// Transposes a square block in registers, if the instruction set supports it.
-    pub(super) square: Option<Square>,
+    pub(super) square: Option<BlockTranspose>,
 }
 
-impl Kernel {
+impl MicroKernel {
     /// Returns the width of a panel with `used` columns in use.
     pub(super) fn width(self, used: usize) -> usize {
         if used > self.lanes { 2 * self.lanes } else { self.lanes }
@@ -104,12 +104,13 @@ impl Kernel {
 }
 
 /// The fastest kernel that this processor can run.
-pub(super) static BEST: LazyLock<Kernel> = LazyLock::new(|| *available().last().expect("one is plain Rust"));
+pub(super) static BEST: LazyLock<MicroKernel> =
+    LazyLock::new(|| *available().last().expect("one is plain Rust"));
 
 /// All kernels that this processor can run, slowest first.
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_mut, reason = "only x86-64 has a wide path"))]
-pub(super) fn available() -> Vec<Kernel> {
-    let mut kernels = vec![Kernel {
+pub(super) fn available() -> Vec<MicroKernel> {
+    let mut kernels = vec![MicroKernel {
         name: "plain Rust",
         lanes: 8,
         rows: 6,
@@ -120,8 +121,8 @@ pub(super) fn available() -> Vec<Kernel> {
     #[cfg(target_arch = "x86_64")]
     {
         if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") {
-            let square: Square = super::transpose::avx2;
-            kernels.push(Kernel {
+            let square: BlockTranspose = super::transpose::avx2;
+            kernels.push(MicroKernel {
                 name: "AVX2",
                 lanes: 8,
                 rows: 6,
@@ -131,8 +132,8 @@ pub(super) fn available() -> Vec<Kernel> {
             });
         }
         if is_x86_feature_detected!("avx512f") {
-            let square: Square = super::transpose::avx512;
-            kernels.push(Kernel {
+            let square: BlockTranspose = super::transpose::avx512;
+            kernels.push(MicroKernel {
                 name: "AVX-512",
                 lanes: 16,
                 rows: 12,
@@ -145,18 +146,18 @@ pub(super) fn available() -> Vec<Kernel> {
     kernels
 }
 
-/// SAFETY: the contract of `Kernel::run` must hold, with at least `R` rows and more than `(N - 1) · LANES`
+/// SAFETY: the contract of `MicroKernel::run` must hold, with at least `R` rows and more than `(N - 1) · LANES`
 /// columns.
 #[inline(always)]
-unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: bool, const PACKED: bool>(
-    t: &Tile,
+unsafe fn compute<V: SimdVector, const R: usize, const N: usize, const ADJACENT: bool, const PACKED: bool>(
+    t: &TileArgs,
 ) {
     // SAFETY: the caller's contract.
     unsafe {
         let mut sums = [[V::splat(0.0); N]; R];
         let offsets: [usize; R] = match t.starts {
-            Starts::Every(distance) => std::array::from_fn(|r| r * distance),
-            Starts::At(offsets) => offsets.cast::<[usize; R]>().read(),
+            TileRowOffsets::Every(distance) => std::array::from_fn(|r| r * distance),
+            TileRowOffsets::At(offsets) => offsets.cast::<[usize; R]>().read(),
         };
         let mut right = t.right;
         let apart = if PACKED { N * V::LANES } else { t.apart.unwrap_or_default() };
@@ -203,7 +204,7 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
 ///
 /// SAFETY: the contract of `compute` must hold, and the pointers must refer to one of its steps.
 #[inline(always)]
-unsafe fn step<V: Vector, const R: usize, const N: usize, const ADJACENT: bool, const PACKED: bool>(
+unsafe fn step<V: SimdVector, const R: usize, const N: usize, const ADJACENT: bool, const PACKED: bool>(
     sums: &mut [[V; N]; R],
     left: *const f32,
     offsets: &[usize; R],
@@ -231,8 +232,8 @@ unsafe fn step<V: Vector, const R: usize, const N: usize, const ADJACENT: bool, 
 /// SAFETY: the contract of `compute` must hold.
 #[inline(always)]
 #[allow(clippy::needless_range_loop, reason = "an iterator over the sums takes them to memory")]
-unsafe fn store<V: Vector, const R: usize, const N: usize>(t: &Tile, mut sums: [[V; N]; R]) {
-    let Tile { result, stride, base, base_stride, .. } = *t;
+unsafe fn store<V: SimdVector, const R: usize, const N: usize>(t: &TileArgs, mut sums: [[V; N]; R]) {
+    let TileArgs { result, stride, base, base_stride, .. } = *t;
     let last = (N - 1) * V::LANES;
     let used = t.columns - last;
     // SAFETY: the caller's contract.
@@ -272,15 +273,15 @@ unsafe fn store<V: Vector, const R: usize, const N: usize>(t: &Tile, mut sums: [
 macro_rules! kernel {
     ($(#[$attribute:meta])* $name:ident, $vector:ty, $largest:literal, [$($rows:literal)*], [$($registers:literal)*]) => {
         mod $name {
-            use super::{Starts, Strip, Tile, Vector, compute};
+            use super::{TileRowOffsets, SparseStrip, TileArgs, SimdVector, compute};
 
             $(#[$attribute])*
-            unsafe fn tile<const R: usize, const N: usize, const A: bool, const P: bool>(t: &Tile) {
+            unsafe fn tile<const R: usize, const N: usize, const A: bool, const P: bool>(t: &TileArgs) {
                 // SAFETY: the caller's contract.
                 unsafe { compute::<$vector, R, N, A, P>(t) }
             }
 
-            unsafe fn rows<const N: usize, const A: bool, const P: bool>(t: &Tile) {
+            unsafe fn rows<const N: usize, const A: bool, const P: bool>(t: &TileArgs) {
                 // SAFETY: the caller's contract.
                 unsafe {
                     match t.rows {
@@ -291,7 +292,7 @@ macro_rules! kernel {
             }
 
             $(#[$attribute])*
-            pub(super) unsafe fn strip(strip: &mut Strip<'_>) {
+            pub(super) unsafe fn strip(strip: &mut SparseStrip<'_>) {
                 match strip.registers {
                     // SAFETY: the caller's contract.
                     $($registers => unsafe { super::super::sparse::compute::<$vector, $registers>(strip) },)*
@@ -299,11 +300,11 @@ macro_rules! kernel {
                 }
             }
 
-            pub(super) unsafe fn run(t: &Tile) {
-                let is_adjacent = matches!(t.starts, Starts::Every(1));
+            pub(super) unsafe fn run(t: &TileArgs) {
+                let is_adjacent = matches!(t.starts, TileRowOffsets::Every(1));
                 // SAFETY: the caller's contract.
                 unsafe {
-                    match (t.columns > <$vector as Vector>::LANES, t.apart, is_adjacent) {
+                    match (t.columns > <$vector as SimdVector>::LANES, t.apart, is_adjacent) {
                         (true, Some(_), _) => rows::<2, false, false>(t),
                         (true, None, true) => rows::<2, true, true>(t),
                         (true, None, false) => rows::<2, false, true>(t),
@@ -317,7 +318,7 @@ macro_rules! kernel {
     };
 }
 
-kernel!(plain, super::Plain, 6, [1 2 3 4 5], [8 9 10 11 12]);
+kernel!(plain, super::PortableVector, 6, [1 2 3 4 5], [8 9 10 11 12]);
 #[cfg(target_arch = "x86_64")]
 kernel!(#[target_feature(enable = "avx2,fma")] avx2, std::arch::x86_64::__m256, 6, [1 2 3 4 5], [8 9 10 11 12]);
 #[cfg(target_arch = "x86_64")]

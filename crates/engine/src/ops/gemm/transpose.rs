@@ -2,8 +2,8 @@
 
 #![allow(unsafe_code, reason = "a transposition in registers; `transpose` checks every bound")]
 
-use super::Matrix;
-use super::tile::Kernel;
+use super::MatrixView;
+use super::tile::MicroKernel;
 
 /// Transposes one square block. Reads `count` register-wide rows that are `stride` apart, and writes
 /// register-wide rows that are `width` apart, from top to bottom. Lanes beyond `count` repeat the last input
@@ -11,7 +11,8 @@ use super::tile::Kernel;
 ///
 /// Safety: the input rows must be readable, the output rows writable, and the CPU must support the
 /// instructions.
-pub(super) type Square = unsafe fn(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize);
+pub(super) type BlockTranspose =
+    unsafe fn(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize);
 
 /// Transposes the first `count` rows and `depth` columns of `from` into `to`, whose rows are `width` apart.
 /// `count` must not exceed the register width. Up to a full register of each output row may be overwritten.
@@ -19,8 +20,8 @@ pub(super) type Square = unsafe fn(from: *const f32, stride: usize, count: usize
 /// # Panics
 /// Panics if a slice is too short.
 pub(super) fn transpose(
-    kernel: Kernel,
-    from: Matrix<'_>,
+    kernel: MicroKernel,
+    from: MatrixView<'_>,
     count: usize,
     depth: usize,
     to: &mut [f32],
@@ -59,7 +60,7 @@ macro_rules! sixteen {
     ($i:ident, $value:expr) => { each!($i, $value, 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15) };
 }
 
-/// An 8×8 [`Square`] transpose. The loads put each half-register in its final half, so no shuffle crosses the
+/// An 8×8 [`BlockTranspose`] transpose. The loads put each half-register in its final half, so no shuffle crosses the
 /// 128-bit lanes.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
@@ -87,7 +88,7 @@ pub(super) unsafe fn avx2(from: *const f32, stride: usize, count: usize, to: *mu
     }
 }
 
-/// A 16×16 [`Square`] transpose.
+/// A 16×16 [`BlockTranspose`] transpose.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f")]
 pub(super) unsafe fn avx512(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize) {

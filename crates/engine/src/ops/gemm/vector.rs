@@ -10,7 +10,7 @@
 ///
 /// Safety of every method: the CPU must support the type's instructions. The pointer must be valid for `n ≤
 /// LANES` elements, or for all lanes if the method has no `n`.
-pub(super) trait Vector: Copy {
+pub(super) trait SimdVector: Copy {
     /// Number of elements in a register.
     const LANES: usize;
 
@@ -37,9 +37,9 @@ pub(super) fn prefetch(at: *const f32) {
 
 /// Eight portable lanes, which the compiler vectorises for the target.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Plain([f32; 8]);
+pub(super) struct PortableVector([f32; 8]);
 
-impl Vector for Plain {
+impl SimdVector for PortableVector {
     const LANES: usize = 8;
 
     #[inline(always)]
@@ -90,7 +90,7 @@ impl Vector for Plain {
 
 #[cfg(target_arch = "x86_64")]
 mod x86 {
-    use super::Vector;
+    use super::SimdVector;
     use std::arch::x86_64::{
         __m256, __m256i, __m512, _mm256_add_ps, _mm256_cmpgt_epi32, _mm256_fmadd_ps, _mm256_loadu_ps,
         _mm256_maskload_ps, _mm256_maskstore_ps, _mm256_set1_epi32, _mm256_set1_ps, _mm256_setr_epi32,
@@ -109,7 +109,7 @@ mod x86 {
         unsafe { _mm256_cmpgt_epi32(_mm256_set1_epi32(n as i32), _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7)) }
     }
 
-    impl Vector for __m512 {
+    impl SimdVector for __m512 {
         const LANES: usize = 16;
 
         #[inline(always)]
@@ -148,7 +148,7 @@ mod x86 {
         }
     }
 
-    impl Vector for __m256 {
+    impl SimdVector for __m256 {
         const LANES: usize = 8;
 
         #[inline(always)]

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ops::conv::conv;
-use crate::ops::patches::Window;
+use crate::ops::patches::SlidingWindow;
 use crate::ops::testing::{assert_close, numbers, shapes, tensor};
 use crate::tape::Tape;
 use crate::tensor::Tensor;
@@ -14,15 +14,15 @@ const TOLERANCE: f64 = 5e-6;
 /// batch, height, width, channels, filters, padding
 type Case = [usize; 6];
 
-fn geometry(side: usize, [batch, height, width, channels, filters, padding]: Case) -> Geometry {
-    let window = Window { side, stride: 1, padding };
+fn geometry(side: usize, [batch, height, width, channels, filters, padding]: Case) -> ConvGeometry {
+    let window = SlidingWindow { side, stride: 1, padding };
     let places = |extent| window.places(extent).expect("the window fits");
     let (rows, columns) = (places(height), places(width));
-    Geometry { window, batch, height, width, channels, filters, rows, columns }
+    ConvGeometry { window, batch, height, width, channels, filters, rows, columns }
 }
 
 /// Calls `f` with the image, filter and output index of each multiplication in a convolution.
-fn products(g: &Geometry, mut f: impl FnMut([usize; 3])) {
+fn products(g: &ConvGeometry, mut f: impl FnMut([usize; 3])) {
     let (c, n, side) = (g.channels, g.filters, g.window.side);
     for place in 0..g.batch * g.rows * g.columns {
         let (image, y, x) = (place / g.places(), place / g.columns % g.rows, place % g.columns);
@@ -41,7 +41,7 @@ fn products(g: &Geometry, mut f: impl FnMut([usize; 3])) {
 }
 
 /// Computes the output, input gradient and filter gradient in f64, given the output gradient `dy`.
-fn plain(g: &Geometry, x: &[f32], weight: &[f32], dy: &[f32]) -> [Vec<f64>; 3] {
+fn plain(g: &ConvGeometry, x: &[f32], weight: &[f32], dy: &[f32]) -> [Vec<f64>; 3] {
     let (mut y, mut dx, mut dw) = (vec![0.0; dy.len()], vec![0.0; x.len()], vec![0.0; weight.len()]);
     products(g, |[i, j, k]| {
         let [x, w, d] = [x[i], weight[j], dy[k]].map(f64::from);
@@ -105,14 +105,14 @@ fn the_operation_and_its_gradients_match_plain_loops() {
         (5, [3, 11, 8, 64, 32, 0], false),
     ] {
         let (g, [b, h, w, c, f, padding]) = (geometry(side, case), case);
-        assert!(pays(&g), "{g:?}");
+        assert!(is_faster(&g), "{g:?}");
         let inputs = [
             tensor(&numbers(b * h * w * c, 1), &[b, h, w, c]).unwrap(),
             tensor(&numbers(side * side * c * f, 2), &[side, side, c, f]).unwrap(),
             tensor(&numbers(f, 9), &[f]).unwrap(),
         ];
         let [x, weight, bias] = inputs.each_ref();
-        let window = Window { side, stride: 1, padding };
+        let window = SlidingWindow { side, stride: 1, padding };
         let (y, tape) = Tape::record(|| conv(x, weight, Some(bias), window, relu).unwrap());
         let dy = numbers(y.len(), 3);
         let grads = tape.gradients(&y, Tensor::new(dy.clone(), y.shape())).unwrap();
@@ -151,16 +151,18 @@ fn images_do_not_touch_each_other() {
 #[test]
 fn small_or_other_convolutions_keep_the_direct_path() {
     let good: Case = [25, 8, 8, 64, 64, 1];
-    assert!(pays(&geometry(3, good)));
+    assert!(is_faster(&geometry(3, good)));
     for (case, why) in [
         ([25, 8, 8, 3, 64, 1], "few channels"),
         ([25, 8, 8, 64, 48, 1], "filters that fill no panel"),
         ([25, 2, 2, 512, 512, 1], "tiles that are mostly outside"),
         ([1, 4, 4, 512, 512, 1], "one tile for all those filters"),
     ] {
-        assert!(!pays(&geometry(3, case)), "{why}");
+        assert!(!is_faster(&geometry(3, case)), "{why}");
     }
-    for window in [Window { side: 3, stride: 2, padding: 1 }, Window { side: 7, stride: 1, padding: 1 }] {
-        assert!(!pays(&Geometry { window, ..geometry(3, good) }), "{window:?}");
+    for window in
+        [SlidingWindow { side: 3, stride: 2, padding: 1 }, SlidingWindow { side: 7, stride: 1, padding: 1 }]
+    {
+        assert!(!is_faster(&ConvGeometry { window, ..geometry(3, good) }), "{window:?}");
     }
 }

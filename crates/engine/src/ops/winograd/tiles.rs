@@ -3,10 +3,10 @@
 //! Transformed data is laid out as the matrix kernel reads it, in panels of channels. Each panel has one
 //! matrix per point, with one row per image tile or per filter channel.
 
-use super::transform::{self, LANES, Lanes, POINTS, SIDE, both, lanes};
-use crate::buffer::Buffer;
+use super::transform::{self, LANES, Lanes, POINTS, SIDE, lanes, transform_2d};
+use crate::buffer::PooledBuffer;
 use crate::ops::gemm::panel_width;
-use crate::ops::patches::Geometry;
+use crate::ops::patches::ConvGeometry;
 use simd::vectorised;
 use std::ops::Range;
 
@@ -16,8 +16,8 @@ const OUTSIDE: usize = usize::MAX / 4;
 static ZEROS: Lanes = [0.0; LANES];
 
 /// Transformed data: one matrix per panel and transform point.
-pub(super) struct Points {
-    pub(super) values: Buffer,
+pub(super) struct TransformedTiles {
+    pub(super) values: PooledBuffer,
     /// Columns of a matrix.
     pub(super) width: usize,
     /// Distance between the matrices of consecutive points. It is an odd number of cache lines, so that
@@ -25,12 +25,12 @@ pub(super) struct Points {
     pub(super) stride: usize,
 }
 
-impl Points {
+impl TransformedTiles {
     /// Allocates the matrices with unspecified contents.
     pub(super) fn any(panels: usize, rows: usize) -> Self {
         let width = panel_width();
         let stride = (rows * width).next_multiple_of(2 * LANES) + LANES;
-        Self { values: Buffer::any(panels * POINTS * stride), width, stride }
+        Self { values: PooledBuffer::uninitialised(panels * POINTS * stride), width, stride }
     }
 
     /// Returns the offset of the matrix for a panel and point.
@@ -47,7 +47,7 @@ impl Points {
     /// filters from `first` on.
     pub(super) fn set_filters<const TAPS: usize>(
         &mut self,
-        g: &Geometry,
+        g: &ConvGeometry,
         weight: &[f32],
         channels: Range<usize>,
         first: usize,
@@ -57,7 +57,7 @@ impl Points {
         // Copy the rows together first, because they are pages apart and could not be prefetched in time one
         // by one.
         let part = channels.len() * width;
-        let mut near = Buffer::any(TAPS * TAPS * part);
+        let mut near = PooledBuffer::uninitialised(TAPS * TAPS * part);
         for (tap, near) in near.chunks_exact_mut(part).enumerate() {
             let rows = &weight[(tap * g.channels + channels.start) * g.filters..];
             for (to, row) in near.chunks_exact_mut(width).zip(rows.chunks(g.filters)) {
@@ -71,7 +71,7 @@ impl Points {
                 for at in (0..part).step_by(LANES) {
                     let from = &near[at..];
                     let to = &mut self.values[at..];
-                    both(
+                    transform_2d(
                         #[inline(always)]
                         |i, j| lanes(&from[taps[i][j]..]),
                         transform::filter::<TAPS>,
@@ -87,7 +87,7 @@ impl Points {
     /// channels from `channel` on, and their columns the filters from `first` on.
     pub(super) fn add_taps<const TAPS: usize>(
         &self,
-        g: &Geometry,
+        g: &ConvGeometry,
         dw: &mut [f32],
         channel: usize,
         first: usize,
@@ -95,7 +95,7 @@ impl Points {
         let width = self.width;
         let steps = self.steps();
         let part = width * width;
-        let mut near = Buffer::any(TAPS * TAPS * part);
+        let mut near = PooledBuffer::uninitialised(TAPS * TAPS * part);
         let taps = offsets_of_taps::<TAPS>(part);
         vectorised(
             #[inline(always)]
@@ -103,7 +103,7 @@ impl Points {
                 for at in (0..part).step_by(LANES) {
                     let from = &self.values[at..];
                     let to = &mut near[at..];
-                    both(
+                    transform_2d(
                         #[inline(always)]
                         |i, j| lanes(&from[steps[i * SIDE + j]..]),
                         transform::taps::<TAPS>,
@@ -138,7 +138,7 @@ fn put(to: &mut [f32], y: Lanes) {
 
 /// The tiling of a convolution's input or output images, with `RESULTS` × `RESULTS` outputs per tile.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Field<const RESULTS: usize> {
+pub(super) struct ImageTiling<const RESULTS: usize> {
     height: usize,
     width: usize,
     channels: usize,
@@ -149,15 +149,15 @@ pub(super) struct Field<const RESULTS: usize> {
     pub(super) tiles: usize,
 }
 
-impl<const RESULTS: usize> Field<RESULTS> {
+impl<const RESULTS: usize> ImageTiling<RESULTS> {
     /// Returns the tiling of a convolution's input.
-    pub(super) fn input(g: &Geometry) -> Self {
-        let Geometry { height, width, channels, .. } = *g;
+    pub(super) fn input(g: &ConvGeometry) -> Self {
+        let ConvGeometry { height, width, channels, .. } = *g;
         Self { height, width, channels, padding: g.window.padding, ..Self::output(g) }
     }
 
     /// Returns the tiling of a convolution's output.
-    pub(super) fn output(g: &Geometry) -> Self {
+    pub(super) fn output(g: &ConvGeometry) -> Self {
         let across = g.columns.div_ceil(RESULTS);
         let tiles = across * g.rows.div_ceil(RESULTS);
         Self { height: g.rows, width: g.columns, channels: g.filters, padding: 0, across, tiles }
@@ -188,9 +188,9 @@ impl<const RESULTS: usize> Field<RESULTS> {
         &self,
         images: &[f32],
         transform: impl Fn([f32; N]) -> [f32; SIDE],
-    ) -> Points {
+    ) -> TransformedTiles {
         let count = images.len() / self.scalars() * self.tiles;
-        let mut points = Points::any(self.channels / panel_width(), count);
+        let mut points = TransformedTiles::any(self.channels / panel_width(), count);
         let width = points.width;
         let steps = points.steps();
         vectorised(
@@ -202,7 +202,7 @@ impl<const RESULTS: usize> Field<RESULTS> {
                     for first in (0..self.channels).step_by(LANES) {
                         let at = points.at(first / width, 0) + tile * width + first % width;
                         let to = &mut points.values[at..];
-                        both(
+                        transform_2d(
                             #[inline(always)]
                             |i, j| {
                                 let at = rows[i] + columns[j] + first;
@@ -220,7 +220,7 @@ impl<const RESULTS: usize> Field<RESULTS> {
     }
 
     /// Inverse-transforms `products` into all tiles of `images`, for the channels from `first` on.
-    pub(super) fn write(&self, products: &Points, images: &mut [f32], first: usize) {
+    pub(super) fn write(&self, products: &TransformedTiles, images: &mut [f32], first: usize) {
         let count = images.len() / self.scalars() * self.tiles;
         let width = products.width;
         let steps = products.steps();
@@ -232,7 +232,7 @@ impl<const RESULTS: usize> Field<RESULTS> {
                     let (rows, columns) = self.offsets::<RESULTS>(tile % self.tiles);
                     for l in (0..width).step_by(LANES) {
                         let from = &products.values[tile * width + l..];
-                        both(
+                        transform_2d(
                             #[inline(always)]
                             |i, j| lanes(&from[steps[i * SIDE + j]..]),
                             transform::results::<RESULTS>,

@@ -118,7 +118,7 @@ fn each<const N: usize, const M: usize>(x: &[Lanes; N], f: impl Fn([f32; N]) -> 
 // Use plain loops, because the closure of `std::array::from_fn` is not always inlined and would then lose
 // wide SIMD.
 #[inline(always)]
-pub(super) fn both<const N: usize, const M: usize>(
+pub(super) fn transform_2d<const N: usize, const M: usize>(
     load: impl Fn(usize, usize) -> Lanes,
     f: impl Fn([f32; N]) -> [f32; M],
     mut store: impl FnMut(usize, usize, Lanes),

@@ -1,27 +1,28 @@
 //! Handles an arriving update: validates it as the real coordinator does, then accumulates, spools or buffers
 //! it.
 
-use super::agenda::Awaited;
+use super::schedule::PendingUpdate;
 use crate::training::{
-    SimulationError, asynchronous::kept, client_index, client_thread::Update, server::Server,
+    SimulationError, asynchronous::stored_update_metadata, client_index, client_thread::TrainedUpdate,
+    server::SimulatedCoordinator,
 };
 use coordinator::{
-    machine::{Decision, Event, Facts, Machine, Millis, Refusal},
-    vet_local,
+    machine::{Event, Millis, RoundMachine, UpdateRejection, UpdateStats, UploadDecision},
+    validate_local_upload,
 };
 use proto::v1::{ElementType, UploadHeader};
 use worker::message::vector_shapes;
 
 /// Processes an update that arrives at `now`, and returns the event for the state machine.
 pub(super) fn deliver(
-    server: &mut Server<'_>,
-    machine: &Machine,
+    server: &mut SimulatedCoordinator<'_>,
+    machine: &RoundMachine,
     now: Millis,
-    awaited: Awaited,
-    update: Update,
+    awaited: PendingUpdate,
+    update: TrainedUpdate,
 ) -> Result<Event, SimulationError> {
-    let Awaited { worker, round, since, base } = awaited;
-    let Update { examples, steps, loss, upload, bytes, next } = update;
+    let PendingUpdate { worker, round, since, base } = awaited;
+    let TrainedUpdate { examples, steps, loss, upload, bytes, next } = update;
     let upload = match (&mut server.liars, client_index(&worker)) {
         (Some(liars), Some(client)) => liars.forge(client, round, upload),
         _ => upload,
@@ -44,27 +45,28 @@ pub(super) fn deliver(
     server.bytes.1 += bytes;
     let length = server.record.length as usize;
     let algorithm = server.algorithm;
-    let fold_facts = match vet_local(&header, &upload, &server.spec, algorithm, length) {
+    let fold_facts = match validate_local_upload(&header, &upload, &server.spec, algorithm, length) {
         Ok(facts) => facts,
-        Err(Refusal { reason, detail }) => {
+        Err(UpdateRejection { reason, detail }) => {
             return Ok(Event::Rejected { worker, round, reason, detail });
         }
     };
-    let told = !(server.spec.has_local_noise() || server.spec.has_shares());
-    let facts = Facts { examples, train_loss: Some(loss).filter(|loss| told && loss.is_finite()), seconds };
+    let told = !(server.spec.has_local_noise() || server.spec.has_noise_shares());
+    let facts =
+        UpdateStats { examples, train_loss: Some(loss).filter(|loss| told && loss.is_finite()), seconds };
     if let Some(base) = base {
-        let kept = kept(&upload, steps, fold_facts.lr);
-        if machine.offer(&worker, round) == Decision::Accept {
+        let kept = stored_update_metadata(&upload, steps, fold_facts.lr);
+        if machine.offer(&worker, round) == UploadDecision::Accept {
             server.aggregation.buffer.push(upload, base);
         }
         return Ok(Event::Stored { worker, round, facts, kept });
     }
     // The state machine's acceptance is final. Check that it would accept, and accumulate the update before
     // reporting it.
-    if machine.offer(&worker, round) == Decision::Accept {
+    if machine.offer(&worker, round) == UploadDecision::Accept {
         let private = server.private.as_mut().zip(server.record.privacy.as_ref());
         match private.and_then(|(private, state)| private.add(state, &upload, loss)) {
-            Some(Err(Refusal { reason, detail })) => {
+            Some(Err(UpdateRejection { reason, detail })) => {
                 return Ok(Event::Rejected { worker, round, reason, detail });
             }
             Some(Ok(())) => {}
@@ -76,7 +78,7 @@ pub(super) fn deliver(
         if server.spec.has_client_state(algorithm)
             && let Some(client) = client_index(&worker)
         {
-            server.states().offer(client, round, next)?;
+            server.states().stage(client, round, next)?;
         }
     }
     Ok(Event::Update { worker, round, facts })

@@ -1,29 +1,32 @@
 //! The event loop of a federated simulation. It feeds the next event on the virtual clock to the state
 //! machine and performs the resulting actions.
 
-mod agenda;
+mod async_checkpoint;
 mod delivery;
-mod pause;
+mod schedule;
 
-pub(super) use pause::Paused;
+pub(super) use async_checkpoint::AsyncCheckpoint;
 
 use super::{
-    Line, Notice, Outcome, STEP_MS, Setup, SimulationError,
-    absent::{Absent, held_out},
+    STEP_MS, SimulatedRoundMetrics, SimulationError, SimulationEvent, SimulationOutcome, SimulationSetup,
+    absent::{ExcludedClients, held_out},
     best::best_model,
     client_index, client_name,
-    client_thread::{Order, Report, SimulationContext},
+    client_thread::{AssignmentResult, ClientAssignment, SimulationContext},
     job_queue::JobQueue,
-    server::{Opened, Server, remove_state},
+    server::{SimulatedCoordinator, SimulationResources, remove_state},
 };
-use crate::snapshot::Pace;
-use agenda::{Agenda, Awaited};
-use algorithms::{MODEL, Vector, own::ServerStep};
+use crate::snapshot::CheckpointSchedule;
+use algorithms::{MODEL, Vector, custom::ServerStep};
 use coordinator::{
     asynchrony,
-    machine::{Action, AsyncState, End, Event, Findings, Machine, Phase, Rules, Token},
+    machine::{
+        Action, AsyncState, Event, FederatedEvaluation, MachineSettings, MachineTimer, RoundMachine,
+        RunOutcome, RunPhase,
+    },
 };
 use proto::{event::RunEvent, spec::RunSpec, v1::Phase as Doing};
+use schedule::{EventSchedule, PendingUpdate};
 use std::{
     collections::{BTreeSet, VecDeque},
     sync::Arc,
@@ -35,15 +38,18 @@ use worker::message::decline_reason;
 ///
 /// # Errors
 /// Fails if setup, file access or the run fails. Checkpoints are kept.
-pub fn run(setup: &Setup, watch: &mut dyn FnMut(Notice<'_>)) -> Result<Outcome, SimulationError> {
-    let outcome = run_from(setup, Start::default(), watch)?;
+pub fn run(
+    setup: &SimulationSetup,
+    watch: &mut dyn FnMut(SimulationEvent<'_>),
+) -> Result<SimulationOutcome, SimulationError> {
+    let outcome = run_from(setup, StartOverrides::default(), watch)?;
     remove_state(&setup.folder)?;
     Ok(outcome)
 }
 
 /// Optional overrides for how a simulation starts.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Start<'a> {
+pub struct StartOverrides<'a> {
     /// Zero-based index of a client to exclude. The other clients keep the same shards.
     pub absent: Option<usize>,
     /// Initial weights, if an existing model is trained further.
@@ -58,11 +64,11 @@ pub struct Start<'a> {
 /// # Errors
 /// As for [`run`].
 pub fn run_from(
-    setup: &Setup,
-    start: Start<'_>,
-    watch: &mut dyn FnMut(Notice<'_>),
-) -> Result<Outcome, SimulationError> {
-    let mut absent: Absent = held_out(&setup.spec, setup.clients);
+    setup: &SimulationSetup,
+    start: StartOverrides<'_>,
+    watch: &mut dyn FnMut(SimulationEvent<'_>),
+) -> Result<SimulationOutcome, SimulationError> {
+    let mut absent: ExcludedClients = held_out(&setup.spec, setup.clients);
     absent.extend(start.absent);
     let absent = &absent;
     let present = setup.clients.saturating_sub(absent.len());
@@ -75,8 +81,8 @@ pub fn run_from(
         )));
     }
     std::fs::create_dir_all(&setup.folder).map_err(|error| SimulationError::file(&setup.folder, error))?;
-    let paused = Paused::read(setup, absent)?;
-    let opened = Opened::new(setup, paused.as_ref(), absent, start.weights)?;
+    let paused = AsyncCheckpoint::read(setup, absent)?;
+    let opened = SimulationResources::new(setup, paused.as_ref(), absent, start.weights)?;
     let mut server = opened.server(setup)?;
     server.beside = start.server_step;
     let threads = server.evaluator.threads;
@@ -97,52 +103,52 @@ pub fn run_from(
         secrets: &opened.secrets,
     };
     thread::scope(|scope| {
-        let _closing = Closing(&queue);
+        let _closing = QueueGuard(&queue);
         for _ in 0..threads {
             scope.spawn(|| context.serve());
         }
-        Drive::new(server, &queue, watch, Pace::new(setup.checkpoint), absent).go(paused)
+        EventLoop::new(server, &queue, watch, CheckpointSchedule::new(setup.checkpoint), absent).go(paused)
     })
 }
 
 /// Closes the queue on drop, so that the client threads exit however the loop ends.
-struct Closing<'a>(&'a JobQueue);
+struct QueueGuard<'a>(&'a JobQueue);
 
-impl Drop for Closing<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
-struct Drive<'a, 'w> {
-    server: Server<'a>,
-    machine: Machine,
-    agenda: Agenda<'a>,
-    watch: &'w mut dyn FnMut(Notice<'_>),
+struct EventLoop<'a, 'w> {
+    server: SimulatedCoordinator<'a>,
+    machine: RoundMachine,
+    agenda: EventSchedule<'a>,
+    watch: &'w mut dyn FnMut(SimulationEvent<'_>),
     /// Clients that never take part.
-    absent: &'a Absent,
+    absent: &'a ExcludedClients,
     due: VecDeque<Action>,
     evaluating: Vec<(String, u64)>,
     /// Metrics of the committed round, which clients may still have to evaluate.
-    line: Option<Line>,
-    ended: Option<End>,
+    line: Option<SimulatedRoundMetrics>,
+    ended: Option<RunOutcome>,
     /// Checkpoint schedule for asynchronous training.
-    pace: Pace,
+    pace: CheckpointSchedule,
 }
 
 type Step = Result<(), SimulationError>;
 
-impl<'a, 'w> Drive<'a, 'w> {
+impl<'a, 'w> EventLoop<'a, 'w> {
     fn new(
-        server: Server<'a>,
+        server: SimulatedCoordinator<'a>,
         queue: &'a JobQueue,
-        watch: &'w mut dyn FnMut(Notice<'_>),
-        pace: Pace,
-        absent: &'a Absent,
+        watch: &'w mut dyn FnMut(SimulationEvent<'_>),
+        pace: CheckpointSchedule,
+        absent: &'a ExcludedClients,
     ) -> Self {
         // A simulation hides no updates, so the minimum cohort size of secure aggregation does not apply.
         let open = RunSpec { secure: None, ..server.spec.as_ref().clone() };
-        let mut rules = Rules::from(&open);
+        let mut rules = MachineSettings::from(&open);
         let mut restored = server.record.restored();
         let present = server.shares.clients() - absent.len();
         if !absent.is_empty() {
@@ -152,12 +158,12 @@ impl<'a, 'w> Drive<'a, 'w> {
             // Wait for all clients to join. Otherwise the first assignments would favour the first names.
             (rules.min_workers, restored.members) = (present, BTreeSet::new());
         }
-        let mut machine = Machine::new(rules, restored);
-        machine.know_labels(server.shares.label_shares(server.spec.as_ref()));
+        let mut machine = RoundMachine::new(rules, restored);
+        machine.set_label_histograms(server.shares.label_shares(server.spec.as_ref()));
         Self {
             server,
             machine,
-            agenda: Agenda::new(queue),
+            agenda: EventSchedule::new(queue),
             watch,
             absent,
             due: VecDeque::new(),
@@ -168,8 +174,8 @@ impl<'a, 'w> Drive<'a, 'w> {
         }
     }
 
-    fn go(mut self, paused: Option<Paused>) -> Result<Outcome, SimulationError> {
-        (self.watch)(Notice::Started { rounds: self.server.record.round });
+    fn go(mut self, paused: Option<AsyncCheckpoint>) -> Result<SimulationOutcome, SimulationError> {
+        (self.watch)(SimulationEvent::Started { rounds: self.server.record.round });
         match paused {
             Some(paused) => self.machine = paused.resume(&mut self.server, &mut self.agenda),
             None => self.begin()?,
@@ -183,9 +189,9 @@ impl<'a, 'w> Drive<'a, 'w> {
             self.next()?;
         }
         match self.ended.take() {
-            Some(End::Finished) => self.outcome(None),
-            Some(End::Stopped(reason)) => self.outcome(Some(reason)),
-            Some(End::Failed(reason)) => Err(SimulationError::Failed(reason)),
+            Some(RunOutcome::Finished) => self.outcome(None),
+            Some(RunOutcome::Stopped(reason)) => self.outcome(Some(reason)),
+            Some(RunOutcome::Failed(reason)) => Err(SimulationError::Failed(reason)),
             _ => Err(SimulationError::Failed("it was cancelled".into())),
         }
     }
@@ -196,7 +202,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         if self.server.spec.asynchronous.is_none() || !quiet || !(now || self.pace.due()) {
             return Ok(());
         }
-        pause::write(&self.machine, &self.server, &self.agenda, &mut self.pace)
+        async_checkpoint::write(&self.machine, &self.server, &self.agenda, &mut self.pace)
     }
 
     /// Starts the machine and lets every client join.
@@ -220,7 +226,7 @@ impl<'a, 'w> Drive<'a, 'w> {
             return Err(SimulationError::Failed(text));
         };
         self.agenda.now = self.agenda.now.max(at);
-        if let Token::Motion { .. } = token {
+        if let MachineTimer::Motion { .. } = token {
             self.report_progress()?;
         }
         self.handle(Event::Timer(token))
@@ -228,7 +234,7 @@ impl<'a, 'w> Drive<'a, 'w> {
 
     /// Reports each client's progress to the state machine.
     fn report_progress(&mut self) -> Step {
-        let mark = |awaited: &Awaited| Event::Progress {
+        let mark = |awaited: &PendingUpdate| Event::Progress {
             worker: awaited.worker.clone(),
             round: awaited.round,
             mark: (Doing::Training.into(), (self.agenda.now - awaited.since) / STEP_MS),
@@ -241,7 +247,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         if self.machine.needs_secret() {
             // The state machine keeps this secret for the next round that opens.
             let round = self.machine.round() + u64::from(self.machine.secret().is_some());
-            self.machine.lend(self.server.secrets.round(round));
+            self.machine.provide_secret(self.server.secrets.round(round));
         }
         self.machine.handle(event, self.agenda.now)
     }
@@ -255,7 +261,7 @@ impl<'a, 'w> Drive<'a, 'w> {
             }
             if !self.evaluating.is_empty() {
                 self.evaluate();
-            } else if *self.machine.phase() == Phase::Judging && self.line.is_some() {
+            } else if *self.machine.phase() == RunPhase::Judging && self.line.is_some() {
                 self.publish_line()?;
             } else {
                 return Ok(());
@@ -274,10 +280,10 @@ impl<'a, 'w> Drive<'a, 'w> {
                     return Err(SimulationError::Stopped { rounds: self.machine.round() });
                 }
             }
-            Action::Publish(event) => self.say(&event)?,
+            Action::Publish(event) => self.publish_event(&event)?,
             Action::Arm { token, at } => drop(self.agenda.timers.insert((at, token))),
             Action::Assign { worker, round, committed, .. } => self.assign(worker, round, committed),
-            Action::Abandon { worker, .. } => self.agenda.forget(&worker),
+            Action::Abandon { worker, .. } => self.agenda.cancel(&worker),
             Action::Evaluate { worker, round } => self.evaluating.push((worker, round)),
             Action::FederatedDone { found, .. } => self.federated(*found)?,
             Action::DropUploads => {
@@ -285,7 +291,7 @@ impl<'a, 'w> Drive<'a, 'w> {
                 if let Some(private) = &mut self.server.private {
                     private.drop_sum();
                 }
-                self.server.states().give_up();
+                self.server.states().discard_pending();
             }
             Action::Commit { .. } => return self.commit(action),
             Action::Quarantine { worker } => self.server.quarantined.push(worker),
@@ -306,16 +312,16 @@ impl<'a, 'w> Drive<'a, 'w> {
         Ok(())
     }
 
-    fn say(&mut self, event: &RunEvent) -> Step {
+    fn publish_event(&mut self, event: &RunEvent) -> Step {
         if let RunEvent::RoundOpened { .. } = event {
             self.publish_line()?;
         }
-        (self.watch)(Notice::Event(event));
+        (self.watch)(SimulationEvent::Event(event));
         Ok(())
     }
 
     fn assign(&mut self, worker: String, round: u64, committed: Option<u64>) {
-        self.agenda.forget(&worker);
+        self.agenda.cancel(&worker);
         let Some(client) = client_index(&worker) else { return };
         let (down, recalled, bytes) = self.server.payload(committed);
         self.server.bytes.0 += bytes;
@@ -326,21 +332,21 @@ impl<'a, 'w> Drive<'a, 'w> {
         let clip_norm = state.map(|state| state.norm);
         let lr = spec.lr(round);
         let base = spec.asynchronous.map(|_| Arc::clone(&down[MODEL]));
-        let order = Order { client, name: worker.clone(), round, lr, clip_norm, down, recalled };
-        self.agenda.ask(key, order, Awaited { worker, round, since: self.agenda.now, base });
+        let order = ClientAssignment { client, name: worker.clone(), round, lr, clip_norm, down, recalled };
+        self.agenda.assign(key, order, PendingUpdate { worker, round, since: self.agenda.now, base });
     }
 
-    fn arrived(&mut self, awaited: Awaited, report: Report) -> Step {
+    fn arrived(&mut self, awaited: PendingUpdate, report: AssignmentResult) -> Step {
         match report {
-            Report::Broken(error) => Err(error),
-            Report::Declined(error) => match decline_reason(&error) {
+            AssignmentResult::Broken(error) => Err(error),
+            AssignmentResult::Declined(error) => match decline_reason(&error) {
                 Some(reason) => {
-                    let Awaited { worker, round, .. } = awaited;
+                    let PendingUpdate { worker, round, .. } = awaited;
                     self.handle(Event::Declined { worker, round, reason, detail: error.to_string() })
                 }
                 None => Ok(()),
             },
-            Report::Done(update) => {
+            AssignmentResult::Done(update) => {
                 let event =
                     delivery::deliver(&mut self.server, &self.machine, self.agenda.now, awaited, *update)?;
                 self.handle(event)
@@ -368,7 +374,9 @@ impl<'a, 'w> Drive<'a, 'w> {
         let digest = line.metrics.model_digest;
         if asynchronous.is_some() {
             let machine = &self.machine;
-            self.agenda.timers.retain(|(_, token)| !token.is_over(round) && !machine.is_void(token));
+            self.agenda
+                .timers
+                .retain(|(_, token)| !token.is_over(round) && !machine.is_timer_obsolete(token));
         } else {
             // The round's timers are obsolete, and late updates are discarded.
             self.agenda.clear();
@@ -390,7 +398,7 @@ impl<'a, 'w> Drive<'a, 'w> {
             )
         };
         let may = self.due.iter().all(|action| is_order(action) || leaves_orders_alone(action));
-        if !(may && self.server.lets_clients_ahead()) {
+        if !(may && self.server.can_train_ahead()) {
             return Ok(());
         }
         let (orders, rest): (VecDeque<_>, _) = self.due.drain(..).partition(is_order);
@@ -401,16 +409,16 @@ impl<'a, 'w> Drive<'a, 'w> {
     /// Runs federated evaluation of the committed model on the requested clients.
     fn evaluate(&mut self) {
         let asked = std::mem::take(&mut self.evaluating);
-        let reports = self.server.evaluator.judge_clients(&self.server.vectors, &asked);
+        let reports = self.server.evaluator.evaluate_clients(&self.server.vectors, &asked);
         for ((worker, round), report) in asked.into_iter().zip(reports) {
             let actions = self.decide(Event::Evaluated { worker, round, report });
             self.due.extend(actions);
         }
     }
 
-    fn federated(&mut self, found: Findings) -> Step {
+    fn federated(&mut self, found: FederatedEvaluation) -> Step {
         if let Some(line) = &mut self.line {
-            found.tell(&mut line.metrics);
+            found.write_metrics(&mut line.metrics);
         }
         self.publish_line()
     }
@@ -418,18 +426,18 @@ impl<'a, 'w> Drive<'a, 'w> {
     fn publish_line(&mut self) -> Step {
         let Some(mut line) = self.line.take() else { return Ok(()) };
         if self.machine.selection().is_some() {
-            self.judge(&mut line);
+            self.update_best(&mut line);
         }
-        (self.watch)(Notice::Round(&line));
+        (self.watch)(SimulationEvent::Round(&line));
         self.server.metrics.append(line)
     }
 
     /// Reports the round's selection metric to the state machine, which tracks the best round.
-    fn judge(&mut self, line: &mut Line) {
+    fn update_best(&mut self, line: &mut SimulatedRoundMetrics) {
         let round = line.metrics.round;
-        let value = line.metrics.judged_by(&self.server.spec.evaluation);
-        if let Some(missing) = line.metrics.missing(&self.server.spec.evaluation) {
-            (self.watch)(Notice::Event(&missing));
+        let value = line.metrics.selection_metric(&self.server.spec.evaluation);
+        if let Some(missing) = line.metrics.missing_metric_event(&self.server.spec.evaluation) {
+            (self.watch)(SimulationEvent::Event(&missing));
         }
         let actions = self.decide(Event::Judged { round, value });
         self.due.extend(actions);
@@ -439,9 +447,9 @@ impl<'a, 'w> Drive<'a, 'w> {
         }
     }
 
-    fn outcome(self, stopped: Option<String>) -> Result<Outcome, SimulationError> {
+    fn outcome(self, stopped: Option<String>) -> Result<SimulationOutcome, SimulationError> {
         let server = self.server;
-        Ok(Outcome {
+        Ok(SimulationOutcome {
             parameters: server.vectors[MODEL].len(),
             digest: server.record.vectors[MODEL],
             model: server.safetensors(MODEL, None)?,
@@ -460,3 +468,9 @@ impl<'a, 'w> Drive<'a, 'w> {
         })
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `StartOverrides`")]
+pub type Start<'a> = StartOverrides<'a>;

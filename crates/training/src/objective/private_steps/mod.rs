@@ -5,10 +5,10 @@
 
 use super::{ClientData, Objective, ObjectiveError};
 use crate::{
-    ClippedGradients, LocalNoise, LocalResult, Progress, RecordBound, Report, TrainError, TrainJob,
-    cores::Cores, steps::run_privately,
+    ClippedGradients, LocalNoise, LocalResult, ProgressCallback, RecordBound, StepProgress, TrainError,
+    TrainJob, dp_sgd::run_dp_sgd, thread_limit::ThreadLimit,
 };
-use privacy::sampler::Key;
+use privacy::sampler::NoiseKey;
 use rand_chacha::rand_core::Rng;
 use std::{cell::Cell, collections::BTreeSet};
 
@@ -36,7 +36,7 @@ pub(super) struct PrivateRecords<'a, O> {
 
 /// Classification of the gradient sum that a model returned for a group of records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sum {
+enum SumStatus {
     Usable,
     Zero,
     /// The model failed, or the sum is not finite.
@@ -50,7 +50,7 @@ impl<O: Objective> PrivateRecords<'_, O> {
     ///
     /// `initial` must be the model's own initial weights. With the run's weights, an operator could choose them so
     /// that only records with some property pass.
-    pub(super) fn trial(&mut self, initial: &[f32], key: &Key) -> Result<(), ObjectiveError> {
+    pub(super) fn trial(&mut self, initial: &[f32], key: &NoiseKey) -> Result<(), ObjectiveError> {
         self.objective.begin_private()?;
         let mut random = key.release(0).stream(TRIAL_STREAM, 0);
         let mut tried = BTreeSet::new();
@@ -61,10 +61,10 @@ impl<O: Objective> PrivateRecords<'_, O> {
                 continue;
             }
             match self.sum(initial, &[record], random.next_u64() >> 12, TRIAL_BOUND, &mut sum)? {
-                Sum::Usable => return Ok(()),
-                Sum::Zero => tracing::warn!("a record of the DP-SGD trial has a gradient of zero"),
-                Sum::Failed => {}
-                Sum::TooLong => {
+                SumStatus::Usable => return Ok(()),
+                SumStatus::Zero => tracing::warn!("a record of the DP-SGD trial has a gradient of zero"),
+                SumStatus::Failed => {}
+                SumStatus::TooLong => {
                     let text = "the model does not clip gradients as `dp_sgd` requires; make its `clipped_gradient` \
                                 scale each record's gradient to at most `norm`";
                     return Err(ObjectiveError::Model(text.into()));
@@ -81,13 +81,18 @@ impl<O: Objective> PrivateRecords<'_, O> {
         self,
         job: &TrainJob,
         private: &LocalNoise,
-        cores: Cores,
-        report: Report<'_>,
+        cores: ThreadLimit,
+        report: ProgressCallback<'_>,
     ) -> Result<LocalResult, TrainError> {
         let step = Cell::new(0);
-        let steps =
-            Steps { records: self, key: private.key(), step: &step, parameters: job.model.len(), cores };
-        run_privately(job, private, steps, &mut |progress: Progress| {
+        let steps = ObjectiveGradients {
+            records: self,
+            key: private.key(),
+            step: &step,
+            parameters: job.model.len(),
+            cores,
+        };
+        run_dp_sgd(job, private, steps, &mut |progress: StepProgress| {
             step.set(progress.done);
             report(progress)
         })
@@ -101,53 +106,53 @@ impl<O: Objective> PrivateRecords<'_, O> {
         seed: u64,
         bound: RecordBound,
         sum: &mut [f32],
-    ) -> Result<Sum, ObjectiveError> {
+    ) -> Result<SumStatus, ObjectiveError> {
         let part = self.client.examples;
         let batch = records.iter().map(|record| part.map_or(*record, |part| part[*record])).collect();
         let begun = self.objective.begin(self.client.number, &[batch], seed);
         match begun.and_then(|()| self.objective.clipped_gradient(w, 0, bound, sum)) {
             Ok(true) => Ok(classify(sum, records.len(), bound)),
-            Ok(false) => Ok(Sum::Failed),
+            Ok(false) => Ok(SumStatus::Failed),
             Err(ObjectiveError::Training(text) | ObjectiveError::Data(text)) => {
                 tracing::warn!(text, records = records.len(), "the model failed on a group of records");
-                Ok(Sum::Failed)
+                Ok(SumStatus::Failed)
             }
             Err(other) => Err(other),
         }
     }
 }
 
-fn classify(sum: &[f32], records: usize, bound: RecordBound) -> Sum {
+fn classify(sum: &[f32], records: usize, bound: RecordBound) -> SumStatus {
     let length = sum.iter().map(|x| f64::from(*x) * f64::from(*x)).sum::<f64>().sqrt();
     if !length.is_finite() {
-        Sum::Failed
+        SumStatus::Failed
     } else if length > bound.norm * records as f64 * (1.0 + ROUNDING) {
-        Sum::TooLong
+        SumStatus::TooLong
     } else if length > 0.0 {
-        Sum::Usable
+        SumStatus::Usable
     } else {
-        Sum::Zero
+        SumStatus::Zero
     }
 }
 
 /// Returns the model's random seed for a step, below 2^52. All groups of the step share it and the model
 /// combines it with each record's index, so a record's randomness does not depend on which other records were
 /// sampled.
-fn step_seed(key: &Key, step: u64) -> u64 {
+fn step_seed(key: &NoiseKey, step: u64) -> u64 {
     key.release(step).stream(SEED_STREAM, 0).next_u64() >> 12
 }
 
 /// Source of clipped gradients for the steps of one local run.
-struct Steps<'a, 'b, O> {
+struct ObjectiveGradients<'a, 'b, O> {
     records: PrivateRecords<'a, O>,
-    key: &'b Key,
+    key: &'b NoiseKey,
     /// Number of finished steps.
     step: &'b Cell<u64>,
     parameters: usize,
-    cores: Cores,
+    cores: ThreadLimit,
 }
 
-impl<O: Objective> ClippedGradients for Steps<'_, '_, O> {
+impl<O: Objective> ClippedGradients for ObjectiveGradients<'_, '_, O> {
     fn parameters(&self) -> usize {
         self.parameters
     }
@@ -156,7 +161,7 @@ impl<O: Objective> ClippedGradients for Steps<'_, '_, O> {
         self.records.count
     }
 
-    fn cores(&self) -> Cores {
+    fn cores(&self) -> ThreadLimit {
         self.cores
     }
 
@@ -170,9 +175,9 @@ impl<O: Objective> ClippedGradients for Steps<'_, '_, O> {
         let seed = step_seed(self.key, self.step.get());
         // After `false` the caller asks for each record alone, and counts those that fail again as zero.
         Ok(match self.records.sum(w, records, seed, bound, sum)? {
-            Sum::Usable | Sum::Zero => true,
-            Sum::Failed => false,
-            Sum::TooLong => {
+            SumStatus::Usable | SumStatus::Zero => true,
+            SumStatus::Failed => false,
+            SumStatus::TooLong => {
                 tracing::warn!(
                     records = records.len(),
                     "the model's sum exceeds the clip norm and is discarded"

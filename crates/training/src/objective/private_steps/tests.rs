@@ -1,14 +1,15 @@
 //! Tests of DP-SGD steps and run boundaries, using a model with scripted behaviour for each record.
 
 use crate::{
-    LocalNoise, LocalResult, PrivacyPlan, RecordBound, Share, Train, TrainError, TrainJob,
+    DataShard, LocalNoise, LocalResult, PrivacyPlan, RecordBound, Train, TrainError, TrainJob,
     objective::{
-        Abilities, Anatomy, ClientData, MiniBatch, Objective, ObjectiveError, ObjectiveTrainer, TensorInfo,
+        ClientData, MiniBatch, ModelCapabilities, ModelTensors, Objective, ObjectiveError, ObjectiveTrainer,
+        TensorInfo,
     },
 };
 use algorithms::{evaluation::Metrics, local::LocalPlan};
 use data::Split;
-use privacy::sampler::Key;
+use privacy::sampler::NoiseKey;
 use rand_chacha::rand_core::Rng;
 use spec::{ExternalModel, RunSpec};
 use std::{collections::BTreeSet, ops::ControlFlow, sync::Arc};
@@ -29,7 +30,7 @@ enum Record {
 }
 
 #[derive(Debug, Default)]
-struct Scripted {
+struct ScriptedModel {
     records: Vec<Record>,
     held_out: Option<usize>,
     batch: Vec<usize>,
@@ -39,18 +40,21 @@ struct Scripted {
     requests: Vec<(Vec<f32>, u64)>,
 }
 
-impl Objective for Scripted {
-    fn open(&mut self, _: &ExternalModel, _: u64) -> Result<Anatomy, ObjectiveError> {
+impl Objective for ScriptedModel {
+    fn open(&mut self, _: &ExternalModel, _: u64) -> Result<ModelTensors, ObjectiveError> {
         self.opens += 1;
-        Ok(Anatomy { trained: vec![TensorInfo { name: "w".into(), shape: vec![2] }], ..Anatomy::default() })
+        Ok(ModelTensors {
+            trained: vec![TensorInfo { name: "w".into(), shape: vec![2] }],
+            ..ModelTensors::default()
+        })
     }
 
     fn is_open(&self) -> bool {
         true
     }
 
-    fn abilities(&self) -> Abilities {
-        Abilities { clipped_gradient: true, ..Abilities::default() }
+    fn abilities(&self) -> ModelCapabilities {
+        ModelCapabilities { clipped_gradient: true, ..ModelCapabilities::default() }
     }
 
     fn examples(&mut self, _: Option<usize>, split: Split) -> Result<usize, ObjectiveError> {
@@ -102,8 +106,8 @@ impl Objective for Scripted {
     }
 }
 
-fn trainer(records: Vec<Record>) -> ObjectiveTrainer<Scripted> {
-    ObjectiveTrainer::new("m", Scripted { records, ..Scripted::default() }, "site")
+fn trainer(records: Vec<Record>) -> ObjectiveTrainer<ScriptedModel> {
+    ObjectiveTrainer::new("m", ScriptedModel { records, ..ScriptedModel::default() }, "site")
 }
 
 fn job(key: u8) -> TrainJob {
@@ -113,13 +117,13 @@ fn job(key: u8) -> TrainJob {
          sampling={{kind='poisson',rate=0.9}}\n"
     );
     let spec = Arc::new(RunSpec::from_toml(&text).unwrap());
-    let plan = PrivacyPlan::of(&spec, spec.algorithm.make().unwrap().as_ref(), 2).unwrap().unwrap();
-    let private = Some(LocalNoise::new(Arc::new(plan), Key::new([key; 32])));
+    let plan = PrivacyPlan::for_run(&spec, spec.algorithm.make().unwrap().as_ref(), 2).unwrap().unwrap();
+    let private = Some(LocalNoise::new(Arc::new(plan), NoiseKey::new([key; 32])));
     let model = Arc::new(vec![3.0, 4.0]);
     TrainJob { spec, round: 0, lr: 0.5, model, plan: LocalPlan::default(), buffers: None, private }
 }
 
-fn train(trainer: &mut ObjectiveTrainer<Scripted>, key: u8) -> Result<LocalResult, TrainError> {
+fn train(trainer: &mut ObjectiveTrainer<ScriptedModel>, key: u8) -> Result<LocalResult, TrainError> {
     trainer.train(&job(key), &mut |_| ControlFlow::Continue(()))
 }
 
@@ -190,7 +194,7 @@ fn seeds_follow_the_secret_key_and_the_step_but_not_the_group() {
     assert_eq!(seeds(1, Some(5)), first);
     assert!(seeds(2, None).iter().all(|seed| !first.contains(seed)));
     for (step, seed) in (0..).zip(first) {
-        let release = Key::new([1; 32]).release(step);
+        let release = NoiseKey::new([1; 32]).release(step);
         let mut noise_and_sampling = (0..2).map(|stream| release.stream(stream, 0).next_u64() >> 12);
         assert!(seed < 1 << 52 && noise_and_sampling.all(|word| word != seed));
     }
@@ -199,7 +203,7 @@ fn seeds_follow_the_secret_key_and_the_step_but_not_the_group() {
 #[test]
 fn each_run_opens_the_model_anew_and_repeats_the_trial() {
     let mut trainer = trainer(vec![Record::Good; 5]);
-    let run_job = |trainer: &mut ObjectiveTrainer<Scripted>, run: &str| {
+    let run_job = |trainer: &mut ObjectiveTrainer<ScriptedModel>, run: &str| {
         trainer.begin_job(run, &job(1).spec).unwrap();
         train(trainer, 1).unwrap();
         let model = trainer.objective();
@@ -215,7 +219,7 @@ fn each_run_opens_the_model_anew_and_repeats_the_trial() {
 
 #[test]
 fn records_are_counted_in_the_workers_own_part() {
-    let mut trainer = trainer(vec![Record::Good; 30]).with_share(Some(Share { index: 1, of: 3 }));
+    let mut trainer = trainer(vec![Record::Good; 30]).with_share(Some(DataShard { index: 1, of: 3 }));
     let mut spec = RunSpec::clone(&job(1).spec);
     assert_eq!(trainer.count_records(&spec, Split::Train), Ok(Some(30)));
     spec.data.partition = Some(spec::PartitionSpec::Iid {});

@@ -1,6 +1,6 @@
 //! Starts and stops a model's subprocess.
 
-use super::Command;
+use super::ProcessCommand;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{
     io,
@@ -19,20 +19,20 @@ use std::{
 /// Environment variable that makes the Python package use standard input as its socket.
 const SOCKET: &str = "STARLING_MODEL_SOCKET";
 /// Grace periods for the process to exit after its socket is closed, and after SIGTERM.
-const CLOSING: Duration = Duration::from_secs(10);
-const TERMINATING: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A child process that runs in its own process group.
 #[derive(Debug)]
-pub(super) struct Running(Child);
+pub(super) struct ChildProcess(Child);
 
-impl Running {
+impl ChildProcess {
     /// Starts the command with the socket as its standard input, so that no descriptor is inherited by
     /// number.
     ///
     /// # Errors
     /// Fails if the binary or the working directory does not exist.
-    pub(super) fn start(command: &Command) -> io::Result<(Self, UnixStream)> {
+    pub(super) fn start(command: &ProcessCommand) -> io::Result<(Self, UnixStream)> {
         let (ours, theirs) = UnixStream::pair()?;
         let (program, arguments) = command.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let mut process = std::process::Command::new(program);
@@ -53,7 +53,7 @@ impl Running {
 
     /// Waits briefly for the process to exit and describes the outcome. `where_told` names the place with
     /// more details.
-    pub(super) fn ending(&mut self, where_told: &str) -> String {
+    pub(super) fn describe_exit(&mut self, where_told: &str) -> String {
         match self.wait(Duration::from_secs(2)) {
             Some(status) => describe(status, where_told),
             None => "closed its connection".to_owned(),
@@ -79,11 +79,11 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildProcess {
     /// Stops the process and its descendants. The socket is already closed.
     fn drop(&mut self) {
         let group = Pid::from_child(&self.0);
-        for (patience, signal) in [(CLOSING, Signal::TERM), (TERMINATING, Signal::KILL)] {
+        for (patience, signal) in [(CLOSE_TIMEOUT, Signal::TERM), (TERMINATE_TIMEOUT, Signal::KILL)] {
             if self.wait(patience).is_some() {
                 break;
             }

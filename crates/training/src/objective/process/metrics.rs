@@ -1,17 +1,17 @@
 //! Parses the named metrics that a model's process reports. Each has a sum, a weight and an optional
 //! function.
 
-use algorithms::evaluation::{Function, Metric, Metrics};
+use algorithms::evaluation::{Metric, MetricTransform, Metrics};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Parses the reported metrics. Those that cannot be aggregated are skipped with a warning.
-pub(super) fn metrics(model: &str, told: &BTreeMap<String, Vec<Value>>) -> Metrics {
+pub(super) fn parse_metrics(model: &str, told: &BTreeMap<String, Vec<Value>>) -> Metrics {
     let mut metrics = Metrics::default();
     for (name, parts) in told {
-        let function = match parts.get(2).map(Function::deserialize) {
-            None => Function::None,
+        let function = match parts.get(2).map(MetricTransform::deserialize) {
+            None => MetricTransform::None,
             Some(Ok(function)) => function,
             Some(Err(_)) => {
                 let function = &parts[2];
@@ -42,7 +42,7 @@ mod tests {
             "loss": [3.0, 4], "rmse": [9, 1, "sqrt"], "perplexity": [0, 2, "exp"], "none": [1, 0],
             "infinite": [null, 4], "odd": [1, 1, "cube"], "short": [1], "a b": [1, 1],
         });
-        let metrics = metrics("cnn", &serde_json::from_value(told).unwrap());
+        let metrics = parse_metrics("cnn", &serde_json::from_value(told).unwrap());
         let values: Vec<_> = metrics.iter().map(|(name, metric)| (name, metric.value().unwrap())).collect();
         assert_eq!(values, [("loss", 0.75), ("perplexity", 1.0), ("rmse", 3.0)]);
     }

@@ -5,42 +5,43 @@
 //! implements the other end.
 
 mod child;
-mod line;
-mod memory;
+mod connection;
 mod metrics;
 mod server_step;
+mod shared_memory;
 
-pub use memory::SharedVector;
 pub use server_step::ServerProcess;
+pub use shared_memory::SharedVector;
 
 use super::{
-    Abilities, Anatomy, ClientData, Fit, Fitted, MiniBatch, Objective, ObjectiveError, PlannedSteps,
-    RunMemory, TensorInfo, Walked, arrangement::Arrangement, planned::PlanMessage,
+    ClientData, FitRequest, FitResult, MiniBatch, ModelCapabilities, ModelTensors, Objective, ObjectiveError,
+    PlannedSteps, PlannedStepsResult, RunMemory, TensorInfo, planned_steps::PlanMessage,
+    tensor_order::TensorOrder,
 };
-use crate::{Progress, RecordBound, Report, memory::check_custom_model};
-use algorithms::{Vectors, evaluation::Metrics, own::lasting};
-use child::Running;
+use crate::{ProgressCallback, RecordBound, StepProgress, memory::check_custom_model};
+use algorithms::{Vectors, custom::intern_names, evaluation::Metrics};
+use child::ChildProcess;
+use connection::ProcessConnection;
 use data::Split;
-use line::Line;
-use memory::SharedMemory;
 use rustix::{
     event::{PollFd, PollFlags, poll},
     io::Errno,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use shared_memory::SharedMemory;
 use spec::ExternalModel;
 use std::{collections::BTreeMap, io, os::unix::net::UnixStream, path::PathBuf};
 
 /// Range of protocol versions that the worker supports.
 const PROTOCOL: [u32; 2] = [1, 1];
 /// Maximum number of consecutive process exits without a completed step.
-const DEATHS_MAX: u32 = 3;
+const MAX_CONSECUTIVE_EXITS: u32 = 3;
 
 /// Command that starts the process of a custom model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Command {
+pub struct ProcessCommand {
     /// The executable, followed by its arguments.
     pub command: Vec<String>,
     /// Working directory of the process. Defaults to the worker's working directory.
@@ -54,13 +55,13 @@ pub struct Command {
 /// A process that serves a custom model. It is either a child process, which is restarted if it exits, or the
 /// parent process that started Starling.
 #[derive(Debug)]
-pub struct Process {
+pub struct ModelProcess {
     name: String,
-    command: Option<Command>,
+    command: Option<ProcessCommand>,
     threads: usize,
-    live: Option<Live>,
+    live: Option<ConnectedProcess>,
     /// Capabilities that the most recent process reported.
-    abilities: Abilities,
+    abilities: ModelCapabilities,
     /// Number of process exits since the last completed step.
     deaths: u32,
     /// Maximum size in bytes of the worker's copies of the model's vectors.
@@ -68,33 +69,33 @@ pub struct Process {
 }
 
 #[derive(Debug)]
-struct Live {
-    line: Line,
+struct ConnectedProcess {
+    line: ProcessConnection,
     /// Whether the connection stays open on drop, so that the next run can use it.
     is_kept: bool,
-    model: Option<Opened>,
+    model: Option<OpenProcessModel>,
     /// Declared last, so that the connection is closed before the child is dropped.
-    child: Option<Running>,
+    child: Option<ChildProcess>,
 }
 
 #[derive(Debug)]
-struct Opened {
+struct OpenProcessModel {
     batches: bool,
     memory: SharedMemory,
-    arrangement: Arrangement,
+    arrangement: TensorOrder,
     /// Order of the buffers, which follow the trainable tensors.
-    buffers: Arrangement,
+    buffers: TensorOrder,
     trained: usize,
 }
 
-impl Process {
+impl ModelProcess {
     /// Starts the process, allowing it `threads` compute threads.
     ///
     /// # Errors
     /// Fails if the process cannot be started, does not respond, or uses another protocol version.
-    pub fn start(name: &str, command: Command, threads: usize) -> Result<Self, ObjectiveError> {
+    pub fn start(name: &str, command: ProcessCommand, threads: usize) -> Result<Self, ObjectiveError> {
         let mut process = Self::new(name, Some(command), threads);
-        process.revive()?;
+        process.ensure_running()?;
         Ok(process)
     }
 
@@ -104,17 +105,17 @@ impl Process {
     ///
     /// # Errors
     /// Fails if the process does not respond or uses another protocol version.
-    pub fn over(name: &str, line: UnixStream, threads: usize) -> Result<Self, ObjectiveError> {
+    pub fn from_socket(name: &str, line: UnixStream, threads: usize) -> Result<Self, ObjectiveError> {
         let mut process = Self::new(name, None, threads);
-        let line = Line::new(line).map_err(|error| process.lost(&error))?;
-        process.live = Some(Live { line, is_kept: false, model: None, child: None });
-        process.greet()?;
+        let line = ProcessConnection::new(line).map_err(|error| process.handle_disconnect(&error))?;
+        process.live = Some(ConnectedProcess { line, is_kept: false, model: None, child: None });
+        process.handshake()?;
         Ok(process)
     }
 
     /// Keeps the connection open when this value is dropped, so that another run can use it.
     #[must_use]
-    pub fn keeping_line(mut self) -> Self {
+    pub fn keep_connection_open(mut self) -> Self {
         self.live.iter_mut().for_each(|live| live.is_kept = true);
         self
     }
@@ -134,8 +135,8 @@ impl Process {
         }
     }
 
-    fn new(name: &str, command: Option<Command>, threads: usize) -> Self {
-        let abilities = Abilities::default();
+    fn new(name: &str, command: Option<ProcessCommand>, threads: usize) -> Self {
+        let abilities = ModelCapabilities::default();
         Self {
             name: name.to_owned(),
             command,
@@ -147,47 +148,48 @@ impl Process {
         }
     }
 
-    fn greet(&mut self) -> Result<(), ObjectiveError> {
-        let answer = self.ask(&json!({"ask": "hello", "protocol": PROTOCOL}))?;
+    fn handshake(&mut self) -> Result<(), ObjectiveError> {
+        let answer = self.request(&json!({"ask": "hello", "protocol": PROTOCOL}))?;
         self.abilities = abilities(&answer)?;
         Ok(())
     }
 
     /// Starts the process if it is not running.
-    fn revive(&mut self) -> Result<(), ObjectiveError> {
+    fn ensure_running(&mut self) -> Result<(), ObjectiveError> {
         if self.live.is_some() {
             return Ok(());
         }
         let Some(command) = &self.command else {
             return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
         };
-        if self.deaths >= DEATHS_MAX {
+        if self.deaths >= MAX_CONSECUTIVE_EXITS {
             return Err(ObjectiveError::Model(format!(
-                "the process of model `{}` ended {DEATHS_MAX} times without a finished step; fix it and restart \
+                "the process of model `{}` ended {MAX_CONSECUTIVE_EXITS} times without a finished step; fix it and restart \
                  this worker",
                 self.name
             )));
         }
-        let started = Running::start(command).and_then(|(child, line)| Ok((child, Line::new(line)?)));
+        let started =
+            ChildProcess::start(command).and_then(|(child, line)| Ok((child, ProcessConnection::new(line)?)));
         let (child, line) = started.map_err(|error| {
             let program = command.command.first().map_or("", String::as_str);
             tracing::warn!(model = self.name, program, %error, "the model's process cannot be started");
             ObjectiveError::Model(format!("the process of model `{}` cannot be started here", self.name))
         })?;
-        self.live = Some(Live { line, is_kept: false, model: None, child: Some(child) });
-        self.greet()
+        self.live = Some(ConnectedProcess { line, is_kept: false, model: None, child: Some(child) });
+        self.handshake()
     }
 
-    fn ask(&mut self, question: &Value) -> Result<Value, ObjectiveError> {
+    fn request(&mut self, question: &Value) -> Result<Value, ObjectiveError> {
         let Some(live) = &mut self.live else {
             return Err(ObjectiveError::Model(format!("the process of model `{}` is gone", self.name)));
         };
-        let answered = live.line.ask(question, None);
-        self.heard(answered)
+        let answered = live.line.request(question, None);
+        self.check_response(answered)
     }
 
-    fn heard(&mut self, answered: io::Result<Value>) -> Result<Value, ObjectiveError> {
-        let answer = answered.map_err(|error| self.lost(&error))?;
+    fn check_response(&mut self, answered: io::Result<Value>) -> Result<Value, ObjectiveError> {
+        let answer = answered.map_err(|error| self.handle_disconnect(&error))?;
         let Some(error) = answer.get("error") else { return Ok(answer) };
         let text = error["text"].as_str().unwrap_or("no reason given").to_owned();
         Err(match error["kind"].as_str() {
@@ -199,7 +201,7 @@ impl Process {
     }
 
     /// Handles a broken connection: discards the process and returns an error that describes its exit.
-    fn lost(&mut self, error: &io::Error) -> ObjectiveError {
+    fn handle_disconnect(&mut self, error: &io::Error) -> ObjectiveError {
         self.deaths += 1;
         tracing::warn!(model = self.name, %error, "lost the connection to the model's process");
         let child = self.live.as_mut().and_then(|live| {
@@ -208,18 +210,18 @@ impl Process {
         });
         self.live = None;
         let ending =
-            child.map_or_else(|| "is gone".to_owned(), |mut child| child.ending("this worker's log"));
+            child.map_or_else(|| "is gone".to_owned(), |mut child| child.describe_exit("this worker's log"));
         ObjectiveError::Gone(format!("the process of model `{}` {ending}", self.name))
     }
 
-    fn model(&mut self) -> Result<&mut Opened, ObjectiveError> {
+    fn model(&mut self) -> Result<&mut OpenProcessModel, ObjectiveError> {
         let opened = self.live.as_mut().and_then(|live| live.model.as_mut());
         opened.ok_or_else(|| ObjectiveError::Model(format!("model `{}` is not open", self.name)))
     }
 
     /// Copies the run's weights into shared memory, unless they are already there.
-    fn place(&mut self, w: &[f32]) -> Result<(), ObjectiveError> {
-        let Opened { memory, arrangement, trained, .. } = self.model()?;
+    fn write_weights(&mut self, w: &[f32]) -> Result<(), ObjectiveError> {
+        let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
         if !memory.is_lent(w, false) {
             copy_in(arrangement, w, &mut memory.weights()[..*trained]);
         }
@@ -228,7 +230,7 @@ impl Process {
 
     /// Copies the gradient out of shared memory, unless `gradient` is that memory.
     fn fetch_gradient(&mut self, gradient: &mut [f32]) -> Result<(), ObjectiveError> {
-        let Opened { memory, arrangement, trained, .. } = self.model()?;
+        let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
         if !memory.is_lent(gradient, true) {
             copy_out(arrangement, &memory.gradient()[..*trained], gradient);
         }
@@ -250,34 +252,39 @@ impl Process {
     }
 
     /// Reads progress reports until a planned run finishes.
-    fn follow(&mut self, first: Value, due: u64, report: Report<'_>) -> Result<Value, ObjectiveError> {
+    fn follow_progress(
+        &mut self,
+        first: Value,
+        due: u64,
+        report: ProgressCallback<'_>,
+    ) -> Result<Value, ObjectiveError> {
         let mut answer = first;
         let mut is_cancelled = false;
         while let Some(done) = answer["step"].as_u64() {
-            let progress = Progress { done, due };
+            let progress = StepProgress { done, due };
             let Some(live) = &mut self.live else { break };
             let heard = if !is_cancelled && report(progress).is_break() {
                 is_cancelled = true;
-                live.line.cancel().and_then(|()| live.line.answer())
+                live.line.cancel().and_then(|()| live.line.read_response())
             } else {
-                live.line.answer()
+                live.line.read_response()
             };
-            answer = self.heard(heard)?;
+            answer = self.check_response(heard)?;
         }
         if is_cancelled { Err(ObjectiveError::Cancelled) } else { Ok(answer) }
     }
 
     fn share_memory(&mut self, memory: &SharedMemory, scalars: usize) -> Result<(), ObjectiveError> {
         let parts: Map<String, Value> =
-            memory.places().map(|(name, at)| (name.to_owned(), json!([at, scalars]))).collect();
+            memory.offsets().map(|(name, at)| (name.to_owned(), json!([at, scalars]))).collect();
         let question = json!({"ask": "memory", "bytes": memory.bytes(), "parts": parts});
         let Some(live) = &mut self.live else { return Ok(()) };
-        let answered = live.line.ask(&question, Some(memory.file()));
-        self.heard(answered).map(drop)
+        let answered = live.line.request(&question, Some(memory.file()));
+        self.check_response(answered).map(drop)
     }
 }
 
-impl Drop for Live {
+impl Drop for ConnectedProcess {
     fn drop(&mut self) {
         if !self.is_kept {
             self.line.close();
@@ -295,16 +302,16 @@ pub fn wait_until_closed(line: &UnixStream) {
     while let Err(Errno::INTR) = poll(&mut [PollFd::new(line, flags)], None) {}
 }
 
-fn copy_in(arrangement: &Arrangement, from: &[f32], to: &mut [f32]) {
-    if arrangement.is_plain() {
+fn copy_in(arrangement: &TensorOrder, from: &[f32], to: &mut [f32]) {
+    if arrangement.is_identity() {
         to.copy_from_slice(from);
     } else {
         arrangement.to_model(from, to);
     }
 }
 
-fn copy_out(arrangement: &Arrangement, from: &[f32], to: &mut [f32]) {
-    if arrangement.is_plain() {
+fn copy_out(arrangement: &TensorOrder, from: &[f32], to: &mut [f32]) {
+    if arrangement.is_identity() {
         to.copy_from_slice(from);
     } else {
         arrangement.to_run(from, to);
@@ -333,10 +340,10 @@ fn field<T: for<'de> Deserialize<'de>>(answer: &Value, key: &str) -> Result<T, O
     })
 }
 
-fn abilities(answer: &Value) -> Result<Abilities, ObjectiveError> {
+fn abilities(answer: &Value) -> Result<ModelCapabilities, ObjectiveError> {
     let can: Vec<String> = field(answer, "can")?;
     let has = |what: &str| can.iter().any(|name| name == what);
-    Ok(Abilities {
+    Ok(ModelCapabilities {
         gradient: has("gradient"),
         clipped_gradient: has("clipped_gradient"),
         run: has("run"),
@@ -345,27 +352,27 @@ fn abilities(answer: &Value) -> Result<Abilities, ObjectiveError> {
     })
 }
 
-fn anatomy(answer: &Value) -> Result<Anatomy, ObjectiveError> {
+fn parse_tensors(answer: &Value) -> Result<ModelTensors, ObjectiveError> {
     let tensors: Vec<(String, Vec<usize>, String)> = field(answer, "tensors")?;
     let frozen = field(answer, "frozen")?;
     let (buffers, trained): (Vec<_>, Vec<_>) = tensors.into_iter().partition(|(.., kind)| kind == "buffer");
     let info = |(name, shape, _)| TensorInfo { name, shape };
-    Ok(Anatomy {
+    Ok(ModelTensors {
         trained: trained.into_iter().map(info).collect(),
         buffers: buffers.into_iter().map(info).collect(),
         frozen,
     })
 }
 
-impl Objective for Process {
-    fn open(&mut self, model: &ExternalModel, seed: u64) -> Result<Anatomy, ObjectiveError> {
-        self.revive()?;
+impl Objective for ModelProcess {
+    fn open(&mut self, model: &ExternalModel, seed: u64) -> Result<ModelTensors, ObjectiveError> {
+        self.ensure_running()?;
         // Below 2^53, so that every language reads it exactly.
         let seed = seed & ((1 << 52) - 1);
         let question =
             json!({"ask": "open", "options": model.options, "seed": seed, "threads": self.threads});
-        let answer = self.ask(&question)?;
-        let anatomy = anatomy(&answer)?;
+        let answer = self.request(&question)?;
+        let anatomy = parse_tensors(&answer)?;
         self.abilities = abilities(&answer)?;
         let scalars =
             anatomy.trained.iter().chain(&anatomy.buffers).map(|tensor| tensor.scalars() as f64).sum();
@@ -380,13 +387,13 @@ impl Objective for Process {
         if trained == 0 {
             return Err(ObjectiveError::Model(format!("model `{}` has nothing to train", self.name)));
         }
-        let arrangement = Arrangement::of(model, &anatomy)?;
+        let arrangement = TensorOrder::new(model, &anatomy)?;
         let memory = new_memory(trained + buffers, Vec::new())?;
         self.share_memory(&memory, trained + buffers)?;
         let batches = field::<Vec<String>>(&answer, "can")?.iter().any(|name| name == "batches");
         if let Some(live) = &mut self.live {
-            let buffers = Arrangement::of_buffers(model, &anatomy);
-            live.model = Some(Opened { batches, memory, arrangement, buffers, trained });
+            let buffers = TensorOrder::for_buffers(model, &anatomy);
+            live.model = Some(OpenProcessModel { batches, memory, arrangement, buffers, trained });
         }
         Ok(anatomy)
     }
@@ -395,18 +402,18 @@ impl Objective for Process {
         self.live.as_ref().is_some_and(|live| live.model.is_some())
     }
 
-    fn abilities(&self) -> Abilities {
+    fn abilities(&self) -> ModelCapabilities {
         self.abilities
     }
 
     fn examples(&mut self, client: Option<usize>, split: Split) -> Result<usize, ObjectiveError> {
-        let answer = self.ask(&json!({"ask": "examples", "client": client}))?;
+        let answer = self.request(&json!({"ask": "examples", "client": client}))?;
         field(&answer, if split == Split::Train { "train" } else { "test" })
     }
 
     fn initial(&mut self, seed: u64) -> Result<Vec<f32>, ObjectiveError> {
-        self.ask(&json!({"ask": "initial", "seed": seed & ((1 << 52) - 1)}))?;
-        let Opened { memory, arrangement, buffers, trained, .. } = self.model()?;
+        self.request(&json!({"ask": "initial", "seed": seed & ((1 << 52) - 1)}))?;
+        let OpenProcessModel { memory, arrangement, buffers, trained, .. } = self.model()?;
         let found = memory.weights();
         let mut all = found.to_vec();
         copy_out(arrangement, &found[..*trained], &mut all[..*trained]);
@@ -424,13 +431,13 @@ impl Objective for Process {
             return Ok(());
         }
         let question = json!({"ask": "batches", "client": client, "batches": batches, "seed": seed});
-        self.ask(&question).map(drop)
+        self.request(&question).map(drop)
     }
 
     fn gradient(&mut self, w: &[f32], batch: MiniBatch, gradient: &mut [f32]) -> Result<f64, ObjectiveError> {
-        self.place(w)?;
+        self.write_weights(w)?;
         let question = json!({"ask": "gradient", "batch": batch.number, "again": batch.again});
-        let answer = self.ask(&question)?;
+        let answer = self.request(&question)?;
         self.deaths = 0;
         self.fetch_gradient(gradient)?;
         // JSON has no infinity, so `null` represents a non-finite loss.
@@ -439,10 +446,10 @@ impl Objective for Process {
 
     fn show(&mut self, shown: &Vectors) -> Result<(), ObjectiveError> {
         let names: Vec<&str> = shown.keys().map(String::as_str).collect();
-        self.extend_memory(lasting(&names))?;
-        let Opened { memory, arrangement, trained, .. } = self.model()?;
+        self.extend_memory(intern_names(&names))?;
+        let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
         for (name, vector) in shown {
-            copy_in(arrangement, vector, &mut memory.other(name)[..*trained]);
+            copy_in(arrangement, vector, &mut memory.named_vector(name)[..*trained]);
         }
         Ok(())
     }
@@ -450,7 +457,7 @@ impl Objective for Process {
     fn begin_private(&mut self) -> Result<(), ObjectiveError> {
         // Older Python packages reject this request. They must be refused, because they let the records of a
         // batch influence each other.
-        self.ask(&json!({"ask": "begin_private"})).map(drop).map_err(|error| match error {
+        self.request(&json!({"ask": "begin_private"})).map(drop).map_err(|error| match error {
             ObjectiveError::Model(text) => ObjectiveError::Model(format!(
                 "model `{}` cannot take `dp_sgd` steps ({text}); upgrade the Python package `starling-fl` to the \
                  version of this worker, or implement the request `begin_private`",
@@ -467,18 +474,18 @@ impl Objective for Process {
         bound: RecordBound,
         sum: &mut [f32],
     ) -> Result<bool, ObjectiveError> {
-        self.place(w)?;
+        self.write_weights(w)?;
         let RecordBound { norm, by_layer } = bound;
         let question = json!({"ask": "clipped_gradient", "batch": batch, "norm": norm, "layers": by_layer});
-        let answer = self.ask(&question)?;
+        let answer = self.request(&question)?;
         self.deaths = 0;
         self.fetch_gradient(sum)?;
         field(&answer, "finite")
     }
 
     fn memory(&mut self) -> Result<Option<[RunMemory; 2]>, ObjectiveError> {
-        let Opened { memory, arrangement, trained, .. } = self.model()?;
-        if !arrangement.is_plain() {
+        let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
+        if !arrangement.is_identity() {
             return Ok(None);
         }
         let lent = memory
@@ -488,7 +495,7 @@ impl Objective for Process {
     }
 
     fn labels(&mut self) -> Result<Vec<u32>, ObjectiveError> {
-        field(&self.ask(&json!({"ask": "labels"}))?, "labels")
+        field(&self.request(&json!({"ask": "labels"}))?, "labels")
     }
 
     fn evaluate(
@@ -497,12 +504,12 @@ impl Objective for Process {
         client: ClientData<'_>,
         split: Split,
     ) -> Result<Metrics, ObjectiveError> {
-        self.place(w)?;
+        self.write_weights(w)?;
         let ClientData { number, examples, .. } = client;
         let question =
             json!({"ask": "evaluate", "client": number, "split": split_name(split), "examples": examples});
-        let answer = self.ask(&question)?;
-        Ok(metrics::metrics(&self.name, &field(&answer, "metrics")?))
+        let answer = self.request(&question)?;
+        Ok(metrics::parse_metrics(&self.name, &field(&answer, "metrics")?))
     }
 
     fn threads(&self) -> Option<usize> {
@@ -511,36 +518,36 @@ impl Objective for Process {
 
     fn can_walk(&mut self) -> bool {
         // The plan identifies frozen ranges by their offsets in the run's order, so the orders must match.
-        self.abilities.run && self.model().is_ok_and(|model| model.batches && model.arrangement.is_plain())
+        self.abilities.run && self.model().is_ok_and(|model| model.batches && model.arrangement.is_identity())
     }
 
     fn walk(
         &mut self,
         start: &[f32],
         run: PlannedSteps<'_>,
-        report: Report<'_>,
-    ) -> Result<Walked, ObjectiveError> {
-        let PlanMessage { numbers, vectors, carried } = PlanMessage::of(run.plan, &run.size);
+        report: ProgressCallback<'_>,
+    ) -> Result<PlannedStepsResult, ObjectiveError> {
+        let PlanMessage { numbers, vectors, carried } = PlanMessage::new(run.plan, &run.size);
         let names: Vec<&'static str> = vectors.iter().map(|(name, _)| *name).collect();
         self.extend_memory(&names)?;
-        self.place(start)?;
-        let Opened { memory, trained, .. } = self.model()?;
+        self.write_weights(start)?;
+        let OpenProcessModel { memory, trained, .. } = self.model()?;
         for (name, vector) in vectors {
-            memory.other(name)[..*trained].copy_from_slice(vector);
+            memory.named_vector(name)[..*trained].copy_from_slice(vector);
         }
         let steps = run.batches.len();
         let question = json!({
             "ask": "run", "plan": numbers, "vectors": names, "steps": steps,
             "client": run.client, "batches": run.batches, "seed": run.seed,
         });
-        let first = self.ask(&question)?;
-        let answer = self.follow(first, steps as u64, report)?;
+        let first = self.request(&question)?;
+        let answer = self.follow_progress(first, steps as u64, report)?;
         self.deaths = 0;
-        let Opened { memory, trained, .. } = self.model()?;
+        let OpenProcessModel { memory, trained, .. } = self.model()?;
         let end = memory.weights()[..*trained].to_vec();
-        let carried =
-            carried.map(|(name, kept)| (kept.to_owned(), memory.other(name)[..*trained].to_vec().into()));
-        Ok(Walked {
+        let carried = carried
+            .map(|(name, kept)| (kept.to_owned(), memory.named_vector(name)[..*trained].to_vec().into()));
+        Ok(PlannedStepsResult {
             end,
             loss: answer["loss"].as_f64().unwrap_or(f64::NAN),
             steps: field(&answer, "steps")?,
@@ -548,28 +555,53 @@ impl Objective for Process {
         })
     }
 
-    fn fit(&mut self, w: &mut [f32], run: Fit) -> Result<Fitted, ObjectiveError> {
-        self.place(w)?;
-        let answer = self.ask(&json!({"ask": "fit", "round": run.round, "lr": run.lr}))?;
+    fn fit(&mut self, w: &mut [f32], run: FitRequest) -> Result<FitResult, ObjectiveError> {
+        self.write_weights(w)?;
+        let answer = self.request(&json!({"ask": "fit", "round": run.round, "lr": run.lr}))?;
         self.deaths = 0;
-        let Opened { memory, arrangement, trained, .. } = self.model()?;
+        let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
         copy_out(arrangement, &memory.weights()[..*trained], w);
         let steps = answer["steps"].as_u64().map(|steps| u32::try_from(steps).unwrap_or(u32::MAX));
         let told = answer.get("loss").map(|loss| loss.as_f64().unwrap_or(f64::NAN));
-        Ok(Fitted { steps, loss: told })
+        Ok(FitResult { steps, loss: told })
     }
 
     fn put_buffers(&mut self, values: &[f32]) -> Result<(), ObjectiveError> {
-        let Opened { memory, buffers, trained, .. } = self.model()?;
+        let OpenProcessModel { memory, buffers, trained, .. } = self.model()?;
         copy_in(buffers, values, &mut memory.weights()[*trained..]);
         Ok(())
     }
 
     fn take_buffers(&mut self) -> Result<Vec<f32>, ObjectiveError> {
-        let Opened { memory, buffers, trained, .. } = self.model()?;
+        let OpenProcessModel { memory, buffers, trained, .. } = self.model()?;
         let found = &memory.weights()[*trained..];
         let mut values = vec![0.0; found.len()];
         copy_out(buffers, found, &mut values);
         Ok(values)
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ProcessCommand`")]
+pub type Command = ProcessCommand;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ModelProcess`")]
+pub type Process = ModelProcess;
+
+impl ModelProcess {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_socket`")]
+    pub fn over(name: &str, line: UnixStream, threads: usize) -> Result<Self, ObjectiveError> {
+        Self::from_socket(name, line, threads)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `keep_connection_open`")]
+    #[must_use]
+    pub fn keeping_line(self) -> Self {
+        Self::keep_connection_open(self)
     }
 }

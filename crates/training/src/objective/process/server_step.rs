@@ -3,10 +3,12 @@
 //! The subprocess is `python -m starling.rule serve`, and vectors are passed in shared memory. It is
 //! stateless, so after an exit it can be restarted and sent the same request.
 
-use super::{Command, child::Running, line::Line, memory::SharedMemory};
+use super::{
+    ProcessCommand, child::ChildProcess, connection::ProcessConnection, shared_memory::SharedMemory,
+};
 use algorithms::{
     MODEL, Vectors,
-    own::{ServerQuestion, ServerStep, ServerStepError, lasting},
+    custom::{ServerStep, ServerStepError, ServerStepInput, intern_names},
 };
 use serde_json::{Map, Value, json};
 use std::{
@@ -16,9 +18,9 @@ use std::{
 };
 
 /// Timeout of one server step.
-const LIMIT: Duration = Duration::from_mins(10);
+const STEP_TIMEOUT: Duration = Duration::from_mins(10);
 /// Interval at which to check whether the caller has stopped waiting.
-const NOTICE: Duration = Duration::from_millis(500);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Prefixes of the vectors' names in the shared memory.
 const SERVER: &str = "server.";
 const MEAN: &str = "mean.";
@@ -26,81 +28,81 @@ const MEAN: &str = "mean.";
 /// A server-step process that starts on first use. Concurrent runs each get their own process.
 #[derive(Debug)]
 pub struct ServerProcess {
-    command: Command,
+    command: ProcessCommand,
     limit: Duration,
     /// The process that responded most recently, kept for reuse.
-    idle: Mutex<Option<Open>>,
+    idle: Mutex<Option<RunningProcess>>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct RunningProcess {
     /// Names of the vectors other than the model.
     names: &'static [&'static str],
     scalars: usize,
     memory: SharedMemory,
     /// Whether the shared memory has been sent to the process.
     is_shared: bool,
-    line: Line,
+    line: ProcessConnection,
     /// Declared last, so that the connection is closed before the child is dropped.
-    child: Running,
+    child: ChildProcess,
 }
 
 impl ServerProcess {
     /// Creates a server step that runs `command` on first use.
-    pub fn new(command: Command) -> Self {
-        Self { command, limit: LIMIT, idle: Mutex::default() }
+    pub fn new(command: ProcessCommand) -> Self {
+        Self { command, limit: STEP_TIMEOUT, idle: Mutex::default() }
     }
 
     /// Replaces the idle process and returns the previous one. The lock is never held during a step.
-    fn exchange(&self, open: Option<Open>) -> Option<Open> {
+    fn swap_idle(&self, open: Option<RunningProcess>) -> Option<RunningProcess> {
         std::mem::replace(&mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner), open)
     }
 
-    fn start(&self, names: &'static [&'static str], scalars: usize) -> io::Result<Open> {
+    fn start(&self, names: &'static [&'static str], scalars: usize) -> io::Result<RunningProcess> {
         let memory = SharedMemory::new(scalars, names.to_vec())?;
-        let (child, line) = Running::start(&self.command)?;
-        let line = Line::with_pauses(line, self.limit.min(NOTICE))?;
-        Ok(Open { names, scalars, memory, is_shared: false, line, child })
+        let (child, line) = ChildProcess::start(&self.command)?;
+        let line = ProcessConnection::with_read_timeout(line, self.limit.min(CANCEL_POLL_INTERVAL))?;
+        Ok(RunningProcess { names, scalars, memory, is_shared: false, line, child })
     }
 }
 
 /// Callback for each read timeout. It returns an error once the response is no longer wanted.
-type Pause<'a> = &'a mut dyn FnMut() -> io::Result<()>;
+type PollCallback<'a> = &'a mut dyn FnMut() -> io::Result<()>;
 
-impl Open {
-    fn share_memory(&mut self, pause: Pause<'_>) -> io::Result<()> {
+impl RunningProcess {
+    fn share_memory(&mut self, pause: PollCallback<'_>) -> io::Result<()> {
         let part = |(name, at): (&str, usize)| match name {
             "weights" => Some((format!("{SERVER}{MODEL}"), json!([at, self.scalars]))),
             "gradient" => None,
             _ => Some((name.to_owned(), json!([at, self.scalars]))),
         };
-        let parts: Map<String, Value> = self.memory.places().filter_map(part).collect();
+        let parts: Map<String, Value> = self.memory.offsets().filter_map(part).collect();
         let question = json!({"ask": "memory", "bytes": self.memory.bytes(), "parts": parts});
-        self.line.ask_while(&question, Some(self.memory.file()), pause)?;
+        self.line.request_with_poll(&question, Some(self.memory.file()), pause)?;
         self.is_shared = true;
         Ok(())
     }
 
     fn compute(
         &mut self,
-        question: &ServerQuestion<'_>,
-        pause: Pause<'_>,
+        question: &ServerStepInput<'_>,
+        pause: PollCallback<'_>,
     ) -> io::Result<Result<Vectors, ServerStepError>> {
         if !self.is_shared {
             self.share_memory(pause)?;
         }
-        let ServerQuestion { program, server, means, facts } = *question;
+        let ServerStepInput { program, server, means, facts } = *question;
         self.memory.weights().copy_from_slice(&server[MODEL]);
         for name in self.names {
             let of = |prefix: &str, vectors: &Vectors| vectors.get(name.strip_prefix(prefix)?).cloned();
             if let Some(vector) = of(SERVER, server).or_else(|| of(MEAN, means)) {
-                self.memory.other(name).copy_from_slice(&vector);
+                self.memory.named_vector(name).copy_from_slice(&vector);
             }
         }
         let share = facts.included as f64 / facts.population.max(1) as f64;
         let round = json!({"share": share, "included": facts.included, "population": facts.population});
         let apply = json!({"ask": "apply", "round": round, "keys": program.keys, "code": program.code});
-        let answer = self.line.ask_while(&apply, None, pause)?;
+        let answer = self.line.request_with_poll(&apply, None, pause)?;
         if let Some(error) = answer.get("error") {
             let why = error["text"].as_str().unwrap_or("no reason given");
             return Ok(Err(ServerStepError::Failed(why.to_owned())));
@@ -108,7 +110,7 @@ impl Open {
         let mut moved = Vectors::from([(MODEL.to_owned(), Arc::new(self.memory.weights().to_vec()))]);
         for name in self.names {
             if let Some(short) = name.strip_prefix(SERVER) {
-                moved.insert(short.to_owned(), Arc::new(self.memory.other(name).to_vec()));
+                moved.insert(short.to_owned(), Arc::new(self.memory.named_vector(name).to_vec()));
             }
         }
         Ok(Ok(moved))
@@ -118,7 +120,7 @@ impl Open {
 impl ServerStep for ServerProcess {
     fn compute(
         &self,
-        question: &ServerQuestion<'_>,
+        question: &ServerStepInput<'_>,
         waits: &dyn Fn() -> bool,
     ) -> Result<Vectors, ServerStepError> {
         let program = question.program;
@@ -126,9 +128,9 @@ impl ServerStep for ServerProcess {
         let server = program.server().into_iter().map(|name| format!("{SERVER}{name}"));
         let names: Vec<String> =
             server.chain(program.folds.iter().map(|mean| format!("{MEAN}{}", mean.into))).collect();
-        let names = lasting(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        let fits = |open: &Open| (open.names, open.scalars) == (names, scalars);
-        let open = self.exchange(None).filter(fits).map_or_else(|| self.start(names, scalars), Ok);
+        let names = intern_names(&names.iter().map(String::as_str).collect::<Vec<_>>());
+        let fits = |open: &RunningProcess| (open.names, open.scalars) == (names, scalars);
+        let open = self.swap_idle(None).filter(fits).map_or_else(|| self.start(names, scalars), Ok);
         let mut open = open.map_err(|error| {
             let program = self.command.command.first().map_or("", String::as_str);
             ServerStepError::Failed(format!("its process `{program}` cannot be started: {error}"))
@@ -140,7 +142,7 @@ impl ServerStep for ServerProcess {
         };
         let error = match open.compute(question, &mut pause) {
             Ok(answer) => {
-                drop(self.exchange(Some(open)));
+                drop(self.swap_idle(Some(open)));
                 return answer;
             }
             Err(error) => error,
@@ -149,7 +151,7 @@ impl ServerStep for ServerProcess {
             open.child.kill();
             format!("its process has not answered for {} s", began.elapsed().as_secs())
         } else {
-            format!("its process {}", open.child.ending("its output"))
+            format!("its process {}", open.child.describe_exit("its output"))
         };
         tracing::warn!(rule = program.name, %error, "no server step: {why}");
         Err(ServerStepError::Failed(why))
@@ -159,22 +161,22 @@ impl ServerStep for ServerProcess {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use algorithms::{RoundFacts, own::Program};
+    use algorithms::{RoundFacts, custom::AlgorithmProgram};
     use std::sync::atomic::{AtomicBool, Ordering};
 
     fn process(script: &str, limit: Duration) -> ServerProcess {
         let command = ["sh", "-c", script].map(str::to_owned).to_vec();
-        let command = Command { command, dir: None, env: [].into() };
+        let command = ProcessCommand { command, dir: None, env: [].into() };
         ServerProcess { limit, ..ServerProcess::new(command) }
     }
 
-    fn program() -> Program {
+    fn program() -> AlgorithmProgram {
         let program = json!({
             "name": "Solved", "folds": [{"into": "delta", "from": "delta"}],
             "finish": {"nodes": [["vector", "run.end"]], "out": {"delta": 0}},
             "apply": {"nodes": [["vector", "next.w"]], "out": {"w": 0}},
         });
-        Program::read(&program).unwrap()
+        AlgorithmProgram::read(&program).unwrap()
     }
 
     /// Runs a server step on a model with three weights.
@@ -183,7 +185,7 @@ mod tests {
         let server = Vectors::from([(MODEL.to_owned(), vector(1.0))]);
         let facts = RoundFacts { included: 1, population: 1, population_before: 1 };
         let mut means = Vectors::from([("delta".to_owned(), vector(0.5))]);
-        let done = program().step_beside(Some(process), &server, &mut means, &facts, waits);
+        let done = program().run_external_step(Some(process), &server, &mut means, &facts, waits);
         assert_eq!(means.len(), 1);
         done
     }
@@ -191,7 +193,7 @@ mod tests {
     #[test]
     fn a_process_that_ends_hangs_or_is_not_there_fails_the_step_by_name() {
         let hour = Duration::from_hours(1);
-        let nowhere = Command { command: vec!["/there/is/none".into()], dir: None, env: [].into() };
+        let nowhere = ProcessCommand { command: vec!["/there/is/none".into()], dir: None, env: [].into() };
         for (process, want) in [
             (process("exit 3", hour), "ended with exit code 3"),
             (process("exec sleep 1000", Duration::from_millis(50)), "has not answered for"),
@@ -203,7 +205,8 @@ mod tests {
             assert!(error.contains("`Solved` failed 3 times") && error.contains(want), "{error}");
         }
         let facts = RoundFacts { included: 1, population: 1, population_before: 1 };
-        let nobody = program().step_beside(None, &Vectors::new(), &mut Vectors::new(), &facts, &|| true);
+        let nobody =
+            program().run_external_step(None, &Vectors::new(), &mut Vectors::new(), &facts, &|| true);
         assert_eq!(nobody, Err(ServerStepError::Nobody("Solved".into())));
     }
 

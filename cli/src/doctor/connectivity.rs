@@ -1,0 +1,219 @@
+//! Checks connectivity to a coordinator one step at a time: DNS, TCP, the TLS handshake, health and
+//! authorisation. The first failing step identifies the problem.
+
+use super::{
+    DoctorReport,
+    clock::{self, ClockReading},
+};
+use crate::exit::error_chain;
+use ::worker::{access::CoordinatorRoute, config::is_loopback};
+use identity::{Dial, ProxyDialer, Role};
+use proto::{
+    limits,
+    v1::{self, fleet_client::FleetClient, operator_client::OperatorClient},
+};
+use std::{io, time::Duration};
+use tokio::{net::lookup_host, time::timeout};
+use tonic::{
+    Code, Request, Status,
+    codegen::Service,
+    transport::{Channel, Uri},
+};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+/// Timeout for each step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs the connectivity checks for `url` until one fails. `role` is the role of the identity that `route`
+/// presents, if any. Returns the coordinator's time if it was reported.
+pub(super) async fn check(
+    report: &mut DoctorReport,
+    url: &str,
+    route: Result<CoordinatorRoute, String>,
+    role: Option<Role>,
+) -> Option<ClockReading> {
+    let uri = url.parse::<Uri>().ok();
+    let parts = uri.as_ref().and_then(|uri| Some((uri, uri.scheme_str()?, uri.host()?)));
+    let Some((uri, scheme @ ("http" | "https"), host)) = parts else {
+        report.fail("address", format!("`{url}`"), "expected https://HOST:PORT");
+        return None;
+    };
+    let is_plain = scheme == "http";
+    let port = uri.port_u16().unwrap_or(if is_plain { 80 } else { 443 });
+    connect(report, host.trim_matches(['[', ']']), port).await?;
+    let route = match route {
+        Ok(route) => route,
+        Err(why) => {
+            report.warn("handshake", format!("cannot be tried: {why}"), "fix that first");
+            return None;
+        }
+    };
+    if !is_plain {
+        check_handshake(report, &route, uri).await?;
+    } else if is_loopback(host) {
+        report.ok("handshake", "none: plaintext to this machine");
+    } else {
+        let advice = "use https://, or be sure that you trust everyone on the network path";
+        report.warn("handshake", "none: plaintext to another machine", advice);
+    }
+    let channel = match route.endpoint() {
+        Ok(endpoint) => endpoint.connect_with_connector_lazy(route.connector()),
+        Err(error) => {
+            report.fail("health", error, "expected https://HOST:PORT");
+            return None;
+        }
+    };
+    let told = health(report, &channel, is_plain).await?;
+    call(report, channel, role).await;
+    told
+}
+
+/// Resolves a host and returns its addresses formatted for display.
+async fn resolve(report: &mut DoctorReport, host: &str, port: u16) -> Option<String> {
+    let found = timeout(STEP_TIMEOUT, lookup_host((host, port))).await;
+    let error = match found.map_err(io::Error::from).flatten() {
+        Ok(addresses) => {
+            let (ips, shown): (Vec<String>, Vec<String>) =
+                addresses.map(|address| (address.ip().to_string(), address.to_string())).unzip();
+            report.ok("name", format!("{host} is {}", ips.join(", ")));
+            return Some(shown.join(", "));
+        }
+        Err(error) => error,
+    };
+    report.fail("name", format!("{host}: {error}"), "check the spelling and this machine's DNS");
+    None
+}
+
+async fn connect(report: &mut DoctorReport, host: &str, port: u16) -> Option<()> {
+    let outward = ProxyDialer::from_environment();
+    let (shown, advice) = if outward.is_direct(host) {
+        let advice = "start the coordinator there, check its `listen` (127.0.0.1 is reached from its own \
+                      machine only), and that no firewall blocks the connection";
+        (resolve(report, host, port).await?, advice)
+    } else {
+        let advice = "see whether the proxy lets connections to this port through, or add the host to `no_proxy` if \
+                      it is reached without one";
+        (format!("{host}:{port}, through the proxy in `https_proxy`,"), advice)
+    };
+    let connected = timeout(STEP_TIMEOUT, outward.dial(host.to_owned(), port)).await;
+    match connected.map_err(io::Error::from).flatten() {
+        Ok(_) => {
+            report.ok("port", format!("{shown} accepts connections"));
+            Some(())
+        }
+        Err(error) => {
+            report.fail("port", format!("{shown}: {error}"), advice);
+            None
+        }
+    }
+}
+
+async fn check_handshake(report: &mut DoctorReport, route: &CoordinatorRoute, uri: &Uri) -> Option<()> {
+    let shaken = timeout(STEP_TIMEOUT, route.connector().call(uri.clone())).await;
+    match shaken.map_err(io::Error::from).flatten() {
+        Ok(_) => {
+            report.ok(
+                "handshake",
+                "TLS 1.3; the coordinator's certificate was issued by the expected authority",
+            );
+            Some(())
+        }
+        Err(error) => {
+            report.fail("handshake", error_chain(&error), handshake_advice(&error));
+            None
+        }
+    }
+}
+
+fn handshake_advice(error: &io::Error) -> &'static str {
+    use rustls::{CertificateError as Bad, Error};
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
+        Some(Error::InvalidCertificate(Bad::UnknownIssuer | Bad::BadSignature)) => {
+            "the coordinator uses another authority than this identity: check the address, or enrol with a \
+             token of this coordinator"
+        }
+        Some(Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. })) => {
+            "add this name to `hosts` under [tls] of the coordinator's configuration and restart it, or use a \
+             name that is there"
+        }
+        Some(Error::InvalidMessage(_)) => "it does not speak TLS: use http:// if it serves plaintext",
+        Some(Error::InvalidCertificate(_)) => "compare the clocks of both machines",
+        _ => "check that it is a coordinator that listens there; use http:// if it serves plaintext",
+    }
+}
+
+/// Checks the health service. Returns `None` if it does not respond, and otherwise the coordinator's time if
+/// reported.
+async fn health(
+    report: &mut DoctorReport,
+    channel: &Channel,
+    is_plain: bool,
+) -> Option<Option<ClockReading>> {
+    let mut request = Request::new(HealthCheckRequest { service: String::new() });
+    request.set_timeout(limits::CALL);
+    let answer = match HealthClient::new(channel.clone()).check(request).await {
+        Ok(answer) => answer,
+        Err(status) => {
+            let text = error_chain(&status);
+            let advice = if text.contains("alert") {
+                "the coordinator refuses this certificate: it has expired, or was issued by another \
+                 authority; enrol again"
+            } else if is_plain {
+                "check that it is a coordinator that listens there; use https:// if it serves TLS"
+            } else {
+                "check that it is a coordinator that listens there, and see its log"
+            };
+            report.fail("health", format!("no answer: {text}"), advice);
+            return None;
+        }
+    };
+    let date = answer.metadata().get("date").and_then(|date| date.to_str().ok());
+    let date = date.and_then(|date| httpdate::parse_http_date(date).ok());
+    let told = date.map(|date| ClockReading { theirs: clock::seconds(date), ours: clock::now() });
+    match answer.into_inner().status() {
+        ServingStatus::Serving => report.ok("health", "SERVING"),
+        other => {
+            let advice = "see the coordinator's log: its store or its certificate fails, or it is stopping";
+            report.fail("health", other.as_str_name(), advice);
+        }
+    }
+    Some(told)
+}
+
+/// Checks authorisation with a read-only call that this role may make.
+async fn call(report: &mut DoctorReport, channel: Channel, role: Option<Role>) {
+    let answer: Result<(), Status> = match role {
+        None => {
+            let advice = "start the worker with its token";
+            return report.warn("identity", "not enrolled yet, so not tried", advice);
+        }
+        Some(Role::Worker) => {
+            let nothing = v1::FetchRequest { digest: vec![0; 32], ..v1::FetchRequest::default() };
+            let mut request = Request::new(nothing);
+            request.set_timeout(limits::CALL);
+            match FleetClient::new(channel).fetch(request).await {
+                // The call was authorised, and the requested vector does not exist, as expected.
+                Err(status) if status.code() == Code::NotFound => Ok(()),
+                other => other.map(drop),
+            }
+        }
+        Some(_) => {
+            let mut request = Request::new(v1::ListRunsRequest {});
+            request.set_timeout(limits::CALL);
+            let mut operator = OperatorClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
+            operator.list_runs(request).await.map(drop)
+        }
+    };
+    let Err(status) = answer else {
+        return report.ok("identity", "protocol and identity are accepted");
+    };
+    let advice = match status.code() {
+        Code::Unauthenticated => "enrol again with a token from an operator",
+        Code::PermissionDenied => "use a certificate of another role, or ask an operator for one",
+        Code::Unimplemented => "use the same version of starling on both sides",
+        _ => "see the coordinator's log",
+    };
+    report.fail("identity", error_chain(&status), advice);
+}

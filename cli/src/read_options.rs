@@ -1,0 +1,60 @@
+//! Command-line options for reading a table or text, with the same keys as a worker's `[data.NAME]`.
+
+use crate::exit::CommandError;
+use data::TableOptions;
+
+/// The `--read KEY=VALUE` flag, shared by all commands that read tables or text.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct ReadOptionArgs {
+    /// Sets a reading option, with the keys of a worker's [data.NAME]. For tables, e.g. `label=ill`,
+    /// `decimal=,` or `key=hospital` (the column that identifies each row's client). For text, e.g.
+    /// `encoding=windows-1251`. For images in `A/B/*`, `key=none` (A is the class) or `key=client` (B is the
+    /// class)
+    #[arg(long = "read", value_name = "KEY=VALUE")]
+    keys: Vec<String>,
+}
+
+impl ReadOptionArgs {
+    /// Parses and validates the options.
+    pub(crate) fn keys(&self) -> Result<TableOptions, CommandError> {
+        let mut table = toml::Table::new();
+        for text in &self.keys {
+            let wrong = || CommandError::usage(format!("--read {text}: expected KEY=VALUE, e.g. label=ill"));
+            let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(wrong)?;
+            // Values such as `header=false` and `leave_out=["id"]` are parsed as TOML. All others are
+            // strings.
+            let read =
+                format!("value = {value}").parse::<toml::Table>().ok().and_then(|mut t| t.remove("value"));
+            let read = read.filter(|value| !value.is_integer() && !value.is_float() && !value.is_datetime());
+            let value = match (key, read) {
+                ("leave_out" | "use" | "gaps", Some(list @ toml::Value::Array(_))) => list,
+                ("leave_out" | "use" | "gaps", _) => {
+                    value.split(',').map(|name| toml::Value::from(name.trim())).collect::<Vec<_>>().into()
+                }
+                (_, read) => read.unwrap_or_else(|| value.into()),
+            };
+            table.insert(key.to_owned(), value);
+        }
+        table.try_into().map_err(|error: toml::de::Error| {
+            CommandError::usage(format!("--read: {}", proto::nearest::explain(error.message())))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(keys: &[&str]) -> Result<TableOptions, CommandError> {
+        ReadOptionArgs { keys: keys.iter().map(|key| (*key).to_owned()).collect() }.keys()
+    }
+
+    #[test]
+    fn keys_are_those_of_a_workers_file() {
+        let keys = read(&["label=2", "decimal=,", "header=false", "leave_out=id, name"]).unwrap();
+        assert_eq!((keys.label.as_deref(), keys.decimal, keys.header), (Some("2"), Some(','), Some(false)));
+        assert_eq!(keys.leave_out, ["id", "name"]);
+        assert!(read(&["lable=x"]).unwrap_err().message.contains("did you mean `label`"));
+        assert!(read(&["label"]).unwrap_err().message.contains("KEY=VALUE"));
+    }
+}

@@ -1,0 +1,86 @@
+//! Allocates upload buffers and decompresses payloads. A compressed payload is checked by length, checksum
+//! and digest like any other. It is then decompressed on a blocking thread, and the result is validated as
+//! usual.
+
+use super::{
+    SharedRun,
+    numerics::PayloadStats,
+    payload::{PayloadSink, ReceivedPayload, SpillFile},
+};
+use crate::machine::UpdateRejection;
+use algorithms::compress::CompressError;
+use proto::{
+    chunk::ChunkAssembler,
+    digest::Digest,
+    v1::{ElementType, RejectReason},
+};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+};
+
+impl SharedRun {
+    /// Returns the element type that uploads must declare.
+    pub(crate) fn element(&self) -> ElementType {
+        if self.packing.is_some() { ElementType::Packed } else { ElementType::F32 }
+    }
+
+    /// Allocates the destination of an upload's payload, and its statistics.
+    pub(crate) fn allocate_upload(&self, announced: Digest) -> (PayloadSink, PayloadStats) {
+        if self.packing.is_some() {
+            // Compressed bytes have no meaningful statistics.
+            let words = vec![0.0; self.wire_words()];
+            return (PayloadSink::memory(words, announced), PayloadStats::new(std::iter::empty()));
+        }
+        let place = Arc::clone(&self.in_memory).try_acquire_owned().ok();
+        let folder = self.spill_folder.as_ref().filter(|_| place.is_none());
+        let spill = folder.filter(|_| !self.has_failed.load(Ordering::Relaxed)).and_then(|folder| {
+            SpillFile::create(folder, self.wire_words(), announced)
+                .map_err(|error| self.note_failure(&error))
+                .ok()
+        });
+        let receptacle = spill.map_or_else(
+            || {
+                PayloadSink::Memory(
+                    ChunkAssembler::filling(self.buffers.take(self.wire_words()), announced),
+                    place,
+                )
+            },
+            PayloadSink::File,
+        );
+        (receptacle, self.survey())
+    }
+
+    /// Records that a spill file failed, so that later payloads stay in memory.
+    pub(crate) fn note_failure(&self, error: &io::Error) {
+        tracing::warn!(run = self.id, %error, "cannot write an upload to a file; keeping all further uploads in \
+            memory");
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    fn survey(&self) -> PayloadStats {
+        PayloadStats::new(self.upload.iter().map(|(_, length)| *length))
+    }
+
+    /// Decompresses a complete payload if the run uses compression. Returns the values and their statistics.
+    pub(crate) async fn decompress(
+        self: &Arc<Self>,
+        payload: ReceivedPayload,
+        survey: PayloadStats,
+    ) -> Result<(ReceivedPayload, PayloadStats), UpdateRejection> {
+        if self.packing.is_none() {
+            return Ok((payload, survey));
+        }
+        let shared = Arc::clone(self);
+        let unpacked = tokio::task::spawn_blocking(move || {
+            let packing = shared.packing.as_ref().expect("was just there");
+            let words = payload.into_values().map_err(|error| error.to_string())?;
+            let values = packing.unpack(&words).map_err(|error: CompressError| error.to_string())?;
+            let mut survey = shared.survey();
+            survey.extend(&values);
+            Ok((values.into(), survey))
+        });
+        let unpacked = unpacked.await.map_err(|error| error.to_string()).flatten();
+        unpacked.map_err(|detail| UpdateRejection::new(RejectReason::Compression, detail))
+    }
+}

@@ -1,0 +1,104 @@
+//! Schema negotiation for data that only workers know: decides which runs need it, and merges the answers.
+
+use super::RunContext;
+use crate::{
+    memory,
+    store::{InitialModelError, RunRecord, StoredRunState, begin_run},
+};
+use proto::{
+    event::RunEvent,
+    model::{InitialModelData, ModelParts},
+    spec::schema::{NegotiatedSchema, Schema, SiteDescription, negotiate_schema},
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Returns a new record for a run that has not started, or `None` if the record stays. The new record has no
+/// model if all workers with the data can describe it. If one cannot, the model is built from the
+/// coordinator's view of the data.
+pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Option<RunRecord> {
+    let RunRecord { spec, state, round, is_given, number, .. } = record;
+    let is_new = *state == StoredRunState::Active {} && *round == 0;
+    if !is_new || *is_given || !spec.asks_for_schema() {
+        return None;
+    }
+    match (parts.fleet.needs_schema_negotiation(&spec.data.name), record.has_model()) {
+        (Some(true), true) => {
+            let history = record.history.clone();
+            let signature = record.signature.clone();
+            Some(RunRecord { history, signature, ..RunRecord::accepted(*number, spec.clone()) })
+        }
+        (Some(false), false) => with_model(parts, record.clone())
+            .await
+            .inspect_err(|why| {
+                tracing::warn!(run = record.id, why, "only workers that describe their data can take part");
+            })
+            .ok(),
+        _ => None,
+    }
+}
+
+/// Builds the run's model on the coordinator and stores it in the record.
+async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, String> {
+    let host = Arc::clone(&parts.host);
+    let store = Arc::clone(&parts.store);
+    let config = Arc::clone(&parts.config);
+    let made = tokio::task::spawn_blocking(move || {
+        let own = host.open(&record.spec).map_err(|error| error.to_string())?;
+        memory::check_memory(own.initial.len(), &record.spec, &config).map_err(|error| error.to_string())?;
+        let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
+        let first = InitialModelData { parts, weights: own.initial, ..InitialModelData::default() };
+        begin_run(store.blobs(), &mut record, first).map_err(|error: InitialModelError| error.to_string())?;
+        Ok(record)
+    });
+    made.await.map_err(|error| error.to_string())?
+}
+
+/// Merges the workers' descriptions in `told` into one schema. Returns the record with that schema and its
+/// model, and notes for the operator.
+pub(super) async fn negotiate(
+    parts: &RunContext,
+    record: &RunRecord,
+    told: BTreeMap<String, String>,
+) -> Result<(RunRecord, Vec<String>), String> {
+    let founders = told.keys().cloned().collect();
+    let agreed = tokio::task::spawn_blocking(move || merge(told)).await.map_err(|error| error.to_string())?;
+    let NegotiatedSchema { schema, notes } = agreed
+        .map_err(|why| format!("the sites' data `{}` do not fit together: {why}", record.spec.data.name))?;
+    let mut record = record.clone();
+    (record.spec.data.schema, record.history.founders) = (Some(schema), founders);
+    record.spec.check().map_err(|error| error.to_string())?;
+    // The schema now holds this setting, and older workers do not know the key.
+    record.spec.data.predicts = None;
+    Ok((with_model(parts, record).await?, notes))
+}
+
+/// Returns the log event for a schema that these sites have agreed on.
+pub(super) fn event(schema: &Schema, sites: Vec<String>, notes: Vec<String>) -> RunEvent {
+    let columns = schema.columns();
+    let inputs = schema.inputs();
+    let classes = schema.classes();
+    let predicts = schema.predicts().to_owned();
+    RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes }
+}
+
+/// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
+fn merge(told: BTreeMap<String, String>) -> Result<NegotiatedSchema, String> {
+    let mut sites = Vec::new();
+    let mut unusable = Vec::new();
+    for (worker, text) in told {
+        let read = serde_json::from_str::<Vec<SiteDescription>>(&text).map_err(|error| error.to_string());
+        let checked = read.and_then(|told| {
+            told.iter().try_for_each(SiteDescription::check).map_err(|error| error.to_string())?;
+            Ok(told)
+        });
+        match checked {
+            Ok(told) => sites.extend(told),
+            Err(why) => unusable.push(format!("the data description from {worker} is invalid: {why}")),
+        }
+    }
+    if sites.is_empty() {
+        return Err(unusable.join("; "));
+    }
+    let agreed = negotiate_schema(sites).map_err(|faults| faults.to_string())?;
+    Ok(NegotiatedSchema { notes: [unusable, agreed.notes].concat(), ..agreed })
+}

@@ -1,0 +1,162 @@
+//! Checks that a run can select a best round, and finds that round's model.
+
+use crate::{ModelHost, run::RunHandle, store::RunRecord};
+use proto::{
+    event::BestRound,
+    spec::{EvaluationSpec, ModelSpec, RunMode, RunSpec},
+    v1::{self, ErrorCode},
+};
+use tonic::Status;
+
+/// Rejects a run whose best round depends on a held-out set that the coordinator does not have.
+pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> {
+    if !spec.is_evaluated_centrally() || host.can_evaluate(spec) {
+        return Ok(());
+    }
+    let out_of_reach = match (spec.external(), spec.provider()) {
+        (Some(_), _) => Some("cannot run a custom model"),
+        (None, Some(_)) => Some("does not query model providers"),
+        (None, None) => None,
+    };
+    if let Some(why) = out_of_reach {
+        let metric = "`metric = \"train_loss\"`, which needs no held-out data";
+        let instead = if allows_federated_evaluation(spec) {
+            "let workers evaluate (`federated = true`), or use "
+        } else {
+            "use "
+        };
+        return Err(
+            ErrorCode::Spec.status(format!("evaluation.best: the coordinator {why}; {instead}{metric}"))
+        );
+    }
+    let data = &spec.data.name;
+    let instead =
+        if allows_federated_evaluation(spec) { ", or let workers evaluate (`federated = true`)" } else { "" };
+    Err(ErrorCode::Spec.status(format!(
+        "evaluation.best: the coordinator has no held-out set for `{data}`; add [data.{data}] to its \
+         configuration{instead}"
+    )))
+}
+
+/// Returns whether federated evaluation is allowed. It is not covered by a privacy budget, and it would
+/// reveal the per-worker results that `[secure]` hides.
+fn allows_federated_evaluation(spec: &RunSpec) -> bool {
+    spec.privacy.is_none() && spec.secure.is_none()
+}
+
+/// Returns a warning if the run file relies on central evaluation but the coordinator cannot evaluate the
+/// model.
+pub(super) fn no_evaluation_warning(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
+    let EvaluationSpec { every, central, federated, .. } = spec.evaluation;
+    let has_scores = spec.mode == RunMode::Federated && !matches!(spec.model, ModelSpec::Flat { .. });
+    if every == 0 || !central || federated || !has_scores || host.can_evaluate(spec) {
+        return None;
+    }
+    let data = &spec.data.name;
+    let (why, own) = if spec.external().is_some() {
+        ("the coordinator cannot run a custom model".to_owned(), None)
+    } else if spec.provider().is_some() {
+        ("the coordinator does not query model providers".to_owned(), None)
+    } else {
+        (
+            format!("the coordinator has no held-out set for `{data}`"),
+            Some(format!("add [data.{data}] to the coordinator's configuration")),
+        )
+    };
+    let workers =
+        allows_federated_evaluation(spec).then(|| "set `federated = true` under [evaluation]".to_owned());
+    let ways: Vec<String> = workers.into_iter().chain(own).collect();
+    let advice = if ways.is_empty() { String::new() } else { format!("; {}", ways.join(", or ")) };
+    Some(format!(
+        "this run's model will not be evaluated: {why}, and workers are not asked to evaluate it{advice}"
+    ))
+}
+
+/// Returns the best round, and the run's record as it was after that round. `record` comes from the store and
+/// may lag slightly behind the actor.
+pub(super) fn record_at_best_round(
+    run: &RunHandle,
+    record: &RunRecord,
+) -> Result<(RunRecord, v1::BestRound), Status> {
+    let id = &record.id;
+    let Some(criterion) = &record.spec.evaluation.best else {
+        return Err(ErrorCode::NotFound.status(format!(
+            "run `{id}` does not select a best round; set `best` under `[evaluation]` in its run file"
+        )));
+    };
+    let known = run.summary.borrow().best.clone();
+    let stored = record.selected.selection.best().map(|found| {
+        let BestRound { round, metric, value } = BestRound::new(criterion, found);
+        v1::BestRound { round, metric, value }
+    });
+    let mut kept =
+        known.into_iter().chain(stored).filter_map(|best| Some((record.as_of_round(best.round)?, best)));
+    kept.next().ok_or_else(|| {
+        let metric = &criterion.metric;
+        ErrorCode::State
+            .status(format!("run `{id}` has no best round yet: no evaluation gave a value of `{metric}`"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{EvaluationTotals, HostError, HostedModel};
+
+    /// A host that has the held-out sets of either all datasets or none.
+    struct Data(bool);
+
+    impl ModelHost for Data {
+        fn open(&self, _: &RunSpec) -> Result<HostedModel, HostError> {
+            Err(HostError::Data("there is none".into()))
+        }
+
+        fn can_evaluate(&self, _: &RunSpec) -> bool {
+            self.0
+        }
+
+        fn evaluate(&self, _: &RunSpec, _: &[f32]) -> Result<Option<EvaluationTotals>, HostError> {
+            Ok(None)
+        }
+    }
+
+    #[test]
+    fn whoever_submits_a_run_hears_that_nobody_judges_it() {
+        let said = |has_data: bool, keys: &str| {
+            let text = format!("name='r'\nrounds=9\nmodel={{kind='linear'}}\ndata={{name='ward'}}\n{keys}");
+            no_evaluation_warning(&RunSpec::from_toml(&text).unwrap(), &Data(has_data))
+        };
+        let note = said(false, "").unwrap();
+        assert!(note.contains("no held-out set for `ward`") && note.contains("`federated = true`"), "{note}");
+        assert_eq!(said(true, ""), None);
+        for decided in ["federated=true", "central=false", "every=0"] {
+            assert_eq!(said(false, &format!("[evaluation]\n{decided}\n")), None, "{decided}");
+        }
+        let masked = said(false, "[secure]\n").unwrap();
+        assert!(masked.contains("[data.ward]") && !masked.contains("federated"), "{masked}");
+    }
+
+    #[test]
+    fn data_do_not_help_a_coordinator_to_judge_a_model_that_only_answers() {
+        let spec = |keys: &str| {
+            let text = "name='r'\nrounds=9\n[data]\nname='d'\n[model]\nkind='black-box'\nprovider='ward'\nclasses=9\n\
+                prompt={kind='frame'}\n[local]\nsteps=1\n[local.estimate]\n";
+            RunSpec::from_toml(&format!("{text}{keys}")).unwrap()
+        };
+        let note = no_evaluation_warning(&spec(""), &Data(false)).unwrap();
+        assert!(
+            note.contains("does not query model providers") && note.contains("`federated = true`"),
+            "{note}"
+        );
+        let note = no_evaluation_warning(&spec("[secure]\n"), &Data(false)).unwrap();
+        assert!(
+            note.ends_with("does not query model providers, and workers are not asked to evaluate it"),
+            "{note}"
+        );
+        let refused = check(&spec("[evaluation]\nbest='accuracy'\n"), &Data(false)).unwrap_err();
+        assert!(
+            refused.message().contains("does not query model providers; let workers evaluate"),
+            "{refused}"
+        );
+    }
+}

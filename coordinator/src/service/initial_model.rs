@@ -1,0 +1,201 @@
+//! Finds a run's initial weights: uploaded by an operator, taken from another run, or generated from the
+//! seed.
+
+use super::{CoordinatorService, find_run};
+use crate::{
+    HostError,
+    fleet::Fleet,
+    run::RunContext,
+    store::{RunRecord, newest_model},
+};
+use proto::{
+    digest::Digest,
+    model::{InitialModelData, ModelParts, Tensors},
+    nearest,
+    spec::{ModelSpec, RunSpec},
+    v1::{ErrorCode, submit_run_from_request as wire},
+};
+use std::{collections::BTreeMap, ops::Range};
+use tonic::Status;
+
+/// The source of a run's initial weights.
+#[derive(Debug)]
+pub(super) enum InitialWeights {
+    /// The model's default initialisation.
+    Own,
+    /// Weights that an operator has uploaded.
+    Offered(Digest),
+    /// The newest model of the run with this id or name.
+    Run(String),
+    /// The initial model of a run that is being retrained.
+    Kept(Box<RunRecord>),
+}
+
+impl InitialWeights {
+    pub(super) fn read(first: wire::First) -> Result<Self, Status> {
+        match first {
+            wire::First::Run(run) => Ok(Self::Run(run)),
+            wire::First::Weights(digest) => Digest::from_bytes(&digest)
+                .map(Self::Offered)
+                .map_err(|error| ErrorCode::Malformed.status(error.to_string())),
+        }
+    }
+}
+
+/// Returns a run's initial model, or `None` if it depends on information from workers.
+pub(super) fn initial_model(
+    service: &CoordinatorService,
+    spec: &RunSpec,
+    first: InitialWeights,
+) -> Result<Option<InitialModelData>, Status> {
+    let given = match first {
+        InitialWeights::Own => None,
+        InitialWeights::Offered(digest) => {
+            let gone = "the uploaded weights are no longer available; submit the run again";
+            Some(service.arrivals.take(digest).ok_or_else(|| ErrorCode::NotFound.status(gone))?)
+        }
+        InitialWeights::Run(run) => Some(model_of_run(&service.parts, spec, &run)?),
+        InitialWeights::Kept(record) => {
+            let model = newest_model(service.parts.store.blobs(), &record);
+            model.map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        }
+    };
+    if let ModelSpec::External(model) = &spec.model {
+        let refused = spec.privacy.is_some() && given.is_none();
+        return if refused { Err(unpaid(&model.name)) } else { Ok(given) };
+    }
+    let own = match service.parts.host.open(spec) {
+        Ok(own) => own,
+        Err(error) if given.is_none() && spec.asks_for_schema() => {
+            return check_workers_can_describe(service.fleet(), &spec.data.name, &error).map(|()| None);
+        }
+        Err(error) => return Err(ErrorCode::Spec.status(error.to_string())),
+    };
+    let Some(given) = given else {
+        let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
+        return Ok(Some(InitialModelData { parts, weights: own.initial, ..InitialModelData::default() }));
+    };
+    arrange(&given, own.tensors)
+        .map(Some)
+        .map_err(|detail| ErrorCode::Spec.status(format!("first weights: {detail}")))
+}
+
+/// Checks that workers can be expected to describe the dataset: either the connected ones can, or none is
+/// connected and the coordinator does not know the dataset.
+fn check_workers_can_describe(fleet: &Fleet, data: &str, error: &HostError) -> Result<(), Status> {
+    let is_unknown = matches!(error, HostError::Data(_));
+    let held = fleet.datasets();
+    match fleet.needs_schema_negotiation(data) {
+        Some(true) => Ok(()),
+        None if is_unknown && fleet.connected().is_empty() => Ok(()),
+        None if is_unknown && !held.is_empty() => {
+            let held: Vec<&str> = held.iter().map(String::as_str).collect();
+            let near = nearest::nearest(data, held.iter().copied());
+            let meant = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
+            let held = held.join(", ");
+            Err(ErrorCode::Spec.status(format!("{error}. The workers that are connected have {held}{meant}")))
+        }
+        _ => Err(ErrorCode::Spec.status(error.to_string())),
+    }
+}
+
+fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<InitialModelData, Status> {
+    let run = find_run(&parts.fleet, run)?;
+    let id = &run.shared.id;
+    if spec.privacy.is_some() && run.shared.privacy.mechanism().is_none() {
+        return Err(ErrorCode::Spec.status(format!(
+            "privacy: run `{id}` is not private, so its model may reveal its data; if the data is public, \
+             export it and give the file with `--weights`"
+        )));
+    }
+    let failed = |error: crate::StoreError| ErrorCode::Store.status(error.to_string());
+    let known = |record: &RunRecord| record.id == *id;
+    let record = parts.store.runs().map_err(failed)?.into_iter().find(known);
+    let record =
+        record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
+    let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;
+    model.ok_or_else(|| ErrorCode::State.status(record.why_no_model()))
+}
+
+fn unpaid(model: &str) -> Status {
+    ErrorCode::Spec.status(format!(
+        "privacy: the first weights of `{model}` would come from a worker and could depend on its data, which \
+         the privacy guarantee does not cover; give them with `starling run submit FILE --weights INIT.safetensors`"
+    ))
+}
+
+/// Reorders the given weights to match `tensors`, by tensor name.
+fn arrange(given: &InitialModelData, tensors: Tensors) -> Result<InitialModelData, String> {
+    let mut places: BTreeMap<&str, (Range<usize>, &[usize])> = BTreeMap::new();
+    let mut end = 0;
+    for (name, shape) in &given.parts.tensors {
+        let start = end;
+        end += shape.iter().product::<usize>();
+        places.insert(name, (start..end, shape));
+    }
+    let mut weights = Vec::with_capacity(given.weights.len());
+    for (name, shape) in &tensors {
+        let Some((place, own)) = places.remove(name.as_str()) else {
+            return Err(format!(
+                "tensor `{name}` is missing; the run's model has {} tensors, these weights {}",
+                tensors.len(),
+                given.parts.tensors.len()
+            ));
+        };
+        if own != shape.as_slice() {
+            return Err(format!("tensor `{name}` is {own:?}, but {shape:?} in the run's model"));
+        }
+        weights.extend_from_slice(&given.weights[place]);
+    }
+    let others = given.parts.buffers.iter().map(|(name, _)| name.as_str());
+    let frozen = given.parts.frozen.iter().map(|(name, _)| name.as_str());
+    match places.into_keys().chain(others).chain(frozen).next() {
+        Some(name) => Err(format!("tensor `{name}` is not one of the run's model")),
+        None => Ok(InitialModelData {
+            parts: ModelParts { tensors, ..ModelParts::default() },
+            weights,
+            ..InitialModelData::default()
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tensors(named: &[(&str, &[usize])]) -> Tensors {
+        named.iter().map(|(name, shape)| ((*name).to_owned(), shape.to_vec())).collect()
+    }
+
+    fn given(named: &[(&str, &[usize])], weights: &[f32]) -> InitialModelData {
+        let parts = ModelParts { tensors: tensors(named), ..ModelParts::default() };
+        InitialModelData { parts, weights: weights.to_vec(), ..InitialModelData::default() }
+    }
+
+    #[test]
+    fn names_decide_which_tensor_is_which() {
+        let file = given(&[("b", &[2]), ("a", &[1, 3])], &[1.0, 2.0, 3.0, 4.0, 5.0]);
+        let known = tensors(&[("a", &[1, 3]), ("b", &[2])]);
+        let arranged = arrange(&file, known.clone()).unwrap();
+        assert_eq!((arranged.weights, arranged.parts.tensors), (vec![3.0, 4.0, 5.0, 1.0, 2.0], known));
+    }
+
+    #[test]
+    fn weights_of_another_model_are_refused_by_tensor() {
+        let known = || tensors(&[("a", &[2]), ("b", &[])]);
+        for (file, want) in [
+            (
+                given(&[("a", &[2])], &[0.0; 2]),
+                "`b` is missing; the run's model has 2 tensors, these weights 1",
+            ),
+            (given(&[("a", &[1]), ("b", &[])], &[0.0; 2]), "`a` is [1], but [2] in the run's model"),
+            (given(&[("a", &[2]), ("b", &[]), ("c", &[1])], &[0.0; 4]), "`c` is not one of"),
+        ] {
+            let error = arrange(&file, known()).unwrap_err();
+            assert!(error.contains(want), "{error}");
+        }
+        let mut with_buffers = given(&[("a", &[2]), ("b", &[])], &[0.0; 3]);
+        with_buffers.parts.buffers = tensors(&[("bn.mean", &[1])]);
+        assert!(arrange(&with_buffers, known()).unwrap_err().contains("`bn.mean`"));
+    }
+}

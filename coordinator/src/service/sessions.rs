@@ -1,0 +1,333 @@
+//! Serves worker sessions and downloads. Uploads are handled in `upload`.
+
+use super::{
+    CoordinatorService,
+    download::{self, VectorDownload},
+    draining, peer_of,
+    rollback::check_for_rollback,
+};
+use crate::{
+    access::check_acts_for,
+    fleet::{Session, WorkerOffers},
+    machine::{Event, HelperAnswer},
+    relay::UpstreamSession,
+    run::{ActorCommand, RunContext},
+    transport::RemotePeer,
+};
+use futures::Stream;
+use proto::{
+    CAPABILITIES, PROTOCOL_OLDEST, PROTOCOL_VERSION,
+    digest::Digest,
+    limits,
+    names::WorkerName,
+    v1::{
+        self, AbandonReason, Chunk, CoordinatorMessage, DeclineReason, ErrorCode, HeardRun, RejectReason,
+        RunState, WorkerMessage, coordinator_message::Body, worker_message::Body as Said,
+    },
+};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Opens a session.
+pub(super) fn session(
+    service: &CoordinatorService,
+    request: Request<Streaming<WorkerMessage>>,
+) -> Result<Response<ReceiverStream<Result<CoordinatorMessage, Status>>>, Status> {
+    if service.parts.stop.is_cancelled() {
+        return Err(draining());
+    }
+    let peer = peer_of(&request)?;
+    let (outbox, messages) = mpsc::channel(limits::SESSION_QUEUE);
+    let serving = service.clone();
+    let inbound = request.into_inner();
+    service.tasks.spawn(async move { serve_session(&serving, peer, inbound, outbox).await });
+    Ok(Response::new(ReceiverStream::new(messages)))
+}
+
+/// Streams the chunks of a vector, starting at the requested offset.
+pub(super) fn fetch(
+    parts: &RunContext,
+    request: &v1::FetchRequest,
+) -> Result<impl Stream<Item = Result<Chunk, Status>> + Send + 'static, Status> {
+    let digest = Digest::from_bytes(&request.digest)
+        .map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
+    let reader = parts
+        .store
+        .blobs()
+        .reader(digest)
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .ok_or_else(|| {
+            ErrorCode::NotFound.status(format!("no vector {digest}; a newer round may be open"))
+        })?;
+    let left = reader.length().saturating_sub(request.offset);
+    let run = parts.fleet.run(&request.run).map(|run| run.shared);
+    if let Some(run) = &run {
+        run.bytes_down.fetch_add(left, Ordering::Relaxed);
+    }
+    Ok(download::chunks(digest, VectorDownload::new(reader, request.offset, run)))
+}
+
+async fn serve_session(
+    service: &CoordinatorService,
+    peer: RemotePeer,
+    mut inbound: Streaming<WorkerMessage>,
+    outbox: crate::fleet::Outbox,
+) {
+    let say = |body: Body| CoordinatorMessage { body: Some(body) };
+    let hello = match tokio::time::timeout(limits::SILENCE, inbound.message()).await {
+        Ok(Ok(Some(WorkerMessage { body: Some(Said::Hello(hello)) }))) => hello,
+        Ok(Ok(_)) => {
+            let status = ErrorCode::Malformed.status("the first message of a session must be Hello");
+            let _ = outbox.send(Err(status)).await;
+            return;
+        }
+        Ok(Err(status)) => return drop(outbox.send(Err(status)).await),
+        Err(_) => {
+            let text = format!("no Hello within {} s", limits::SILENCE.as_secs());
+            return drop(outbox.send(Err(ErrorCode::Malformed.status(text))).await);
+        }
+    };
+    let (worker, session, joined) = match admit(service, &hello, &peer, &outbox).await {
+        Ok(greeted) => greeted,
+        Err((code, detail)) => {
+            tracing::warn!(worker = hello.worker, code = code.label(), detail, "a worker was refused");
+            let refusal = v1::Refusal { code: code.into(), detail };
+            let _ = outbox.send(Ok(say(Body::Refusal(refusal)))).await;
+            return;
+        }
+    };
+    // A relay reports the history id of its upstream coordinator, which owns the runs.
+    let history = joined.as_ref().map_or_else(|| service.parts.store.history(), |above| above.history);
+    let welcome = v1::Welcome {
+        protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
+        capabilities: CAPABILITIES.iter().chain(&[proto::SUMS]).map(|name| (*name).to_owned()).collect(),
+        heartbeat_ms: limits::HEARTBEAT.as_millis() as u32,
+        silence_ms: limits::SILENCE.as_millis() as u32,
+        history,
+    };
+    let _ = outbox.send(Ok(say(Body::Welcome(welcome)))).await;
+    // The guard ends the upstream session together with this one.
+    let _followed = service
+        .relay
+        .as_ref()
+        .zip(joined)
+        .map(|(relay, above)| relay.forward_session(&worker, &session, above));
+    tracing::info!(worker, address = session.address, program = session.program, "connected");
+    if service.relay.is_none() {
+        notify_ended_runs(&service.parts, &worker, &hello.heard);
+        check_for_rollback(service, &worker, hello.heard).await;
+    }
+    service.fleet().notify_runs(&worker, &session, true).await;
+    let why = listen(service, &worker, &session, &mut inbound).await;
+    if service.fleet().remove_session(&worker, session.number) {
+        tracing::info!(worker, why, "disconnected");
+        service.fleet().notify_runs(&worker, &session, false).await;
+    }
+}
+
+/// Registers a worker's session. A relay also opens the worker's upstream session.
+async fn admit(
+    service: &CoordinatorService,
+    hello: &v1::Hello,
+    peer: &RemotePeer,
+    outbox: &crate::fleet::Outbox,
+) -> Result<(String, Session, Option<UpstreamSession>), (ErrorCode, String)> {
+    let (worker, session) = register_worker(&service.parts, hello, peer, outbox)?;
+    let Some(relay) = &service.relay else { return Ok((worker, session, None)) };
+    match relay.join(hello).await {
+        Ok(joined) => Ok((worker, session, Some(joined))),
+        Err(refusal) => {
+            service.fleet().remove_session(&worker, session.number);
+            Err(refusal)
+        }
+    }
+}
+
+fn register_worker(
+    parts: &RunContext,
+    hello: &v1::Hello,
+    peer: &RemotePeer,
+    outbox: &crate::fleet::Outbox,
+) -> Result<(String, Session), (ErrorCode, String)> {
+    if hello.protocol_version < PROTOCOL_OLDEST {
+        let detail = format!(
+            "protocol version {}, this coordinator speaks {PROTOCOL_OLDEST} to {PROTOCOL_VERSION}",
+            hello.protocol_version
+        );
+        return Err((ErrorCode::Incompatible, detail));
+    }
+    let worker: WorkerName =
+        hello.worker.parse().map_err(|e: proto::names::NameError| (ErrorCode::Name, e.to_string()))?;
+    check_acts_for(peer, worker.as_str()).map_err(|why| (ErrorCode::Forbidden, why))?;
+    if hello.datasets.len() > limits::DATASETS_MAX {
+        let detail = format!("{} data sets, at most {} are kept", hello.datasets.len(), limits::DATASETS_MAX);
+        return Err((ErrorCode::Limit, detail));
+    }
+    let session = Session {
+        number: parts.fleet.next_session(),
+        outbox: outbox.clone(),
+        offers: WorkerOffers {
+            datasets: hello.datasets.clone(),
+            models: hello.models.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            capabilities: hello.capabilities.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            described: hello.described.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            describable: hello.describable.iter().take(limits::DATASETS_MAX).cloned().collect(),
+        },
+        program: hello.program.chars().take(64).collect(),
+        address: peer.address.to_string(),
+        last_seen: Arc::new(parts.clock.now().into()),
+        cancel: parts.stop.child_token(),
+    };
+    parts.fleet.register_session(worker.as_str(), session.clone(), parts.config.workers_max)?;
+    Ok((worker.into(), session))
+}
+
+/// Notifies a worker of runs that ended while it was disconnected, if it still holds masking keys for them.
+fn notify_ended_runs(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
+    let history = parts.store.history();
+    let has_keys = |heard: &&HeardRun| heard.has_keys && heard.history == history;
+    for heard in heard.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
+        let known = parts.fleet.run(&heard.run).filter(|run| run.shared.id == heard.run);
+        let Some(summary) = known.map(|run| run.summary.borrow().clone()) else { continue };
+        let reason = match summary.state() {
+            RunState::Finished | RunState::Exhausted => AbandonReason::Finished,
+            RunState::Cancelled => AbandonReason::Cancelled,
+            RunState::Failed => AbandonReason::Failed,
+            _ => continue,
+        };
+        let run = summary.id;
+        let round = summary.committed;
+        let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
+        parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
+    }
+}
+
+/// Receives messages until the session ends, and returns the reason.
+async fn listen(
+    service: &CoordinatorService,
+    worker: &str,
+    session: &Session,
+    inbound: &mut Streaming<WorkerMessage>,
+) -> &'static str {
+    let mut heard = session.last_seen.load(Ordering::Relaxed);
+    loop {
+        let silence = Duration::from_millis(service.fleet().idle_ms(session));
+        let patience =
+            limits::SILENCE.saturating_sub(silence).clamp(limits::HEARTBEAT / 4, limits::HEARTBEAT * 3 / 2);
+        let message = tokio::select! {
+            biased;
+            () = session.cancel.cancelled() => return "ended by the coordinator",
+            message = tokio::time::timeout(patience, inbound.message()) => message,
+        };
+        let said = match message {
+            Err(_) if service.fleet().idle_ms(session) < limits::SILENCE.as_millis() as u64 => {
+                let seen = session.last_seen.load(Ordering::Relaxed);
+                if std::mem::replace(&mut heard, seen) != seen {
+                    // The worker's heartbeats are queued behind an upload, but it still expects their echo.
+                    let beat = Body::Heartbeat(v1::Heartbeat::default());
+                    let _ = session.outbox.try_send(Ok(CoordinatorMessage { body: Some(beat) }));
+                }
+                continue;
+            }
+            Err(_) => return "no sign of life",
+            Ok(Err(status)) => {
+                tracing::debug!(worker, %status, "nothing more can be read");
+                // Report a decoding error to the worker. On a broken connection, this has no effect.
+                let _ = session.outbox.try_send(Err(status));
+                return "the connection broke, or what it carried cannot be decoded";
+            }
+            Ok(Ok(None)) => return "the worker closed the session",
+            Ok(Ok(Some(message))) => message.body,
+        };
+        heard = service.parts.clock.now();
+        session.last_seen.store(heard, Ordering::Relaxed);
+        match said {
+            Some(Said::Heartbeat(beat)) => {
+                let echo = CoordinatorMessage { body: Some(Body::Heartbeat(beat)) };
+                // If the queue is full, its messages already show that the session is alive.
+                let _ = session.outbox.try_send(Ok(echo));
+            }
+            Some(said) => forward(service, worker, said).await,
+            // A newer worker may send messages that this version does not know.
+            None => {}
+        }
+    }
+}
+
+async fn forward(service: &CoordinatorService, worker: &str, said: Said) {
+    if let Some(relay) = &service.relay {
+        return relay.forward(worker, said).await;
+    }
+    let worker = worker.to_owned();
+    let ahead = last_round_ahead(&said).map(|last| Event::Ahead { worker: worker.clone(), last });
+    let (run, command) = match said {
+        Said::Progress(progress) => (progress.run.clone(), ActorCommand::Progress { worker, progress }),
+        Said::Decline(decline) => {
+            let round = decline.round;
+            let detail = decline.detail.chars().take(512).collect();
+            let event = match decline.rejected() {
+                RejectReason::Unspecified if decline.can_settle => Event::Objects { worker, round, detail },
+                RejectReason::Unspecified => {
+                    Event::Declined { worker, round, reason: decline.reason(), detail }
+                }
+                // A relay validated and rejected the update on this coordinator's behalf.
+                reason => Event::Rejected { worker, round, reason, detail },
+            };
+            (decline.run, ActorCommand::Machine(event))
+        }
+        Said::Evaluation(report) => {
+            let run = report.run.clone();
+            let round = report.round;
+            let report = super::evaluation::decode_report(&worker, report);
+            let event = Event::Evaluated { worker, round, report };
+            (run, ActorCommand::Machine(event))
+        }
+        Said::Description(told) => {
+            (told.run, ActorCommand::Machine(Event::Described { worker, text: told.sites }))
+        }
+        Said::Answer(answer) => (answer.run.clone(), ActorCommand::OfferAnswered { worker, answer }),
+        Said::Introduction(said) => {
+            (said.run.clone(), ActorCommand::Introduced { worker, said: Box::new(said) })
+        }
+        Said::Vote(v1::Vote { run, round, signature, objection, .. }) => {
+            let answer = HelperAnswer::Vote(signature);
+            (run, helper_command(worker, round, answer, &objection))
+        }
+        Said::Shares(v1::Shares { run, round, shares, objection, .. }) => {
+            let answer = HelperAnswer::Shares(shares);
+            (run, helper_command(worker, round, answer, &objection))
+        }
+        Said::Hello(_) | Said::Heartbeat(_) => return,
+    };
+    if let Some(run) = service.fleet().run(&run) {
+        run.send(command).await;
+        if let Some(event) = ahead {
+            run.send(ActorCommand::Machine(event)).await;
+        }
+    }
+}
+
+/// Returns the last secure round in which a worker took part, if that is why it declines a request.
+fn last_round_ahead(said: &Said) -> Option<u64> {
+    let (last, first) = match said {
+        Said::Decline(said) if said.reason() == DeclineReason::Secure => (said.last, said.round),
+        // A helper has legitimately taken part in the round that it answers for.
+        Said::Vote(v1::Vote { round, last, .. }) | Said::Shares(v1::Shares { round, last, .. }) => {
+            (*last, round.saturating_add(1))
+        }
+        _ => return None,
+    };
+    last.filter(|last| *last >= first)
+}
+
+/// Converts a helper's vote, shares or objection to a command for the run.
+fn helper_command(worker: String, round: u64, answer: HelperAnswer, objection: &str) -> ActorCommand {
+    let objection: String = objection.chars().take(512).collect();
+    let answer = if objection.is_empty() { answer } else { HelperAnswer::Objection(objection) };
+    ActorCommand::Machine(Event::Answered { worker, round, answer })
+}

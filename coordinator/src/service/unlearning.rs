@@ -1,0 +1,253 @@
+//! Client unlearning at an operator's request: starts a new run without the worker, and retires the old run.
+//! The remaining work follows from the stored records, so it continues after a restart.
+
+use super::{
+    CoordinatorService, draining, find_run,
+    initial_model::InitialWeights,
+    ledger::{admit_private_run, save_new_run},
+    submit::{PreparedRun, check_run_limit, invalid_spec, note_full_disk, prepare, start_run, store_failed},
+};
+use crate::{
+    Clock,
+    access::{audit::AuditAction, audit_note},
+    fleet::Fleet,
+    machine,
+    retrain::{InitialWeightsSource, RecordError, RetrainError, RetrainingPlan},
+    run::{ActorCommand, ReplacementRun, RunContext, RunHandle},
+    store::{ReplacedRun, RunRecord, Store, StoredEvent, newest_model},
+    transport::RemotePeer,
+};
+use privacy::{PrivacyJournal, PrivacyUnit};
+use proto::{
+    event::RunEvent,
+    spec::RunSpec,
+    v1::{self, ErrorCode, RunState, RunSummary},
+};
+use std::time::Duration;
+use tonic::Status;
+
+/// The delay before a run that is still writing is asked again to retire.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The reply to the operator, and the new run unless this is a dry run.
+type PlannedRetraining = (v1::Retraining, Option<PreparedRun>);
+
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn refused(error: RetrainError) -> Status {
+    let code = if matches!(error, RetrainError::NeverCounted { .. }) {
+        ErrorCode::NotFound
+    } else {
+        ErrorCode::State
+    };
+    code.status(error.to_string())
+}
+
+/// Retrains a run without a worker, or in a dry run only reports what that would involve.
+pub(super) async fn forget(
+    service: &CoordinatorService,
+    peer: &RemotePeer,
+    request: v1::ForgetWorkerRequest,
+) -> Result<v1::Retraining, Status> {
+    if service.parts.stop.is_cancelled() {
+        return Err(draining());
+    }
+    let old = find_run(service.fleet(), &request.run)?;
+    let _one_at_a_time = service.submission.lock().await;
+    let is_over = old.has_ended();
+    if is_over && !request.dry_run {
+        // Only an ended run needs this check, because an active one is cancelled and frees its slot.
+        check_run_limit(&service.parts)?;
+    }
+    let planning = service.clone();
+    let wanted = request;
+    let id = old.shared.id.clone();
+    let (mut told, prepared) = tokio::task::spawn_blocking(move || plan(&planning, &id, &wanted))
+        .await
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .inspect_err(|status| note_full_disk(service, status))?;
+    if let Some(prepared) = prepared {
+        told.replacement = Some(start_retraining(service, peer, prepared, &told)?);
+    }
+    Ok(told)
+}
+
+/// Plans the retraining and prepares the new run. Call on a blocking thread.
+fn plan(
+    service: &CoordinatorService,
+    run: &str,
+    wanted: &v1::ForgetWorkerRequest,
+) -> Result<PlannedRetraining, Status> {
+    let runs = service.parts.store.runs().map_err(store_failed)?;
+    let record = runs.iter().find(|record| record.id == run);
+    let record = record.ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
+    let worker: String = wanted.worker.chars().take(80).collect();
+    let plan = RetrainingPlan::plan(&runs, record, &worker).map_err(refused)?;
+    let stale = if wanted.keep { Vec::new() } else { plan.stale().iter().map(ToString::to_string).collect() };
+    let (promised_epsilon, epsilon) = privacy_cost(&service.parts, run, &record.spec)?;
+    let connected = service.fleet().connected();
+    let workers = plan.workers().into_iter().collect::<Vec<_>>();
+    let told = v1::Retraining {
+        run: run.to_owned(),
+        worker: worker.clone(),
+        first_counted: plan.counted.map(|(first, _)| first),
+        last_counted: plan.counted.map(|(_, last)| last),
+        from_round: plan.from,
+        rounds: record.spec.rounds,
+        others: plan.others() as u64,
+        deleted: stale,
+        remains: plan.remaining_traces(&runs, wanted.keep),
+        promised_epsilon,
+        epsilon,
+        replacement: None,
+        absent: workers.iter().filter(|worker| !connected.contains(worker)).cloned().collect(),
+        workers,
+        patience_s: record.spec.cohort.deadline_s,
+    };
+    if wanted.dry_run {
+        return Ok((told, None));
+    }
+    let (mut record, aggregator) = if plan.from == 0 {
+        prepare_from_start(service, &plan)?
+    } else {
+        (prepare_from_checkpoint(&service.parts.store, record, &plan)?, None)
+    };
+    let first_weights = std::mem::take(&mut record.history.kept);
+    record.history = plan.history(wanted.keep);
+    record.history.kept.extend(first_weights);
+    Ok((told, Some((record, aggregator))))
+}
+
+/// Prepares a run that starts from round 0.
+fn prepare_from_start(
+    service: &CoordinatorService,
+    plan: &RetrainingPlan<'_>,
+) -> Result<PreparedRun, Status> {
+    let first = match plan.initial_weights() {
+        InitialWeightsSource::Own => InitialWeights::Own,
+        InitialWeightsSource::Kept(record) => InitialWeights::Kept(record),
+    };
+    prepare(service, plan.spec(), first)
+}
+
+/// Prepares a run that continues from a checkpoint of the old one.
+fn prepare_from_checkpoint(
+    store: &Store,
+    old: &RunRecord,
+    plan: &RetrainingPlan<'_>,
+) -> Result<RunRecord, Status> {
+    let state = old.history.kept.get(&plan.from).cloned().unwrap_or_default();
+    let then = RunRecord { vectors: state.vectors, ..old.clone() };
+    let model = newest_model(store.blobs(), &then).map_err(store_failed)?;
+    let model = model.ok_or_else(|| ErrorCode::Store.status("a checkpoint lacks its model"))?;
+    let algorithm = old.spec.make_algorithm().map_err(invalid_spec)?;
+    let fresh = old
+        .spec
+        .initial_server_state(algorithm.as_ref(), model.weights, model.buffers)
+        .map_err(invalid_spec)?;
+    let number = store.next_number().map_err(store_failed)?;
+    plan.record(number, fresh, |anew| store.blobs().put_all(anew)).map_err(|error| match error {
+        RecordError::Spec(error) => invalid_spec(error),
+        RecordError::Store(error) => store_failed(error),
+    })
+}
+
+/// Returns a private run's per-client ε, and the ε that retraining would add to its ledger. Fails if that
+/// exceeds the budget.
+fn privacy_cost(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option<f64>, Option<f64>), Status> {
+    let handle = find_run(&parts.fleet, run)?;
+    let Some(aggregator) = handle.shared.privacy.mechanism() else { return Ok((None, None)) };
+    admit_private_run(parts, aggregator, spec)?;
+    let privacy = aggregator.spec();
+    let open = || PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
+    let known = parts.store.journal(&spec.data.name).map_err(store_failed)?;
+    let journal = known.map_or_else(open, |journal| (*journal).clone());
+    let promised =
+        aggregator.added_epsilon(&open(), spec.rounds).filter(|_| privacy.unit() == PrivacyUnit::Client);
+    Ok((promised, aggregator.added_epsilon(&journal, spec.rounds)))
+}
+
+/// Persists and starts the new run. The request is written to the audit log first.
+fn start_retraining(
+    service: &CoordinatorService,
+    peer: &RemotePeer,
+    prepared: PreparedRun,
+    told: &v1::Retraining,
+) -> Result<RunSummary, Status> {
+    let (record, aggregator) = prepared;
+    let now = Clock::unix_ms();
+    let store = &service.parts.store;
+    let run = told.run.clone();
+    let worker = told.worker.clone();
+    let round = told.from_round;
+    let subject = format!("{run}/{worker}");
+    let before = find_run(service.fleet(), &run)?.summary.borrow().model_digest.clone();
+    let outcome = format!("ok: from round {round} on as {}; model before: {before}", record.id);
+    let note = audit_note(peer, AuditAction::Forget, subject);
+    store.access().note(note.clone().with_outcome(outcome), now).map_err(store_failed)?;
+    let events = [
+        RunEvent::Submitted { name: record.spec.name.clone() },
+        RunEvent::TrainedAgain { run, worker, round },
+    ];
+    let events = (0..).zip(events).map(|(sequence, event)| StoredEvent { sequence, time_ms: now, event });
+    save_new_run(&service.parts.store, &record, &events.collect::<Vec<_>>(), aggregator.as_deref())
+        .inspect_err(|status| {
+            service.parts.access.audit(note.with_outcome(status.message()));
+            note_full_disk(service, status);
+        })?;
+    start_run(service, record, aggregator)
+}
+
+/// Rejects a request to continue a run that is being, or has been, retrained without a worker.
+pub(super) fn check_not_replaced(fleet: &Fleet, run: &RunHandle) -> Result<(), Status> {
+    let id = &run.shared.id;
+    let has_place = |other: &&RunHandle| {
+        let state = other.summary.borrow().state();
+        let is_given_up = matches!(state, RunState::Cancelled | RunState::Failed);
+        other.shared.replaces.as_ref() == Some(id) && !is_given_up
+    };
+    let runs = fleet.runs();
+    let Some(other) = runs.iter().find(has_place) else { return Ok(()) };
+    let by = &other.shared.id;
+    let text = format!(
+        "run `{id}` is replaced by a retraining without one of its workers; continue with run `{by}`"
+    );
+    Err(ErrorCode::State.status(text))
+}
+
+/// Cancels the replaced run, and deletes its models once the new run has finished. Returns early if the
+/// coordinator stops.
+pub(super) async fn retire_replaced_run(parts: RunContext, new: RunHandle, replaced: ReplacedRun) {
+    tokio::select! {
+        biased;
+        () = parts.stop.cancelled() => {}
+        () = replace(&parts.fleet, new, replaced) => {}
+    }
+}
+
+async fn replace(fleet: &Fleet, new: RunHandle, replaced: ReplacedRun) {
+    let Some(old) = fleet.run(&replaced.run) else { return };
+    if !old.has_ended() {
+        let command = machine::OperatorCommand::Cancel;
+        old.ask(|reply| ActorCommand::Control { command, reply }).await;
+    }
+    let mut summary = new.summary.clone();
+    let model_digest = loop {
+        let (state, digest) = {
+            let newest = summary.borrow_and_update();
+            (newest.state(), newest.model_digest.clone())
+        };
+        match state {
+            RunState::Finished | RunState::Exhausted => break digest,
+            // The retraining was cancelled, so the old models are kept.
+            RunState::Cancelled => return,
+            _ => {}
+        }
+        if summary.changed().await.is_err() {
+            return;
+        }
+    };
+    let to = ReplacementRun { run: new.shared.id.clone(), model_digest, replaced };
+    while old.ask(|reply| ActorCommand::GiveWay { to: to.clone(), reply }).await == Some(false) {
+        tokio::time::sleep(PAUSE).await;
+    }
+}

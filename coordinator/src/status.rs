@@ -1,0 +1,317 @@
+//! Formats the status of runs for operators and clients: summaries, details and log lines.
+
+use crate::{
+    Clock,
+    machine::{MemberState, RoundMachine, RunOutcome, RunPhase},
+    store::{RunRecord, StoredRunState},
+};
+use page::{table, view::CohortView};
+use proto::{
+    event::{BestRound, RoundMetrics, RunEvent},
+    v1::{self, RejectReason, RunState},
+};
+use std::collections::BTreeMap;
+
+/// The most cohort members that the dashboard lists by name.
+const NAMED: usize = 200;
+
+/// The most missing workers that a summary names.
+const MISSING: usize = 10;
+
+/// Builds a run's summary. `unfit` holds the connected workers that cannot take part, with their reasons.
+pub(crate) fn summary(
+    record: &RunRecord,
+    machine: &RoundMachine,
+    unfit: &BTreeMap<String, String>,
+) -> v1::RunSummary {
+    let (state, reason) = match &record.state {
+        StoredRunState::Finished { reason } => (RunState::Finished, reason.clone().unwrap_or_default()),
+        StoredRunState::Cancelled {} => {
+            let by = record.history.replaced_by.as_ref();
+            (RunState::Cancelled, by.map_or_else(String::new, |by| format!("trained again as run {by}")))
+        }
+        StoredRunState::Failed { reason } => (RunState::Failed, reason.clone()),
+        StoredRunState::Exhausted { reason } => (RunState::Exhausted, reason.clone()),
+        StoredRunState::Paused {} => (RunState::Paused, "paused by an operator".to_owned()),
+        StoredRunState::Active {} => match machine.phase() {
+            RunPhase::Waiting => (RunState::Waiting, waiting_reason(record, machine, unfit)),
+            RunPhase::Training => (RunState::Running, awaited_owners(machine)),
+            RunPhase::Closing => (RunState::Running, awaited_helpers(machine)),
+            RunPhase::Ended(_) => (RunState::Running, "the last round is being evaluated".to_owned()),
+            _ => (RunState::Running, String::new()),
+        },
+    };
+    v1::RunSummary {
+        id: record.id.clone(),
+        name: record.spec.name.clone(),
+        state: state.into(),
+        committed: record.round,
+        rounds: record.spec.rounds,
+        algorithm: record.spec.algorithm.label(),
+        model: model_name(record),
+        data: record.spec.data.name.clone(),
+        reason,
+        model_digest: record.vectors.get(algorithms::MODEL).map(ToString::to_string).unwrap_or_default(),
+        best: machine.best().map(|BestRound { round, metric, value }| v1::BestRound { round, metric, value }),
+        notes: Vec::new(),
+    }
+}
+
+/// Describes the workers whose site owners a secure round waits for, and why.
+fn awaited_owners(machine: &RoundMachine) -> String {
+    let (workers, details): (Vec<&str>, Vec<&str>) = machine.objections().unzip();
+    let Some(detail) = details.first() else { return String::new() };
+    format!(
+        "round {} waits for the owners of workers that decline it: {}: {detail}",
+        machine.round(),
+        workers.join(", ")
+    )
+}
+
+/// Describes the helpers that a secure round waits for.
+fn awaited_helpers(machine: &RoundMachine) -> String {
+    let Some((workers, needed)) = machine.awaited_helpers() else { return String::new() };
+    let named = workers
+        .iter()
+        .map(|worker| if machine.is_connected(worker) { worker.clone() } else { format!("{worker} (lost)") });
+    format!(
+        "round {} has its updates and waits for {needed} more of these workers to unmask the sum: {}; the \
+         updates are stored, and no worker has to train again",
+        machine.round(),
+        named.collect::<Vec<_>>().join(", ")
+    )
+}
+
+/// Explains why a run is waiting.
+fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<String, String>) -> String {
+    let few = "not enough eligible workers are connected";
+    if let Some(census) = machine.schema_negotiation() {
+        let asked: Vec<&str> = census.asked().collect();
+        if !asked.is_empty() {
+            return format!("waiting for {} to describe their data", asked.join(", "));
+        }
+        if let Some((worker, why)) = census.refusal() {
+            return format!("worker `{worker}` cannot describe its data: {why}");
+        }
+    }
+    let model = record.spec.external().map(|model| &model.name);
+    let search = machine.model_search();
+    if let (Some(name), Some(search)) = (model, search) {
+        if let Some(worker) = search.asked() {
+            return format!("worker `{worker}` was asked for the first weights of `{name}`");
+        }
+        if let Some((worker, why)) = search.refusal() {
+            return format!("worker `{worker}` cannot give the first weights of `{name}`: {why}");
+        }
+    }
+    let missing = machine.missing();
+    if let (Some(replaced), [_, ..]) = (&record.history.replaces, missing.as_slice()) {
+        let run = &replaced.run;
+        let patience = machine.rules().deadline_ms / 1_000;
+        return format!("waiting up to {patience} s for workers of {run}: {}", missing.join(", "));
+    }
+    if let Some((worker, why)) = unfit.first_key_value() {
+        return format!("{few}: worker `{worker}` cannot take part: {why}");
+    }
+    let Some(name) = model else {
+        return if record.spec.privacy.is_some() {
+            few.to_owned()
+        } else {
+            format!("{few}{}", describe_missing_workers(machine))
+        };
+    };
+    if search.is_none() {
+        return format!("{few}: they have to offer the model `{name}`");
+    }
+    let needed = machine.rules().min_workers;
+    format!(
+        "needs the first weights of `{name}`: asks for them when {needed} workers that offer it are connected"
+    )
+}
+
+/// Describes how many workers a round needs and which are missing. If no known worker is missing, lists the
+/// connected ones.
+fn describe_missing_workers(machine: &RoundMachine) -> String {
+    let named = |workers: Vec<&String>| {
+        let more = if workers.len() > MISSING { " and others" } else { "" };
+        let names: Vec<&str> = workers.into_iter().take(MISSING).map(String::as_str).collect();
+        format!("{}{more}", names.join(", "))
+    };
+    let rules = machine.rules();
+    let members = machine.members();
+    let needed = if members.is_empty() { rules.min_workers } else { rules.min_updates };
+    let away =
+        members.iter().filter(|worker| !machine.is_connected(worker)).take(MISSING + 1).collect::<Vec<_>>();
+    if !away.is_empty() {
+        return format!(": {needed} needed, missing: {}", named(away));
+    }
+    let there = machine.connected().take(MISSING + 1).collect::<Vec<_>>();
+    let there = if there.is_empty() { "none".to_owned() } else { named(there) };
+    format!(": {needed} needed, connected: {there}")
+}
+
+fn model_name(record: &RunRecord) -> String {
+    if let Some(model) = record.spec.external() {
+        return format!("{} (external)", model.name);
+    }
+    let value = serde_json::to_value(&record.spec.model).unwrap_or_default();
+    value["kind"].as_str().unwrap_or("unknown").to_owned()
+}
+
+/// Converts a stored run's state to its outcome.
+pub(crate) fn outcome_from_state(state: &StoredRunState) -> RunOutcome {
+    match state {
+        StoredRunState::Cancelled {} => RunOutcome::Cancelled,
+        StoredRunState::Failed { reason } => RunOutcome::Failed(reason.clone()),
+        StoredRunState::Exhausted { reason } => RunOutcome::Exhausted(reason.clone()),
+        StoredRunState::Active {} | StoredRunState::Paused {} | StoredRunState::Finished { .. } => {
+            RunOutcome::Finished
+        }
+    }
+}
+
+/// Builds a run's full status, including worker progress and rejection counts.
+pub(crate) fn detail(
+    summary: v1::RunSummary,
+    record: &RunRecord,
+    machine: &RoundMachine,
+    metrics: &[RoundMetrics],
+    progress: &BTreeMap<String, String>,
+    rejections: &BTreeMap<String, u64>,
+) -> v1::RunDetail {
+    let all = (1..).map_while(|code| RejectReason::try_from(code).ok());
+    let counts = all.filter_map(|reason| {
+        let count = *rejections.get(reason.label())?;
+        Some(v1::ReasonCount { reason: reason.into(), count })
+    });
+    v1::RunDetail {
+        summary: Some(summary),
+        spec: record.spec.to_json(),
+        metrics: metrics.iter().filter_map(|line| serde_json::to_string(line).ok()).collect(),
+        cohort: members(machine, progress).collect(),
+        rejections: counts.collect(),
+        approvals: Vec::new(),
+    }
+}
+
+/// Builds the dashboard's view of the current cohort: counts by state, and some members by name.
+pub(crate) fn cohort(
+    machine: &RoundMachine,
+    progress: &BTreeMap<String, String>,
+    clock: Clock,
+    hidden: bool,
+) -> CohortView {
+    let mut cohort = CohortView { hidden, ..CohortView::default() };
+    for member in members(machine, progress).filter(|_| !hidden) {
+        *cohort.states.entry(member.state.clone()).or_default() += 1;
+        if cohort.members.len() < NAMED {
+            cohort.members.push(member);
+        }
+    }
+    if matches!(machine.phase(), RunPhase::Training | RunPhase::Closing | RunPhase::Committing) {
+        cohort.round = Some(machine.round());
+        cohort.opened_ms = Some(clock.unix_ms_of(machine.opened_at()));
+        cohort.deadline_ms = machine.first_deadline().map(|at| clock.unix_ms_of(at));
+    }
+    cohort
+}
+
+fn members(
+    machine: &RoundMachine,
+    progress: &BTreeMap<String, String>,
+) -> impl Iterator<Item = v1::CohortMember> {
+    let helpers = machine.awaited_helpers().map(|(workers, _)| workers).unwrap_or_default();
+    let cohort = machine.cohort().iter().map(move |(worker, member)| v1::CohortMember {
+        worker: worker.clone(),
+        state: if machine.is_stuck(worker) {
+            "stuck".to_owned()
+        } else {
+            member_label(*member, machine.is_connected(worker)).to_owned()
+        },
+        progress: if helpers.contains(worker) {
+            "asked to help unmask the sum".to_owned()
+        } else {
+            // The last progress report of a worker that has finished is out of date.
+            let said = progress.get(worker).filter(|_| *member == MemberState::Training);
+            on_version(machine, worker, said.map_or("", String::as_str))
+        },
+    });
+    cohort.chain(buffered(machine))
+}
+
+/// Formats a worker's progress, with its model version in an asynchronous run.
+fn on_version(machine: &RoundMachine, worker: &str, progress: &str) -> String {
+    match machine.async_state().and_then(|async_state| async_state.tasks.get(worker)) {
+        Some(version) if progress.is_empty() => format!("version {version}"),
+        Some(version) => format!("version {version}, {progress}"),
+        None => progress.to_owned(),
+    }
+}
+
+/// Lists the buffered updates of an asynchronous run. Their workers may already be training again.
+fn buffered(machine: &RoundMachine) -> impl Iterator<Item = v1::CohortMember> {
+    let buffer = machine.async_state().map(|async_state| async_state.buffer.as_slice()).unwrap_or_default();
+    buffer.iter().map(|update| v1::CohortMember {
+        worker: update.worker.clone(),
+        state: "buffered".to_owned(),
+        progress: format!("version {}, staleness {}", update.version, update.staleness),
+    })
+}
+
+fn member_label(member: MemberState, connected: bool) -> &'static str {
+    match member {
+        MemberState::Training if connected => "training",
+        MemberState::Training | MemberState::Lost => "lost",
+        MemberState::Counted(_) => "applied",
+        MemberState::Declined => "declined",
+        MemberState::Rejected(_) => "rejected",
+    }
+}
+
+/// Formats a worker's progress report.
+pub(crate) fn progress(progress: &v1::Progress) -> String {
+    let phase = match progress.phase() {
+        v1::Phase::Fetching => "fetching",
+        v1::Phase::Training => "training",
+        v1::Phase::Uploading => "uploading",
+        v1::Phase::Unspecified => "working",
+    };
+    if progress.due == 0 {
+        // The worker withholds the total if it would reveal something about its data.
+        return phase.to_owned();
+    }
+    match progress.phase() {
+        v1::Phase::Fetching | v1::Phase::Uploading => {
+            format!("{phase} {} of {}", table::bytes(progress.done), table::bytes(progress.due))
+        }
+        v1::Phase::Training | v1::Phase::Unspecified => {
+            format!("{} of {} steps", progress.done, progress.due)
+        }
+    }
+}
+
+/// Logs an event as a readable line, with its fields as JSON in `facts`. Events that may need an operator's
+/// action are warnings.
+pub(crate) fn log_event(run: &str, event: &RunEvent) {
+    let line = page::events::line(event);
+    let facts = serde_json::to_string(event).unwrap_or_default();
+    match event {
+        RunEvent::UpdateRejected { .. }
+        | RunEvent::WorkerDeclined { .. }
+        | RunEvent::RunRefused { .. }
+        | RunEvent::WorkerLost { .. }
+        | RunEvent::WorkerStuck { .. }
+        | RunEvent::Late { .. }
+        | RunEvent::RoundShort { .. }
+        | RunEvent::MasksAwaited { .. }
+        | RunEvent::RoundVoid { .. }
+        | RunEvent::MetricMissing { .. }
+        | RunEvent::Quarantined { .. }
+        | RunEvent::Exhausted { .. }
+        | RunEvent::Failed { .. } => tracing::warn!(run, facts, "{line}"),
+        RunEvent::UpdateApplied { .. } | RunEvent::UpdateBuffered { .. } => {
+            tracing::debug!(run, facts, "{line}");
+        }
+        _ => tracing::info!(run, facts, "{line}"),
+    }
+}

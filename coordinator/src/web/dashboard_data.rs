@@ -1,0 +1,218 @@
+//! Collects the data that the dashboard and the Prometheus endpoint show.
+
+use super::CachedRun;
+use crate::{disk, run::RunHandle, service::CoordinatorService, store::StoredEvent};
+use futures::{StreamExt, stream};
+use page::{
+    events,
+    process::ResourceUsage,
+    view::{
+        CertificateExpiry, CoordinatorView, ListPage, LogEntry, OperationalMetrics, RunDetailView, RunView,
+        WorkerCounts, WorkerListView,
+    },
+};
+use proto::v1::WorkerSummary;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// The maximum number of cached runs.
+const MOST: usize = 256;
+/// The number of ended runs that Prometheus metrics include, in addition to the active ones.
+const ENDED: usize = 50;
+/// The number of runs that are refreshed concurrently.
+const AT_ONCE: usize = 16;
+/// How long the lists of workers and certificates are cached.
+const FRESH: Duration = Duration::from_secs(1);
+/// The number of metrics records on a run's page.
+const LINES: usize = 20;
+/// The maximum size in bytes of the events on one page of a log.
+const LOG_BYTES: usize = 1 << 20;
+
+/// The cached view of each requested run. Its lock allows one refresh at a time.
+type RunCaches = Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<CachedRun>>>>;
+
+/// The dashboard's cached access to a coordinator.
+pub(super) struct DashboardData {
+    service: CoordinatorService,
+    memory: RunCaches,
+    workers: Mutex<Option<(Instant, Arc<Vec<WorkerSummary>>)>>,
+    certificates: tokio::sync::Mutex<Option<(Instant, Vec<CertificateExpiry>)>>,
+}
+
+impl DashboardData {
+    pub(super) fn new(service: CoordinatorService) -> Self {
+        Self {
+            service,
+            memory: Mutex::default(),
+            workers: Mutex::default(),
+            certificates: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns the status of the coordinator itself.
+    pub(super) fn site(&self) -> CoordinatorView {
+        let fleet = self.service.fleet();
+        let (serving, trouble) = self.service.parts.health.status();
+        CoordinatorView {
+            version: proto::build_info::version().to_owned(),
+            serving,
+            trouble,
+            fleet: fleet.worker_counts(),
+            runs: fleet.runs().len(),
+            free_bytes: disk::free_bytes(self.service.parts.store.folder()),
+        }
+    }
+
+    /// Returns the operational figures that only the Prometheus endpoint shows.
+    pub(super) async fn operation(&self) -> OperationalMetrics {
+        let parts = &self.service.parts;
+        OperationalMetrics {
+            certificates: self.certificates().await,
+            seen_ms: parts.fleet.last_seen_times(),
+            store_errors: parts.health.store_errors(),
+            enrolments_refused: parts.access.enrolments_refused(),
+            usage: ResourceUsage::of_this_process(),
+        }
+    }
+
+    /// Returns the certificates, reading them at most once a second.
+    async fn certificates(&self) -> Vec<CertificateExpiry> {
+        let mut read = self.certificates.lock().await;
+        if let Some((_, known)) = read.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+            return known.clone();
+        }
+        let access = Arc::clone(&self.service.parts.access);
+        let certificates = blocking(move || access.certificates()).await.unwrap_or_else(|error| {
+            tracing::warn!(error, "certificates cannot be read");
+            Vec::new()
+        });
+        *read = Some((Instant::now(), certificates.clone()));
+        certificates
+    }
+
+    /// Finds a run by id only, because names need not be unique.
+    pub(super) fn find(&self, id: &str) -> Option<RunHandle> {
+        self.service.fleet().run(id).filter(|run| run.shared.id == id)
+    }
+
+    /// Returns all runs, newest first.
+    fn newest(&self) -> Vec<RunHandle> {
+        let mut runs = self.service.fleet().runs();
+        runs.reverse();
+        runs
+    }
+
+    async fn run_view(&self, handle: &RunHandle) -> Arc<RunView> {
+        let known = {
+            let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+            if memory.len() >= MOST && !memory.contains_key(&handle.shared.id) {
+                memory.clear();
+            }
+            Arc::clone(memory.entry(handle.shared.id.clone()).or_default())
+        };
+        let mut known = known.lock().await;
+        known.refresh(handle, &self.service.parts.store).await
+    }
+
+    /// Returns one page of the list of runs.
+    pub(super) async fn runs_page(&self, page: usize, size: usize) -> ListPage<RunView> {
+        let part = ListPage::new(self.newest(), page, size);
+        part.with(self.all(&part.items).await)
+    }
+
+    /// Refreshes several runs concurrently, so that a busy run does not delay the others.
+    async fn all(&self, handles: &[RunHandle]) -> Vec<RunView> {
+        let looks = stream::iter(handles.to_vec())
+            .map(|handle| async move { RunView::clone(&*self.run_view(&handle).await) });
+        looks.buffered(AT_ONCE).collect().await
+    }
+
+    /// Returns the runs for Prometheus: the active ones and the newest ended ones.
+    pub(super) async fn for_metrics(&self) -> Vec<RunView> {
+        let (ended, active): (Vec<_>, Vec<_>) = self.newest().into_iter().partition(RunHandle::has_ended);
+        let told: Vec<RunHandle> = active.into_iter().chain(ended.into_iter().take(ENDED)).collect();
+        self.all(&told).await
+    }
+
+    /// Returns a run with its latest metrics and events, or `None` if there is no run with this id.
+    pub(super) async fn detail(&self, id: &str, events: u64) -> Option<Result<RunDetailView, String>> {
+        let handle = self.find(id)?;
+        let run = RunView::clone(&*self.run_view(&handle).await);
+        let from = run.events.saturating_sub(events);
+        let store = Arc::clone(&self.service.parts.store);
+        let id = handle.shared.id.clone();
+        let read = move || {
+            Ok((store.last_metrics(&id, LINES)?, store.events_within(&id, from, events as usize, LOG_BYTES)?))
+        };
+        let read = blocking(read).await;
+        Some(read.map(|(metrics, events)| RunDetailView {
+            run,
+            spec: serde_json::from_str(&handle.shared.spec.to_json()).unwrap_or_default(),
+            metrics,
+            events: events.iter().map(line).collect(),
+        }))
+    }
+
+    /// Returns one page of a run's log, starting at `from` or else ending at the newest event.
+    pub(super) async fn log(
+        &self,
+        id: &str,
+        from: Option<u64>,
+        size: u64,
+    ) -> Option<Result<(Arc<RunView>, u64, Vec<LogEntry>), String>> {
+        let handle = self.find(id)?;
+        let run = self.run_view(&handle).await;
+        let from = from.unwrap_or_else(|| run.events.saturating_sub(size));
+        let store = Arc::clone(&self.service.parts.store);
+        let id = handle.shared.id.clone();
+        let read = blocking(move || store.events_within(&id, from, size as usize, LOG_BYTES)).await;
+        Some(read.map(|events| (run, from, events.iter().map(line).collect())))
+    }
+
+    /// Returns one page of workers: quarantined first, then connected, then the rest. Listing takes the lock
+    /// that sessions use, so the list is refreshed at most once a second.
+    pub(super) fn workers(&self, page: usize, size: usize) -> WorkerListView {
+        let all = {
+            let mut listed = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
+            let fresh = listed.as_ref().filter(|(at, _)| at.elapsed() < FRESH);
+            let all = fresh.map_or_else(|| Arc::new(self.list()), |(_, all)| Arc::clone(all));
+            if fresh.is_none() {
+                *listed = Some((Instant::now(), Arc::clone(&all)));
+            }
+            all
+        };
+        let count = |of: fn(&WorkerSummary) -> bool| all.iter().filter(|worker| of(worker)).count();
+        let census = WorkerCounts {
+            known: all.len(),
+            connected: count(|worker| worker.connected),
+            quarantined: count(|worker| worker.quarantined),
+        };
+        let part = ListPage::new(all.iter().collect(), page, size);
+        WorkerListView { census, part: part.with(part.items.iter().copied().cloned().collect()) }
+    }
+
+    fn list(&self) -> Vec<WorkerSummary> {
+        let mut all = self.service.fleet().workers();
+        all.sort_by_key(|worker| (!worker.quarantined, !worker.connected));
+        all
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, crate::StoreError> + Send + 'static,
+) -> Result<T, String> {
+    let read = tokio::task::spawn_blocking(read).await;
+    read.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
+fn line(event: &StoredEvent) -> LogEntry {
+    LogEntry {
+        sequence: event.sequence,
+        time_ms: event.time_ms,
+        text: events::line(&event.event),
+        body: serde_json::to_value(&event.event).unwrap_or_default(),
+    }
+}

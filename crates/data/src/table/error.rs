@@ -1,0 +1,43 @@
+//! The error for a rejected table or text. It has a detailed message for the data owner and one without cell
+//! values for other machines.
+
+/// The reason that a table or text was rejected, and the configuration key that could resolve it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TableReadError {
+    /// The relevant configuration key, or an error category such as `damaged`.
+    pub key: &'static str,
+    /// The message for the data owner. It may quote cells.
+    pub text: String,
+    /// A message that is safe to send to other machines, if there is a specific one.
+    place: Option<String>,
+}
+
+impl TableReadError {
+    pub(super) fn new(key: &'static str, text: impl Into<String>) -> Self {
+        Self { key, text: text.into(), place: None }
+    }
+
+    /// Sets the message that may leave the site. It may give a line, a column name and what was expected.
+    pub(super) fn with_public_message(self, place: impl Into<String>) -> Self {
+        Self { place: Some(place.into()), ..self }
+    }
+
+    /// Returns a message that is safe to send to other machines.
+    pub fn without_cells(&self) -> String {
+        self.place.clone().unwrap_or_else(|| {
+            format!("the file was rejected (`{}`); see the data owner's log for the reason", self.key)
+        })
+    }
+}
+
+impl std::fmt::Display for TableReadError {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.text)
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `TableReadError`")]
+pub type Refusal = TableReadError;

@@ -1,0 +1,278 @@
+//! A parsed table, before its column types are inferred.
+
+use super::{
+    TableOptions, TableReadError, cell,
+    cell::DecimalMarkHint,
+    chunks::{TextChunker, TextSource},
+    decoding::{self, TextFile},
+    header::TableHeader,
+    layout::{self, TableLayout},
+    packed::word_id,
+    parquet::{self, TableShards},
+    rows::{self, DecimalMarkClue, DecimalMarkEvidence, ParsedRows, RawColumn},
+    workbook,
+};
+use crate::{DataError, blank::ReadTolerance};
+use std::path::{Path, PathBuf};
+
+/// Maximum number of trailing rows that are dropped as totals or notes.
+const FOOTER_MAX: usize = 20;
+
+/// The cells of a table by column, with the layout and decimal mark used to parse them.
+#[derive(Debug)]
+pub struct ParsedTable {
+    /// The table's text if the file was read whole. Empty if it was streamed in chunks.
+    pub(super) text: String,
+    pub(super) layout: TableLayout,
+    pub(super) rows: ParsedRows,
+    pub(super) decimal: char,
+    /// Whether the table comes from a workbook or Parquet file, whose cells are typed.
+    pub(super) is_book: bool,
+    /// Whether the file starts with a byte order mark, which spreadsheets use to detect the encoding.
+    pub(super) marked: bool,
+    /// Notes for the data owner on how the table was read.
+    pub(super) notes: Vec<String>,
+}
+
+impl ParsedTable {
+    /// Reads a table file. UTF-8 text is streamed in chunks, and anything else is read whole.
+    pub(crate) fn open(path: &Path, keys: &TableOptions) -> Result<Self, DataError> {
+        if let Some(file) = TextFile::find(path, keys).map_err(DataError::read(path))?
+            && let Some(sheet) = Self::from_text(&file, keys, false).map_err(DataError::table(path))?
+        {
+            return Ok(sheet);
+        }
+        Self::read(decoding::read_whole(path)?, keys).map_err(DataError::table(path))
+    }
+
+    /// Reads Parquet shards as one table. `name` identifies it in errors.
+    pub(super) fn open_shards(
+        files: &[PathBuf],
+        name: &Path,
+        keys: &TableOptions,
+    ) -> Result<Self, DataError> {
+        let mut shards = TableShards::default();
+        for path in files {
+            shards.add(decoding::read_whole(path)?).map_err(DataError::table(path))?;
+        }
+        Self::from_shards(&shards, keys).map_err(DataError::table(name))
+    }
+
+    fn from_shards(shards: &TableShards, keys: &TableOptions) -> Result<Self, TableReadError> {
+        // Parquet files always have column names.
+        let keys = &TableOptions { header: Some(true), ..keys.clone() };
+        let text = shards.text(keys, ReadTolerance::Strict)?;
+        let mut sheet = Self::from_text(&text.as_str(), keys, true)?.expect("text is UTF-8");
+        sheet.notes.extend(shards.note());
+        Ok(Self { text, ..sheet })
+    }
+
+    /// Parses a table from the contents of a file.
+    ///
+    /// # Errors
+    /// If the file is not a table, or is ambiguous. The error names the key that would resolve an ambiguity.
+    pub fn read(bytes: Vec<u8>, keys: &TableOptions) -> Result<Self, TableReadError> {
+        let bytes = decoding::decompress(bytes)?;
+        if parquet::is_parquet(&bytes) {
+            let mut shards = TableShards::default();
+            shards.add(bytes)?;
+            return Self::from_shards(&shards, keys);
+        }
+        let is_book = workbook::is_workbook(&bytes);
+        let marked = decoding::has_bom(&bytes);
+        let (text, note) = if is_book {
+            workbook::text(&bytes, keys, ReadTolerance::Strict)?
+        } else {
+            decoding::decode(bytes, keys.encoding.as_deref())?
+        };
+        // Old Macs end lines with CR alone.
+        let text = if text.contains('\n') || !text.contains('\r') { text } else { text.replace('\r', "\n") };
+        let mut sheet = Self::from_text(&text.as_str(), keys, is_book)?.expect("text is UTF-8");
+        if let Some(note) = note {
+            sheet.notes.insert(0, note);
+        }
+        Ok(Self { text, marked, ..sheet })
+    }
+
+    /// Parses delimited text. Returns `None` if it is not UTF-8.
+    fn from_text(
+        text: &dyn TextSource,
+        keys: &TableOptions,
+        is_book: bool,
+    ) -> Result<Option<Self>, TableReadError> {
+        let separator = decoding::validate_character("separator", keys.separator, decoding::SEPARATORS)?;
+        let told = decoding::validate_character("decimal", keys.decimal, decoding::DECIMALS)?;
+        let first = TextChunker::new(text.open()?, None).next_chunks(1)?.pop().unwrap_or_default();
+        let Ok(head) = std::str::from_utf8(&first.bytes) else { return Ok(None) };
+        if first.is_last && head.trim().is_empty() {
+            return Err(TableReadError::new("damaged", "is empty"));
+        }
+        let layout = layout::find(head, if is_book { Some(b'\t') } else { separator }, keys)?;
+        let mut decimal = match told {
+            // Workbook numbers were converted to text with a decimal point.
+            _ if is_book => b'.',
+            Some(told) => told,
+            None if first.is_last => b'.',
+            // Guess the decimal mark from the first chunk, which usually avoids parsing a long file twice.
+            None => {
+                let parts = TextChunker::new(Box::new(&first.bytes[..]), Some(layout.separator));
+                let read = rows::read(parts, &layout, b'.');
+                let rows = read.ok().flatten();
+                rows.and_then(|rows| detect_decimal_mark(&rows.evidence, &layout).ok()).unwrap_or(b'.')
+            }
+        };
+        drop(first);
+        let read =
+            |decimal| rows::read(TextChunker::new(text.open()?, Some(layout.separator)), &layout, decimal);
+        let Some(mut rows) = read(decimal)? else { return Ok(None) };
+        if told.is_none() && !is_book {
+            let found = detect_decimal_mark(&rows.evidence, &layout)?;
+            if found != decimal {
+                decimal = found;
+                drop(rows);
+                let Some(again) = read(decimal)? else { return Ok(None) };
+                rows = again;
+                detect_decimal_mark(&rows.evidence, &layout)?;
+            }
+        }
+        let text = String::new();
+        let decimal = decimal as char;
+        let mut sheet = Self { text, layout, rows, decimal, is_book, marked: false, notes: Vec::new() };
+        sheet.drop_footer();
+        if sheet.is_empty() {
+            return Err(TableReadError::new("header", "has no row below the header"));
+        }
+        Ok(Some(sheet))
+    }
+
+    /// Frees all rows except the first `rows`, along with the line numbers.
+    pub(super) fn release(&mut self, rows: usize) {
+        self.rows.lines = Vec::new();
+        self.rows.columns.iter_mut().for_each(|column| column.cells.truncate(rows));
+    }
+
+    /// Returns whether a trailing row is a totals row or a note such as `Source:` followed by text.
+    fn is_footer(&self, row: usize) -> bool {
+        let columns = &self.rows.columns;
+        let filled = columns.iter().filter(|column| word_id(column.cells.at(row)) != Some(0)).take(3).count();
+        let caption = columns.first().and_then(|column| {
+            let word = word_id(column.cells.at(row)).filter(|&word| word > 0 && column.counts[word] == 1)?;
+            Some(&column.words[word - 1])
+        });
+        caption
+            .is_some_and(|word| cell::is_total(word) || word.ends_with(':') && filled < columns.len().min(3))
+    }
+
+    /// Removes trailing totals and notes.
+    fn drop_footer(&mut self) {
+        let rows = (2..self.rows.len).rev().take(FOOTER_MAX);
+        if let Some(first) = rows.take_while(|row| self.is_footer(*row)).last() {
+            self.rows.columns.iter_mut().for_each(|column| column.truncate(first));
+            self.rows.lines.truncate(first);
+            self.rows.below += self.rows.len - first;
+            self.rows.len = first;
+        }
+        match self.rows.below {
+            0 => {}
+            1 => self.notes.push("a line below the table left out".to_owned()),
+            more => self.notes.push(format!("{more} lines below the table left out")),
+        }
+        if !self.layout.header {
+            self.notes.push("warning: no header, columns are numbered from 0".to_owned());
+        }
+    }
+
+    /// Number of rows.
+    pub fn len(&self) -> usize {
+        self.rows.len
+    }
+
+    /// Whether there is no row.
+    pub fn is_empty(&self) -> bool {
+        self.rows.len == 0
+    }
+
+    /// Names of the columns, in their order.
+    pub fn names(&self) -> &[String] {
+        &self.layout.names
+    }
+
+    pub(super) fn column(&self, at: usize) -> &RawColumn {
+        &self.rows.columns[at]
+    }
+
+    pub(super) fn header(&self) -> TableHeader<'_> {
+        TableHeader(self.names())
+    }
+
+    /// Finds a column by name, ignoring differences in spelling such as case.
+    pub(super) fn find(&self, name: &str) -> Option<usize> {
+        self.header().find(name)
+    }
+
+    /// Finds the column that the configuration key `key` refers to, or returns an error.
+    pub(super) fn require(&self, key: &'static str, name: &str) -> Result<usize, TableReadError> {
+        self.header().require(key, name)
+    }
+
+    /// Returns a column's unit from the units row below the header, if there is one.
+    pub(super) fn unit(&self, at: usize) -> Option<String> {
+        let unit = self.layout.unit_of.get(at)?.trim_matches(['(', ')', '[', ']']);
+        (!cell::is_missing(unit)).then(|| unit.to_owned())
+    }
+
+    /// Returns the text of a cell, or `None` if it is empty.
+    pub(super) fn cell_text(&self, column: usize, row: usize) -> Option<String> {
+        let column = self.column(column);
+        let cell = column.cells.at(row);
+        match word_id(cell) {
+            None => Some(cell.to_string()),
+            Some(0) => None,
+            Some(word) => Some(column.words[word - 1].clone()),
+        }
+    }
+
+    /// Formats the line and column of the first cell that matches `is_leaf_dataset`, without revealing its content.
+    pub(super) fn cell_location(&self, column: usize, is_there: impl Fn(f64) -> bool) -> String {
+        let row = self.column(column).cells.iter().position(is_there).unwrap_or(0);
+        format!("line {}, column {}", self.rows.lines[row], self.names()[column])
+    }
+}
+
+/// Determines the decimal mark from the evidence of all cells. The error names the cells that are ambiguous
+/// or conflict.
+fn detect_decimal_mark(evidence: &DecimalMarkEvidence, layout: &TableLayout) -> Result<u8, TableReadError> {
+    let place = |clue: &DecimalMarkClue| format!("line {}, column {}", clue.line, layout.names[clue.column]);
+    let shown = |clue: &DecimalMarkClue| format!("`{}` ({})", clue.cell, place(clue));
+    let unclear = |clue: &DecimalMarkClue| {
+        let digits: String = clue.cell.chars().filter(char::is_ascii_digit).collect();
+        let said = format!("{} can be {digits} or a fraction: set `decimal`", shown(clue));
+        TableReadError::new("decimal", said)
+            .with_public_message(format!("{}: the decimal mark is not clear", place(clue)))
+    };
+    let comma = evidence.first_clue(DecimalMarkHint::Comma);
+    let point = evidence.first_clue(DecimalMarkHint::Point);
+    let maybe_comma = evidence.first_clue(DecimalMarkHint::EitherComma);
+    let maybe_point = evidence.first_clue(DecimalMarkHint::EitherPoint);
+    match (comma, point, maybe_comma, maybe_point) {
+        (Some(a), Some(b), ..) => {
+            let said = format!("decimal comma in {}, decimal point in {}", shown(a), shown(b));
+            Err(TableReadError::new("decimal", said).with_public_message(format!(
+                "{} and {}: two decimal marks",
+                place(a),
+                place(b)
+            )))
+        }
+        (Some(sure), None, _, Some(maybe)) if !sure.cell.contains('.') => Err(unclear(maybe)),
+        (Some(_), ..) => Ok(b','),
+        (None, None, Some(either), _) => Err(unclear(either)),
+        (None, None, None, Some(either)) if layout.separator != b',' => Err(unclear(either)),
+        _ => Ok(b'.'),
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `ParsedTable`")]
+pub type Sheet = ParsedTable;

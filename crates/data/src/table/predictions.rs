@@ -1,0 +1,140 @@
+//! Reads a table for inference, and writes it back with the predictions as extra columns.
+
+use super::{
+    ParsedTable, TableOptions,
+    cell::escape_formula,
+    decoding, layout,
+    load::{LoadReport, table_schema},
+    schema_mapping::map_to_schema,
+};
+use crate::{
+    DataError, DataInfo,
+    augment::Augmentation,
+    dataset::{Dataset, DatasetParts, InputStore, Normalisation},
+};
+use spec::schema::Schema;
+use std::{borrow::Cow, path::Path};
+
+/// A table of rows to run inference on. It needs no label column.
+#[derive(Debug)]
+pub struct InferenceTable {
+    sheet: ParsedTable,
+    inputs: Dataset,
+}
+
+/// A prediction to write in an output cell.
+#[derive(Debug, Clone, PartialEq)]
+pub enum PredictionCell {
+    /// The name of a class.
+    Class(String),
+    /// A probability.
+    Number(f64),
+}
+
+impl PredictionCell {
+    /// Formats the prediction with the given decimal mark.
+    pub(crate) fn format(&self, decimal: char) -> String {
+        match self {
+            Self::Class(name) => escape_formula(name).into_owned(),
+            Self::Number(x) => format!("{x:.6}").replace('.', &decimal.to_string()),
+        }
+    }
+}
+
+impl InferenceTable {
+    /// Reads a table using a model's schema.
+    ///
+    /// # Errors
+    /// If the file is not a table, or lacks one of the model's columns.
+    pub fn read(path: &Path, keys: &TableOptions, schema: &Schema) -> Result<Self, DataError> {
+        let sheet = ParsedTable::read(decoding::read_whole(path)?, keys).map_err(DataError::table(path))?;
+        let table = table_schema(schema)?;
+        let (values, gaps, unknown) = {
+            let fitted = map_to_schema(&sheet, table, keys, false).map_err(DataError::table(path))?;
+            let all: Vec<u32> = (0..sheet.len() as u32).collect();
+            (fitted.values(&sheet, &all), fitted.gaps, fitted.unknown)
+        };
+        let dimension = table.dimension();
+        let told = LoadReport {
+            rows: sheet.len(),
+            gaps,
+            unknown,
+            notes: sheet.notes.clone(),
+            ..LoadReport::default()
+        };
+        let inputs = Dataset::new(DatasetParts {
+            info: DataInfo::from_schema(schema),
+            store: InputStore::Features { dimension, values },
+            labels: vec![0; sheet.len()],
+            keys: None,
+            normalisation: Normalisation { mean: vec![0.0; dimension], std: vec![1.0; dimension] },
+            augment: Augmentation::NONE,
+        });
+        Ok(Self { inputs: inputs.with_summary(told.summary(table)), sheet })
+    }
+
+    /// Returns the rows as model inputs. Their labels are placeholders.
+    pub fn inputs(&self) -> &Dataset {
+        &self.inputs
+    }
+
+    /// Writes the original table as CSV with extra columns. `names` are their headers, and `cells` returns
+    /// their values for a row. Text that a spreadsheet would run as a formula is escaped.
+    pub fn with_columns(&self, names: &[String], cells: &dyn Fn(usize) -> Vec<PredictionCell>) -> Vec<u8> {
+        let layout = &self.sheet.layout;
+        // A workbook was converted to tab-separated text internally, but users expect commas in a `.csv`
+        // file.
+        let separator = if self.sheet.is_book { b',' } else { layout.separator };
+        let mut out = if self.sheet.marked { "\u{feff}".as_bytes().to_vec() } else { Vec::new() };
+        {
+            let mut writer = csv::WriterBuilder::new().delimiter(separator).from_writer(&mut out);
+            let mut write = |cells: Vec<Cow<'_, str>>| {
+                let bytes = cells.iter().map(|cell| cell.as_bytes());
+                writer.write_record(bytes).expect("memory takes rows of one length");
+            };
+            let own = layout.names.iter().map(|name| escape_formula(name));
+            let new = names.iter().map(|name| Cow::Owned(self.free_name(name)));
+            write(own.chain(new).collect());
+            let decimal = self.sheet.decimal;
+            let text = self.sheet.text.as_bytes();
+            let ends = memchr::memchr_iter(b'\n', text).map(|end| end + 1);
+            let lines: Vec<usize> = std::iter::once(0).chain(ends).collect();
+            for row in 0..self.sheet.len() {
+                let record = self.record(row, &lines);
+                let own = (0..layout.width).map(|at| escape_formula(record.get(at).unwrap_or("")));
+                let new = cells(row).into_iter().map(|cell| Cow::Owned(cell.format(decimal)));
+                write(own.chain(new).collect());
+            }
+        }
+        out
+    }
+
+    /// Returns the original cells of a row. `lines` holds the byte offset of each line.
+    fn record(&self, row: usize, lines: &[usize]) -> csv::StringRecord {
+        let text = self.sheet.text.as_bytes();
+        let start = |row: usize| self.sheet.rows.lines.get(row).map(|line| lines[*line as usize - 1]);
+        let bytes = &text[start(row).unwrap_or(text.len())..start(row + 1).unwrap_or(text.len())];
+        let mut record = csv::StringRecord::new();
+        // This cannot fail, because the same reader has already parsed the text.
+        let read = layout::reader(bytes, self.sheet.layout.separator).read_record(&mut record);
+        debug_assert!(read.is_ok_and(|found| found), "a row is one record");
+        record
+    }
+
+    /// Returns `name`, with a numeric suffix if the table already has such a column.
+    fn free_name(&self, name: &str) -> String {
+        let taken = |name: &String| self.sheet.names().contains(name);
+        let numbered = (2..).map(|number| format!("{name}_{number}"));
+        std::iter::once(name.to_owned()).chain(numbered).find(|name| !taken(name)).unwrap_or_default()
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `InferenceTable`")]
+pub type NewRows = InferenceTable;
+
+#[doc(hidden)]
+#[deprecated(note = "use `PredictionCell`")]
+pub use self::PredictionCell as Scored;

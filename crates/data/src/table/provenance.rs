@@ -1,0 +1,40 @@
+//! Detects whether a table is the one that a model was trained on, by comparing its means and standard
+//! deviations with those in the model's schema.
+//!
+//! The statistics come from exact sums over all rows, so another table will not match by chance.
+
+use super::{SourceTables, load::table_schema, schema_mapping::map_to_schema};
+use crate::DataError;
+use spec::schema::{ColumnKind, MIN_REPORTED_ROWS, Moments, Schema};
+
+impl SourceTables<'_> {
+    /// Returns whether the schema's scaling was measured on exactly these tables. Returns `false` for tables
+    /// without numeric columns, and for one site's part of a federation's data.
+    pub(crate) fn matches_schema_statistics(&self, schema: &Schema) -> Result<bool, DataError> {
+        let schema = table_schema(schema)?;
+        let scales = schema.columns.iter().filter_map(|column| match &column.kind {
+            ColumnKind::Number { mean, std, .. } => Some((*mean, *std)),
+            ColumnKind::YesNo {} | ColumnKind::Category { .. } => None,
+        });
+        let scales: Vec<(f64, f64)> = scales.collect();
+        let mut sums = vec![Moments::default(); scales.len()];
+        for (path, sheet) in self.sheets() {
+            let here = map_to_schema(sheet, schema, self.keys(), false)
+                .map_err(DataError::table(path))?
+                .moments(sheet);
+            sums.iter_mut().zip(&here).for_each(|(sum, more)| sum.merge(more));
+        }
+        // A schema has no measured statistics for a column with fewer than `MIN_REPORTED_ROWS` values.
+        let mut told = sums.iter().zip(scales).filter(|(sum, _)| sum.count >= MIN_REPORTED_ROWS).peekable();
+        let is_own = |(sum, scale): (&Moments, (f64, f64))| {
+            let own = sum.mean_and_deviation();
+            own.is_some_and(|own| is_same(own.0, scale.0) && is_same(own.1, scale.1))
+        };
+        Ok(told.peek().is_some() && told.all(is_own))
+    }
+}
+
+/// Returns whether two numbers are equal up to the rounding of a text round trip.
+fn is_same(a: f64, b: f64) -> bool {
+    (a - b).abs() <= 1e-12 * a.abs()
+}

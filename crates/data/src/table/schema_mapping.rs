@@ -1,0 +1,339 @@
+//! Converts a table to the inputs and labels of a run's schema. Columns are matched by name and classes by
+//! value, and numbers are standardised with the schema's statistics.
+
+use super::{
+    ParsedTable, TableOptions, TableReadError, cell, dates,
+    inference::{CellMapping, NumberReader},
+    packed::word_id,
+};
+use crate::encode_target;
+use rayon::prelude::*;
+use spec::schema::{
+    Column, ColumnKind, MIN_REPORTED_ROWS, Moments, TableSchema, TargetScale, normalise_value,
+};
+use std::collections::BTreeMap;
+
+/// Number of rows converted per block, chosen to fit in the CPU cache.
+const BLOCK: usize = 4 << 10;
+/// Number of rows converted before their cells are freed.
+const AT_ONCE: usize = 1 << 18;
+
+/// The mapping from a table's columns to a model's inputs and label.
+#[derive(Debug)]
+pub(super) struct SchemaMapping<'a> {
+    columns: Vec<ColumnSource<'a>>,
+    label: Option<ColumnSource<'a>>,
+    scale: Option<TargetScale>,
+    /// Length of a model's input.
+    dimension: usize,
+    /// Number of missing values in the schema's columns.
+    pub(super) gaps: usize,
+    /// For each column, the number of cells whose category is not in the schema. They are treated as missing.
+    pub(super) unknown: BTreeMap<String, usize>,
+}
+
+/// Connects a table column to the model inputs that it fills.
+#[derive(Debug)]
+struct ColumnSource<'a> {
+    at: usize,
+    meaning: CellMapping,
+    kind: &'a ColumnKind,
+    /// Offset of the column's first input within a row.
+    first: usize,
+}
+
+/// Matches a table to a schema. If `labelled` is set, the label column is required too.
+pub(super) fn map_to_schema<'a>(
+    sheet: &ParsedTable,
+    schema: &'a TableSchema,
+    keys: &TableOptions,
+    labelled: bool,
+) -> Result<SchemaMapping<'a>, TableReadError> {
+    let fitter = SchemaMapper { sheet, keys };
+    let places = sheet.header().locate(&schema.columns, keys)?;
+    let mut columns = Vec::new();
+    let mut first = 0;
+    let mut gaps = 0;
+    let mut unknown = BTreeMap::new();
+    for (column, at) in schema.columns.iter().zip(places) {
+        let source = ColumnSource { first, ..fitter.source(column, at, false)? };
+        let (empty, strange) = source.count_missing_and_unknown(sheet);
+        gaps += empty;
+        if strange > 0 {
+            unknown.insert(column.name.clone(), strange);
+        }
+        first += column.kind.inputs();
+        columns.push(source);
+    }
+    let label = if labelled {
+        let at = sheet.header().locate_label(&schema.label, keys)?;
+        Some(fitter.source(&schema.label, at, true)?)
+    } else {
+        None
+    };
+    Ok(SchemaMapping { columns, label, scale: schema.quantity(), dimension: first, gaps, unknown })
+}
+
+impl SchemaMapping<'_> {
+    /// Iterates over each row's label, which is a class index or a target encoded by [`encode_target`]. A missing
+    /// label is `None`. The iterator is empty if the table was matched without labels.
+    pub(super) fn labels(&self, sheet: &ParsedTable) -> impl Iterator<Item = Option<u32>> {
+        let cells = self.label.iter().flat_map(move |label| {
+            sheet.column(label.at).cells.iter().map(move |cell| label.meaning.value(cell))
+        });
+        cells.map(move |x| {
+            let scaled = |scale: &TargetScale| encode_target(((x - scale.mean) / scale.std) as f32);
+            (!x.is_nan()).then(|| self.scale.as_ref().map_or(x as u32, scaled))
+        })
+    }
+
+    /// Returns the exact sums of each numeric input column, in schema order.
+    pub(super) fn moments(&self, sheet: &ParsedTable) -> Vec<Moments> {
+        let numbers =
+            self.columns.par_iter().filter(|column| matches!(column.kind, ColumnKind::Number { .. }));
+        let sum = |column: &ColumnSource<'_>| {
+            let cells = sheet.column(column.at).cells.iter();
+            Moments::from_values(cells.map(|cell| column.meaning.value(cell)))
+        };
+        numbers.map(sum).collect()
+    }
+
+    /// Returns the inputs of `rows`, which must be in ascending order.
+    pub(super) fn values(&self, sheet: &ParsedTable, rows: &[u32]) -> Vec<f32> {
+        let mut values = vec![0.0; rows.len() * self.dimension];
+        self.write(sheet, rows, &mut values);
+        values
+    }
+
+    /// Returns the inputs of each row selection. The sheet's cells are freed along the way to limit peak
+    /// memory, which leaves it empty.
+    pub(super) fn into_values<const N: usize>(
+        self,
+        sheet: &mut ParsedTable,
+        rows: [&[u32]; N],
+    ) -> [Vec<f32>; N] {
+        let mut values = rows.map(|rows| vec![0.0; rows.len() * self.dimension]);
+        let mut ends = rows.map(<[u32]>::len);
+        // Work backwards, so that the most recently allocated memory is freed first.
+        for first in (0..sheet.len()).step_by(AT_ONCE).rev() {
+            for ((rows, end), values) in rows.iter().zip(&mut ends).zip(&mut values) {
+                let start = rows[..*end].partition_point(|row| (*row as usize) < first);
+                let place = start * self.dimension..*end * self.dimension;
+                self.write(sheet, &rows[start..*end], &mut values[place]);
+                *end = start;
+            }
+            sheet.release(first);
+        }
+        values
+    }
+
+    /// Writes the inputs of `rows` into `values`, which must be zeroed.
+    fn write(&self, sheet: &ParsedTable, rows: &[u32], values: &mut [f32]) {
+        let blocks = values.par_chunks_mut(BLOCK * self.dimension).zip(rows.par_chunks(BLOCK));
+        blocks.for_each(|(values, rows)| {
+            let first = rows[0] as usize;
+            let end = rows[rows.len() - 1] as usize + 1;
+            let mut cells = Vec::with_capacity(end - first);
+            for column in &self.columns {
+                cells.clear();
+                sheet.column(column.at).cells.append_to(&mut cells, first..end);
+                let places = values.chunks_exact_mut(self.dimension).zip(rows);
+                column.write(places.map(|(row, at)| (&mut row[column.first..], cells[*at as usize - first])));
+            }
+        });
+    }
+}
+
+impl ColumnSource<'_> {
+    /// Writes each cell's inputs at the start of its zeroed slice.
+    fn write<'b>(&self, cells: impl Iterator<Item = (&'b mut [f32], f64)>) {
+        let values = cells.map(|(place, cell)| (place, self.meaning.value(cell)));
+        match self.kind {
+            ColumnKind::Number { mean, std, .. } => {
+                let std = if *std > 0.0 { *std } else { 1.0 };
+                values.for_each(|(place, x)| {
+                    place[0] = if x.is_nan() { 0.0 } else { ((x - mean) / std) as f32 };
+                });
+            }
+            ColumnKind::YesNo {} => {
+                values.for_each(|(place, x)| place[0] = if x.is_nan() { 0.5 } else { x as f32 });
+            }
+            ColumnKind::Category { .. } => {
+                values.filter(|(_, x)| *x >= 0.0).for_each(|(place, x)| place[x as usize] = 1.0);
+            }
+        }
+    }
+
+    /// Counts the missing values and the values that the schema does not list.
+    fn count_missing_and_unknown(&self, sheet: &ParsedTable) -> (usize, usize) {
+        let raw = sheet.column(self.at);
+        let words = self.meaning.words.iter().copied().zip(raw.counts.iter().copied());
+        let numbers =
+            raw.cells.iter().filter(|cell| !cell.is_nan()).map(|cell| (self.meaning.value(cell), 1));
+        // A plain number is never missing or unknown, so only category codes need checking.
+        let numbers = numbers.take(if self.meaning.codes.is_some() { raw.numbers() } else { 0 });
+        let is_category = matches!(self.kind, ColumnKind::Category { .. });
+        words.chain(numbers).fold((0, 0), |(empty, strange), (x, cells)| {
+            let is_strange = is_category && x < 0.0;
+            (empty + if x.is_nan() { cells } else { 0 }, strange + if is_strange { cells } else { 0 })
+        })
+    }
+}
+
+/// Marker for a category value that the schema does not list.
+const UNKNOWN: f64 = -1.0;
+
+/// Maps the normalised spelling of each category value to its index. For the label, the owner's `classes`
+/// aliases are included.
+pub(super) fn category_indices(
+    values: &[String],
+    keys: &TableOptions,
+    is_label: bool,
+) -> Result<BTreeMap<String, f64>, TableReadError> {
+    let mut indices: BTreeMap<String, f64> =
+        values.iter().zip(0..).map(|(value, index)| (normalise_value(value), f64::from(index))).collect();
+    for (class, local) in keys.classes.iter().filter(|_| is_label) {
+        let index = indices.get(&normalise_value(class)).copied().ok_or_else(|| {
+            TableReadError::new(
+                "classes",
+                format!("`classes` names `{class}`, the run has {}", values.join(", ")),
+            )
+        })?;
+        indices.insert(normalise_value(local), index);
+    }
+    Ok(indices)
+}
+
+struct SchemaMapper<'a> {
+    sheet: &'a ParsedTable,
+    keys: &'a TableOptions,
+}
+
+impl SchemaMapper<'_> {
+    fn source<'b>(
+        &self,
+        column: &'b Column,
+        at: usize,
+        label: bool,
+    ) -> Result<ColumnSource<'b>, TableReadError> {
+        let meaning = match &column.kind {
+            ColumnKind::Number { unit: Some(unit), .. } if unit == dates::UNIT => {
+                dates::parse_column(self.sheet, at, self.keys)?
+            }
+            ColumnKind::Number { unit, .. } => self.numbers(at, unit.as_deref())?,
+            ColumnKind::YesNo {} => self.answers(at)?,
+            ColumnKind::Category { values } => self.category(at, values, label)?,
+        };
+        Ok(ColumnSource { at, meaning, kind: &column.kind, first: 0 })
+    }
+
+    fn is_gap(&self, word: &str) -> bool {
+        cell::is_missing(word) || self.keys.gaps.iter().any(|gap| gap == word)
+    }
+
+    /// Returns an error for `word` that gives the position of its first occurrence.
+    fn refuse<T>(&self, at: usize, word: &str, expected: &str) -> Result<T, TableReadError> {
+        let words = &self.sheet.column(at).words;
+        let place = self.sheet.cell_location(at, |cell| {
+            word_id(cell).map_or_else(|| cell.to_string() == word, |n| n > 0 && words[n - 1] == word)
+        });
+        let said = format!("{place}: `{word}` is not {expected}; correct it or name it in `gaps`");
+        Err(TableReadError::new("gaps", said).with_public_message(format!("{place}: not {expected}")))
+    }
+
+    fn numbers(&self, at: usize, unit: Option<&str>) -> Result<CellMapping, TableReadError> {
+        let reader = NumberReader { decimal: self.sheet.decimal, gaps: &self.keys.gaps };
+        let raw = self.sheet.column(at);
+        // This site may use yes and no where another site has numbers.
+        let answers = raw.numbers() == 0;
+        let mut meaning = vec![f64::NAN; raw.words.len() + 1];
+        let mut own = self.sheet.unit(at);
+        for (number, word) in raw.used_words() {
+            let x = match reader.read(word) {
+                Some((x, unit)) => {
+                    own = own.or(Some(unit).filter(|unit| !unit.is_empty()));
+                    x
+                }
+                None if reader.is_gap(word) => f64::NAN,
+                None => match cell::parse_bool(word).filter(|_| answers) {
+                    Some(yes) => f64::from(yes),
+                    None => return self.refuse(at, word, "a number"),
+                },
+            };
+            meaning[number] = x;
+        }
+        if let (Some(own), Some(unit)) = (&own, unit)
+            && own != unit
+        {
+            let name = &self.sheet.names()[at];
+            let said = format!("column {name} is in {own}, in the run's schema it is in {unit}");
+            return Err(TableReadError::new("units", said.clone()).with_public_message(said));
+        }
+        Ok(CellMapping { words: meaning, codes: None })
+    }
+
+    fn answers(&self, at: usize) -> Result<CellMapping, TableReadError> {
+        let raw = self.sheet.column(at);
+        let is_binary = |cell: f64| cell.is_nan() || cell == 0.0 || cell == 1.0;
+        if let Some(other) = raw.cells.iter().find(|&cell| !is_binary(cell)) {
+            return self.refuse(at, &other.to_string(), "yes or no");
+        }
+        let mut meaning = vec![f64::NAN; raw.words.len() + 1];
+        for (number, word) in raw.used_words() {
+            meaning[number] = match cell::parse_bool(word) {
+                Some(yes) => f64::from(yes),
+                None if self.is_gap(word) => f64::NAN,
+                None => return self.refuse(at, word, "yes or no"),
+            };
+        }
+        Ok(CellMapping { words: meaning, codes: None })
+    }
+
+    fn category(&self, at: usize, values: &[String], label: bool) -> Result<CellMapping, TableReadError> {
+        let places = category_indices(values, self.keys, label)?;
+        let raw = self.sheet.column(at);
+        let of = |word: &str| match places.get(&normalise_value(word)) {
+            Some(&place) => place,
+            None if self.is_gap(word) => f64::NAN,
+            None => UNKNOWN,
+        };
+        let mut codes: BTreeMap<u64, f64> = BTreeMap::new();
+        for cell in raw.cells.iter().filter(|cell| !cell.is_nan()).take(raw.numbers()) {
+            codes.entry(cell.to_bits()).or_insert_with(|| of(&cell.to_string()));
+        }
+        let words: Vec<f64> =
+            std::iter::once(f64::NAN).chain(raw.words.iter().map(|word| of(word))).collect();
+        let meaning = CellMapping { words, codes: Some(codes) };
+        let is_strange = |cell| meaning.value(cell) == UNKNOWN;
+        match label.then(|| raw.cells.iter().position(is_strange)).flatten() {
+            None => Ok(meaning),
+            Some(row) => Err(self.unknown_class(at, row, values)),
+        }
+    }
+
+    /// Builds the error for a class that is not in the schema.
+    ///
+    /// Other machines learn the class name only if it occurs in several rows. They never learn its line,
+    /// which together with the known classes would reveal a cell.
+    fn unknown_class(&self, at: usize, row: usize, values: &[String]) -> TableReadError {
+        let class = self.sheet.cell_text(at, row).unwrap_or_default();
+        let cells = &self.sheet.column(at).cells;
+        let wanted = cells.at(row).to_bits();
+        let is_it = |cell: f64| cell.to_bits() == wanted;
+        let is_class = cells.iter().filter(|cell| is_it(*cell)).count() as u64 >= MIN_REPORTED_ROWS;
+        let place = self.sheet.cell_location(at, is_it);
+        let expected = format!("not one of {}: correct it or set `classes`", values.join(", "));
+        let public = if is_class {
+            format!("class `{class}` is {expected}")
+        } else {
+            format!(
+                "column {} has a rare class that the run's schema lacks (sites do not report classes with fewer than \
+                 {MIN_REPORTED_ROWS} rows): list all classes in `[data.schema]` of the run file, or ask the site's owner to correct \
+                 the rows or name the class in `gaps`",
+                self.sheet.names()[at]
+            )
+        };
+        TableReadError::new("classes", format!("{place}: class `{class}` is {expected}"))
+            .with_public_message(public)
+    }
+}

@@ -1,0 +1,251 @@
+//! Converts a spreadsheet to tab-separated text for the text table reader. Numbers get decimal points and
+//! dates one common format, whatever the cell formatting.
+
+use super::{TableOptions, TableReadError, cell, cell::DecimalMarkHint, layout::too_wide, ods_size};
+use crate::{blank::ReadTolerance, gzip::exceeds_decompression_limit};
+use calamine::{Data, Reader, Sheets, open_workbook_auto_from_rs};
+use spec::schema::COLUMNS_MAX;
+use std::io::{BufReader, Cursor};
+
+/// Maximum decompressed size of a workbook, in bytes.
+pub(super) const LARGEST: u64 = 2 << 30;
+/// Minimum memory per cell, in bytes.
+const CELL: u64 = 24;
+/// Memory that repeated cells may use before the decompression limit applies, in bytes. One stray cell in a
+/// sheet's last row creates a million empty rows.
+const STRAY_BYTES: u64 = 512 << 20;
+/// Number of overly wide rows that are tolerated as stray cells.
+const STRAYS: usize = 100;
+/// Maximum number of rows in a spreadsheet.
+const SHEET_ROWS: usize = 1 << 20;
+
+type Bytes<'a> = Cursor<&'a [u8]>;
+
+/// Returns whether `bytes` start like a workbook: a ZIP file or an OLE container.
+pub(super) fn is_workbook(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"PK\x03\x04") || bytes.starts_with(&[0xd0, 0xcf, 0x11, 0xe0])
+}
+
+/// Converts the configured sheet to text, or else the first sheet that holds a table. Also returns a note
+/// naming the sheet if there are several.
+pub(super) fn text(
+    bytes: &[u8],
+    keys: &TableOptions,
+    tolerance: ReadTolerance,
+) -> Result<(String, Option<String>), TableReadError> {
+    let broken = |error: &dyn std::fmt::Display| {
+        TableReadError::new("damaged", format!("is not a readable workbook: {error}"))
+    };
+    if bytes.starts_with(b"PK") {
+        let packed = bytes.len() as u64;
+        let check = |size: u64| {
+            if size <= LARGEST && !exceeds_decompression_limit(packed, size) {
+                return Ok(());
+            }
+            Err(TableReadError::new("size", "becomes too large when unpacked: save the sheet as CSV"))
+        };
+        let mut archive = zip::ZipArchive::new(Cursor::new(bytes)).map_err(|error| broken(&error))?;
+        let mut size = 0_u64;
+        for at in 0..archive.len() {
+            let file = archive.by_index_raw(at).map_err(|error| broken(&error))?;
+            size = size.saturating_add(file.size());
+        }
+        check(size)?;
+        if let Ok(content) = archive.by_name("content.xml") {
+            let cells = ods_size::count_cells(BufReader::new(content)).map_err(|error| broken(&error))?;
+            let size = cells.saturating_mul(CELL);
+            if size > STRAY_BYTES {
+                check(size)?;
+            }
+        }
+    }
+    let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(|error| broken(&error))?;
+    let names = book.sheet_names();
+    let wanted: Vec<&String> =
+        names.iter().filter(|name| keys.sheet.as_ref().is_none_or(|told| *name == told)).collect();
+    if wanted.is_empty() {
+        return Err(TableReadError::new("sheet", format!("there is no such sheet; there are {names:?}")));
+    }
+    for name in wanted {
+        let lines = SheetTextWriter::read(keys, tolerance, |lines| {
+            sheet(&mut book, name, lines).map_err(|error| broken(&error))
+        })?;
+        if lines.is_too_wide() {
+            return Err(too_wide(lines.widest));
+        }
+        if lines.filled > 1 {
+            let note = format!("of {} sheets `{name}`", names.len());
+            return Ok((lines.text()?, (names.len() > 1).then_some(note)));
+        }
+    }
+    Err(TableReadError::new("sheet", "no sheet holds a table of two rows and two columns"))
+}
+
+/// Adds the rows of a sheet to `lines`.
+fn sheet(
+    book: &mut Sheets<Bytes<'_>>,
+    name: &str,
+    mut lines: SheetTextWriter,
+) -> Result<SheetTextWriter, calamine::Error> {
+    if let Sheets::Xlsx(book) = book {
+        // Stream the cells, because loading the whole range takes 20 times the size of its text.
+        let mut cells = book.worksheet_cells_reader(name)?;
+        while let Some(cell) = cells.next_cell()?
+            && !lines.is_too_wide()
+        {
+            let (row, column) = cell.get_position();
+            lines.put(row, column, &Data::from(cell.get_value().clone()));
+        }
+    } else {
+        let range = book.worksheet_range(name)?;
+        for (row, column, cell) in range.used_cells() {
+            lines.put(row as u32, column as u32, cell);
+        }
+    }
+    lines.end();
+    Ok(lines)
+}
+
+/// Writes the cells of a sheet as tab-separated rows.
+pub(super) struct SheetTextWriter {
+    writer: csv::Writer<Vec<u8>>,
+    row: u32,
+    cells: Vec<String>,
+    /// Width of the header. Shorter rows are padded to it, because a sheet does not store trailing empty
+    /// cells.
+    width: usize,
+    /// Number of rows with at least two values.
+    filled: usize,
+    /// Number of rows that exceed the column limit.
+    wide: usize,
+    widest: usize,
+    /// Whether numbers stored as text are parsed with a decimal comma.
+    commas: bool,
+    /// Whether any number stored as text has an unambiguous decimal comma. `has_points` is the same for a
+    /// decimal point.
+    has_commas: bool,
+    has_points: bool,
+    /// If tolerant, empty rows are written too, so that no cell decides the position of another row.
+    tolerance: ReadTolerance,
+}
+
+impl SheetTextWriter {
+    /// Calls `read` to fill a new writer. In strict mode, calls it a second time if the text cells turn out
+    /// to use decimal commas.
+    pub(super) fn read(
+        keys: &TableOptions,
+        tolerance: ReadTolerance,
+        mut read: impl FnMut(Self) -> Result<Self, TableReadError>,
+    ) -> Result<Self, TableReadError> {
+        let lines = read(Self::new(keys.decimal == Some(','), tolerance))?;
+        let guesses = keys.decimal.is_none() && tolerance == ReadTolerance::Strict;
+        if guesses && lines.has_commas && !lines.has_points {
+            read(Self::new(true, tolerance))
+        } else {
+            Ok(lines)
+        }
+    }
+
+    /// Returns the number of bytes written so far, not counting rows that are still buffered.
+    pub(super) fn bytes(&self) -> u64 {
+        self.writer.get_ref().len() as u64
+    }
+
+    fn new(commas: bool, tolerance: ReadTolerance) -> Self {
+        let writer = csv::WriterBuilder::new().delimiter(b'\t').flexible(true).from_writer(Vec::new());
+        let has_commas = false;
+        let has_points = false;
+        let cells = Vec::new();
+        Self {
+            writer,
+            row: 0,
+            cells,
+            width: 0,
+            filled: 0,
+            wide: 0,
+            widest: 0,
+            commas,
+            has_commas,
+            has_points,
+            tolerance,
+        }
+    }
+
+    /// Converts a text cell, rewriting a decimal comma as a point if the cell is a number.
+    fn typed(&mut self, text: &str) -> String {
+        let Some(bare) = cell::split_unit(text).filter(|_| !cell::is_date(text)) else {
+            return text.to_owned();
+        };
+        self.has_commas |= cell::decimal_mark_hint(&bare.text) == DecimalMarkHint::Comma;
+        self.has_points |= cell::decimal_mark_hint(&bare.text) == DecimalMarkHint::Point;
+        match cell::parse_number(&bare.text, ',').filter(|_| self.commas && bare.text.contains([',', '.'])) {
+            Some(number) => format!("{number} {}", bare.unit).trim_end().to_owned(),
+            None => text.to_owned(),
+        }
+    }
+
+    /// Adds a cell. Cells must arrive in row order.
+    pub(super) fn put(&mut self, row: u32, column: u32, cell: &Data) {
+        if row != self.row {
+            self.end();
+            if self.tolerance == ReadTolerance::Tolerant {
+                (self.row..row).skip(1).take(SHEET_ROWS).for_each(|_| self.end());
+            }
+            self.row = row;
+        }
+        let text = match cell {
+            Data::String(text) => self.typed(text),
+            other => format_cell(other),
+        };
+        if !text.is_empty() {
+            self.cells.resize(self.cells.len().max(column as usize + 1), String::new());
+            self.cells[column as usize] = text;
+        }
+    }
+
+    /// Returns whether the sheet really has too many columns, and not just a few stray cells far to the
+    /// right.
+    fn is_too_wide(&self) -> bool {
+        self.wide > STRAYS
+    }
+
+    pub(super) fn end(&mut self) {
+        if self.tolerance == ReadTolerance::Tolerant && self.filled > 0 && self.cells.is_empty() {
+            self.cells.resize(2, String::new());
+        }
+        if !self.cells.is_empty() {
+            self.wide += usize::from(self.cells.len() > COLUMNS_MAX);
+            self.widest = self.widest.max(self.cells.len());
+            let values = self.cells.iter().filter(|cell| !cell.is_empty()).count();
+            if values > 1 {
+                self.filled += 1;
+                // A header has few empty cells and is much wider than a title above it.
+                if 2 * values > self.cells.len() && (2 * self.width..=COLUMNS_MAX).contains(&self.cells.len())
+                {
+                    self.width = self.cells.len();
+                }
+                self.cells.resize(self.cells.len().max(self.width), String::new());
+            }
+            self.writer.write_record(&self.cells).expect("memory takes every record");
+            self.cells.clear();
+        }
+    }
+
+    pub(super) fn text(self) -> Result<String, TableReadError> {
+        let bytes =
+            self.writer.into_inner().map_err(|error| TableReadError::new("damaged", error.to_string()))?;
+        String::from_utf8(bytes).map_err(|error| TableReadError::new("damaged", error.to_string()))
+    }
+}
+
+fn format_cell(cell: &Data) -> String {
+    match cell {
+        Data::Empty => String::new(),
+        Data::DateTime(date) => {
+            let (year, month, day, hour, minute, second, _) = date.to_ymd_hms_milli();
+            format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
+        }
+        Data::Error(_) => "#N/A".to_owned(),
+        other => other.to_string(),
+    }
+}

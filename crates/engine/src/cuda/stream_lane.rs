@@ -1,0 +1,319 @@
+//! A lane is a CUDA stream with everything that training needs: kernels, a cuBLAS handle and a scratch memory
+//! pool.
+//!
+//! A lane runs work in submission order and is used by one thread at a time. Several lanes share a GPU.
+//!
+//! `scratch` memory returns to the lane's pool when dropped. Later work may overwrite it, which is safe
+//! because that work also runs later. The addresses in a captured graph therefore stay valid for the lifetime
+//! of the lane. Data that must outlive a step is allocated with `fresh`.
+
+use super::array::{DeviceAllocation, DeviceArray, ScratchPool};
+use super::device::{CudaDevice, DeviceError, cublas};
+use super::nvrtc::KernelSource;
+use super::placement::Precision;
+use super::staging::StagingBuffer;
+use crate::EngineError;
+use bytemuck::Pod;
+use cudarc::cublas::{result as blas, sys as blas_sys};
+use cudarc::driver::{
+    CudaFunction, CudaGraph, CudaModule, CudaStream, LaunchConfig, PushKernelArg, result, sys,
+};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The training kernels as one module.
+pub(super) const KERNELS: KernelSource = KernelSource {
+    name: "training",
+    text: concat!(
+        include_str!("kernels/common.cuh"),
+        include_str!("kernels/layers.cu"),
+        include_str!("kernels/norm.cu"),
+        include_str!("kernels/sequence.cu"),
+        include_str!("kernels/steps.cu"),
+    ),
+};
+
+/// Number of threads per block. Must match `common.cuh`.
+pub(super) const THREADS: usize = 256;
+/// Maximum number of blocks for a kernel with a grid-stride loop.
+const BLOCKS: usize = 4_096;
+/// Size of the cuBLAS workspace in bytes, as NVIDIA recommends for Hopper.
+const WORKSPACE: usize = 32 << 20;
+
+/// An argument of a kernel.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum KernelArg {
+    Pointer(u64),
+    Word(u32),
+    Float(f32),
+}
+
+impl From<&DeviceArray> for KernelArg {
+    fn from(array: &DeviceArray) -> Self {
+        Self::Pointer(array.pointer())
+    }
+}
+
+impl From<Option<&DeviceArray>> for KernelArg {
+    fn from(array: Option<&DeviceArray>) -> Self {
+        Self::Pointer(array.map_or(0, DeviceArray::pointer))
+    }
+}
+
+impl From<usize> for KernelArg {
+    /// The cast cannot truncate, because array sizes are checked at allocation.
+    fn from(word: usize) -> Self {
+        Self::Word(word as u32)
+    }
+}
+
+impl From<bool> for KernelArg {
+    fn from(flag: bool) -> Self {
+        Self::Word(u32::from(flag))
+    }
+}
+
+impl From<f32> for KernelArg {
+    fn from(value: f32) -> Self {
+        Self::Float(value)
+    }
+}
+
+/// Builds a kernel's argument list from values of mixed types.
+macro_rules! args {
+    ($($value:expr),* $(,)?) => { &[$($crate::cuda::lane::KernelArg::from($value)),*] };
+}
+pub(super) use args;
+
+/// A CUDA stream with its kernels, cuBLAS handle and scratch memory.
+pub(crate) struct StreamLane {
+    pub(super) stream: Arc<CudaStream>,
+    module: Arc<CudaModule>,
+    functions: Mutex<BTreeMap<&'static str, Arc<CudaFunction>>>,
+    pub(super) handle: CublasHandle,
+    pool: Arc<ScratchPool>,
+    staging: Mutex<StagingBuffer>,
+    precision: Precision,
+    _workspace: Arc<DeviceAllocation>,
+}
+
+pub(super) struct CublasHandle(pub(super) blas_sys::cublasHandle_t);
+
+#[allow(
+    unsafe_code,
+    reason = "a handle is an address; cuBLAS allows one thread at a time, which the lock is for"
+)]
+// SAFETY: a lane is used by one thread at a time (sessions are checked out), and handles may move.
+unsafe impl Send for CublasHandle {}
+#[allow(unsafe_code, reason = "as above")]
+// SAFETY: as above.
+unsafe impl Sync for CublasHandle {}
+
+impl Drop for CublasHandle {
+    #[allow(unsafe_code, reason = "the handle is destroyed once")]
+    fn drop(&mut self) {
+        // SAFETY: the handle came from `create_handle` and is destroyed only here. A failure cannot be
+        // handled.
+        let _ = unsafe { blas::destroy_handle(self.0) };
+    }
+}
+
+impl std::fmt::Debug for StreamLane {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lane").field("precision", &self.precision).finish_non_exhaustive()
+    }
+}
+
+pub(super) fn blas_error(error: blas::CublasError) -> DeviceError {
+    DeviceError::Library(format!("cuBLAS failed: {:?}", error.0))
+}
+
+impl StreamLane {
+    /// Creates a stream on `device` and loads the training kernels.
+    ///
+    /// # Errors
+    /// If a library is missing or the driver fails.
+    #[allow(unsafe_code, reason = "cuBLAS has no safe form for a workspace")]
+    pub(super) fn new(device: &CudaDevice, precision: Precision) -> Result<Arc<Self>, DeviceError> {
+        cublas()?;
+        let context = device.context();
+        context.bind_to_thread()?;
+        let stream = context.new_stream()?;
+        let module = device.module(&KERNELS)?;
+        let pool = Arc::new(ScratchPool::new(context));
+        let workspace = Arc::new(DeviceAllocation::fresh(&pool, WORKSPACE)?);
+        let handle = CublasHandle(blas::create_handle().map_err(blas_error)?);
+        // SAFETY: handle and stream are alive and on the bound context; the workspace lives as long as the lane.
+        unsafe {
+            blas::set_stream(handle.0, stream.cu_stream().cast()).map_err(blas_error)?;
+            blas_sys::cublasSetWorkspace_v2(handle.0, workspace.pointer() as *mut _, WORKSPACE)
+                .result()
+                .map_err(blas_error)?;
+        }
+        let functions = Mutex::default();
+        let staging = Mutex::new(StagingBuffer::new(context));
+        let own = Self { stream, module, functions, handle, pool, staging, precision, _workspace: workspace };
+        Ok(Arc::new(own))
+    }
+
+    pub(super) fn precision(&self) -> Precision {
+        self.precision
+    }
+
+    /// Allocates `length` uninitialised values for use within one step.
+    pub(super) fn scratch<T>(self: &Arc<Self>, length: usize) -> Result<DeviceArray, EngineError> {
+        DeviceArray::scratch::<T>(self, &self.pool, length)
+    }
+
+    /// Allocates `length` zeros outside the scratch pool.
+    pub(super) fn alloc_zeroed<T>(self: &Arc<Self>, length: usize) -> Result<DeviceArray, EngineError> {
+        let array = DeviceArray::fresh::<T>(self, &self.pool, length)?;
+        self.clear(&array)?;
+        Ok(array)
+    }
+
+    fn function(&self, name: &'static str) -> Result<Arc<CudaFunction>, EngineError> {
+        let mut functions = self.functions.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(function) = functions.get(name) {
+            return Ok(Arc::clone(function));
+        }
+        let function = Arc::new(self.module.load_function(name).map_err(DeviceError::from)?);
+        functions.insert(name, Arc::clone(&function));
+        Ok(function)
+    }
+
+    /// Launches a kernel that loops over `n` elements.
+    pub(super) fn launch_elementwise(
+        &self,
+        name: &'static str,
+        n: usize,
+        args: &[KernelArg],
+    ) -> Result<(), EngineError> {
+        self.launch_grid(name, n.div_ceil(THREADS).clamp(1, BLOCKS), 1, args)
+    }
+
+    /// Launches a kernel on a grid of `x` × `y` blocks of [`THREADS`] threads.
+    #[allow(unsafe_code, reason = "kernels are launched by address")]
+    pub(super) fn launch_grid(
+        &self,
+        name: &'static str,
+        x: usize,
+        y: usize,
+        args: &[KernelArg],
+    ) -> Result<(), EngineError> {
+        let function = self.function(name)?;
+        let mut launch = self.stream.launch_builder(&function);
+        for arg in args {
+            match arg {
+                KernelArg::Pointer(pointer) => launch.arg(pointer),
+                KernelArg::Word(word) => launch.arg(word),
+                KernelArg::Float(value) => launch.arg(value),
+            };
+        }
+        let config = LaunchConfig {
+            grid_dim: (x as u32, y as u32, 1),
+            block_dim: (THREADS as u32, 1, 1),
+            shared_mem_bytes: 0,
+        };
+        // SAFETY: each caller passes the number and types of arguments that the kernel expects, with arrays
+        // that are long enough. The `check` module verifies this against the CPU operations.
+        unsafe { launch.launch(config) }.map_err(DeviceError::from)?;
+        Ok(())
+    }
+
+    /// Fills an array with zeros.
+    #[allow(unsafe_code, reason = "memory by address")]
+    pub(super) fn clear(&self, array: &DeviceArray) -> Result<(), EngineError> {
+        self.stream.context().bind_to_thread().map_err(DeviceError::from)?;
+        // SAFETY: the array is alive and has `array.bytes()` bytes.
+        unsafe { result::memset_d8_async(array.pointer(), 0, array.bytes(), self.stream.cu_stream()) }
+            .map_err(DeviceError::from)?;
+        Ok(())
+    }
+
+    /// Copies `values` from the host to the start of `array`.
+    pub(super) fn upload<T: Pod>(&self, array: &DeviceArray, values: &[T]) -> Result<(), EngineError> {
+        assert!(size_of_val(values) <= array.bytes(), "upload: longer than the array");
+        if !StagingBuffer::suits(size_of_val(values)) {
+            return self.put(array, values);
+        }
+        let mut staging = self.staging.lock().unwrap_or_else(PoisonError::into_inner);
+        // Wait until the previous upload has finished with the staging buffer.
+        self.wait()?;
+        let room = staging.room::<T>(values.len())?;
+        room.copy_from_slice(values);
+        self.put(array, room)
+    }
+
+    /// Enqueues a copy to the GPU. Pinned `values` must stay unchanged until it completes.
+    #[allow(unsafe_code, reason = "memory by address")]
+    fn put<T>(&self, array: &DeviceArray, values: &[T]) -> Result<(), EngineError> {
+        self.stream.context().bind_to_thread().map_err(DeviceError::from)?;
+        // SAFETY: the array is alive and long enough. Pageable `values` have been read when the call returns,
+        // and staged values stay unchanged until the next wait.
+        unsafe { result::memcpy_htod_async(array.pointer(), values, self.stream.cu_stream()) }
+            .map_err(DeviceError::from)?;
+        Ok(())
+    }
+
+    /// Enqueues a copy between two arrays of equal size.
+    #[allow(unsafe_code, reason = "memory by address")]
+    pub(super) fn copy(&self, to: &DeviceArray, from: &DeviceArray) -> Result<(), EngineError> {
+        assert!(to.bytes() == from.bytes(), "copy: lengths differ");
+        self.stream.context().bind_to_thread().map_err(DeviceError::from)?;
+        // SAFETY: both arrays are alive and of that length.
+        unsafe {
+            result::memcpy_dtod_async(to.pointer(), from.pointer(), to.bytes(), self.stream.cu_stream())
+        }
+        .map_err(DeviceError::from)?;
+        Ok(())
+    }
+
+    /// Waits for pending work and copies the start of `array` to the host.
+    pub(super) fn download<T: Pod>(&self, values: &mut [T], array: &DeviceArray) -> Result<(), EngineError> {
+        assert!(size_of_val(values) <= array.bytes(), "download: longer than the array");
+        if !StagingBuffer::suits(size_of_val(values)) {
+            return self.take(values, array);
+        }
+        let mut staging = self.staging.lock().unwrap_or_else(PoisonError::into_inner);
+        self.wait()?;
+        let room = staging.room::<T>(values.len())?;
+        self.take(room, array)?;
+        values.copy_from_slice(room);
+        Ok(())
+    }
+
+    #[allow(unsafe_code, reason = "memory by address")]
+    fn take<T>(&self, values: &mut [T], array: &DeviceArray) -> Result<(), EngineError> {
+        self.stream.context().bind_to_thread().map_err(DeviceError::from)?;
+        // SAFETY: the array is alive and long enough; the copy is waited for.
+        unsafe { result::memcpy_dtoh_async(values, array.pointer(), self.stream.cu_stream()) }
+            .map_err(DeviceError::from)?;
+        self.wait()
+    }
+
+    /// Waits for all enqueued work to finish.
+    pub(super) fn wait(&self) -> Result<(), EngineError> {
+        Ok(self.stream.synchronize().map_err(DeviceError::from)?)
+    }
+
+    /// Captures the work that `f` enqueues as a CUDA graph, without running it.
+    pub(super) fn capture(
+        &self,
+        f: impl FnOnce() -> Result<(), EngineError>,
+    ) -> Result<CudaGraph, EngineError> {
+        // Relaxed mode lets other lanes allocate during the capture.
+        let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED;
+        self.stream.begin_capture(mode).map_err(DeviceError::from)?;
+        let asked = f();
+        let graph = self.stream.end_capture(sys::CUgraphInstantiate_flags(0)).map_err(DeviceError::from);
+        asked?;
+        graph?.ok_or_else(|| EngineError::Device("nothing was captured".into()))
+    }
+}
+
+impl From<DeviceError> for EngineError {
+    fn from(error: DeviceError) -> Self {
+        Self::Device(error.to_string())
+    }
+}

@@ -1,7 +1,0 @@
-//! Custom algorithms written in Python: loading them, checking them on a toy problem, and translating them to Rust.
-
-mod python;
-pub mod rust;
-pub mod trial;
-
-pub use python::OwnRules;

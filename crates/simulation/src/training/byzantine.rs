@@ -1,0 +1,88 @@
+//! Byzantine clients, for experiments with robust aggregation. The seed determines which clients are
+//! Byzantine.
+//!
+//! Colluding attackers see every honest update of the round. Their updates arrive last, and the honest
+//! updates stay in memory until then.
+
+use super::{SimulationError, client_index, client_name};
+use algorithms::{Vectors, cohort, combine::attacks::ByzantineAttack, seed};
+use data::Dataset;
+use proto::spec::{AttackKind, RunSpec};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// The Byzantine clients of a run, and their knowledge of the open round.
+#[derive(Debug)]
+pub(super) struct ByzantineClients {
+    kind: AttackKind,
+    who: BTreeSet<usize>,
+    round: u64,
+    /// Byzantine clients assigned to the open round.
+    asked: BTreeSet<usize>,
+    honest: Vec<Vectors>,
+}
+
+impl ByzantineClients {
+    /// Selects the Byzantine clients, or returns `None` if the run has no attack.
+    pub(super) fn from_spec(
+        spec: &RunSpec,
+        clients: usize,
+        train: &Dataset,
+    ) -> Result<Option<Self>, SimulationError> {
+        let Some(attack) = spec.attack else { return Ok(None) };
+        if attack.kind == AttackKind::LabelFlip && train.labels().is_none() {
+            let text = "attack: text and numbers have no classes to be flipped";
+            return Err(SimulationError::Setup(text.into()));
+        }
+        let names: Vec<String> = (0..clients).map(client_name).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let count = (attack.fraction * clients as f64).round() as usize;
+        let drawn = cohort::sample(seed::derive(spec.seed, "attack", &[]), 0, 0, &names, count);
+        let who = drawn.into_iter().filter_map(client_index).collect();
+        Ok(Some(Self { kind: attack.kind, who, round: 0, asked: BTreeSet::new(), honest: Vec::new() }))
+    }
+
+    /// Returns the clients that train on flipped labels.
+    pub(super) fn flipped(&self) -> BTreeSet<usize> {
+        if self.kind == AttackKind::LabelFlip { self.who.clone() } else { BTreeSet::new() }
+    }
+
+    fn conspire(&self) -> bool {
+        matches!(
+            self.kind,
+            AttackKind::Forge(ByzantineAttack::Alie { .. } | ByzantineAttack::InnerProduct { .. })
+        )
+    }
+
+    fn enter(&mut self, round: u64) {
+        if self.round != round {
+            (self.round, self.asked, self.honest) = (round, BTreeSet::new(), Vec::new());
+        }
+    }
+
+    /// Records that a client was assigned. Returns true if it colludes and must wait for all honest updates.
+    pub(super) fn record_assignment(&mut self, client: usize, round: u64) -> bool {
+        self.enter(round);
+        if !self.who.contains(&client) {
+            return false;
+        }
+        self.asked.insert(client);
+        self.conspire()
+    }
+
+    /// Returns the upload that a client actually sends: a forgery for an attacker, and `upload` otherwise.
+    pub(super) fn forge(&mut self, client: usize, round: u64, upload: Vectors) -> Vectors {
+        self.enter(round);
+        let AttackKind::Forge(attack) = self.kind else { return upload };
+        if !self.who.contains(&client) {
+            if self.conspire() {
+                self.honest.push(upload.clone());
+            }
+            return upload;
+        }
+        let forged = |(name, own): (&String, &Arc<Vec<f32>>)| {
+            let honest: Vec<&[f32]> = self.honest.iter().map(|upload| upload[name].as_slice()).collect();
+            (name.clone(), Arc::new(attack.forge(own, &honest, self.asked.len())))
+        };
+        upload.iter().map(forged).collect()
+    }
+}

@@ -1,0 +1,224 @@
+//! Custom models in a simulation. A small pool of processes serves any number of clients.
+//!
+//! Processes keep no per-client state. Any process can serve any client, and memory use depends only on the
+//! pool size.
+
+use algorithms::{Vector, evaluation::Metrics};
+use data::{Dataset, Split};
+use proto::spec::{ModelSpec, PartitionSpec, RunSpec};
+use std::{
+    ops::ControlFlow,
+    sync::{Condvar, Mutex, PoisonError},
+};
+use training::{
+    EvaluateJob, EvaluationResult, LocalResult, StepProgress, TrainError, TrainJob,
+    objective::{ClientData, ModelProcess, ModelTensors, Objective, ObjectiveTrainer, TensorInfo},
+};
+
+/// A pool of processes that serve a custom model. Each has access to all the data.
+#[derive(Debug)]
+pub struct CustomModelPool {
+    idle: Mutex<Vec<ObjectiveTrainer<ModelProcess>>>,
+    returned: Condvar,
+    processes: usize,
+}
+
+/// Metadata and initial weights of a custom model, which a simulation needs before its first round.
+#[derive(Debug, Clone)]
+pub struct CustomModelInfo {
+    /// The run specification, completed with the model's tensor layout.
+    pub spec: RunSpec,
+    /// Weights before any training.
+    pub initial: Vector,
+    /// Buffers before any training.
+    pub buffers: Vector,
+    /// Placeholder training examples for partitioning. They carry at most a class label.
+    pub train: Dataset,
+    /// Held-out examples.
+    pub test: Dataset,
+    /// Layout of the per-client data sets, if the model provides them.
+    natural: Option<PerClientData>,
+}
+
+/// Layout of the concatenated per-client data sets.
+#[derive(Debug, Clone, Default)]
+struct PerClientData {
+    /// Start of each client's examples in [`CustomModelInfo::train`].
+    begins: Vec<usize>,
+    /// Number of each client's held-out examples.
+    held_out: Vec<usize>,
+}
+
+/// A simulated client, with the indices of its examples in [`CustomModelInfo::train`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClientRows<'a> {
+    pub(super) name: &'a str,
+    pub(super) number: usize,
+    pub(super) rows: &'a [usize],
+}
+
+impl CustomModelPool {
+    /// Creates a pool from running processes.
+    ///
+    /// # Panics
+    /// Panics if `processes` is empty.
+    pub fn new(processes: Vec<ObjectiveTrainer<ModelProcess>>) -> Self {
+        assert!(!processes.is_empty(), "a model needs a process");
+        Self { processes: processes.len(), idle: Mutex::new(processes), returned: Condvar::new() }
+    }
+
+    /// Returns the number of processes, which limits how many clients train in parallel.
+    pub fn processes(&self) -> usize {
+        self.processes
+    }
+
+    fn lend<T>(&self, work: impl FnOnce(&mut ObjectiveTrainer<ModelProcess>) -> T) -> T {
+        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle =
+            self.returned.wait_while(idle, |idle| idle.is_empty()).unwrap_or_else(PoisonError::into_inner);
+        let mut process = idle.pop().expect("somebody has waited for it");
+        drop(idle);
+        let done = work(&mut process);
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(process);
+        self.returned.notify_one();
+        done
+    }
+
+    /// Opens the model of a run with `clients` clients.
+    ///
+    /// # Errors
+    /// Fails if the model cannot be created or lacks information that the partition needs.
+    pub fn open(&self, spec: &RunSpec, clients: usize) -> Result<CustomModelInfo, TrainError> {
+        self.lend(|process| {
+            let anatomy = process.open_model(spec)?.clone();
+            let model = process.objective();
+            let mut initial = model.initial(spec.seed)?;
+            let buffers = initial.split_off(anatomy.trained.iter().map(TensorInfo::scalars).sum());
+            // A model with per-client data sets fails this request, because it names no client.
+            let shared = model.examples(None, Split::Train);
+            let (train, natural) = match shared {
+                Ok(examples) => (divisible(model, spec, examples)?, None),
+                Err(_) => natural(model, clients)?,
+            };
+            let held_out = match &natural {
+                None => model.examples(None, Split::Test)?,
+                Some(natural) => natural.held_out.iter().sum(),
+            };
+            Ok(CustomModelInfo {
+                spec: completed(spec, &anatomy, natural.is_some()),
+                initial: initial.into(),
+                buffers: buffers.into(),
+                train,
+                test: Dataset::from_labels(vec![0; held_out]),
+                natural,
+            })
+        })
+    }
+
+    /// Runs a client's local training.
+    pub(super) fn train(
+        &self,
+        model: &CustomModelInfo,
+        job: &TrainJob,
+        member: ClientRows<'_>,
+        go: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
+    ) -> Result<LocalResult, TrainError> {
+        let Some(PerClientData { begins, .. }) = &model.natural else {
+            let client =
+                ClientData { name: member.name, number: Some(member.number), examples: Some(member.rows) };
+            return self.lend(|process| process.train_client(job, client, go));
+        };
+        let first =
+            *member.rows.first().ok_or_else(|| TrainError::Data("a client without examples".into()))?;
+        let number = begins.partition_point(|begin| *begin <= first) - 1;
+        let rows: Vec<usize> = member.rows.iter().map(|row| row - begins[number]).collect();
+        let client = ClientData { name: member.name, number: Some(number), examples: Some(&rows) };
+        self.lend(|process| process.train_client(job, client, go))
+    }
+
+    /// Evaluates a model on the given `rows` of the shared held-out set, or on all of it. With per-client
+    /// data sets, evaluates on all clients' held-out data.
+    pub(super) fn evaluate(
+        &self,
+        model: &CustomModelInfo,
+        job: &EvaluateJob,
+        rows: Option<&[usize]>,
+    ) -> Result<EvaluationResult, TrainError> {
+        let Some(natural) = &model.natural else {
+            let data = ClientData { name: "", number: None, examples: rows };
+            return self.lend(|process| process.measure_client(job, data));
+        };
+        let mut all = Metrics::default();
+        for (client, _) in natural.held_out.iter().enumerate().filter(|(_, examples)| **examples > 0) {
+            all.add(&self.evaluate_client(job, client)?.metrics);
+        }
+        Ok(all.into())
+    }
+
+    /// Evaluates a model on one client's own held-out data set.
+    pub(super) fn evaluate_client(
+        &self,
+        job: &EvaluateJob,
+        client: usize,
+    ) -> Result<EvaluationResult, TrainError> {
+        let data = ClientData { name: "", number: Some(client), examples: None };
+        self.lend(|process| process.measure_client(job, data))
+    }
+}
+
+impl CustomModelInfo {
+    /// Returns true if each client has its own data set.
+    pub(super) fn has_own_data(&self) -> bool {
+        self.natural.is_some()
+    }
+}
+
+/// Returns `spec` completed with the model's tensor layout.
+fn completed(spec: &RunSpec, anatomy: &ModelTensors, natural: bool) -> RunSpec {
+    let mut spec = spec.clone();
+    let named = |tensors: &[TensorInfo]| {
+        tensors.iter().map(|tensor| (tensor.name.clone(), tensor.shape.clone())).collect()
+    };
+    if let ModelSpec::External(model) = &mut spec.model {
+        model.tensors = named(&anatomy.trained);
+        model.buffers = named(&anatomy.buffers);
+        model.frozen.clone_from(&anatomy.frozen);
+    }
+    if natural {
+        spec.data.partition = Some(PartitionSpec::Natural {});
+    }
+    spec
+}
+
+/// Builds the shared placeholder data set, with labels if the partition needs them.
+fn divisible(model: &mut ModelProcess, spec: &RunSpec, examples: usize) -> Result<Dataset, TrainError> {
+    let by_class = matches!(
+        spec.data.partition,
+        Some(PartitionSpec::Dirichlet { .. } | PartitionSpec::Pathological { .. })
+    );
+    Ok(Dataset::from_labels(if by_class { model.labels()? } else { vec![0; examples] }))
+}
+
+/// Concatenates placeholders for the per-client data sets and records their offsets.
+fn natural(model: &mut ModelProcess, clients: usize) -> Result<(Dataset, Option<PerClientData>), TrainError> {
+    let mut found = PerClientData::default();
+    let mut owners = Vec::new();
+    for client in 0..clients {
+        found.begins.push(owners.len());
+        let examples = model.examples(Some(client), Split::Train)?;
+        owners.extend(std::iter::repeat_n(client as u32, examples));
+        found.held_out.push(model.examples(Some(client), Split::Test)?);
+    }
+    let labels = vec![0; owners.len()];
+    Ok((Dataset::from_features(0, 1, Vec::new(), labels, owners), Some(found)))
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `CustomModelPool`")]
+pub type OwnModels = CustomModelPool;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CustomModelInfo`")]
+pub type OwnModel = CustomModelInfo;

@@ -1,0 +1,507 @@
+//! Schema negotiation for tables: each site describes its table, and the descriptions are merged into one
+//! schema.
+//!
+//! Sites report column names, types and exact sums, never individual cells. The sums are integers, so the
+//! schema is byte-identical however the rows are partitioned among sites.
+
+use super::{
+    Column, ColumnKind, Moments, Schema, SchemaConflict, SchemaConflicts, TableSchema, normalise,
+    normalise_name,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Minimum number of rows behind a reported sum. A sum over one row would reveal a cell.
+pub const MIN_REPORTED_ROWS: u64 = 5;
+
+/// Ratio between two sites' statistics above which a warning suggests that their units differ.
+const UNIT_MISMATCH_RATIO: f64 = 10.0;
+
+/// A site's summary of one column.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum ColumnSummary {
+    /// A numeric column.
+    Number {
+        /// Unit of measurement, if the file specifies one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        unit: Option<String>,
+        /// Exact sums of the values. Empty if the site withholds them.
+        moments: Moments,
+    },
+    /// A boolean column.
+    YesNo {
+        /// The site's spellings of yes and no.
+        values: Vec<String>,
+        /// Sums of the values as 1 and 0, for merging with a site that stores the column as numbers.
+        moments: Moments,
+    },
+    /// A categorical column.
+    Category {
+        /// Values that occur in at least [`MIN_REPORTED_ROWS`] rows. Older workers report all classes of a label.
+        values: Vec<String>,
+    },
+    /// A column with only missing values. It is compatible with every type.
+    Empty {},
+}
+
+impl ColumnSummary {
+    /// Returns the reported boolean or categorical values.
+    pub(super) fn values(&self) -> &[String] {
+        match self {
+            Self::YesNo { values, .. } | Self::Category { values } => values,
+            Self::Number { .. } | Self::Empty {} => &[],
+        }
+    }
+
+    /// Reuses the previously reported sums if the row count has changed so little that the difference would
+    /// reveal individual values.
+    pub(super) fn reuse_previous_sums(&mut self, before: &Self) {
+        let (now, old) = match (self, before) {
+            (Self::Number { unit, moments }, Self::Number { unit: old_unit, moments: old })
+                if unit == old_unit =>
+            {
+                (moments, old)
+            }
+            (Self::YesNo { moments, .. }, Self::YesNo { moments: old, .. }) => (moments, old),
+            _ => return,
+        };
+        if now.count.abs_diff(old.count) < MIN_REPORTED_ROWS {
+            now.clone_from(old);
+        }
+    }
+}
+
+/// A column's name and summary, as reported by a site.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ReportedColumn {
+    /// Column name, as the site spells it.
+    pub name: String,
+    /// The column's type and statistics.
+    #[serde(flatten)]
+    pub told: ColumnSummary,
+}
+
+/// A site's description of its table.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TableDescription {
+    /// Name of the site.
+    pub site: String,
+    /// The site's label column.
+    pub label: ReportedColumn,
+    /// The site's feature columns.
+    pub columns: Vec<ReportedColumn>,
+    /// Whether user code may feed the model its inputs in this column order.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ordered: bool,
+}
+
+impl TableDescription {
+    /// Returns whether the table has numeric columns but too few rows to report their sums.
+    pub(super) fn is_small(&self) -> bool {
+        let counts = self.columns.iter().filter_map(|column| match &column.told {
+            ColumnSummary::Number { moments, .. } => Some(moments.count),
+            _ => None,
+        });
+        counts.max() == Some(0)
+    }
+}
+
+/// The result of schema negotiation.
+#[derive(Debug, Clone, PartialEq)]
+pub struct NegotiatedSchema {
+    /// The schema that all sites use.
+    pub schema: Schema,
+    /// Warnings for the user, such as columns that were left out.
+    pub notes: Vec<String>,
+}
+
+/// A column together with the site that reported it.
+struct SiteColumn<'a> {
+    site: &'a str,
+    column: &'a ReportedColumn,
+}
+
+/// Merges the sites' table descriptions into one schema. The result does not depend on their order.
+///
+/// # Errors
+/// Returns every conflict that prevents a common schema.
+pub fn negotiate_table_schema(mut all: Vec<TableDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
+    all.sort_by(|a, b| a.site.cmp(&b.site));
+    let Some(first) = all.first() else { return Err(SchemaConflict::Nobody("a table").into()) };
+    let mut notes = Vec::new();
+    let mut faults = Vec::new();
+    let label = &first.label.name;
+    for other in all.iter().filter(|site| normalise_name(&site.label.name) != normalise_name(label)) {
+        faults.push(SchemaConflict::Label {
+            first: first.site.clone(),
+            here: label.clone(),
+            other: other.site.clone(),
+            there: other.label.name.clone(),
+        });
+    }
+    let labels: Vec<SiteColumn<'_>> =
+        all.iter().map(|site| SiteColumn { site: &site.site, column: &site.label }).collect();
+    // If the label names differ, that conflict is already recorded, so do not compare their contents.
+    let labels = if faults.is_empty() { labels } else { labels.into_iter().take(1).collect() };
+    let label = join(&labels, &mut notes)
+        .and_then(|told| kind(told).ok_or_else(|| SchemaConflict::NoValue(label.clone())));
+    notes.extend(label.iter().flat_map(|kind| single_site_class_warnings(kind, &labels)));
+    if matches!(&label, Ok(ColumnKind::Category { values }) if values.len() == 1) {
+        notes.push(format!(
+            "only one class is known, and sites do not report classes with fewer than {MIN_REPORTED_ROWS} rows: list all classes in \
+             `[data.schema]`"
+        ));
+    }
+    let mut columns: BTreeMap<String, Vec<SiteColumn<'_>>> = BTreeMap::new();
+    for site in &all {
+        for column in &site.columns {
+            columns
+                .entry(normalise_name(&column.name))
+                .or_default()
+                .push(SiteColumn { site: &site.site, column });
+        }
+    }
+    let mut agreed = Vec::new();
+    for told in columns.values() {
+        let name = &told[0].column.name;
+        if told.len() < all.len() {
+            let has = |site: &str| told.iter().any(|at| at.site == site);
+            let lacks: Vec<&str> =
+                all.iter().map(|site| site.site.as_str()).filter(|site| !has(site)).collect();
+            notes.push(format!("column {name} is left out: {} has none", lacks.join(", ")));
+            continue;
+        }
+        match join(told, &mut notes) {
+            Ok(ColumnSummary::Number { moments, .. }) if moments.count == 0 => notes.push(format!(
+                "column {name} is left out: at every site it is nearly constant, nearly empty or dominated by one \
+                 outlier; to use it, give it a `range` in `[data.schema]`"
+            )),
+            Ok(joined) if is_constant(&joined) => {
+                notes.push(format!("column {name} is left out: the same in all rows, apart from rare values"));
+            }
+            Ok(joined) => agreed.extend(kind(joined).map(|kind| Column { name: name.clone(), kind })),
+            Err(fault) => faults.push(fault),
+        }
+    }
+    if all.iter().all(|site| site.is_ordered) {
+        let place = |site: &TableDescription, column: &Column| {
+            let name = normalise_name(&column.name);
+            site.columns.iter().position(|told| normalise_name(&told.name) == name)
+        };
+        let order = |site: &TableDescription| {
+            let mut columns = agreed.clone();
+            columns.sort_by_key(|column| place(site, column));
+            columns
+        };
+        let first = order(&all[0]);
+        if all.iter().all(|site| order(site) == first) {
+            agreed = first;
+        }
+    }
+    if agreed.is_empty() && faults.is_empty() {
+        let names = |site: &TableDescription| {
+            let names: Vec<&str> = site.columns.iter().map(|column| column.name.as_str()).collect();
+            format!("{} has {}", site.site, names.join(", "))
+        };
+        let each: Vec<String> = all.iter().map(names).collect();
+        faults.push(SchemaConflict::NoColumn(each.join("; ")));
+    }
+    match label {
+        Ok(kind) if faults.is_empty() => {
+            let label = Column { name: first.label.name.clone(), kind };
+            Ok(NegotiatedSchema { schema: TableSchema { label, columns: agreed }.into(), notes })
+        }
+        Ok(_) => Err(SchemaConflicts(faults)),
+        Err(fault) => Err(SchemaConflicts([vec![fault], faults].concat())),
+    }
+}
+
+/// Returns a warning for each class that only one of three or more sites has, because it may be a
+/// misspelling.
+fn single_site_class_warnings(label: &ColumnKind, sites: &[SiteColumn<'_>]) -> Vec<String> {
+    let ColumnKind::Category { values } = label else { return Vec::new() };
+    let note = |value: &String| {
+        let has = |site: &&SiteColumn<'_>| {
+            site.column.told.values().iter().any(|one| normalise_value(one) == normalise_value(value))
+        };
+        let mut having = sites.iter().filter(has);
+        let first = having.next()?;
+        let more = having.next();
+        let site = first.site;
+        (more.is_none() && sites.len() > 2)
+            .then(|| format!("class {value} is at {site} only: another spelling?"))
+    };
+    values.iter().filter_map(note).collect()
+}
+
+/// Merges all sites' summaries of one column. `told` is sorted by site name.
+fn join(told: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSummary, SchemaConflict> {
+    let first = &told[0];
+    let mut joined = first.column.told.clone();
+    for next in &told[1..] {
+        let name = &first.column.name;
+        if let (ColumnSummary::Number { moments, .. }, ColumnSummary::Number { moments: other, .. }) =
+            (&first.column.told, &next.column.told)
+            && let Some((here, there)) = mismatched_means(moments, other)
+        {
+            notes.push(format!(
+                "column {name} is about {here:.4} at {}, about {there:.4} at {}: the same unit?",
+                first.site, next.site
+            ));
+        }
+        let apart = |here: &str, there: &str| {
+            let here = format!("{here} at {}", first.site);
+            let there = format!("{there} at {}", next.site);
+            Err(SchemaConflict::Column { column: name.clone(), here, there })
+        };
+        if let (
+            ColumnSummary::Number { unit: Some(here), .. },
+            ColumnSummary::Number { unit: Some(there), .. },
+        ) = (&joined, &next.column.told)
+            && here != there
+        {
+            return apart(&format!("in {here}"), &format!("in {there}"));
+        }
+        joined = match merge(joined, next.column.told.clone()) {
+            Ok(joined) => joined,
+            Err((here, there)) => return apart(here, there),
+        };
+    }
+    if let ColumnSummary::Category { values } = &mut joined {
+        let number = |value: &String| value.parse::<i64>().ok();
+        if values.iter().all(|value| number(value).is_some()) {
+            values.sort_by_key(number);
+        } else {
+            values.sort_by_key(|value| normalise_value(value));
+        }
+    }
+    Ok(joined)
+}
+
+/// Returns the two sites' means if their statistics differ enough to suggest different quantities or units.
+fn mismatched_means(here: &Moments, there: &Moments) -> Option<(f64, f64)> {
+    let (a, one) = here.mean_and_deviation()?;
+    let (b, other) = there.mean_and_deviation()?;
+    let small = one.min(other);
+    let large = one.max(other);
+    let far = (a - b).abs() > UNIT_MISMATCH_RATIO * large || large > UNIT_MISMATCH_RATIO * small;
+    (small > 0.0 && far).then_some((a, b))
+}
+
+/// Merges two column summaries. If they are incompatible, returns a description of each one's type.
+fn merge(one: ColumnSummary, other: ColumnSummary) -> Result<ColumnSummary, (&'static str, &'static str)> {
+    use ColumnSummary::{Category, Empty, Number, YesNo};
+    let sum = |mut a: Moments, b: &Moments| {
+        a.merge(b);
+        a
+    };
+    Ok(match (one, other) {
+        (told, Empty {}) | (Empty {}, told) => told,
+        (Number { unit, moments }, Number { unit: other, moments: more }) => {
+            Number { unit: unit.or(other), moments: sum(moments, &more) }
+        }
+        (YesNo { values, moments }, YesNo { values: others, moments: more }) => {
+            YesNo { values: union(values, others), moments: sum(moments, &more) }
+        }
+        (Category { values }, answers @ YesNo { .. }) | (answers @ YesNo { .. }, Category { values })
+            if is_binary(&values) =>
+        {
+            answers
+        }
+        (
+            Category { values } | YesNo { values, .. },
+            Category { values: others } | YesNo { values: others, .. },
+        ) => match (are_codes(&values), are_codes(&others)) {
+            (true, false) if !has_codes(&others) => return Err(("numbers for names", "names")),
+            (false, true) if !has_codes(&values) => return Err(("names", "numbers for names")),
+            _ => Category { values: union(values, others) },
+        },
+        (Number { unit, moments }, YesNo { moments: more, .. })
+        | (YesNo { moments: more, .. }, Number { unit, moments }) => {
+            Number { unit, moments: sum(moments, &more) }
+        }
+        (one @ (Number { .. } | Category { .. }), other) => return Err((describe(&one), describe(&other))),
+    })
+}
+
+fn describe(told: &ColumnSummary) -> &'static str {
+    match told {
+        ColumnSummary::Number { .. } => "a number",
+        ColumnSummary::YesNo { .. } => "yes or no",
+        ColumnSummary::Category { values } if are_codes(values) => {
+            "whole numbers for classes (set `predicts` there)"
+        }
+        ColumnSummary::Category { .. } => "words",
+        ColumnSummary::Empty {} => "empty",
+    }
+}
+
+fn union(mut values: Vec<String>, others: Vec<String>) -> Vec<String> {
+    let mut known: BTreeSet<String> = values.iter().map(|value| normalise_value(value)).collect();
+    values.extend(others.into_iter().filter(|value| known.insert(normalise_value(value))));
+    values
+}
+
+/// Returns whether `values` is non-empty and contains only numeric codes.
+fn are_codes(values: &[String]) -> bool {
+    !values.is_empty() && values.iter().all(|value| value.parse::<f64>().is_ok())
+}
+
+fn has_codes(values: &[String]) -> bool {
+    values.is_empty() || values.iter().any(|value| value.parse::<f64>().is_ok())
+}
+
+fn is_binary(values: &[String]) -> bool {
+    values.iter().all(|value| value == "0" || value == "1")
+}
+
+/// Returns whether the merged column is constant or empty.
+fn is_constant(told: &ColumnSummary) -> bool {
+    match told {
+        ColumnSummary::Empty {} => true,
+        ColumnSummary::Number { moments, .. } => {
+            moments.mean_and_deviation().is_none_or(|(_, std)| std == 0.0)
+        }
+        ColumnSummary::Category { values } => values.len() < 2,
+        ColumnSummary::YesNo { moments, .. } => {
+            moments.mean_and_deviation().is_some_and(|(_, std)| std == 0.0)
+        }
+    }
+}
+
+fn kind(told: ColumnSummary) -> Option<ColumnKind> {
+    match told {
+        ColumnSummary::Number { unit, moments } => {
+            let (mean, std) = moments.mean_and_deviation().unwrap_or((0.0, 1.0));
+            Some(ColumnKind::Number { mean, std, unit })
+        }
+        ColumnSummary::YesNo { .. } => Some(ColumnKind::YesNo {}),
+        ColumnSummary::Category { values } => (!values.is_empty()).then_some(ColumnKind::Category { values }),
+        ColumnSummary::Empty {} => None,
+    }
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `MIN_REPORTED_ROWS`")]
+pub const LEAST: u64 = MIN_REPORTED_ROWS;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ColumnSummary`")]
+pub use self::ColumnSummary as ColumnFacts;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ReportedColumn`")]
+pub type ToldColumn = ReportedColumn;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TableDescription`")]
+pub type Description = TableDescription;
+
+#[doc(hidden)]
+#[deprecated(note = "use `NegotiatedSchema`")]
+pub type Agreed = NegotiatedSchema;
+
+#[doc(hidden)]
+#[deprecated(note = "use `negotiate_table_schema`")]
+pub fn agree(all: Vec<TableDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
+    negotiate_table_schema(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::SchemaContent;
+
+    fn column(name: &str, told: ColumnSummary) -> ReportedColumn {
+        ReportedColumn { name: name.to_owned(), told }
+    }
+
+    fn number(name: &str, unit: Option<&str>, values: &[f64]) -> ReportedColumn {
+        let mut moments = Moments::default();
+        assert!(values.iter().all(|x| moments.push(*x)));
+        column(name, ColumnSummary::Number { unit: unit.map(str::to_owned), moments })
+    }
+
+    fn words(name: &str, values: &[&str]) -> ReportedColumn {
+        column(
+            name,
+            ColumnSummary::Category { values: values.iter().map(|value| (*value).to_owned()).collect() },
+        )
+    }
+
+    fn site(name: &str, label: ReportedColumn, columns: Vec<ReportedColumn>) -> TableDescription {
+        TableDescription { site: name.to_owned(), label, columns, is_ordered: false }
+    }
+
+    #[test]
+    fn sites_with_other_spellings_classes_and_orders_agree() {
+        let one = site(
+            "a",
+            words("Diagnosis", &["benign"]),
+            vec![
+                number("Mean radius", None, &[1.0, 2.0]),
+                words("sex", &["f", "m"]),
+                number("own", None, &[1.0]),
+            ],
+        );
+        let two = site(
+            "b",
+            words("diagnosis", &["Malignant", "Benign "]),
+            vec![column("sex", ColumnSummary::Empty {}), number("mean.radius", Some("mm"), &[3.0, 4.0])],
+        );
+        let agreed = negotiate_table_schema(vec![two.clone(), one.clone()]).unwrap();
+        assert_eq!(agreed, negotiate_table_schema(vec![one, two]).unwrap());
+        let SchemaContent::Table(table) = agreed.schema.content() else { panic!("a table") };
+        assert_eq!(table.classes(), ["benign", "Malignant"]);
+        let radius = ColumnKind::Number { mean: 2.5, std: 1.25_f64.sqrt(), unit: Some("mm".into()) };
+        assert_eq!(table.columns[0], Column { name: "Mean radius".into(), kind: radius });
+        assert_eq!(table.columns.len(), 2);
+        assert_eq!(agreed.notes, ["column own is left out: b has none"]);
+    }
+
+    #[test]
+    fn what_does_not_fit_together_is_told_all_at_once() {
+        let one = site(
+            "a",
+            words("ill", &["0", "1"]),
+            vec![number("crp", Some("mg/l"), &[1.0, 2.0]), words("sex", &["f", "m"])],
+        );
+        let two = site(
+            "b",
+            words("outcome", &["0", "1"]),
+            vec![number("crp", Some("µg/l"), &[1.0, 2.0]), number("sex", None, &[1.0, 2.0])],
+        );
+        let faults = negotiate_table_schema(vec![one, two]).unwrap_err();
+        assert_eq!(
+            faults.lines(),
+            "a predicts ill, b predicts outcome: set `label` under `[data.NAME]` of a worker\n\
+             column crp is in mg/l at a, in µg/l at b\n\
+             column sex is words at a, a number at b"
+        );
+    }
+
+    #[test]
+    fn numbers_at_one_site_are_not_further_classes_beside_the_names_at_another() {
+        let table = |name: &str, label: &[&str]| {
+            site(name, words("ill", label), vec![number("crp", None, &[1.0, 2.0])])
+        };
+        let faults = negotiate_table_schema(vec![table("a", &["healthy", "ill"]), table("b", &["0", "1"])])
+            .unwrap_err();
+        assert_eq!(faults.to_string(), "column ill is names at a, numbers for names at b");
+        negotiate_table_schema(vec![table("a", &["1", "2"]), table("b", &["2", "3"])]).unwrap();
+        negotiate_table_schema(vec![table("a", &["1", "2", "3a"]), table("b", &["2", "3"])]).unwrap();
+    }
+
+    #[test]
+    fn another_unit_without_a_name_is_asked_about() {
+        let table = |site_: &str, values: &[f64]| {
+            site(site_, words("ill", &["0", "1"]), vec![number("crp", None, values)])
+        };
+        let agreed =
+            negotiate_table_schema(vec![table("a", &[3.0, 3.2]), table("b", &[3_000.0, 3_200.0])]).unwrap();
+        assert_eq!(agreed.notes, ["column crp is about 3.1000 at a, about 3100.0000 at b: the same unit?"]);
+    }
+}

@@ -1,0 +1,62 @@
+//! Encodes an update as the integers that secure aggregation masks and the coordinator sums.
+//!
+//! The coordinator cannot validate a masked update, so its usual checks are made here instead.
+
+use super::{TrainError, noise_shares::join_integers, upload_privacy::privacy_error};
+use algorithms::{Algorithm, Vectors, concatenate, fold::UploadMetadata, ring::RingVector};
+use privacy::{ClipNorm, QuantisationGrid};
+use spec::{RunSpec, SHARES};
+use std::num::NonZeroU64;
+
+/// Round parameters that determine the integer encoding. They are the same for all members.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct RoundScale {
+    /// Number of model parameters.
+    pub length: usize,
+    /// Number of clients in the round.
+    pub members: usize,
+    /// Clipping norm of updates, in runs where the coordinator adds the noise.
+    pub clip_norm: Option<ClipNorm>,
+}
+
+/// Encodes an upload as integers. In a non-private run, the encoding includes the example count and the mean
+/// `loss`.
+///
+/// # Errors
+/// Fails if a value is not finite or out of range, or if the update exceeds the clipping norm.
+pub fn integers(
+    spec: &RunSpec,
+    algorithm: &dyn Algorithm,
+    scale: RoundScale,
+    upload: &Vectors,
+    facts: UploadMetadata,
+    loss: f64,
+) -> Result<RingVector, TrainError> {
+    if let Some(shares) = upload.get(SHARES).filter(|_| spec.has_noise_shares()) {
+        let shares = join_integers(shares);
+        return Ok(if spec.has_narrow_sums() {
+            RingVector::Narrow(shares.map(|share| share as i32).collect())
+        } else {
+            RingVector::Wide(shares.collect())
+        });
+    }
+    let mut values = concatenate(upload);
+    if let Some(norm) = scale.clip_norm {
+        let dimensions = NonZeroU64::new(values.len() as u64).unwrap_or(NonZeroU64::MIN);
+        let mut quanta = vec![0; values.len()];
+        QuantisationGrid::new(norm, dimensions)
+            .map_err(privacy_error)?
+            .add(&mut quanta, &values)
+            .map_err(privacy_error)?;
+        return Ok(RingVector::Wide(quanta));
+    }
+    // The loss depends on the data and is not covered by the privacy budget.
+    let loss = Some(loss).filter(|_| spec.privacy.is_none());
+    if let Some(packing) = spec.common_packing(algorithm, scale.length) {
+        values = packing.values(&values).into();
+    }
+    let shapes = spec.summed_vectors(algorithm, scale.length);
+    spec.ring(scale.members)
+        .encode(&spec.folds(algorithm), &shapes, &values, &spec.aggregation_metadata(facts), loss)
+        .map_err(|error| TrainError::Training(error.to_string()))
+}

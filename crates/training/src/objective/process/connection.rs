@@ -1,0 +1,146 @@
+//! Request and response framing on the socket to a model's process.
+//!
+//! Each frame is a little-endian `u32` length followed by a JSON object.
+
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use serde_json::Value;
+use std::{
+    io::{self, ErrorKind, IoSlice, Read, Write},
+    mem::MaybeUninit,
+    os::{fd::AsFd, unix::net::UnixStream},
+    time::Duration,
+};
+
+/// Maximum response size in bytes. Vectors are passed in shared memory instead.
+const FRAME_MAX: u32 = 64 << 20;
+/// Interval at which the worker logs that it is still waiting. A step has no timeout, because an initial
+/// compilation may take minutes and the round has its own deadline.
+const WAIT_LOG_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The worker's end of the socket.
+#[derive(Debug)]
+pub(super) struct ProcessConnection(UnixStream);
+
+impl ProcessConnection {
+    /// Wraps a socket, using the default read timeout.
+    ///
+    /// # Errors
+    /// Fails if the read timeout cannot be set.
+    pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
+        Self::with_read_timeout(stream, WAIT_LOG_INTERVAL)
+    }
+
+    /// Wraps a socket for [`Self::request_with_poll`], whose callback runs after each `pause` without data.
+    ///
+    /// # Errors
+    /// Fails if the read timeout cannot be set.
+    pub(super) fn with_read_timeout(stream: UnixStream, pause: Duration) -> io::Result<Self> {
+        stream.set_read_timeout(Some(pause))?;
+        Ok(Self(stream))
+    }
+
+    /// Sends a request and waits for the response. If `file` is given, its descriptor is passed to the
+    /// process.
+    ///
+    /// # Errors
+    /// Fails if the process has disconnected or sends an invalid frame.
+    pub(super) fn request(&mut self, question: &Value, file: Option<&dyn AsFd>) -> io::Result<Value> {
+        self.send(question, file)?;
+        self.read_response()
+    }
+
+    /// Sends a request like [`Self::request`], calling `pause` on each read timeout. Stops waiting if `pause`
+    /// fails.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::request`] and of `pause`.
+    pub(super) fn request_with_poll(
+        &mut self,
+        question: &Value,
+        file: Option<&dyn AsFd>,
+        pause: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<Value> {
+        self.send(question, file)?;
+        self.read_response_with_poll(pause)
+    }
+
+    fn send(&mut self, question: &Value, file: Option<&dyn AsFd>) -> io::Result<()> {
+        let body = question.to_string();
+        let length = u32::try_from(body.len()).map_err(|_| invalid("the request is larger than 4 GiB"))?;
+        let frame = [&length.to_le_bytes(), body.as_bytes()].concat();
+        match file {
+            Some(file) => self.send_with(&frame, file),
+            None => self.0.write_all(&frame),
+        }
+    }
+
+    /// Asks the process to cancel the current request. The process still sends a response.
+    ///
+    /// # Errors
+    /// Fails if the process has disconnected.
+    pub(super) fn cancel(&mut self) -> io::Result<()> {
+        let body = br#"{"ask":"cancel"}"#;
+        self.0.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat())
+    }
+
+    /// Sends a close request and shuts down the socket. The process may already have exited.
+    pub(super) fn close(&mut self) {
+        let body = br#"{"ask":"close"}"#;
+        let _ = self.0.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat());
+        let _ = self.0.shutdown(std::net::Shutdown::Both);
+    }
+
+    fn send_with(&mut self, frame: &[u8], file: &dyn AsFd) -> io::Result<()> {
+        let files = [file.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut beside = SendAncillaryBuffer::new(&mut space);
+        if !beside.push(SendAncillaryMessage::ScmRights(&files)) {
+            return Err(invalid("no room for a descriptor"));
+        }
+        let sent = sendmsg(&self.0, &[IoSlice::new(frame)], &mut beside, SendFlags::empty())?;
+        self.0.write_all(&frame[sent..])
+    }
+
+    /// Waits for the next response to a request that has several.
+    ///
+    /// # Errors
+    /// Same as [`Self::request`].
+    pub(super) fn read_response(&mut self) -> io::Result<Value> {
+        let mut waited = Duration::ZERO;
+        self.read_response_with_poll(&mut || {
+            waited += WAIT_LOG_INTERVAL;
+            tracing::warn!(seconds = waited.as_secs(), "the model's process has not answered yet");
+            Ok(())
+        })
+    }
+
+    fn read_response_with_poll(&mut self, pause: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Value> {
+        let mut head = [0; 4];
+        self.read(&mut head, pause)?;
+        let length = u32::from_le_bytes(head);
+        if length > FRAME_MAX {
+            return Err(invalid("the response is larger than 64 MiB"));
+        }
+        let mut body = vec![0; length as usize];
+        self.read(&mut body, pause)?;
+        serde_json::from_slice(&body)
+            .map_err(|error| invalid(&format!("the response is not valid JSON: {error}")))
+    }
+
+    fn read(&mut self, mut into: &mut [u8], pause: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        while !into.is_empty() {
+            match self.0.read(into) {
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(read) => into = &mut into[read..],
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => pause()?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn invalid(text: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, text)
+}

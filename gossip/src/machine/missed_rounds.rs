@@ -1,0 +1,67 @@
+//! Detects how many rounds other peers have completed without waiting for this node.
+//!
+//! Peers stop waiting for a node that is unreachable. When it returns, it would work through every missed
+//! round alone, so its driver may instead let it rejoin at the others' round.
+//!
+//! Lagging does not prove that the node was skipped. On a directed ring of n nodes, the predecessor of a slow
+//! node can be n − 1 rounds ahead even though every node waits. This module therefore computes from the graph
+//! how far a peer can advance without this node, and counts only the rounds beyond that.
+
+use super::graph::EpochGraph;
+use super::{Envelope, Member, MessageBody, PeerState, RoundBarrier, RoundPhase};
+
+/// Returns the number of rounds that a message's sender has completed without this node. See
+/// [`super::PeerMachine::missed`].
+pub(super) fn missed<T>(
+    state: &PeerState<T>,
+    graph: &EpochGraph,
+    barrier: RoundBarrier,
+    message: &Envelope<T>,
+) -> u64 {
+    let Envelope { from, to, body } = message;
+    let reached = match body {
+        MessageBody::Transfer(transfer) => transfer.round,
+        // A leaving peer reports `u64::MAX`, which is not a real round.
+        MessageBody::Progress { round } if *round < u64::MAX => *round,
+        _ => return 0,
+    };
+    let link = state.link(*from).filter(|_| *to == state.me);
+    let Some(heard) = link.and_then(|link| link.heard) else { return 0 };
+    let known = heard.max(state.round);
+    if reached <= known || barrier == RoundBarrier::Asynchronous {
+        return 0;
+    }
+    reached.saturating_sub(known.max(limit(state, graph, barrier, *from, reached)))
+}
+
+/// Returns the last round that `peer` can start if all nodes wait for this one, capped at `reached`.
+fn limit<T>(
+    state: &PeerState<T>,
+    graph: &EpochGraph,
+    barrier: RoundBarrier,
+    peer: Member,
+    reached: u64,
+) -> u64 {
+    let (Some(me), Some(peer)) = (graph.position(state.me), graph.position(peer)) else { return reached };
+    let lag = match barrier {
+        RoundBarrier::Bounded { rounds } => rounds,
+        RoundBarrier::Synchronous | RoundBarrier::Asynchronous => 0,
+    };
+    let first = state.round + u64::from(state.phase != RoundPhase::Training);
+    // For each node, the first round in which it cannot send its shares.
+    let mut silent_from = vec![None; graph.live.len()];
+    silent_from[me] = Some(first);
+    for round in first..reached {
+        let is_silent = |node: &usize| silent_from[*node].is_some_and(|from| from <= round);
+        let silent: Vec<usize> = (0..graph.live.len()).filter(is_silent).collect();
+        let mixing = graph.schedule.mixing(round);
+        for share in silent.into_iter().flat_map(|node| mixing.column(node)) {
+            // A receiver still starts, and sends in, the round that it cannot finish.
+            silent_from[share.to].get_or_insert(round + lag + 1);
+        }
+        if let Some(from) = silent_from[peer] {
+            return from - 1;
+        }
+    }
+    reached
+}

@@ -1,0 +1,87 @@
+//! Tests uploads over a slow connection. A worker must not be declared dead while its heartbeats queue behind
+//! its upload.
+
+use proto::event::RunEvent;
+use starling_tests::{
+    federation::{TestFederation, TestWorker, TrainerKind},
+    stub_trainers::ShrinkTrainer,
+};
+use std::{net::SocketAddr, time::Duration};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, copy},
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+    time::sleep,
+};
+
+/// Uplink bandwidth in bytes per second.
+const BYTES: usize = 25_000;
+const PACKET: usize = 1_400;
+/// Number of packets that the simulated modem buffers.
+const MODEM: usize = 200;
+
+/// Bytes in transit on one connection.
+struct Packet {
+    bytes: Vec<u8>,
+    to: mpsc::UnboundedSender<Vec<u8>>,
+}
+
+/// Starts a throttled proxy to `to`. All its connections share one uplink queue.
+async fn throttled_proxy(to: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (modem, mut row) = mpsc::channel::<Packet>(MODEM);
+    tokio::spawn(async move {
+        while let Some(Packet { bytes, to }) = row.recv().await {
+            sleep(Duration::from_secs(1) * bytes.len() as u32 / BYTES as u32).await;
+            // The connection may be gone.
+            let _ = to.send(bytes);
+        }
+    });
+    tokio::spawn(async move {
+        while let Ok((near, _)) = listener.accept().await {
+            let far = TcpStream::connect(to).await.unwrap();
+            let (mut from_worker, mut to_worker) = near.into_split();
+            let (mut from_coordinator, mut to_coordinator) = far.into_split();
+            let (to, mut arrived) = mpsc::unbounded_channel();
+            let modem = modem.clone();
+            tokio::spawn(async move {
+                let mut packet = [0; PACKET];
+                while let Ok(length @ 1..) = from_worker.read(&mut packet).await {
+                    let sent = Packet { bytes: packet[..length].to_vec(), to: to.clone() };
+                    modem.send(sent).await.unwrap();
+                }
+            });
+            tokio::spawn(async move {
+                while let Some(bytes) = arrived.recv().await {
+                    if to_coordinator.write_all(&bytes).await.is_err() {
+                        break;
+                    }
+                }
+            });
+            tokio::spawn(async move { copy(&mut from_coordinator, &mut to_worker).await });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn an_update_comes_over_a_slow_line_at_the_first_try() {
+    let mut federation = TestFederation::start().await;
+    // The 240 kB upload takes ten seconds, during which no heartbeat gets through.
+    let run = federation.operator.submit(
+        "name='slow'\nrounds=1\n[model]\nkind='flat'\nparameters=60000\n[data]\nname='digits'\n[evaluation]\nevery=0\n",
+    );
+    let run = run.await;
+    let address = throttled_proxy(federation.coordinator.address).await;
+    let folder = federation.workers_dir();
+    federation.workers.push(TestWorker::start(
+        address,
+        &folder,
+        "far",
+        TrainerKind::Toy(ShrinkTrainer::default()),
+    ));
+    let events = federation.operator.wait_until_finished(&run).await;
+    let lost = |event: &&RunEvent| matches!(event, RunEvent::WorkerLost { .. });
+    assert_eq!(events.iter().find(lost), None, "{events:#?}");
+}

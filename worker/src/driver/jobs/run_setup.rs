@@ -1,0 +1,91 @@
+//! Jobs before a run's first round: uploading the initial weights of a custom model, and describing the data.
+//!
+//! The coordinator knows only a custom model's name. The upload header describes its tensors, and the payload
+//! holds its weights.
+
+use super::{
+    BlockingTrainer, DataDescriber, JobError, JobPermit, PendingDisclosure, ProgressReporter, digest_of,
+    send_when_connected, unless_cancelled,
+};
+use crate::{
+    disclosures::DisclosureKind,
+    message::RunSetupRequest,
+    transfer::{SessionWatch, UploadOutcome, VectorUpload, upload},
+};
+use proto::{
+    limits::MESSAGE_BYTES,
+    model::{InitialModelData, ModelParts, Tensors},
+    names::WorkerName,
+    v1::{self, DeclineReason, Phase, worker_message::Body},
+};
+use std::sync::Arc;
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use training::InitialModel;
+
+/// Creates the initial weights with the trainer and uploads them.
+pub(super) async fn upload_weights(
+    trainer: &mut BlockingTrainer,
+    line: &mut SessionWatch,
+    worker: &WorkerName,
+    order: &RunSetupRequest,
+    permit: &JobPermit,
+    cancel: &CancellationToken,
+) -> Result<(), JobError> {
+    let RunSetupRequest { run, spec } = order;
+    tracing::info!(%run, "the coordinator requested the initial weights");
+    let (mut header, vectors) = first_model(trainer.open(run.clone(), Arc::clone(spec)).await?).offer();
+    (header.run, header.worker) = (run.to_string(), worker.to_string());
+    let bytes = vectors.values().map(|vector| vector.len() as u64 * 4).sum();
+    permit
+        .record(PendingDisclosure::vectors(DisclosureKind::InitialWeights, bytes, digest_of(&header), None))
+        .await?;
+    let mut reporter = ProgressReporter::new(line, run, 0, Phase::Uploading, tokio::time::Instant::now());
+    let mut report = |done| reporter.report(done, bytes);
+    let offer = VectorUpload { header, vectors };
+    let verdict = unless_cancelled(cancel, upload(line, &offer, &mut report)).await??;
+    if let UploadOutcome::Rejected { detail, .. } = verdict {
+        tracing::warn!(%run, detail, "the coordinator rejected the initial weights");
+    } else {
+        tracing::info!(%run, bytes, "the run starts from this worker's weights");
+    }
+    Ok(())
+}
+
+/// Sends a description of this worker's data to the coordinator.
+pub(super) async fn describe(
+    trainer: &mut BlockingTrainer,
+    descriptions: &DataDescriber,
+    line: &mut SessionWatch,
+    order: &RunSetupRequest,
+    permit: &JobPermit,
+    cancel: &CancellationToken,
+) -> Result<(), JobError> {
+    // Describing images decodes them at the size that the run file asks for.
+    trainer.announce(&order.run, &order.spec).await?;
+    let descriptions = descriptions.clone();
+    let spec = Arc::clone(&order.spec);
+    let telling = spawn_blocking(move || descriptions.describe(&spec.data_to_read()));
+    let sites = unless_cancelled(cancel, telling).await?.map_err(|_| JobError::Cancelled)??;
+    if sites.len() > MESSAGE_BYTES / 2 {
+        let detail =
+            format!("the description of {} is too large: {} bytes", order.spec.data.name, sites.len());
+        return Err(JobError::Failed(DeclineReason::Data, detail));
+    }
+    permit.record(PendingDisclosure::text(DisclosureKind::Statistics, &sites)).await?;
+    tracing::info!(run = %order.run, bytes = sites.len(), "sent the names, kinds and sums of the data");
+    let told = v1::DataDescription { run: order.run.to_string(), sites };
+    send_when_connected(line, Body::Description(told), cancel).await;
+    Ok(())
+}
+
+fn first_model(opened: InitialModel) -> InitialModelData {
+    let named = |tensors: Vec<(String, Vec<u64>)>| -> Tensors {
+        let extents = |shape: Vec<u64>| shape.into_iter().map(|extent| extent as usize).collect();
+        tensors.into_iter().map(|(name, shape)| (name, extents(shape))).collect()
+    };
+    let InitialModel { tensors, initial, buffers, first_buffers, frozen, .. } = opened;
+    let parts =
+        ModelParts { tensors: named(tensors), buffers: named(buffers), frozen, ..ModelParts::default() };
+    InitialModelData { parts, weights: initial, buffers: first_buffers, ..InitialModelData::default() }
+}

@@ -1,0 +1,253 @@
+//! Records the rounds that this worker has seen and reports them in each hello, so that a coordinator can
+//! detect a rollback.
+//!
+//! A coordinator restored from an old backup does not know what happened afterwards. Its workers do, and in a
+//! private run those rounds have already spent privacy budget. Only runs with the same history id are
+//! compared, because a new coordinator at the same address starts its own history.
+
+use proto::{
+    limits,
+    spec::RunSpec,
+    v1::{CoordinatorMessage, HeardRun, coordinator_message::Body},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// File in the state directory.
+const FILE: &str = "runs/heard.json";
+/// Number of most recently seen runs to remember.
+const RUNS: usize = 32;
+/// Minimum interval between writes. A crash may lose a run's latest rounds, but not the run itself.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// A run that the worker has seen.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct ObservedRun {
+    /// Address of the coordinator. Its runs are never reported to another coordinator.
+    coordinator: String,
+    history: u64,
+    run: String,
+    /// Lower bound on the number of committed rounds.
+    rounds: u64,
+    /// The run file as JSON. Empty unless the run is private.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    spec: String,
+    /// Number of parameters in the run's model.
+    #[serde(default)]
+    length: u64,
+}
+
+#[derive(Debug, Default)]
+struct HistoryState {
+    /// History id of the current coordinator, or 0 if it has none.
+    history: u64,
+    /// Known runs, with the most recently seen last.
+    runs: Vec<ObservedRun>,
+    written: Option<Instant>,
+    is_new: bool,
+}
+
+/// The worker's persistent record of the runs and rounds that it has seen.
+#[derive(Debug)]
+pub(super) struct RoundHistory {
+    file: PathBuf,
+    coordinator: String,
+    memory: Mutex<HistoryState>,
+}
+
+impl RoundHistory {
+    /// Loads the record from disk. An unreadable file is treated as empty, because the worker itself does not
+    /// depend on it.
+    pub(super) fn open(state_dir: &Path, coordinator: &str) -> Self {
+        let file = state_dir.join(FILE);
+        let runs = std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let memory = HistoryState { runs: runs.unwrap_or_default(), ..HistoryState::default() };
+        Self { file, coordinator: coordinator.to_owned(), memory: Mutex::new(memory) }
+    }
+
+    fn memory(&self) -> MutexGuard<'_, HistoryState> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the current coordinator's history id, or 0 if it has none.
+    pub(super) fn history(&self) -> u64 {
+        self.memory().history
+    }
+
+    /// Records the round information in a message. Returns whether the record should be saved now.
+    pub(super) fn observe(&self, message: &CoordinatorMessage) -> bool {
+        let mut memory = self.memory();
+        match &message.body {
+            Some(Body::Welcome(welcome)) => memory.history = welcome.history,
+            Some(Body::Assignment(order)) => {
+                let length = order.vectors.iter().find(|vector| vector.name == algorithms::MODEL);
+                let length = length.map_or(0, |vector| vector.length);
+                memory.record_rounds(&self.coordinator, &order.run, order.round);
+                memory.describe(&order.run, &order.spec, length);
+            }
+            // Record the run now, because the worker creates keys for it even if it never joins a round.
+            Some(Body::Introduce(asked)) => memory.record_rounds(&self.coordinator, &asked.run, 0),
+            Some(Body::Closed(closed)) => {
+                memory.record_rounds(&self.coordinator, &closed.run, closed.round.saturating_add(1));
+            }
+            _ => {}
+        }
+        memory.is_new && memory.written.is_none_or(|written| written.elapsed() >= PAUSE)
+    }
+
+    /// Returns the runs to report to the coordinator: the newest ones whose run files fit into half a
+    /// message.
+    pub(super) fn observed_runs(&self) -> Vec<HeardRun> {
+        let told = |heard: &ObservedRun| HeardRun {
+            history: heard.history,
+            run: heard.run.clone(),
+            rounds: heard.rounds,
+            spec: heard.spec.clone(),
+            length: heard.length,
+            has_keys: false,
+        };
+        let memory = self.memory();
+        let mut room = limits::MESSAGE_BYTES / 2;
+        let fits = |heard: &&ObservedRun| {
+            let left = room.checked_sub(heard.spec.len());
+            room = left.unwrap_or(room);
+            left.is_some()
+        };
+        let newest = memory.runs.iter().rev().filter(|heard| heard.coordinator == self.coordinator);
+        let mut runs: Vec<HeardRun> = newest.filter(fits).map(told).collect();
+        runs.reverse();
+        runs
+    }
+
+    /// Writes the record to disk if it has changed.
+    pub(super) fn save(&self) {
+        let runs = {
+            let mut memory = self.memory();
+            if !std::mem::take(&mut memory.is_new) {
+                return;
+            }
+            memory.written = Some(Instant::now());
+            serde_json::to_vec(&memory.runs).unwrap_or_default()
+        };
+        if let Err(error) = files::replace_file(&self.file, files::SECRET, |out| out.write_all(&runs)) {
+            tracing::debug!(%error, file = %self.file.display(), "cannot save the record of observed rounds");
+        }
+    }
+}
+
+impl HistoryState {
+    fn position(&self, run: &str) -> Option<usize> {
+        self.runs.iter().position(|heard| heard.history == self.history && heard.run == run)
+    }
+
+    fn record_rounds(&mut self, coordinator: &str, run: &str, rounds: u64) {
+        let history = self.history;
+        if history == 0 {
+            return;
+        }
+        let Some(at) = self.position(run) else {
+            if self.runs.len() >= RUNS {
+                self.runs.remove(0);
+            }
+            let coordinator = coordinator.to_owned();
+            let run = run.to_owned();
+            self.runs.push(ObservedRun { coordinator, history, run, rounds, spec: String::new(), length: 0 });
+            // Save immediately, so that the run itself is not forgotten.
+            (self.is_new, self.written) = (true, None);
+            return;
+        };
+        if self.runs[at].rounds < rounds {
+            self.runs[at].rounds = rounds;
+            self.is_new = true;
+            self.runs[at..].rotate_left(1);
+        }
+    }
+
+    /// Stores a run's specification and model length, unless they are already known.
+    fn describe(&mut self, run: &str, spec: &str, length: u64) {
+        let Some(at) = self.position(run).filter(|at| self.runs[*at].length == 0) else { return };
+        self.runs[at].length = length;
+        self.runs[at].spec = spec_if_private(spec);
+    }
+}
+
+/// Returns the run file if the run is private, and an empty string otherwise.
+fn spec_if_private(spec: &str) -> String {
+    let is_private = RunSpec::from_json(spec).is_ok_and(|spec| spec.privacy.is_some());
+    if is_private { spec.to_owned() } else { String::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::v1::{RoundClosed, Welcome};
+
+    fn said(body: Body) -> CoordinatorMessage {
+        CoordinatorMessage { body: Some(body) }
+    }
+
+    fn closed(run: &str, round: u64) -> CoordinatorMessage {
+        said(Body::Closed(RoundClosed { run: run.into(), round, included: true }))
+    }
+
+    fn welcome(history: u64) -> CoordinatorMessage {
+        said(Body::Welcome(Welcome { history, ..Welcome::default() }))
+    }
+
+    fn rounds(witness: &RoundHistory) -> Vec<(u64, String, u64)> {
+        witness.observed_runs().into_iter().map(|heard| (heard.history, heard.run, heard.rounds)).collect()
+    }
+
+    #[test]
+    fn the_highest_round_of_each_history_is_told_after_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder.path().join("runs")).unwrap();
+        let witness = RoundHistory::open(folder.path(), "a");
+        assert!(!witness.observe(&closed("old-1", 3)), "a coordinator without history is not remembered");
+        for message in
+            [welcome(7), closed("a-1", 4), closed("a-1", 2), closed("b-2", 0), welcome(8), closed("a-1", 0)]
+        {
+            witness.observe(&message);
+        }
+        witness.save();
+        let want = [(7, "a-1".to_owned(), 5), (7, "b-2".to_owned(), 1), (8, "a-1".to_owned(), 1)];
+        assert_eq!(rounds(&RoundHistory::open(folder.path(), "a")), want);
+        assert!(
+            rounds(&RoundHistory::open(folder.path(), "b")).is_empty(),
+            "another coordinator is not told"
+        );
+    }
+
+    #[test]
+    fn run_files_that_do_not_fit_into_a_greeting_are_not_told() {
+        let witness = RoundHistory::open(Path::new("/nowhere"), "a");
+        for message in [welcome(1), closed("old-1", 0), closed("large-2", 0), closed("new-3", 0)] {
+            witness.observe(&message);
+        }
+        let lengths = [1, limits::MESSAGE_BYTES / 2, 9];
+        for (heard, length) in witness.memory().runs.iter_mut().zip(lengths) {
+            heard.spec = "x".repeat(length);
+        }
+        let told: Vec<String> = rounds(&witness).into_iter().map(|(_, run, _)| run).collect();
+        assert_eq!(told, ["old-1", "new-3"]);
+    }
+
+    #[test]
+    fn the_run_heard_of_first_is_forgotten_first() {
+        let witness = RoundHistory::open(Path::new("/nowhere"), "a");
+        witness.observe(&welcome(1));
+        for run in 0..=RUNS {
+            witness.observe(&closed(&format!("r-{run}"), 0));
+            witness.observe(&closed("r-0", run as u64 + 1));
+        }
+        let known = rounds(&witness);
+        assert_eq!(known.len(), RUNS);
+        assert_eq!(known.last().unwrap().1, "r-0");
+        assert!(known.iter().all(|(_, run, _)| run != "r-1"));
+    }
+}

@@ -1,0 +1,78 @@
+//! Checks that all peers start from the same model.
+//!
+//! Built-in models derive from the run's seed. For custom models, peers compare a hash of each tensor before
+//! the first round.
+
+use proto::v1;
+
+/// Hashes of the name, shape and values of each tensor in the initial model.
+#[derive(Debug, Clone, Default)]
+pub(super) struct InitialTensorHashes {
+    names: Vec<String>,
+    marks: Vec<u64>,
+}
+
+impl InitialTensorHashes {
+    /// Hashes each tensor of a model whose values are concatenated in `weights`.
+    pub(super) fn new(tensors: &[v1::Tensor], weights: &[f32]) -> Self {
+        let mut rest = weights;
+        let mark = |tensor: &v1::Tensor| {
+            let (values, after) = rest.split_at(tensor.shape.iter().product::<u64>() as usize);
+            rest = after;
+            let mut hasher = blake3::Hasher::new_derive_key("starling 2026 first values of a tensor");
+            hasher.update(&(tensor.name.len() as u64).to_le_bytes()).update(tensor.name.as_bytes());
+            hasher.update(&(tensor.shape.len() as u64).to_le_bytes());
+            for side in &tensor.shape {
+                hasher.update(&side.to_le_bytes());
+            }
+            hasher.update(bytemuck::cast_slice(values));
+            let digest = hasher.finalize();
+            u64::from_le_bytes(*digest.as_bytes().first_chunk().expect("32 bytes"))
+        };
+        Self {
+            marks: tensors.iter().map(mark).collect(),
+            names: tensors.iter().map(|t| t.name.clone()).collect(),
+        }
+    }
+
+    /// Returns the hashes to send to other peers.
+    pub(super) fn hashes(&self) -> Vec<u64> {
+        self.marks.clone()
+    }
+
+    /// Describes the first difference from another peer's model. Returns `None` if they match or either side
+    /// has no hashes.
+    pub(super) fn difference(&self, theirs: &[u64]) -> Option<String> {
+        if self.marks.is_empty() || theirs.is_empty() || theirs == self.marks {
+            return None;
+        }
+        if theirs.len() != self.marks.len() {
+            return Some(format!("its model has {} tensors, this one's {}", theirs.len(), self.marks.len()));
+        }
+        let at = self.marks.iter().zip(theirs).position(|(own, theirs)| own != theirs)?;
+        Some(format!("tensor `{}` differs in name, shape or initial values", self.names[at]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_tensor_that_differs_is_named() {
+        let tensor = |name: &str, side: u64| v1::Tensor { name: name.into(), shape: vec![side] };
+        let marks = |tensors: &[v1::Tensor], values: &[f32]| InitialTensorHashes::new(tensors, values);
+        let ours = marks(&[tensor("a", 2), tensor("b", 1)], &[1.0, 2.0, 3.0]);
+        let differs = |other: InitialTensorHashes| ours.difference(&other.hashes());
+        assert_eq!(differs(ours.clone()), None);
+        assert_eq!(ours.difference(&[]), None, "an older peer tells none");
+        for (other, want) in [
+            (marks(&[tensor("a", 2), tensor("b", 1)], &[1.0, 2.0, 4.0]), "tensor `b`"),
+            (marks(&[tensor("a", 2), tensor("c", 1)], &[1.0, 2.0, 3.0]), "tensor `b`"),
+            (marks(&[tensor("a", 1), tensor("b", 2)], &[1.0, 2.0, 3.0]), "tensor `a`"),
+            (marks(&[tensor("a", 3)], &[1.0, 2.0, 3.0]), "has 1 tensors, this one's 2"),
+        ] {
+            assert!(differs(other).is_some_and(|text| text.contains(want)), "{want}");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Wire format of a run's vectors, which are either uncompressed or encoded by the run's compressor.
+
+use algorithms::compress::{CompressError, UploadCodec};
+use gossip::machine::Payload;
+use proto::spec::MixingSpec;
+
+/// The valid payload lengths of a run, and its compression codec.
+#[derive(Debug)]
+pub struct WireFormat {
+    /// Length of the model, d.
+    pub(super) parameters: usize,
+    /// Length of an uncompressed payload.
+    scalars: usize,
+    packing: Option<(UploadCodec, usize)>,
+}
+
+impl WireFormat {
+    /// Creates the wire format for a run and a model with these tensor shapes.
+    ///
+    /// # Errors
+    /// Fails if a compressor setting is out of range.
+    pub fn new(mixing: &MixingSpec, tensors: &[Vec<usize>]) -> Result<Self, CompressError> {
+        let parameters = tensors.iter().map(|dimensions| dimensions.iter().product::<usize>()).sum();
+        let packing = |compressor| {
+            let packing =
+                UploadCodec::for_uploads(compressor, false, vec![("difference", parameters)], tensors)?;
+            let words = packing.wire_lengths().iter().map(|(_, words)| *words).sum();
+            Ok((packing, words))
+        };
+        let packing = mixing.compressor.map(packing).transpose()?;
+        Ok(Self { parameters, scalars: mixing.scalars(parameters), packing })
+    }
+
+    /// Returns a payload's length in 32-bit words, or `None` if it is `packed` and the run has no compressor.
+    pub(super) fn length(&self, packed: bool) -> Option<usize> {
+        if packed { self.packing.as_ref().map(|(_, words)| *words) } else { Some(self.scalars) }
+    }
+
+    /// Compresses a difference vector if the run uses compression.
+    ///
+    /// # Errors
+    /// Fails if its length differs from the model's.
+    pub fn pack(&self, difference: &[f32], seed: u64) -> Result<Payload<f32>, CompressError> {
+        let Some((packing, _)) = &self.packing else { return Ok(difference.to_vec().into()) };
+        let packed = packing.pack(difference, None, seed)?;
+        Ok(Payload::packed(packed.decoded, packed.words.iter().map(|word| word.to_bits()).collect()))
+    }
+
+    /// Decodes a received payload.
+    ///
+    /// # Errors
+    /// Fails if the words are not valid output of the run's compressor.
+    pub(super) fn payload(&self, words: Vec<f32>, packed: bool) -> Result<Payload<f32>, CompressError> {
+        match &self.packing {
+            Some((packing, _)) if packed => {
+                let values = packing.unpack(&words)?;
+                Ok(Payload::packed(values, words.iter().map(|word| word.to_bits()).collect()))
+            }
+            _ => Ok(words.into()),
+        }
+    }
+}
+
+/// Returns the 32-bit words to send for a payload.
+pub(super) fn wire_words(payload: &Payload<f32>) -> &[f32] {
+    payload.words().map_or(&**payload, bytemuck::cast_slice)
+}
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `WireFormat`")]
+pub type Form = WireFormat;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::spec::RunSpec;
+
+    #[test]
+    fn differences_travel_as_words_and_come_back() {
+        let run = "name='c'\nmode='decentralised'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='d'\n\
+                   [algorithm]\nkind='choco-sgd'\ncompressor={kind='top-k',ratio=0.1}\n[topology]\n\
+                   kind='ring'\nnodes=4\n";
+        let mixing = RunSpec::from_toml(run).unwrap().mixing().unwrap();
+        let form = WireFormat::new(&mixing, &[vec![10, 10], vec![10]]).unwrap();
+        let difference: Vec<f32> = (0..110).map(|k| k as f32).collect();
+        let payload = form.pack(&difference, 1).unwrap();
+        let sent = wire_words(&payload).to_vec();
+        assert_eq!((form.length(true), form.length(false)), (Some(sent.len()), Some(110)));
+        assert!(sent.len() < 18, "11 values and a map of 110 bits: {}", sent.len());
+        assert_eq!(payload.iter().filter(|value| **value != 0.0).count(), 11);
+        assert_eq!(form.payload(sent.clone(), true).unwrap(), payload);
+        assert!(form.payload(sent[1..].to_vec(), true).is_err());
+        assert_eq!(form.payload(difference.clone(), false).unwrap(), difference.into());
+    }
+}
