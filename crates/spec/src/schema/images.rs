@@ -1,6 +1,6 @@
 //! The schema of an image dataset: its class names and the common format of its images.
 
-use super::{SchemaConflict, VALUES_MAX, normalise};
+use super::{SchemaConflict, VALUES_MAX, normalise_value};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

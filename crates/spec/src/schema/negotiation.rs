@@ -5,7 +5,7 @@
 //! schema is byte-identical however the rows are partitioned among sites.
 
 use super::{
-    Column, ColumnKind, Moments, Schema, SchemaConflict, SchemaConflicts, TableSchema, normalise,
+    Column, ColumnKind, Moments, Schema, SchemaConflict, SchemaConflicts, TableSchema, normalise_value,
     normalise_name,
 };
 use serde::{Deserialize, Serialize};
