@@ -70,8 +70,9 @@ down_and_up() { compose down > /dev/null 2>&1; compose up -d --no-build > /dev/n
 
 docker image inspect starling > /dev/null || exit 2
 compose up -d --no-build > /dev/null 2>&1 || { echo "compose up failed"; compose logs --tail 20; exit 2; }
+skipped=0
 for what in nothing coordinator_dies everybody_dies worker_restarts worker_is_cut_off coordinator_is_cut_off volume_is_full down_and_up; do
-  if [ "$what" = volume_is_full ] && [ -z "$disk" ]; then echo "$what: skipped, there is no loop device"; continue; fi
+  if [ "$what" = volume_is_full ] && [ -z "$disk" ]; then echo "SKIPPED $what: there is no loop device"; skipped=1; continue; fi
   id=$(ask run submit /dev/stdin <<< "$run" | sed 's/submitted \([^:]*\):.*/\1/'); began=$SECONDS
   # Injects the fault mid-run: after a few rounds, and before the last.
   until [ "$(field "$id" committed)" -gt 2 ] 2> /dev/null || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.2; done
@@ -91,4 +92,7 @@ until [ "$(compose ps -q worker | xargs docker inspect -f '{{.State.Health.Statu
 connected=$(ask worker list | grep -c ' connected ')
 if [ "$connected" = 5 ]; then verdict=ok; else verdict=FAILED failed=$((failed + 1)); fi
 told scaled_to_five $((SECONDS - began)) "$connected connected " "$verdict"
-echo "$((9 - failed)) passed, $failed failed"; exit $((failed > 0))
+echo "$((9 - failed - skipped)) passed, $failed failed, $skipped skipped"
+[ "$failed" = 0 ] || exit 1
+# 77 means that nothing failed, but a fault was not tested.
+[ "$skipped" = 0 ] || exit 77

@@ -65,4 +65,6 @@ fi
 
 for what in "${skipped[@]}"; do echo "SKIPPED $what"; done
 echo "$failed failed, ${#skipped[@]} skipped"
-exit $((failed > 0))
+[ "$failed" = 0 ] || exit 1
+# 77 means that nothing failed, but some checks did not run.
+[ "${#skipped[@]}" = 0 ] || exit 77

@@ -1,8 +1,7 @@
 //! Tests clocks that start wrong, jump or are corrected later. No process may be locked out, rounds must
 //! continue, and records must carry wall-clock time.
 //!
-//! Processes are given a clock of their own by Debian's package `faketime`. Without it the test says so and
-//! passes, unless `STARLING_FAKETIME_NEEDED=1`.
+//! Needs Debian's package `faketime`, which gives each process a separate clock.
 
 use crate::fleet::{ProcessFleet, WORKERS, now_ms, spawn, wait_until};
 use std::{
@@ -12,17 +11,10 @@ use std::{
 };
 
 /// Locates the faketime library to preload.
-fn library() -> Option<PathBuf> {
-    let folders = fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
+fn library() -> PathBuf {
+    let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten().map(|entry| entry.path());
     let found = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1")).find(|file| file.exists());
-    assert!(
-        found.is_some() || std::env::var_os("STARLING_FAKETIME_NEEDED").is_none(),
-        "no libfaketimeMT.so.1 under /usr/lib; it is in Debian's package faketime"
-    );
-    if found.is_none() {
-        eprintln!("skipped: it needs Debian's package faketime");
-    }
-    found
+    found.expect("this test needs libfaketimeMT.so.1 under /usr/lib; install Debian's package faketime")
 }
 
 /// Returns a command whose clock is shifted by the offset in the file `clock`.
@@ -87,8 +79,9 @@ impl ClockFixture {
 }
 
 #[test]
+#[ignore = "needs faketime"]
 fn a_clock_that_is_wrong_or_jumps_locks_nobody_out() {
-    let Some(library) = library() else { return };
+    let library = library();
     let mut scene = ClockFixture::new(library);
     scene.await_round("with right clocks");
     scene.restart_coordinator("-56y");

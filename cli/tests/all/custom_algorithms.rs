@@ -24,22 +24,20 @@ kind = 'own'
 rule = 'rules.py:Leash'
 ";
 
-/// A folder for `PATH` with a `python3` that has the package, if there is a Python.
-fn python(folder: &Path) -> Option<PathBuf> {
-    let made = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
-    let told = std::env::var_os("STARLING_PYTHON").map(PathBuf::from);
-    let Some(python) = told.or_else(|| made.exists().then_some(made)) else {
-        assert!(std::env::var_os("STARLING_PYTHON_NEEDED").is_none(), "expected Python in STARLING_PYTHON");
-        eprintln!("skipped: no Python; set STARLING_PYTHON");
-        return None;
-    };
+/// Creates a folder for `PATH` whose `python3` has the `starling` package. Panics if there is no Python.
+fn python(folder: &Path) -> PathBuf {
+    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
+    let configured = std::env::var_os("STARLING_PYTHON").map(PathBuf::from);
+    let python = configured.or_else(|| default.exists().then_some(default)).expect(
+        "this test needs Python with PyTorch; set STARLING_PYTHON, or run .ci/run to create target/python",
+    );
     let bin = folder.join("bin");
     fs::create_dir_all(&bin).unwrap();
     let script = format!("#!/bin/sh\nexec '{}' \"$@\"\n", python.display());
     let file = bin.join("python3");
     fs::write(&file, script).unwrap();
     fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    Some(bin)
+    bin
 }
 
 /// Runs a command in a folder that has the examples and a run file.
@@ -61,10 +59,11 @@ fn json(output: &Output) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn an_idea_goes_from_a_simulation_to_workers_that_have_allowed_it() {
     let mut fleet = ProcessFleet::new(false);
     let folder = fleet.folder.path().to_owned();
-    let Some(bin) = python(&folder) else { return };
+    let bin = python(&folder);
     let starling = |line: &str| starling(&folder, &bin, &line.split(' ').collect::<Vec<_>>());
     fs::write(folder.join("run.toml"), RUN).unwrap();
     let simulated = json(&starling("simulate run.toml --clients 3 --examples 600 --out sim --json"));
@@ -86,10 +85,11 @@ fn an_idea_goes_from_a_simulation_to_workers_that_have_allowed_it() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn every_rule_of_the_examples_survives_four_kills_with_compression() {
     let mut fleet = ProcessFleet::new(false);
     let folder = fleet.folder.path().to_owned();
-    let Some(bin) = python(&folder) else { return };
+    let bin = python(&folder);
     let starling = |line: &str| starling(&folder, &bin, &line.split(' ').collect::<Vec<_>>());
     let text = RUN.replace("rounds = 3", "rounds = 20") + "[compression]\nkind = 'int8'\n";
     let text = text.replace("min_workers = 3", "min_workers = 3, min_updates = 3, rejoin_s = 120");
@@ -127,9 +127,10 @@ fn allow_all(folder: &Path) {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn one_program_serves_a_sweep_beside_other_algorithms() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(bin) = python(folder.path()) else { return };
+    let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
     let sweep = "[sweep]\nalgorithm = [{kind='fedavgm'}, {kind='own', rule='rules.py:Momentum'}, \
                  {kind='own', rule='rules.py:Momentum', beta=0.5}, {kind='own', rule='rules.py:Leash'}]\n";
@@ -145,9 +146,10 @@ fn one_program_serves_a_sweep_beside_other_algorithms() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn mistakes_are_said_before_the_run() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(bin) = python(folder.path()) else { return };
+    let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
     let idea = "from starling.rule import Rule\nclass A(Rule):\n    def finish(self, run, got, own):\n        \
                 return {'delta': run.delta}, {'drift': own.drfit}\n";
@@ -173,9 +175,10 @@ fn mistakes_are_said_before_the_run() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn a_trial_tells_a_good_rule_from_one_that_parts() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(bin) = python(folder.path()) else { return };
+    let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
     let good = &json(&starling("rule check rules.py:Scaffold --json"))[0];
     assert_eq!(good["findings"], serde_json::json!([]), "{good}");
@@ -210,9 +213,10 @@ class Solved(Rule):
 "#;
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn each_point_is_computed_by_the_text_that_its_folder_stands_for() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(bin) = python(folder.path()) else { return };
+    let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
     fs::write(folder.path().join("a.py"), SOLVED).unwrap();
     fs::write(folder.path().join("b.py"), SOLVED.replace("server.w + v", "server.w + 0.5 * v")).unwrap();
@@ -231,10 +235,11 @@ fn each_point_is_computed_by_the_text_that_its_folder_stands_for() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn a_server_step_that_no_formula_says_survives_kills_of_its_process_and_of_the_coordinator() {
     let mut fleet = ProcessFleet::new(false);
     let folder = fleet.folder.path().to_owned();
-    let Some(bin) = python(&folder) else { return };
+    let bin = python(&folder);
     let starling = |line: &str| starling(&folder, &bin, &line.split(' ').collect::<Vec<_>>());
     fs::write(folder.join("solved.py"), SOLVED).unwrap();
     let run = RUN.replace("rules.py:Leash", "solved.py:Solved").replace("rounds = 3", "rounds = 100");

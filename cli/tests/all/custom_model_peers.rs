@@ -1,7 +1,6 @@
 //! Tests peers that train a custom PyTorch model with BatchNorm, each in its own subprocess.
 //!
-//! Needs Python with PyTorch: `STARLING_PYTHON`, or the environment that `.ci/run` makes. Without one the
-//! tests say so and pass, unless `STARLING_PYTHON_NEEDED=1`.
+//! Needs Python with PyTorch, from `STARLING_PYTHON` or the environment that `.ci/run` creates.
 
 use crate::peer_fleet::{LIMIT, PeerFleet, free_addresses, spread_and_norm, text};
 use serde_json::Value;
@@ -35,19 +34,13 @@ nodes = 3
 retry_ms = 300
 "#;
 
-/// Python with PyTorch, if there is one.
-fn python() -> Option<PathBuf> {
-    let made = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
-    let told = std::env::var_os("STARLING_PYTHON").map(PathBuf::from);
-    let found = told.or_else(|| made.exists().then_some(made));
-    assert!(
-        found.is_some() || std::env::var_os("STARLING_PYTHON_NEEDED").is_none(),
-        "expected Python with PyTorch in STARLING_PYTHON"
-    );
-    if found.is_none() {
-        eprintln!("skipped: no Python with PyTorch; set STARLING_PYTHON");
-    }
-    found
+/// Returns the path of a Python interpreter that has PyTorch. Panics if there is none.
+fn python() -> PathBuf {
+    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
+    let configured = std::env::var_os("STARLING_PYTHON").map(PathBuf::from);
+    configured.or_else(|| default.exists().then_some(default)).expect(
+        "this test needs Python with PyTorch; set STARLING_PYTHON, or run .ci/run to create target/python",
+    )
 }
 
 /// Starts the peers of one run. The peer at index `apart` gets different initial weights.
@@ -68,8 +61,9 @@ fn peers(python: &Path, apart: Option<usize>) -> PeerFleet {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn peers_mix_a_pytorch_model_and_its_statistics() {
-    let Some(python) = python() else { return };
+    let python = python();
     let fleet = peers(&python, None);
     for index in 0..PEERS {
         // The last round is evaluated after the run finishes.
@@ -93,8 +87,9 @@ fn peers_mix_a_pytorch_model_and_its_statistics() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn a_peer_that_begins_with_other_weights_is_named_with_the_tensor() {
-    let Some(python) = python() else { return };
+    let python = python();
     let fleet = peers(&python, Some(2));
     let began = Instant::now();
     let log = |index: usize| std::fs::read_to_string(fleet.path(&format!("peer-{index}.log"))).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! Debian's `strace` kills the process at the n-th system call of a kind, for each n, because a randomly
 //! timed kill rarely hits a window of microseconds. It counts per thread, so the first calls of other threads
-//! are skipped. Without `strace` the tests say so and pass, unless `STARLING_STRACE_NEEDED=1`.
+//! are skipped.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -31,17 +31,12 @@ const CALLS: [&str; 10] = [
     "unlinkat",
 ];
 
-fn can_trace() -> bool {
+fn require_strace() {
     let traced = Command::new("strace").args(["-o", "/dev/null", "true"]).output();
-    let can = traced.is_ok_and(|output| output.status.success());
     assert!(
-        can || std::env::var_os("STARLING_STRACE_NEEDED").is_none(),
-        "strace is missing, or may not trace"
+        traced.is_ok_and(|output| output.status.success()),
+        "this test needs strace and permission to trace; install Debian's package strace"
     );
-    if !can {
-        eprintln!("skipped: it needs Debian's package strace");
-    }
-    can
 }
 
 /// Runs a simulation to its end. Returns its model digest, its number of metrics records and its file names.
@@ -70,9 +65,7 @@ fn kill_at(folder: &Path, out: &str, call: &str, number: usize) -> bool {
 }
 
 fn survives_every_kill(settings: &str) {
-    if !can_trace() {
-        return;
-    }
+    require_strace();
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     fs::write(folder.join("run.toml"), format!("{RUN}{settings}")).unwrap();
@@ -93,16 +86,19 @@ fn survives_every_kill(settings: &str) {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_simulation_whose_clients_keep_state_survives_kills_between_its_writes() {
     survives_every_kill("algorithm = { kind = 'scaffold' }");
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_simulation_without_rounds_survives_kills_between_its_writes() {
     survives_every_kill("async = { kind = 'fedbuff', buffer_size = 2, concurrency = 3 }");
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_simulation_of_peers_survives_kills_between_its_writes() {
     survives_every_kill(
         "mode = 'decentralised'\nalgorithm = { kind = 'dfedavg' }\ntopology = { kind = 'ring', nodes = 3 }",

@@ -32,6 +32,11 @@ starling.work(Rows())
 fn start(folder: &Path) -> Trainers {
     fs::write(folder.join("rows.txt"), "row\n".repeat(9)).unwrap();
     let python = std::env::var("STARLING_PYTHON").unwrap_or_else(|_| "python3".to_owned());
+    let probe = std::process::Command::new(&python).arg("--version").output();
+    assert!(
+        probe.is_ok_and(|output| output.status.success()),
+        "this test needs Python 3, but `{python}` does not run; set STARLING_PYTHON"
+    );
     let env =
         [("PYTHONPATH".to_owned(), concat!(env!("CARGO_MANIFEST_DIR"), "/../python").to_owned())].into();
     let command = ProcessCommand {
@@ -64,6 +69,7 @@ fn is_running(folder: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "needs Python 3"]
 fn a_new_run_gets_a_new_process_which_ends_with_the_last_run() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
@@ -82,6 +88,7 @@ fn a_new_run_gets_a_new_process_which_ends_with_the_last_run() {
 }
 
 #[test]
+#[ignore = "needs Python 3"]
 fn runs_without_jobs_are_released() {
     let folder = tempfile::tempdir().unwrap();
     let mut trainers = start(folder.path());
@@ -101,6 +108,7 @@ fn runs_without_jobs_are_released() {
 }
 
 #[test]
+#[ignore = "needs Python 3"]
 fn a_custom_model_that_does_not_fit_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let mut trainers = start(folder.path());

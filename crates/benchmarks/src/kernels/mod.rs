@@ -291,11 +291,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs a GPU"]
     fn steps_on_a_gpu_are_within_the_same_bound() {
-        let device = match CudaDevice::open(0, None) {
-            Ok(device) => device,
-            Err(reason) => return println!("skipped: {reason}"),
-        };
+        let device =
+            CudaDevice::open(0, None).unwrap_or_else(|reason| panic!("this test needs a GPU: {reason}"));
         for case in KernelCase::STEPS {
             let found = to_f64(&case.on_gpu(&device, 1_003).unwrap().weights().unwrap());
             assert!(difference(&found, &case.reference_result(1_003)) <= MAX_ERROR, "{case:?}");

@@ -3,14 +3,12 @@
 use crate::cuda::{CheckResult, DeviceSelection, check};
 
 #[test]
+#[ignore = "needs a GPU"]
 fn a_gpu_computes_what_the_cpu_does() {
-    let device = match DeviceSelection::Cuda(0).open() {
-        Ok(device) => device.unwrap(),
-        Err(reason) => {
-            println!("skipped: {reason}");
-            return;
-        }
-    };
+    let device = DeviceSelection::Cuda(0)
+        .open()
+        .unwrap_or_else(|reason| panic!("this test needs a GPU: {reason}"))
+        .unwrap();
     let mut findings = Vec::new();
     check(&device, &mut |finding| findings.push(finding));
     let bad: Vec<&CheckResult> = findings.iter().filter(|finding| !finding.is_good()).collect();

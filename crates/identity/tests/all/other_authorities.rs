@@ -1,5 +1,4 @@
-//! Tests certificate authorities created by other tools. Needs OpenSSL's program (Debian: `openssl`) and is
-//! skipped without it.
+//! Tests certificate authorities created by other tools. Needs OpenSSL's program (Debian: `openssl`).
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
@@ -21,11 +20,10 @@ fn openssl(folder: &Path, words: &str) -> String {
 /// Covers the key formats of OpenSSL's `ecparam`, step-ca and cert-manager, placed before or after the
 /// certificate.
 #[test]
+#[ignore = "needs OpenSSL"]
 fn an_authority_signs_with_the_key_that_another_program_wrote() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        eprintln!("skipped: there is no `openssl`");
-        return;
-    }
+    let version = Command::new("openssl").arg("version").output();
+    assert!(version.is_ok(), "this test needs the `openssl` program; install Debian's package openssl");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("authority.pem");
     for (make, kind) in [

@@ -1,8 +1,7 @@
 //! Tests that every algorithm trains the built-in LeNet and a PyTorch LeNet in a subprocess to the same
 //! weights.
 //!
-//! Requires Python with PyTorch, from `STARLING_PYTHON` or the environment that `.ci/run` creates. Without it
-//! the tests are skipped, unless `STARLING_PYTHON_NEEDED=1`.
+//! Requires Python with PyTorch, from `STARLING_PYTHON` or the environment that `.ci/run` creates.
 
 use algorithms::{
     Algorithm, MODEL, RoundFacts, Vector, Vectors,
@@ -35,20 +34,13 @@ use training::{
 const EXAMPLES: usize = 60;
 const WORKERS: [&str; 2] = ["site-1", "site-2"];
 
-/// Finds a Python interpreter that has PyTorch.
-fn python() -> Option<PathBuf> {
-    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let made = root.join("target/python/bin/python");
-    let found =
-        std::env::var_os("STARLING_PYTHON").map(PathBuf::from).or_else(|| made.exists().then_some(made));
-    assert!(
-        found.is_some() || std::env::var_os("STARLING_PYTHON_NEEDED").is_none(),
-        "expected Python with PyTorch in STARLING_PYTHON"
-    );
-    if found.is_none() {
-        eprintln!("skipped: no Python with PyTorch; set STARLING_PYTHON");
-    }
-    found
+/// Returns the path of a Python interpreter that has PyTorch. Panics if there is none.
+fn python() -> PathBuf {
+    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/python/bin/python");
+    let configured = std::env::var_os("STARLING_PYTHON").map(PathBuf::from);
+    configured.or_else(|| default.exists().then_some(default)).expect(
+        "this test needs Python with PyTorch; set STARLING_PYTHON, or run .ci/run to create target/python",
+    )
 }
 
 struct TestBed {
@@ -182,6 +174,7 @@ fn go(_: training::StepProgress) -> ControlFlow<()> {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn every_algorithm_moves_a_pytorch_model_as_the_built_in_one() {
     // The process runs all steps itself only if its tensor order matches the run's. Otherwise it is asked for
     // each gradient.
@@ -189,6 +182,7 @@ fn every_algorithm_moves_a_pytorch_model_as_the_built_in_one() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn every_algorithm_moves_a_pytorch_model_that_takes_all_steps_at_once() {
     agree(Some(("SORTED", "1")));
 }
@@ -196,7 +190,7 @@ fn every_algorithm_moves_a_pytorch_model_that_takes_all_steps_at_once() {
 /// Compares the two models under every algorithm. `more` is an additional environment variable for the
 /// processes.
 fn agree(more: Option<(&str, &str)>) {
-    let Some(python) = python() else { return };
+    let python = python();
     let bed = TestBed::new();
     let mut processes: BTreeMap<&str, _> =
         WORKERS.iter().map(|worker| (*worker, bed.process_with(&python, worker, more))).collect();
@@ -225,8 +219,9 @@ fn agree(more: Option<(&str, &str)>) {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn private_steps_are_those_of_the_built_in_model() {
-    let Some(python) = python() else { return };
+    let python = python();
     let bed = TestBed::new();
     let model: Vector = Arc::new(bed.engine.initial_weights(5));
     let mut trainer = bed.process(&python, "site-1");
@@ -279,8 +274,9 @@ fn a_package_that_does_not_isolate_records_is_refused_for_private_steps() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn mini_batches_in_parts_move_a_model_as_whole_ones() {
-    let Some(python) = python() else { return };
+    let python = python();
     let bed = TestBed::new();
     let mut trainer = bed.process(&python, "site-1");
     let mut trained = |accumulate: usize| {
@@ -299,8 +295,9 @@ fn mini_batches_in_parts_move_a_model_as_whole_ones() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn each_run_divides_the_data_by_its_own_seed() {
-    let Some(python) = python() else { return };
+    let python = python();
     let bed = TestBed::new();
     let trainer = || bed.process(&python, "site-1").with_share(Some(DataShard { index: 0, of: 2 }));
     let trained = |trainer: &mut ObjectiveTrainer<ModelProcess>, seed: u64| {
@@ -320,8 +317,9 @@ fn each_run_divides_the_data_by_its_own_seed() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn a_process_that_dies_in_a_step_costs_no_bit() {
-    let Some(python) = python() else { return };
+    let python = python();
     let bed = TestBed::new();
     let model: Vector = Arc::new(bed.engine.initial_weights(5));
     let spec = run_file("fedavg", &bed.own_lenet());
@@ -344,8 +342,9 @@ fn a_process_that_dies_in_a_step_costs_no_bit() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn held_out_examples_are_judged_alike() {
-    let Some(python) = python() else { return };
+    let python = python();
     let bed = TestBed::new();
     let model: Vector = Arc::new(bed.engine.initial_weights(5));
     let job =
@@ -360,9 +359,10 @@ fn held_out_examples_are_judged_alike() {
 }
 
 #[test]
+#[ignore = "needs Python with PyTorch"]
 fn statistics_go_in_and_out_by_name_and_stay_with_nobody() {
     const KEYS: [&str; 2] = ["norm.running_mean", "norm.running_var"];
-    let Some(python) = python() else { return };
+    let python = python();
     let bed = TestBed::new();
     let mut trainer = bed.process_with(&python, "site-1", Some(("NORM", "1")));
     let tensors = trainer.tensors(&run_file("fedavg", "kind='external'\nname='lenet'")).expect("a model");

@@ -1,22 +1,16 @@
-//! Every kernel through NVRTC, for two generations of GPUs, without a GPU.
+//! Tests that NVRTC compiles every kernel for two GPU generations. No GPU is required.
 //!
-//! NVRTC is a library of its own: `pip install nvidia-cuda-nvrtc`, then `STARLING_NVRTC` names its
-//! `libnvrtc.so.*`. Without it the test says that it was skipped; where `STARLING_NVRTC_NEEDED` is set,
-//! as in continuous integration, it fails instead.
+//! Install NVRTC with `pip install nvidia-cuda-nvrtc`, and set `STARLING_NVRTC` to the path of its
+//! `libnvrtc.so.*`.
 
 use crate::cuda::nvrtc::{KernelCompiler, KernelSource};
 use crate::cuda::stream_lane::KERNELS;
 
 #[test]
+#[ignore = "needs NVRTC"]
 fn every_kernel_compiles_for_two_generations() {
-    let compiler = match KernelCompiler::open() {
-        Ok(compiler) => compiler,
-        Err(reason) => {
-            assert!(std::env::var_os("STARLING_NVRTC_NEEDED").is_none(), "{reason}");
-            println!("skipped: {reason}");
-            return;
-        }
-    };
+    let compiler = KernelCompiler::open()
+        .unwrap_or_else(|reason| panic!("this test needs NVRTC; set STARLING_NVRTC: {reason}"));
     let names: Vec<&str> = KERNELS.kernels().collect();
     assert!(names.contains(&"descend"), "{names:?}");
     for (major, minor) in [(8, 0), (9, 0)] {

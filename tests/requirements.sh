@@ -1,0 +1,35 @@
+# shellcheck shell=bash
+# Finds the Rust tests whose requirement is missing on this machine. Source this file from the repository root.
+#
+# Sets `filters` to the test arguments that leave those tests out, and `ignored` to their names and reasons.
+
+filters=() ignored=()
+# leave_out REQUIREMENT: skips the tests that have #[ignore = "needs REQUIREMENT..."] directly above `fn`.
+leave_out() {
+  local name
+  for name in $(git grep --untracked -hA1 "#\[ignore = \"needs $1" -- '*.rs' | sed -n 's/.*fn \(\w*\)(.*/\1/p'); do
+    # `--skip` matches substrings, so it would silently hide any test whose name contains this one.
+    if [ "$(git grep --untracked -hE "(fn|mod) \w*$name" -- '*.rs' | wc -l)" != 1 ]; then
+      echo "the name of the test $name is part of another name; rename one of them" >&2
+      exit 2
+    fi
+    filters+=(--skip "$name")
+    ignored+=("$name (needs $1)")
+  done
+}
+
+if [ -z "${STARLING_PYTHON:-}" ]; then
+  STARLING_PYTHON=$PWD/target/python/bin/python
+  [ -x "$STARLING_PYTHON" ] || STARLING_PYTHON=$(command -v python3 || echo python3)
+fi
+export STARLING_PYTHON
+"$STARLING_PYTHON" --version > /dev/null 2>&1 || leave_out "Python 3"
+"$STARLING_PYTHON" -c 'import importlib.util as u; exit(not u.find_spec("torch"))' 2> /dev/null ||
+  leave_out "Python with PyTorch"
+[ -n "${STARLING_NVRTC:-}" ] || leave_out NVRTC
+nvidia-smi -L > /dev/null 2>&1 || leave_out "a GPU"
+strace -o /dev/null true 2> /dev/null || leave_out strace
+compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' > /dev/null || leave_out faketime
+command -v openssl > /dev/null || leave_out OpenSSL
+# tests/namespaces.sh runs this one.
+leave_out root
