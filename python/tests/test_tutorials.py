@@ -1,4 +1,4 @@
-"""Runs the snippets of the tutorials and the README, and checks the links of the documentation.
+"""Runs the snippets of the tutorials and the README, and checks the documentation's links, paths and names.
 
 In a tutorial, a Python or TOML block starts with a comment that names its file. The shell blocks run in order in one
 shell, and each text block shows output of the commands before it.
@@ -17,12 +17,27 @@ from federation import PATIENCE, Processes, free_addresses
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "python/README.md"])
+READMES = [ROOT / folder / "README.md" for folder in ("gossip", "python", "tests/fuzz")]
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *READMES])
 FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 
 # Tutorials that a Rust test runs. This file runs all others, including any that are added later.
 RUN_BY_RUST = {"research.md": "cli/tests/all/research.rs"}
 TUTORIALS = sorted(page.name for page in (DOCS / "tutorials").glob("*.md") if page.name not in RUN_BY_RUST)
+
+# Standard names of features that readers search for.
+SEARCH_TERMS = [
+    "classification",
+    "fault tolerance",
+    "hyperparameter",
+    "inference",
+    "missing value",
+    "non-IID",
+    "personalisation",
+    "threat model",
+    "timeout",
+    "unlearning",
+]
 
 # The binary and the package under test replace the ones that a reader installs.
 PRELUDE = f"""
@@ -134,3 +149,37 @@ def test_the_index_lists_every_page():
     index = DOCS / "README.md"
     listed = {target for target, _ in relative_links(index)}
     assert set(DOCS.rglob("*.md")) - listed == {index}
+
+
+def test_source_paths_exist():
+    """Checks paths in backticks. A path with an upper-case word, such as `NAME`, is a placeholder."""
+    path = re.compile(
+        r"`((?:cli|coordinator|crates|deploy|docs|gossip|privacy|proto|python|tests|worker)/[a-z\d_./-]+)`"
+    )
+    missing = [
+        f"{page.relative_to(ROOT)}: {name}"
+        for page in PAGES
+        for name in path.findall(page.read_text())
+        # Integration tests are also named relative to their crate.
+        if not any((folder / name).exists() for folder in (ROOT, page.parent, ROOT / "cli"))
+    ]
+    assert not missing, "\n".join(missing)
+
+
+def test_rust_names_in_the_developer_pages_exist():
+    """Checks types and constants. The deprecated aliases in `renamed.rs` do not count."""
+    folders = ("cli", "coordinator", "crates", "gossip", "privacy", "proto", "tests/src", "worker")
+    sources = [file for folder in folders for file in (ROOT / folder).rglob("*.rs") if file.name != "renamed.rs"]
+    definition = re.compile(r"\b(?:struct|enum|trait|const|static) ([A-Z]\w+)")
+    defined = {"Default", *(name for file in sources for name in definition.findall(file.read_text()))}
+    for page in (DOCS / "concepts/architecture.md", DOCS / "guides/extending.md"):
+        assert set(re.findall(r"`([A-Z]\w+)`", page.read_text())) - defined == set(), page.name
+
+
+@pytest.mark.parametrize("term", SEARCH_TERMS)
+def test_a_search_for_a_standard_term_finds_it_in_the_index(term):
+    assert term.lower() in (DOCS / "README.md").read_text().lower()
+
+
+def test_no_benchmark_is_marked_as_unreliable():
+    assert not re.search(r"\bbusy\b|not measured", (DOCS / "reference/benchmarks.md").read_text(), re.IGNORECASE)

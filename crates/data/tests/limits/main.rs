@@ -1,4 +1,5 @@
-//! Tests that files beyond the limits in `docs/guides/data.md` are rejected before much is read or allocated.
+//! Tests that files beyond the limits in `docs/reference/data-formats.md` are rejected before much is read or
+//! allocated.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
