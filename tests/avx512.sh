@@ -53,7 +53,7 @@ carry "$(command -v busybox)" busybox
 steps="grep -q avx512vl /proc/cpuinfo"
 for suite in "${suites[@]}"; do
   carry "$(tests_of "${suite%% *}")" "${suite%% *}"
-  steps+=" && $suite"
+  steps+=" && $suite --include-ignored"
 done
 cat > "$dir/root/init" << END
 #!/bin/busybox sh

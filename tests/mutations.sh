@@ -17,13 +17,16 @@ copy=$(mktemp -d)/starling
 export CARGO_TARGET_DIR=${MUTATIONS_TARGET_DIR:-$root/target/mutations}
 git -C "$root" worktree add --quiet --detach "$copy" HEAD
 trap 'git -C "$root" worktree remove --force "$copy"' EXIT
+# Sets `filters`, which leaves out the tests whose requirement is missing. Python is looked up in the checkout.
+cd "$root"
+source tests/requirements.sh
 cd "$copy"
 survived=0
 
 # Always build the whole workspace. A subset would enable different dependency features and force a rebuild.
 soak() { timeout 900 "$CARGO_TARGET_DIR/debug/examples/soak" --seeds "${SEEDS:-1500}"; }
-tests() { cargo test --quiet --workspace --lib "$1"; }
-processes() { cargo test --quiet --workspace --test "$1" "$2"; }
+tests() { cargo test --quiet --workspace --lib -- --include-ignored "${filters[@]}" "$1"; }
+processes() { cargo test --quiet --workspace --test "$1" -- --include-ignored "${filters[@]}" "$2"; }
 # Runs secure rounds against a malicious coordinator.
 liar() { processes schedules a_lying_coordinator; }
 
@@ -35,10 +38,12 @@ mutant() {
     shift 4
     [[ $name =~ ${ONLY:-} ]] || return 0
     perl -0pi -e "$change" "${files[@]}"
-    if git diff --quiet; then
-        echo "$name: the substitution no longer applies to $file" >&2
-        exit 2
-    fi
+    for file in "${files[@]}"; do
+        if git diff --quiet -- "$file"; then
+            echo "$name: the substitution no longer applies to $file" >&2
+            exit 2
+        fi
+    done
     if [[ -n ${FIT:-} ]]; then
         git checkout --quiet -- .
         return
@@ -63,19 +68,19 @@ mutant() {
 
 machine=coordinator/src/machine
 mutant "a counted update is accepted again" $machine/open_round.rs \
-    's/(Some\(Member::Counted\(_\)\) => Decision::)Duplicate/$1Accept/' 'invariant: "(once|aggregate)"'
+    's/(Some\(MemberState::Counted\(_\)\) => UploadDecision::)Duplicate/$1Accept/' 'invariant: "(once|aggregate)"'
 mutant "an old deadline closes a round that was opened again" $machine/mod.rs \
     's/self.now >= self.open.deadline_at/true/' 'invariant: "patient"'
 mutant "a worker is asked again after its update was folded" $machine/lifecycle.rs \
-    's/Some\(Member::Counted\(_\) \| Member::Declined/Some(Member::Counted(_)) => self.attempts().assign(worker, out),\n Some(Member::Declined/' \
+    's/Some\(MemberState::Counted\(_\) \| MemberState::Declined/Some(MemberState::Counted(_)) => self.attempts().assign(worker, out),\n Some(MemberState::Declined/' \
     'invariant: "balance"'
 mutant "everybody is told that it was counted" $machine/after_commit.rs \
-    's/let included = matches!\(member, Member::Counted\(_\)\);/let included = true;/' \
+    's/let included = matches!\(member, MemberState::Counted\(_\)\);/let included = true;/' \
     'invariant: "(confirmed|balance|nothing is lost)"'
 mutant "substitutes are asked before the disk knows them" $machine/attempts.rs \
-    's/(self.open.enlist\(substitutes\);\n)        out.push\(Action::Persist\);/$1/' 'invariant: "announced"'
+    's/(self.open.add_members\(substitutes\);\n)        out.push\(Action::Persist\);/$1/' 'invariant: "announced"'
 mutant "a round is closed without those it counted" coordinator/src/closing.rs \
-    's/record.count\(round, counted\);/record.count(round, &[]);/' 'invariant: "(balance|nothing is lost)"'
+    's/record.record_participants\(round, counted\);/record.record_participants(round, &[]);/' 'invariant: "(balance|nothing is lost)"'
 mutant "a round is closed without its newcomers" coordinator/src/closing.rs \
     's/server, means, &closing.facts\);/server, means, &RoundFacts { population: closing.facts.population_before, ..closing.facts });/' \
     'invariant: "balance"'
@@ -96,19 +101,19 @@ mutant "newcomers are no members" $machine/lifecycle.rs \
 mutant "a lost worker is called stuck" $machine/open_round.rs 's/&& roster.is_connected\(worker\)//' \
     'invariant: "stragglers"'
 mutant "a lost worker is never given up" $machine/roster.rs \
-    's/Presence::Gone\);\n/Presence::LostAt(0));\n/' 'invariant: "armed"'
+    's/ConnectionState::Gone\);\n/ConnectionState::LostAt(0));\n/' 'invariant: "armed"'
 mutant "client state follows any closure" worker/src/client_state/mod.rs \
     's/if included \{/if included || round > 0 {/' 'invariant: "(confirmed|balance|nothing is lost)"'
 mutant "an assignment does not confirm" worker/src/client_state/mod.rs \
     's/Some\(pending.round\) == committed => self.promote\(pending\)/false => self.promote(pending)/' \
     'invariant: "nothing is lost"'
 mutant "silence is not looked for" worker/src/session/link.rs \
-    's/        self.arm\(Timer::Silence, now \+ silence, out\);\n//' 'invariant: "(bounded|answered)"'
+    's/        self.arm\(TimerKind::Silence, now \+ silence, out\);\n//' 'invariant: "(bounded|answered)"'
 mutant "what the disk did not take is believed" worker/src/client_state/store.rs \
     's/self.records.remove\(run\);\n        \}\n        written/}\n        written/' \
     'what_the_disk_did_not_take_is_not_believed' tests client_state
 mutant "refusals end a run although somebody can be asked" $machine/lifecycle.rs \
-    's/late.is_empty\(\) && substitutes.is_empty\(\) && self.open.shortfalls >= ATTEMPTS/late.is_empty() \&\& self.open.attempt >= ATTEMPTS/' \
+    's/late.is_empty\(\) && substitutes.is_empty\(\) && self.open.shortfalls >= MAX_ATTEMPTS/late.is_empty() \&\& self.open.attempt >= MAX_ATTEMPTS/' \
     'refusals_do_not_end_a_run_while_somebody_can_be_asked' tests machine
 mutant "a worker in quarantine is waited for" $machine/lifecycle.rs \
     's/if self.awaits\(worker, self.round_of\(worker\)\) \{/if false {/' \
@@ -145,17 +150,17 @@ mutant "secure: an update of another model" crates/masks/src/participant.rs \
     's/if seat.circle.terms\(\).task != \*task \{/if false {/' 'under model, .*"hidden"' liar
 mutant "secure: one circle for two models" crates/masks/src/masking_group.rs 's/\.bytes\(&terms.task\)//' \
     'under model, .*"hidden"' liar
-mutant "secure: the same masks in each round" crates/masks/src/membership.rs 's/(pair\(other\)\?, "mask"), id/$1, &[]/' \
+mutant "secure: the same masks in each round" crates/masks/src/membership.rs 's/(pairwise_key\(other\)\?, "mask"), id/$1, &[]/' \
     'under none, .*"hidden"' liar
 mutant "secure: sums of few updates" crates/masks/src/masking_group.rs 's/set.len\(\) < self.least/set.is_empty()/' \
     'under few, .*"hidden"' liar
 mutant "secure: a circle smaller than its owner wants" crates/masks/src/participant.rs \
-    's/if circle.least\(\) < floor [^{]*\{/if false {/' 'under pair, .*"hidden"' liar
+    's/if circle.min_set_size\(\) < floor [^{]*\{/if false {/' 'under pair, .*"hidden"' liar
 mutant "secure: a set without somebody's neighbours" crates/masks/src/masking_group.rs \
     's/if 4 \* there < 3 \* self.sizes.degree/if false/' 'under cut, .*"hidden"' liar
 mutant "secure: shares for few votes" crates/masks/src/helper.rs 's/if there < threshold/if there == 0/' \
     'under each, .*"hidden"' liar
-mutant "secure: shares for forged votes" crates/masks/src/helper.rs 's/if !is_vote\(/if false \&\& !is_vote(/' \
+mutant "secure: shares for forged votes" crates/masks/src/helper.rs 's/if !is_valid_vote\(/if false \&\& !is_valid_vote(/' \
     'under each, .*"hidden"' liar
 mutant "secure: shares that no set needs" crates/masks/src/helper.rs 's/\|\(other, _\)\| !set.contains\(other\)/|_| true/' \
     'under none, .*"hidden"' liar
@@ -168,8 +173,8 @@ mutant "secure: masks without the owners' secret" crates/masks/src/keys.rs 's/\.
 mutant "secure: members whom no owner knows" crates/masks/src/participant.rs \
     's/None if self.is_closed => return Err[^\n]*\n//' 'under strangers, .*"hidden"' liar
 mutant "secure: other members under known names" crates/masks/src/participant.rs \
-    's/Some\(_\) => return Err\(Objection::OtherKey \{ worker \}\)/Some(_) => {}/' 'under doubles, .*"hidden"' liar
-mutant "secure: mask keys that nobody signed" crates/masks/src/masking_group.rs 's/if !member.is_sound\(run\)/if false/' \
+    's/Some\(_\) => return Err\(ProtocolRefusal::OtherKey \{ worker \}\)/Some(_) => {}/' 'under doubles, .*"hidden"' liar
+mutant "secure: mask keys that nobody signed" crates/masks/src/masking_group.rs 's/if !member.is_valid\(run\)/if false/' \
     'under forged, .*"hidden"' liar
 
 # Data leaks at a site with a privacy budget. With each leak, two tables that differ in one cell must cause the worker
@@ -180,23 +185,23 @@ admission=worker/src/admission/mod.rs
 jobs=worker/src/driver/jobs
 mutant "leak: training without noise" $admission 's/require\(spec.charges_workers\(\),/require(true,/' "$differs" two_tables
 mutant "leak: scores" $admission \
-    's/(-> Result<Admitted, Refusal> \{)/$1 if kind == JobKind::Evaluation { return Ok(Admitted::default()); }/' \
+    's/(-> Result<AdmittedJob, JobRefusal> \{)/$1 if kind == JobKind::Evaluation { return Ok(AdmittedJob::default()); }/' \
     "$differs" two_tables
-mutant "leak: statistics" "$admission $jobs/describe.rs" \
-    's/(-> Result<Admitted, Refusal> \{)/$1 if kind == JobKind::Schema { return Ok(Admitted::default()); }/; s/!config.budgets.contains_key\(name\)/!name.is_empty()/' \
+mutant "leak: statistics" "$admission $jobs/data_description.rs" \
+    's/(-> Result<AdmittedJob, JobRefusal> \{)/$1 if kind == JobKind::Schema { return Ok(AdmittedJob::default()); }/; s/!config.budgets.contains_key\(name\)/!name.is_empty()/' \
     "$differs" two_tables
 mutant "leak: the table is read before admission" $jobs/mod.rs \
-    's/(let ended = match self.gateway.admit\(run, \*round, spec, JobKind::Training\))/if let Err(ended) = self.trainer.begin(run, spec, Split::Train).await { return decline(&mut self.line, run, *round, ended, cancel).await; } $1/' \
+    's/(let ended = match self.gateway.admit\(run, \*round, spec, JobKind::Training\))/if let Err(ended) = self.trainer.load_data(run, spec, Split::Train).await { return decline(&mut self.line, run, *round, ended, cancel).await; } $1/' \
     "$differs" two_tables
 mutant "leak: initial weights that depend on the records" "$admission crates/training/src/engine_trainer/mod.rs" \
-    's/(-> Result<Admitted, Refusal> \{)/$1 if kind == JobKind::InitialWeights { return Ok(Admitted::default()); }/; s/initial: model.initial\(spec.seed\)/initial: examples.class_histogram().into_iter().map(|n| n as f32).cycle().take(model.parameters()).collect()/' \
+    's/(-> Result<AdmittedJob, JobRefusal> \{)/$1 if kind == JobKind::InitialWeights { return Ok(AdmittedJob::default()); }/; s/initial: model.initial_weights\(spec.seed\)/initial: examples.class_histogram().into_iter().map(|n| n as f32).cycle().take(model.parameters()).collect()/' \
     "$differs" two_tables
 mutant "leak: an unknown label fails the job" crates/training/src/dataset_cache/mod.rs \
     's/source.load_tolerant\(/source.load_for(/' "$differs" two_tables
 mutant "leak: example and step counts in the header" crates/training/src/client_round.rs \
-    's/if self.privacy.promises_nothing\(\) =>/if true =>/' "$differs" two_tables
+    's/if self.privacy.is_non_private\(\) =>/if true =>/' "$differs" two_tables
 mutant "leak: a record without a finite gradient fails the job" crates/training/src/dp_sgd.rs \
-    's/for one in group.chunks\(1\)/if !group.is_empty() { return Err(failed("not finite")); } $&/' "$differs" two_tables
+    's/for one in group.chunks\(1\)/if !group.is_empty() { return Err(privacy_error("not finite")); } $&/' "$differs" two_tables
 mutant "leak: diverged training fails the job" crates/training/src/upload_privacy/mod.rs \
     's/matches!\(self, Self::Noised\(..\) \| /matches!(self, /' "$differs" two_tables
 # These two leaks have separate tests, because they depend on a single cell only through timing, or not at all.
