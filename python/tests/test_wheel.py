@@ -1,11 +1,12 @@
-"""The package as people get it: built from a git address, installed into an empty environment.
+"""Tests the contents of the sdist, and a wheel that is built from a Git URL and installed in an empty environment.
 
-The program takes long to compile, so that the one in this wheel hands over to the one that is there already; all
-else is as in a wheel that is given out. `STARLING_WHEEL=FILE` tests such a wheel instead.
+The real binary takes long to compile, so the test wheel contains a stub that executes the existing binary.
+Set `STARLING_WHEEL=FILE` to test a release wheel instead.
 """
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -29,7 +30,7 @@ def run(*command, **environment):
 
 
 def build(folder, program):
-    """A wheel of what git has of this package, with a stand-in for the crate of the program."""
+    """Builds a wheel from a Git copy of this package, with a stub in place of the `cli` crate."""
     project = folder / "project"
     shutil.copytree(PACKAGE, project / "python", ignore=shutil.ignore_patterns("__pycache__", ".*_cache"))
     (project / "cli/src").mkdir(parents=True)
@@ -54,6 +55,49 @@ def wheel(program, tmp_path_factory):
     if shutil.which("cargo") is None:
         pytest.skip("no cargo; set STARLING_WHEEL")
     return build(tmp_path_factory.mktemp("wheel"), program)
+
+
+@pytest.fixture(scope="module")
+def sdist(tmp_path_factory):
+    """Builds the real sdist, which compiles nothing, and returns the folder that it unpacks to."""
+    if shutil.which("cargo") is None:
+        pytest.skip("building the sdist needs cargo")
+    folder = tmp_path_factory.mktemp("sdist")
+    tools = folder / "tools"
+    run(*PIP, "install", "--target", str(tools), "maturin>=1.17,<2")
+    script = "import os, sys, backend; os.chdir(sys.argv[1]); backend.build_sdist(sys.argv[2])"
+    search = {"PYTHONPATH": f"{PACKAGE}:{tools}", "PATH": f"{tools / 'bin'}:{os.environ['PATH']}"}
+    run(sys.executable, "-c", script, str(PACKAGE), str(folder), **search)
+    shutil.unpack_archive(next(folder.glob("*.tar.gz")), folder / "unpacked")
+    return next((folder / "unpacked").iterdir())
+
+
+def test_the_sdist_has_every_file_that_the_binary_embeds(sdist):
+    embedded = set()
+    for source in sdist.glob("**/src/**/*.rs"):
+        if "tests" in source.relative_to(sdist).with_suffix("").parts:
+            continue
+        code = re.split(r"#\[cfg\(test\)\]\s*mod \w+ \{", source.read_text())[0]
+        paths = re.findall(r'include_(?:str|bytes)!\(\s*"([^"]+)"', code)
+        embedded.update((source.parent / path).resolve() for path in paths)
+    assert sdist / "deploy/pytorch/step.py" in embedded
+    assert [path for path in embedded if not path.is_file()] == [], "add them to EMBEDDED_FILES in backend.py"
+
+
+def test_the_sdist_has_the_build_inputs_and_licences(sdist):
+    root = PACKAGE.parent
+    protos = [path.relative_to(root) for path in root.glob("proto/starling/**/*.proto")]
+    for path in ["LICENSE-APACHE", "LICENSE-MIT", "cli/build.rs", "proto/build.rs", *protos]:
+        assert (sdist / path).read_bytes() == (root / path).read_bytes(), path
+    assert (sdist / "backend.py").is_file()
+    assert (sdist / "starling/py.typed").is_file()
+    # Fails if a workspace member is missing or Cargo.lock does not match the manifests.
+    run("cargo", "tree", "--locked", "--package", "starling", "--manifest-path", str(sdist / "Cargo.toml"))
+
+
+def test_a_wheel_has_the_licences(wheel):
+    names = {name.partition(".dist-info/licenses/")[2] for name in zipfile.ZipFile(wheel).namelist()}
+    assert names >= {"LICENSE-APACHE", "LICENSE-MIT"}
 
 
 def test_a_wheel_has_the_whole_package(wheel):
@@ -84,11 +128,11 @@ def test_from_nothing_to_a_federation(wheel, tmp_path):
     installed = json.loads(run(*PIP, "--python", str(python), "list", "--format", "json"))
     assert [package["name"] for package in installed] == ["starling-fl"], "it brings nothing else"
     assert (environment / "share/man/man1/starling.1").exists()
-    # PyTorch is large, and the same everywhere.
+    # PyTorch is large, so reuse the copy in the test environment.
     packages = run(str(python), "-c", "import sysconfig; print(sysconfig.get_path('purelib'))").strip()
     (Path(packages) / "torch.pth").write_text(sysconfig.get_path("purelib"))
     with Federation(tmp_path, environment / "bin/starling") as federation:
-        federation.environment["PYTHONPATH"] = ""  # The package that was installed, not that of these tests.
+        federation.environment["PYTHONPATH"] = ""  # Import the installed package instead of the checkout.
         worker = federation.work("site-1", SCRIPT, python)
         assert federation.train(run_file(rounds=3, lr=0.5, workers=1))[1]["federated_accuracy"] > 0.9
         assert worker.wait(PATIENCE) == 0
