@@ -57,7 +57,7 @@ pub(crate) struct CoordinatorArgs {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct CoordinatorSettings {
-    /// Address to listen on.
+    /// Address to listen on. Default: `127.0.0.1:7077`.
     pub(crate) listen: SocketAddr,
     /// Serves without encryption or authentication. Default: false.
     pub(crate) plaintext: bool,

@@ -22,8 +22,8 @@ pub struct Config {
     /// The maximum number of open connections. Allow two per worker, plus some for operators and reconnecting
     /// workers. Default: 20100.
     pub connections_max: usize,
-    /// Enables mutual TLS with a certificate authority. Without this section, the coordinator serves
-    /// plaintext and cannot authenticate any caller.
+    /// Enables mutual TLS with a certificate authority. Required unless `plaintext` is set, in which case the
+    /// coordinator cannot authenticate any caller.
     pub tls: Option<TlsConfig>,
     /// Enables the dashboard and the Prometheus endpoint. Both are off without this section.
     pub page: Option<DashboardConfig>,
@@ -91,7 +91,7 @@ pub struct TlsConfig {
     #[serde(default = "default_hosts")]
     pub hosts: Vec<String>,
     /// The lifetime of an issued certificate in seconds. Certificates are renewed after two thirds of it.
-    /// Default: 2592000 (30 days), so that a machine that was off for a week still has a valid one.
+    /// Default: 2592000. The default is 30 days, so a machine that was off for a week still has a valid one.
     #[serde(default = "default_certificate_s")]
     pub certificate_s: u64,
     /// The maximum number of enrolment attempts per minute, which slows down the guessing of tokens.

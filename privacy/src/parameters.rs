@@ -28,11 +28,13 @@ pub struct ParameterError {
     pub expected: &'static str,
 }
 
-/// The target (ε, δ) of a differentially private run (Dwork and Roth 2014, definition 2.4).
+/// A privacy budget: the (ε, δ) that must not be exceeded (Dwork and Roth 2014, definition 2.4).
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "RawBudget")]
 pub struct PrivacyBudget {
+    /// Maximum total ε, above 0.
     epsilon: f64,
+    /// The δ of the (ε, δ) guarantee: at least 0 and below 1.
     delta: f64,
 }
 

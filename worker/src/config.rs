@@ -52,7 +52,7 @@ pub struct Config {
     #[serde(default)]
     pub threads: usize,
     /// Training device: `auto` (a GPU if one is usable, otherwise the CPU), `cpu`, `cuda` or `cuda:N`.
-    /// Devices of the same kind give identical results.
+    /// Devices of the same kind give identical results. Defaults to `auto`.
     #[serde(default)]
     pub device: DeviceSelection,
     /// Precision of matrix products on a GPU: `f32`, `tf32` or `bf16`.

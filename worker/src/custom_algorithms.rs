@@ -7,12 +7,12 @@ use algorithms::custom::{AlgorithmProgram, PeerProgram};
 use proto::{digest::Digest, names::RunId, spec::RunSpec};
 use serde::{Deserialize, Serialize};
 
-/// The `[rules]` section of a worker's or peer's configuration.
+/// The custom algorithms that a worker or peer is allowed to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AlgorithmPolicy {
-    /// Custom algorithms (`kind = "own"`) to allow: `refused` (the default), `allowed`, or a list of digests
-    /// from `starling rule show`.
+    /// Custom algorithms (`kind = "own"`) to allow: `refused`, `allowed`, or a list of digests from
+    /// `starling rule show`. Defaults to `refused`.
     pub own: AllowedCustomAlgorithms,
 }
 

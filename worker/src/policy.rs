@@ -107,7 +107,7 @@ pub enum AllowedRuns {
     Approved,
 }
 
-/// `[policy.model.NAME]`: limits for one custom model.
+/// Limits for one custom model.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ModelPolicy {

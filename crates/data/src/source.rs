@@ -37,11 +37,15 @@ use spec::schema::{
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum DataSource {
-    /// CIFAR-10 or CIFAR-100 in the binary version.
+    /// CIFAR-10 or CIFAR-100 in the binary version: a folder with `data_batch_1.bin` … `test_batch.bin`
+    /// (10 classes), or with `train.bin` and `test.bin` (100 classes, fine labels).
     CifarBinary(crate::formats::cifar_binary::CifarBinary),
-    /// IDX files, such as MNIST, Fashion-MNIST and EMNIST.
+    /// IDX files, such as MNIST, Fashion-MNIST and EMNIST, each plain or `.gz`. MNIST names them
+    /// `{train,t10k}-{images-idx3,labels-idx1}-ubyte`. EMNIST adds a prefix and uses `test` for `t10k`.
     Idx(crate::formats::idx::IdxSource),
-    /// Images in Parquet files, in the Hugging Face layout.
+    /// Images in the Hugging Face layout: `train-*.parquet` and `test-*.parquet` (or `validation`), each
+    /// with a struct column that has a `bytes` field, and an integer label column. The files may be in a
+    /// subfolder such as `data`.
     Parquet(crate::formats::parquet::ParquetSource),
     /// A comma-separated file of numbers with one integer label column.
     Csv {

@@ -11,6 +11,8 @@ const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
     [("fedlada", "it uploads second moments, which must not become negative or zero")];
 
 /// Update compression: the compressor's `kind`, the parameters of that kind, and `feedback`.
+///
+/// Sizes are given for a model with d parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Keys", into = "Keys")]
 pub struct CompressionSpec {

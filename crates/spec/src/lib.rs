@@ -301,7 +301,7 @@ pub struct CohortSpec {
     pub fraction: Option<f64>,
     /// Number of workers sampled for each round. Cannot be combined with `fraction`. Default: all workers.
     pub size: Option<usize>,
-    /// How the workers of a round are sampled. Default: uniformly.
+    /// How the workers of a round are sampled. Default: uniform sampling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sampler: Option<CohortSampler>,
     /// Total number of clients in the federation (N), which determines the denominator of a differentially

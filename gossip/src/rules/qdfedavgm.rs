@@ -31,8 +31,8 @@ const LOCAL: LocalStepConfig = LocalStepConfig { momentum: 0.9, ..LocalStepConfi
 pub struct Config {
     /// Consensus step size γ, above 0 and at most 1.
     pub gamma: f64,
-    /// The compressor for updates. It accepts the same settings as in federated runs, such as `{ kind =
-    /// "top-k", ratio = 0.1 }`.
+    /// The compressor for updates: a table with one of the kinds of `[compression]` and its parameters.
+    /// Default: `{ kind = "int8", block = 256 }`.
     pub compressor: Value,
 }
 

@@ -1,5 +1,5 @@
 //! The k-peer exponential graph: in round t, each node sends to the nodes `j·(k + 1)^(t mod τ)` positions
-//! ahead, for `j = 1..=k` and `τ = ⌈log_{k+1} n⌉`. Every weight is `1/(k + 1)`.
+//! ahead, for j from 1 to k and `τ = ⌈log_{k+1} n⌉`. Every weight is `1/(k + 1)`.
 //!
 //! If n is a power of k + 1, τ consecutive rounds give the exact mean. `peers = 1` gives the one-peer
 //! exponential graph.

@@ -34,7 +34,7 @@ pub enum ProviderProtocol {
     Grpc,
 }
 
-/// The `[provider.NAME]` section of a worker's configuration.
+/// A provider of a black-box model, and the limits on what the worker sends to it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProviderConfig {

@@ -16,7 +16,7 @@ pub(crate) const NO_SECRET: &str = "the run has [secure], and this worker has no
     gets one from the owners of the other workers (one of them calls `starling worker secret`) and writes it as `secret` \
     under [secure] in its configuration";
 
-/// `[secure]` of a worker's configuration. Unknown keys are errors.
+/// The site owner's settings for secure aggregation. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecureConfig {

@@ -1,5 +1,5 @@
 //! FedPD: every worker minimises an augmented Lagrangian, and the server averages the dual-corrected models
-//! of *all* workers (Zhang et al., "FedPD: A Federated Learning Framework with Adaptivity to Non-IID Data",
+//! of all workers (Zhang et al., "FedPD: A Federated Learning Framework with Adaptivity to Non-IID Data",
 //! 2021, Algorithm 1, communicating in every round). See `parts/primal_dual.rs`.
 //!
 //! Traffic: d down, d up. Client state: h_i = λ_i/ρ (d). Training recovers from a lost h_i, because no server

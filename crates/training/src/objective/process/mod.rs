@@ -38,16 +38,16 @@ const PROTOCOL: [u32; 2] = [1, 1];
 /// Maximum number of consecutive process exits without a completed step.
 const MAX_CONSECUTIVE_EXITS: u32 = 3;
 
-/// Command that starts the process of a custom model.
+/// Command that starts the process of a custom model, or of a custom algorithm's server step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProcessCommand {
     /// The executable, followed by its arguments.
     pub command: Vec<String>,
-    /// Working directory of the process. Defaults to the worker's working directory.
+    /// Working directory of the process. Defaults to that of the parent process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dir: Option<PathBuf>,
-    /// Environment variables to set in addition to the worker's own.
+    /// Environment variables to set in addition to the inherited ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
 }
