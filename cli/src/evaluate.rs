@@ -13,7 +13,7 @@ use crate::{
 use data::Dataset;
 use engine::{Model, load_safetensors};
 use experiments::{
-    by_class::{ClassMetrics, by_class},
+    by_class::{ClassReport, by_class},
     sweep::{DataArg, DatasetCache},
 };
 use page::confusion;
@@ -204,7 +204,7 @@ fn evaluate_regression(
 fn text(
     found: &PredictionSummary,
     calibration: Option<CalibrationEstimate>,
-    classes: &[ClassMetrics],
+    classes: &[ClassReport],
 ) -> String {
     let shown = |c: CalibrationEstimate| {
         let verdict = if c.calibrated { "; no evidence against calibration" } else { "" };
@@ -222,13 +222,13 @@ fn text(
     }
     let mut heading = vec!["label"];
     heading.extend(classes.iter().map(|class| class.name.as_str()));
-    let row = |(label, class): (usize, &ClassMetrics)| {
+    let row = |(label, class): (usize, &ClassReport)| {
         let counts = found.confusion.row(label).iter().map(u64::to_string);
         std::iter::once(class.name.clone()).chain(counts).collect()
     };
     let rows: Vec<Vec<String>> = classes.iter().enumerate().map(row).collect();
     let percent = |share: Option<f64>| table::or_dash(share, table::percent);
-    let rates = |ClassMetrics { name, rates, auc }: &ClassMetrics| {
+    let rates = |ClassReport { name, rates, auc }: &ClassReport| {
         let shares = [rates.sensitivity, rates.specificity, rates.precision, rates.f1].map(percent);
         let area = table::or_dash(*auc, |auc| format!("{auc:.4}"));
         [name.clone()].into_iter().chain(shares).chain([area]).collect()

@@ -22,7 +22,7 @@ use std::{
 const SHOWN: usize = 5;
 
 struct Plan {
-    profiles: Vec<&'static Profile>,
+    profiles: Vec<&'static FaultProfile>,
     algorithms: Vec<String>,
     from: u64,
     seeds: u64,
@@ -52,7 +52,7 @@ fn plan() -> Result<Plan, String> {
             "--algorithm" => plan.algorithms = vec![value],
             "--profile" => {
                 let known: Vec<&str> = PROFILES.iter().map(|profile| profile.name).collect();
-                let found = Profile::named(&value);
+                let found = FaultProfile::named(&value);
                 plan.profiles = vec![found.ok_or(format!("--profile {value}, expected one of {known:?}"))?];
             }
             _ => return Err(format!("{key}: expected --from, --seeds, --algorithm or --profile")),

@@ -4,7 +4,7 @@ use super::cluster::LocalCluster;
 use crate::{exit::CommandError, output, process};
 use benchmarks::{
     ModelSize,
-    round::{check_memory, format_table, measure},
+    round::{check_memory, format_table, measure as measure_case},
 };
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -58,7 +58,8 @@ pub(crate) async fn measure(args: &BenchRoundArgs) -> Result<(), CommandError> {
     for (workers, size) in pairs {
         bar.set_message(format!("{workers} workers, {size} parameters"));
         let measured =
-            Box::pin(measure::<LocalCluster>(workers, size, args.rounds, args.tls, &|| bar.inc(1))).await?;
+            Box::pin(measure_case::<LocalCluster>(workers, size, args.rounds, args.tls, &|| bar.inc(1)))
+                .await?;
         if args.json {
             bar.suspend(|| output::line(measured.json()))?;
         }

@@ -3,7 +3,7 @@
 use super::peers;
 use crate::{exit::CommandError, output, table};
 use experiments::{
-    by_class::{ClassMetrics, macro_average},
+    by_class::{ClassReport, macro_average},
     sweep::clients,
 };
 use serde_json::{Value, json};
@@ -86,7 +86,7 @@ fn text(summary: &Value) -> String {
         ("metrics", word("metrics_file")),
         ("plot", word("plot_file")),
     ];
-    let classes: Vec<ClassMetrics> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
+    let classes: Vec<ClassReport> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
     let classes = class_lines(&classes);
     let of_clients = clients::summary_lines(summary);
     let all = before.into_iter().chain(named.map(|(name, value)| (name.as_str(), number(value))));
@@ -97,10 +97,10 @@ fn text(summary: &Value) -> String {
 }
 
 /// Returns one line per class if there are few classes, and otherwise one line of means.
-fn class_lines(classes: &[ClassMetrics]) -> Vec<(String, String)> {
+fn class_lines(classes: &[ClassReport]) -> Vec<(String, String)> {
     let percent = |share: Option<f64>| table::or_dash(share, table::percent);
     let area = |area: Option<f64>| table::or_dash(area, |area| format!("{area:.4}"));
-    let each = |class: &ClassMetrics| {
+    let each = |class: &ClassReport| {
         let [sensitivity, specificity, f1] =
             [class.rates.sensitivity, class.rates.specificity, class.rates.f1].map(percent);
         let text =

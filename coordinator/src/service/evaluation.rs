@@ -2,7 +2,7 @@
 
 use crate::machine::{PredictionTotals, WorkerReport};
 use algorithms::evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin};
-use proto::v1::{self, CalibrationPart, ConfusionCell, EvaluationReport, PersonalScores};
+use proto::v1::{self, CalibrationPart, EvaluationReport, PersonalScores};
 
 /// Converts a protobuf report to the state machine's type.
 pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerReport {
@@ -28,11 +28,7 @@ pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerRep
         correct,
         loss_sum,
     });
-    let cell = |ConfusionCell { label, prediction, count }: ConfusionCell| ConfusionCell {
-        label,
-        prediction,
-        count,
-    };
+    let cell = |v1::ConfusionCell { label, prediction, count }| ConfusionCell { label, prediction, count };
     let part = |told: CalibrationPart| ConfidenceBin {
         part: told.part,
         count: told.count,

@@ -137,26 +137,6 @@ pub fn normalisation_tables(normalisation: &Normalisation) -> Vec<[f32; 256]> {
     channels.map(|(mean, std)| std::array::from_fn(|v| (v as f32 / 255.0 - mean) / std)).collect()
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `Augmentation`")]
-pub type Augment = Augmentation;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ImageShape`")]
-pub type Pixels = ImageShape;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ImageTransform`")]
-pub type Pose = ImageTransform;
-
-#[doc(hidden)]
-#[deprecated(note = "use `normalisation_tables`")]
-pub fn tables(normalisation: &Normalisation) -> Vec<[f32; 256]> {
-    normalisation_tables(normalisation)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -500,10 +500,6 @@ fn text_batch(tokens: &Tokens, starts: &[u32], sequence: usize, rows: &[usize]) 
 // Deprecated aliases for names of earlier releases.
 
 #[doc(hidden)]
-#[deprecated(note = "use `InputStore`")]
-pub use self::InputStore as Store;
-
-#[doc(hidden)]
 #[deprecated(note = "use `ClientKeys`")]
 pub type Keys<'a> = ClientKeys<'a>;
 

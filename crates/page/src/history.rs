@@ -111,9 +111,5 @@ fn merged(first: PlotPoint, then: PlotPoint) -> PlotPoint {
 // Deprecated aliases for names of earlier releases.
 
 #[doc(hidden)]
-#[deprecated(note = "use `RunTotals`")]
-pub type Totals = RunTotals;
-
-#[doc(hidden)]
 #[deprecated(note = "use `MetricsHistory`")]
 pub type History = MetricsHistory;

@@ -294,10 +294,6 @@ fn nearest_key(message: &str) -> Option<&str> {
 // Deprecated aliases for names of earlier releases.
 
 #[doc(hidden)]
-#[deprecated(note = "use `PeerWeighting`")]
-pub use self::PeerWeighting as Weighting;
-
-#[doc(hidden)]
 #[deprecated(note = "use `MixingSpec`")]
 pub type Mixing = MixingSpec;
 

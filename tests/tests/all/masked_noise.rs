@@ -19,7 +19,7 @@ use starling_tests::{
 use std::{sync::Arc, time::Duration};
 use training::{
     ClientRound, LocalNoise, LocalResult, NoiseShareEncoder, PrivacyPlan, RoundScale, TrainError, TrainJob,
-    UploadPrivacy, integer_encoding,
+    UploadPrivacy, integers,
 };
 use worker::{ledger::PrivacyLedgers, secure::SecureConfig};
 

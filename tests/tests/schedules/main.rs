@@ -13,8 +13,8 @@ use starling_tests::schedules::{
 /// Number of seeds per profile, spread over the algorithms.
 const SEEDS: u64 = 240;
 
-fn profile(name: &str) -> &'static Profile {
-    Profile::named(name).unwrap_or_else(|| panic!("no profile `{name}`"))
+fn profile(name: &str) -> &'static FaultProfile {
+    FaultProfile::named(name).unwrap_or_else(|| panic!("no profile `{name}`"))
 }
 
 fn run_and_check(schedule: &Schedule) -> ScheduleReport {

@@ -5,8 +5,8 @@ use starling_tests::schedules::malicious_coordinator::{ATTACKS, Attack};
 /// Number of seeds per attack.
 const SEEDS: u64 = 6;
 
-fn trick(name: &str) -> &'static Trick {
-    Trick::named(name).unwrap_or_else(|| panic!("no trick `{name}`"))
+fn trick(name: &str) -> &'static Attack {
+    Attack::named(name).unwrap_or_else(|| panic!("no trick `{name}`"))
 }
 
 #[test]

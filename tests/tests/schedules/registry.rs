@@ -44,7 +44,7 @@ fn equal_seeds_give_equal_bytes_for_every_algorithm() {
 fn faults_leave_no_trace_in_the_model_of_any_algorithm() {
     for rule in RULES {
         for seed in 0..SEEDS / 3 {
-            let full = Profile::named("full").expect("the profile of runs that lose nobody");
+            let full = FaultProfile::named("full").expect("the profile of runs that lose nobody");
             let schedule = full.schedule(rule.name, seed);
             let disturbed = sound(&schedule);
             let calm = sound(&Schedule { faults: FaultRates::CALM, ..schedule });

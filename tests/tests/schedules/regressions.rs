@@ -15,7 +15,7 @@ const REGRESSIONS: &[(&str, &str, &str, u64)] = &[
 #[test]
 fn what_was_mended_stays_mended() {
     for (defect, profile, algorithm, seed) in REGRESSIONS {
-        let profile = Profile::named(profile).expect("the profile exists");
+        let profile = FaultProfile::named(profile).expect("the profile exists");
         let report = run(&profile.schedule(algorithm, *seed)).expect("the schedule is valid");
         assert!(report.violation.is_none(), "again: {defect}\n{}", report.explain());
     }

@@ -162,12 +162,6 @@ impl VectorClient {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `VectorClient`")]
-pub type Vectors = VectorClient;
-
 #[cfg(test)]
 mod tests {
     use super::*;

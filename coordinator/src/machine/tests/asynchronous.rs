@@ -1,7 +1,7 @@
 //! Tests of asynchronous runs, in virtual time.
 
 use crate::machine::{
-    tests::{DIGEST, assigned, settings},
+    tests::{DIGEST, assigned, rules},
     *,
 };
 use algorithms::staleness::StalenessWeight;

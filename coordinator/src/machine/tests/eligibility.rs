@@ -1,7 +1,7 @@
 //! Tests that a worker with an incompatible model or binary declines once instead of in every round.
 
 use crate::machine::{
-    tests::{DIGEST, assigned, settings},
+    tests::{DIGEST, assigned, rules},
     *,
 };
 use proto::v1::DeclineReason;

@@ -1,6 +1,6 @@
 //! Tests of secure rounds in virtual time, with workers that mask, vote and reveal shares like real ones.
 
-use crate::machine::{tests::settings, *};
+use crate::machine::{tests::rules, *};
 use crate::run::masked::tests::{circle, participant, secret};
 use masks::{
     Participant, ShareRequest as Opened, UnmaskingPhase, UploadTrailer, bundle,

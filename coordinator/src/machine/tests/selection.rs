@@ -1,7 +1,7 @@
 //! Tests of best-round selection and early stopping, in virtual time.
 
 use crate::machine::{
-    tests::{DIGEST, assigned, settings},
+    tests::{DIGEST, assigned, rules},
     *,
 };
 use algorithms::evaluation::{BestMetric, EarlyStopping, RoundScore, SelectionCriteria};

@@ -107,9 +107,3 @@ impl<S: Scalar, F: Fn(S, S) -> S + Send + Sync> Algorithm<S> for AdaptiveServer<
         apply(server, mean, [self.server_lr, self.beta1, self.tau], &self.second_moment);
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SecondMomentInit`")]
-pub use self::SecondMomentInit as Form;

@@ -81,7 +81,7 @@ impl From<f32> for KernelArg {
 
 /// Builds a kernel's argument list from values of mixed types.
 macro_rules! args {
-    ($($value:expr),* $(,)?) => { &[$($crate::cuda::lane::KernelArg::from($value)),*] };
+    ($($value:expr),* $(,)?) => { &[$($crate::cuda::stream_lane::KernelArg::from($value)),*] };
 }
 pub(super) use args;
 

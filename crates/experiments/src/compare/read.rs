@@ -3,7 +3,7 @@
 use super::theory::TheoreticalBound;
 use crate::{
     ExperimentError, FailureKind, Notify,
-    by_class::{ClassMetrics, by_class},
+    by_class::{ClassReport, by_class},
     storage,
     trial_files::{TUNED, UNSEEN, UNSEEN_TUNED, is_unfinished},
 };
@@ -43,7 +43,7 @@ pub(super) struct FinishedRun {
     /// Theoretical prediction, for decentralised runs only.
     pub(super) theory: Option<TheoreticalBound>,
     /// Final per-class metrics. Empty if they were not recorded or there are too many classes.
-    pub(super) classes: Vec<ClassMetrics>,
+    pub(super) classes: Vec<ClassReport>,
     /// Final accuracies of fine-tuned and unseen clients, by their key in the summary.
     pub(super) clients: BTreeMap<&'static str, f64>,
 }
@@ -255,9 +255,9 @@ fn summary(folder: &Path) -> Value {
 
 /// Returns the final per-class metrics from a simulation's held-out set, or else from the workers' detailed
 /// evaluations.
-fn classes(folder: &Path, lines: &[training::SimulatedRoundMetrics], names: &[String]) -> Vec<ClassMetrics> {
+fn classes(folder: &Path, lines: &[training::SimulatedRoundMetrics], names: &[String]) -> Vec<ClassReport> {
     let summary = summary(folder);
-    let known: Vec<ClassMetrics> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
+    let known: Vec<ClassReport> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
     if !known.is_empty() {
         return known;
     }

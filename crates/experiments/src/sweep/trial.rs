@@ -3,7 +3,7 @@
 use super::{BlackBoxModel, ProgressFactory, claims::is_claim, clients, peers, plan::Trial};
 use crate::{
     ExperimentError, FailureKind, Notify,
-    by_class::{ClassMetrics, by_class},
+    by_class::{ClassReport, by_class},
     storage,
     trial_files::{POINT, SUMMARY, is_unfinished},
 };
@@ -186,7 +186,7 @@ fn with_coordinator(
 }
 
 /// Returns the final per-class metrics, or nothing if there are too many classes.
-fn classes(outcome: &SimulationOutcome, names: &[String]) -> Vec<ClassMetrics> {
+fn classes(outcome: &SimulationOutcome, names: &[String]) -> Vec<ClassReport> {
     let Some(FinalEvaluation { confusion: Some(confusion), auc, .. }) = &outcome.evaluation else {
         return Vec::new();
     };

@@ -29,9 +29,7 @@ use std::{
     ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},
 };
-use training::{
-    EvaluateJob, EvaluationResult, EvaluationScores, buffers, evaluation_details, measure, personal_model,
-};
+use training::{EvaluateJob, EvaluationResult, EvaluationScores, buffers, details, measure, personal_model};
 
 /// Evaluates models on held-out data.
 #[derive(Debug)]

@@ -5,8 +5,8 @@
 //! schema is byte-identical however the rows are partitioned among sites.
 
 use super::{
-    Column, ColumnKind, Moments, Schema, SchemaConflict, SchemaConflicts, TableSchema, normalise_value,
-    normalise_name,
+    Column, ColumnKind, Moments, Schema, SchemaConflict, SchemaConflicts, TableSchema, normalise_name,
+    normalise_value,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

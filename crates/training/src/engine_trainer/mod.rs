@@ -8,10 +8,11 @@ use super::{
     StepProgress, Train, TrainError, TrainJob, TrainerResources,
     black_box::{EstimatedSteps, check_query_budget, query_with_retries},
     dataset_cache::DatasetCache,
+    details,
     device::TrainerDevice,
     device::scores_on_device,
     dp_sgd::{EngineRecords, run_dp_sgd},
-    evaluation_details, measure,
+    measure,
     memory::{self, Workload, has_dp_sgd},
 };
 use algorithms::{

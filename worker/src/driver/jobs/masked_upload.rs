@@ -20,7 +20,7 @@ use proto::{
 use std::{sync::Arc, thread};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio_util::sync::CancellationToken;
-use training::{RoundScale, TrainError, integer_encoding};
+use training::{RoundScale, TrainError, integers};
 
 impl JobRunner {
     /// Waits until the round's masking group is accepted, then masks the pending update and uploads it.
