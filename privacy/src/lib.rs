@@ -11,7 +11,7 @@
 //! * [`accountants`]: the privacy cost of a ledger.
 //! * [`spec`]: the `[privacy]` section of a run file.
 //! * [`grid`] and [`sampler`]: exact sums and exact noise.
-//! * [`correlated`]: DP-FTRL.
+//! * [`correlated`]: correlated noise for DP-FTRL.
 //! * [`shares`]: noise that clients add jointly.
 //! * [`audit`]: empirical tests of the guarantee.
 

@@ -127,7 +127,7 @@ fn print(
     ))?;
     if journal.resets() > 0 {
         output::line(format!(
-            "it was reset {} times by an operator; without resets, epsilon {}",
+            "resets by an operator: {}; without resets, epsilon {}",
             journal.resets(),
             format_epsilon(ever)
         ))?;

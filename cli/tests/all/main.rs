@@ -36,4 +36,5 @@ mod site_policy;
 mod store;
 mod sweeps;
 mod tables;
+mod version;
 mod warm_start;

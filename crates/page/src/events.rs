@@ -82,7 +82,7 @@ fn round_line(event: &RunEvent) -> String {
         RunEvent::UpdateApplied { round, worker, examples, train_loss, seconds } => {
             let loss = train_loss.map_or_else(String::new, |loss| format!(", loss {loss:.4}"));
             format!(
-                "round {round}: {worker} counted: {}{loss}, {seconds:.1} s",
+                "round {round}: {worker} accepted: {}{loss}, {seconds:.1} s",
                 count(*examples as usize, "example")
             )
         }
@@ -343,8 +343,8 @@ pub(crate) mod tests {
             seconds: 4.06,
         };
         assert_lines(&[
-            (applied(1, Some(0.25)), "round 3: w2 counted: 1 example, loss 0.2500, 4.1 s"),
-            (applied(2, None), "round 3: w2 counted: 2 examples, 4.1 s"),
+            (applied(1, Some(0.25)), "round 3: w2 accepted: 1 example, loss 0.2500, 4.1 s"),
+            (applied(2, None), "round 3: w2 accepted: 2 examples, 4.1 s"),
             (
                 RunEvent::UpdateRejected { round, worker: worker.clone(), reason, detail },
                 "round 3: w2 rejected: not finite (element 7 is NaN)",

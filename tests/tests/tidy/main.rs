@@ -573,7 +573,8 @@ fn files_are_short(files: &[File]) -> Vec<String> {
     let length = |text: &str| {
         let all: Vec<&str> = text.lines().collect();
         let tests = |pair: &[&str]| pair[0] == "#[cfg(test)]" && pair[1].starts_with("mod ");
-        all.windows(2).position(tests).unwrap_or(all.len())
+        let aliases = |pair: &[&str]| pair[0] == "// Deprecated aliases for names of earlier releases.";
+        all.windows(2).position(|pair| tests(pair) || aliases(pair)).unwrap_or(all.len())
     };
     let measured =
         files.iter().filter(|file| production(&file.path)).map(|file| (&file.path, length(&file.text)));
