@@ -71,7 +71,7 @@ impl MetricsSpec {
         NoiseMultiplier::new(total.get() / (1.0 - self.budget_share).sqrt())
     }
 
-    /// Returns the variance of the noise on each sum, in squared quanta.
+    /// Returns the noise variance of each metric sum, in fixed-point units (scaled by `SCALE²`).
     ///
     /// # Errors
     /// Fails if the variance exceeds the sampler's limit.

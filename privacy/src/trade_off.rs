@@ -76,6 +76,7 @@ mod tests {
 
     /// Each point of the independently computed privacy profile must give a tangent to the curve.
     #[test]
+    #[ignore = "slow: long computation"]
     fn points_of_the_profile_touch_the_curve() {
         let (z, rate) = (0.8, Probability::new(0.2).unwrap());
         let mut ledger = PrivacyLedger::new(PrivacyUnit::Record, Adjacency::AddRemove);

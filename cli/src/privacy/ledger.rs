@@ -63,7 +63,7 @@ enum LedgerCommand {
     Reset {
         /// Name of the data set
         dataset: String,
-        /// Why earlier releases no longer count; recorded in the ledger and the audit log
+        /// Reason for resetting the privacy cost; recorded in the ledger and the audit log
         #[arg(long)]
         reason: String,
         #[command(flatten)]

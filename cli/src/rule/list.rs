@@ -39,7 +39,8 @@ struct RunFeature {
     meaning: &'static str,
     /// Run file lines that enable the feature, appended after `[local]`.
     lines: &'static str,
-    /// The JSON name of a broader feature whose incompatibility implies this one.
+    /// JSON name of the parent feature. An algorithm that does not support the parent does not support this
+    /// feature either.
     within: Option<&'static str>,
 }
 

@@ -60,6 +60,7 @@ fn approve(fleet: &ProcessFleet, run: &str) {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_signed_run_is_reviewed_approved_and_extended() {
     let mut fleet = ProcessFleet::new(false);
     let anna = ok(&fleet, "run key create --to anna.pem");

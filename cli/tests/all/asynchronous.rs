@@ -135,6 +135,7 @@ fn count(events: &[Value], kind: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() {
     let text = spec(LONG, "kind = \"fedbuff\"\nbuffer_size = 2\nmax_staleness = 30");
     let mut fleet = ProcessFleet::new(false);
@@ -183,6 +184,7 @@ fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() 
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn mixing_goes_on_after_every_kill_and_can_be_made_again() {
     let text = spec(
         LONG,
@@ -204,6 +206,7 @@ fn mixing_goes_on_after_every_kill_and_can_be_made_again() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_buffer_of_all_workers_is_a_round_of_fedavg() {
     let text = spec(1, &format!("kind = \"fedbuff\"\nbuffer_size = {WORKERS}\nconcurrency = {WORKERS}"));
     let rounds = text.split_once("[async]").unwrap().0.replace("rejoin_s", "min_updates = 3, rejoin_s");

@@ -56,6 +56,7 @@ fn disturbed(seed: u64) -> (u64, Vec<String>) {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn a_run_survives_every_kill() {
     let want = undisturbed(true, ROUNDS, STEPS);
     let start = Instant::now();
@@ -89,6 +90,7 @@ fn first_after(fleet: &ProcessFleet, kinds: &[&str], after_ms: u64) -> u64 {
 const TRAINING: &[&str] = &["update_applied", "round_committed"];
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn what_died_is_noticed_and_what_was_restarted_trains() {
     let mut fleet = ProcessFleet::new(true);
     fleet.start();

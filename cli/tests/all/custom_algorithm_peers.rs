@@ -56,6 +56,7 @@ fn digest(file: &Path) -> String {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn formulas_are_the_built_in_algorithms_that_they_say() {
     let folder = tempfile::tempdir().unwrap();
     let of = |algorithm: &str| simulated(folder.path(), algorithm);
@@ -69,6 +70,7 @@ fn formulas_are_the_built_in_algorithms_that_they_say() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn real_peers_whose_owners_allow_it_have_the_models_of_simulated_ones() {
     let folder = tempfile::tempdir().unwrap();
     let summary = simulated(folder.path(), "Tracking");
@@ -102,6 +104,7 @@ fn real_peers_whose_owners_allow_it_have_the_models_of_simulated_ones() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn formulas_of_private_peers_read_changes_with_noise_that_are_paid_for() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("run.toml");

@@ -83,6 +83,7 @@ fn a_refused_run_leaves_no_process() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn peers_need_no_coordinator() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");

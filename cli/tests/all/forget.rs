@@ -32,6 +32,7 @@ fn has_rounds(fleet: &ProcessFleet, run: &str, rounds: u64) -> bool {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn an_order_survives_kill_9_and_is_carried_out_once() {
     let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();

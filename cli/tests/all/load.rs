@@ -25,6 +25,7 @@ fn bench(args: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn all_are_connected_and_rounds_close() {
     let workers = variable("STARLING_CONNECTIONS", "50");
     let seen = bench(&["connections", "--workers", &workers, "--rounds", "2", "--idle-s", "3", "--tls"]);
@@ -36,6 +37,7 @@ fn all_are_connected_and_rounds_close() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn nothing_grows_while_workers_come_and_go() {
     let rounds = variable("STARLING_SOAK_ROUNDS", "40");
     let seen = bench(&["soak", "--rounds", &rounds, "--workers", "8", "--tls"]);

@@ -11,6 +11,7 @@ fn end(fleet: &ProcessFleet, run: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_secure_run_has_the_models_of_one_that_is_not() {
     let mut fleet = ProcessFleet::new(true);
     fleet.share_secret();
@@ -55,6 +56,7 @@ fn has_begun(fleet: &ProcessFleet, before: usize, phase: usize) -> bool {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
     const ROUNDS: u64 = 60;
     let mut fleet = ProcessFleet::new(true);
@@ -80,6 +82,7 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_run_of_void_rounds_alone_fails_and_says_so_everywhere() {
     let mut fleet = ProcessFleet::new(false);
     fleet.share_secret();

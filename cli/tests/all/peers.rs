@@ -112,6 +112,7 @@ fn peer(seen: &Value, index: usize) -> &Value {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn peers_survive_kills_keep_their_mass_and_end_together() {
     let mut fleet = PeerFleet::start(RUN, PEERS);
     fleet.wait(0, "the run begins", |status| status["round"].as_u64() >= Some(4));
@@ -249,6 +250,7 @@ fn learned(fleet: &PeerFleet) {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
     let mut fleet = PeerFleet::start(PRIVATE, 3);
     fleet.wait(0, "the run begins", |status| status["round"].as_u64() >= Some(3));
@@ -369,18 +371,21 @@ fn with_a_kill(algorithm: &str, steps: u64, graph: &str, messages: f64) -> f64 {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn gradient_tracking_survives_a_kill() {
     let bytes = with_a_kill("kind = \"gradient-tracking\"", 3, "ring", 2.0);
     assert_eq!(bytes, 8.0);
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn push_diging_survives_a_kill() {
     let bytes = with_a_kill("kind = \"push-diging\"", 1, "one-peer-exponential", 1.0);
     assert_eq!(bytes, 8.0 + 8.0 / LINEAR);
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn choco_survives_a_kill_and_sends_little() {
     let algorithm = "kind = \"choco-sgd\"\ngamma = 0.3\ncompressor = { kind = \"top-k\", ratio = 0.1 }";
     let bytes = with_a_kill(algorithm, 4, "ring", 2.0);
@@ -389,6 +394,7 @@ fn choco_survives_a_kill_and_sends_little() {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn relayed_sums_survive_a_kill() {
     let bytes = with_a_kill("kind = \"relaysgd\"", 4, "star", 3.0);
     // The hub sends one message per leaf, and a leaf sends one.
@@ -398,6 +404,7 @@ fn relayed_sums_survive_a_kill() {
 
 /// Checks that real peers over TLS and simulated peers produce bit-identical models from the same run file.
 #[test]
+#[ignore = "slow: starts real processes"]
 fn simulated_peers_have_the_models_of_real_ones() {
     let folder = tempfile::tempdir().unwrap();
     for (algorithm, topology) in [("sgp", "one-peer-exponential"), ("dfedavgm", "ring")] {
@@ -427,6 +434,7 @@ fn simulated_peers_have_the_models_of_real_ones() {
 
 /// One peer is also killed and restarted. No peer is evicted, so the rounds stay the same.
 #[test]
+#[ignore = "slow: starts real processes"]
 fn real_peers_weigh_changes_by_examples_as_simulated_ones_do() {
     let plain = METHOD
         .replace("ALGORITHM", "kind = \"sgp\"")

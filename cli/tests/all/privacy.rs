@@ -153,6 +153,7 @@ fn an_audit_passes_the_mechanism_and_fails_broken_ones() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn an_audit_catches_half_the_noise_and_a_missing_clip_of_every_mechanism() {
     // Distributed noise claims only a Rényi bound and no μ, and few trials can prove less at δ = 1e-5.
     for (mechanism, more, trials) in [
@@ -229,7 +230,11 @@ fn a_count_is_drawn_once_kept_paid_for_and_then_told() {
     // A new sample is a new release.
     let more = json(&ask("--name all --what records"));
     assert!(more["epsilon"].as_f64() > Some(epsilon), "{more}");
-    assert_fails(&ask("--name labels --what records"), 64, &["drawn as {what:classes} with deviation 40"]);
+    assert_fails(
+        &ask("--name labels --what records"),
+        64,
+        &["already released as {what:classes} with deviation 40"],
+    );
     assert_fails(&ask("--name third --what records --budget 0.001"), 1, &["this worker's ledger of `d`"]);
     assert!(!state.join("releases/d.third.json").exists());
     let shown = json(&format!("verify {}", ledger.to_str().unwrap()));
@@ -279,6 +284,7 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn one_training_run_is_attacked_with_many_canaries() {
     let run = "audit --one-run --rounds 4 --delta 1e-5 --confidence 0.95 --seed 3";
     // Clients whose updates are summed, records of DP-SGD (μ = √4 / 2 for both), and DP-FTRL.

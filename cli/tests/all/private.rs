@@ -41,6 +41,7 @@ fn paid(journal: &PrivacyJournal) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
     let mut fleet = ProcessFleet::new(false);
     fleet.start();

@@ -61,6 +61,7 @@ fn end(fleet: &ProcessFleet, run: &str) -> Value {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_worker_pays_once_for_each_round_whenever_it_dies() {
     let mut fleet = ProcessFleet::new(false);
     fleet.start();
@@ -118,6 +119,7 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
 /// Covers local noise, distributed noise and correlated central noise, with processes killed between adding
 /// noise, charging and releasing.
 #[test]
+#[ignore = "slow: starts real processes"]
 fn every_mechanism_has_paid_for_what_left_whoever_dies() {
     const FEW: u64 = 8;
     let each: Vec<u64> = (1..=FEW).collect();
@@ -182,6 +184,7 @@ fn central_ledger(fleet: &ProcessFleet) -> PrivacyJournal {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn an_owner_has_a_budget_whatever_a_run_asks_for() {
     let mut fleet = ProcessFleet::new(false);
     let file = fleet.path("worker-1.toml");

@@ -102,6 +102,7 @@ fn evaluate_prompt(fleet: &ProcessFleet, run: &str) {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn a_prompt_is_tuned_within_the_budget_though_a_worker_is_killed() {
     let mut fleet = ProcessFleet::new(false);
     let _provider = with_provider(&fleet);

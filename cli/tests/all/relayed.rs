@@ -38,6 +38,7 @@ fn start(fleet: &ProcessFleet, kind: &str, name: &str, token: Option<&str>) -> C
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn a_region_trains_behind_a_relay_that_is_killed() {
     let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();

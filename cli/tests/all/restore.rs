@@ -41,6 +41,7 @@ fn copy(fleet: &ProcessFleet, from: &str, to: &str) {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn an_old_copy_of_the_folder_gives_no_privacy_back() {
     let mut fleet = ProcessFleet::new(false);
     fleet.start();

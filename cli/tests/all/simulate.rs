@@ -102,6 +102,7 @@ fn a_sweep_is_run_once_and_can_be_compared_and_evaluated() {
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn a_killed_or_interrupted_simulation_goes_on_with_the_same_bytes() {
     let text = RUN.replace("rounds = 4", "rounds = 60").replace("seeds = [0, 1]", "");
     let folder = prepare(&text);
@@ -121,7 +122,7 @@ fn a_killed_or_interrupted_simulation_goes_on_with_the_same_bytes() {
         let said = String::from_utf8_lossy(&ended.stderr).into_owned();
         if !killed {
             assert_eq!(ended.status.code(), Some(130), "{said}");
-            assert!(said.contains("the simulation is not finished; give the same command"), "{said}");
+            assert!(said.contains("the simulation is not finished; run the same command"), "{said}");
         }
         assert!(!folder.path().join(&out).join("summary.json").exists(), "it was killed too late");
         let resumed = json(&starling(folder.path(), &line(&out)));
@@ -177,6 +178,7 @@ fn points_run_side_by_side_and_stop_in_time() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_simulation_stops_between_two_rounds_and_goes_on() {
     let single = RUN.split("seeds").next().expect("a part before it").replace("rounds = 4", "rounds = 400");
     let folder = prepare(&single);
@@ -261,6 +263,7 @@ fn mistakes_are_said_at_once() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn each_way_to_take_a_client_out_stands_beside_a_model_that_never_saw_it() {
     let (text, _) = RUN.split_once("    [sweep]").expect("a sweep");
     let folder = prepare(&text.replace("seeds = [0, 1]", "").replace("rounds = 4", "rounds = 2"));

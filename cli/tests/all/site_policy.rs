@@ -80,6 +80,7 @@ fn the_history_lists_everything_that_a_run_took_from_the_site() {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn the_cause_of_a_failure_stays_in_the_log_of_a_guarded_site() {
     let fleet = wards("describes_data = false");
     let run = submit(

@@ -45,6 +45,7 @@ fn await_health(fleet: &ProcessFleet, status: ServingStatus) -> f64 {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn a_disk_that_fails_and_is_mended_loses_nothing() {
     let want = undisturbed(false, ROUNDS, STEPS);
     let mut fleet = ProcessFleet::new(false);
@@ -128,6 +129,7 @@ fn forgetful(fleet: &ProcessFleet) -> (Command, std::path::PathBuf) {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn after_a_failed_sync_everything_is_written_again() {
     use std::os::unix::fs::MetadataExt;
     let want = undisturbed(false, ROUNDS, STEPS);

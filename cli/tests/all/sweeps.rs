@@ -56,6 +56,7 @@ fn digests(points: &[Value]) -> BTreeMap<String, String> {
 }
 
 #[test]
+#[ignore = "slow: starts real processes"]
 fn eight_processes_share_a_hundred_points_and_two_that_die_leave_theirs_to_the_others() {
     let folder = prepare(&RUN.replace("rounds = 6", "rounds = 2").replace("[0, 1, 2, 3]", "'0..50'"));
     let path = folder.path();

@@ -170,7 +170,7 @@ impl RunActor {
         self.background.commit(round, job, aggregator);
     }
 
-    /// Returns the record from which a commit starts, updated with the machine's current state.
+    /// Returns a copy of the run record with the state machine's current state, for committing the round.
     fn record_to_close(&self) -> RunRecord {
         let mut record = self.record.clone();
         record.sync_from_machine(&self.machine, true);

@@ -114,7 +114,7 @@ impl PersonalLayers {
     }
 
     /// Expands concatenated shared values to a model-sized vector, with zeros in the personal ranges.
-    pub fn spread<S: Scalar>(&self, parts: &[S]) -> Vec<S> {
+    pub fn expand_shared<S: Scalar>(&self, parts: &[S]) -> Vec<S> {
         let mut vector = vec![S::ZERO; self.length];
         scatter(&self.shared, parts, &mut vector);
         vector
@@ -263,6 +263,12 @@ impl PersonalLayers {
     pub fn blank<S: Scalar>(&self, upload: &mut Vectors<S>) {
         Self::zero_personal::<S>(self, upload);
     }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `expand_shared`")]
+    pub fn spread<S: Scalar>(&self, parts: &[S]) -> Vec<S> {
+        self.expand_shared(parts)
+    }
 }
 
 #[cfg(test)]
@@ -317,7 +323,7 @@ mod tests {
         assert_eq!((delta[4], delta[7]), (3.9, 0.0));
         let shared = own.gather(&delta);
         assert_eq!(shared, delta[4..7]);
-        assert_eq!(own.spread(&shared), delta);
+        assert_eq!(own.expand_shared(&shared), delta);
         let state = Vectors::from([(OWN.to_owned(), parts)]);
         assert_eq!(own.merge(&model, &state).as_slice(), [0.0, 1.0, 2.0, 3.0, 0.1, 0.1, 0.1, 7.0]);
         let mut upload =

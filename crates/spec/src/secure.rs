@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn whoever_submits_for_few_workers_is_told_what_that_means() {
         let note = |rest: &str| read(rest).unwrap().few_workers_warning().unwrap_or_default();
-        assert!(note("[secure]\n[cohort]\nmin_workers=2").starts_with("two workers"));
+        assert!(note("[secure]\n[cohort]\nmin_workers=2").starts_with("with two workers"));
         assert!(note("[secure]\n").starts_with("with three workers"));
         assert_eq!([note(""), note("[secure]\n[cohort]\nmin_workers=4")], [""; 2]);
     }

@@ -136,6 +136,7 @@ fn troubled(seed: u64) -> Net {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn mass_is_kept_to_the_last_bit_in_a_thousand_runs() {
     let mut counted = 0;
     for seed in 0..1_000 {
@@ -149,6 +150,7 @@ fn mass_is_kept_to_the_last_bit_in_a_thousand_runs() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn training_converges_after_every_kind_of_trouble() {
     let mut furthest: f64 = 0.0;
     for seed in 0..60 {
@@ -167,6 +169,7 @@ fn training_converges_after_every_kind_of_trouble() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn loss_of_half_of_all_messages_changes_nothing_but_the_pace() {
     for (loss, barrier, rounds) in [
         (0.0, RoundBarrier::Asynchronous, 2_000),

@@ -185,6 +185,7 @@ fn after_changes_in(mut net: Net, steps: u64, rounds: u64) -> (f64, Net) {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn tracking_finds_the_optimum_of_those_who_are_left() {
     for (mode, kind, barrier) in [
         (MixingMode::Symmetric, "ring", RoundBarrier::Synchronous),

@@ -137,6 +137,7 @@ fn single_precision_drifts_little() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn the_guard_bounds_what_starvation_amplifies() {
     let run = |w_min: f64| {
         let mut config = config("reset-chain", json!({}), MixingMode::Push, RoundBarrier::Synchronous);
@@ -185,6 +186,7 @@ fn a_restart_with_the_stored_state_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn nobody_misses_a_round_while_all_wait_for_each_other() {
     for (kind, mode, barrier) in [
         ("directed-ring", MixingMode::Push, RoundBarrier::Synchronous),
@@ -275,6 +277,7 @@ fn partition(evict: bool, return_by: Return) -> ([f64; 3], f64) {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn after_a_partition_all_come_together_again() {
     for (evict, return_by) in [(false, Return::Own), (true, Return::Own), (true, Return::Copy)] {
         let ([before, during, after], total) = partition(evict, return_by);

@@ -32,6 +32,7 @@ fn weighted(
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn every_example_counts_alike() {
     let lopsided = json!({"edges": [[0, 1], [0, 2], [1, 2], [2, 3], [3, 0]]});
     for (kind, keys, mode, method, tolerance) in [

@@ -118,8 +118,8 @@ fn composition(ledger: &PrivacyLedger, group: u32, lost: f64) -> Result<Composit
     Ok(composition)
 }
 
-/// Returns a moment evaluator for each event along the vertical line through `t`, accurate up to
-/// `oscillation`.
+/// Returns, for each privacy event, an evaluator of its moment-generating function on the line Re(s) = `t`,
+/// accurate for |Im(s)| up to `oscillation`.
 fn verticals(composition: &Composition, t: f64, oscillation: f64) -> Vec<VerticalMoments> {
     composition.points(t, oscillation).iter().map(|points| VerticalMoments::new(points, t)).collect()
 }

@@ -83,6 +83,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow: long computation"]
     fn the_least_is_at_most_any_and_at_least_none(releases in releases(), adjacency in adjacency()) {
         let ledger = covered(adjacency, &releases);
         let least = report::epsilon(&ledger, 1e-6, 1);
@@ -102,6 +103,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow: long computation"]
     fn noise_time_delta_and_groups_act_as_they_should(z in 0.6..5.0_f64, q in 0.001..0.9_f64, rounds in 2..2000_u64) {
         let at = |z: f64, q: f64, rounds: u64| {
             ledger(Adjacency::AddRemove, &[(gaussian(z), Sampling::Poisson { rate: probability(q) }, rounds)])

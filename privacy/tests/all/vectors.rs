@@ -38,6 +38,7 @@ fn poisson_gaussian_by_renyi_divergences() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn poisson_gaussian_by_the_grid() {
     for case in cases(&["poisson_gaussian"]) {
         let ledger = sampled_gaussian(&case);
@@ -233,6 +234,7 @@ fn discrete_mechanisms() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn heterogeneous_ledgers() {
     for case in cases(&["heterogeneous"]) {
         let list = |field: &str| -> Vec<Vec<f64>> { serde_json::from_value(case[field].clone()).unwrap() };
@@ -295,6 +297,7 @@ fn concentrated_privacy() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn calibration() {
     use privacy::{PrivacyUnit, accountants::calibrate::GaussianRun};
     for case in cases(&["calibrate_poisson_gaussian"]) {

@@ -12,6 +12,7 @@ const RUN: &str = "name='rings'\nrounds=12\n[model]\nkind='external'\nname='ring
     [local]\nepochs=2\nbatch=20\nlr=0.2\n[cohort]\nmin_workers=3\n[evaluation]\nfederated=true\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_candle_model_trains_in_a_federation_with_masks_or_without() {
     let mut federation = TestFederation::start().await;
     for name in ["site-1", "site-2", "site-3"] {

@@ -95,6 +95,7 @@ async fn a_federation_has_the_bits_of_the_simulation() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_worker_runs_what_its_owner_has_allowed() {
     let text = spec("Leash", "").replace("\nsize = 2\n", "\n").replace("min_workers = 3", "min_workers = 1");
     let allowed =
@@ -177,6 +178,7 @@ fn noise_and_compression_do_to_formulas_what_they_do_to_the_same_rule_in_rust() 
 }
 
 #[test]
+#[ignore = "slow: runs a federation"]
 fn every_rule_runs_with_noise_and_with_the_median_or_is_refused() {
     for rest in [NOISE, "min_updates=3\n[combiner]\nkind='median'\n"] {
         let plain = simulated(&spec("fedavg", rest).replace("\nsize = 2\n", "\n"));

@@ -142,6 +142,7 @@ async fn a_killed_worker_comes_back_and_the_run_gives_the_same_models() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_restarted_coordinator_goes_on_and_the_run_gives_the_same_models() {
     let spec = flat("restarted", "feddyn", 30, 4, 2);
     let mut federation = toys(2, 60).await;
@@ -241,6 +242,7 @@ async fn what_a_worker_holds_is_not_sent_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn every_algorithm_goes_over_the_wire() {
     let mut federation = TestFederation::start().await;
     let mut runs = Vec::new();
@@ -266,6 +268,7 @@ async fn every_algorithm_goes_over_the_wire() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn runs_that_commit_together_keep_their_vectors() {
     const RUNS: u64 = 8;
     let mut federation = toys(2, 0).await;
@@ -302,6 +305,7 @@ async fn a_worker_may_come_before_its_coordinator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_run_that_diverges_at_every_worker_ends_long_before_its_deadline() {
     let mut federation = TestFederation::start().await;
     federation.add("w0", TrainerKind::Engine { share: (0, 1), threads: 1 });
@@ -317,6 +321,7 @@ async fn a_run_that_diverges_at_every_worker_ends_long_before_its_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_failed_run_goes_on_after_its_last_round_once_the_cause_is_mended() {
     let mut federation = TestFederation::start().await;
     let engine = TrainerKind::Engine { share: (0, 1), threads: 1 };

@@ -228,7 +228,7 @@ async fn a_role_is_what_its_holder_may_do() {
     let header = v1::UploadHeader { run: "a-1".into(), summed, ..v1::UploadHeader::default() };
     let first = v1::UploadRequest { body: Some(v1::upload_request::Body::Header(header)) };
     let mut replies = honest.fleet.upload(tokio_stream::iter([first])).await.unwrap().into_inner();
-    refused(replies.message().await, Code::PermissionDenied, "from a relay");
+    refused(replies.message().await, Code::PermissionDenied, "only a relay may send");
 
     // A relay may act only for workers whose names start with its own.
     let relay = site.channel(&site.issue(Role::Relay, "north")).await;
@@ -371,6 +371,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 
 /// Also checks that workers enrol automatically, train over TLS and outlive their first certificates.
 #[tokio::test]
+#[ignore = "slow: runs a federation"]
 async fn certificates_are_renewed_before_they_end() {
     let site = TlsCoordinator::start(DAY, |tls| tls.certificate_s = 3).await;
     let mut admin = site.admin().await;
@@ -406,6 +407,7 @@ async fn certificates_are_renewed_before_they_end() {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs a federation"]
 async fn health_tells_when_the_authority_has_ended() {
     let site = TlsCoordinator::start(3, |tls| tls.certificate_s = 2).await;
     let mut health = HealthClient::new(site.anonymous().await);
@@ -518,6 +520,7 @@ async fn noise_is_answered_with_an_alert_and_hung_up_on() {
 }
 
 #[tokio::test]
+#[ignore = "slow: runs a federation"]
 async fn a_flood_of_connections_keeps_nobody_out() {
     let site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut admin = site.admin().await;

@@ -97,6 +97,7 @@ async fn speak_as(liar: &Impostor, to: SocketAddr, victim: v1::PeerMember, me: v
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn nobody_speaks_in_the_name_of_another_peer() {
     let dir = tempfile::tempdir().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();

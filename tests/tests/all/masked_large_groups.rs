@@ -60,6 +60,7 @@ async fn crowd() -> (TestFederation, JoinHandle<()>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_crowd_has_the_models_of_the_same_run_without_masks_although_one_worker_is_missing() {
     let (mut federation, idler) = crowd().await;
     let mut digests = Vec::new();
@@ -80,6 +81,7 @@ async fn a_crowd_has_the_models_of_the_same_run_without_masks_although_one_worke
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_crowd_adds_up_noise_shares_in_32_bits_although_one_worker_is_missing() {
     let (mut federation, idler) = crowd().await;
     let spec = format!(

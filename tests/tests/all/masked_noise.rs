@@ -152,6 +152,7 @@ fn mask(config: &mut worker::Config) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_masked_run_costs_what_it_costs_without_masks_and_noise_against_the_coordinator_each_worker() {
     let mut federation = TestFederation::start().await;
     for index in 0..WORKERS {

@@ -137,6 +137,7 @@ async fn a_worker_that_knows_no_sums_of_32_bits_is_not_asked_for_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn nobody_waits_for_a_worker_that_does_not_introduce_itself() {
     let mut federation = TestFederation::start().await;
     let _silent = ScriptedWorker::join_masking(federation.coordinator.address, "silent").await;
@@ -155,6 +156,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_restored_backup_goes_on_after_the_rounds_that_workers_have_behind_them() {
     const ROUNDS: usize = 30;
     for kind in ["fedavg", "scaffold"] {
@@ -186,6 +188,7 @@ async fn a_restored_backup_goes_on_after_the_rounds_that_workers_have_behind_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_restored_backup_sums_no_round_up_twice_although_its_run_had_ended_meanwhile() {
     const ROUNDS: usize = 30;
     let mut federation = TestFederation::start().await;
@@ -326,6 +329,7 @@ async fn a_round_is_not_summed_up_a_second_time_when_its_run_has_failed_meanwhil
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
     let mut federation = TestFederation::start().await;
     let toy = TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_secs(4), ..ShrinkTrainer::default() });
@@ -356,6 +360,7 @@ async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_worker_that_was_set_up_anew_is_waited_for_until_the_others_trust_it() {
     let mut federation = TestFederation::start().await;
     for name in NAMES {

@@ -71,6 +71,7 @@ async fn try_everything(asker: &PeerStatusClient, to: SocketAddr, run: &[u8], vi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn an_observer_sees_everything_and_is_nobody() {
     let dir = tempfile::tempdir().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();

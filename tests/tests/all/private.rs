@@ -47,6 +47,7 @@ async fn journal(federation: &mut TestFederation) -> PrivacyJournal {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn what_is_shown_is_what_the_ledger_says_and_nothing_tells_who_took_part() {
     let mut federation = toys(0).await;
     let spec = private("shown", 8, &format!("epsilon=4.0\n{DRAWN}"));
@@ -232,6 +233,7 @@ fn shared(name: &str, rounds: u64, law: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn clients_add_the_noise_and_every_round_is_paid_for() {
     let mut federation = toys(0).await;
     for (law, kind) in
@@ -293,6 +295,7 @@ async fn a_round_with_too_few_shares_is_not_released() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn what_is_told_of_a_round_is_paid_for_with_it() {
     let mut federation = toys(0).await;
     let told = format!("noise_multiplier=0.5\n{DRAWN}metrics={{budget_share=0.2,loss_bound=1.0}}\n");

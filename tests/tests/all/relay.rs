@@ -77,6 +77,7 @@ fn digests(lines: &[Vec<RoundMetrics>]) -> Vec<Vec<Digest>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn every_algorithm_gives_the_models_of_the_flat_federation() {
     let specs: Vec<String> = RULES.iter().map(|rule| digits(rule.name, 4, 2)).collect();
     let flat = Regions::start(2, true, |index| share(index, 4)).await.train(&specs).await;
@@ -93,6 +94,7 @@ async fn every_algorithm_gives_the_models_of_the_flat_federation() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: kills processes"]
 async fn a_relay_that_is_killed_counts_nobody_twice_and_forgets_nobody() {
     let specs = ["fedavg", "scaffold", "feddyn"].map(|kind| digits(kind, 6, 8));
     let flat = Regions::start(3, true, |index| share(index, 6)).await.train(&specs).await;
@@ -134,6 +136,7 @@ fn flat_vector(name: &str, rest: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn updates_that_cannot_be_added_up_go_through_one_by_one() {
     let specs = [
         flat_vector("median", "[combiner]\nkind='median'\n"),

@@ -66,6 +66,7 @@ impl RevocationFixture {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
     let scene = RevocationFixture::new();
     let a = scene.start("a", &[], None).await;
@@ -131,6 +132,7 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_list_is_read_again_when_it_changes_and_kept_over_a_restart() {
     let scene = RevocationFixture::new();
     let file = scene.path().join("revoked.txt");

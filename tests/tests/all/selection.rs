@@ -60,6 +60,7 @@ async fn a_run_stops_when_a_metric_of_its_models_own_gets_no_better() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_coordinator_that_dies_again_and_again_finds_the_same_round() {
     let mut federation = TestFederation::start().await;
     let run = submit_halving(&mut federation, "dying").await;

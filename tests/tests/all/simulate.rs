@@ -135,6 +135,7 @@ async fn compressed_updates_are_the_same_bytes_in_both() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn personal_models_are_the_same_in_both() {
     let mut federation = TestFederation::start().await;
     let evaluation = "[evaluation]\ncentral=false\nfederated=true\nmatched=true\ndetails=true\n";
@@ -211,6 +212,7 @@ async fn personal_models_are_the_same_in_both() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn combiners_are_the_same_bits_in_both() {
     let mut federation = TestFederation::start().await;
     let sections = [

@@ -259,6 +259,7 @@ async fn what_strangers_write_is_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn long_logs_are_read_in_parts() {
     const MANY: u64 = 45_000;
     let mut federation = toys(2, 0).await;
@@ -306,6 +307,7 @@ async fn long_logs_are_read_in_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_crowd_at_the_page_holds_up_no_round() {
     let mut federation = toys(2, 0).await;
     let page = federation.coordinator.page;

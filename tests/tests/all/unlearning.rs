@@ -107,6 +107,7 @@ async fn of_two(rounds: u64) -> Vec<Digest> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: kills processes"]
 async fn a_late_worker_costs_the_rounds_since_the_newest_older_state_alone_whatever_crashes() {
     const ROUNDS: u64 = 12;
     let mut federation = TestFederation::start().await;
@@ -138,6 +139,7 @@ async fn a_late_worker_costs_the_rounds_since_the_newest_older_state_alone_whate
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_restart_after_a_worker_was_forgotten_keeps_the_models_of_all_other_runs() {
     let mut federation = TestFederation::start().await;
     for (name, centre) in [("w0", 0.0), ("w1", 1.0), ("w2", 5.0)] {

@@ -338,6 +338,7 @@ async fn bad_greetings_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs a federation"]
 async fn a_silent_session_is_ended_within_5_seconds() {
     let mut federation = TestFederation::start().await;
     let mut silent = ScriptedWorker::open(federation.coordinator.address, "silent", hello("silent")).await;

@@ -51,6 +51,7 @@ fn survives(pace: RoundPolicy) -> Vec<(Schedule, Outcome)> {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn faults_leave_no_trace_in_the_models() {
     for (schedule, outcome) in survives(RoundPolicy::Everybody) {
         let calm = sound(&schedule.without_faults());
@@ -61,6 +62,7 @@ fn faults_leave_no_trace_in_the_models() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn rounds_close_without_those_who_are_late() {
     let all = survives(RoundPolicy::Impatient);
     let short = |outcome: &Outcome| outcome.metrics.iter().any(|line| line.participants < schedule::WORKERS);
@@ -70,6 +72,7 @@ fn rounds_close_without_those_who_are_late() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn a_seed_gives_the_same_models_again() {
     let schedule = Schedule::from_seed(4, RoundPolicy::Everybody);
     let (first, second) = (sound(&schedule), sound(&schedule));

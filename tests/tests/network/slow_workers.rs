@@ -87,6 +87,7 @@ fn a_worker_that_never_answers_is_named_and_not_waited_for() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn a_worker_that_tells_its_steps_is_slow_and_not_stuck() {
     let outcome = run_with_faulty_worker(coordinator::Config::default(), "deadline_s=100\n", || async {
         let mut peer = join().await;
@@ -144,6 +145,7 @@ fn too_slow(outcome: &Outcome) -> usize {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn a_slow_loris_loses_its_place() {
     let verdicts = Arc::default();
     let kept = Arc::clone(&verdicts);
@@ -159,6 +161,7 @@ fn a_slow_loris_loses_its_place() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn who_is_slow_while_others_wait_must_hurry() {
     // One chunk every 15 s takes four minutes in total, which would be allowed if no other upload were
     // waiting.

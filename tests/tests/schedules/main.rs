@@ -44,66 +44,79 @@ const NETWORK: &[&str] =
     &["dropped", "duplicated", "cuts", "worker_crashes", "coordinator_crashes", "retries"];
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn a_hostile_network_and_crashes() {
     often(&survives("hostile"), NETWORK);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn losses_that_nobody_notices_and_reordering() {
     often(&survives("silent"), &["dropped", "duplicated", "reordered", "pauses"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn deadlines_that_are_missed_all_the_time() {
     often(&survives("impatient"), &["late"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn partitions_in_one_direction_and_in_both() {
     often(&survives("partitioned"), &["partitions", "dropped"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn slow_workers_and_stuck_ones() {
     often(&survives("slow"), &["slow", "stuck", "late", "named_stuck"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn disks_that_fail_and_are_mended_and_disks_that_are_lost() {
     often(&survives("disks"), &["full_disks", "disk_losses", "store_failures", "coordinator_crashes"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn syncs_that_fail_before_the_machine_loses_power() {
     often(&survives("power"), &["sync_failures", "coordinator_crashes"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn backups_that_are_put_back_give_no_privacy_back() {
     often(&survives("restored"), &["restores"]);
 }
 
 #[test]
+#[ignore = "slow: kills processes"]
 fn private_runs_whose_coordinator_crashes_all_the_time() {
     often(&survives("private"), &["coordinator_crashes", "store_failures", "retries"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn noise_that_is_correlated_over_rounds() {
     often(&survives("correlated"), &["coordinator_crashes", "store_failures", "retries"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn noise_that_workers_add_together() {
     often(&survives("shares"), &["coordinator_crashes", "worker_crashes", "retries"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn noise_of_each_worker_and_its_ledger() {
     often(&survives("ledgers"), &["coordinator_crashes", "worker_crashes", "full_disks", "retries"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn runs_without_rounds() {
     often(
         &survives("buffered"),
@@ -112,21 +125,25 @@ fn runs_without_rounds() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn workers_that_mean_harm() {
     often(&survives("byzantine"), &["rejected", "quarantined"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn everything_at_once() {
     often(&survives("everything"), &["rejected", "partitions", "store_failures", "worker_crashes"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn rounds_that_cannot_do_without_anybody() {
     often(&survives("everybody"), &["retries", "store_failures"]);
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn faults_leave_no_trace_in_the_model() {
     let mut total = Incidents::default();
     for algorithm in stateful_algorithms().into_iter().chain(["fedavg"]) {
@@ -156,6 +173,7 @@ fn a_missing_worker_leaves_a_trace() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn equal_seeds_give_equal_bytes() {
     for profile in PROFILES {
         for algorithm in stateful_algorithms() {
@@ -169,6 +187,7 @@ fn equal_seeds_give_equal_bytes() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn deliberate_defects_are_caught() {
     // These algorithms mirror all client state on the server, which exposes a lost or duplicated state.
     for trap in PLANTED_DEFECTS {

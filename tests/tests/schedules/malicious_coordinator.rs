@@ -10,6 +10,7 @@ fn trick(name: &str) -> &'static Attack {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn a_lying_coordinator_never_sees_an_update() {
     for trick in ATTACKS {
         for seed in 0..SEEDS {

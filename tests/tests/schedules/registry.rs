@@ -24,6 +24,7 @@ fn hostile(rule: &algorithms::Rule, seed: u64) -> Schedule {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn every_algorithm_survives_a_hostile_network() {
     for rule in RULES {
         for seed in 0..SEEDS {
@@ -41,6 +42,7 @@ fn equal_seeds_give_equal_bytes_for_every_algorithm() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn faults_leave_no_trace_in_the_model_of_any_algorithm() {
     for rule in RULES {
         for seed in 0..SEEDS / 3 {

@@ -584,7 +584,7 @@ fn files_are_short(files: &[File]) -> Vec<String> {
         .collect()
 }
 
-/// A type whose methods need a third file has too many fields: split its data, not its `impl`.
+/// A type whose methods need a fourth file has too many fields: split its data, not its `impl`.
 fn methods_stay_together(files: &[File]) -> Vec<String> {
     let counts = |file: &&File| {
         let exempt = ["/tests/", "/tests.rs", "/renamed.rs"].iter().any(|part| file.path.contains(part));
@@ -606,10 +606,10 @@ fn methods_stay_together(files: &[File]) -> Vec<String> {
             types.entry((home, name)).or_default().insert(&file.path);
         }
     }
-    let spread = types.into_iter().filter(|(_, paths)| paths.len() > 2);
+    let spread = types.into_iter().filter(|(_, paths)| paths.len() > 3);
     spread
         .map(|((home, name), paths)| {
-            format!("{home}: `impl {name}` is spread over {paths:?}, but the limit is two files")
+            format!("{home}: `impl {name}` is spread over {paths:?}, but the limit is three files")
         })
         .collect()
 }

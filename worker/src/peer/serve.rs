@@ -99,8 +99,12 @@ impl PeerService {
         if run == self.shared.run {
             return Ok(());
         }
-        self.shared.refusals.log(&who.name, "it has another run file; all peers of a run need the same");
-        Err(Status::failed_precondition("this peer has another run file; all peers of a run need the same"))
+        self.shared
+            .refusals
+            .log(&who.name, "it has another run file; start all peers with the same run file");
+        Err(Status::failed_precondition(
+            "this peer has another run file; start all peers with the same run file",
+        ))
     }
 
     fn allowed<T>(&self, request: &Request<T>, roles: &[Role]) -> Result<(), Status> {

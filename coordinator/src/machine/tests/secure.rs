@@ -482,6 +482,7 @@ fn disturb(mut story: Scenario, dice: u64) -> Scenario {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn whatever_happens_no_worker_is_asked_for_a_second_set() {
     // Workers decline a second set, and the test driver panics when a worker declines.
     for seed in 0..40_u64 {

@@ -103,8 +103,8 @@ impl UploadCodec {
             let residual = residual.map(|residual| own.gather(residual));
             let feedback = ErrorFeedback { given_back, residual: residual.as_deref() };
             let sent = self.send(compressor, &own.gather(x), feedback, seed)?;
-            let decoded = own.spread(&sent.decoded);
-            let residual = sent.residual.map(|lost| own.spread(&lost));
+            let decoded = own.expand_shared(&sent.decoded);
+            let residual = sent.residual.map(|lost| own.expand_shared(&lost));
             return Ok(EncodedVector { decoded, residual, ..sent });
         }
         self.send(compressor, x, ErrorFeedback { given_back, residual }, seed)
@@ -157,9 +157,9 @@ impl UploadCodec {
             };
             let decoded = match (compressor, own) {
                 (Compressor::None {}, None) => part.to_vec(),
-                (Compressor::None {}, Some(own)) => own.spread(part),
+                (Compressor::None {}, Some(own)) => own.expand_shared(part),
                 (_, None) => read(part)?,
-                (_, Some(own)) => own.spread(&read(part)?),
+                (_, Some(own)) => own.expand_shared(&read(part)?),
             };
             // Most uploads have one vector, which this avoids copying.
             if values.is_empty() { values = decoded } else { values.extend_from_slice(&decoded) }

@@ -186,8 +186,8 @@ impl AlgorithmProgram {
         read.filter(|name| *name != MODEL).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Returns the names that exist on both sides. For each, the server's vector is the mean of the clients'
-    /// vectors.
+    /// Returns the names of state vectors that both the server and the clients store. The server's copy is
+    /// the mean of the clients' copies.
     pub fn mirrored(&self) -> Vec<&str> {
         self.server().into_iter().filter(|name| self.finish.keep.contains_key(*name)).collect()
     }

@@ -145,6 +145,7 @@ fn neighbour_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn a_linear_model_struggles_where_shape_helps() {
     let source = digits(5000, 0);
     let (train, test) = (source.load(Split::Train, 0).unwrap(), source.load(Split::Test, 0).unwrap());

@@ -287,7 +287,7 @@ impl LstmTrace {
 impl Operation for Lstm {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [x, input_weight, input_bias, state_weight, state_bias] = inputs else {
-            bail!("lstm: five operands")
+            bail!("lstm: expected five inputs")
         };
         let sizes = LstmDims::new(x, input_weight, state_weight)?;
         if [input_bias, state_bias].iter().any(|bias| bias.len() != 4 * sizes.hidden) {
@@ -302,7 +302,7 @@ impl Operation for Lstm {
     }
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
-        let [x, input_weight, bias, state_weight, _] = inputs else { bail!("lstm: five operands") };
+        let [x, input_weight, bias, state_weight, _] = inputs else { bail!("lstm: expected five inputs") };
         let Some(mut trace) = self.0.take() else { bail!("lstm: backward without forward") };
         let db = Tensor::new(trace.backward(state_weight.values(), gradient.values()), bias.shape());
         let (of_input, of_state) = trace.weight_gradients();

@@ -25,7 +25,7 @@ impl PerExampleGradients {
         Self { values: PooledBuffer::zeros(examples * length), length }
     }
 
-    /// The examples' vectors.
+    /// Iterates mutably over the gradient of each example.
     pub(super) fn each(&mut self) -> impl Iterator<Item = &mut [f32]> {
         self.values.chunks_exact_mut(self.length)
     }

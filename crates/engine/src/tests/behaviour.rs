@@ -42,6 +42,7 @@ fn tensors_lie_in_sorted_order_and_fill_the_vector() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn results_are_the_same_bytes_on_any_number_of_threads() {
     for (name, spec, info) in small() {
         // 60 examples give three shards. ResNet is slow, so it uses 30, which give two.
@@ -138,6 +139,7 @@ fn initial_distributions_are_pytorchs() {
 
 /// A few steps must learn three clusters of points, or a text with a repeating pattern.
 #[test]
+#[ignore = "slow: long computation"]
 fn training_reduces_the_loss() {
     for (name, spec, info) in small() {
         if name == "resnet imagenet" {

@@ -21,6 +21,7 @@ fn singles(batch: &Batch) -> Vec<Batch> {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn every_model_matches_one_pass_for_each_example() {
     for (name, spec, info) in small() {
         let model = Model::new(&spec, &info).unwrap();

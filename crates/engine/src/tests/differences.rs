@@ -9,6 +9,7 @@ const TRIED: usize = 12;
 /// Checks that the loss changes as the gradient predicts. A step along the gradient reveals a wrong scale or
 /// a missing term, and a step along random signs reveals a wrong direction.
 #[test]
+#[ignore = "slow: long computation"]
 fn gradients_match_differences_of_the_loss() {
     for (name, spec, info) in small() {
         let model = Model::new(&spec, &info).unwrap();

@@ -134,6 +134,6 @@ mod tests {
         assert_eq!(fs::read_to_string(&file).unwrap(), text);
         assert_eq!(load(&file, &ReleaseQuery::Records, deviation).unwrap(), Some(drawn));
         let other = load(&file, &ReleaseQuery::Classes, deviation).unwrap_err().to_string();
-        assert!(other.contains("drawn as {what:records} with deviation 20"), "{other}");
+        assert!(other.contains("already released as {what:records} with deviation 20"), "{other}");
     }
 }

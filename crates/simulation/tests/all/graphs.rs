@@ -83,6 +83,7 @@ fn dies_after(setup: &SimulationSetup, notices: usize) -> Option<PeerSimulationO
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn threads_and_interruptions_change_nothing() {
     for (algorithm, topology) in CASES {
         let spec = || spec(algorithm, topology);

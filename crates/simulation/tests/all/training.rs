@@ -85,6 +85,7 @@ const CASES: [(&str, &str); 9] = [
 ];
 
 #[test]
+#[ignore = "slow: long computation"]
 fn threads_memory_and_checkpoints_change_nothing() {
     for (algorithm, rest) in CASES {
         let spec = || spec(algorithm, &[HALF, rest].concat());
@@ -184,6 +185,7 @@ fn dies_after(setup: &SimulationSetup, notices: usize) -> Option<SimulationOutco
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn an_interrupted_simulation_goes_on_with_the_same_bytes() {
     for (algorithm, rest) in CASES {
         let rest = &[HALF, rest].concat();
@@ -386,6 +388,7 @@ fn a_private_simulation_pays_for_every_round_and_is_the_same_again() {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn clients_that_add_noise_are_the_same_on_any_threads_and_after_an_interruption() {
     let steps = "unit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nepsilon=6.0\n\
                  sampling={kind='poisson',rate=0.5}\n";

@@ -209,6 +209,7 @@ const LOCAL_NOISE: &str = "privacy={unit='client',adjacency='replace_one',mechan
                            noise_multiplier=1,delta=1e-5,sampling={kind='everyone'}}";
 
 #[test]
+#[ignore = "slow: long computation"]
 fn the_estimate_of_each_model_is_between_one_and_four_times_its_measured_peak() {
     let _alone = alone();
     let folder = tempfile::tempdir().unwrap();

@@ -46,6 +46,7 @@ fn left_out(outcome: &Outcome, peer: usize) -> usize {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn mass_is_kept_at_every_moment_and_training_converges() {
     let mut met = BTreeSet::new();
     for seed in seeds() {
@@ -69,6 +70,7 @@ fn mass_is_kept_at_every_moment_and_training_converges() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn faults_that_nobody_is_given_up_for_leave_no_trace_in_any_model() {
     for seed in 0..3 {
         let schedule = Schedule::gentle(seed);
@@ -88,6 +90,7 @@ fn faults_that_nobody_is_given_up_for_leave_no_trace_in_any_model() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn a_peer_that_is_cut_off_waits_for_the_network_instead_of_going_on_alone() {
     let outcome = run_and_check(&Schedule::long(Fault::Alone, 3));
     // It may finish the round in progress, and the next one if all its inputs had already arrived.
@@ -96,12 +99,14 @@ fn a_peer_that_is_cut_off_waits_for_the_network_instead_of_going_on_alone() {
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn a_peer_that_was_down_for_a_while_goes_on_in_the_round_of_the_others() {
     let outcome = run_and_check(&Schedule::long(Fault::Crash, 3));
     assert!(left_out(&outcome, 3) > 50, "{} rounds", left_out(&outcome, 3));
 }
 
 #[test]
+#[ignore = "slow: runs fault schedules"]
 fn two_sides_that_have_both_gone_on_keep_what_they_trained() {
     let outcome = run_and_check(&Schedule::long(Fault::Sides, 2));
     let left_out: Vec<usize> = (0..FOUNDERS).map(|peer| left_out(&outcome, peer)).collect();

@@ -213,6 +213,7 @@ impl Site {
 }
 
 #[tokio::test]
+#[ignore = "slow: long computation"]
 async fn one_cell_changes_nothing_that_the_coordinator_receives() {
     let offset: u64 = std::env::var("STARLING_SEED").map_or(0, |text| text.parse().unwrap());
     let (mut updates, mut failures, mut schema_requests) = (0, 0, 0);

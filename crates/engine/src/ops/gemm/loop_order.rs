@@ -110,7 +110,8 @@ struct PanelView<'a> {
 }
 
 impl BlockedProduct<'_> {
-    /// Loops over row tiles and then panels. The depth must fit in one pass.
+    /// Multiplies with row tiles as the outer loop and column panels as the inner loop. `k` must be small
+    /// enough to pack B at once.
     fn rows_first(&mut self, k: usize) {
         let Self { kernel, n, .. } = *self;
         let mut packed = PooledBuffer::uninitialised(packed_length(kernel, k, n));

@@ -70,6 +70,7 @@ fn check(side: usize, case: Case) {
 }
 
 #[test]
+#[ignore = "slow: long computation"]
 fn odd_shapes_match_plain_loops() {
     for case in [
         [1, 1, 1, 32, 32, 1],

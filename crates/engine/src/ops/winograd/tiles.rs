@@ -33,7 +33,8 @@ impl TransformedTiles {
         Self { values: PooledBuffer::uninitialised(panels * POINTS * stride), width, stride }
     }
 
-    /// Returns the offset of the matrix for a panel and point.
+    /// Returns the offset in `values` of the matrix for column panel `panel` and Winograd tile position
+    /// `point`.
     pub(super) fn at(&self, panel: usize, point: usize) -> usize {
         (panel * POINTS + point) * self.stride
     }

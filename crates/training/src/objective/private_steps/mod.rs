@@ -12,8 +12,8 @@ use privacy::sampler::NoiseKey;
 use rand_chacha::rand_core::Rng;
 use std::{cell::Cell, collections::BTreeSet};
 
-/// Maximum relative error of a clipped gradient's norm. [`RecordBound`] is below the accounted norm by this
-/// margin.
+/// Bound on the relative rounding error of a clipped gradient's norm. Gradients are clipped this much below
+/// the norm that the accountant assumes.
 const ROUNDING: f64 = 1.0 / 1_048_576.0;
 /// Random streams of a step's key. They reveal nothing about streams 0 and 1, which the noise and the record
 /// sampling use.
