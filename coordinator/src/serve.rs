@@ -163,6 +163,27 @@ fn serve_as(
     Box::pin(serve_until(config, host, listener, options, shutdown))
 }
 
+/// Records the start in the audit log, and warns if the data directory was restored from a backup.
+fn audit_start(store: &Store) -> Result<(), ServeError> {
+    store.access().note(
+        AuditNote::by_coordinator(AuditAction::Started, proto::build_info::version()),
+        Clock::unix_ms(),
+    )?;
+    if let Some(at) = take_backup_time(store)? {
+        let made = page::table::instant(at / 1000);
+        tracing::warn!(
+            made,
+            "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
+             the privacy ledgers are too low by those releases"
+        );
+        store.access().note(
+            AuditNote::by_coordinator(AuditAction::Restored, format!("backup of {made}")),
+            Clock::unix_ms(),
+        )?;
+    }
+    Ok(())
+}
+
 async fn serve_until(
     config: Config,
     host: Arc<dyn ModelHost>,
@@ -190,22 +211,7 @@ async fn serve_until(
     let mut access = AccessControl::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
     access.is_relay = above.is_some();
     let access = Arc::new(access);
-    store.access().note(
-        AuditNote::by_coordinator(AuditAction::Started, proto::build_info::version()),
-        Clock::unix_ms(),
-    )?;
-    if let Some(at) = take_backup_time(&store)? {
-        let made = page::table::instant(at / 1000);
-        tracing::warn!(
-            made,
-            "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
-             the privacy ledgers are too low by those releases"
-        );
-        store.access().note(
-            AuditNote::by_coordinator(AuditAction::Restored, format!("backup of {made}")),
-            Clock::unix_ms(),
-        )?;
-    }
+    audit_start(&store)?;
     let parts = RunContext {
         store: Arc::clone(&store),
         fleet,

@@ -206,7 +206,7 @@ impl RoundMachine {
                 self.unmasking().answered(&worker, round, answer, &mut out);
             }
             Event::Objects { worker, round, detail } => {
-                self.handle_objection(&worker, round, detail, &mut out)
+                self.handle_objection(&worker, round, detail, &mut out);
             }
             Event::Ahead { worker, last } => {
                 if self.unmasking().note_ahead(&worker, last) {
@@ -509,7 +509,7 @@ impl RoundMachine {
         match end {
             RunOutcome::Failed(_) => self.abandon_round(AbandonReason::Failed, out),
             RunOutcome::Exhausted(_) | RunOutcome::Stopped(_) => {
-                self.abandon_round(AbandonReason::Finished, out)
+                self.abandon_round(AbandonReason::Finished, out);
             }
             RunOutcome::Finished | RunOutcome::Cancelled => {}
         }

@@ -74,10 +74,10 @@ impl UpstreamLink {
         loop {
             match told.message().await {
                 Ok(Some(answer)) if is_serving(&answer) => {
-                    self.health.report_healthy(HealthComponent::Upstream)
+                    self.health.report_healthy(HealthComponent::Upstream);
                 }
                 Ok(Some(_)) => {
-                    self.health.report_failure(HealthComponent::Upstream, "the coordinator is not serving")
+                    self.health.report_failure(HealthComponent::Upstream, "the coordinator is not serving");
                 }
                 Ok(None) => return "it has stopped".to_owned(),
                 Err(status) => return status.message().to_owned(),

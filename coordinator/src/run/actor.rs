@@ -186,7 +186,7 @@ impl RunActor {
                 let _ = reply.send(self.machine.offer_sum(workers.iter().map(String::as_str), round));
             }
             ActorCommand::Begin { worker, model, reply } => {
-                self.accept_initial_model(worker, *model, reply).await
+                self.accept_initial_model(worker, *model, reply).await;
             }
             ActorCommand::Refuse { event, reply } => {
                 let actions = self.decide(event);

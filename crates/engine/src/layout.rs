@@ -131,7 +131,7 @@ impl ParameterLayout {
             match entry.init {
                 Initialiser::Constant(value) => values.fill(value),
                 Initialiser::Uniform(bound) => {
-                    values.iter_mut().for_each(|v| *v = bound * symmetric(&mut stream))
+                    values.fill_with(|| bound * symmetric(&mut stream));
                 }
                 Initialiser::Normal(deviation) => values.chunks_mut(2).for_each(|pair| {
                     let (a, b) = normal_pair(&mut stream);

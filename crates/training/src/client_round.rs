@@ -148,7 +148,7 @@ impl ClientRound<'_> {
 #[deprecated(note = "use `ReportedMetadata`")]
 pub type ReportedFacts = ReportedMetadata;
 
-impl<'a> UploadPrivacy<'a> {
+impl UploadPrivacy<'_> {
     #[doc(hidden)]
     #[deprecated(note = "use `is_non_private`")]
     pub fn promises_nothing(&self) -> bool {

@@ -227,14 +227,15 @@ fn tests_do_not_count_as_production_lines() {
 }
 
 #[test]
-fn methods_of_one_type_stand_in_at_most_two_files() {
-    let two = [
+fn methods_of_one_type_span_at_most_three_files() {
+    let three = [
         ("cli/src/a/mod.rs", "pub(crate) struct A<T>(T);\nimpl<T> A<T> {}"),
         ("cli/src/a/b.rs", "impl A<u8> {}"),
+        ("cli/src/a/f.rs", "impl A<u32> {}"),
     ];
     let is_caught = |more: &[(&str, &str)]| {
         let file = |(path, text): &(&str, &str)| File { path: (*path).into(), text: (*text).into() };
-        !methods_stay_together(&two.iter().chain(more).map(file).collect::<Vec<_>>()).is_empty()
+        !methods_stay_together(&three.iter().chain(more).map(file).collect::<Vec<_>>()).is_empty()
     };
     let bad: &[&[(&str, &str)]] = &[
         &[("cli/src/a/c.rs", "impl A<u16> {}")],
@@ -245,6 +246,7 @@ fn methods_of_one_type_stand_in_at_most_two_files() {
             ("tests/src/a.rs", "enum A {}\nimpl A {}"),
             ("tests/src/b.rs", "impl A {}"),
             ("tests/src/c.rs", "impl A {}"),
+            ("tests/src/d.rs", "impl A {}"),
         ],
     ];
     let good: &[&[(&str, &str)]] = &[

@@ -90,10 +90,10 @@ impl CoordinatorLink {
         match (token.timer, &mut self.state) {
             (TimerKind::Retry, LinkState::Disconnected) => self.connect(now, out),
             (TimerKind::Deadline, LinkState::Connecting) => {
-                self.lost(&timeout_message("connection", CONNECT_TIMEOUT), now, out)
+                self.lost(&timeout_message("connection", CONNECT_TIMEOUT), now, out);
             }
             (TimerKind::Deadline, LinkState::Greeting) => {
-                self.lost(&timeout_message("answer to the greeting", HELLO_TIMEOUT), now, out)
+                self.lost(&timeout_message("answer to the greeting", HELLO_TIMEOUT), now, out);
             }
             (TimerKind::Heartbeat, LinkState::Connected { sequence, heartbeat, .. }) => {
                 out.push(SessionAction::Send(OutgoingMessage::Heartbeat { sequence: *sequence }));
@@ -150,7 +150,7 @@ impl CoordinatorLink {
         match self.state {
             LinkState::Disconnected | LinkState::Stopped => return,
             LinkState::Connected { since, .. } if now.saturating_sub(since) >= STABLE_SESSION => {
-                self.attempt = 0
+                self.attempt = 0;
             }
             _ => {}
         }

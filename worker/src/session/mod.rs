@@ -240,10 +240,10 @@ impl Session {
             CoordinatorCommand::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
             CoordinatorCommand::Open(opening) => self.scheduler.open(*opening, out),
             CoordinatorCommand::Closed { run, round, included } => {
-                self.scheduler.closed(run, round, included, out)
+                self.scheduler.closed(run, round, included, out);
             }
             CoordinatorCommand::Abandon { run, round, reason } => {
-                self.scheduler.abandon(&run, round, reason, out)
+                self.scheduler.abandon(&run, round, reason, out);
             }
             CoordinatorCommand::Notice(text) => {
                 out.push(SessionAction::Log(LogLevel::Warn, format!("notice from the coordinator: {text}")));

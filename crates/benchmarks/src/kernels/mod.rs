@@ -147,7 +147,7 @@ fn on_cpu(
         parts().map(|part| [vec![0.0; part], random_values(part, 0)]).collect();
     let call = || {
         pool.install(|| {
-            kernels.par_iter_mut().for_each(|kernel| black_box(kernel).call(ThreadLimit(threads)))
+            kernels.par_iter_mut().for_each(|kernel| black_box(kernel).call(ThreadLimit(threads)));
         });
         Ok(())
     };

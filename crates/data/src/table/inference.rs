@@ -123,14 +123,14 @@ impl ParsedTable {
             };
             match found? {
                 InferenceResult::Kept(kind, meaning) if index == at => {
-                    label = Some(TypedColumn { at, kind, meaning })
+                    label = Some(TypedColumn { at, kind, meaning });
                 }
                 InferenceResult::Kept(InferredType::Empty, _) if self.names()[index].is_empty() => {}
                 InferenceResult::Kept(..) if self.names()[index].is_empty() => {
-                    left_out.push((name, "row names"))
+                    left_out.push((name, "row names"));
                 }
                 InferenceResult::Kept(kind, meaning) => {
-                    columns.push(TypedColumn { at: index, kind, meaning })
+                    columns.push(TypedColumn { at: index, kind, meaning });
                 }
                 InferenceResult::Out(why) => left_out.push((name, why)),
             }

@@ -29,7 +29,7 @@ pub(super) fn run(
             board.resume(rounds, how.quiet);
         }
         PeerSimulationEvent::Round(line) => {
-            board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() })
+            board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() });
         }
     };
     let done = peers::run_keeping_state(setup, &mut watch);

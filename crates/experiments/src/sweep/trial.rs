@@ -284,7 +284,7 @@ fn train_with_progress(
             }
         }
         SimulationEvent::Round(line) => {
-            board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() })
+            board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() });
         }
     };
     let beside = point.beside.clone().map(ServerProcess::new);

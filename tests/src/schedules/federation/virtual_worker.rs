@@ -265,7 +265,7 @@ impl VirtualWorker {
             (JobStep::Begin, JobSpec::Train(order)) => self.assigned(world, coordinator, id, &order),
             (JobStep::Working(until), JobSpec::Train(order)) => self.work_on(world, id, order.round, until),
             (JobStep::Trained | JobStep::Scored, _) if !connected => {
-                self.later(world, id, step, POLL_INTERVAL)
+                self.later(world, id, step, POLL_INTERVAL);
             }
             (JobStep::Trained, JobSpec::Train(order)) => self.trained(world, coordinator, id, &order),
             (JobStep::Pay | JobStep::Paid, JobSpec::Train(order)) => {
@@ -314,7 +314,7 @@ impl VirtualWorker {
             AssignmentAction::Train => self.begin_training(world, id),
             AssignmentAction::Counted => self.end(world, id),
             AssignmentAction::Lost { .. } if world.has(Mutation::TrainOnLostState) => {
-                self.begin_training(world, id)
+                self.begin_training(world, id);
             }
             AssignmentAction::Lost { ours } => {
                 let detail = format!("{} has round {ours:?}, counted was {:?}", self.name, order.committed);

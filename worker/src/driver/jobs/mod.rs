@@ -149,7 +149,7 @@ impl JobRunner {
                 JobSpec::Evaluate(evaluation) => self.evaluate_or_report(&evaluation, &cancel).await,
                 JobSpec::Open(opening) => self.open_or_decline(&opening, &cancel).await,
                 JobSpec::Settle { run, round, included } => {
-                    self.trainer.on_round_committed(run, round, included).await
+                    self.trainer.on_round_committed(run, round, included).await;
                 }
                 JobSpec::Release { run } => {
                     self.cache.forget(&run);
@@ -392,7 +392,7 @@ impl JobRunner {
         let seconds = began.elapsed().as_secs_f64();
         match verdict {
             Ok(UploadOutcome::Counted { again }) => {
-                tracing::info!(%run, round, mb, seconds, again, "uploaded")
+                tracing::info!(%run, round, mb, seconds, again, "uploaded");
             }
             Ok(UploadOutcome::Rejected { reason, detail }) => {
                 let reason_text = reason.label();
