@@ -14,16 +14,16 @@
 //!
 //! The machine keeps three invariants:
 //!
-//! * An update is aggregated at most once. A repeated upload from a `AcceptedUpdate` member gets the reply
-//!   `duplicate`.
+//! * An update is aggregated at most once. A repeated upload from a member whose update was accepted gets
+//!   the reply `duplicate`.
 //! * Workers receive `RoundClosed`, and advance their client state, only after the commit is durable.
 //! * Every phase either has a timer that ends it, or has published a `Waiting` event that says what it waits
 //!   for.
 //!
 //! `lifecycle` and `after_commit` hold the phase transitions. The state is split into independent parts: the workers
-//! (`roster`), the open round (`open_round`), evaluations (`evaluation`), asynchronous tasks (`pace`,
-//! `tasks`), and the requests before the first round (`model`, `census`). `attempts` and `secure` borrow some
-//! of them to request updates and to unmask sums.
+//! (`roster`), the open round (`open_round`), evaluations (`evaluation`), asynchronous tasks (`schedule`,
+//! `tasks`), and the requests before the first round (`initial_model`, `schema_negotiation`). `attempts` and
+//! `secure` borrow some of them to request updates and to unmask sums.
 
 mod after_commit;
 mod attempts;

@@ -57,6 +57,28 @@ pub use table::{
 pub mod resident {
     pub use crate::augment::{Augmentation, ImageShape, ImageTransform, normalisation_tables};
     pub use crate::dataset::{DatasetParts, InputStore, KeyColumn, Tokens};
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `Augmentation`")]
+    pub type Augment = Augmentation;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `ImageShape`")]
+    pub type Pixels = ImageShape;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `ImageTransform`")]
+    pub type Pose = ImageTransform;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `InputStore`")]
+    pub type Store = InputStore;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `normalisation_tables`")]
+    pub fn tables(normalisation: &crate::Normalisation) -> Vec<[f32; 256]> {
+        normalisation_tables(normalisation)
+    }
 }
 
 /// The training or test part of a data set.

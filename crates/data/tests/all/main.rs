@@ -9,6 +9,7 @@ mod layouts;
 mod numeric_csv;
 mod parquet;
 mod partition;
+mod released_names;
 mod saved_images;
 mod sources;
 mod tables;
