@@ -199,7 +199,7 @@ impl PayloadSink {
     }
 }
 
-/// A payload that is being received into a file. Its chunks get the same checks as in an [`ChunkAssembler`].
+/// A payload that is being received into a file. Its chunks get the same checks as in a [`ChunkAssembler`].
 #[derive(Debug)]
 pub(crate) struct SpillFile {
     file: Arc<File>,

@@ -41,7 +41,7 @@ use tower::ServiceExt;
 const CONNECTIONS: usize = 64;
 /// Timeout for the TLS handshake and for reading the request headers.
 const REQUEST: Duration = Duration::from_secs(5);
-/// Default timeout for producing a response. A [`AccessPolicy`] can override it.
+/// Default timeout for producing a response. An [`AccessPolicy`] can override it.
 const ANSWER: Duration = Duration::from_secs(10);
 /// Extra time allowed for sending the request and reading the response.
 const TRANSFER: Duration = Duration::from_secs(20);
