@@ -191,6 +191,7 @@ pub(crate) fn detail(
         cohort: members(machine, progress).collect(),
         rejections: counts.collect(),
         approvals: Vec::new(),
+        alerts: Vec::new(),
     }
 }
 
@@ -306,6 +307,7 @@ pub(crate) fn log_event(run: &str, event: &RunEvent) {
         | RunEvent::MasksAwaited { .. }
         | RunEvent::RoundVoid { .. }
         | RunEvent::MetricMissing { .. }
+        | RunEvent::Alert { .. }
         | RunEvent::Quarantined { .. }
         | RunEvent::Exhausted { .. }
         | RunEvent::Failed { .. } => tracing::warn!(run, facts, "{line}"),

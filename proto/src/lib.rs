@@ -4,6 +4,7 @@
 //! Input from the network is validated once, in this crate. It becomes either a domain value or an error that
 //! names the problem.
 
+pub mod alert;
 pub mod approval;
 pub mod build_info;
 pub mod chunk;

@@ -115,6 +115,7 @@ impl RunActor {
             number: self.record.number,
             commands: self.background.commands(),
             summary: self.display.subscribe(),
+            alerts: self.display.subscribe_to_alerts(),
             log: self.log.subscribe(),
         }
     }

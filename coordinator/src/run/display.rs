@@ -9,7 +9,7 @@ use crate::{
 };
 use proto::{
     event::RunEvent,
-    v1::{Progress, RunDetail, RunSummary},
+    v1::{Progress, RunAlert, RunDetail, RunSummary},
 };
 use std::collections::BTreeMap;
 use tokio::sync::watch;
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub(super) struct RunDisplay {
     summary: watch::Sender<RunSummary>,
+    alerts: watch::Sender<Vec<RunAlert>>,
     /// Each worker's latest progress report, formatted for display.
     progress: BTreeMap<String, String>,
     /// Connected workers that cannot take part, and why.
@@ -56,6 +57,7 @@ impl RunDisplay {
         let summary = watch::Sender::new(status::summary(record, machine, &unfit));
         Self {
             summary,
+            alerts: watch::Sender::default(),
             progress: BTreeMap::new(),
             unfit,
             rejections: BTreeMap::new(),
@@ -74,6 +76,11 @@ impl RunDisplay {
     /// Subscribes to changes of the summary.
     pub(super) fn subscribe(&self) -> watch::Receiver<RunSummary> {
         self.summary.subscribe()
+    }
+
+    /// Subscribes to changes of the alerts.
+    pub(super) fn subscribe_to_alerts(&self) -> watch::Receiver<Vec<RunAlert>> {
+        self.alerts.subscribe()
     }
 
     /// Recomputes the summary, and notifies subscribers if it has changed.
@@ -149,6 +156,7 @@ impl RunDisplay {
         });
         let mut detail =
             status::detail(self.summary(), record, machine, &metrics, &self.progress, &self.rejections);
+        detail.alerts.clone_from(&self.alerts.borrow());
         if hidden {
             detail.cohort.clear();
         }

@@ -65,7 +65,7 @@ use proto::{
     model::InitialModelData,
     secure::{RING, width_of},
     spec::{RunSpec, SpecError},
-    v1::{Chunk, Introduction, OfferAnswer, Progress, RunDetail, RunSignature, RunSummary},
+    v1::{Chunk, Introduction, OfferAnswer, Progress, RunAlert, RunDetail, RunSignature, RunSummary},
 };
 use resume::ResumeError;
 use secure::CurrentMaskingGroup;
@@ -442,6 +442,7 @@ pub(crate) struct RunHandle {
     pub(crate) number: u64,
     commands: mpsc::Sender<ActorCommand>,
     pub(crate) summary: watch::Receiver<RunSummary>,
+    pub(crate) alerts: watch::Receiver<Vec<RunAlert>>,
     /// The sequence number after the newest event, and whether the run has ended.
     pub(crate) log: watch::Receiver<(u64, bool)>,
 }

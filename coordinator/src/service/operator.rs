@@ -94,8 +94,14 @@ impl Operator for CoordinatorService {
     }
 
     async fn list_runs(&self, _: Request<v1::ListRunsRequest>) -> Result<Response<v1::RunList>, Status> {
-        let runs = self.fleet().runs().iter().map(|run| run.summary.borrow().clone()).collect();
-        Ok(Response::new(v1::RunList { runs }))
+        let handles = self.fleet().runs();
+        let runs = handles.iter().map(|run| run.summary.borrow().clone()).collect();
+        let alerts = handles
+            .iter()
+            .map(|run| (run.shared.id.clone(), v1::RunAlerts { alerts: run.alerts.borrow().clone() }))
+            .filter(|(_, of_run)| !of_run.alerts.is_empty())
+            .collect();
+        Ok(Response::new(v1::RunList { runs, alerts }))
     }
 
     async fn show_run(&self, request: Request<v1::RunRequest>) -> Result<Response<v1::RunDetail>, Status> {

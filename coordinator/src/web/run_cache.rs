@@ -42,6 +42,7 @@ impl CachedRun {
         }
         let mut run = RunView::clone(&self.run);
         run.summary = handle.summary.borrow().clone();
+        run.alerts.clone_from(&handle.alerts.borrow());
         run.events = next;
         run.broken = handle.shared.broken_transfers();
         if let Some(RoundStatus { cohort, rejections, commit_seconds, void_rounds }) =

@@ -96,6 +96,7 @@ pub fn detail_json(detail: &RunDetail) -> Value {
         .iter()
         .map(|site| json!({"worker": site.worker, "state": site.state().label(), "detail": site.detail}))
         .collect();
+    all["alerts"] = json!(detail.alerts);
     all
 }
 
@@ -265,7 +266,7 @@ mod tests {
             metrics: vec![],
             cohort: vec![member],
             rejections: vec![reason],
-            approvals: vec![],
+            ..RunDetail::default()
         };
         let text = detail_text(&detail);
         for want in ["a-1", "running", "2 of 9", "w1", "late", "3/9 steps", "not finite"] {

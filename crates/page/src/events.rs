@@ -19,6 +19,7 @@ pub fn line(event: &RunEvent) -> String {
             "{worker} quarantined after {rejections} rejected updates in a row; `starling worker release \
              {worker}` readmits it"
         ),
+        RunEvent::Alert { alert } => alert.message(),
         RunEvent::Paused {} => "paused".into(),
         RunEvent::Resumed { round } => format!("round {round}: resumed"),
         RunEvent::RoundMetrics { metrics } => metrics_line(metrics),

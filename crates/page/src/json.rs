@@ -14,7 +14,7 @@ pub fn runs(part: &ListPage<RunView>) -> Value {
 /// Returns a run in the format of `starling run list --json`, with extra fields.
 ///
 /// They are `last` (the latest metrics), `bytes_down`, `bytes_up` and `rejected` (totals over all rounds),
-/// `cohort` (counts by state), `rejections`, `privacy` and `events`.
+/// `cohort` (counts by state), `rejections`, `privacy`, `events` and `alerts`.
 pub fn run(run: &RunView) -> Value {
     let mut all = run_json(&run.summary);
     all["last"] = json!(run.last);
@@ -26,6 +26,7 @@ pub fn run(run: &RunView) -> Value {
         run.rejections.iter().map(|(reason, count)| json!({"reason": reason, "count": count})).collect();
     all["privacy"] = json!(run.privacy);
     all["events"] = run.events.into();
+    all["alerts"] = json!(run.alerts);
     all
 }
 

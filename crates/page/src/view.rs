@@ -6,7 +6,7 @@ use identity::Identity;
 use privacy::{Adjacency, PrivacyUnit};
 use proto::{
     event::RoundMetrics,
-    v1::{CohortMember, RunSummary, WorkerSummary},
+    v1::{CohortMember, RunAlert, RunSummary, WorkerSummary},
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -145,6 +145,8 @@ pub struct RunView {
     /// Number of void rounds, which left the model unchanged, since the coordinator started. `None` without
     /// secure aggregation.
     pub void_rounds: Option<u64>,
+    /// Current conditions that an operator should know about.
+    pub alerts: Vec<RunAlert>,
 }
 
 /// Counts of interrupted transfers since the coordinator started.

@@ -4,7 +4,7 @@ mod best;
 
 pub use best::BestRound;
 
-use crate::digest::Digest;
+use crate::{digest::Digest, v1::RunAlert};
 pub use algorithms::evaluation::ClientSpread;
 use algorithms::evaluation::{CalibrationEstimate, ConfusionMatrix};
 use serde::{Deserialize, Serialize};
@@ -299,6 +299,12 @@ pub enum RunEvent {
         worker: String,
         /// Number of this run's vectors that were deleted.
         deleted: usize,
+    },
+    /// A condition arose that an operator should know about.
+    Alert {
+        /// The condition and its remedy.
+        #[serde(flatten)]
+        alert: RunAlert,
     },
 }
 
