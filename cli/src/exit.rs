@@ -21,6 +21,19 @@ Exit codes:
    77  permission denied: the certificate is missing, expired or revoked, or has the wrong role
   130  interrupted";
 
+/// Environment variable that names a file which also receives the error message of a failed command.
+const ERROR_FILE: &str = "STARLING_ERROR_FILE";
+
+/// Writes an error message to the file that [`ERROR_FILE`] names, if it is set.
+///
+/// The Python package reads the reason for a failure there, so that standard error can stay on the terminal.
+pub(crate) fn write_error_file(message: &str) {
+    if let Some(path) = std::env::var_os(ERROR_FILE) {
+        // The message is also on standard error, so nothing is lost if the file cannot be written.
+        let _ = std::fs::write(path, message);
+    }
+}
+
 /// The exit code of a failed command. Values follow sysexits.h where it defines one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FailureCode {
@@ -81,6 +94,7 @@ impl CommandError {
             use std::io::Write;
             // A closed stderr must not turn a clear exit code into a panic.
             let _ = writeln!(std::io::stderr().lock(), "error: {}", self.message);
+            write_error_file(&self.message);
         }
         self.code.into()
     }

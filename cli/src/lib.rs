@@ -115,6 +115,9 @@ pub fn main() -> ExitCode {
             let code = if error.use_stderr() { FailureCode::Usage.into() } else { ExitCode::SUCCESS };
             // If the usage cannot be printed, there is no other way to report the error.
             let _ = error.print();
+            if error.use_stderr() {
+                exit::write_error_file(error.to_string().trim_start_matches("error: "));
+            }
             return code;
         }
     };

@@ -5,8 +5,9 @@ PyTorch, wrap your module in `starling.torch.Torch`. For any other framework, su
 does not import PyTorch.
 """
 
+from starling.errors import ExitError, StarlingError
 from starling.launcher import simulate, work
 from starling.model import Failure, Model, Tensor, Unsupported
 from starling.results import plot
 
-__all__ = ["Failure", "Model", "Tensor", "Unsupported", "plot", "simulate", "work"]
+__all__ = ["ExitError", "Failure", "Model", "StarlingError", "Tensor", "Unsupported", "plot", "simulate", "work"]

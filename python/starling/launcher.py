@@ -16,42 +16,49 @@ import socket
 import subprocess
 import sys
 import sysconfig
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from types import FrameType, TracebackType
-from typing import Any
+from typing import IO, Any
 
+from starling.errors import ErrorLog, ExitError, summarise
 from starling.model import Model
-from starling.results import Round, read_rounds
+from starling.results import MetricsFollower, OnRound, Round, RoundCallbacks, read_rounds
+from starling.settings import RunSettings, run_file
 from starling.wire import Connection, Responder
 
 SOCKET = "STARLING_MODEL_SOCKET"
+# Names a file to which the binary also writes its error message. Its standard error stays connected to the terminal.
+ERROR_FILE = "STARLING_ERROR_FILE"
 # The default output directory of `starling simulate`.
 DEFAULT_OUT = "starling-simulation"
 # Seconds that the binary gets to disconnect from the coordinator before it is terminated.
 EXIT_TIMEOUT = 15
+# Seconds between two checks for new rounds of a simulation with a built-in model.
+POLL_INTERVAL = 0.1
 
 
 class BinaryProcess:
     """A context manager for the connection to the `starling` binary, which it starts if necessary.
 
-    If the `with` block ends normally, it waits for the binary and exits the script if the binary failed. If the block
+    If the `with` block ends normally, it waits for the binary and raises `ExitError` if the binary failed. If the block
     raises an exception, it closes the connection, which makes the binary shut down cleanly.
     """
 
-    _child: subprocess.Popen[bytes] | None
+    _child: _Child | None
 
     def __init__(self, command: Sequence[str], flags: Mapping[str, Any], *, quiet: bool = False) -> None:
         if not hasattr(socket, "recv_fds"):
             raise OSError("a worker with a custom model needs Unix sockets; on Windows, use WSL 2")
-        self._name, self._child = command[0], None
+        self._child = None
         if os.environ.pop(SOCKET, None) == "stdin":
             self.connection = Connection(_take_stdin())
         else:
             ours, theirs = socket.socketpair()
             with theirs:
-                self._child = _start([*command, *_arguments(flags)], theirs, quiet)
+                self._child = _Child([*command, *to_arguments(flags)], theirs, quiet)
             self.connection = Connection(ours)
 
     @property
@@ -66,9 +73,12 @@ class BinaryProcess:
         self.connection.close()
         if self._child is None:
             return
-        code = self._child.wait() if kind is None else _wait_or_terminate(self._child)
         if kind is None:
-            _expect_success(self._name, code)
+            self._child.expect_success()
+            return
+        self._child.wait_or_terminate()
+        if isinstance(error, ExitError):  # Python does not print it, and it belongs after the binary's last output.
+            print(error, file=sys.stderr)
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
@@ -107,25 +117,26 @@ def work(model: Model, *, command: Sequence[str] = ("starling", "worker"), **fla
     Raises:
         FileNotFoundError: If the `starling` binary is not installed.
         OSError: If the platform has no Unix sockets.
-        SystemExit: If the binary fails, or three consecutive rounds fail before their first step.
+        ExitError: If the binary fails, or three consecutive rounds fail before their first step.
 
     Example:
         >>> import starling
         >>> starling.work(model, name="site-3", coordinator="https://fl.example.org:7077")  # doctest: +SKIP
     """
     try:
-        _serve_model(model, command, flags)
+        _serve_model(model, command, flags, ErrorLog())
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
 
 
 def simulate(
     model: Model | None,
-    run: str | os.PathLike[str],
+    run: RunSettings,
     *,
     clients: int | None = None,
     out: str | os.PathLike[str] | None = None,
     quiet: bool = False,
+    on_round: OnRound = None,
     **flags: Any,
 ) -> list[Round]:
     """Trains with simulated clients on this machine, like `starling simulate RUN --clients N`.
@@ -136,10 +147,13 @@ def simulate(
 
     Args:
         model: The model to train, or `None` if the run file specifies a built-in model.
-        run: The path of the run file.
+        run: The path of the run file, or a dictionary with the same structure.
         clients: The number of simulated clients. `None` uses the command's default.
         out: The output directory. The default is `starling-simulation`.
         quiet: Whether to print only errors.
+        on_round: A function, or a list of functions, to call with each dictionary of the result as soon as its round is
+            complete. A resumed or finished simulation also reports its earlier rounds. An exception in a callback stops
+            the simulation.
         **flags: Other flags of `starling simulate`, converted as in `work`. For example, `set=["local.lr=0.1"]`.
 
     Returns:
@@ -149,33 +163,60 @@ def simulate(
 
     Raises:
         FileNotFoundError: If the `starling` binary is not installed.
-        SystemExit: If the simulation fails.
+        ExitError: If the simulation fails.
+        ValueError: If `on_round` is given for a sweep.
 
     Example:
         >>> import starling
         >>> history = starling.simulate(model, "run.toml", clients=10, out="baseline")  # doctest: +SKIP
         >>> accuracy = history[-1]["accuracy"]  # doctest: +SKIP
     """
-    command, named = ["starling", "simulate", os.fspath(run)], {"clients": clients, "out": out, **flags}
-    if model is not None:
-        _serve_model(model, command, named, quiet=quiet)
-    else:
-        _expect_success(command[0], _run([*command, *_arguments(named)], quiet))
-    return read_rounds(DEFAULT_OUT if out is None else out)
+    callbacks, folder = RoundCallbacks(on_round), DEFAULT_OUT if out is None else out
+    with run_file(run) as file, closing(MetricsFollower(folder, callbacks)) as follower:
+        command = ["starling", "simulate", file, *to_arguments({"clients": clients, "out": out, **flags})]
+        if callbacks:
+            _refuse_sweep(command)
+        try:
+            if model is not None:
+                _serve_model(model, command, {}, ErrorLog(defer=SOCKET not in os.environ), quiet, follower.poll)
+            else:
+                _run(command, quiet, follower.poll)
+        except ExitError:
+            follower.poll()  # Rounds may have been completed just before the failure or the time limit.
+            raise
+        follower.finish()
+    return read_rounds(folder)
 
 
-def _run(command: Sequence[str], quiet: bool) -> int:
-    """Runs the binary without a model connection, and returns its exit code."""
-    binary, child = _find_binary(command[0]), None
+def _refuse_sweep(command: Sequence[str]) -> None:
+    """Raises `ValueError` if a simulation has several trials. The simulation itself reports invalid settings."""
+    listing = [find_binary(command[0]), *(part for part in command[1:] if part != "--json"), "--list", "--json"]
+    trials = subprocess.run(listing, stdin=subprocess.DEVNULL, capture_output=True).stdout.splitlines()
+    if len(trials) > 1:
+        raise ValueError(
+            f"`on_round` follows one simulation, but these settings are a sweep of {len(trials)} trials; "
+            "call `simulate` once for each trial, or leave out `on_round`"
+        )
+
+
+def _run(command: Sequence[str], quiet: bool, poll: Callable[[], None]) -> None:
+    """Runs the binary without a model connection, and calls `poll` at short intervals while it runs."""
+    child = None
     try:
         # An interrupt inside `Popen` would leave a child process that is never waited for.
         with _on_ctrl_c(lambda: None):
-            child = subprocess.Popen([binary, *command[1:]], stdout=subprocess.DEVNULL if quiet else None)
-        return child.wait()
-    except KeyboardInterrupt:
+            child = _Child(command, None, quiet)
+        while child.process.returncode is None:
+            with suppress(subprocess.TimeoutExpired):
+                child.process.wait(POLL_INTERVAL)
+            poll()
+    except BaseException as error:
         if child is not None:
-            _wait_or_terminate(child)  # The child also received Ctrl-C, and exits after its round.
+            if not isinstance(error, KeyboardInterrupt):  # The child receives Ctrl-C from the terminal.
+                child.process.terminate()
+            child.wait_or_terminate()  # It exits after its round.
         raise
+    child.expect_success()
 
 
 @contextmanager
@@ -202,9 +243,24 @@ def _on_ctrl_c(act: Callable[[], None]) -> Iterator[None]:
         raise KeyboardInterrupt
 
 
-def _serve_model(model: Model, command: Sequence[str], flags: Mapping[str, Any], *, quiet: bool = False) -> None:
-    with closing(model), BinaryProcess(command, flags, quiet=quiet) as binary, binary.interruptible():
-        Responder(model, binary.connection, is_child=binary.is_parent).serve()
+def _serve_model(
+    model: Model,
+    command: Sequence[str],
+    flags: Mapping[str, Any],
+    errors: ErrorLog,
+    quiet: bool = False,
+    poll: Callable[[], None] = lambda: None,
+) -> None:
+    try:
+        with closing(model), BinaryProcess(command, flags, quiet=quiet) as binary, binary.interruptible():
+            Responder(model, binary.connection, is_child=binary.is_parent, errors=errors, between_runs=poll).serve()
+    except ExitError as error:
+        if error.__cause__ is None and errors.last is not None:
+            # The binary learns only the type of the model's exception, because the message may quote private data.
+            raise ExitError(f"{error}; the model raised {summarise(errors.last)}", error.exit_code) from errors.last
+        raise
+    finally:
+        errors.flush()
 
 
 def inherited_connection() -> Connection | None:
@@ -223,7 +279,7 @@ def _take_stdin() -> socket.socket:
     return end
 
 
-def _find_binary(name: str) -> str:
+def find_binary(name: str) -> str:
     """Finds the binary, preferring the one installed with this package to a possibly older one on `PATH`."""
     installed = [sysconfig.get_path("scripts")]
     if site.ENABLE_USER_SITE:  # Many notebooks lack the directory of `pip install --user` on `PATH`.
@@ -234,28 +290,46 @@ def _find_binary(name: str) -> str:
     return binary
 
 
-def _start(command: Sequence[str], connection: socket.socket, quiet: bool) -> subprocess.Popen[bytes]:
-    # In a new session the binary does not receive Ctrl-C. Python receives it and closes the connection.
-    environment = {**os.environ, SOCKET: "stdin"}
-    return subprocess.Popen(
-        [_find_binary(command[0]), *command[1:]],
-        stdin=connection.fileno(),
-        stdout=subprocess.DEVNULL if quiet else None,
-        env=environment,
-        start_new_session=True,
-    )
+class _Child:
+    """A running binary, and the anonymous file that receives its error message."""
+
+    def __init__(self, command: Sequence[str], connection: socket.socket | None, quiet: bool) -> None:
+        self._name, binary = command[0], find_binary(command[0])
+        self._error_file: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
+        descriptor = self._error_file.fileno()
+        environment = {**os.environ, ERROR_FILE: f"/dev/fd/{descriptor}"}
+        self.process = subprocess.Popen(
+            [binary, *command[1:]],
+            stdin=None if connection is None else connection.fileno(),
+            stdout=subprocess.DEVNULL if quiet else None,
+            env=environment if connection is None else {**environment, SOCKET: "stdin"},
+            pass_fds=[descriptor],
+            # In a new session the binary does not receive Ctrl-C. Python receives it and closes the connection.
+            start_new_session=connection is not None,
+        )
+
+    def expect_success(self) -> None:
+        """Waits for the binary, and raises if it failed, so that a script does not continue with an untrained model."""
+        with self._error_file as file:
+            code = self.process.wait()
+            if code:
+                ending = f"`{self._name}` {describe_exit(code)}"
+                print(ending, file=sys.stderr)
+                file.seek(0)
+                raise ExitError(file.read().decode(errors="replace").strip() or ending, shell_exit_code(code))
+
+    def wait_or_terminate(self) -> None:
+        """Waits for a binary that was asked to exit, and terminates it after `EXIT_TIMEOUT` or another Ctrl-C."""
+        self._error_file.close()
+        try:
+            self.process.wait(EXIT_TIMEOUT)
+        except (subprocess.TimeoutExpired, KeyboardInterrupt):
+            self.process.terminate()
+            self.process.wait()
 
 
-def _wait_or_terminate(child: subprocess.Popen[bytes]) -> int:
-    """Waits for a binary that was asked to exit, and terminates it after `EXIT_TIMEOUT` or another Ctrl-C."""
-    try:
-        return child.wait(EXIT_TIMEOUT)
-    except (subprocess.TimeoutExpired, KeyboardInterrupt):
-        child.terminate()
-        return child.wait()
-
-
-def _arguments(flags: Mapping[str, Any]) -> Iterator[str]:
+def to_arguments(flags: Mapping[str, Any]) -> Iterator[str]:
+    """Converts keyword arguments to command-line flags, as `work` describes."""
     for key, value in flags.items():
         name = "--" + key.replace("_", "-")
         if value is True:
@@ -266,12 +340,11 @@ def _arguments(flags: Mapping[str, Any]) -> Iterator[str]:
             yield f"{name}={value}"
 
 
-def _expect_success(name: str, code: int) -> None:
-    """Exits the script if the binary failed, so that the script does not continue with an untrained model."""
-    if code:
-        print(f"`{name}` {_describe_exit(code)}", file=sys.stderr)
-        raise SystemExit(code if code > 0 else 128 - code)
+def shell_exit_code(code: int) -> int:
+    """Converts the return code of `subprocess`, which is negative for a signal, to the code that a shell reports."""
+    return code if code >= 0 else 128 - code
 
 
-def _describe_exit(code: int) -> str:
+def describe_exit(code: int) -> str:
+    """Describes a non-zero return code of `subprocess`."""
     return f"ended with exit code {code}" if code > 0 else f"was ended by signal {-code}"

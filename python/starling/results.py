@@ -8,12 +8,15 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import BinaryIO
 from xml.sax.saxutils import escape
 
 # The metrics of one round, by name.
 Round = dict[str, float]
+# One function, or several, to call with the metrics of each round.
+OnRound = Callable[[Round], object] | Sequence[Callable[[Round], object]] | None
 # Size and margins of a plot, in pixels.
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 640, 280, 56, 150, 30, 34
 # The Okabe-Ito palette, which is safe for colour-blind readers.
@@ -28,14 +31,74 @@ def read_rounds(out: str | os.PathLike[str]) -> list[Round]:
         out: The simulation's output directory.
 
     Returns:
-        One dictionary per round with `round` (from 0), `train_loss`, `loss` and the metrics from `measure`. Metrics
-        that were not measured are absent. The list is empty for a sweep, which has a subdirectory for each trial.
+        One dictionary per round with `round` (from 0), `train_loss`, `loss`, the metrics from `measure` and, in a
+        private run, `epsilon`. Metrics that were not measured are absent. The list is empty for a sweep, which has a
+        subdirectory for each trial.
     """
     file = Path(out, "metrics.jsonl")
     if not file.exists():
         return []
     with file.open(encoding="utf-8") as lines:
-        return [_flatten_metrics(json.loads(line)) for line in lines]
+        return [flatten_metrics(json.loads(line)) for line in lines]
+
+
+class RoundCallbacks:
+    """The callbacks that a user passed as `on_round`."""
+
+    def __init__(self, on_round: OnRound) -> None:
+        self._callbacks = [] if on_round is None else list(on_round) if isinstance(on_round, Sequence) else [on_round]
+        if not all(map(callable, self._callbacks)):
+            raise TypeError(f"`on_round` is {on_round!r}; expected a function, or a list of functions")
+
+    def __bool__(self) -> bool:
+        return bool(self._callbacks)
+
+    def __call__(self, metrics: Round) -> None:
+        for callback in self._callbacks:
+            callback(dict(metrics))
+
+
+class MetricsFollower:
+    """Passes each record of a running simulation's `metrics.jsonl` to the callbacks, once and in order.
+
+    A simulation replaces the file when it starts, and drops the rounds that it will repeat. A file that existed before
+    is therefore read only if the simulation succeeds without replacing it, which means that it had finished earlier.
+    """
+
+    def __init__(self, out: str | os.PathLike[str], callbacks: RoundCallbacks) -> None:
+        self._path, self._callbacks = Path(out, "metrics.jsonl"), callbacks
+        # The earlier file stays open, so that its replacement cannot get the same inode number.
+        self._earlier = self._open() if callbacks else None
+        self._file: BinaryIO | None = None
+        self._partial = b""
+
+    def poll(self) -> None:
+        """Reports the records that were completed since the last call."""
+        if self._file is None and self._callbacks and not self._is_earlier_file():
+            self._file = self._open()
+        if self._file is not None:
+            *lines, self._partial = (self._partial + self._file.read()).split(b"\n")
+            for line in lines:
+                self._callbacks(flatten_metrics(json.loads(line)))
+
+    def finish(self) -> None:
+        """Reports the remaining records of a simulation that succeeded."""
+        if self._file is None and self._is_earlier_file():
+            self._file = self._open()
+        self.poll()
+
+    def close(self) -> None:
+        """Closes the files."""
+        for file in filter(None, (self._earlier, self._file)):
+            file.close()
+
+    def _open(self) -> BinaryIO | None:
+        return self._path.open("rb") if self._path.is_file() else None
+
+    def _is_earlier_file(self) -> bool:
+        if self._earlier is None or not self._path.is_file():
+            return False
+        return os.path.samestat(os.fstat(self._earlier.fileno()), self._path.stat())
 
 
 def plot(file: str | os.PathLike[str], curves: Mapping[str, Sequence[float]], *, title: str = "", x: str = "") -> None:
@@ -95,14 +158,17 @@ def plot(file: str | os.PathLike[str], curves: Mapping[str, Sequence[float]], *,
     Path(file).write_text("\n".join([*filter(None, parts), "</svg>\n"]), encoding="utf-8")
 
 
-def _flatten_metrics(line: Mapping[str, object]) -> Round:
+def flatten_metrics(line: Mapping[str, object]) -> Round:
     """Converts one record of `metrics.jsonl` to a flat dictionary with the metric names of the Python API."""
     named = line.get("eval_metrics")
+    # A coordinator has held-out data only for built-in models. Otherwise the workers' scores stand in.
+    source = "eval" if any(line.get(key) is not None for key in ("eval_loss", "eval_accuracy")) else "federated"
     found = {
         "round": line["round"],
         "train_loss": line.get("train_loss"),
-        "loss": line.get("eval_loss"),
-        "accuracy": line.get("eval_accuracy"),
+        "loss": line.get(f"{source}_loss"),
+        "accuracy": line.get(f"{source}_accuracy"),
+        "epsilon": line.get("epsilon"),
         **(named if isinstance(named, dict) else {}),
     }
     return {name: value for name, value in found.items() if isinstance(value, int | float)}

@@ -17,12 +17,12 @@ import os
 import select
 import socket
 import struct
-import sys
 import time
-import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from starling.errors import ErrorLog, ExitError, summarise
 from starling.model import Cancelled, Failure, Model, Unsupported
 
 PROTOCOL = 1
@@ -102,9 +102,21 @@ class Connection:
 class Responder:
     """Serves the binary's requests by calling a model."""
 
-    def __init__(self, model: Model, connection: Connection, *, is_child: bool) -> None:
-        """If `is_child` is true, the binary started this process, sets its thread count and decides when to give up."""
+    def __init__(
+        self,
+        model: Model,
+        connection: Connection,
+        *,
+        is_child: bool,
+        errors: ErrorLog | None = None,
+        between_runs: Callable[[], None] = lambda: None,
+    ) -> None:
+        """If `is_child` is true, the binary started this process, sets its thread count and decides when to give up.
+
+        `between_runs` is called before each request, except during the steps of a local run.
+        """
         self._model, self._connection, self._is_child = model, connection, is_child
+        self._errors, self._between_runs = errors or ErrorLog(), between_runs
         self._failures = 0
         # Whether the current run uses DP-SGD. If so, a bad record must never make this process exit.
         self._is_private = False
@@ -122,13 +134,16 @@ class Responder:
                 return None
             if what == "cancel":
                 continue  # The response was already sent.
+            if what not in ("gradient", "clipped_gradient"):
+                self._between_runs()
             if what == until:
                 return request
             if not self.reply(self._handle_or_error(request)):
                 return None
             if self._failures >= FAILURES_MAX and not self._is_child:
-                print(f"{FAILURES_MAX} rounds in a row failed before their first step; giving up", file=sys.stderr)
-                raise SystemExit(1)
+                cause = self._errors.last
+                text = f"{FAILURES_MAX} rounds in a row failed before their first step; giving up"
+                raise ExitError(text if cause is None else f"{text} after {summarise(cause)}") from cause
         return None
 
     def reply(self, response: Json) -> bool:
@@ -147,7 +162,7 @@ class Responder:
         except Unsupported as refusal:  # The binary may only be probing, so it decides whether to log this.
             return {"error": {"kind": refusal.kind, "text": str(refusal)}}
         except Exception as error:
-            traceback.print_exc()  # Logged locally only, because it may quote private data.
+            self._errors.record(error)  # Logged locally only, because it may quote private data.
             if self._is_private and request["ask"] == "clipped_gradient":
                 return {"finite": False}  # A record may be the cause, which must stay secret.
             # A failed evaluation on held-out data does not fail the round.
@@ -162,6 +177,7 @@ class Responder:
                 return _handshake(model, request["protocol"])
             case "open":
                 self._is_private = False
+                self._errors.reset()
                 threads = request.get("threads", 0) if self._is_child else 0
                 opened = model.open(request.get("options") or {}, request.get("seed") or 0, threads)
                 tensors = [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened]
@@ -184,7 +200,7 @@ class Responder:
                 return {}
             case "gradient":
                 loss = model.gradient(request["batch"], request.get("again", False))
-                self._failures = 0
+                self._step_completed()
                 return {"loss": finite(loss)}
             case "begin_private":
                 self._is_private = True
@@ -193,7 +209,7 @@ class Responder:
             case "clipped_gradient":
                 layers = request.get("layers", False)
                 is_finite = model.clipped_gradient(request["batch"], request["norm"], layers)
-                self._failures = 0
+                self._step_completed()
                 return {"finite": bool(is_finite)}
             case "run":
                 plan, vectors, steps = request["plan"], request.get("vectors", []), request["steps"]
@@ -215,8 +231,12 @@ class Responder:
             case unknown:
                 raise Unsupported(f"this version of the Python package does not support the request `{unknown}`")
 
-    def _check_cancelled(self, step: int) -> None:
+    def _step_completed(self) -> None:
         self._failures = 0
+        self._errors.step_completed()
+
+    def _check_cancelled(self, step: int) -> None:
+        self._step_completed()
         # Only `cancel` can arrive during a request. `serve` reads and discards it afterwards.
         if self._connection.has_input():
             raise Cancelled

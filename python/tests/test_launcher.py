@@ -74,7 +74,8 @@ def test_a_model_that_never_makes_a_step_ends_the_script(capfd):
     assert ended.value.code == 1
     told = capfd.readouterr()
     assert told.out.splitlines() == [*(f"round {k} declined: training" for k in range(3)), "left"]
-    assert told.err.endswith("3 rounds in a row failed before their first step; giving up\n")
+    assert told.err.count("Traceback") == 1
+    assert told.err.splitlines()[-1].startswith("3 rounds in a row failed before their first step; giving up after ")
 
 
 def test_a_loop_of_ones_own_keeps_its_optimiser(capfd):
