@@ -187,8 +187,13 @@ impl OperatorConnection {
     }
 
     pub(crate) async fn runs(&mut self) -> Result<Vec<v1::RunSummary>, CommandError> {
+        Ok(self.run_list().await?.runs)
+    }
+
+    /// Lists the runs together with their alerts.
+    pub(crate) async fn run_list(&mut self) -> Result<v1::RunList, CommandError> {
         let reply = self.client.list_runs(request_with_deadline(v1::ListRunsRequest {})).await;
-        reply.map(|reply| reply.into_inner().runs).map_err(|status| self.failure(&status))
+        reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
     pub(crate) async fn show(&mut self, run: &str) -> Result<v1::RunDetail, CommandError> {

@@ -37,6 +37,7 @@ pub(crate) fn summary(
             RunPhase::Waiting => (RunState::Waiting, waiting_reason(record, machine, unfit)),
             RunPhase::Training => (RunState::Running, awaited_owners(machine)),
             RunPhase::Closing => (RunState::Running, awaited_helpers(machine)),
+            RunPhase::Evaluating => (RunState::Running, "workers are evaluating the model".to_owned()),
             RunPhase::Ended(_) => (RunState::Running, "the last round is being evaluated".to_owned()),
             _ => (RunState::Running, String::new()),
         },
@@ -47,7 +48,11 @@ pub(crate) fn summary(
         state: state.into(),
         committed: record.round,
         rounds: record.spec.rounds,
-        algorithm: record.spec.algorithm.label(),
+        algorithm: if record.spec.evaluation.only {
+            page::describe::EVALUATION_ONLY.to_owned()
+        } else {
+            record.spec.algorithm.label()
+        },
         model: model_name(record),
         data: record.spec.data.name.clone(),
         reason,
@@ -84,7 +89,10 @@ fn awaited_helpers(machine: &RoundMachine) -> String {
 
 /// Explains why a run is waiting.
 fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<String, String>) -> String {
-    let few = "not enough eligible workers are connected";
+    let few = match record.spec.cohort.workers {
+        Some(_) => "not enough eligible workers that match `cohort.workers` are connected",
+        None => "not enough eligible workers are connected",
+    };
     if let Some(census) = machine.schema_negotiation() {
         let asked: Vec<&str> = census.asked().collect();
         if !asked.is_empty() {

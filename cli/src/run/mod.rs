@@ -4,6 +4,7 @@ pub(crate) mod export;
 mod follow;
 mod forget;
 mod signing;
+mod status;
 mod upload;
 mod watch;
 pub(crate) mod weights;
@@ -95,10 +96,10 @@ enum RunSubcommand {
     /// Creates or shows a key that signs run files
     #[command(subcommand)]
     Key(signing::KeyCommand),
-    /// Lists all runs.
+    /// Lists all runs, and the alerts of those that are active.
     ///
     /// JSON fields (one object per run): id, name, state, committed, rounds, algorithm, model, data, reason,
-    /// model_digest, best.
+    /// model_digest, best. This command adds alerts, each with kind, worker, detail, remedy and other_run.
     List {
         #[command(flatten)]
         remote: RemoteArgs,
@@ -200,7 +201,7 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
             signing::sign(&one.run, &file, &signing_key, &one.remote).await
         }
         RunSubcommand::Key(command) => signing::key(&command),
-        RunSubcommand::List { remote } => list(&remote).await,
+        RunSubcommand::List { remote } => status::list(&remote).await,
         RunSubcommand::Show(one) => show(&one).await,
         RunSubcommand::Watch { one, from } => watch::watch(&one.run, from, &one.remote).await,
         RunSubcommand::Pause(one) => control(&one, RunCommand::Pause).await,
@@ -263,18 +264,12 @@ async fn submit(
     run.notes.iter().for_each(|note| output::note(format!("note: {note}")));
     if remote.json {
         output::line(describe::run_json(&run))?;
+    } else if spec.evaluation.only {
+        output::line(format!("submitted {}: evaluation without training", run.id))?;
     } else {
         output::line(format!("submitted {}: {} rounds of {}", run.id, run.rounds, run.algorithm))?;
     }
     Ok(run.id)
-}
-
-async fn list(remote: &RemoteArgs) -> Result<(), CommandError> {
-    let runs = OperatorConnection::connect(&remote.target).await?.runs().await?;
-    if remote.json {
-        return runs.iter().try_for_each(|run| output::line(describe::run_json(run)));
-    }
-    output::line(if runs.is_empty() { "no runs yet".to_owned() } else { describe::run_table(&runs) })
 }
 
 async fn show(one: &RunSelector) -> Result<(), CommandError> {

@@ -36,5 +36,9 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
         }
     };
     board.finish();
-    run_outcome(&id, &ended?)
+    run_outcome(&id, &ended?)?;
+    if summary.algorithm == crate::describe::EVALUATION_ONLY && !remote.json {
+        super::status::print_evaluation(&id, remote).await?;
+    }
+    Ok(())
 }

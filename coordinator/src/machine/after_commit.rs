@@ -14,7 +14,9 @@ impl RoundMachine {
             return self.change_tasks(out, |mut tasks| tasks.confirm(digest));
         }
         let participants = self.open.updates();
-        out.push(Action::Publish(RunEvent::RoundCommitted { round, participants, model_digest: digest }));
+        if !self.rules.evaluation_only {
+            out.push(Action::Publish(RunEvent::RoundCommitted { round, participants, model_digest: digest }));
+        }
         for (worker, member) in std::mem::take(&mut self.open.cohort) {
             let included = matches!(member, MemberState::Counted(_));
             if let MemberState::Counted(facts) = member {
@@ -32,8 +34,13 @@ impl RoundMachine {
         let every = self.rules.federated_every;
         let is_last = self.open.round == self.rules.rounds;
         if every > 0 && (self.open.round.is_multiple_of(every) || is_last) {
-            let connected = self.roster.connected().cloned().collect();
-            self.evaluate(connected, out);
+            let workers = if self.rules.evaluation_only {
+                // There is no later evaluation, so also wait for workers that may still reconnect.
+                self.roster.expected().filter(|worker| !self.roster.is_quarantined(worker)).cloned().collect()
+            } else {
+                self.roster.connected().cloned().collect()
+            };
+            self.evaluate(workers, out);
         } else {
             self.advance(out);
         }

@@ -48,6 +48,21 @@ pub struct WorkerReport {
     pub details: Option<Box<EvaluationDetails>>,
     /// Whether the site owner allows the scores to be shown under the worker's name.
     pub by_name: bool,
+    /// The worker's explanation for a report without scores.
+    pub withheld: Option<String>,
+}
+
+/// The reason why an evaluation lacks the scores of a worker that was asked for them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MissingScores {
+    /// The worker disconnected or missed the deadline.
+    NoReport,
+    /// The worker declined or failed, with this explanation.
+    Withheld(String),
+    /// The report has neither predictions nor an explanation. Older workers never give one.
+    Empty,
+    /// The report's totals are impossible or not finite.
+    Invalid,
 }
 
 impl From<PredictionTotals> for WorkerReport {
@@ -93,12 +108,18 @@ pub struct FederatedEvaluation {
     pub spreads: BTreeMap<String, ClientSpread>,
     /// The scores of the workers that agreed to be named.
     pub by_worker: BTreeMap<String, WorkerScores>,
+    /// The number of workers that reported scores.
+    pub reported: usize,
+    /// The number of those workers that reported no detailed results.
+    pub without_details: usize,
+    /// The workers that were asked and reported no scores.
+    pub missing: BTreeMap<String, MissingScores>,
 }
 
 impl FederatedEvaluation {
     /// Writes the results into the round's metrics record.
     pub fn write_metrics(self, line: &mut event::RoundMetrics) {
-        let Self { sums, clients, metrics, spreads, by_worker } = self;
+        let Self { sums, clients, metrics, spreads, by_worker, .. } = self;
         line.clients = clients;
         (line.federated_loss, line.federated_accuracy) = loss_and_accuracy(sums, &metrics);
         line.eval_metrics = metrics.others();
@@ -150,15 +171,27 @@ pub(super) struct EvaluationReports {
     metrics: BTreeMap<String, Metrics>,
     tally: PooledEvaluation,
     by_worker: BTreeMap<String, WorkerScores>,
+    reported: usize,
+    without_details: usize,
+    missing: BTreeMap<String, MissingScores>,
 }
 
 impl EvaluationReports {
     fn add(&mut self, worker: &str, report: WorkerReport) {
-        let WorkerReport { shared, metrics, personal, details, by_name } = report;
+        let WorkerReport { shared, metrics, personal, details, by_name, withheld } = report;
         if !shared.is_possible() {
+            self.missing.insert(worker.to_owned(), MissingScores::Invalid);
             return;
         }
         let details = details.filter(|told| told.is_consistent(shared.predictions, shared.correct));
+        if shared.predictions == 0 && metrics.is_empty() {
+            self.missing
+                .insert(worker.to_owned(), withheld.map_or(MissingScores::Empty, MissingScores::Withheld));
+        } else {
+            self.missing.remove(worker);
+            self.reported += 1;
+            self.without_details += usize::from(details.is_none());
+        }
         if by_name && let Some(scores) = worker_scores(shared, &metrics, details.as_deref()) {
             self.by_worker.insert(worker.to_owned(), scores);
         }
@@ -195,6 +228,9 @@ impl EvaluationReports {
             metrics,
             spreads,
             by_worker: self.by_worker.clone(),
+            reported: self.reported,
+            without_details: self.without_details,
+            missing: self.missing.clone(),
         }
     }
 
@@ -260,7 +296,8 @@ impl EvaluationState {
         roster: &WorkerRoster,
         out: &mut Vec<Action>,
     ) {
-        self.reports = EvaluationReports::default();
+        let missing = workers.iter().map(|worker| (worker.clone(), MissingScores::NoReport)).collect();
+        self.reports = EvaluationReports { missing, ..EvaluationReports::default() };
         self.awaiting = workers.into_iter().collect();
         for worker in self.awaiting.iter().filter(|worker| roster.is_connected(worker)) {
             out.push(Action::Evaluate { worker: worker.clone(), round });
@@ -357,6 +394,23 @@ mod tests {
         let confusion = clients.confusion.unwrap();
         assert_eq!((confusion.classes, confusion.counts), (2, vec![35, 0, 5, 0]));
         assert_eq!(EvaluationReports::default().clients(), None);
+    }
+
+    #[test]
+    fn every_worker_without_scores_has_a_reason() {
+        let mut state = EvaluationState::default();
+        let workers = ["diverged", "good", "old", "policy", "silent"].map(str::to_owned);
+        state.begin(workers.to_vec(), 0, &WorkerRoster::default(), &mut Vec::new());
+        state.report("diverged", of(4, 3, f64::NAN).into());
+        state.report("good", of(4, 3, 2.0).into());
+        state.report("old", WorkerReport::default());
+        state.report("policy", WorkerReport { withheld: Some("no".to_owned()), ..WorkerReport::default() });
+        state.awaiting.clear();
+        let found = state.finish().unwrap();
+        assert_eq!((found.reported, found.without_details), (1, 1));
+        let withheld = MissingScores::Withheld("no".to_owned());
+        let reasons = [MissingScores::Invalid, MissingScores::Empty, withheld, MissingScores::NoReport];
+        assert_eq!(found.missing.into_values().collect::<Vec<_>>(), reasons);
     }
 
     #[test]

@@ -100,6 +100,20 @@ impl RoundMachine {
         self.gathering.awaits_approvals()
     }
 
+    /// Returns the workers that would take part if they were not quarantined.
+    pub fn quarantined(&self) -> impl Iterator<Item = &String> {
+        self.roster.quarantined()
+    }
+
+    /// Returns whether a connected worker has a job of this run that it has not finished.
+    pub fn is_waiting_for(&self, worker: &str) -> bool {
+        let has_job = self.open.cohort.get(worker) == Some(&MemberState::Training)
+            || self.evaluation.awaiting.contains(worker)
+            || self.search.as_ref().is_some_and(|search| search.asked() == Some(worker))
+            || self.census.as_ref().is_some_and(|census| census.asked().any(|asked| asked == worker));
+        has_job && self.is_connected(worker)
+    }
+
     pub(super) fn set_quarantine(&mut self, worker: &str, on: bool, out: &mut Vec<Action>) {
         if on {
             self.roster.quarantine(worker);
@@ -331,6 +345,14 @@ impl RoundMachine {
         }
         if self.pace.is_buffered() {
             return self.change_tasks(out, |mut tasks| tasks.open());
+        }
+        if self.rules.evaluation_only {
+            // A round without a cohort is committed at once. Its evaluation then follows as in any other run, also
+            // after a restart.
+            let members: Vec<String> = eligible.into_iter().map(str::to_owned).collect();
+            self.roster.members.extend(members);
+            self.open.opened_at = self.now;
+            return self.open.commit(&mut self.phase, &self.pace, &self.roster, out);
         }
         let secret = self.open.secrets.next().filter(|_| self.rules.noised);
         let chosen = if let (Some(rate), Some(secret)) = (self.rules.rate, secret) {

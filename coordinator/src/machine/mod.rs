@@ -48,7 +48,7 @@ mod tasks;
 mod tests;
 mod types;
 
-pub use evaluation::{FederatedEvaluation, PredictionTotals, WorkerReport};
+pub use evaluation::{FederatedEvaluation, MissingScores, PredictionTotals, WorkerReport};
 pub use initial_model::ModelSearch;
 pub use sampling::{WorkerProfile, needs_profiles};
 pub use schedule::{AsyncState, BufferedUpdate};

@@ -122,6 +122,11 @@ impl WorkerRoster {
         self.quarantined.contains(worker)
     }
 
+    /// Returns the quarantined workers that are connected or have been members, in name order.
+    pub(super) fn quarantined(&self) -> impl Iterator<Item = &String> {
+        self.quarantined.iter().filter(|worker| self.is_connected(worker) || self.members.contains(*worker))
+    }
+
     /// Keeps a worker out of the run.
     pub(super) fn quarantine(&mut self, worker: &str) {
         self.quarantined.insert(worker.to_owned());

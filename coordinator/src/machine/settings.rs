@@ -34,6 +34,9 @@ pub struct MachineSettings {
     pub quarantine_after: u32,
     /// The number of rounds between federated evaluations. 0 disables them.
     pub federated_every: u64,
+    /// Whether the run's one round leaves the model unchanged, so that workers only evaluate it.
+    #[serde(skip)]
+    pub evaluation_only: bool,
     /// The timeout of a federated evaluation.
     pub evaluation_ms: Millis,
     /// Whether the coordinator adds noise, so that each round needs a secret.
@@ -77,6 +80,7 @@ impl From<&RunSpec> for MachineSettings {
             rejoin_ms: spec.cohort.rejoin_s * 1_000,
             quarantine_after: spec.vetting.quarantine_after,
             federated_every: if spec.evaluation.federated { spec.evaluation.every } else { 0 },
+            evaluation_only: spec.evaluation.only,
             evaluation_ms: spec.evaluation.deadline_s * 1_000,
             noised: spec.has_central_noise(),
             rate: spec.secret_rate(),

@@ -75,11 +75,14 @@ impl CommitJob {
     /// Performs the commit. Returns `None` if the coordinator shuts down before it is durable. The round is
     /// then repeated after the restart.
     pub(crate) fn run(mut self, mut aggregator: Aggregator) -> Option<Result<CommittedRound, CommitFailure>> {
-        let aggregate =
+        let aggregate = if self.record.spec.evaluation.only {
+            Aggregate::Void
+        } else {
             match aggregator.finish(&self.counted, &mut self.record, &mut self.metrics, &self.context)? {
                 Ok(aggregate) => aggregate,
                 Err(reason) => return Some(Err(self.refused(false, reason))),
-            };
+            }
+        };
         let mut server = self.context.retry(|| self.load())?;
         match aggregate {
             Aggregate::Means(mut means) => {

@@ -38,6 +38,12 @@ pub(crate) enum ResumeError {
         /// Id of the run.
         run: String,
     },
+    /// An evaluation-only run evaluates its model once.
+    #[error("has already evaluated its model; to repeat that, use `starling run submit FILE --from {run}`")]
+    Evaluated {
+        /// Id of the run.
+        run: String,
+    },
     /// The run has no client state to reset.
     #[error("keeps no client state; resume it without `--reset-client-state`")]
     NoStates,
@@ -62,6 +68,9 @@ pub(super) async fn resumed_record(
     let StoredRunState::Failed { reason } = &record.state else {
         return Err(ResumeError::NotFailed { state });
     };
+    if record.spec.evaluation.only && record.round > 0 {
+        return Err(ResumeError::Evaluated { run: record.id.clone() });
+    }
     if record.spec.privacy.is_some() && !is_damage(reason) {
         return Err(ResumeError::PaidAndFailed { run: record.id.clone() });
     }
@@ -88,6 +97,9 @@ pub(super) fn extended_record(
     }
     if record.spec.privacy.is_some() {
         return Err(ResumeError::Promised { rounds: record.spec.rounds, run: record.id.clone() });
+    }
+    if record.spec.evaluation.only {
+        return Err(ResumeError::Evaluated { run: record.id.clone() });
     }
     if rounds == 0 {
         return Err(ResumeError::Rounds("expected at least one more round".to_owned()));

@@ -55,5 +55,6 @@ pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerRep
         personal,
         details,
         by_name,
+        withheld: None,
     }
 }

@@ -7,13 +7,16 @@ use crate::{
 use proto::{
     event::RoundMetrics,
     spec::RunSpec,
-    v1::{BestRound, ModelOffer, RunDetail, RunState, RunSummary, WorkerSummary},
+    v1::{BestRound, ModelOffer, RunAlert, RunDetail, RunState, RunSummary, WorkerSummary},
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// Maximum number of custom metrics shown as table columns. `--json` includes all of them.
 const NAMED: usize = 6;
+
+/// The `algorithm` in the summary of an evaluation-only run.
+pub const EVALUATION_ONLY: &str = "evaluation";
 
 /// Returns the name of a run state.
 pub fn state(state: i32) -> &'static str {
@@ -182,6 +185,9 @@ pub fn detail_text(detail: &RunDetail) -> String {
         text.push_str("\n\n");
         text.push_str(&body);
     };
+    if !detail.alerts.is_empty() {
+        section(detail.alerts.iter().map(RunAlert::message).collect::<Vec<_>>().join("\n"));
+    }
     if !detail.approvals.is_empty() {
         let sites = detail.approvals.iter();
         let rows =
@@ -199,11 +205,17 @@ pub fn detail_text(detail: &RunDetail) -> String {
     if !metrics.is_empty() {
         section(metrics_table(&metrics));
     }
-    let schema = RunSpec::from_json(&detail.spec).ok().and_then(|spec| spec.data.schema);
-    scores::tables(&metrics, &schema.map(|schema| schema.classes()).unwrap_or_default())
-        .into_iter()
-        .for_each(section);
+    score_sections(detail).into_iter().for_each(section);
     text
+}
+
+/// Formats the per-worker and per-class results of a run's latest federated evaluation.
+pub fn score_sections(detail: &RunDetail) -> Vec<String> {
+    let schema = RunSpec::from_json(&detail.spec).ok().and_then(|spec| spec.data.schema);
+    scores::tables(
+        &parse_metrics(&detail.metrics),
+        &schema.map(|schema| schema.classes()).unwrap_or_default(),
+    )
 }
 
 /// Describes how many queries the run's accepted updates sent to its black-box model provider, if it has one.

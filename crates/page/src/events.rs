@@ -198,6 +198,10 @@ fn metrics_line(metrics: &RoundMetrics) -> String {
     if metrics.best.as_ref().is_some_and(|best| best.round == metrics.round) {
         parts.push("best so far".to_owned());
     }
+    // Runs that hide their participants have no federated evaluation, so this is an evaluation-only run.
+    if metrics.participants == 0 && metrics.has_federated_scores() {
+        return format!("evaluated: {}", parts.join(", "));
+    }
     parts.push(count(metrics.participants, "update"));
     if let Some(asynchronous) = &metrics.asynchronous {
         let mean = asynchronous.mean_staleness;

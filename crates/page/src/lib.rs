@@ -5,6 +5,7 @@
 //! to the pure functions in [`html`], [`metrics`] or [`json`]. The server in [`http`] is independent of the
 //! pages that it serves.
 
+pub mod alerts;
 pub mod confusion;
 pub mod describe;
 pub mod events;

@@ -149,6 +149,7 @@ pub fn encode_coordinator(
         certificates(&operation.certificates),
     ];
     all.extend(run_series(runs));
+    all.extend(crate::alerts::series(runs));
     text(all, &operation.usage)
 }
 

@@ -13,7 +13,9 @@ const ALL: &str = "(all)";
 /// Returns the tables for the last round that workers evaluated. Classes without an entry in `names` are
 /// numbered.
 pub(crate) fn tables(metrics: &[RoundMetrics], names: &[String]) -> Vec<String> {
-    let is_evaluated = |line: &&RoundMetrics| line.clients.is_some() || !line.by_worker.is_empty();
+    let is_evaluated = |line: &&RoundMetrics| {
+        line.clients.is_some() || !line.client_metrics.is_empty() || !line.by_worker.is_empty()
+    };
     let Some(line) = metrics.iter().rev().find(is_evaluated) else { return Vec::new() };
     let heading = format!("worker, round {}", line.round);
     let all = line.clients.as_ref().map(|clients| WorkerScores {
@@ -27,7 +29,17 @@ pub(crate) fn tables(metrics: &[RoundMetrics], names: &[String]) -> Vec<String> 
         judges.flat_map(|(worker, scores)| class_rows(worker, scores, names)).collect();
     let columns = [&heading, "class", "examples", "sensitivity", "specificity", "precision", "F1", "AUC"];
     let by_class = (!classes.is_empty()).then(|| table(&columns, &classes));
-    worker_table(&heading, &line.by_worker).into_iter().chain(by_class).collect()
+    worker_table(&heading, &line.by_worker).into_iter().chain(unnamed_note(line)).chain(by_class).collect()
+}
+
+/// Explains why some workers that reported scores have no row.
+fn unnamed_note(line: &RoundMetrics) -> Option<String> {
+    let spreads = line.clients.iter().map(|clients| &clients.accuracy).chain(line.client_metrics.values());
+    let reported = spreads.map(|spread| spread.clients).max()?;
+    let unnamed = reported.saturating_sub(line.by_worker.len());
+    (unnamed > 0).then(|| {
+        format!("{unnamed} of {reported} workers appear only in the totals, because their owners have not set `tells_scores = true`")
+    })
 }
 
 fn worker_table(heading: &str, workers: &BTreeMap<String, WorkerScores>) -> Option<String> {

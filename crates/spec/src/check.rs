@@ -5,8 +5,9 @@
 
 use super::{
     MixingSpec, ModelSpec, PartitionSpec, RunMode, RunSpec, algorithm, asynchronous, buffers, combiner,
-    compression, external, gradient_estimate, history, local, model_selection, optimizer, personal,
-    prediction_target, private, private_peers, secure, simulated, stragglers, topology,
+    compression, evaluation_only, external, gradient_estimate, history, local, model_selection, optimizer,
+    personal, prediction_target, private, private_peers, secure, simulated, stragglers, topology,
+    worker_selection,
 };
 use crate::{limits, names::RunId, nearest, schema::Schema};
 use algorithms::{cohort::sampler::CohortSampler, fold};
@@ -91,6 +92,18 @@ impl RunSpec {
         Ok(self)
     }
 
+    /// Rejects the settings that only a coordinator supports.
+    pub fn check_for_simulation(&self) -> Result<(), SpecError> {
+        require(self.cohort.workers.is_none(), "cohort.workers", || {
+            "this key selects real workers; leave it out, and set the number of clients with `--clients`"
+                .into()
+        })?;
+        require(!self.evaluation.only, "evaluation.only", || {
+            "this key is for real workers; use `starling run submit`, or `starling evaluate` for local data"
+                .into()
+        })
+    }
+
     /// Serialises the specification to its JSON wire format.
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).expect("a run file has string keys and finite numbers only")
@@ -103,9 +116,13 @@ impl RunSpec {
         require(self.topology.is_none() || self.mode == RunMode::Decentralised, "topology", || {
             "topologies belong to runs of mode `decentralised`".into()
         })?;
+        evaluation_only::check(self)?;
         require((1..=10_000_000).contains(&self.rounds), "rounds", || {
-            format!("{} is out of range, expected 1 to 10,000,000", self.rounds)
+            let hint =
+                if self.rounds == 0 { "; to evaluate without training, see `evaluation.only`" } else { "" };
+            format!("{} is out of range, expected 1 to 10,000,000{hint}", self.rounds)
         })?;
+        worker_selection::check(self)?;
         history::check(self)?;
         simulated::check(self)?;
         secure::check_peers(self)?;

@@ -314,7 +314,9 @@ impl RunSpec {
     /// reject them.
     #[must_use]
     pub fn for_workers(&self) -> Self {
-        Self { history: None, ..self.clone() }
+        let mut spec = Self { history: None, ..self.clone() };
+        spec.cohort.workers = None;
+        spec
     }
 
     // === Privacy ===

@@ -81,6 +81,11 @@ pub(super) fn check(spec: &RunSpec, model: &ExternalModel) -> Result<(), SpecErr
 /// Checks that a model with the capabilities `can` (from `Hello.models`) can train the run.
 pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), SpecError> {
     let answers = |question: &str| can.iter().any(|known| known == question);
+    if spec.evaluation.only {
+        return require(answers("evaluate"), "model.name", || {
+            "the workers' model of this name cannot be evaluated; give it held-out data or an `evaluate` method".into()
+        });
+    }
     let each = spec.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd);
     require(!each || answers("clipped_gradient"), "privacy.mechanism", || {
         "`dp_sgd` clips the gradient of each example, but the workers' model does not provide \

@@ -20,6 +20,7 @@ mod check;
 mod combiner;
 mod compression;
 mod derived;
+mod evaluation_only;
 mod external;
 mod gradient_estimate;
 mod history;
@@ -42,6 +43,7 @@ pub mod secure;
 mod simulated;
 mod stragglers;
 mod topology;
+mod worker_selection;
 
 pub use algorithm::AlgorithmSpec;
 pub use asynchronous::AsyncSpec;
@@ -296,6 +298,10 @@ pub enum PartitionSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CohortSpec {
+    /// Names of the workers that may take part. `*` matches any number of characters, as in `["hospital-*",
+    /// "lab"]`. Default: every worker that has the run's data or model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workers: Option<Vec<String>>,
     /// Fraction of the eligible workers sampled for each round: above 0 and at most 1. Cannot be combined
     /// with `size`. Default: all workers.
     pub fraction: Option<f64>,
@@ -322,6 +328,7 @@ pub struct CohortSpec {
 impl Default for CohortSpec {
     fn default() -> Self {
         Self {
+            workers: None,
             fraction: None,
             size: None,
             sampler: None,
@@ -346,6 +353,10 @@ pub struct EvaluationSpec {
     pub central: bool,
     /// Evaluates on the workers' held-out sets. Default: `false`.
     pub federated: bool,
+    /// Evaluates the model given by `run submit --from` or `--weights`, without training it. Requires `federated`
+    /// and `rounds = 1`. Default: `false`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub only: bool,
     /// Makes workers also report a confusion matrix and the sums needed for calibration error and ROC AUC.
     /// This reveals to the coordinator how many held-out examples of each class a worker has, and roughly how
     /// they score. Requires `federated`. Default: `false`.
@@ -383,6 +394,7 @@ impl Default for EvaluationSpec {
             every: 1,
             central: true,
             federated: false,
+            only: false,
             details: false,
             matched: false,
             tuned: 0,

@@ -398,6 +398,11 @@ impl RoundMetrics {
             model_digest,
         }
     }
+
+    /// Returns whether any worker reported scores, for a run with federated evaluation.
+    pub fn has_federated_scores(&self) -> bool {
+        self.federated_loss.is_some() || self.federated_accuracy.is_some() || !self.client_metrics.is_empty()
+    }
 }
 
 /// Summary of a federated evaluation across workers. It contains aggregates only, never the scores of a named

@@ -59,6 +59,9 @@ pub struct AdmittedJob {
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
     check_run(config, spec)?;
     config.rules.check(spec, run).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
+    require(kind == JobKind::Evaluation || !spec.evaluation.only, || {
+        "the run file sets `evaluation.only`, so this worker sends nothing but scores".to_owned()
+    })?;
     match kind {
         JobKind::Schema => check_schema_request(config, spec)?,
         JobKind::InitialWeights => check_initial_weights(config, spec)?,
@@ -158,7 +161,9 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), J
 /// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
 /// after loading.
 fn check_records_per_update(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
-    let Some(steps) = spec.local.steps.filter(|_| !spec.charges_workers()) else { return Ok(()) };
+    let Some(steps) = spec.local.steps.filter(|_| !spec.charges_workers() && !spec.evaluation.only) else {
+        return Ok(());
+    };
     // Batches never shrink, so the first round has the fewest records.
     let records = u64::from(steps).saturating_mul(spec.batch(0) as u64);
     require(records >= policy.min_records, || {

@@ -42,6 +42,9 @@ fn trains(spec: &RunSpec) -> String {
         let fields = serde_json::to_value(&spec.model).unwrap_or_default();
         format!("the built-in model {}", quote(fields["kind"].as_str().unwrap_or_default()))
     };
+    if spec.evaluation.only {
+        return format!("nothing: it only evaluates {model}");
+    }
     let origin = if spec.algorithm.is_custom() { "the submitter's own algorithm" } else { "the algorithm" };
     format!("{model} with {origin} {}", quote(&spec.algorithm.label()))
 }
@@ -115,6 +118,9 @@ fn open_columns(keys: &TableOptions) -> [String; 2] {
 }
 
 fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
+    if spec.evaluation.only {
+        return vec![scores(config, spec)];
+    }
     let policy = config.effective_policy();
     let ledger = config.budgeted_ledger(spec).unwrap_or_default();
     let budget = config.budgets.get(&ledger);
@@ -231,6 +237,7 @@ fn scores(config: &Config, spec: &RunSpec) -> String {
     };
     let shown = if config.tells_scores { " They are shown under this worker's name." } else { "" };
     let when = match spec.evaluation.every {
+        _ if spec.evaluation.only => "once".to_owned(),
         1 => "after every round".to_owned(),
         every => format!("every {every} rounds and after the last"),
     };

@@ -25,6 +25,7 @@ pub(super) fn rules() -> MachineSettings {
         rejoin_ms: 3_000,
         quarantine_after: 2,
         federated_every: 0,
+        evaluation_only: false,
         evaluation_ms: 1_000,
         noised: false,
         rate: None,

@@ -73,7 +73,7 @@ pub(super) enum Aggregate<'a> {
     Means(Vectors),
     /// The sum for an elementwise algorithm. The commit applies it in slices and never allocates the whole mean.
     Sum(&'a mut Accumulator),
-    /// The sum of a secure round could not be recovered, so the model stays unchanged.
+    /// The model stays unchanged, because the sum of a secure round could not be recovered or the run only evaluates.
     Void,
 }
 

@@ -194,7 +194,7 @@ impl Evaluator<'_> {
             metrics,
             personal: personal.map(|own| sums(own.scores)),
             details: told.flatten().map(Box::new),
-            by_name: false,
+            ..WorkerReport::default()
         }
     }
 

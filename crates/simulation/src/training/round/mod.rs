@@ -68,6 +68,7 @@ pub fn run_from(
     start: StartOverrides<'_>,
     watch: &mut dyn FnMut(SimulationEvent<'_>),
 ) -> Result<SimulationOutcome, SimulationError> {
+    setup.spec.check_for_simulation().map_err(|error| SimulationError::Setup(error.to_string()))?;
     let mut absent: ExcludedClients = held_out(&setup.spec, setup.clients);
     absent.extend(start.absent);
     let absent = &absent;
