@@ -7,7 +7,7 @@ use crate::{
     read_options::ReadOptionArgs,
     run::weights::read_model_bytes,
     run_file::read_spec,
-    scoring::{engine_failure, log_odds, outputs, schema_of},
+    scoring::{embedded_spec, engine_failure, log_odds, outputs, schema_of, warn_if_untrained},
     table,
 };
 use data::Dataset;
@@ -43,12 +43,13 @@ const SHOWN: usize = 20;
 /// loss, mae, rmse, r2.
 #[derive(Debug, clap::Args)]
 pub(crate) struct EvaluateArgs {
-    /// Model file from `run export`, `demo` or `simulate`
+    /// Model file from `run export`, `worker export`, `demo` or `simulate`
     #[arg(long, value_name = "FILE")]
     model: PathBuf,
-    /// Run file that the model was trained with, which defines the network and the data set
+    /// Run file that the model was trained with, which defines the network and the data set [default: the one in
+    /// a file from `worker export`]
     #[arg(long, value_name = "FILE")]
-    run: PathBuf,
+    run: Option<PathBuf>,
     /// Data file or folder; not needed for synthetic digits
     #[arg(long, value_name = "PATH")]
     data: Vec<DataArg>,
@@ -95,8 +96,8 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
     if let Some(plot) = &args.plot {
         output::refuse_existing(plot, args.force)?;
     }
-    let (_, mut spec) = read_spec(&args.run)?;
-    if let ModelSpec::External(own) = &spec.model {
+    let given = args.run.as_deref().map(read_spec).transpose()?.map(|(_, spec)| spec);
+    if let Some(ModelSpec::External(own)) = given.as_ref().map(|spec| &spec.model) {
         let text = format!(
             "model `{}` is a custom model, so starling does not have its network: load the file with \
              `starling.torch.load` and evaluate the model in Python",
@@ -105,6 +106,8 @@ pub(crate) fn main(args: &EvaluateArgs) -> Result<(), CommandError> {
         return Err(CommandError::usage(text));
     }
     let bytes = read_model_bytes(&args.model)?;
+    let mut spec = given.map_or_else(|| embedded_spec(&args.model, &bytes), Ok)?;
+    warn_if_untrained(&bytes);
     let damaged = |error: &dyn std::fmt::Display| {
         CommandError::new(FailureCode::Data, format!("{}: {error}", args.model.display()))
     };

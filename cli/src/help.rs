@@ -29,6 +29,12 @@ starling worker list --identity ca/operator.pem
 starling worker list --json
 [worker history]
 starling worker history --config worker.toml --run ward-1
+[worker results]
+starling worker results --config worker.toml
+starling worker results ward-1 --config worker.toml --json
+[worker export]
+starling worker export ward-1 --to model.safetensors --config worker.toml
+starling worker export ward-1 --shared --to shared.safetensors --config worker.toml
 [worker release]
 starling worker release hospital-a
 [worker pending]

@@ -6,7 +6,7 @@ use crate::{
     provider::ProviderSourceArgs,
     read_options::ReadOptionArgs,
     run::weights::read_model_bytes,
-    scoring::{engine_failure, outputs, schema_of, softmax},
+    scoring::{engine_failure, outputs, schema_of, softmax, warn_if_untrained},
 };
 use data::{Dataset, InferenceData, PredictionCell};
 use engine::{Model, load_safetensors, read_safetensors_metadata};
@@ -36,7 +36,7 @@ const PREDICTION: &str = "prediction";
 /// and file for images or text for lines of text (escaped as in the table).
 #[derive(Debug, clap::Args)]
 pub(crate) struct PredictArgs {
-    /// Model file from `run export`, `demo` or `simulate`
+    /// Model file from `run export`, `worker export`, `demo` or `simulate`
     #[arg(value_name = "MODEL", required_unless_present = "model", conflicts_with = "model")]
     file: Option<PathBuf>,
     /// Alternative to the MODEL argument
@@ -85,6 +85,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
             named classes can be used";
         return Err(damaged(&why));
     };
+    warn_if_untrained(&bytes);
     let schema = schema_of(path, &bytes)?.unwrap_or_else(|| TextSchema::plain().into());
     let network: ModelSpec = serde_json::from_str(network).map_err(|error| damaged(&error))?;
     let noted = notes.get("sequence").and_then(|text| text.parse().ok());

@@ -1,9 +1,15 @@
 //! Inference helpers shared by `evaluate` and `predict`.
 
-use crate::exit::{CommandError, FailureCode};
+use crate::{
+    exit::{CommandError, FailureCode},
+    output,
+};
 use data::Dataset;
 use engine::{EngineError, Model, read_safetensors_metadata};
-use proto::spec::schema::Schema;
+use proto::{
+    model_file::{RUN_FILE, UNTRAINED, untrained_warning},
+    spec::{RunSpec, schema::Schema},
+};
 use std::path::Path;
 
 /// Examples per forward pass. This affects memory use but not results.
@@ -17,6 +23,31 @@ pub(crate) fn schema_of(file: &Path, bytes: &[u8]) -> Result<Option<Schema>, Com
     let notes = read_safetensors_metadata(bytes).map_err(|error| damaged(&error))?;
     let schema = notes.get("schema").map(|schema| Schema::from_json(schema)).transpose();
     schema.map_err(|error| damaged(&error))
+}
+
+/// Returns the run file that a site's model file includes.
+pub(crate) fn embedded_spec(file: &Path, bytes: &[u8]) -> Result<RunSpec, CommandError> {
+    let damaged = |error: &dyn std::fmt::Display| {
+        CommandError::new(FailureCode::Data, format!("{}: {error}", file.display()))
+    };
+    let notes = read_safetensors_metadata(bytes).map_err(|error| damaged(&error))?;
+    let spec = notes.get(RUN_FILE).ok_or_else(|| {
+        CommandError::usage(format!(
+            "{} does not include its run file; give that with --run FILE. For a custom model, load the file with \
+             `starling.torch.load` instead",
+            file.display()
+        ))
+    })?;
+    RunSpec::from_json(spec).map_err(|error| damaged(&error))
+}
+
+/// Warns if a model file holds personal tensors that were never trained.
+pub(crate) fn warn_if_untrained(bytes: &[u8]) {
+    let names = read_safetensors_metadata(bytes).ok().and_then(|mut notes| notes.remove(UNTRAINED));
+    let names: Vec<String> = names.and_then(|names| serde_json::from_str(&names).ok()).unwrap_or_default();
+    if let Some(warning) = untrained_warning(&names) {
+        output::note(format!("warning: {warning}"));
+    }
 }
 
 /// Returns the model's outputs in row-major order, with one row per prediction.

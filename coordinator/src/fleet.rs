@@ -287,6 +287,15 @@ impl Fleet {
         has(proto::OFFERS) && (!has(proto::RELAYED) || has(proto::RELAYED_OFFERS))
     }
 
+    /// Returns whether a connected worker keeps final models and may be sent one.
+    pub(crate) fn receives_final_models(&self, worker: &str) -> bool {
+        let keeps =
+            |session: &Session| session.offers.capabilities.iter().any(|name| name == proto::FINAL_MODELS);
+        let is_capable =
+            lock(&self.workers).get(worker).and_then(|known| known.session.as_ref()).is_some_and(keeps);
+        is_capable && !lock(&self.quarantined).contains(worker)
+    }
+
     /// Ends a worker's session. The worker then reconnects and receives its assignments again.
     pub(crate) fn end_session(&self, worker: &str) {
         if let Some(session) = lock(&self.workers).get(worker).and_then(|known| known.session.as_ref()) {

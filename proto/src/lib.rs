@@ -15,6 +15,7 @@ pub mod limits;
 pub mod messages;
 pub mod metrics;
 pub mod model;
+pub mod model_file;
 pub mod pacing;
 pub mod peers;
 pub mod reason;
@@ -79,6 +80,8 @@ pub const COMMON_PLACES: &str = "common-places";
 pub const OFFERS: &str = "offers";
 /// Capability that a relay adds to those of its workers if it forwards offers. Older relays drop them.
 pub const RELAYED_OFFERS: &str = "relayed-offers";
+/// Capability of a worker that keeps the final model of each run in which it takes part.
+pub const FINAL_MODELS: &str = "final-models";
 /// The optional features that this build supports.
 pub const CAPABILITIES: [&str; 9] = [
     "resume",

@@ -157,6 +157,14 @@ impl ModelParts {
         })
     }
 
+    /// Returns the number of elements in the vectors of weights, buffers and constants.
+    ///
+    /// # Errors
+    /// Fails if a constant has an unknown type, or the model is too large.
+    pub fn vector_lengths(&self) -> Result<[usize; 3], ModelError> {
+        self.lengths().map(|VectorLengths { weights, buffers, constants }| [weights, buffers, constants])
+    }
+
     fn check_names(&self) -> Result<(), ModelError> {
         let moving = self.tensors.iter().chain(&self.buffers).map(|(name, _)| name);
         let constants = self.file.constants.iter().map(|constant| &constant.name);

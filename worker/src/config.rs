@@ -12,7 +12,11 @@ use identity::Token;
 use privacy::PrivacyBudget;
 use proto::{limits::DATASETS_MAX, names::WorkerName};
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 pub use training::DataShard;
 use training::{TrainerResources, objective};
 
@@ -62,6 +66,14 @@ pub struct Config {
     /// false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub until_done: bool,
+    /// Keeps the final model and this site's metrics of each run in `state_dir`, for `starling worker export`
+    /// and `starling worker results`. Defaults to true.
+    #[serde(default = "yes")]
+    pub keep_models: bool,
+    /// Safetensors file that is replaced with the final model whenever a run finishes. It holds the
+    /// personalised model if the run has one. Setting it implies `keep_models`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub final_model: Option<PathBuf>,
     /// Allows the worker to describe its tables and images to a run that has no schema. It then sends names,
     /// classes and exact sums over at least 5 rows. If false, such a run must include a schema in its run
     /// file. Defaults to true.
@@ -152,6 +164,8 @@ impl Config {
             device: DeviceSelection::default(),
             precision: Precision::default(),
             until_done: false,
+            keep_models: true,
+            final_model: None,
             describes_data: true,
             tells_scores: false,
             health: None,
@@ -229,8 +243,14 @@ impl Config {
             let most = format!("at most {DATASETS_MAX} data sets");
             return wrong("data", format!("{} data sets", self.datasets.len()), &most);
         }
+        check_final_model(self.final_model.as_deref())?;
         self.policy.as_ref().map_or(Ok(()), SitePolicy::check)?;
         self.secure.as_ref().map_or(Ok(()), SecureConfig::check)
+    }
+
+    /// Returns whether the worker downloads and stores final models.
+    pub fn keeps_results(&self) -> bool {
+        self.keep_models || self.final_model.is_some()
     }
 
     /// Returns whether the connection to the coordinator uses TLS.
@@ -260,6 +280,17 @@ impl Config {
         let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         if self.threads == 0 { cores() } else { self.threads }
     }
+}
+
+/// Checks the path of `final_model` at the start, so that a mistake is not discovered after the run.
+pub(crate) fn check_final_model(file: Option<&Path>) -> Result<(), ConfigError> {
+    let Some(file) = file else { return Ok(()) };
+    let has_folder = file.parent().is_some_and(|folder| folder.as_os_str().is_empty() || folder.is_dir());
+    if has_folder && !file.is_dir() {
+        return Ok(());
+    }
+    let expected = "the path of a file in an existing folder".to_owned();
+    Err(ConfigError { key: "final_model", value: format!("`{}`", file.display()), expected })
 }
 
 /// Returns whether a URL's host is `localhost` or a loopback address.

@@ -11,6 +11,7 @@ use algorithms::{
 use privacy::ClipNorm;
 use proto::{
     digest::Digest,
+    model::ModelParts,
     names::{RunId, WorkerName},
     secure,
     spec::RunSpec,
@@ -67,6 +68,8 @@ pub enum CoordinatorCommand {
         /// Whether this worker's update was aggregated.
         included: bool,
     },
+    /// Keep the model of a finished run.
+    FinalModel(Box<FinalModel>),
     /// Stop working on a run.
     Abandon {
         /// Run id.
@@ -217,6 +220,25 @@ pub struct RunSetupRequest {
     pub spec: Arc<RunSpec>,
 }
 
+/// The announcement of a finished run's model.
+#[derive(Debug, Clone, PartialEq)]
+pub struct FinalModel {
+    /// Run id.
+    pub run: RunId,
+    /// The last committed round, if there is one.
+    pub round: Option<u64>,
+    /// Last round of the run in which this worker's update was aggregated.
+    pub committed: Option<u64>,
+    /// The trainable tensors, the constants and the tied tensors. They are not validated yet.
+    pub parts: ModelParts,
+    /// The weights.
+    pub model: RemoteVector,
+    /// The shared buffers, if the model has any.
+    pub buffers: Option<RemoteVector>,
+    /// The constants, if the model has any.
+    pub constants: Option<RemoteVector>,
+}
+
 /// A malformed message that cannot be answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {what} from the coordinator: {problem}")]
@@ -261,6 +283,7 @@ pub fn read(message: v1::CoordinatorMessage) -> Result<Option<CoordinatorCommand
             let reason = m.reason();
             CoordinatorCommand::Abandon { run: run("abandon", &m.run)?, round: m.round, reason }
         }
+        Body::FinalModel(m) => final_model(&m)?,
         Body::Notice(m) => CoordinatorCommand::Notice(m.text),
         Body::Introduce(m) => secure_step(&m.run, 0, SecureStep::Introduce)?,
         Body::Mask(m) => secure_step(&m.run.clone(), m.round, SecureStep::Mask(m))?,
@@ -343,6 +366,23 @@ fn evaluation(m: &v1::EvaluationRequest) -> Result<CoordinatorCommand, MessageEr
     parts()
         .map(|evaluation| CoordinatorCommand::Evaluate(Box::new(evaluation)))
         .map_err(|problem| MessageError { what: "evaluation request", problem })
+}
+
+fn final_model(m: &v1::FinalModel) -> Result<CoordinatorCommand, MessageError> {
+    let what = "final model";
+    let vector = |vector: &Option<v1::VectorRef>| {
+        vector.as_ref().map(parse_vector_ref).transpose().map_err(|problem| MessageError { what, problem })
+    };
+    let no_model = || MessageError { what, problem: "no model, expected a vector".to_owned() };
+    Ok(CoordinatorCommand::FinalModel(Box::new(FinalModel {
+        run: run(what, &m.run)?,
+        round: m.round,
+        committed: m.committed,
+        parts: m.parts.as_ref().map(ModelParts::from).unwrap_or_default(),
+        model: vector(&m.model)?.ok_or_else(no_model)?,
+        buffers: vector(&m.buffers)?,
+        constants: vector(&m.constants)?,
+    })))
 }
 
 /// Builds the protobuf report of an evaluation. `by_name` allows it to be shown under the worker's name.

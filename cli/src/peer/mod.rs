@@ -52,6 +52,9 @@ struct PeerDaemonArgs {
     /// Exits when all peers have finished all rounds
     #[arg(long)]
     until_done: bool,
+    /// Writes the peer's last model to this file when it exits through --until-done
+    #[arg(long, value_name = "FILE")]
+    final_model: Option<PathBuf>,
     #[command(flatten)]
     daemon: DaemonArgs,
 }
@@ -84,7 +87,7 @@ enum PeerCommand {
     Export(PeerExportArgs),
     /// Exports the consensus model Σ x / Σ w of all reachable peers as safetensors.
     ///
-    /// JSON fields: run, round, digest, parameters, average, best, file, peers, mass.
+    /// JSON fields: run, round, digest, parameters, average, best, untrained, file, peers, mass.
     Consensus(PeerExportArgs),
     /// Asks a peer to hand over its mass and leave the run permanently.
     ///
@@ -130,7 +133,7 @@ pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Config, CommandEr
 
 fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("run", args.run.as_ref()).flag("listen", args.listen);
-    let layers = layers.flag("weights", args.weights.as_ref());
+    let layers = layers.flag("weights", args.weights.as_ref()).flag("final_model", args.final_model.as_ref());
     let layers = layers.flag("until_done", args.until_done.then_some(true));
     let config = configure(&layers)?;
     let (_, spec) = read_spec(&config.run)?;

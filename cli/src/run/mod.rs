@@ -157,7 +157,8 @@ enum RunSubcommand {
     Forget(forget::ForgetArgs),
     /// Exports the latest committed model as safetensors, with PyTorch tensor names.
     ///
-    /// JSON fields: run, round, digest, parameters, average, best, file.
+    /// JSON fields: run, round, digest, parameters, average, best, untrained (personal tensors that only the
+    /// sites train), file.
     Export {
         #[command(flatten)]
         one: RunSelector,

@@ -37,13 +37,7 @@ pub(super) struct HistoryArgs {
 
 /// Prints the record. A damaged line does not hide the others, but makes the command fail.
 pub(super) fn main(args: &HistoryArgs) -> Result<(), CommandError> {
-    let state_dir = args.place.worker()?.state_dir;
-    if !state_dir.is_dir() {
-        let text =
-            format!("{}: no such directory; give the worker's --config or --state-dir", state_dir.display());
-        return Err(CommandError::new(FailureCode::NotFound, text));
-    }
-    let log = DisclosureLog::new(&state_dir);
+    let log = DisclosureLog::new(&args.place.existing_state_dir()?);
     let unreadable =
         |error| CommandError::new(FailureCode::Data, format!("{}: {error}", log.path().display()));
     let mut columns: BTreeMap<Digest, Option<Vec<String>>> = BTreeMap::new();

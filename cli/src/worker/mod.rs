@@ -4,6 +4,7 @@ mod approval;
 mod devices;
 mod history;
 pub(crate) mod parent;
+mod results;
 mod secure;
 
 use crate::{
@@ -43,6 +44,9 @@ struct WorkerDaemonArgs {
     /// Exits when a run that this worker took part in has ended and no other run has work for it
     #[arg(long)]
     until_done: bool,
+    /// Writes the final model to this file whenever a run finishes, personalised if the run has such a model
+    #[arg(long, value_name = "FILE")]
+    final_model: Option<std::path::PathBuf>,
     #[command(flatten)]
     daemon: DaemonArgs,
 }
@@ -67,6 +71,8 @@ enum WorkerCommand {
         remote: RemoteArgs,
     },
     History(history::HistoryArgs),
+    Results(results::ResultsArgs),
+    Export(results::ExportArgs),
     /// Releases a worker from quarantine.
     ///
     /// JSON fields: the same as `worker list`.
@@ -151,6 +157,8 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
     match args.ask {
         Some(WorkerCommand::Devices { json }) => devices::main(json),
         Some(WorkerCommand::History(args)) => history::main(&args),
+        Some(WorkerCommand::Results(args)) => results::show(&args),
+        Some(WorkerCommand::Export(args)) => results::export(&args),
         Some(WorkerCommand::Pending { all, site }) => approval::pending(&site, all),
         Some(WorkerCommand::Approve { id, site }) => approval::approve(&site, &id),
         Some(WorkerCommand::Refuse { id, site }) => approval::refuse(&site, &id),
@@ -177,6 +185,7 @@ pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Config, Comma
 
 fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("coordinator", args.coordinator.as_ref());
+    let layers = layers.flag("final_model", args.final_model.as_ref());
     let config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
     tracing::info!(name = %config.name, coordinator = config.coordinator, "starting");
     missing_data::warn(&config.datasets);

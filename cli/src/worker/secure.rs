@@ -30,6 +30,17 @@ impl LocalWorker {
         };
         layers.flag("state_dir", self.state_dir.as_ref()).extract()
     }
+
+    /// Returns the worker's state folder, or fails if there is none.
+    pub(super) fn existing_state_dir(&self) -> Result<PathBuf, CommandError> {
+        let state_dir = self.worker()?.state_dir;
+        if state_dir.is_dir() {
+            return Ok(state_dir);
+        }
+        let text =
+            format!("{}: no such directory; give the worker's --config or --state-dir", state_dir.display());
+        Err(CommandError::new(FailureCode::NotFound, text))
+    }
 }
 
 /// Generates a federation secret and prints it.

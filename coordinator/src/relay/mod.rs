@@ -149,6 +149,8 @@ impl Relay {
                 Some(&order.run)
             }
             Body::Closed(closed) => Some(&closed.run),
+            // Its vectors are streamed from the coordinator, because the run's cache is dropped next.
+            Body::FinalModel(model) => Some(&model.run),
             Body::Abandon(abandon) => {
                 // An abandoned round starts again from scratch.
                 lock(&self.passed).remove(&(abandon.run.clone(), worker.to_owned()));

@@ -18,6 +18,7 @@ use super::{
     decision_in,
     display::RunDisplay,
     event_log::EventLog,
+    final_model,
     key_exchange::KeyExchange,
     messages,
     metrics::PendingMetrics,
@@ -222,6 +223,9 @@ impl RunActor {
             }
             ActorCommand::Look { reply } => {
                 let _ = reply.send(self.display.round_status(&self.machine, self.parts.clock, is_hidden));
+            }
+            ActorCommand::WantsModel { worker } => {
+                final_model::announce_again(&self.parts.fleet, &self.record, &worker);
             }
             ActorCommand::Progress { worker, progress } => {
                 self.display.note_progress(&worker, &progress);

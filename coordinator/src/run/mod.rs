@@ -20,6 +20,7 @@ mod display;
 mod eligibility;
 mod ending;
 mod event_log;
+pub(crate) mod final_model;
 mod joining;
 mod key_exchange;
 pub(crate) mod masked;
@@ -123,6 +124,8 @@ pub(crate) enum ActorCommand {
     Show { reply: oneshot::Sender<RunDetail> },
     /// Asks for the dashboard's view of the current round, and for rejection counts.
     Look { reply: oneshot::Sender<RoundStatus> },
+    /// A worker that has connected lacks the final model.
+    WantsModel { worker: String },
     /// Progress of a worker in its round.
     Progress { worker: String, progress: Progress },
     /// The central evaluation of a round is done.

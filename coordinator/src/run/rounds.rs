@@ -12,6 +12,7 @@ use super::{
     context::{BlockingContext, RETRY_FIRST, RETRY_MAX},
     decision_in,
     ending::RunEnding,
+    final_model,
     privacy_policy::forget_secrets,
     recovery::{self, RecoveredRounds},
     reset::is_idle,
@@ -463,6 +464,7 @@ impl RunActor {
         let round = self.record.round;
         let offered = self.approvals.reset(&self.record);
         for worker in self.machine.members().union(&offered) {
+            final_model::announce(&self.parts.fleet, &self.record, worker);
             let body = Body::Abandon(v1::Abandon { run: run.clone(), round, reason: reason.into() });
             self.send(worker, body);
         }

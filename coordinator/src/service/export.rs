@@ -8,7 +8,10 @@ use super::{
 };
 use crate::{
     access::{audit::AuditAction, audit_note},
-    run::RunContext,
+    run::{
+        RunContext,
+        final_model::{buffers_and_constants, file_parts, reference},
+    },
     store::RunRecord,
     transport::RemotePeer,
 };
@@ -16,7 +19,7 @@ use algorithms::average::AveragingConfig;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use proto::{
     digest::Digest,
-    model::{BUFFERS, CONSTANTS, ModelParts},
+    model_file,
     v1::{self, ErrorCode, ExportHeader, ExportMessage, VectorRef, export_message::Body},
 };
 use std::sync::Arc;
@@ -60,20 +63,6 @@ fn newer() -> Status {
     ErrorCode::NotFound.status("a newer model was committed just now; ask again")
 }
 
-fn reference(name: &str, digest: Digest, length: u64) -> VectorRef {
-    VectorRef { name: name.to_owned(), digest: digest.0.to_vec(), length }
-}
-
-/// Returns references to the model's buffers and constants, where it has them.
-fn buffers_and_constants(record: &RunRecord) -> [Option<VectorRef>; 2] {
-    let buffers = record.vectors.get(BUFFERS);
-    let constants = record.file.as_ref().and_then(|file| {
-        let bytes = file.parts.constants.iter().filter_map(|constant| constant.bytes().ok()).sum::<usize>();
-        Some(reference(CONSTANTS, file.constants?, bytes.div_ceil(4) as u64))
-    });
-    [buffers.map(|digest| reference(BUFFERS, *digest, record.length_of(BUFFERS))), constants]
-}
-
 /// Selects the vector that the request asks for.
 fn select_vector(record: &RunRecord, request: &v1::ExportRequest) -> Result<VectorRef, Status> {
     if !request.vector.is_empty() {
@@ -106,31 +95,13 @@ fn select_vector(record: &RunRecord, request: &v1::ExportRequest) -> Result<Vect
 }
 
 fn export_header(record: &RunRecord, model: VectorRef, average: String) -> ExportHeader {
-    let tensors = record.tensors.iter().map(|(name, shape)| v1::Tensor {
-        name: name.clone(),
-        shape: shape.iter().map(|size| *size as u64).collect(),
-    });
-    let parts = record.spec.external().map(|model| ModelParts {
-        tensors: Vec::new(),
-        buffers: model.buffers.clone(),
-        frozen: model.frozen.clone(),
-        file: record.file.as_ref().map(|file| file.parts.clone()).unwrap_or_default(),
-    });
     let [buffers, constants] = buffers_and_constants(record);
-    let mut notes = record.spec.model_metadata();
     ExportHeader {
-        run: record.id.clone(),
-        name: record.spec.name.clone(),
         round: record.round.checked_sub(1),
         model: Some(model),
-        tensors: tensors.collect(),
         average,
-        parts: parts.as_ref().map(Into::into),
         buffers,
         constants,
-        best: None,
-        schema: notes.remove("schema").unwrap_or_default(),
-        network: notes.remove("network").unwrap_or_default(),
-        sequence: notes.remove("sequence").unwrap_or_default(),
+        ..model_file::describe(&record.id, &record.spec, &record.tensors, file_parts(record))
     }
 }

@@ -120,6 +120,7 @@ async fn serve_session(
     tracing::info!(worker, address = session.address, program = session.program, "connected");
     if service.relay.is_none() {
         notify_ended_runs(&service.parts, &worker, &hello.heard);
+        request_final_models(&service.parts, &worker, &hello.heard).await;
         check_for_rollback(service, &worker, hello.heard).await;
     }
     service.fleet().notify_runs(&worker, &session, true).await;
@@ -204,6 +205,22 @@ fn notify_ended_runs(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
         let round = summary.committed;
         let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
         parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
+    }
+}
+
+/// Asks the runs that ended while a worker was disconnected to send it their final models.
+async fn request_final_models(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
+    let history = parts.store.history();
+    let is_wanted = |heard: &&HeardRun| heard.wants_model && heard.history == history;
+    // Each run sends two messages. The worker asks for any further runs in its next session.
+    let ended: Vec<_> = (heard.iter().rev().filter(is_wanted))
+        .filter_map(|heard| {
+            parts.fleet.run(&heard.run).filter(|run| run.shared.id == heard.run && run.has_ended())
+        })
+        .take(limits::SESSION_QUEUE / 8)
+        .collect();
+    for run in ended {
+        run.send(ActorCommand::WantsModel { worker: worker.to_owned() }).await;
     }
 }
 

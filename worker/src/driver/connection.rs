@@ -6,12 +6,13 @@ use crate::{
     access::CoordinatorRoute,
     consent,
     message::{self, CoordinatorCommand, OutgoingMessage},
+    results::SiteResults,
     secure::has_keys,
     session::SessionEvent,
     transfer::channel,
 };
 use proto::{
-    CAPABILITIES, MASKS, OFFERS, PROTOCOL_VERSION,
+    CAPABILITIES, FINAL_MODELS, MASKS, OFFERS, PROTOCOL_VERSION,
     v1::{self, WorkerMessage, worker_message::Body},
 };
 use std::sync::{
@@ -104,12 +105,19 @@ pub(super) fn to_worker_message(
     WorkerMessage { body: Some(body) }
 }
 
-/// Lists the rounds seen in each run, and whether this worker holds keys that it deletes when the run ends.
+/// Lists the rounds seen in each run, whether this worker holds keys that it deletes when the run ends,
+/// and whether it lacks the final model.
 fn observed_runs(config: &Config, witness: &RoundHistory) -> Vec<v1::HeardRun> {
     let mut heard = witness.observed_runs();
     if config.secure.is_some() {
         for heard in &mut heard {
             heard.has_keys = has_keys(&config.state_dir, &heard.run);
+        }
+    }
+    if config.keeps_results() {
+        let results = SiteResults::new(&config.state_dir);
+        for heard in &mut heard {
+            heard.wants_model = results.lacks_model(&heard.run, heard.history);
         }
     }
     heard
@@ -119,5 +127,6 @@ fn observed_runs(config: &Config, witness: &RoundHistory) -> Vec<v1::HeardRun> {
 fn capabilities(config: &Config) -> Vec<String> {
     let masks = config.secure.as_ref().map(|_| MASKS);
     let offers = consent::is_required(config).then_some(OFFERS);
-    CAPABILITIES.into_iter().chain(masks).chain(offers).map(ToOwned::to_owned).collect()
+    let models = config.keeps_results().then_some(FINAL_MODELS);
+    CAPABILITIES.into_iter().chain(masks).chain(offers).chain(models).map(ToOwned::to_owned).collect()
 }

@@ -19,13 +19,14 @@ use crate::{
     access::{self, CoordinatorRoute, Membership},
     client_state::ClientStateStore,
     message::CoordinatorCommand,
+    results::ResultRecorder,
     session::{ConsentWork, JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
     transfer::{LiveSession, SessionWatch, channel},
 };
 use activity::ActivityCounters;
 use futures::future::BoxFuture;
 use identity::{Dial, ProxyDialer};
-use jobs::{DataDescriber, DescribableDatasets, JobRequest, JobRunner, PrivacyAccount};
+use jobs::{BlockingTrainer, DataDescriber, DescribableDatasets, JobRequest, JobRunner, PrivacyAccount};
 use proto::{
     limits::SESSION_QUEUE,
     v1::{self, WorkerMessage},
@@ -175,8 +176,11 @@ async fn run_until(
     let session = Session::new(&config.name).until_done(config.until_done).masking(masking.is_some());
     let consent = consent::start(&config, &events, &mut tasks);
     let session = session.requiring_consent(consent.is_some());
-    let jobs =
-        JobRunner::new(&config, SessionWatch(listening), trainer, states, account, descriptions, masking);
+    let history = Arc::clone(&witness);
+    let results = ResultRecorder::new(&config, move || history.history());
+    let trainer =
+        BlockingTrainer::new(trainer, states, account, results, config.effective_policy().min_records);
+    let jobs = JobRunner::new(&config, SessionWatch(listening), trainer, descriptions, masking);
     tasks.spawn(jobs.serve(received, events.clone()));
     let mut driver = SessionDriver {
         config,

@@ -110,6 +110,7 @@ impl RoundHistory {
             spec: heard.spec.clone(),
             length: heard.length,
             has_keys: false,
+            wants_model: false,
         };
         let memory = self.memory();
         let mut room = limits::MESSAGE_BYTES / 2;

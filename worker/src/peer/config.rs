@@ -61,6 +61,9 @@ pub struct Config {
     /// Exits once all peers have completed all rounds. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub until_done: bool,
+    /// Safetensors file to which the peer writes its last model when it exits through `until_done`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub final_model: Option<PathBuf>,
 }
 
 impl Config {
@@ -88,7 +91,7 @@ impl Config {
         {
             return wrong("share", format!("index {index} of {of}"), "an index below `of`");
         }
-        Ok(())
+        crate::config::check_final_model(self.final_model.as_deref())
     }
 
     /// Converts this configuration into the worker configuration that the trainer reads.
@@ -98,6 +101,7 @@ impl Config {
             datasets: self.datasets.clone(),
             models: self.models.clone(),
             share: self.share,
+            keep_models: false,
             ..crate::Config::new(self.name.clone())
         }
     }

@@ -270,6 +270,7 @@ async fn run_peer(
         recovery: PartitionRecovery::default(),
         description,
         finish: config.until_done.then(CompletionTracker::default),
+        final_model: config.final_model.clone(),
         leaving: false,
         store,
         context,

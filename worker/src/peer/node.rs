@@ -20,10 +20,10 @@ use super::{
     store::{PeerStateRecord, PeerStore},
     training_job::{JobOutcome, ModelSummary},
 };
-use crate::WorkerError;
+use crate::{WorkerError, results::write_model};
 use gossip::machine::{Envelope, MessageBody, PeerAction, PeerEvent, PeerMachine, RoundPhase};
-use proto::{peers, v1};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use proto::{model_file::ModelValues, peers, v1};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
@@ -51,6 +51,8 @@ pub(super) struct PeerNode {
     pub(super) description: RunDescription,
     /// Detects the end of the run. With `None`, the peer runs until it is stopped.
     pub(super) finish: Option<CompletionTracker>,
+    /// File to which the model is written when the run is done.
+    pub(super) final_model: Option<PathBuf>,
     /// Whether an operator has asked this peer to leave the run.
     pub(super) leaving: bool,
 }
@@ -91,6 +93,7 @@ impl PeerNode {
                 self.check_liveness().await?;
                 if self.is_done_everywhere() {
                     tracing::info!("all peers have done all rounds");
+                    self.write_final_model()?;
                     break PeerExit::Done;
                 }
             }
@@ -297,6 +300,14 @@ impl PeerNode {
         self.round_log.report(&report);
         self.round_log.flush_ready(Instant::now());
         tracing::info!(round, of = self.context.spec.rounds, "round done");
+    }
+
+    fn write_final_model(&self) -> Result<(), WorkerError> {
+        let (Some(file), Some(model)) = (&self.final_model, self.machine.model()) else { return Ok(()) };
+        let header = self.description.header(self.context.rounds_done(self.machine.round()), &model);
+        let values = ModelValues { weights: &model, ..ModelValues::default() };
+        let written = write_model(file, files::SHARED, &header, values, &[]);
+        written.map(drop).map_err(|error| WorkerError::Model(format!("`final_model`: {error}")))
     }
 
     /// Returns whether this peer has completed all rounds.

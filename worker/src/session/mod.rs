@@ -239,6 +239,7 @@ impl Session {
             CoordinatorCommand::Assign(assignment) => self.scheduler.assign(*assignment, out),
             CoordinatorCommand::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
             CoordinatorCommand::Open(opening) => self.scheduler.open(*opening, out),
+            CoordinatorCommand::FinalModel(model) => self.scheduler.keep_model(*model, out),
             CoordinatorCommand::Closed { run, round, included } => {
                 self.scheduler.closed(run, round, included, out)
             }

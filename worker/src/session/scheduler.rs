@@ -6,7 +6,7 @@
 //! the connection resumes by itself.
 
 use super::{LogLevel, SessionAction};
-use crate::message::{Assignment, EvaluationAssignment, RunSetupRequest};
+use crate::message::{Assignment, EvaluationAssignment, FinalModel, RunSetupRequest};
 use proto::{names::RunId, v1::AbandonReason};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -26,6 +26,8 @@ pub enum JobSpec {
     Evaluate(EvaluationAssignment),
     /// Send the run's initial weights or a description of the data.
     Open(RunSetupRequest),
+    /// Download and store the model of a finished run.
+    KeepModel(FinalModel),
     /// Commit or discard the pending client state after a round.
     Settle {
         /// Run id.
@@ -123,7 +125,15 @@ impl JobScheduler {
 
     pub(super) fn open(&mut self, opening: RunSetupRequest, out: &mut Vec<SessionAction>) {
         self.activate(&opening.run);
-        let work = JobSpec::Open(opening);
+        self.push_once(JobSpec::Open(opening), out);
+    }
+
+    pub(super) fn keep_model(&mut self, model: FinalModel, out: &mut Vec<SessionAction>) {
+        self.push_once(JobSpec::KeepModel(model), out);
+    }
+
+    /// Queues work unless it is already running or queued.
+    fn push_once(&mut self, work: JobSpec, out: &mut Vec<SessionAction>) {
         let running = self.current.as_ref().filter(|current| !current.cancelled).map(|current| &current.work);
         if running != Some(&work) && !self.queue.contains(&work) {
             self.push(work, out);

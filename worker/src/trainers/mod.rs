@@ -4,7 +4,7 @@
 //! so a background thread releases runs that have been idle for a long time.
 
 use crate::{
-    Config, WorkerError, initial_weights::load_initial_weights, memory::limit_bytes, peer, provider,
+    Config, WorkerError, initial_weights::load_initial_weights, memory::limit_bytes, peer, provider, results,
 };
 use algorithms::evaluation::EvaluationDetails;
 use data::Split;
@@ -174,7 +174,11 @@ impl Trainers {
             custom.insert(name.to_owned(), trainer.with_share(config.share));
         };
         for (name, command) in &config.models {
-            let process = ModelProcess::start(name, command.clone(), config.training_threads());
+            let mut command = command.clone();
+            let link =
+                results::model_link(config, name).and_then(|link| link.into_os_string().into_string().ok());
+            command.env.extend(link.map(|link| (results::FINAL_MODEL_VARIABLE.to_owned(), link)));
+            let process = ModelProcess::start(name, command, config.training_threads());
             add(name, process.map_err(|error| WorkerError::Model(error.to_string()))?);
         }
         if let Some(ParentProcess { model, line }) = parent {

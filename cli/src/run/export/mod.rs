@@ -3,8 +3,6 @@
 //! Each chunk and each whole vector is verified before the file is created, and an interrupted transfer
 //! resumes where it stopped. The coordinator supplies the tensor names, so no engine is needed.
 
-mod safetensors_header;
-
 use crate::{
     client::OperatorConnection,
     describe::best_json,
@@ -15,6 +13,7 @@ use proto::{
     chunk::ChunkAssembler,
     digest::Digest,
     limits,
+    model_file::{self, ModelValues},
     v1::{self, ExportHeader, VectorRef, export_message::Body},
 };
 use serde_json::json;
@@ -36,6 +35,8 @@ pub(crate) struct ExportedModel {
     average: Option<String>,
     /// The round's metric, if the best model was exported.
     best: Option<v1::BestRound>,
+    /// Personal tensors that still have their initial values.
+    untrained: Vec<String>,
 }
 
 impl ExportedModel {
@@ -44,6 +45,7 @@ impl ExportedModel {
         json!({
             "run": self.run, "round": self.round, "digest": self.digest, "parameters": self.parameters,
             "average": self.average, "best": self.best.as_ref().map(best_json), "file": file,
+            "untrained": self.untrained,
         })
     }
 
@@ -91,11 +93,14 @@ pub(crate) async fn export(
             whole => break whole?,
         }
     };
-    let (exported, head) = describe(&whole.header, whole.weights.len())?;
-    let [wide, narrow] = safetensors_header::constants(&whole.header, &whole.constants).map_err(damaged)?;
-    let weights = bytemuck::cast_slice(&whole.weights);
-    let buffers = bytemuck::cast_slice(&whole.buffers);
-    output::write_file(to, replace, &[&head, wide, weights, buffers, narrow])?;
+    let ModelVectors { header, weights, buffers, constants } = &whole;
+    let (exported, _) = describe(header, weights.len())?;
+    let values = ModelValues { weights, buffers, constants };
+    let parts = model_file::encode(header, exported.digest, values, &[]).map_err(damaged)?;
+    output::write_file(to, replace, &parts.each_ref().map(|part| &part[..]))?;
+    if let Some(warning) = model_file::untrained_warning(&header.untrained) {
+        output::note(format!("warning: {warning}"));
+    }
     Ok(exported)
 }
 
@@ -252,11 +257,14 @@ pub(crate) fn describe(
     let bytes = header.model.as_ref().map(|model| model.digest.as_slice()).unwrap_or_default();
     let digest = Digest::from_bytes(bytes).map_err(damaged)?;
     let average = Some(header.average.clone()).filter(|name| !name.is_empty());
-    let head = safetensors_header::head(header, digest).map_err(damaged)?;
+    let head = model_file::head(header, digest, &[]).map_err(damaged)?;
     let run = header.run.clone();
     let round = header.round;
     let best = header.best.clone();
-    Ok((ExportedModel { run, round, digest, parameters, average, best }, head))
+    Ok((
+        ExportedModel { run, round, digest, parameters, average, best, untrained: header.untrained.clone() },
+        head,
+    ))
 }
 
 #[cfg(test)]

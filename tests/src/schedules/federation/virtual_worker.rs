@@ -194,7 +194,7 @@ impl VirtualWorker {
                 JobStep::End
             }
             // Simulated runs need no model discovery, and the worker caches no data.
-            JobSpec::Open(_) | JobSpec::Release { .. } => JobStep::End,
+            JobSpec::Open(_) | JobSpec::KeepModel(_) | JobSpec::Release { .. } => JobStep::End,
             JobSpec::Forget { .. } => {
                 self.memory = None;
                 JobStep::End

@@ -8,9 +8,14 @@ use crate::{
     client_state::{
         AssignmentAction, ClientStateStore, DurableClientState, PendingUpload, StateError, UpdateMetadata,
     },
-    message::{Assignment, decline_reason},
+    message::{Assignment, FinalModel, decline_reason},
+    results::{ModelVectors, ResultRecorder, ResultsError, SiteMetrics},
 };
-use algorithms::{Algorithm, MODEL, Vector, Vectors, compress::UploadCodec, personal::PersonalLayers};
+use algorithms::{
+    Algorithm, MODEL, Vector, Vectors,
+    compress::UploadCodec,
+    personal::{OWN, PERSONAL, PersonalLayers},
+};
 use data::Split;
 use proto::{
     digest::Digest,
@@ -55,6 +60,7 @@ struct JobContext {
     trainer: Box<dyn Train>,
     states: ClientStateStore,
     account: PrivacyAccount,
+    results: ResultRecorder,
     /// Minimum number of records behind a score or an update without noise.
     min_records: u64,
 }
@@ -78,10 +84,39 @@ impl JobContext {
         let buffers = buffers(own.as_ref(), job.buffers.as_ref(), state);
         Ok(model.map(|model| EvaluateJob { spec: Arc::clone(spec), model, buffers }))
     }
+
+    /// Builds this worker's personalised form of a final model. Returns `None` if the run has none, or if the
+    /// client state does not contain the worker's last accepted round.
+    fn personalise(
+        &mut self,
+        spec: &RunSpec,
+        announced: &FinalModel,
+        shared: &ModelVectors,
+    ) -> Result<Option<ModelVectors>, JobError> {
+        let FinalModel { run, committed, parts, .. } = announced;
+        let algorithm = spec.make_algorithm().map_err(spec_error)?;
+        if !spec.has_personal_models(algorithm.as_ref()) {
+            return Ok(None);
+        }
+        let own = spec.personal_tensors(&parts.tensors).map_err(spec_error)?;
+        self.states.get(run, &spec.algorithm.kind, true)?;
+        if let Some(round) = committed {
+            // The worker may have missed the message that confirmed its last update.
+            self.states.on_round_committed(run, *round, true)?;
+        }
+        let DurableClientState { state, round, .. } = self.states.get(run, &spec.algorithm.kind, true)?;
+        let is_current = committed.is_none() || round == committed;
+        if !is_current || ![OWN, PERSONAL].iter().any(|name| state.contains_key(*name)) {
+            return Ok(None);
+        }
+        let weights = personal_model(spec, algorithm.as_ref(), own.as_ref(), &shared.weights, state);
+        let buffers = buffers(own.as_ref(), shared.buffers.as_ref(), state);
+        Ok(weights.map(|weights| ModelVectors { weights, buffers, constants: shared.constants.clone() }))
+    }
 }
 
 /// Owns the `JobContext` and lends it to one blocking job at a time.
-pub(super) struct BlockingTrainer(Option<JobContext>);
+pub(in crate::driver) struct BlockingTrainer(Option<JobContext>);
 
 impl From<TrainError> for JobError {
     fn from(error: TrainError) -> Self {
@@ -100,13 +135,14 @@ impl From<StateError> for JobError {
 }
 
 impl BlockingTrainer {
-    pub(super) fn new(
+    pub(in crate::driver) fn new(
         trainer: Box<dyn Train>,
         states: ClientStateStore,
         account: PrivacyAccount,
+        results: ResultRecorder,
         min_records: u64,
     ) -> Self {
-        Self(Some(JobContext { trainer, states, account, min_records }))
+        Self(Some(JobContext { trainer, states, account, results, min_records }))
     }
 
     async fn run_blocking<T: Send + 'static>(
@@ -179,6 +215,7 @@ impl BlockingTrainer {
                     if split == Split::Train { "training" } else { "held-out" },
                 )?;
             }
+            context.results.begin(&run, &spec, length, split == Split::Train);
             Ok(length)
         })
         .await
@@ -251,15 +288,16 @@ impl BlockingTrainer {
             let private = context.account.local_noise(&task.order.spec, task.algorithm.as_ref(), length)?;
             let worker = context.states.worker().clone();
             let minimum = context.min_records_for(&task.order.spec);
-            let (pending, records) =
+            let (pending, local) =
                 local_run(context.trainer.as_mut(), task, &worker, private.as_ref(), &mut report)?;
             // For trainers that could not count their records beforehand.
-            limits::check_records(records, minimum, "training")?;
+            limits::check_records(local.examples.unwrap_or(0), minimum, "training")?;
             let UpdateMetadata { steps, train_loss, seconds, .. } = pending.facts;
             tracing::info!(%run, round, steps, train_loss, seconds, "trained");
             let durable: &mut DurableClientState = context.states.get(&run, &kind, keeps)?;
             durable.pending = Some(pending.clone());
             context.states.save(&run)?;
+            context.results.record(&run, &local);
             Ok(pending)
         })
         .await
@@ -284,6 +322,7 @@ impl BlockingTrainer {
     pub(super) async fn evaluate(
         &mut self,
         run: RunId,
+        round: u64,
         job: EvaluateJob,
         cancel: CancellationToken,
     ) -> Result<WorkerEvaluation, JobError> {
@@ -301,9 +340,36 @@ impl BlockingTrainer {
             }
             let personal = match context.personal(&run, &job)? {
                 None => None,
-                Some(job) => Some(context.trainer.measure(&job, report)?.scores),
+                Some(job) => Some(context.trainer.measure(&job, report)?),
             };
-            Ok(WorkerEvaluation { shared, personal, details })
+            context.results.record(&run, &SiteMetrics::from_evaluation(round, &shared, personal.as_ref()));
+            Ok(WorkerEvaluation { shared, personal: personal.map(|result| result.scores), details })
+        })
+        .await
+    }
+
+    /// Validates the announcement of a final model. Returns the run's specification if the model is to be kept.
+    pub(super) async fn expect_final_model(
+        &mut self,
+        announced: &FinalModel,
+    ) -> Result<Option<RunSpec>, JobError> {
+        let announced = announced.clone();
+        self.run_blocking(move |context| context.results.expect(&announced).map_err(results_error)).await
+    }
+
+    /// Stores a run's final model and this worker's personalised form of it.
+    pub(super) async fn keep_final_model(
+        &mut self,
+        spec: RunSpec,
+        announced: FinalModel,
+        shared: ModelVectors,
+    ) -> Result<(), JobError> {
+        self.run_blocking(move |context| {
+            let personal = context.personalise(&spec, &announced, &shared).unwrap_or_else(|error| {
+                log_state_error(Err(error));
+                None
+            });
+            context.results.keep(&spec, &announced, &shared, personal.as_ref()).map_err(results_error)
         })
         .await
     }
@@ -337,6 +403,7 @@ impl BlockingTrainer {
         let forget = if finished { ClientStateStore::archive } else { ClientStateStore::forget };
         let forgotten = self.run_blocking(move |context| {
             context.trainer.release_run(run.as_str());
+            context.results.end(&run, finished);
             let released = context.account.release(&run);
             forget(&mut context.states, &run)?;
             released
@@ -384,6 +451,11 @@ fn spec_error(error: SpecError) -> JobError {
     JobError::Declined(DeclineReason::Spec, error.to_string())
 }
 
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn results_error(error: ResultsError) -> JobError {
+    JobError::Declined(DeclineReason::State, error.to_string())
+}
+
 fn packing(
     engine: &mut dyn Train,
     spec: &RunSpec,
@@ -405,14 +477,14 @@ fn personal_tensors(engine: &mut dyn Train, spec: &RunSpec) -> Result<Option<Per
     spec.personal_tensors(&tensors).map_err(spec_error)
 }
 
-/// Trains and builds the upload. Also returns the trainer's number of records.
+/// Trains and builds the upload. Also returns the exact metrics, which stay at the site.
 fn local_run(
     engine: &mut dyn Train,
     task: TrainingTask,
     worker: &WorkerName,
     private: Option<&LocalNoise>,
     report: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
-) -> Result<(PendingUpload, u64), JobError> {
+) -> Result<(PendingUpload, SiteMetrics), JobError> {
     let TrainingTask { order, algorithm, down, state } = task;
     let basis = order.basis();
     let packing = packing(engine, &order.spec, algorithm.as_ref())?;
@@ -438,13 +510,14 @@ fn local_run(
         hasher.update(bytemuck::cast_slice(block));
     };
     let mut trained_in = Duration::ZERO;
-    let mut records = 0;
+    let mut local = SiteMetrics::default();
     let hides_failure = spec.charges_workers() && !private.is_some_and(|noise| noise.plan().noises_steps());
     let mut train = |job: &TrainJob| {
         let began = Instant::now();
         let result = engine.train(job, report);
         trained_in += began.elapsed();
-        records = result.as_ref().map_or(0, |result| result.examples);
+        // The last local run trains the shared model.
+        local = SiteMetrics::from_training(round, result.as_ref().ok());
         match result {
             // Noise on the whole update also covers a failure, which is sent as an update of zero.
             Err(error @ (TrainError::Data(_) | TrainError::Source { .. } | TrainError::Training(_)))
@@ -463,5 +536,5 @@ fn local_run(
     let ReportedMetadata { examples, steps, train_loss } = told;
     let facts = UpdateMetadata { examples, steps, lr, train_loss, seconds };
     let digest = Digest(*hasher.finalize().as_bytes());
-    Ok((PendingUpload { round, basis, facts, digest, upload: payload, next }, records))
+    Ok((PendingUpload { round, basis, facts, digest, upload: payload, next }, local))
 }

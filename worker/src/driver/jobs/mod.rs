@@ -6,6 +6,7 @@
 
 mod blocking_trainer;
 mod data_description;
+mod final_model;
 mod gateway;
 mod limits;
 mod masked_upload;
@@ -16,7 +17,7 @@ use super::{TaggedEvent, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
     Config,
     admission::JobKind,
-    client_state::{ClientStateStore, PendingUpload},
+    client_state::PendingUpload,
     disclosures::DisclosureKind,
     message::{self, Assignment, EvaluationAssignment, RemoteVector, RunSetupRequest},
     policy::SitePolicy,
@@ -24,7 +25,8 @@ use crate::{
     transfer::{SessionWatch, TransferError, UploadOutcome, VectorCache, fetch, upload_bytes},
 };
 use algorithms::{Algorithm, MODEL, Vector, Vectors};
-use blocking_trainer::{BlockingTrainer, NextStep};
+pub(super) use blocking_trainer::BlockingTrainer;
+use blocking_trainer::NextStep;
 use bytes::Bytes;
 use data::Split;
 pub(super) use data_description::{DataDescriber, DescribableDatasets};
@@ -45,7 +47,7 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
-use training::{EvaluateJob, Train, WorkerEvaluation};
+use training::{EvaluateJob, WorkerEvaluation};
 
 /// A job to execute, with its id and cancellation token.
 pub(super) struct JobRequest {
@@ -113,9 +115,7 @@ impl JobRunner {
     pub(super) fn new(
         config: &Config,
         line: SessionWatch,
-        trainer: Box<dyn Train>,
-        states: ClientStateStore,
-        account: PrivacyAccount,
+        trainer: BlockingTrainer,
         descriptions: DataDescriber,
         masking: Option<MaskingHandle>,
     ) -> Self {
@@ -123,7 +123,7 @@ impl JobRunner {
             worker: config.name.clone(),
             line,
             cache: VectorCache::default(),
-            trainer: BlockingTrainer::new(trainer, states, account, config.effective_policy().min_records),
+            trainer,
             descriptions,
             gateway: DisclosureGateway::new(config),
             policy: config.effective_policy(),
@@ -148,6 +148,9 @@ impl JobRunner {
                 JobSpec::Train(assignment) => self.train_or_decline(&assignment, &cancel).await,
                 JobSpec::Evaluate(evaluation) => self.evaluate_or_report(&evaluation, &cancel).await,
                 JobSpec::Open(opening) => self.open_or_decline(&opening, &cancel).await,
+                JobSpec::KeepModel(model) => {
+                    final_model::keep(&mut self.trainer, &mut self.line, &self.cache, model, &cancel).await;
+                }
                 JobSpec::Settle { run, round, included } => {
                     self.trainer.on_round_committed(run, round, included).await
                 }
@@ -460,7 +463,7 @@ impl JobRunner {
         let buffers = self.fetch_buffers(order, cancel).await?;
         let job = EvaluateJob { spec: Arc::clone(&order.spec), model, buffers };
         limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
-            self.trainer.evaluate(run.clone(), job, token)
+            self.trainer.evaluate(run.clone(), round, job, token)
         })
         .await
     }

@@ -1,0 +1,99 @@
+//! The job that downloads the model of a finished run and stores it for the site owner.
+//!
+//! The job sends nothing, and the coordinator does not wait for it. If it fails, the worker asks for the model
+//! again in its next session.
+
+use super::{BlockingTrainer, JobError, unless_cancelled};
+use crate::{
+    message::{FinalModel, RemoteVector},
+    results::ModelVectors,
+    transfer::{SessionWatch, TransferError, VectorCache, fetch},
+};
+use algorithms::Vector;
+use proto::{names::RunId, v1::DeclineReason};
+use std::{sync::Arc, time::Duration};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+/// Time without a session after which the download is given up. A coordinator may be shut down as soon as its
+/// run has finished, and a worker with `until_done` must still exit.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Keeps an announced model, or logs why that is not possible.
+pub(super) async fn keep(
+    trainer: &mut BlockingTrainer,
+    line: &mut SessionWatch,
+    cache: &VectorCache,
+    announced: FinalModel,
+    cancel: &CancellationToken,
+) {
+    let run = announced.run.clone();
+    let kept = async {
+        let Some(spec) = trainer.expect_final_model(&announced).await? else { return Ok(()) };
+        let shared = unless_cancelled(cancel, download_model(line, cache, &announced)).await??;
+        trainer.keep_final_model(spec, announced, shared).await
+    };
+    if let Err(JobError::Declined(_, detail) | JobError::Failed(_, detail)) = kept.await {
+        tracing::warn!(%run, detail, "the final model was not kept; the worker asks again when it next connects");
+    }
+}
+
+async fn download_model(
+    line: &mut SessionWatch,
+    cache: &VectorCache,
+    announced: &FinalModel,
+) -> Result<ModelVectors, JobError> {
+    let FinalModel { run, model, buffers, constants, .. } = announced;
+    let mut vectors =
+        ModelVectors { weights: download(line, cache, run, model).await?, buffers: None, constants: None };
+    for (wanted, slot) in [(buffers, &mut vectors.buffers), (constants, &mut vectors.constants)] {
+        if let Some(wanted) = wanted {
+            *slot = Some(download(line, cache, run, wanted).await?);
+        }
+    }
+    Ok(vectors)
+}
+
+async fn download(
+    line: &mut SessionWatch,
+    cache: &VectorCache,
+    run: &RunId,
+    wanted: &RemoteVector,
+) -> Result<Vector, JobError> {
+    if let Some(held) = cache.get(&wanted.digest) {
+        return Ok(held);
+    }
+    let gone = coordinator_gone(line.clone());
+    let fetching = async {
+        match fetch_whole(line, run, wanted).await {
+            // A relay may have dropped its copy just now. It forwards the next request to the coordinator.
+            Err(TransferError::Refused(_)) => fetch_whole(line, run, wanted).await,
+            fetched => fetched,
+        }
+    };
+    tokio::select! {
+        biased;
+        fetched = fetching => Ok(Arc::new(fetched?)),
+        () = gone => {
+            let detail = format!("no connection to the coordinator for {} s", RECONNECT_TIMEOUT.as_secs());
+            Err(JobError::Declined(DeclineReason::Transfer, detail))
+        }
+    }
+}
+
+async fn fetch_whole(
+    line: &mut SessionWatch,
+    run: &RunId,
+    wanted: &RemoteVector,
+) -> Result<Vec<f32>, TransferError> {
+    fetch(line, run.as_str(), wanted.digest, vec![0.0; wanted.length as usize], &mut |_| {}).await
+}
+
+/// Completes once there has been no session for [`RECONNECT_TIMEOUT`].
+async fn coordinator_gone(mut line: SessionWatch) {
+    while line.0.wait_for(Option::is_none).await.is_ok() {
+        if timeout(RECONNECT_TIMEOUT, line.live()).await.is_err() {
+            return;
+        }
+    }
+}
