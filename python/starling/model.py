@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import IO, Any, Literal, NamedTuple
 
 Options = dict[str, Any]
 # `(sum, count)`, optionally with a function that is applied to the ratio after the sums of all workers are added.
@@ -109,7 +109,7 @@ class Model(ABC):
     @property
     def can(self) -> Sequence[str]:
         """The names of the optional methods that this model implements."""
-        optional = ("batches", "gradient", "clipped_gradient", "run", "fit", "evaluate")
+        optional = ("batches", "gradient", "clipped_gradient", "run", "fit", "evaluate", "sample")
         return [name for name in optional if getattr(type(self), name) is not getattr(Model, name)]
 
     @abstractmethod
@@ -130,6 +130,14 @@ class Model(ABC):
 
         Returns:
             A `(name, fingerprint)` pair for each frozen tensor. The default is an empty list.
+        """
+        return []
+
+    def fixed_buffers(self) -> Sequence[tuple[str, str]]:
+        """Lists other values that are not sent but must be identical on all workers, such as index tables.
+
+        Returns:
+            A `(name, fingerprint)` pair for each. The default is an empty list.
         """
         return []
 
@@ -172,6 +180,22 @@ class Model(ABC):
         Args:
             seed: The seed for random initialisation.
         """
+
+    def sample(self, client: int | None, examples: Sequence[int] | None, seed: int) -> Sequence[int]:
+        """Samples the training examples of one epoch. Without this method, the binary shuffles them.
+
+        Args:
+            client: The index of a simulated client, or `None` for this worker's data.
+            examples: The indices of the client's shard if the run partitions the data set, or else `None`.
+            seed: The seed for sampling.
+
+        Returns:
+            The example indices in training order. They may repeat.
+
+        Raises:
+            Unsupported: If the model does not implement this method.
+        """
+        raise Unsupported("this model does not implement `sample`")
 
     def batches(self, client: int | None, batches: list[list[int]], seed: int) -> None:
         """Receives the upcoming training batches, so that a data loader can prefetch them.
@@ -248,6 +272,14 @@ class Model(ABC):
         """
         raise Unsupported("this model does not implement `run`")
 
+    def set_lr_scale(self, scale: float | None) -> None:  # noqa: B027
+        """Announces the source of the learning rate for the next `fit`.
+
+        Args:
+            scale: `None` if the run file sets `local.lr`. Otherwise the model should keep its own learning rates, and
+                multiply them by this factor from the run's decay, schedule and warm-up.
+        """
+
     def fit(self, round: int, lr: float, report: Report) -> Mapping[str, Any]:
         """Trains for one round with the model's own optimiser, and writes the result to `weights`.
 
@@ -263,6 +295,28 @@ class Model(ABC):
             Unsupported: If the model does not implement this method.
         """
         raise Unsupported("this model does not implement `fit`")
+
+    @property
+    def keeps_state(self) -> bool:
+        """Whether the open model carries state between rounds. By default, whether it implements `save_state`."""
+        return type(self).save_state is not Model.save_state
+
+    def save_state(self, file: IO[bytes]) -> None:  # noqa: B027
+        """Writes the state that the model carries between rounds, such as an optimiser's moments.
+
+        A worker calls this method after each completed round, and keeps one state for each run. The state never leaves
+        the worker. `open` must return the model to its initial state. Simulated clients keep no state.
+
+        Args:
+            file: An empty binary file.
+        """
+
+    def load_state(self, file: IO[bytes]) -> None:  # noqa: B027
+        """Restores a run's state after another run, a restart of this process, or a round that did not complete.
+
+        Args:
+            file: The file that `save_state` wrote.
+        """
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None) -> Mapping[str, Metric]:
         """Computes metrics at the weights in the shared `weights` vector.

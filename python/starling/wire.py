@@ -20,7 +20,7 @@ import struct
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import IO, Any
 
 from starling.errors import ErrorLog, ExitError, summarise
 from starling.model import Cancelled, Failure, Model, Unsupported
@@ -62,17 +62,22 @@ class Connection:
 
     def has_input(self) -> bool:
         """Returns whether the socket has unread data or has been closed."""
-        return bool(select.select([self._end], [], [], 0)[0])
+        poll = select.poll()  # `select.select` fails for descriptors from 1,024 on.
+        poll.register(self._end, select.POLLIN)
+        return bool(poll.poll(0))
 
     def map_file(self, length: int) -> memoryview:
         """Maps `length` bytes of the file whose descriptor arrived with the last message."""
+        with self.take_file() as file:
+            return memoryview(mmap.mmap(file.fileno(), length))
+
+    def take_file(self) -> IO[bytes]:
+        """Opens the file whose descriptor arrived with the last message, at its start."""
         if not self._files:
-            raise Failure("the `memory` request carried no file descriptor", "protocol")
-        file = self._files.pop()
-        try:
-            return memoryview(mmap.mmap(file, length))
-        finally:
-            os.close(file)
+            raise Failure("the request carried no file descriptor", "protocol")
+        descriptor = self._files.pop()
+        os.lseek(descriptor, 0, os.SEEK_SET)
+        return open(descriptor, "r+b")
 
     def disconnect(self) -> None:
         """Disconnects in both directions, even if another process still holds this end of the socket."""
@@ -111,7 +116,7 @@ class Responder:
         errors: ErrorLog | None = None,
         between_runs: Callable[[], None] = lambda: None,
     ) -> None:
-        """If `is_child` is true, the binary started this process, sets its thread count and decides when to give up.
+        """If `is_child` is true, the binary started this process and decides when to give up.
 
         `between_runs` is called before each request, except during the steps of a local run.
         """
@@ -178,10 +183,24 @@ class Responder:
             case "open":
                 self._is_private = False
                 self._errors.reset()
-                threads = request.get("threads", 0) if self._is_child else 0
-                opened = model.open(request.get("options") or {}, request.get("seed") or 0, threads)
-                tensors = [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened]
-                return {"tensors": tensors, "frozen": [list(part) for part in model.frozen()], "can": list(model.can)}
+                opened = model.open(request.get("options") or {}, request.get("seed") or 0, request.get("threads", 0))
+                return {
+                    "tensors": [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened],
+                    "frozen": [list(part) for part in model.frozen()],
+                    "fixed_buffers": [list(part) for part in model.fixed_buffers()],
+                    "keeps_state": model.keeps_state,
+                    "can": list(model.can),
+                }
+            case "save_state":
+                with self._connection.take_file() as file:
+                    model.save_state(file)
+                return {}
+            case "load_state":
+                with self._connection.take_file() as file:
+                    model.load_state(file)
+                return {}
+            case "sample":
+                return {"indices": list(model.sample(client, request.get("examples"), request["seed"]))}
             case "memory":
                 memory = self._connection.map_file(request["bytes"])
                 parts = request["parts"].items()
@@ -218,6 +237,7 @@ class Responder:
                 loss = model.run(plan, vectors, steps, self._report_step)
                 return {"loss": finite(loss), "steps": self._steps}
             case "fit":
+                model.set_lr_scale(request.get("lr_scale"))
                 fitted = model.fit(request["round"], request["lr"], self._check_cancelled)
                 loss_entry = {"loss": finite(fitted["loss"])} if "loss" in fitted else {}
                 return {"steps": fitted.get("steps"), **loss_entry}
@@ -272,4 +292,4 @@ def _error_response(request: Json, error: Exception) -> Json:
 def _error_kind(request: str) -> str:
     """Returns the error kind to report for a failed request whose exception message stays private."""
     kinds = {"open": "model", "memory": "model", "initial": "model"}
-    return kinds.get(request, "data" if request in ("examples", "labels", "batches") else "training")
+    return kinds.get(request, "data" if request in ("examples", "labels", "sample", "batches") else "training")
