@@ -241,10 +241,10 @@ impl Session {
             CoordinatorCommand::Open(opening) => self.scheduler.open(*opening, out),
             CoordinatorCommand::FinalModel(model) => self.scheduler.keep_model(*model, out),
             CoordinatorCommand::Closed { run, round, included } => {
-                self.scheduler.closed(run, round, included, out)
+                self.scheduler.closed(run, round, included, out);
             }
             CoordinatorCommand::Abandon { run, round, reason } => {
-                self.scheduler.abandon(&run, round, reason, out)
+                self.scheduler.abandon(&run, round, reason, out);
             }
             CoordinatorCommand::Notice(text) => {
                 out.push(SessionAction::Log(LogLevel::Warn, format!("notice from the coordinator: {text}")));

@@ -152,7 +152,7 @@ impl JobRunner {
                     final_model::keep(&mut self.trainer, &mut self.line, &self.cache, model, &cancel).await;
                 }
                 JobSpec::Settle { run, round, included } => {
-                    self.trainer.on_round_committed(run, round, included).await
+                    self.trainer.on_round_committed(run, round, included).await;
                 }
                 JobSpec::Release { run } => {
                     self.cache.forget(&run);
@@ -395,7 +395,7 @@ impl JobRunner {
         let seconds = began.elapsed().as_secs_f64();
         match verdict {
             Ok(UploadOutcome::Counted { again }) => {
-                tracing::info!(%run, round, mb, seconds, again, "uploaded")
+                tracing::info!(%run, round, mb, seconds, again, "uploaded");
             }
             Ok(UploadOutcome::Rejected { reason, detail }) => {
                 let reason_text = reason.label();
