@@ -61,7 +61,8 @@ impl RunHandle {
         let shared = Arc::new(shared);
         let (commands, received) = mpsc::channel(super::QUEUE);
         let summary = watch::channel(RunSummary::default()).1;
+        let alerts = watch::channel(Vec::new()).1;
         let log = watch::channel((0, false)).1;
-        Ok((Self { shared, number: 0, commands, summary, log }, received))
+        Ok((Self { shared, number: 0, commands, summary, alerts, log }, received))
     }
 }
