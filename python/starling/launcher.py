@@ -251,6 +251,7 @@ def _serve_model(
     quiet: bool = False,
     poll: Callable[[], None] = lambda: None,
 ) -> None:
+    model.check_servable()
     try:
         with closing(model), BinaryProcess(command, flags, quiet=quiet) as binary, binary.interruptible():
             Responder(model, binary.connection, is_child=binary.is_parent, errors=errors, between_runs=poll).serve()

@@ -112,6 +112,13 @@ class Model(ABC):
         optional = ("batches", "gradient", "clipped_gradient", "run", "fit", "evaluate", "sample")
         return [name for name in optional if getattr(type(self), name) is not getattr(Model, name)]
 
+    def check_servable(self) -> None:  # noqa: B027
+        """Runs before `work` or `simulate` starts the binary.
+
+        Raises:
+            ValueError: If these functions cannot train the model.
+        """
+
     @abstractmethod
     def open(self, options: Options, seed: int, threads: int) -> Sequence[Tensor]:
         """Prepares the model for a run and lists its tensors.
@@ -278,6 +285,14 @@ class Model(ABC):
         Args:
             scale: `None` if the run file sets `local.lr`. Otherwise the model should keep its own learning rates, and
                 multiply them by this factor from the run's decay, schedule and warm-up.
+        """
+
+    def describe_round(self, request: Mapping[str, Any]) -> None:  # noqa: B027
+        """Receives the details of the next `fit`.
+
+        Args:
+            request: The key `rounds` is the number of rounds in the run. `client` is the index of a simulated client,
+                and `indices` lists its examples if the run partitions the data set. Either may be `None`.
         """
 
     def fit(self, round: int, lr: float, report: Report) -> Mapping[str, Any]:

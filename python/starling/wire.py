@@ -159,6 +159,13 @@ class Responder:
             return False
         return True
 
+    def report_progress(self, step: int, total: int | None = None) -> None:
+        """Reports the steps of a `fit` request that has the key `progress`. Raises `Cancelled` if the round is over."""
+        self._check_cancelled(step)
+        if (now := time.monotonic()) > self._reported + REPORT_INTERVAL:
+            self._reported = now
+            self.reply({"step": step} if total is None else {"step": step, "of": total})
+
     def _handle_or_error(self, request: Json) -> Json:
         try:
             return self._handle(request)
@@ -238,7 +245,9 @@ class Responder:
                 return {"loss": finite(loss), "steps": self._steps}
             case "fit":
                 model.set_lr_scale(request.get("lr_scale"))
-                fitted = model.fit(request["round"], request["lr"], self._check_cancelled)
+                model.describe_round(request)
+                report = self.report_progress if request.get("progress") else self._check_cancelled
+                fitted = model.fit(request["round"], request["lr"], report)
                 loss_entry = {"loss": finite(fitted["loss"])} if "loss" in fitted else {}
                 return {"steps": fitted.get("steps"), **loss_entry}
             case "evaluate":
@@ -262,11 +271,8 @@ class Responder:
             raise Cancelled
 
     def _report_step(self, step: int) -> None:
-        self._check_cancelled(step)
+        self.report_progress(step)
         self._steps = step
-        if (now := time.monotonic()) > self._reported + REPORT_INTERVAL:
-            self._reported = now
-            self._connection.send({"step": step})
 
 
 def finite(number: float) -> float | None:
