@@ -78,3 +78,11 @@ def _value(value: Any, path: str) -> str:
         case list() | tuple() | range():
             return "[" + ", ".join(_value(item, f"{path}[{index}]") for index, item in enumerate(value)) + "]"
     raise TypeError(f"the run setting `{path}` is {value!r}; expected a number, string, boolean, list or dictionary")
+
+
+def flatten_keys(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Joins the keys of nested dictionaries with dots, as in `local.lr`."""
+    flat: dict[str, Any] = {}
+    for key, value in settings.items():
+        flat |= flatten_keys(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {prefix + key: value}
+    return flat

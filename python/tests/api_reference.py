@@ -15,7 +15,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT.parent / "docs/reference/python.md"
-PACKAGES = ("starling", "starling.torch", "starling.rule")
+PACKAGES = (
+    "starling",
+    "starling.torch",
+    "starling.numpy",
+    "starling.flower",
+    "starling.peft",
+    "starling.loggers",
+    "starling.rule",
+)
 REGENERATE = "cd python && STARLING_UPDATE_DOCS=1 pytest tests/test_reference.py"
 SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Example):\n", re.MULTILINE)
 LINE_LENGTH = 100

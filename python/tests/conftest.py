@@ -29,3 +29,12 @@ def program():
         pytest.skip("no `starling` program; `cargo build` makes it, or set STARLING_PROGRAM")
     assert found.exists(), f"expected the `starling` program at {found}"
     return found
+
+
+@pytest.fixture
+def on_path(program, tmp_path, tmp_path_factory, monkeypatch):
+    """Makes the package start the binary under test, and changes to an empty folder."""
+    folder = tmp_path_factory.mktemp("bin")
+    (folder / "starling").symlink_to(program)
+    monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.chdir(tmp_path)

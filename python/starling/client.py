@@ -1,0 +1,327 @@
+"""The operator's client, which submits and controls runs.
+
+It calls the `starling` binary with `--json`, so it needs no gRPC library and validates settings as the command does.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import IO, Any, Literal
+
+from starling.errors import StarlingError
+from starling.launcher import describe_exit, find_binary, shell_exit_code, to_arguments
+from starling.results import OnRound, Round, RoundCallbacks, flatten_metrics
+from starling.settings import RunSettings, run_file
+
+RunState = Literal["waiting", "running", "paused", "finished", "cancelled", "failed", "exhausted", "unknown"]
+Event = dict[str, Any]
+# The exit code of `starling run watch` for a run that has spent its privacy budget. Its model is valid.
+EXHAUSTED = 3
+# Seconds between two checks of the timeout while no event arrives.
+POLL_INTERVAL = 0.2
+# Events that explain why a run does not advance, or why its result may be poor.
+WARNINGS = ("alert", "run_refused", "update_rejected", "worker_declined", "quarantined")
+
+
+@dataclass(frozen=True)
+class Run:
+    """The state of a run at the time of a `Client` call.
+
+    Attributes:
+        id: The unique ID, such as `digits-1`.
+        name: The name in the run's settings.
+        state: `waiting`, `running`, `paused`, `finished`, `cancelled`, `failed` or `exhausted`.
+        committed: The number of completed rounds.
+        rounds: The number of planned rounds.
+        reason: Why the run waits or has stopped, if there is a reason.
+        model_digest: The digest of the latest model.
+        metrics: One dictionary per round, as from `starling.simulate`. Only `show` and `watch` fill it in.
+        details: Every field that the command prints with `--json`.
+
+    Example:
+        >>> run = client.watch(client.submit("run.toml"))  # doctest: +SKIP
+        >>> run.state, run.metrics[-1]["accuracy"]  # doctest: +SKIP
+    """
+
+    id: str
+    name: str
+    state: RunState
+    committed: int
+    rounds: int
+    reason: str
+    model_digest: str
+    metrics: list[Round] = field(repr=False)
+    details: Mapping[str, Any] = field(repr=False)
+
+
+class Client:
+    """Submits, lists, watches, controls and exports the runs of a coordinator.
+
+    A method that takes a run accepts a `Run`, its ID, or its name if that is unique. Every method raises
+    `StarlingError` with the reason and the exit code if its command fails.
+
+    Args:
+        coordinator: The coordinator's URL. The default is `STARLING_COORDINATOR`, or else `https://127.0.0.1:7077`.
+        identity: The operator's key and certificate. The default is `STARLING_IDENTITY`.
+        insecure: Whether to allow an unencrypted connection to a host other than loopback.
+
+    Example:
+        >>> from starling import Client
+        >>> client = Client("https://fl.example.org:7077", identity="ca/operator.pem")
+        >>> run = client.watch(client.submit("run.toml"), on_round=print)  # doctest: +SKIP
+        >>> client.export(run, "model.safetensors")  # doctest: +SKIP
+    """
+
+    def __init__(
+        self, coordinator: str | None = None, *, identity: str | os.PathLike[str] | None = None, insecure: bool = False
+    ) -> None:
+        path = None if identity is None else os.path.abspath(identity)
+        self._target = {"coordinator": coordinator, "identity": path, "insecure": insecure}
+
+    def submit(
+        self,
+        settings: RunSettings,
+        *,
+        weights: str | os.PathLike[str] | None = None,
+        from_run: Run | str | None = None,
+        signing_key: str | os.PathLike[str] | None = None,
+    ) -> Run:
+        """Validates and submits a run, without waiting for it.
+
+        Args:
+            settings: The path of a run file, or a dictionary with the same structure.
+            weights: A safetensors file with the initial weights.
+            from_run: A run whose latest model gives the initial weights.
+            signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+
+        Returns:
+            The new run.
+        """
+        flags = {"weights": weights, "from": from_run and _id(from_run), "signing_key": signing_key}
+        with run_file(settings) as file:
+            return _parse_run(self._call(["run", "submit"], flags, file)[0])
+
+    def list_runs(self) -> list[Run]:
+        """Lists the coordinator's runs.
+
+        Returns:
+            Every run, without its metrics.
+        """
+        return [_parse_run(record) for record in self._call(["run", "list"], {})]
+
+    def show(self, run: Run | str) -> Run:
+        """Reads the current state of a run.
+
+        Args:
+            run: The run.
+
+        Returns:
+            The run, with the metrics of its rounds.
+        """
+        return self._control("show", run)
+
+    def watch(
+        self,
+        run: Run | str,
+        *,
+        on_round: OnRound = None,
+        on_event: Callable[[Event], object] | None = None,
+        timeout: float | None = None,
+    ) -> Run:
+        """Follows a run from its first round until it ends. An interrupt or an exception does not stop the run.
+
+        Args:
+            run: The run.
+            on_round: A function, or a list of functions, to call with the metrics of each round.
+            on_event: A function to call with every event of the run's log. By default, alerts and events about workers
+                that refuse or fail are printed to standard error.
+            timeout: The maximum number of seconds to wait.
+
+        Returns:
+            The run, which has finished or has spent its privacy budget.
+
+        Raises:
+            StarlingError: If the run failed or was cancelled.
+            TimeoutError: If the run has not ended within `timeout`.
+        """
+        callbacks, run_id, metrics = RoundCallbacks(on_round), _id(run), []
+        with closing(self._events(run_id, timeout)) as events:
+            for event in events:
+                (on_event or _print_warning)(event)
+                if event.get("event") == "round_metrics":
+                    metrics.append(flatten_metrics(event["metrics"]))
+                    callbacks(metrics[-1])
+        return replace(self.show(run_id), metrics=metrics)
+
+    def cancel(self, run: Run | str) -> Run:
+        """Cancels a run permanently.
+
+        Args:
+            run: The run.
+
+        Returns:
+            The cancelled run.
+        """
+        return self._control("cancel", run)
+
+    def pause(self, run: Run | str) -> Run:
+        """Pauses a run.
+
+        Args:
+            run: The run.
+
+        Returns:
+            The paused run.
+        """
+        return self._control("pause", run)
+
+    def resume(self, run: Run | str) -> Run:
+        """Resumes a paused run, or a failed run from its last completed round.
+
+        Args:
+            run: The run.
+
+        Returns:
+            The resumed run.
+        """
+        return self._control("resume", run)
+
+    def export(
+        self,
+        run: Run | str,
+        to: str | os.PathLike[str],
+        *,
+        best: bool = False,
+        average: Literal["ema", "swa"] | None = None,
+        force: bool = False,
+    ) -> Path:
+        """Writes the latest model of a run to a safetensors file.
+
+        Args:
+            run: The run.
+            to: The file to write.
+            best: Whether to export the best round's model, which needs `evaluation.best` in the settings.
+            average: The weight average to export, which needs `[average]` in the settings.
+            force: Whether to overwrite an existing file.
+
+        Returns:
+            The path of the file.
+        """
+        self._call(["run", "export"], {"to": Path(to), "best": best, "average": average, "force": force}, _id(run))
+        return Path(to)
+
+    def export_adapter(self, run: Run | str, to: str | os.PathLike[str], model: Any, *, best: bool = False) -> Path:
+        """Writes the result of a LoRA run to a folder that `PeftModel.from_pretrained` loads.
+
+        Args:
+            run: The run.
+            to: The folder to write. An adapter in it is replaced.
+            model: A new PEFT model that is built as on the workers. See `starling.peft.save_adapter`.
+            best: Whether to export the best round's model.
+
+        Returns:
+            The path of the folder.
+        """
+        from starling.peft import save_adapter
+
+        with tempfile.TemporaryDirectory() as folder:
+            save_adapter(model, self.export(run, Path(folder, "model.safetensors"), best=best), to)
+        return Path(to)
+
+    def _control(self, action: str, run: Run | str) -> Run:
+        return _parse_run(self._call(["run", action], {}, _id(run))[0])
+
+    def _command(self, words: Sequence[str], flags: Mapping[str, Any], *operands: str) -> list[str]:
+        return [*words, *to_arguments({**self._target, **flags}), "--json", "--", *operands]
+
+    def _call(self, words: Sequence[str], flags: Mapping[str, Any], *operands: str) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in run_binary(self._command(words, flags, *operands)).splitlines()]
+
+    def _check_processes(self) -> None:
+        """Raises if waiting for a run is pointless. Only a client that owns the federation's processes can know."""
+
+    def _events(self, run: str, timeout: float | None) -> Generator[Event, None, None]:
+        command, began = [find_binary("starling"), *self._command(["run", "watch"], {}, run)], time.monotonic()
+        lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        with (
+            tempfile.TemporaryFile() as log,
+            subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log) as process,
+        ):
+            reader = threading.Thread(target=_forward_lines, args=(process.stdout, lines), daemon=True)
+            reader.start()
+            try:
+                while True:
+                    if timeout is not None and time.monotonic() - began > timeout:
+                        raise TimeoutError(f"run {run} has not ended after {timeout} s, and continues")
+                    try:
+                        line = lines.get(timeout=POLL_INTERVAL)
+                    except queue.Empty:
+                        self._check_processes()
+                        continue
+                    if not line:
+                        break
+                    yield json.loads(line)
+                code = process.wait()
+            finally:
+                process.kill()
+                reader.join()
+            log.seek(0)
+            if code not in (0, EXHAUSTED):
+                raise command_error(code, log.read().decode(errors="replace"))
+
+
+def run_binary(arguments: Sequence[str]) -> bytes:
+    """Runs the binary and returns its output. Its notes and warnings are passed on to standard error."""
+    ended = subprocess.run([find_binary("starling"), *arguments], stdin=subprocess.DEVNULL, capture_output=True)
+    log = ended.stderr.decode(errors="replace")
+    if ended.returncode:
+        raise command_error(ended.returncode, log)
+    print(log, end="", file=sys.stderr)
+    return ended.stdout
+
+
+def command_error(code: int, log: str) -> StarlingError:
+    """Builds the exception for a failed command from its standard error, which ends with the reason."""
+    reason = f"\n{log}".rpartition("\nerror: ")[2].strip()
+    return StarlingError(reason or f"`starling` {describe_exit(code)}", shell_exit_code(code))
+
+
+def _forward_lines(source: IO[bytes], lines: queue.SimpleQueue[bytes]) -> None:
+    for line in source:
+        lines.put(line)
+    lines.put(b"")
+
+
+def _print_warning(event: Event) -> None:
+    if event.get("event") in WARNINGS:
+        parts = (event.get(key) for key in ("event", "worker", "detail", "remedy"))
+        print("warning:", ": ".join(str(part) for part in parts if part), file=sys.stderr)
+
+
+def _id(run: Run | str) -> str:
+    return run.id if isinstance(run, Run) else run
+
+
+def _parse_run(record: Mapping[str, Any]) -> Run:
+    return Run(
+        id=record["id"],
+        name=record["name"],
+        state=record["state"],
+        committed=record["committed"],
+        rounds=record["rounds"],
+        reason=record["reason"] or "",
+        model_digest=record["model_digest"] or "",
+        metrics=[flatten_metrics(line) for line in record.get("metrics", [])],
+        details=record,
+    )

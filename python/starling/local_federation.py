@@ -1,0 +1,235 @@
+"""A real federation on loopback for notebooks and tests: a coordinator with its own certificate authority, and workers.
+
+Models that are defined in a notebook cannot be imported by another process, so threads of this process serve them.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from starling.client import Client, command_error, run_binary
+from starling.errors import StarlingError
+from starling.launcher import EXIT_TIMEOUT, SOCKET, find_binary, to_arguments
+from starling.model import Model
+from starling.settings import to_toml
+from starling.wire import Connection, Json, Responder
+
+# Seconds that the coordinator gets to start listening.
+START_TIMEOUT = 60
+# Runs a command, and terminates its process group when standard input closes. A killed notebook kernel then leaves no
+# process behind.
+SUPERVISOR = 'exec 3<&0; (read _ <&3; kill -TERM 0) & exec "$@" </dev/null 3<&-'
+# Models in one process share global random generators, so they take turns.
+_MODEL_LOCK = threading.Lock()
+
+
+class LocalFederation(Client):
+    """A context manager that starts a coordinator on this machine. It is also the `Client` of that coordinator.
+
+    The coordinator listens on a free loopback port and requires certificates. The end of the `with` block stops all
+    processes and deletes their state, so export your results inside the block.
+
+    Args:
+        config: More settings for the coordinator, with the structure of `coordinator.toml`.
+
+    Attributes:
+        url: The coordinator's URL.
+        folder: The temporary folder, with the operator's identity in `ca/operator.pem` and a log for each process.
+
+    Example:
+        >>> import starling
+        >>> with starling.LocalFederation() as federation:  # doctest: +SKIP
+        ...     for site in range(2):
+        ...         federation.add_worker(make_model(site))
+        ...     run = federation.watch(federation.submit("run.toml"), on_round=print)
+    """
+
+    url: str
+    folder: Path
+
+    def __init__(self, config: Mapping[str, Any] | None = None) -> None:
+        self._config = dict(config or {})
+        self._cleanup: ExitStack | None = None
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._failures: list[BaseException] = []
+        self._models: list[object] = []
+        # The processes whose failure has been raised.
+        self._reported: set[str] = set()
+
+    def __enter__(self) -> LocalFederation:
+        with ExitStack() as cleanup:
+            self._processes, self._failures, self._models, self._reported = {}, [], [], set()
+            self.folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="starling-")))
+            self._cleanup = cleanup
+            cleanup.callback(setattr, self, "_cleanup", None)
+            self.url = f"https://{self._start_coordinator()}"
+            super().__init__(self.url, identity=self.folder / "ca/operator.pem")
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        self._running().close()
+
+    def add_worker(
+        self,
+        model: Model | None = None,
+        *,
+        script: str | os.PathLike[str] | None = None,
+        args: Sequence[object] = (),
+        name: str | None = None,
+        config: Mapping[str, Any] | None = None,
+    ) -> str:
+        """Starts a worker. Without `model` and `script`, it trains built-in models on the data in `config`.
+
+        Args:
+            model: A model that a thread of this process serves. Each worker needs its own model and module.
+            script: Instead of `model`, a Python file to run in its own process. It must call `starling.work` or another
+                launcher without a name, coordinator or state folder, which it receives through its environment.
+            args: The arguments of the script.
+            name: The worker's name. The default is `worker-1`, `worker-2` and so on.
+            config: More settings, with the structure of `worker.toml`. A script passes its own.
+
+        Returns:
+            The worker's name.
+
+        Raises:
+            ValueError: If the name or the model is already in use, or `script` is combined with `model` or `config`.
+        """
+        cleanup, name = self._running(), name or f"worker-{len(self._processes)}"
+        if name in self._processes:
+            raise ValueError(f"the name `{name}` is already in use; choose another")
+        if script is not None and (model is not None or config is not None):
+            raise ValueError("a script has its own model and settings; leave out `model` and `config`")
+        if model is not None:
+            self._reserve(model)
+        token = run_binary(["token", "create", f"--name={name}", *to_arguments(self._target)]).decode().strip()
+        environment = {
+            "STARLING__NAME": name,
+            "STARLING__COORDINATOR": self.url,
+            "STARLING__TOKEN": token,
+            "STARLING__STATE_DIR": str(self.folder / f"state-{name}"),
+        }
+        if script is not None:
+            self._start(name, [sys.executable, os.fspath(script), *map(str, args)], environment)
+            return name
+        command = [find_binary("starling"), "worker", f"--config={self._write_config(name, config or {})}"]
+        if model is None:
+            self._start(name, command, environment)
+            return name
+        ours, theirs = socket.socketpair()
+        thread = threading.Thread(target=self._serve, args=(model, Connection(ours)), name=name, daemon=True)
+        thread.start()
+        cleanup.callback(thread.join, EXIT_TIMEOUT)
+        with theirs:
+            self._start(name, command, {**environment, SOCKET: "stdin"}, theirs)
+        return name
+
+    def _running(self) -> ExitStack:
+        if self._cleanup is None:
+            raise RuntimeError("the federation is not running; use `with LocalFederation() as federation:`")
+        return self._cleanup
+
+    def _command(self, words: Sequence[str], flags: Mapping[str, Any], *operands: str) -> list[str]:
+        self._running()
+        return super()._command(words, flags, *operands)
+
+    def _reserve(self, model: Model) -> None:
+        """Refuses a model that shares its weights with another worker's, because each would overwrite the other's."""
+        parts = [model, *(part for part in vars(model).values() if _holds_weights(part))]
+        if any(part is other for part in parts for other in self._models):
+            raise ValueError("this model or its module already belongs to a worker; build a new one for each worker")
+        self._models += parts
+
+    def _write_config(self, name: str, settings: Mapping[str, Any]) -> Path:
+        file = self.folder / f"{name}.toml"
+        file.write_text(to_toml(settings), encoding="utf-8")
+        return file
+
+    def _start_coordinator(self) -> str:
+        """Starts the coordinator and returns its address."""
+        run_binary(["ca", "init", f"--dir={self.folder / 'ca'}"])
+        tls = {"authority": self.folder / "ca/authority.pem", **self._config.get("tls", {})}
+        settings = {"listen": "127.0.0.1:0", "data_dir": self.folder / "coordinator", **self._config, "tls": tls}
+        config, address = self._write_config("coordinator", settings), self.folder / "address"
+        flags = to_arguments({"config": config, "address_file": address})
+        page = [] if "page" in settings else ["--page=127.0.0.1:0"]
+        self._start("coordinator", [find_binary("starling"), "coordinator", *flags, *page], {})
+        deadline = time.monotonic() + START_TIMEOUT
+        while not (address.exists() and address.read_text().strip()):
+            self._check_processes()
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the coordinator has not started after {START_TIMEOUT} s")
+            time.sleep(0.02)
+        return address.read_text().strip()
+
+    def _start(
+        self, name: str, command: Sequence[str], environment: Mapping[str, str], connection: socket.socket | None = None
+    ) -> None:
+        """Starts a process in its own session, so that interrupting a notebook cell does not stop it."""
+        # Settings for another federation in the user's environment would override this one's.
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith("STARLING__")}
+        with (self.folder / f"{name}.log").open("wb") as log:
+            process = subprocess.Popen(
+                ["sh", "-c", SUPERVISOR, "sh", *command] if connection is None else command,
+                stdin=subprocess.PIPE if connection is None else connection.fileno(),
+                stdout=log,
+                stderr=log,
+                env={**inherited, **environment},
+                start_new_session=True,
+            )
+        self._processes[name] = process
+        self._running().callback(_stop, process)
+
+    def _serve(self, model: Model, connection: Connection) -> None:
+        with closing(model), closing(connection):
+            try:
+                _TakingTurns(model, connection, is_child=False).serve()
+            except BaseException as error:  # Recorded before the worker notices the closed connection.
+                self._failures.append(error)
+
+    def _check_processes(self) -> None:
+        if self._failures:
+            error = self._failures.pop(0)
+            raise StarlingError(f"a worker's model has stopped: {error}") from error.__cause__ or error
+        for name, process in self._processes.items():
+            if process.poll() and name not in self._reported:
+                self._reported.add(name)
+                error = command_error(process.returncode, (self.folder / f"{name}.log").read_text(errors="replace"))
+                raise StarlingError(f"`{name}` has stopped: {error}", error.exit_code)
+
+
+class _TakingTurns(Responder):
+    def _handle_or_error(self, request: Json) -> Json:
+        with _MODEL_LOCK:
+            return super()._handle_or_error(request)
+
+
+def _holds_weights(value: object) -> bool:
+    """Recognises a PyTorch module, a NumPy model and a Flower client, but not their classes."""
+    methods = ("state_dict", "get_weights", "get_parameters")
+    return not isinstance(value, type) and any(hasattr(type(value), method) for method in methods)
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    if process.poll() is None:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGTERM)
+        try:
+            process.wait(EXIT_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+    if process.stdin is not None:
+        process.stdin.close()
