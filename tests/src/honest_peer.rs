@@ -77,6 +77,7 @@ impl HonestPeer {
             weights: None,
             share: None,
             until_done: false,
+            final_model: None,
         };
         let stop = CancellationToken::new();
         let bowl = QuadraticTrainer { centre: 1.0, pause: Duration::from_millis(40) };

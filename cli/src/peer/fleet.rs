@@ -91,6 +91,7 @@ impl PeersPlan<'_> {
             weights: None,
             share: Some(DataShard { index, of: self.peers }),
             until_done: false,
+            final_model: None,
         })
     }
 }

@@ -54,6 +54,7 @@ pub enum SessionEvent {
 
 /// An instruction from the state machine to the driver.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "an action is performed at once, never stored")]
 pub enum SessionAction {
     /// Open a connection, then report `Opened` or `Lost`.
     Connect,

@@ -156,6 +156,7 @@ impl PeerScenario<'_> {
             weights: None,
             share: None,
             until_done: false,
+            final_model: None,
         };
         let spec = RunSpec::from_toml(&self.schedule.spec()).map_err(|error| error.to_string())?;
         self.sim.host(name(peer), move || {
