@@ -6,11 +6,16 @@
 //!
 //! Each entry identifies its release by digest. Resending the same bytes after a crash costs nothing, but a
 //! release that is recomputed with new noise is charged again.
+//!
+//! A ledger that was cut off would refund its budget. A new ledger is therefore created atomically with its first
+//! entry, and `ledger-entries.json` records how many entries each ledger has at least. That file is outside the
+//! folder of ledgers, so that it also reveals the loss of the whole folder.
 
 use privacy::{
     Adjacency, BudgetGate, JournalEntry, JournalError, PrivacyEvent, PrivacyJournal, PrivacyLedger,
     PrivacyUnit, accountants::report,
 };
+use serde::de::DeserializeOwned;
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -21,6 +26,8 @@ use std::{
 /// The directory of ledgers within the state directory.
 const FOLDER: &str = "ledger";
 const ENDING: &str = "jsonl";
+/// The file in the state directory with the number of entries in each ledger.
+const COUNTS: &str = "ledger-entries.json";
 /// Default δ of `starling privacy ledger show`.
 const SHOWN_DELTA: f64 = 1e-5;
 
@@ -45,6 +52,20 @@ pub enum LedgerError {
         path: PathBuf,
         /// Problem with the file.
         error: JournalError,
+    },
+    /// A file is empty, truncated or missing, as after a failed copy.
+    #[error(
+        "privacy ledger {} {problem}; restore the state directory from a backup that was made after the last private \
+         round. Without one, the budget that was spent is unknown: to continue anyway, {fallback}",
+        path.display()
+    )]
+    Incomplete {
+        /// Path of the file.
+        path: PathBuf,
+        /// What is missing.
+        problem: String,
+        /// What the owner can do without a backup.
+        fallback: String,
     },
     /// The ledger cannot accept the release, usually because it would exceed the budget.
     #[error("{0}")]
@@ -93,6 +114,8 @@ impl PrivacyLedgers {
     pub fn open(state_dir: &Path) -> Result<Self, LedgerError> {
         let folder = state_dir.join(FOLDER);
         let fail = |error| LedgerError::Io { path: folder.clone(), error };
+        // Read the counts first, because a running worker may append meanwhile.
+        let counts = read_json::<BTreeMap<String, usize>>(&state_dir.join(COUNTS))?.unwrap_or_default();
         let mut by_dataset = BTreeMap::new();
         match fs::read_dir(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -100,15 +123,45 @@ impl PrivacyLedgers {
             Ok(entries) => {
                 for entry in entries {
                     let path = entry.map_err(fail)?.path();
-                    if path.extension().is_some_and(|ending| ending == ENDING)
-                        && let Some(stored) = read(&path)?
-                    {
+                    if path.extension().is_some_and(|ending| ending == ENDING) {
+                        let stored = read(&path)?;
                         by_dataset.insert(stored.journal.dataset().to_owned(), stored);
                     }
                 }
             }
         }
+        for (dataset, expected) in counts {
+            let found = by_dataset.get(&dataset).map_or(0, |stored| stored.journal.entries().len());
+            if found < expected {
+                let state = if found == 0 {
+                    "is missing".to_owned()
+                } else {
+                    format!("is truncated to {found} lines")
+                };
+                return Err(LedgerError::Incomplete {
+                    path: folder.join(format!("{dataset}.{ENDING}")),
+                    problem: format!("{state}, but it had {expected} lines"),
+                    fallback: format!(
+                        "remove {} and lower the budget by what was lost",
+                        state_dir.join(COUNTS).display()
+                    ),
+                });
+            }
+        }
         Ok(Self { folder, by_dataset })
+    }
+
+    /// Durably records the number of entries in each ledger. Requires the state directory's lock.
+    pub(crate) fn record_counts(&self) -> Result<(), LedgerError> {
+        let count = |stored: &LedgerFile| stored.journal.entries().len();
+        let counts: BTreeMap<_, _> =
+            self.by_dataset.iter().map(|(dataset, stored)| (dataset, count(stored))).collect();
+        if counts.is_empty() {
+            return Ok(());
+        }
+        let path = self.folder.with_file_name(COUNTS);
+        files::replace_file(&path, files::SHARED, |out| Ok(serde_json::to_writer(out, &counts)?))
+            .map_err(|error| LedgerError::Io { path, error })
     }
 
     /// Returns all journals, ordered by data set name.
@@ -240,21 +293,23 @@ impl PrivacyLedgers {
         let dataset = journal.dataset().to_owned();
         let path = self.folder.join(format!("{dataset}.{ENDING}"));
         let write = || {
-            fs::create_dir_all(&self.folder)?;
-            let mut file = File::options().create(true).truncate(false).write(true).open(&path)?;
+            if length == 0 {
+                fs::create_dir_all(&self.folder)?;
+                files::replace_file(&path, files::SHARED, |out| out.write_all(text.as_bytes()))?;
+                return self.folder.parent().map_or(Ok(()), files::sync_folder);
+            }
+            let mut file = File::options().write(true).open(&path)?;
+            if file.metadata()?.len() < length {
+                return Err(io::Error::other("it was truncated while in use; restore it from a backup"));
+            }
             file.set_len(length)?;
             file.seek(SeekFrom::End(0))?;
             file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            if length == 0 {
-                files::sync_folder(&self.folder)?;
-                self.folder.parent().map_or(Ok(()), files::sync_folder)?;
-            }
-            Ok(())
+            file.sync_all()
         };
         write().map_err(|error| LedgerError::Io { path: path.clone(), error })?;
         self.by_dataset.insert(dataset, LedgerFile { journal, length: length + text.len() as u64 });
-        Ok(())
+        self.record_counts()
     }
 }
 
@@ -275,14 +330,32 @@ fn from_owner(event: &PrivacyEvent) -> bool {
     matches!(event.mechanism, privacy::Mechanism::DiscreteGaussian { .. })
 }
 
-/// Reads a ledger file. Returns `None` if even its first line is incomplete, which means that nothing was
-/// charged.
-fn read(path: &Path) -> Result<Option<LedgerFile>, LedgerError> {
+/// Reads a JSON file that belongs to the ledgers. Returns `None` if it does not exist.
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        bytes => bytes.map_err(|error| LedgerError::Io { path: path.to_owned(), error })?,
+    };
+    serde_json::from_slice(&bytes).map(Some).map_err(|_| incomplete(path, bytes.len()))
+}
+
+fn incomplete(path: &Path, bytes: usize) -> LedgerError {
+    let problem =
+        if bytes == 0 { "is empty".to_owned() } else { format!("is truncated or damaged ({bytes} bytes)") };
+    let fallback = "remove the file and lower the budget by what was lost".to_owned();
+    LedgerError::Incomplete { path: path.to_owned(), problem, fallback }
+}
+
+/// Reads a ledger file, which must have its header and at least one entry.
+fn read(path: &Path) -> Result<LedgerFile, LedgerError> {
     let text = fs::read_to_string(path).map_err(|error| LedgerError::Io { path: path.to_owned(), error })?;
-    let Some(end) = text.rfind('\n') else { return Ok(None) };
+    let Some(end) = text.rfind('\n') else { return Err(incomplete(path, text.len())) };
     let journal = PrivacyJournal::parse(&text)
         .map_err(|error| LedgerError::Damaged { path: path.to_owned(), error })?;
-    Ok(Some(LedgerFile { journal, length: end as u64 + 1 }))
+    if journal.entries().len() < 2 {
+        return Err(incomplete(path, text.len()));
+    }
+    Ok(LedgerFile { journal, length: end as u64 + 1 })
 }
 
 // Deprecated aliases for names of earlier releases.
@@ -385,22 +458,58 @@ mod tests {
         ledgers.charge(&payment(1, 50.0), "a").unwrap();
         let path = dir.path().join("ledger/digits.jsonl");
         let whole = fs::read(&path).unwrap();
+        let counts = fs::read(dir.path().join(COUNTS)).unwrap();
         ledgers.charge(&payment(2, 50.0), "b").unwrap();
         let two = fs::read(&path).unwrap();
         for cut in [whole.len(), whole.len() + 1, two.len() - 1] {
+            // A crash during the second entry leaves the count of the first.
             fs::write(&path, &two[..cut]).unwrap();
+            fs::write(dir.path().join(COUNTS), &counts).unwrap();
             let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
             assert_eq!(lines(&ledgers), 1, "{cut}");
             ledgers.charge(&payment(2, 50.0), "b").unwrap();
             assert_eq!(fs::read(&path).unwrap(), two);
         }
-        fs::write(&path, &two[..20]).unwrap();
-        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
-        ledgers.charge(&payment(1, 50.0), "a").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), whole);
         fs::write(&path, String::from_utf8(two).unwrap().replace("5.0", "-5.0")).unwrap();
         let error = PrivacyLedgers::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("digits.jsonl is damaged") && error.contains("put the right file"), "{error}");
+    }
+
+    #[test]
+    fn a_ledger_that_is_cut_off_anywhere_or_missing_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
+        for round in 1..=3 {
+            ledgers.charge(&payment(round, 50.0), "a").unwrap();
+        }
+        let path = dir.path().join("ledger/digits.jsonl");
+        let whole = fs::read(&path).unwrap();
+        let assert_refused = |want: &str| {
+            let error = PrivacyLedgers::open(dir.path()).unwrap_err().to_string();
+            assert!(error.contains(want) && error.contains("from a backup"), "{error}");
+        };
+        for cut in 0..whole.len() {
+            fs::write(&path, &whole[..cut]).unwrap();
+            assert_refused("digits.jsonl is");
+        }
+        assert!(
+            ledgers
+                .charge(&payment(4, 50.0), "a")
+                .unwrap_err()
+                .to_string()
+                .contains("truncated while in use")
+        );
+        fs::remove_dir_all(dir.path().join("ledger")).unwrap();
+        assert_refused("digits.jsonl is missing");
+        fs::write(dir.path().join(COUNTS), "").unwrap();
+        assert_refused("ledger-entries.json is empty");
+        // Earlier releases recorded no counts.
+        fs::remove_file(dir.path().join(COUNTS)).unwrap();
+        fs::create_dir(dir.path().join("ledger")).unwrap();
+        fs::write(&path, "").unwrap();
+        assert_refused("digits.jsonl is empty");
+        fs::write(&path, whole).unwrap();
+        assert_eq!(lines(&PrivacyLedgers::open(dir.path()).unwrap()), 3);
     }
 
     #[test]

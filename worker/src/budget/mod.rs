@@ -11,7 +11,7 @@
 
 use crate::{
     Config,
-    ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, describe_spent},
+    ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, describe_spent, read_json},
 };
 use privacy::{
     Accountant, BudgetGate, CompositionRule, PrivacyBudget, PrivacyEvent, PrivacyJournal, PrivacyLedger,
@@ -23,7 +23,7 @@ use privacy::{
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Write},
+    io::Write,
     num::NonZeroU64,
     path::PathBuf,
 };
@@ -98,19 +98,16 @@ impl PrivacyBudgets {
     pub fn open(config: &Config) -> Result<Self, LedgerError> {
         let ledgers = PrivacyLedgers::open(&config.state_dir)?;
         let file = ledgers.folder().join(FILE);
-        let failed = |error| LedgerError::Io { path: file.clone(), error };
-        let plans = match std::fs::read(&file) {
-            Ok(text) => serde_json::from_slice(&text).map_err(|error| failed(error.into()))?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let configured = config.ledger_names();
-                let names = ledgers.journals().map(|journal| journal.dataset().to_owned());
-                BudgetPlans {
-                    inherited: names.filter(|name| !configured.contains(name)).collect(),
-                    ..BudgetPlans::default()
-                }
+        let plans = read_json(&file)?.unwrap_or_else(|| {
+            let configured = config.ledger_names();
+            let names = ledgers.journals().map(|journal| journal.dataset().to_owned());
+            BudgetPlans {
+                inherited: names.filter(|name| !configured.contains(name)).collect(),
+                ..BudgetPlans::default()
             }
-            Err(error) => return Err(failed(error)),
-        };
+        });
+        // Earlier releases recorded no counts.
+        ledgers.record_counts()?;
         Ok(Self { ledgers, limits: config.budgets.clone(), plans, file })
     }
 

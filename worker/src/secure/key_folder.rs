@@ -36,11 +36,11 @@ const TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n# Keys and votes
                    back could open a single update.\n";
 /// A run's keys are erased after this long without activity, in case the worker missed the end of the run.
 const KEY_RETENTION: Duration = Duration::from_hours(30 * 24);
-const KEY: &str = "key";
-const RECORD: &str = "record";
-const NOISED: &str = "noised";
+pub(super) const KEY: &str = "key";
+pub(super) const RECORD: &str = "record";
+pub(super) const NOISED: &str = "noised";
 /// Size of an entry in the `.noised` file: the round, the update's digest and the group's digest.
-const NOISED_ENTRY: usize = 8 + 32 + 32;
+pub(super) const NOISED_ENTRY: usize = 8 + 32 + 32;
 
 /// Error in reading or writing a key file.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +56,11 @@ impl KeyFileError {
     pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         |error| Self { path, error }
+    }
+
+    /// Returns whether the file's content is the problem, as opposed to access to it.
+    pub fn is_damage(&self) -> bool {
+        self.error.kind() == ErrorKind::InvalidData
     }
 }
 
@@ -101,6 +106,7 @@ impl KeyFolder {
             if tag.exists() { Ok(()) } else { write(&tag, TAG.as_bytes()) }
         };
         open().map_err(KeyFileError::at(&runs))?;
+        super::integrity::check_files(state_dir)?;
         let folder = Self { vouching: vouching_file(state_dir), runs };
         folder.erase_inactive_keys(SystemTime::now())?;
         Ok(folder)

@@ -51,6 +51,10 @@ impl KnownWorkers {
         Self { path: state_dir.join("coworkers.json") }
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Reads the remembered workers, by name.
     pub(super) fn read(&self) -> Result<BTreeMap<String, KnownWorker>, KeyFileError> {
         let read = match fs::read(&self.path) {

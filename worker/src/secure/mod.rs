@@ -5,6 +5,7 @@
 //! `rounds` (protocol steps and persistence), `key_folder` (files and their retention), [`KnownWorkers`] (other
 //! workers' keys) and `models` (detection of repeated models).
 
+mod integrity;
 mod key_folder;
 mod known_workers;
 mod rounds;
@@ -13,6 +14,7 @@ mod settings;
 mod tests;
 mod trained_models;
 
+pub use integrity::check_files;
 pub use key_folder::KeyFileError;
 pub use known_workers::{KnownWorker, KnownWorkers, TrustError};
 pub use rounds::{SecureAggregationError, SecureRounds};

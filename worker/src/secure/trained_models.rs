@@ -27,6 +27,10 @@ impl TrainedModels {
         Self { file: folder(state_dir).join("models") }
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.file
+    }
+
     /// Records a round's model. If it was trained in another round before, returns the latest such run and
     /// round.
     pub(super) fn record(
