@@ -3,6 +3,7 @@
 use super::{
     context::PeerContext,
     peer_privacy::PeerPrivacy,
+    round_log::TrainedRound,
     training_job::{self, JobOutcome, LocalSummary, PeerTrainingJob, PeerUpdate},
 };
 use crate::WorkerError;
@@ -42,6 +43,8 @@ pub(super) struct LocalTraining {
     last_end: Option<Arc<Vec<f32>>>,
     /// Summary of the last local run, for the report of its round.
     summary: Option<LocalSummary>,
+    /// The last local run before a restart, if its round was not measured.
+    resumed: Option<TrainedRound>,
     /// Whether the current model came from a sponsor and has not been evaluated here yet.
     is_sponsored: bool,
 }
@@ -69,8 +72,14 @@ impl LocalTraining {
             wanted: None,
             last_end,
             summary: None,
+            resumed: None,
             is_sponsored,
         }
+    }
+
+    /// Makes the next job measure the round of `trained`, if the stored state is just past that local run.
+    pub(super) fn resume_after(&mut self, trained: Option<TrainedRound>) {
+        self.resumed = trained.filter(|_| !self.is_sponsored);
     }
 
     /// Waits for the next result from a job.
@@ -110,6 +119,9 @@ impl LocalTraining {
         let Some(mut trainer) = self.trainer.take() else { return };
         self.wanted = None;
         self.recycle_buffers(trainer.as_mut(), machine);
+        if let Some(trained) = self.resumed.take().filter(|trained| trained.round + 1 == round) {
+            self.summary = Some(LocalSummary { sketch: Vec::new(), loss: trained.loss.unwrap_or(f64::NAN) });
+        }
         let spec = &self.context.spec;
         let every = spec.evaluation.every;
         let evaluate = every > 0 && (round.is_multiple_of(every) || round == spec.rounds);
@@ -219,7 +231,7 @@ impl LocalTraining {
     pub(super) fn start_over(&mut self, is_sponsored: bool) {
         self.life += 1;
         self.is_sponsored = is_sponsored;
-        (self.summary, self.wanted) = (None, None);
+        (self.summary, self.resumed, self.wanted) = (None, None, None);
     }
 
     /// Cancels the job and waits for its end.

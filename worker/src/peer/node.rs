@@ -75,6 +75,7 @@ impl PeerNode {
         mut inputs: mpsc::Receiver<NodeInput>,
         stop: CancellationToken,
     ) -> Result<PeerExit, WorkerError> {
+        self.training.resume_after(self.round_log.recover());
         self.check_liveness().await?;
         self.drive(PeerEvent::Start).await?;
         let ended = loop {
@@ -110,6 +111,7 @@ impl PeerNode {
             }
         };
         drop(inputs);
+        self.round_log.close();
         self.training.stop().await;
         Ok(ended)
     }
@@ -248,6 +250,10 @@ impl PeerNode {
                 let trained = trained.map_err(|error| WorkerError::Training(error.to_string()))?;
                 match trained.filter(|_| self.training.is_current(life)) {
                     Some(trained) => {
+                        if step.is_multiple_of(self.context.mixing.repeats) {
+                            self.round_log
+                                .record_trained(step / self.context.mixing.repeats, trained.summary.loss);
+                        }
                         let done = self.training.store_result(step, trained);
                         self.drive(PeerEvent::Trained { round: step, done }).await?;
                     }
@@ -296,8 +302,7 @@ impl PeerNode {
             w: self.machine.mass().value(),
             epsilon: self.training.epsilon(),
         };
-        self.round_log.record_local(round, own);
-        self.round_log.report(&report);
+        self.round_log.record_local(own, &report);
         self.round_log.flush_ready(Instant::now());
         tracing::info!(round, of = self.context.spec.rounds, "round done");
     }

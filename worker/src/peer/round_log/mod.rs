@@ -3,11 +3,16 @@
 //! Each round's record combines local measurements, the other peers' reports (consensus distance and push-sum
 //! weights) and the topology's prediction.
 
+mod metrics_file;
+
+pub(super) use metrics_file::TrainedRound;
+
 use gossip::{
     Mass,
     predict::ConsensusForecast,
     sketch::{BUCKETS, mean_squared_spread, relative_sum_norm},
 };
+use metrics_file::{MetricsFile, PendingMetrics};
 use proto::{
     digest::Digest,
     spec::{MixingSpec, RunSpec},
@@ -16,8 +21,6 @@ use proto::{
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::OpenOptions,
-    io::Write,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -105,7 +108,9 @@ struct ReceivedReport {
 pub(super) struct RoundLog {
     mixing: MixingSpec,
     spec: Arc<RunSpec>,
-    file: PathBuf,
+    file: MetricsFile,
+    /// The last local run, until its round is measured.
+    trained: Option<TrainedRound>,
     own: BTreeMap<u64, LocalRoundMetrics>,
     reports: BTreeMap<u64, BTreeMap<u64, ReceivedReport>>,
     written: Option<u64>,
@@ -125,7 +130,8 @@ impl RoundLog {
         Self {
             mixing,
             spec,
-            file,
+            file: MetricsFile::new(file),
+            trained: None,
             own: BTreeMap::new(),
             reports: BTreeMap::new(),
             written: None,
@@ -181,9 +187,41 @@ impl RoundLog {
             .insert(from.id, ReceivedReport { mass, account, model, change, correction });
     }
 
-    /// Records this peer's own measurements of a round.
-    pub(super) fn record_local(&mut self, round: u64, own: LocalRoundMetrics) {
-        self.own.insert(round, own);
+    /// Completes the file after a restart. Returns the local run whose round has no record yet.
+    pub(super) fn recover(&mut self) -> Option<TrainedRound> {
+        self.trained = self.file.recover();
+        self.trained
+    }
+
+    /// Records the loss of a local run. Call this before the state that follows from it is saved.
+    pub(super) fn record_trained(&mut self, round: u64, loss: f64) {
+        self.trained = Some(TrainedRound { round, loss: loss.is_finite().then_some(loss) });
+        self.save_pending();
+    }
+
+    /// Records this peer's own measurements and report of a round.
+    pub(super) fn record_local(&mut self, own: LocalRoundMetrics, report: &v1::PeerReport) {
+        self.own.insert(report.round, own);
+        self.report(report);
+        self.trained = None;
+        self.save_pending();
+    }
+
+    fn save_pending(&self) {
+        let provisional = |(round, own): (&u64, &LocalRoundMetrics)| {
+            let mut line = self.build_record(*round, own);
+            // The reports so far would understate the distance.
+            line.consensus_distance = line.consensus_distance.filter(|_| line.reports == line.members);
+            serde_json::to_value(line).ok()
+        };
+        let lines = self.own.iter().filter_map(provisional).collect();
+        self.file.save_pending(&PendingMetrics { lines, trained: self.trained });
+    }
+
+    /// Writes the rounds that still wait for reports, when the peer exits.
+    pub(super) fn close(&mut self) {
+        self.save_pending();
+        self.file.recover();
     }
 
     /// Returns whether all completed rounds have been written.
@@ -201,8 +239,9 @@ impl RoundLog {
                 return;
             }
             let Some(own) = self.own.remove(&round) else { return };
-            let line = self.build_record(round, &own);
-            self.write(&line);
+            let consensus_predicted = self.predicted(round, &own.members);
+            let line = PeerRoundMetrics { consensus_predicted, ..self.build_record(round, &own) };
+            self.file.append(&line);
             self.written = Some(round);
             self.last = Some(Box::new(line));
             let oldest = round.saturating_sub(KEPT);
@@ -210,7 +249,7 @@ impl RoundLog {
         }
     }
 
-    fn build_record(&mut self, round: u64, own: &LocalRoundMetrics) -> PeerRoundMetrics {
+    fn build_record(&self, round: u64, own: &LocalRoundMetrics) -> PeerRoundMetrics {
         let none = BTreeMap::new();
         let reports = self.reports.get(&round).unwrap_or(&none);
         let live: Vec<&ReceivedReport> =
@@ -246,7 +285,7 @@ impl RoundLog {
             epsilon: own.epsilon,
             model_digest: own.digest,
             tracking_error: tracking_error(&live, own.members.len()),
-            consensus_predicted: self.predicted(round, &own.members),
+            consensus_predicted: None,
         }
     }
 
@@ -262,16 +301,6 @@ impl RoundLog {
         }
         let (_, forecast) = self.forecast.as_mut()?;
         forecast.after(round, changes, |round| self.spec.lr(round).into())
-    }
-
-    fn write(&self, line: &PeerRoundMetrics) {
-        let written = serde_json::to_string(line).map_err(|error| error.to_string()).and_then(|text| {
-            let file = OpenOptions::new().create(true).append(true).open(&self.file);
-            file.and_then(|mut file| writeln!(file, "{text}")).map_err(|error| error.to_string())
-        });
-        if let Err(error) = written {
-            tracing::warn!(file = %self.file.display(), error, "a line of metrics was not written");
-        }
     }
 }
 
