@@ -1,21 +1,42 @@
 //! Reads and validates a run file, for every command that takes one.
 
 use crate::{exit::CommandError, output};
-use experiments::custom_algorithm::CustomAlgorithmLoader;
+use experiments::{
+    custom_algorithm::CustomAlgorithmLoader,
+    run_file::{explain, line_of_message},
+};
 use proto::spec::RunSpec;
 use std::path::Path;
 
 /// Reads and validates a run file locally, so that errors are reported before it is submitted.
 pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), CommandError> {
-    let mut text = output::read_settings(file)?;
+    let original = output::read_settings(file)?;
+    let mut text = original.clone();
     // Invalid TOML is reported by `from_toml` below.
-    if let Ok(mut table) = text.parse::<toml::Table>()
-        && CustomAlgorithmLoader::for_run_file(file).inline_formulas(&mut table)?
-    {
-        text = toml::to_string(&table).map_err(CommandError::internal)?;
+    if let Ok(mut table) = text.parse::<toml::Table>() {
+        let inlined =
+            CustomAlgorithmLoader::for_run_file(file).inline_formulas(&mut table).map_err(|error| {
+                let error = CommandError::from(error);
+                locate(file, CommandError::new(error.code, format!("algorithm.rule: {error}")))
+            });
+        if inlined? {
+            text = toml::to_string(&table).map_err(CommandError::internal)?;
+        }
     }
-    let spec = RunSpec::from_toml(&text);
-    spec.map(|spec| (text, spec)).map_err(|error| CommandError::usage(format!("{}: {error}", file.display())))
+    match RunSpec::from_toml(&text) {
+        Ok(spec) => Ok((text, spec)),
+        Err(error) => {
+            Err(CommandError::usage(format!("{}: {}", file.display(), explain(&original, &text, &error))))
+        }
+    }
+}
+
+/// Adds the file and the line to an error that names one of the run file's keys. Other errors are unchanged.
+pub(crate) fn locate(file: &Path, error: CommandError) -> CommandError {
+    match output::read_settings(file).ok().and_then(|text| line_of_message(&text, &error.message)) {
+        Some(line) => CommandError::new(error.code, format!("{}: line {line}: {error}", file.display())),
+        None => error,
+    }
 }
 
 #[cfg(test)]
@@ -31,7 +52,10 @@ mod tests {
             .unwrap();
         let failure = read_spec(&file).unwrap_err();
         assert_eq!(failure.code, FailureCode::Usage);
-        assert!(failure.message.contains("run.toml") && failure.message.contains("`rounds`"), "{failure}");
+        assert!(
+            failure.message.contains("run.toml: line 2") && failure.message.contains("`rounds`"),
+            "{failure}"
+        );
         assert_eq!(read_spec(&folder.path().join("none.toml")).unwrap_err().code, FailureCode::NotFound);
     }
 }

@@ -10,6 +10,7 @@ pub mod compare;
 pub mod custom_algorithm;
 mod error;
 pub mod release;
+pub mod run_file;
 mod storage;
 pub mod sweep;
 mod trial_files;

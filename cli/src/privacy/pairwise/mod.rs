@@ -106,8 +106,13 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     let wrong = |error: &dyn std::fmt::Display| {
         CommandError::new(FailureCode::Data, format!("{}: {error}", args.file.display()))
     };
-    let spec = RunSpec::from_toml(&output::read_text(&args.file)?).map_err(|error| wrong(&error))?;
-    let mixing = spec.mixing().map_err(|error| wrong(&error))?;
+    let text = output::read_text(&args.file)?;
+    let spec = RunSpec::from_toml(&text)
+        .map_err(|error| wrong(&experiments::run_file::explain(&text, &text, &error)))?;
+    let mixing = spec.mixing().map_err(|error| {
+        let line = experiments::run_file::line_of_message(&text, &error.to_string());
+        line.map_or_else(|| wrong(&error), |line| wrong(&format!("line {line}: {error}")))
+    })?;
     let is_known = matches!(mixing.config.method, MixingMethod::Average | MixingMethod::Momentum { .. });
     if mixing.own.is_some() || !is_known {
         let why = "what its peers exchange is no average of models, and only model averaging can be analysed";

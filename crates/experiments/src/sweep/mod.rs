@@ -6,6 +6,7 @@ pub mod clients;
 mod custom_model;
 mod data;
 mod host;
+mod origins;
 mod peers;
 mod plan;
 mod queue;

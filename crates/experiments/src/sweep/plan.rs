@@ -1,8 +1,15 @@
 //! Expands a run file, its `[simulation]` and `[sweep]` tables and the command-line flags into trials. Every
 //! trial is validated before the first one runs.
 
-use super::settings::{FolderNames, SETTINGS, apply_overrides};
-use crate::{ExperimentError, custom_algorithm::CustomAlgorithmLoader};
+use super::{
+    origins::{Origin, Origins},
+    settings::{FolderNames, SETTINGS, apply_overrides},
+};
+use crate::{
+    ExperimentError,
+    custom_algorithm::CustomAlgorithmLoader,
+    run_file::{KeyError, validate},
+};
 use data::Dataset;
 use proto::spec::{PartitionSpec, RunSpec};
 use std::{collections::BTreeSet, path::Path, str::FromStr, sync::Arc};
@@ -17,6 +24,18 @@ const MAX_TRIALS: usize = 10_000;
 pub struct SweepAxis {
     path: Vec<String>,
     values: Vec<Value>,
+    /// The flag, or the list in the run file, that gave the values.
+    origin: Origin,
+}
+
+impl SweepAxis {
+    /// Returns the origin of one value.
+    fn origin_of(&self, number: usize) -> Origin {
+        match &self.origin {
+            Origin::Value(list) => Origin::Value([list.clone(), vec![number.to_string()]].concat()),
+            flag @ Origin::Flag(_) => flag.clone(),
+        }
+    }
 }
 
 /// A parsed `--seeds` argument.
@@ -83,7 +102,8 @@ impl FromStr for SweepAxis {
         if path.iter().any(String::is_empty) || values.trim().is_empty() {
             return Err(wrong());
         }
-        Ok(Self { path, values: split(values).into_iter().map(value).collect() })
+        let origin = Origin::Flag(format!("--set {}", path.join(".")));
+        Ok(Self { path, values: split(values).into_iter().map(value).collect(), origin })
     }
 }
 
@@ -152,14 +172,20 @@ fn put(table: &mut Table, path: &[String], value: Value) -> Result<(), String> {
 }
 
 /// Collects the value lists of a `[sweep]` table. Keys may be quoted paths or nested tables.
-fn axes(table: Table, above: &[String], out: &mut Vec<SweepAxis>) -> Result<(), String> {
+fn axes(table: Table, above: &[String], out: &mut Vec<SweepAxis>) -> Result<(), KeyError> {
     for (key, inner) in table {
         let mut path = above.to_vec();
         path.extend(key.split('.').map(str::to_owned));
+        let listed = [vec!["sweep".to_owned()], path.clone()].concat();
         match inner {
             Value::Table(inner) => axes(inner, &path, out)?,
-            Value::Array(values) if !values.is_empty() => out.push(SweepAxis { path, values }),
-            _ => return Err(format!("sweep: `{}`: expected a list of values", path.join("."))),
+            Value::Array(values) if !values.is_empty() => {
+                out.push(SweepAxis { path, values, origin: Origin::Value(listed) });
+            }
+            _ => {
+                let message = format!("sweep: `{}`: expected a list of values", path.join("."));
+                return Err(KeyError { path: listed, message });
+            }
         }
     }
     Ok(())
@@ -176,10 +202,12 @@ impl Sweep {
     ) -> Result<Self, String> {
         let mut base: Table =
             text.parse().map_err(|error: toml::de::Error| proto::nearest::explain(&error.to_string()))?;
+        let at = |key: &str, problem: &str| KeyError::new(key, problem).located(text);
+        let mut origins = Origins::default();
         let mut varied = Vec::new();
         if let Some(sweep) = base.remove("sweep") {
-            let Value::Table(sweep) = sweep else { return Err("sweep: expected a table".into()) };
-            axes(sweep, &[], &mut varied)?;
+            let Value::Table(sweep) = sweep else { return Err(at("sweep", "sweep: expected a table")) };
+            axes(sweep, &[], &mut varied).map_err(|error| error.located(text))?;
         }
         for set in sets {
             varied.retain(|known: &SweepAxis| known.path != set.path);
@@ -187,17 +215,21 @@ impl Sweep {
         }
         let simulation = base.remove("simulation").unwrap_or_else(|| Value::Table(Table::new()));
         let Value::Table(mut simulation) = simulation else {
-            return Err("simulation: expected a table".into());
+            return Err(at("simulation", "simulation: expected a table"));
         };
         let own = simulation.remove("seeds");
-        let named = own.map(|own| seeds_of(&own)).transpose()?;
+        let named =
+            own.map(|own| seeds_of(&own)).transpose().map_err(|problem| at("simulation.seeds", &problem))?;
+        let in_file = || Origin::Value(vec!["simulation".into(), "seeds".into()]);
+        let origin = seeds.map_or_else(in_file, |_| Origin::Flag("--seeds".into()));
         if let Some(Seeds(seeds)) = seeds.or(named.as_ref()) {
             varied.retain(|known| known.path != ["seed"]);
             let values = seeds.iter().map(|seed| Value::Integer(*seed as i64)).collect();
-            varied.push(SweepAxis { path: vec!["seed".into()], values });
+            varied.push(SweepAxis { path: vec!["seed".into()], values, origin });
         }
         if let Some(clients) = clients {
             varied.retain(|known| known.path != ["simulation", "clients"]);
+            origins.push(&["simulation".into(), "clients".into()], Origin::Flag("--clients".into()));
             simulation.insert("clients".into(), Value::Integer(clients as i64));
         }
         base.insert("simulation".into(), Value::Table(simulation));
@@ -206,17 +238,20 @@ impl Sweep {
         varied.sort_by_key(|set| set.path != [SETTINGS]);
         let count = varied.iter().try_fold(1_usize, |product, set| product.checked_mul(set.values.len()));
         if count.is_none_or(|count| count > MAX_TRIALS) {
-            return Err(format!("sweep: more than {MAX_TRIALS} trials"));
+            return Err(at("sweep", &format!("sweep: more than {MAX_TRIALS} trials")));
         }
-        let mut points = vec![TrialDraft { table: base, names: Vec::new(), label: None }];
+        let mut points = vec![TrialDraft { table: base, names: Vec::new(), label: None, origins }];
         for set in &varied {
-            points = vary(points, set)?;
+            points = vary(points, set, text)?;
         }
-        let finished = points.into_iter().map(|draft| finish(draft, rules));
+        let finished = points.into_iter().map(|mut draft| {
+            let origins = std::mem::take(&mut draft.origins);
+            finish(draft, rules).map_err(|error| origins.locate(text, error))
+        });
         let points: Vec<Trial> = finished.collect::<Result<_, _>>()?;
         let names: BTreeSet<&str> = points.iter().map(|point| point.name.as_str()).collect();
         if names.len() < points.len() {
-            return Err("sweep: two trials have the same values".into());
+            return Err(at("sweep", "sweep: two trials have the same values"));
         }
         Ok(Self { points })
     }
@@ -284,21 +319,25 @@ struct TrialDraft {
     /// Parts of the trial's name.
     names: Vec<String>,
     label: Option<String>,
+    origins: Origins,
 }
 
-fn vary(points: Vec<TrialDraft>, set: &SweepAxis) -> Result<Vec<TrialDraft>, String> {
+fn vary(points: Vec<TrialDraft>, set: &SweepAxis, text: &str) -> Result<Vec<TrialDraft>, String> {
     let mut out = Vec::with_capacity(points.len() * set.values.len());
     let mut folders = FolderNames::default();
     for point in points {
         for (number, value) in set.values.iter().enumerate() {
             let mut point = point.clone();
+            let target: &[String] = if set.path == [SETTINGS] { &[] } else { &set.path };
+            point.origins.push(target, set.origin_of(number));
+            let wrong = |message| point.origins.locate(text, KeyError { path: target.to_vec(), message });
             if set.path == [SETTINGS] {
-                let label = apply_overrides(&mut point.table, value, number)?;
+                let label = apply_overrides(&mut point.table, value, number).map_err(wrong)?;
                 let name = folders.name_for(&label, number);
                 point.label = (label != name).then_some(label);
                 point.names.push(name);
             } else {
-                put(&mut point.table, &set.path, value.clone())?;
+                put(&mut point.table, &set.path, value.clone()).map_err(wrong)?;
                 if set.values.len() > 1 {
                     point.names.push(label(set, number));
                 }
@@ -332,21 +371,26 @@ fn label(set: &SweepAxis, number: usize) -> String {
     format!("{key}={}", text.chars().map(clean).collect::<String>())
 }
 
-fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial, String> {
-    let TrialDraft { mut table, names, label } = draft;
+fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial, KeyError> {
+    let TrialDraft { mut table, names, label, .. } = draft;
     let name = names.join(",");
-    let at = |problem: String| if name.is_empty() { problem } else { format!("trial {name}: {problem}") };
+    let named = |problem: String| if name.is_empty() { problem } else { format!("trial {name}: {problem}") };
+    let at = |key: &str, problem: String| KeyError::new(key, named(problem));
     let Some(Value::Table(mut simulation)) = table.remove("simulation") else {
-        return Err("simulation: expected a table".into());
+        return Err(at("simulation", "simulation: expected a table".into()));
     };
     let clients = simulation.remove("clients");
     if let Some((unknown, _)) = simulation.into_iter().next() {
-        return Err(at(format!("simulation: unknown key `{unknown}`, expected `clients` or `seeds`")));
+        return Err(at(
+            &format!("simulation.{unknown}"),
+            format!("simulation: unknown key `{unknown}`, expected `clients` or `seeds`"),
+        ));
     }
-    let counted = clients.as_ref().map(|clients| parse_client_count(clients).map_err(at)).transpose()?;
-    rules.inline_formulas(&mut table).map_err(|failure| at(failure.message))?;
-    let text = toml::to_string(&table).map_err(|error| at(error.to_string()))?;
-    let mut spec = RunSpec::from_toml(&text).map_err(|error| at(without_line_number(&error.to_string())))?;
+    let counted = clients.as_ref().map(parse_client_count).transpose();
+    let counted = counted.map_err(|problem| at("simulation.clients", problem))?;
+    rules.inline_formulas(&mut table).map_err(|failure| at("algorithm.rule", failure.message))?;
+    let mut spec = validate(&table).map_err(|error| KeyError { message: named(error.message), ..error })?;
+    spec.check_for_simulation().map_err(|error| at(&error.key, error.to_string()))?;
     // Masking does not change the model, so simulations skip it. With compression, `[secure]` is kept,
     // because it makes all clients of a round select the same indices.
     let has_narrow_sums = spec.has_narrow_sums() && !spec.has_private_sum();
@@ -355,29 +399,17 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     }
     let nodes = spec.topology.as_ref().map(|topology| topology.nodes);
     if let (Some(clients), Some(nodes)) = (counted, nodes.filter(|nodes| counted != Some(*nodes))) {
-        return Err(at(format!(
-            "simulation.clients is {clients}, expected the {nodes} of `topology.nodes`, or nothing"
-        )));
+        return Err(at(
+            "simulation.clients",
+            format!("simulation.clients is {clients}, expected the {nodes} of `topology.nodes`, or nothing"),
+        ));
     }
     let clients = counted.or(nodes);
     if clients.is_none() && !names_clients(&spec) {
-        return Err(at(HOW_MANY.to_owned()));
+        return Err(at("simulation.clients", HOW_MANY.to_owned()));
     }
-    let beside = rules.server_step_command(&spec).map_err(at)?;
+    let beside = rules.server_step_command(&spec).map_err(|problem| at("algorithm.rule", problem))?;
     Ok(Trial { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums })
-}
-
-/// Removes the line number from a parser error and keeps the quoted line. The number refers to generated
-/// text, not to the user's file.
-fn without_line_number(message: &str) -> String {
-    let lines: Vec<&str> = message.lines().map(str::trim).collect();
-    match lines[..] {
-        [_, "|", quoted, _, ref problem @ ..] => {
-            let quoted = quoted.split_once("| ").map_or(quoted, |(_, line)| line);
-            format!("`{quoted}`: {}", problem.join(" "))
-        }
-        _ => message.to_owned(),
-    }
 }
 
 fn parse_client_count(clients: &Value) -> Result<usize, String> {
@@ -470,7 +502,7 @@ mod tests {
         for (extra, sets, want) in [
             ("", vec!["local.lrr=1"], "did you mean `lr`"),
             ("", vec!["algorithm.kind=fedavg,scafold"], "trial algorithm=scafold: algorithm.kind"),
-            ("", vec!["algorithm.prox=1"], "`[algorithm]`: missing field `kind`"),
+            ("", vec!["algorithm.prox=1"], "--set algorithm.prox: algorithm: missing field `kind`"),
             ("[sweep]\nsettings = [{label='α'}, {label='β'}, {label='α'}]", vec![], "same values"),
             ("", vec!["rounds.x=1"], "`rounds` is not a table"),
             ("client = 3", vec![], "unknown key `client`"),
@@ -493,6 +525,26 @@ mod tests {
         }
         for wrong in ["", "3..3", "x", "-1"] {
             assert!(wrong.parse::<Seeds>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_line_or_the_flag_that_gave_the_value() {
+        // The extra text starts on line 12.
+        for (extra, sets, want) in [
+            ("[local]\nlr = -1", vec!["local.batch=4", "cohort.size=1,2"], "line 13: trial size=1: local.lr"),
+            ("[local]\nlr = 0.1", vec!["local.lr=-1"], "--set local.lr: local.lr"),
+            ("", vec!["model.hiden=[1]"], "--set model.hiden: model.hiden"),
+            ("", vec!["rounds.x=1"], "--set rounds.x: "),
+            ("[sweep]\n'local.lr' = [\n0.1,\n-1,\n]", vec![], "line 15: trial lr=-1: local.lr"),
+            ("[[sweep.settings]]\nrounds = 1\n[[sweep.settings]]\nseed = 1\nrounds = 0", vec![], "line 16: "),
+            ("[local]\nbatch = 0\n[sweep]\nsettings = [{ local.lr = 0.1 }]", vec![], "line 13: "),
+            ("[sweep]\nsettings = [\n{},\n3]", vec![], "line 15: sweep"),
+            ("[sweep]\nrounds = 3", vec![], "line 13: sweep"),
+            ("client = 3", vec![], "line 12: simulation"),
+        ] {
+            let error = read(extra, &sets, None).unwrap_err();
+            assert!(error.starts_with(want), "{extra} {sets:?}: {error}");
         }
     }
 

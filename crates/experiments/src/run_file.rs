@@ -1,0 +1,233 @@
+//! Finds the line of the user's run file that an error is about.
+//!
+//! What gets validated is often not the user's text, because sweeps, overrides and custom algorithms change the
+//! table first. An error is therefore reduced to the path of a key, and that path is looked up in the original text.
+
+use proto::{
+    nearest,
+    spec::{RunSpec, SpecError},
+};
+use toml::{
+    Spanned, Table, Value,
+    de::{DeTable, DeValue},
+};
+
+/// The key of a `SpecError` that concerns the whole file.
+const WHOLE_FILE: &str = "run file";
+/// Maximum number of keys that are removed in turn to find the invalid one.
+const PROBES: usize = 32;
+
+/// An error, and the path of the key that caused it. An array index is one step of the path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KeyError {
+    pub(crate) path: Vec<String>,
+    pub(crate) message: String,
+}
+
+impl KeyError {
+    /// Creates an error about the key with this dotted path.
+    pub(crate) fn new(key: &str, message: impl Into<String>) -> Self {
+        Self { path: key.split('.').map(str::to_owned).collect(), message: message.into() }
+    }
+
+    /// Returns the message, preceded by its line in `text` if the key or one of its tables is there.
+    pub(crate) fn located(self, text: &str) -> String {
+        match find(text, &self.path) {
+            Some(found) => format!("line {}: {}", found.line, self.message),
+            None => self.message,
+        }
+    }
+}
+
+/// The position of a key in a text.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeyPosition {
+    /// Line number, from 1.
+    pub(crate) line: usize,
+    /// False if the text has only a table that would contain the key.
+    pub(crate) is_exact: bool,
+}
+
+/// Describes why the run file `text` is invalid, with the line. `validated` is the text that gave `error`: either
+/// `text`, or text that was generated from it.
+pub fn explain(text: &str, validated: &str, error: &SpecError) -> String {
+    // A syntax error already names its line.
+    let found = validated.parse::<Table>().ok().and_then(|table| validate(&table).err());
+    found.map_or_else(|| error.to_string(), |error| error.located(text))
+}
+
+/// Returns the line of the key that a message names, as in `cohort.size: …` or `run file: cohort.size: …`. This is
+/// for errors that a coordinator, a peer or a simulation finds later.
+pub fn line_of_message(text: &str, message: &str) -> Option<usize> {
+    let (named, _) = message.rsplit_once(": ")?;
+    let mut found = named.split(": ").take(3).filter_map(|key| find(text, &KeyError::new(key, "").path));
+    found.next().map(|found| found.line)
+}
+
+/// Validates a run file's table. The error's path is as precise as possible, and exists in the table.
+pub(crate) fn validate(table: &Table) -> Result<RunSpec, KeyError> {
+    let (mut path, detail, key) = match check(table) {
+        Ok(spec) => return Ok(spec),
+        Err(Invalid { path, detail, key }) => (path, detail, key),
+    };
+    let root = Value::Table(table.clone());
+    let is_present = value_at(&root, &path).is_some();
+    while value_at(&root, &path).is_none() {
+        path.pop();
+    }
+    while let Some(child) = is_present.then(|| culprit(&root, &path, &detail)).flatten() {
+        path.push(child);
+    }
+    let key = key.unwrap_or_else(|| if path.is_empty() { WHOLE_FILE.to_owned() } else { path.join(".") });
+    Err(KeyError { path, message: format!("{key}: {detail}") })
+}
+
+/// An error as the parser or the validation reports it.
+struct Invalid {
+    path: Vec<String>,
+    detail: String,
+    /// The key that the validation names. The parser names none.
+    key: Option<String>,
+}
+
+fn check(table: &Table) -> Result<RunSpec, Invalid> {
+    let text = toml::to_string(table).map_err(|error| Invalid {
+        path: Vec::new(),
+        detail: error.to_string(),
+        key: None,
+    })?;
+    RunSpec::from_toml(&text).map_err(|SpecError { key, detail }| {
+        let Some(error) = toml::from_str::<RunSpec>(&text).err().filter(|_| key == WHOLE_FILE) else {
+            return Invalid { path: KeyError::new(&key, "").path, detail, key: Some(key) };
+        };
+        let path = parse(&text).zip(error.span()).and_then(|(root, span)| {
+            // An error in the top-level table has that table's span.
+            (span != root.span() && !span.is_empty()).then(|| path_at(&root, span.start))?
+        });
+        Invalid {
+            path: path.unwrap_or_default(),
+            detail: nearest::explain(error.message().trim()),
+            key: None,
+        }
+    })
+}
+
+/// Returns the key of the table at `path` that an error is about. The parser reports only the table if its keys
+/// depend on `kind`.
+fn culprit(root: &Value, path: &[String], detail: &str) -> Option<String> {
+    let table =
+        value_at(root, path)?.as_table().filter(|_| !path.is_empty() && !detail.contains("missing field"))?;
+    let problem = detail.split("expected").next().unwrap_or_default();
+    let quoted = || problem.split('`').skip(1).step_by(2);
+    let by_name = quoted().find(|name| table.contains_key(*name)).map(str::to_owned);
+    let is_quoted = |value: &Value| value.as_str().is_some_and(|text| quoted().any(|name| name == text));
+    let by_value = || table.iter().find(|(_, value)| is_quoted(value)).map(|(key, _)| key.clone());
+    let changes_error = |key: &&String| {
+        let mut root = root.clone();
+        let inner =
+            path.iter().try_fold(&mut root, |value, step| value.get_mut(step)).and_then(Value::as_table_mut);
+        inner.and_then(|inner| inner.remove(*key)).is_some()
+            && root.as_table().and_then(|root| check(root).err()).is_none_or(|other| other.detail != detail)
+    };
+    let by_removal = || {
+        let mut keys = table.keys().filter(|key| *key != "kind").take(PROBES).filter(changes_error);
+        keys.next().filter(|_| keys.next().is_none()).cloned()
+    };
+    by_name.or_else(by_removal).or_else(by_value)
+}
+
+fn value_at<'a>(root: &'a Value, path: &[String]) -> Option<&'a Value> {
+    path.iter()
+        .try_fold(root, |value, step| value.get(step).or_else(|| value.get(step.parse::<usize>().ok()?)))
+}
+
+type Node<'text> = Spanned<DeValue<'text>>;
+
+fn parse(text: &str) -> Option<Node<'_>> {
+    let root = DeTable::parse(text).ok()?;
+    Some(Spanned::new(root.span(), DeValue::Table(root.into_inner())))
+}
+
+/// Lists the entries of a table or an array, each with its name and the offset of its key.
+fn children<'a, 'text>(node: &'a Node<'text>) -> Vec<(String, usize, &'a Node<'text>)> {
+    match node.get_ref() {
+        DeValue::Table(table) => {
+            table.iter().map(|(key, value)| (key.get_ref().to_string(), key.span().start, value)).collect()
+        }
+        DeValue::Array(items) => items
+            .iter()
+            .enumerate()
+            .map(|(index, item)| (index.to_string(), item.span().start, item))
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the path of the innermost entry whose key or value is at a byte offset.
+fn path_at(node: &Node<'_>, offset: usize) -> Option<Vec<String>> {
+    children(node).into_iter().find_map(|(name, key_offset, child)| {
+        let is_here = key_offset == offset || child.span().contains(&offset);
+        let below = path_at(child, offset).or_else(|| is_here.then(Vec::new))?;
+        Some([vec![name], below].concat())
+    })
+}
+
+/// Finds a key, or else the innermost table on its path. A quoted key with dots matches several steps.
+pub(crate) fn find(text: &str, mut path: &[String]) -> Option<KeyPosition> {
+    let root = parse(text)?;
+    let mut node = &root;
+    let mut offset = None;
+    while let Some(first) = path.first() {
+        let steps = |name: &str| (1..=path.len()).find(|steps| path[..*steps].join(".") == name);
+        let entries = children(node);
+        let matching = entries.iter().filter_map(|(name, at, child)| Some((steps(name)?, *at, *child)));
+        // The formulas in `program` are generated from the class that `rule` names.
+        let rule = || entries.iter().find(|(name, ..)| first == "program" && name == "rule");
+        let found = matching
+            .max_by_key(|(steps, ..)| *steps)
+            .or_else(|| rule().map(|(_, at, child)| (path.len(), *at, *child)));
+        let Some((steps, at, child)) = found else { break };
+        (node, offset, path) = (child, Some(at), &path[steps..]);
+    }
+    Some(KeyPosition { line: text.get(..offset?)?.matches('\n').count() + 1, is_exact: path.is_empty() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str =
+        "# A comment.\nrounds = 2\nname = 'r'\n\n[model]\nkind = 'mlp'\n\n[data]\nname = 'digits'\n";
+
+    #[test]
+    fn an_error_names_the_line_of_its_key() {
+        for (old, new, want) in [
+            ("rounds = 2", "rouns = 2", "line 2: rouns: unknown field"),
+            ("rounds = 2", "rounds = 0", "line 2: rounds: 0 is out of range"),
+            ("rounds = 2", "", "run file: missing field `rounds`"),
+            ("rounds = 2", "rounds = = 2", "run file: TOML parse error at line 2"),
+            ("'mlp'", "'mpl'", "line 6: model.kind: unknown variant"),
+            ("'mlp'", "'mlp'\nhiden = [1]", "line 7: model.hiden: unknown field"),
+            ("'mlp'", "'mlp'\nhidden = 'x'", "line 7: model.hidden: invalid type"),
+            (
+                "'digits'",
+                "'digits'\npartition.kind = 'dirichlet'\npartition.alpha = -1",
+                "line 11: data.partition.alpha",
+            ),
+            ("'digits'", "'digits'\n[local]\nbatch = 4\nlr = 'a'", "line 12: local.lr: invalid type"),
+            ("'digits'", "'digits'\n[algorithm]\nkind = 'fedprox'\nprox = -1", "line 12: algorithm: "),
+            ("'digits'", "'digits'\n[algorithm]\nprox = 1", "line 10: algorithm: missing field `kind`"),
+            ("'digits'", "'digits'\n[compression]\nkind = 'topk'", "line 11: compression.kind"),
+        ] {
+            let text = FILE.replace(old, new);
+            let error = explain(&text, &text, &RunSpec::from_toml(&text).unwrap_err());
+            assert!(error.starts_with(want), "{new}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_later_error_is_located_by_the_key_that_it_names() {
+        assert_eq!(line_of_message(FILE, "run file: data.name: no worker has it"), Some(9));
+        assert_eq!(line_of_message(FILE, "the disk is full: try again"), None);
+    }
+}
