@@ -68,13 +68,13 @@ class Connection:
 
     def map_file(self, length: int) -> memoryview:
         """Maps `length` bytes of the file whose descriptor arrived with the last message."""
-        with self.take_file() as file:
+        with self.take_file("memory") as file:
             return memoryview(mmap.mmap(file.fileno(), length))
 
-    def take_file(self) -> IO[bytes]:
+    def take_file(self, request: str) -> IO[bytes]:
         """Opens the file whose descriptor arrived with the last message, at its start."""
         if not self._files:
-            raise Failure("the request carried no file descriptor", "protocol")
+            raise Failure(f"the `{request}` request carried no file descriptor", "protocol")
         descriptor = self._files.pop()
         os.lseek(descriptor, 0, os.SEEK_SET)
         return open(descriptor, "r+b")
@@ -194,16 +194,16 @@ class Responder:
                 return {
                     "tensors": [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened],
                     "frozen": [list(part) for part in model.frozen()],
-                    "fixed_buffers": [list(part) for part in model.fixed_buffers()],
-                    "keeps_state": model.keeps_state,
                     "can": list(model.can),
+                    **({"fixed_buffers": fixed} if (fixed := list(model.fixed_buffers())) else {}),
+                    **({"keeps_state": True} if model.keeps_state else {}),
                 }
             case "save_state":
-                with self._connection.take_file() as file:
+                with self._connection.take_file("save_state") as file:
                     model.save_state(file)
                 return {}
             case "load_state":
-                with self._connection.take_file() as file:
+                with self._connection.take_file("load_state") as file:
                     model.load_state(file)
                 return {}
             case "sample":

@@ -10,6 +10,7 @@ from torch import nn
 
 from models import IMAGES, ROWS, Tied, flat, loss, normed
 from starling.torch import Torch, load, save
+from starling.torch.fingerprints import buffer_fingerprint
 from starling.torch.safetensors import decode, encode
 
 
@@ -32,7 +33,7 @@ def test_a_saved_state_is_what_load_state_dict_wants(tmp_path):
         "format": "pt",
         "buffers": ["2.running_mean", "2.running_var"],
         "constants": ["mask", "2.num_batches_tracked"],
-        "frozen": [],
+        "frozen": [["buffer:mask", buffer_fingerprint(net.mask)]],
         "tied": {},
     }
 

@@ -53,11 +53,11 @@ def test_a_model_needs_no_framework():
     binary.close()
 
 
-@pytest.mark.parametrize(("is_child", "threads"), [(True, 3), (False, 0)])
-def test_options_seed_and_threads_reach_the_model(is_child, threads):
+@pytest.mark.parametrize("is_child", [True, False])
+def test_options_seed_and_threads_reach_the_model(is_child):
     model = Mean()
     Binary.over(model, is_child=is_child).open(options={"width": 2}, seed=2**53 - 1, threads=3).close()
-    assert model.opened == ({"width": 2}, 2**53 - 1, threads), "a notebook keeps its own number of threads"
+    assert model.opened == ({"width": 2}, 2**53 - 1, 3)
 
 
 def test_a_question_may_have_the_fields_of_an_older_binary():

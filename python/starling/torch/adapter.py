@@ -47,11 +47,16 @@ class Adapter(Model):
         self._make = None if isinstance(module, nn.Module) else module
         self._options: Options = {}
         self._seed = 0
+        # PyTorch's thread count before a run changed it.
+        self._own_threads: int | None = None
+        # Whether a run has been opened since the last `close`. The user may change the module only between them.
+        self._is_serving = False
         if isinstance(module, nn.Module):
             self._set_module(module)
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[Tensor]:
         if threads:
+            self._own_threads = self._own_threads or torch.get_num_threads()
             torch.set_num_threads(threads)
         self._data.clear_cache()
         if self._make is not None:
@@ -61,10 +66,18 @@ class Adapter(Model):
             names = ", ".join(options)
             text = f"the run sets `[model.options]` {names}, but this worker's module is already built"
             raise Unsupported(f"{text}; pass a function that builds the module from the options")
+        elif not self._is_serving and self.weights.is_outdated():
+            self._set_module(self.module)
+        if self._make is not None or not self._is_serving:
+            self.weights.watch_fixed_state()
+        self._is_serving = True
         return self.weights.tensors()
 
     def frozen(self) -> Sequence[tuple[str, str]]:
         return self.weights.fingerprints()
+
+    def fixed_buffers(self) -> Sequence[tuple[str, str]]:
+        return self.weights.fixed.buffer_fingerprints()
 
     def bind(self, parts: Mapping[str, memoryview]) -> None:
         self.weights.bind(parts)
@@ -118,6 +131,10 @@ class Adapter(Model):
 
     def close(self) -> None:
         self._test_reader.close()
+        self._is_serving = False
+        if self._own_threads is not None:
+            torch.set_num_threads(self._own_threads)
+            self._own_threads = None
 
     def _evaluate_module(
         self, client: int | None, split: str, examples: Sequence[int] | None = None

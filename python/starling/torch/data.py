@@ -7,6 +7,7 @@ seed and the batch index. Results therefore do not depend on the number of loade
 from __future__ import annotations
 
 import copy
+import hashlib
 import random
 import sys
 import traceback
@@ -33,15 +34,28 @@ Data = Dataset[Any] | Sequence[Any] | Callable[[int], Any]
 Collate = Callable[[list[Any]], Any]
 # The example indices of a batch, and the seed for its random operations.
 BatchSpec = tuple[list[int], int]
+# Keywords of `DataLoader` that are refused, with the alternative to each.
+RUN_KEYWORDS = {
+    "batch_size": "set `local.batch` in the run file, and `test_batch=` for evaluation",
+    "shuffle": "every epoch is shuffled, unless `Torch` gets a `sampler`",
+    "sampler": "only the training data of `Torch` can have one",
+    "batch_sampler": "pass the sampler that it wraps as `sampler`, and set `local.batch` in the run file",
+    "drop_last": "for batches of equal size, pass a `sampler` whose length is a multiple of `local.batch`",
+}
+
+
+class CollateFailure(Failure):
+    """The examples of a batch were read, but `collate_fn` could not combine them."""
 
 
 class LoaderSettings:
     """The user's `collate_fn` and keyword arguments for `DataLoader`."""
 
     def __init__(self, collate: Collate, keywords: Mapping[str, Any]) -> None:
-        if taken := {"batch_size", "shuffle", "sampler", "batch_sampler", "drop_last"} & keywords.keys():
-            raise TypeError(f"`{min(taken)}` is set by the run, not by the worker; see `[local]` in the run file")
-        self.collate, self._keywords = collate, keywords
+        if taken := RUN_KEYWORDS.keys() & keywords.keys():
+            raise TypeError(f"`{min(taken)}` is set by the run, not by the worker; {RUN_KEYWORDS[min(taken)]}")
+        # Batches are matched to their seeds by position, so they must arrive in order.
+        self.collate, self._keywords = collate, {key: value for key, value in keywords.items() if key != "in_order"}
         self.processes: int = keywords.get("num_workers", 0)
         self.loader([], [])  # Fails early if `DataLoader` rejects a keyword.
 
@@ -93,17 +107,26 @@ class BatchDataset(Dataset[Any]):
             except Failure as failure:
                 return failure
             except Exception as error:
-                if get_worker_info() is not None:
-                    traceback.print_exc()
-                text = f"a batch cannot be read: {type(error).__name__}; see the worker's log for details"
-                unreadable = Failure(text, "data")
-                unreadable.__cause__ = error
-                return unreadable
+                return _unreadable(Failure, error)
 
     def _batch(self, examples: list[int], seed: int) -> Any:
-        if fetch := getattr(self.data, "__getitems__", None):  # As `DataLoader` does.
-            return self._collate(fetch(examples))
-        return self._collate([self.data[example] for example in examples])
+        fetch = getattr(self.data, "__getitems__", None)  # As `DataLoader` does.
+        items = fetch(examples) if fetch else [self.data[example] for example in examples]
+        try:
+            return self._collate(items)
+        except Exception as error:
+            if isinstance(error, Failure) or len(examples) == 1:
+                raise
+            advice = "; examples of different sizes need a `collate_fn` that pads them"
+            raise _unreadable(CollateFailure, error, advice) from error
+
+
+def _unreadable(kind: type[Failure], error: Exception, advice: str = "") -> Failure:
+    if get_worker_info() is not None:
+        traceback.print_exc()  # The cause does not reach the main process.
+    failure = kind(f"a batch cannot be read: {type(error).__name__}; see the worker's log for details{advice}", "data")
+    failure.__cause__ = error
+    return failure
 
 
 class IsolatedBatchDataset(BatchDataset):
@@ -132,8 +155,10 @@ class Batches:
         return len(self.examples)
 
     def specs(self, first: int) -> list[BatchSpec]:
-        """Returns the example indices and seed of each batch, starting at the index `first`."""
-        return [(self.examples[number], self.seed + number) for number in range(first, len(self))]
+        """Returns the example indices and data seed of each batch, starting at the index `first`."""
+        # The model's seed is `seed + number`. With the same seed, augmentation and dropout would be correlated.
+        data_seed = int.from_bytes(hashlib.blake2b(f"data {self.seed}".encode(), digest_size=7).digest(), "little")
+        return [(self.examples[number], data_seed + number) for number in range(first, len(self))]
 
 
 class BatchReader:

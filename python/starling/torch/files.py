@@ -2,18 +2,21 @@
 
 A file contains the federated tensors in float32, and the other buffers that `load_state_dict` needs, such as
 BatchNorm's integer counters. Frozen parameters are omitted, so a file of LoRA adapters is small. The JSON metadata
-lists the `buffers` and `constants`, the fingerprints of `frozen` parameters, and the aliases of `tied` parameters.
+lists the `buffers` and `constants`, the fingerprints of `frozen` parameters and fixed buffers, and the aliases of
+`tied` parameters. It also holds any `extra_state` that is not a tensor.
 """
 
 from __future__ import annotations
 
 import json
 import os
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from starling.torch.adapter import Adapter
+from starling.torch.fixed_state import BUFFER_PREFIX, layers_with_extra_state
 from starling.torch.safetensors import decode, encode
 from starling.torch.weights import Weights, plain_name
 
@@ -24,14 +27,15 @@ def save(model: nn.Module | Adapter, file: Path) -> None:
     """Saves a model's weights to a safetensors file, for example to use them as the initial weights of a run.
 
     Frozen parameters are stored only as fingerprints. `load` can always read the file. `load_state_dict(strict=True)`
-    accepts its tensors if no parameter is frozen or tied.
+    accepts its tensors if no parameter is frozen or tied, and every extra state is a tensor.
 
     Args:
         model: A module, or a `Torch` or `Own` that wraps one.
         file: The path of the file to write.
 
     Raises:
-        ValueError: If the module has no trainable parameters, or has lazy or complex ones.
+        ValueError: If the module has no trainable parameters, has lazy or complex ones, or has an extra state that is
+            neither a tensor nor JSON data.
         OSError: If the file cannot be written.
 
     Example:
@@ -47,11 +51,13 @@ def save(model: nn.Module | Adapter, file: Path) -> None:
     constants = {name: part for name, part in known.items() if name not in federated and id(part) not in parameters}
     first_names = {id(part): name for name, part in zip(names, weights.federated, strict=True)}
     tied = {name: first_names[id(p)] for name, p in known.items() if name not in federated and id(p) in first_names}
+    fixed_buffers = [(BUFFER_PREFIX + name, fingerprint) for name, fingerprint in weights.fixed.buffer_fingerprints()]
     metadata = {
         "buffers": weights.buffer_names,
         "constants": list(constants),
-        "frozen": weights.fingerprints(),
+        "frozen": [*weights.fingerprints(), *fixed_buffers],
         "tied": tied,
+        **({"extra_state": extra} if (extra := _json_extra_states(module)) else {}),
     }
     text = {key: json.dumps(value) for key, value in metadata.items()}
     content = encode({**federated, **constants}, {"format": "pt", **text})
@@ -88,12 +94,40 @@ def load(model: nn.Module | Adapter, file: Path) -> None:
         content = bytearray(source.read())
     try:
         found, metadata = decode(content)
-        _check(module, found, dict(json.loads(metadata.get("frozen", "[]"))))
+        frozen, extra = dict(json.loads(metadata.get("frozen", "[]"))), json.loads(metadata.get("extra_state", "{}"))
+        _check(module, found, frozen)
+        _check_fixed_buffers(module, frozen, {*found, *extra})
     except ValueError as error:
         raise ValueError(f"{os.fspath(file)}: {error}") from error
     known = _state(module)
     for name, value in found.items():
         known[name].copy_(value)
+    for name, layer in layers_with_extra_state(module).items():
+        if name in found or name in extra:
+            layer.set_extra_state(found[name].clone() if name in found else extra[name])
+
+
+def _json_extra_states(module: nn.Module) -> dict[str, Any]:
+    states = {name: layer.get_extra_state() for name, layer in layers_with_extra_state(module).items()}
+    states = {name: state for name, state in states.items() if not isinstance(state, Tensor)}
+    for name, state in states.items():
+        try:
+            survives = json.loads(json.dumps(state)) == state
+        except (TypeError, ValueError):
+            survives = False
+        if not survives:
+            text = "return a tensor, or dictionaries, lists, strings and numbers, from `get_extra_state`"
+            raise ValueError(f"`{name}` is a {type(state).__name__} that a safetensors file cannot hold; {text}")
+    return states
+
+
+def _check_fixed_buffers(module: nn.Module, fingerprints: dict[str, str], given: set[str]) -> None:
+    for name, fingerprint in Weights(module).fixed.buffer_fingerprints():
+        if name not in given and fingerprints.get(BUFFER_PREFIX + name, fingerprint) != fingerprint:
+            raise ValueError(
+                f"`{name}` differs from that of the trained model, and the file has only its hash; build the model in "
+                "the same way, and if the value is random, call `torch.manual_seed` with the run's seed first"
+            )
 
 
 def _state(module: nn.Module) -> dict[str, Tensor]:

@@ -8,15 +8,15 @@ square error or a perplexity.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 import torch
 from torch import nn
 
 from starling.model import Failure, Metric
-from starling.torch.data import Batches, BatchReader, preserve_generators
+from starling.torch.data import Batches, BatchReader, CollateFailure, preserve_generators, seed_generators
+from starling.torch.modes import preserve_modes
 
 # Takes a batch and its number of examples, and returns each metric by name as `(sum, count)`.
 MeasureBatch = Callable[[Any, int], Mapping[str, Any]]
@@ -53,13 +53,29 @@ class MetricSums:
 def evaluate_batches(
     module: nn.Module, batches: Batches, reader: BatchReader, measure: MeasureBatch
 ) -> dict[str, Metric]:
-    """Evaluates a module on all batches, and preserves its training mode and the global random generators."""
+    """Evaluates a module on all batches, and preserves its training mode and the global random generators.
+
+    If a batch cannot be collated, as with images of different sizes, the rest is evaluated one example at a time.
+    """
     device = next(module.parameters()).device
     sums = MetricSums()
-    with _evaluating(module), preserve_generators():
-        reader.announce(batches)
-        for number in range(len(batches)):
-            sums.add(measure(reader.batch(number, device), len(batches.examples[number])))
+
+    def add(part: Batches) -> list[int]:
+        """Returns the examples from the first batch that cannot be collated onwards."""
+        reader.announce(part)
+        for number, examples in enumerate(part.examples):
+            try:
+                batch = reader.batch(number, device)
+            except CollateFailure:
+                return [example for rest in part.examples[number:] for example in rest]
+            seed_generators(part.seed + number)  # A random loss must not depend on what the process did before.
+            sums.add(measure(batch, len(examples)))
+        return []
+
+    with preserve_modes(module), preserve_generators(), torch.no_grad():
+        module.eval()
+        if rest := add(batches):
+            add(Batches(batches.data, [[example] for example in rest], batches.seed + len(batches)))
     reader.announce(Batches([], [], 0))  # Frees the cached batch.
     return sums.metrics()
 
@@ -72,18 +88,6 @@ def means(metrics: Mapping[str, Metric]) -> dict[str, float]:
 def format_metrics(found: Mapping[str, float]) -> str:
     """Formats metrics as one line of text."""
     return ", ".join(f"{name} {mean:.4g}" for name, mean in found.items())
-
-
-@contextmanager
-def _evaluating(module: nn.Module) -> Iterator[None]:
-    modes = [(part, part.training) for part in module.modules()]
-    module.eval()
-    try:
-        with torch.no_grad():
-            yield
-    finally:
-        for part, is_training in modes:
-            part.training = is_training
 
 
 def _mean(total: float, weight: float, transform: Transform | None = None) -> float:

@@ -14,6 +14,7 @@ from torch import Tensor
 TYPES = {
     "F64": torch.float64,
     "I64": torch.int64,
+    "C64": torch.complex64,
     "F32": torch.float32,
     "I32": torch.int32,
     "F16": torch.float16,
@@ -33,6 +34,8 @@ def encode(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bytear
     ordered = sorted(tensors.items(), key=lambda named: -named[1].element_size())
     end = 0
     for name, tensor in ordered:
+        if tensor.dtype not in NAMES:
+            raise ValueError(f"tensor `{name}` is {tensor.dtype}; convert it to one of {', '.join(TYPES)}")
         begin, end = end, end + tensor.numel() * tensor.element_size()
         header[name] = {"dtype": NAMES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [begin, end]}
     text = json.dumps(header, separators=(",", ":")).encode()

@@ -6,8 +6,9 @@ import math
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
-from typing import Any
+from typing import IO, Any
 
 import torch
 from torch import Tensor, nn
@@ -16,27 +17,33 @@ from torch.utils.data import default_collate
 from starling import model
 from starling.model import Failure, Metric, Options, Report, Unsupported
 from starling.torch.adapter import Adapter, MakeModule, Measure
+from starling.torch.batch_counters import BatchCounters
 from starling.torch.clipping import Clipper, RecordGradients
 from starling.torch.data import Batches, BatchReader, Collate, Data, DataSets, LoaderSettings, seed_generators
 from starling.torch.local_steps import LocalSteps
 from starling.torch.metrics import format_metrics, means
-from starling.torch.optimizer import CustomOptimizer, MakeOptimizer
+from starling.torch.modes import is_all_evaluating, mode_dependent_layers, start_training, tolerate_single_values
+from starling.torch.optimizer import CustomOptimizer, MakeOptimizer, OptimizerFactory
 from starling.torch.reachable import Reachable
 from starling.torch.records import PROCESS_SECRET, RecordBatches, RecordReader
 from starling.torch.reference_models import SHOW, ReferenceModels, takes_reference_models
+from starling.torch.sampling import SamplerSource, check_sampler, sample_epoch
 from starling.torch.state import Snapshot
 from starling.torch.weights import plain_name
 
 Loss = Callable[..., Tensor]
 # The number of records that may fail before the first usable one. It matches the binary's own DP-SGD trial.
 TRIAL_RECORDS = 64
+# The learning rate of plain SGD in `Torch.alone`.
+LOCAL_TEST_LR = 0.1
 
 
 class Torch(Adapter):
     """Wraps a PyTorch module, its loss and its data for `starling.work` or `starling.simulate`.
 
     The run file chooses the algorithm, the batch size and the learning rate. Parameters with `requires_grad` and
-    floating-point buffers, such as BatchNorm's statistics, are uploaded. Frozen parameters are only checked by hash.
+    floating-point buffers, such as BatchNorm's statistics, are uploaded. Frozen parameters and all other buffers are
+    only checked by hash, and must not change. Layers in evaluation mode stay in it, unless the whole module is.
 
     Args:
         module: The module, or a function that builds it from the run's `[model.options]` dictionary. The function is
@@ -50,7 +57,10 @@ class Torch(Adapter):
         measure: A function `measure(model, batch)` that returns each metric by name as `(sum, count)`. An optional
             third element, `"sqrt"` or `"exp"`, is applied to the final ratio. The loss is always reported.
         optimizer: A function that builds a PyTorch optimiser from a list of parameters. It only works with algorithms
-            that do not modify the local steps, such as FedAvg. The run sets the learning rate.
+            that do not modify the local steps, such as FedAvg. It keeps its own rates, unless the run file sets
+            `local.lr`. Its state persists between the rounds of a run on a worker, but not on a simulated client.
+        sampler: The sampler of each epoch's training examples, such as a `WeightedRandomSampler`, or a function from a
+            client's data set to its sampler. By default, every epoch is a uniform shuffle.
         device: The device to move the module to, such as `"cuda"`. By default the module is not moved.
         collate_fn: Combines a list of examples into a batch.
         test_batch: The batch size for evaluation.
@@ -58,7 +68,7 @@ class Torch(Adapter):
 
     Raises:
         TypeError: If `train` or `test` is a `DataLoader` or has no length, or `loader` sets the batch size or order.
-        ValueError: If the module has no trainable parameters, or has lazy or complex ones.
+        ValueError: If the module has no trainable parameters, has lazy or complex ones, or ties them through `.data`.
 
     Example:
         >>> import torch
@@ -86,17 +96,23 @@ class Torch(Adapter):
         measure: Measure | None = None,
         *,
         optimizer: MakeOptimizer | None = None,
+        sampler: SamplerSource | None = None,
         device: str | None = None,
         collate_fn: Collate = default_collate,
         test_batch: int = 256,
         **loader: Any,
     ) -> None:
-        self._loss, self._make_optimizer = loss, optimizer
+        if sampler is not None:
+            check_sampler(sampler)
+        self._loss, self._sampler = loss, sampler
+        self._make_optimizer = None if optimizer is None else OptimizerFactory(optimizer)
+        # The factor for the optimiser's own learning rates, or `None` if the run sets the rate.
+        self._lr_scale: float | None = None
+        # The notes that have been printed since the last `close`.
+        self._notes: set[str] = set()
         self._takes_references = takes_reference_models(loss)
         # BatchNorm layers, which mix the examples of a batch. Empty until the module has been built.
-        self._batch_norms: dict[str, nn.Module] = {}
-        # Whether those layers were in evaluation mode for the last batch.
-        self._is_batch_norm_off = False
+        self._batch_norms: dict[str, nn.modules.batchnorm._BatchNorm] = {}
         self._custom_optimizer: CustomOptimizer | None = None
         self._record_gradients: RecordGradients | None = None
         loading = LoaderSettings(collate_fn, loader)
@@ -107,16 +123,24 @@ class Torch(Adapter):
 
     @property
     def can(self) -> Sequence[str]:
+        sample = [] if self._sampler is None else ["sample"]
         if self._make_optimizer is not None:
-            return ["batches", "fit", "evaluate"]
-        return ["batches", "gradient", "run", "evaluate", *([] if self._batch_norms else ["clipped_gradient"])]
+            return ["batches", "fit", "evaluate", *sample]
+        return ["batches", "gradient", "run", "evaluate", *([] if self._batch_norms else ["clipped_gradient"]), *sample]
+
+    @property
+    def keeps_state(self) -> bool:
+        return self._make_optimizer is not None or bool(self._counters)
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[model.Tensor]:
-        self._custom_optimizer = None  # Discards the optimiser state of the previous run.
-        self._is_private = False
+        self._custom_optimizer = None  # The worker restores the state of a run that continues.
+        self._is_private = self._has_sampled = False
+        # Whether no round of this run has been trained yet.
+        self._is_new_run = True
         # Records that have failed in private steps; `None` once one was usable.
         self._failed_records: set[int] | None = set()
         tensors = super().open(options, seed, threads)
+        self._counters.reset()
         self._end_private_steps()
         if self._first_state is None:
             self._first_state = Snapshot(Reachable([self.module, self._loss]), exclude=self.weights.buffers)
@@ -124,7 +148,9 @@ class Torch(Adapter):
 
     def _set_module(self, module: nn.Module) -> None:
         super()._set_module(module)
+        self.weights.check_not_aliased()
         self._batch_norms = {n: m for n, m in module.named_modules() if isinstance(m, nn.modules.batchnorm._BatchNorm)}
+        self._counters = BatchCounters(self._batch_norms.values())
         self._first_state = None
         self._references = ReferenceModels(self.module, self.weights)
 
@@ -135,7 +161,18 @@ class Torch(Adapter):
             raise Unsupported(f"{text}: loss(model, batch, seen)")
         super().bind(parts)
 
+    def sample(self, client: int | None, examples: Sequence[int] | None, seed: int) -> Sequence[int]:
+        if self._sampler is None:
+            raise Unsupported("this model has no `sampler`")
+        self._has_sampled = True
+        return sample_epoch(self._sampler, self.data(client, "train"), examples, seed)
+
     def batches(self, client: int | None, batches: list[list[int]], seed: int) -> None:
+        if self._sampler is not None and not (self._has_sampled or self._is_private):
+            raise Unsupported("this version of the `starling` binary would ignore `sampler`; upgrade it")
+        self._counters.select(client)
+        if not self._is_private:
+            self._start_training()
         if client is not None:
             self._custom_optimizer = None  # The optimiser state may belong to another simulated client.
         self._references.begin(is_evaluating=False)
@@ -147,6 +184,8 @@ class Torch(Adapter):
         loss = self._backward(batch, again)
         self.weights.store_gradients()
         self.weights.store_buffers()
+        if batch == len(self._reader.batches) - 1:
+            self.weights.check_fixed_state()
         return loss
 
     def begin_private(self) -> None:
@@ -154,6 +193,8 @@ class Torch(Adapter):
 
     def clipped_gradient(self, batch: int, norm: float, layers: bool = False) -> bool:
         self._refuse_with_optimizer()
+        if self._sampler is not None:
+            raise Unsupported("`dp_sgd` samples records at the rate that its accounting assumes; remove `sampler`")
         if self._batch_norms:
             name = plain_name(next(iter(self._batch_norms)))
             raise Unsupported(f"`{name}` mixes the examples of a batch; use GroupNorm or LayerNorm")
@@ -162,7 +203,7 @@ class Torch(Adapter):
             self._first_state.restore()  # An evaluation or an earlier run may have left traces of records in it.
         weights.refresh()
         weights.load()
-        self.module.train()
+        self._start_training()
         secret = b"" if self._is_private else PROCESS_SECRET
         records = RecordBatches(announced.data, announced.examples[batch], announced.seed + batch, secret)
         sums = [torch.zeros(p.shape, device=p.device) for p in weights.trained]
@@ -219,24 +260,50 @@ class Torch(Adapter):
         for name, values in {"weights": local_steps.w, **local_steps.carried()}.items():
             weights.store_vector(name, values)
         weights.store_buffers()
+        weights.check_fixed_state()
         return total / steps
 
+    def set_lr_scale(self, scale: float | None) -> None:
+        self._lr_scale = scale
+
     def fit(self, round: int, lr: float, report: Report) -> Mapping[str, Any]:
-        if self._make_optimizer is None:
-            raise Unsupported("this model has no `optimizer`, so the run's algorithm must take its local steps")
         weights, steps = self.weights, len(self._reader.batches)
         weights.load()
-        if self._custom_optimizer is None:
-            self._custom_optimizer = CustomOptimizer(self._make_optimizer, weights.trained)
-        self._custom_optimizer.begin(weights.trained_views, lr)
+        optimizer = self._optimizer()
+        factor = optimizer.factor_for(lr) if self._lr_scale is None else self._lr_scale
+        if self._is_new_run and self._lr_scale is None:
+            own, used = (", ".join(f"{rate * by:.3g}" for rate in optimizer.own_rates) for by in (1.0, factor))
+            print(
+                f"note: the run sets the learning rate, so the optimiser uses {used} in place of {own}", file=sys.stderr
+            )
+        self._is_new_run = False
         total = 0.0
-        for step in range(steps):
-            total += self._backward(step, again=False)
-            self._custom_optimizer.step()
-            report(step + 1)
-        self._custom_optimizer.finish(weights.trained_views)
+        with optimizer.round(weights.trained_views, factor):
+            for step in range(steps):
+                total += optimizer.step(partial(self._backward, step, again=False))
+                report(step + 1)
         weights.store_buffers()
+        weights.check_fixed_state()
         return {"steps": steps, "loss": total / steps}
+
+    def _optimizer(self) -> CustomOptimizer:
+        if self._make_optimizer is None:
+            raise Unsupported("this model has no `optimizer`, so the run's algorithm must take its local steps")
+        if self._custom_optimizer is None:
+            self._custom_optimizer = CustomOptimizer(self._make_optimizer, self.weights.trained)
+        return self._custom_optimizer
+
+    def save_state(self, file: IO[bytes]) -> None:
+        optimizer = None if self._custom_optimizer is None else self._custom_optimizer.state_dict()
+        torch.save({"optimizer": optimizer, "counters": self._counters.values()}, file)
+
+    def load_state(self, file: IO[bytes]) -> None:
+        # Only this model has written the file. An optimiser's state may hold any Python object.
+        state = torch.load(file, weights_only=False)
+        self._is_new_run = False
+        self._counters.restore(state["counters"])
+        if state["optimizer"] is not None:
+            self._optimizer().load_state_dict(state["optimizer"])
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
         self._references.begin(is_evaluating=True)
@@ -249,10 +316,17 @@ class Torch(Adapter):
         super().close()
         self._reader.close()
         self._end_private_steps()
+        self._notes.clear()
         self._first_state = None  # The user may change the module before the next run.
 
     def alone(
-        self, rounds: int = 1, lr: float = 0.1, batch: int = 32, *, options: Options | None = None, seed: int = 0
+        self,
+        rounds: int = 1,
+        lr: float | None = None,
+        batch: int = 32,
+        *,
+        options: Options | None = None,
+        seed: int = 0,
     ) -> dict[str, float]:
         """Trains locally, without the binary or a coordinator, and prints the metrics after each round.
 
@@ -261,7 +335,7 @@ class Torch(Adapter):
 
         Args:
             rounds: The number of rounds.
-            lr: The learning rate.
+            lr: The learning rate. By default, `optimizer` keeps its own and plain SGD uses 0.1.
             batch: The batch size.
             options: The `[model.options]` to pass to the function that builds the module.
             seed: The seed for building the module and shuffling the data.
@@ -277,12 +351,13 @@ class Torch(Adapter):
         self.bind({name: memoryview(bytearray(4 * self.weights.size)) for name in ("weights", "gradient")})
         self.weights.reset()
         self.weights.load()
+        self.set_lr_scale(1.0 if lr is None else None)
         before = [(buffer, buffer.clone()) for buffer in self.module.buffers()]
         split, tested = ("train", "train") if self.data(None, "held_out") is None else ("held_out", "test")
         found: dict[str, float] = {}
         try:
             for number in range(rounds):
-                loss = self._round_alone(seed + number, lr, batch)
+                loss = self._round_alone(seed + number, LOCAL_TEST_LR if lr is None else lr, batch)
                 found = means(self.evaluate(None, split))
                 print(f"round {number + 1}: training loss {loss:.4g}; {tested}: {format_metrics(found)}", flush=True)
         finally:
@@ -297,8 +372,11 @@ class Torch(Adapter):
 
     def _round_alone(self, seed: int, lr: float, size: int) -> float:
         examples, _ = self.examples(None)
-        order = torch.randperm(examples, generator=torch.Generator().manual_seed(seed)).tolist()
-        batches = [order[at : at + size] for at in range(0, examples, size)]
+        if self._sampler is None:
+            order = torch.randperm(examples, generator=torch.Generator().manual_seed(seed)).tolist()
+        else:
+            order = list(self.sample(None, None, seed))
+        batches = [order[at : at + size] for at in range(0, len(order), size)]
         self.batches(None, batches, seed * examples)
         if self._make_optimizer is not None:
             return float(self.fit(seed, lr, lambda step: None)["loss"])
@@ -308,6 +386,19 @@ class Torch(Adapter):
             for place, gradient in zip(self.weights.trained_views, self.weights.gradients, strict=True):
                 place.sub_(gradient, alpha=lr)
         return total / len(batches)
+
+    def _start_training(self) -> None:
+        if is_all_evaluating(self.module) and mode_dependent_layers(self.module):
+            self._note_once(
+                "the whole module is in evaluation mode, so it switches to training mode; to keep dropout or BatchNorm "
+                "off, call `train()` on the module and then `eval()` on those layers"
+            )
+        start_training(self.module)
+
+    def _note_once(self, text: str) -> None:
+        if text not in self._notes:
+            self._notes.add(text)
+            print(f"note: {text}", file=sys.stderr)
 
     def _refuse_with_optimizer(self) -> None:
         if self._make_optimizer is not None:
@@ -325,16 +416,11 @@ class Torch(Adapter):
         before = [buffer.clone() for buffer in weights.buffers] if again else []
         seed_generators(announced.seed + number)  # A repeated batch gets the same dropout masks.
         is_single = len(announced.examples[number]) == 1  # BatchNorm cannot estimate a variance from one example.
-        if not self.module.training or self._is_batch_norm_off:
-            self.module.train()
-        if is_single:
-            for norm in self._batch_norms.values():
-                norm.eval()
-        self._is_batch_norm_off = is_single
         for p in weights.trained:
             p.grad = None
-        loss = self._checked_loss(self.module, batch)
-        torch.autograd.backward(loss)
+        with tolerate_single_values(list(self._batch_norms.values())) if is_single else nullcontext():
+            loss = self._checked_loss(self.module, batch)
+            torch.autograd.backward(loss)
         if weights.buffers:
             weights.refresh()  # The forward pass may have replaced buffers with new tensors.
         for buffer, old in zip(weights.buffers, before, strict=again):

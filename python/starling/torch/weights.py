@@ -1,23 +1,22 @@
 """Maps a module's federated tensors to one flat vector in shared memory.
 
 Trained parameters come first, with tied parameters included once. Floating-point buffers, such as running statistics,
-follow. Frozen parameters are not uploaded, and a fingerprint checks that they are identical on all workers. On a CPU,
-the module's tensors are views of the shared memory, so a step copies no weights.
+follow. Everything else is not uploaded, and `fixed_state` checks it. On a CPU, the module's tensors are views of the
+shared memory, so a step copies no weights.
 """
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import pairwise
 
 import torch
 from torch import Tensor, nn
 
 from starling import model
 from starling.model import Failure
-
-# The number of values sampled for a frozen tensor's fingerprint. This detects mistakes, not attacks.
-FINGERPRINT_VALUES = 1024
+from starling.torch.fixed_state import FixedState
+from starling.torch.fixed_state import plain_name as plain_name
 
 
 class Weights:
@@ -36,10 +35,8 @@ class Weights:
             raise ValueError("nothing to train: no parameter of the model has `requires_grad`")
         if not all(p.is_floating_point() for p in self.trained):
             raise ValueError("complex parameters are not supported; store real and imaginary parts separately")
-        # peft keeps the untrained original of a layer that it trains, and never uses it.
-        unused = ".original_module."
-        self.frozen = [(name, p) for name, p in parameters if not p.requires_grad and unused not in name]
         self.buffer_names, self.buffers = _split(_statistics(module))
+        self.fixed = FixedState(module, [*self.names, *self.buffer_names])
         self.trained_size = sum(p.numel() for p in self.trained)
         self.size = sum(part.numel() for part in self.federated)
         self._first: Tensor | None = None
@@ -67,7 +64,32 @@ class Weights:
 
     def fingerprints(self) -> list[tuple[str, str]]:
         """Returns the name and fingerprint of each frozen parameter."""
-        return [(name, _fingerprint(p.detach())) for name, p in self.frozen]
+        return self.fixed.parameter_fingerprints()
+
+    def watch_fixed_state(self) -> None:
+        """Records the frozen parameters and fixed buffers, which must not change from now on."""
+        self.fixed.watch()
+
+    def check_fixed_state(self) -> None:
+        """Raises `Failure` if a value that is not sent has changed since `watch_fixed_state`."""
+        self.fixed.check()
+
+    def is_outdated(self) -> bool:
+        """Returns whether parameters have been frozen, unfrozen or added since this object was created."""
+        return self.names != [plain_name(name) for name, p in self._module.named_parameters() if p.requires_grad]
+
+    def check_not_aliased(self) -> None:
+        """Raises `ValueError` if a trained parameter shares memory with another parameter, as after tying `.data`."""
+        named = [(plain_name(name), p) for name, p in self._module.named_parameters() if _has_address(p)]
+        named.sort(key=lambda entry: (str(entry[1].device), entry[1].data_ptr()))
+        for (first, a), (second, b) in pairwise(named):
+            # The elements of other tensors may be interleaved without overlapping.
+            length = a.numel() * a.element_size() if a.is_contiguous() else 1
+            if a.device == b.device and b.data_ptr() < a.data_ptr() + length and (a.requires_grad or b.requires_grad):
+                raise ValueError(
+                    f"`{first}` and `{second}` are separate parameters that share memory, so training would separate "
+                    "them; tie them by assigning the parameter itself, as in `b.weight = a.weight`, not its `.data`"
+                )
 
     def bind(self, parts: Mapping[str, memoryview], *, may_share: bool = True) -> None:
         """Attaches to the shared memory and, where possible, makes the module's tensors views of it."""
@@ -158,16 +180,15 @@ class Weights:
                 place.copy_(p.grad.to_dense())
 
 
-def plain_name(name: str) -> str:
-    """Removes the prefix that `torch.compile` adds to a name, because other workers may not compile the model."""
-    return name.replace("_orig_mod.", "")
+def _has_address(p: Tensor) -> bool:
+    return type(p.data) is Tensor and p.layout == torch.strided and not p.is_meta and p.numel() > 0
 
 
 def _statistics(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """Yields the persistent buffers that can be averaged. This excludes integers and masks that contain infinities."""
     kept = module.state_dict().keys()
     for name, buffer in module.named_buffers():
-        if name in kept and buffer.is_floating_point() and buffer.isfinite().all():
+        if name in kept and buffer.is_floating_point() and buffer.layout == torch.strided and buffer.isfinite().all():
             yield plain_name(name), buffer
 
 
@@ -187,15 +208,3 @@ def _views(flat: Tensor, parts: list[Tensor]) -> Iterator[Tensor]:
 def _copy(to: list[Tensor], source: list[Tensor]) -> None:
     for place, part in zip(to, source, strict=True):
         place.copy_(part)
-
-
-def _fingerprint(part: Tensor) -> str:
-    """Returns the CRC-32 of a tensor's shape and of evenly spaced values."""
-    flat = part.reshape(-1)
-    some = flat[:: max(1, flat.numel() // FINGERPRINT_VALUES)].float().cpu()
-    shape = zlib.crc32(str(list(part.shape)).encode())
-    if not len(some):
-        return f"{shape:08x}"
-    values = bytearray(4 * len(some))
-    torch.frombuffer(values, dtype=torch.float32).copy_(some)
-    return f"{zlib.crc32(values, shape):08x}"
