@@ -63,6 +63,37 @@ pub(crate) fn init(args: &LogArgs) -> Result<(), CommandError> {
     started.map_err(|error| CommandError::internal(format!("cannot start logging: {error}")))
 }
 
+/// Prints warnings about the quality of updates to stderr, for a command that trains but has no log.
+pub(crate) fn print_update_warnings() -> Result<(), CommandError> {
+    tracing_subscriber::fmt()
+        .with_env_filter(format!("{}=warn", training::UPDATE_WARNINGS))
+        .with_writer(std::io::stderr)
+        .fmt_fields(TextFields)
+        .event_format(WarningLine)
+        .try_init()
+        .map_err(|error| CommandError::internal(format!("cannot start logging: {error}")))
+}
+
+/// Formats an event like a command's other warnings, without a timestamp.
+struct WarningLine;
+
+impl<S, N> FormatEvent<S, N> for WarningLine
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        write!(writer, "warning: ")?;
+        context.format_fields(writer.by_ref(), event)?;
+        writeln!(writer)
+    }
+}
+
 /// Formats fields as text: the message, followed by `name=value` pairs.
 struct TextFields;
 

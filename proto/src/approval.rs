@@ -37,7 +37,7 @@ pub fn completed(agreed: &RunSpec, current: &RunSpec) -> RunSpec {
         model.buffers.clone_from(&opened.buffers);
         model.frozen.clone_from(&opened.frozen);
     }
-    spec
+    spec.for_workers()
 }
 
 impl ApprovalState {

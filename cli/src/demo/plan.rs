@@ -238,7 +238,7 @@ fn run_name(name: &str) -> String {
 impl DemoPlan {
     /// Serialises the run file.
     pub(super) fn to_toml(&self) -> Result<String, CommandError> {
-        toml::to_string(&self.spec)
+        toml::to_string(&self.spec.with_explicit_lr())
             .map_err(|error| CommandError::internal(format!("cannot write the run file: {error}")))
     }
 

@@ -19,6 +19,10 @@ impl SweepHost for SimulateArgs {
         Ok(parent::find(None, &CancellationToken::new())?.map(|parent| parent.line))
     }
 
+    fn requested_threads(&self) -> usize {
+        self.threads
+    }
+
     fn has_query_budget(&self) -> bool {
         self.asked.has_budget()
     }

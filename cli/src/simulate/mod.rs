@@ -178,6 +178,7 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
             output::note(format!("warning: {warning}"));
         }
     }
+    crate::log::print_update_warnings()?;
     let options = args.options(placement)?;
     if let Some(client) = &args.forget.client {
         return forget::main(client, args, &sweep, &options);

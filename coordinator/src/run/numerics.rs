@@ -10,7 +10,10 @@ use algorithms::{
     model_buffers::BUFFERS,
     squares_and_largest,
 };
-use proto::v1::{ElementType, RejectReason, UploadHeader};
+use proto::{
+    spec::limits::RANGE_ADVICE,
+    v1::{ElementType, RejectReason, UploadHeader},
+};
 use rayon::prelude::*;
 use std::ops::Range;
 
@@ -115,6 +118,11 @@ impl PayloadStats {
         survey
     }
 
+    /// Returns whether every vector is zero, apart from the model's buffers, which change without training.
+    pub(crate) fn changes_no_weight(&self, shapes: &[(&str, usize)]) -> bool {
+        shapes.iter().zip(&self.vectors).all(|((name, _), (_, largest))| *name == BUFFERS || *largest == 0.0)
+    }
+
     /// Returns the total number of scanned elements.
     pub(super) fn seen(&self) -> usize {
         self.seen
@@ -173,8 +181,9 @@ pub(crate) fn validate_values(
         let factor = form.folds.iter().filter(|fold| fold.from == *name).map(|fold| fold.factor(facts));
         let folded = f64::from(largest) * factor.fold(0.0, f64::max);
         if folded > ELEMENT_MAX {
-            let detail =
-                format!("`{name}` has an element of magnitude {folded:.4e}, at most {ELEMENT_MAX} fits");
+            let detail = format!(
+                "`{name}` has an element of magnitude {folded:.4e}, at most {ELEMENT_MAX} fits; {RANGE_ADVICE}"
+            );
             return Err(UpdateRejection::new(RejectReason::Range, detail));
         }
     }
@@ -347,7 +356,9 @@ mod tests {
         assert_eq!(refusal(&[1e30, 0.0]).reason, RejectReason::Norm);
         let two = shapes(2);
         let loose = UploadRequirements { max_norm: None, ..form(&two) };
-        assert_eq!(vet(&[1e30, 0.0], &loose).unwrap_err().reason, RejectReason::Range);
+        let too_large = vet(&[1e30, 0.0], &loose).unwrap_err();
+        assert_eq!(too_large.reason, RejectReason::Range);
+        assert!(too_large.detail.contains("scale the targets"), "{too_large:?}");
     }
 
     #[test]

@@ -5,8 +5,8 @@
 
 use super::{
     MixingSpec, ModelSpec, PartitionSpec, RunMode, RunSpec, algorithm, asynchronous, buffers, combiner,
-    compression, evaluation_only, external, gradient_estimate, history, local, model_selection, optimizer,
-    personal, prediction_target, private, private_peers, secure, simulated, stragglers, topology,
+    compression, evaluation_only, external, gradient_estimate, history, local, model_selection, omitted_lr,
+    optimizer, personal, prediction_target, private, private_peers, secure, simulated, stragglers, topology,
     worker_selection,
 };
 use crate::{limits, names::RunId, nearest, schema::Schema};
@@ -42,6 +42,7 @@ impl RunSpec {
         let mut spec: Self = toml::from_str(text)
             .map_err(|error| SpecError::new("run file", nearest::explain(&error.to_string())))?;
         external::default_data_name(&mut spec)?;
+        omitted_lr::state_unless_custom(&mut spec);
         spec.check()?;
         Ok(spec)
     }
@@ -51,6 +52,7 @@ impl RunSpec {
         let mut spec: Self = serde_json::from_str(text)
             .map_err(|e| SpecError::new("specification", nearest::explain(&e.to_string())))?;
         external::default_data_name(&mut spec)?;
+        omitted_lr::state_unless_custom(&mut spec);
         spec.check()?;
         Ok(spec)
     }
@@ -106,7 +108,8 @@ impl RunSpec {
 
     /// Serialises the specification to its JSON wire format.
     pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("a run file has string keys and finite numbers only")
+        serde_json::to_string(&self.with_explicit_lr())
+            .expect("a run file has string keys and finite numbers only")
     }
 
     /// Validates everything that can be checked without data or workers.

@@ -197,7 +197,7 @@ impl RunSpec {
     /// phase.
     #[must_use]
     pub fn for_effort(&self, effort: &PersonalTraining) -> Self {
-        let mut spec = self.clone();
+        let mut spec = if effort.lr.is_some() { self.with_explicit_lr() } else { self.clone() };
         if let Some(epochs) = effort.epochs {
             (spec.local.epochs, spec.local.steps) = (epochs, None);
         }
@@ -314,7 +314,7 @@ impl RunSpec {
     /// reject them.
     #[must_use]
     pub fn for_workers(&self) -> Self {
-        let mut spec = Self { history: None, ..self.clone() };
+        let mut spec = Self { history: None, ..self.clone() }.with_buffer_hashes([]);
         spec.cohort.workers = None;
         spec
     }

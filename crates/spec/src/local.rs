@@ -1,6 +1,9 @@
 //! The `[local]` section: the duration, mini-batches, learning rate and optimiser of training on a worker.
 
-use super::{EstimateSpec, Optimizer, RunSpec, SpecError, check::require, gradient_estimate, optimizer};
+use super::{
+    EstimateSpec, OmittedLr, Optimizer, RunSpec, SpecError, check::require, gradient_estimate, omitted_lr,
+    optimizer,
+};
 use algorithms::schedule::{BatchGrowth, LearningRateSchedule};
 use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
@@ -10,7 +13,7 @@ const BATCH_MAX: usize = 1_000_000;
 
 /// Local training on each worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(deny_unknown_fields, default, remote = "Self")]
 pub struct LocalSpec {
     /// Number of passes over the worker's data in each round. Ignored if `steps` is set. Default: 1.
     pub epochs: u32,
@@ -25,8 +28,13 @@ pub struct LocalSpec {
     /// `batch`. A step then needs only the memory of one micro-batch. Default: 1.
     #[serde(skip_serializing_if = "is_one")]
     pub accumulate: usize,
-    /// Initial learning rate, above 0. Default: 0.05.
+    /// Initial learning rate, above 0. If it is not set, a custom model's own optimiser keeps its rates.
+    /// Default: 0.05.
+    #[serde(default = "omitted_lr::absent", skip_serializing_if = "omitted_lr::is_absent")]
     pub lr: f32,
+    /// Whether the run file omits `lr`.
+    #[serde(skip)]
+    pub omitted_lr: OmittedLr,
     /// Learning rate decay per round: above 0 and at most 1. Round t uses `lr · lr_decay^t`, multiplied by
     /// the factors from `schedule` and `warmup`. Default: 1.
     pub lr_decay: f32,
@@ -82,6 +90,7 @@ impl Default for LocalSpec {
             growth: None,
             accumulate: 1,
             lr: 0.05,
+            omitted_lr: OmittedLr(true),
             lr_decay: 1.0,
             schedule: None,
             warmup: 0,

@@ -7,8 +7,11 @@ use super::{
     local_runs::{LocalRunFn, LocalRunResults},
     packing_seed,
     prepare_upload::{UploadPlan, prepare_upload},
+    update_warnings::BufferUpdate,
 };
-use algorithms::{Algorithm, Vectors, compress::UploadCodec, personal::PersonalLayers};
+use algorithms::{
+    Algorithm, Vectors, compress::UploadCodec, model_buffers::BUFFERS, personal::PersonalLayers,
+};
 use privacy::{ClipNorm, sampler::ReleaseKey};
 use spec::RunSpec;
 use std::sync::Arc;
@@ -115,6 +118,7 @@ impl ClientRound<'_> {
         let LocalRunResults { result, down, kept } = self.train(received, state, train);
         let told = self.reported_metadata(result.as_ref().ok());
         let own_loss = result.as_ref().ok().map(|run| run.loss);
+        let buffers = result.as_ref().ok().and_then(|trained| trained.run.carried.get(BUFFERS).cloned());
         // Masked updates are summed in compressed form, so all clients must select the same indices.
         let packer = if spec.secure.is_some() { "" } else { self.client };
         let plan = UploadPlan {
@@ -125,6 +129,12 @@ impl ClientRound<'_> {
         };
         let vectors =
             prepare_upload(algorithm, result.map(|trained| trained.run), &down, state, &plan, seen)?;
+        if let (Some(received), Some(trained), Some(uploaded)) =
+            (down.get(BUFFERS), &buffers, vectors.read.get(BUFFERS))
+        {
+            BufferUpdate { received, trained, uploaded, examples: told.examples }
+                .warn_if_limited(spec, privacy.round);
+        }
         Ok(ClientUpdate { vectors, told, own_loss })
     }
 

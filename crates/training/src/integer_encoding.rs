@@ -3,9 +3,13 @@
 //! The coordinator cannot validate a masked update, so its usual checks are made here instead.
 
 use super::{TrainError, noise_shares::join_integers, upload_privacy::privacy_error};
-use algorithms::{Algorithm, Vectors, concatenate, fold::UploadMetadata, ring::RingVector};
+use algorithms::{
+    Algorithm, Vectors, concatenate,
+    fold::UploadMetadata,
+    ring::{RingError, RingVector},
+};
 use privacy::{ClipNorm, QuantisationGrid};
-use spec::{RunSpec, SHARES};
+use spec::{RunSpec, SHARES, limits::RANGE_ADVICE};
 use std::num::NonZeroU64;
 
 /// Round parameters that determine the integer encoding. They are the same for all members.
@@ -58,5 +62,8 @@ pub fn integers(
     let shapes = spec.summed_vectors(algorithm, scale.length);
     spec.ring(scale.members)
         .encode(&spec.folds(algorithm), &shapes, &values, &spec.aggregation_metadata(facts), loss)
-        .map_err(|error| TrainError::Training(error.to_string()))
+        .map_err(|error| match error {
+            RingError::Range { .. } => TrainError::Training(format!("{error}; {RANGE_ADVICE}")),
+            other => TrainError::Training(other.to_string()),
+        })
 }

@@ -21,6 +21,7 @@ pub mod objective;
 mod prepare_upload;
 mod regression_metrics;
 mod thread_limit;
+mod update_warnings;
 mod upload_privacy;
 
 pub use algorithms::compress::packing_seed;
@@ -36,6 +37,7 @@ pub use noise_shares::NoiseShareEncoder;
 pub use prepare_upload::PreparedUpload;
 pub use regression_metrics::measure;
 pub use thread_limit::ThreadLimit;
+pub use update_warnings::UPDATE_WARNINGS;
 pub use upload_privacy::{
     LocalNoise, PrivacyPlan, UploadProtection, clip_upload, clips_layers, generate_key,
 };

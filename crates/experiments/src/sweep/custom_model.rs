@@ -41,7 +41,8 @@ pub(super) fn open(
                  \"python client.py\""
             ))
         })?;
-        let process = ModelProcess::from_socket(model, parent, 0).map_err(|error| failed(error.into()))?;
+        let process = ModelProcess::from_socket(model, parent, host.requested_threads())
+            .map_err(|error| failed(error.into()))?;
         vec![trainer(process.keep_connection_open())]
     };
     let processes = CustomModelPool::new(processes);

@@ -13,6 +13,11 @@ pub trait SweepHost: Sync {
     /// Returns the socket to the parent process, if that process serves a custom model.
     fn parent_socket(&self) -> Result<Option<UnixStream>, ExperimentError>;
 
+    /// Returns the number of threads that the user chose for the parent process. With 0, the process keeps its own.
+    fn requested_threads(&self) -> usize {
+        0
+    }
+
     /// Returns true if queries to a black-box model are charged to a budget. Trials then run one at a time.
     fn has_query_budget(&self) -> bool;
 

@@ -71,7 +71,7 @@ pub(super) fn run(
 ) -> Result<Value, ExperimentError> {
     let TrialData { train, test, clients, digest, own, answers } = examples;
     let mut identity = json!({
-        "point": point.name, "spec": point.spec, "clients": clients, "examples": train.len(),
+        "point": point.name, "spec": point.spec.with_explicit_lr(), "clients": clients, "examples": train.len(),
     });
     if let Some(label) = &point.label {
         identity["label"] = json!(label);
@@ -280,7 +280,7 @@ fn train_with_progress(
                     | RunEvent::Quarantined { .. }
             );
             if telling && !how.quiet {
-                board.note(&events::line(event));
+                board.note(&describe_event(event));
             }
         }
         SimulationEvent::Round(line) => {
@@ -294,6 +294,16 @@ fn train_with_progress(
     board.finish();
     let outcome = done.map_err(|error| failure(&error))?;
     Ok((outcome, resumed))
+}
+
+/// Describes an event of a simulation, in which no operator can release a client from quarantine.
+fn describe_event(event: &RunEvent) -> String {
+    match event {
+        RunEvent::Quarantined { worker, rejections } => {
+            format!("{worker} takes no further part, after {rejections} rejected updates in a row")
+        }
+        other => events::line(other),
+    }
 }
 
 pub(super) fn failure(error: &SimulationError) -> ExperimentError {

@@ -382,6 +382,8 @@ impl SimulatedCoordinator<'_> {
         ]);
         metadata.extend(average.map(|name| ("average".to_owned(), name.to_owned())));
         metadata.extend(self.notes.clone());
+        let frozen = self.spec.external().map(|model| &model.frozen).filter(|frozen| !frozen.is_empty());
+        metadata.extend(frozen.map(|frozen| ("frozen".to_owned(), serde_json::json!(frozen).to_string())));
         let failed = |error: engine::EngineError| SimulationError::Failed(error.to_string());
         let Some((own, buffers)) = self.spec.external().zip(self.vectors.get(BUFFERS)) else {
             return save_safetensors(self.model, &self.vectors[vector], &metadata).map_err(failed);

@@ -563,14 +563,18 @@ pub(crate) fn finished(
     if !is_finite(&run.end) {
         return Err(diverged(job, "a weight", run.steps));
     }
+    crate::update_warnings::warn_if_unchanged(&job.spec, job.round, &run);
     Ok(LocalResult { run, examples: examples as u64, loss })
 }
 
 pub(crate) fn diverged(job: &TrainJob, what: &str, step: u32) -> TrainError {
     let TrainJob { round, lr, .. } = job;
+    // Built-in models standardise their data themselves.
+    let scaling =
+        if job.spec.external().is_some() { ", and so may standardised inputs and targets" } else { "" };
     TrainError::Training(format!(
         "{what} became infinite or not a number in step {step} of round {round} (learning rate {lr}); a smaller \
-         `local.lr` or a `local.clip` may help"
+         `local.lr` or a `local.clip` may help{scaling}"
     ))
 }
 

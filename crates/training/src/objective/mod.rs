@@ -5,10 +5,12 @@
 
 #[cfg(feature = "candle")]
 mod candle;
+mod local_run;
 mod micro_batches;
 mod planned_steps;
 mod private_steps;
 mod process;
+mod saved_state;
 mod tensor_order;
 mod trainer;
 
@@ -16,6 +18,7 @@ mod trainer;
 pub use candle::{CandleObjective, ExampleCounts};
 pub use planned_steps::{PlannedSteps, PlannedStepsResult};
 pub use process::{ModelProcess, ProcessCommand, ServerProcess, SharedVector, wait_until_closed};
+pub use saved_state::SavedModelState;
 pub use trainer::ObjectiveTrainer;
 
 use crate::{ProgressCallback, RecordBound};
@@ -47,7 +50,8 @@ pub struct ModelTensors {
     pub trained: Vec<TensorInfo>,
     /// Buffers that the forward pass updates, such as BatchNorm statistics.
     pub buffers: Vec<TensorInfo>,
-    /// Name and hash of each frozen tensor. These must be identical on all workers.
+    /// Name and hash of each frozen tensor. These must be identical on all workers. The names of fixed buffers start
+    /// with [`spec::FIXED_BUFFER_PREFIX`].
     pub frozen: Vec<(String, String)>,
 }
 
@@ -313,6 +317,40 @@ pub trait Objective: Send {
         _report: ProgressCallback<'_>,
     ) -> Result<PlannedStepsResult, ObjectiveError> {
         Err(ObjectiveError::Training("this model cannot run local steps itself".into()))
+    }
+
+    /// Returns the example indices of one epoch if the model has its own sampler, or `None` for a uniform shuffle.
+    /// The seed is below 2^52.
+    ///
+    /// # Errors
+    /// Fails if the sampler fails.
+    fn sample(&mut self, _client: ClientData<'_>, _seed: u64) -> Result<Option<Vec<usize>>, ObjectiveError> {
+        Ok(None)
+    }
+
+    /// Announces the source of the learning rate for the next [`Self::fit`]. With `Some`, the run file sets no rate,
+    /// and the model multiplies its own rates by this factor.
+    fn set_lr_scale(&mut self, _scale: Option<f64>) {}
+
+    /// Returns whether the open model carries state between rounds, and implements [`Self::save_state`].
+    fn keeps_state(&self) -> bool {
+        false
+    }
+
+    /// Writes the state that the model carries between rounds, such as an optimiser's moments.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be written.
+    fn save_state(&mut self, _state: &SavedModelState) -> Result<(), ObjectiveError> {
+        Ok(())
+    }
+
+    /// Restores the state that [`Self::save_state`] wrote in the same run.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    fn load_state(&mut self, _state: &SavedModelState) -> Result<(), ObjectiveError> {
+        Ok(())
     }
 
     /// Runs the model's custom training loop, updating `w` in place.

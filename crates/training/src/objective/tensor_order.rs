@@ -1,7 +1,7 @@
 //! Matches tensors by name, because a worker's model and the run may list them in different orders.
 
 use super::{ModelTensors, ObjectiveError, TensorInfo};
-use spec::ExternalModel;
+use spec::{ExternalModel, FIXED_BUFFER_PREFIX};
 use std::{collections::BTreeMap, ops::Range};
 
 /// Positions of the run's tensors in the model's flat vector.
@@ -108,12 +108,19 @@ fn compare_frozen(
     name: &str,
 ) -> Result<(), ObjectiveError> {
     for (tensor, mark) in run {
-        let text = match model.iter().find(|(own, _)| own == tensor) {
-            Some((_, own)) if own == mark => continue,
-            Some(_) => {
+        let own = model.iter().find(|(own, _)| own == tensor);
+        let text = match (own, tensor.strip_prefix(FIXED_BUFFER_PREFIX)) {
+            (Some((_, own)), _) if own == mark => continue,
+            // An older Python package reports no hashes of buffers.
+            (None, Some(_)) => continue,
+            (Some(_), Some(buffer)) => format!(
+                "the buffer `{buffer}` has other values than the run's, and is not sent; load the same weights file or \
+                 build the model with the same seed at every site, or make it a plain attribute if it is site-specific"
+            ),
+            (Some(_), None) => {
                 format!("the frozen tensor `{tensor}` has other values than the run's; load the same base")
             }
-            None => format!("the frozen tensor `{tensor}` is missing in this worker's `{name}`"),
+            (None, None) => format!("the frozen tensor `{tensor}` is missing in this worker's `{name}`"),
         };
         return Err(ObjectiveError::Model(text));
     }
@@ -150,6 +157,15 @@ mod tests {
         assert_eq!(theirs, [6.0, 3.0, 4.0, 5.0, 1.0, 2.0]);
         arrangement.to_run(&theirs, &mut back);
         assert_eq!(back, ours);
+    }
+
+    #[test]
+    fn a_fixed_buffer_is_compared_only_if_the_model_reports_it() {
+        let hashed = |hash: &str| vec![("buffer:order".to_owned(), hash.to_owned())];
+        compare_frozen(&hashed("0a"), &hashed("0a"), "cnn").unwrap();
+        compare_frozen(&hashed("0a"), &[], "cnn").unwrap();
+        let error = compare_frozen(&hashed("0a"), &hashed("0b"), "cnn").unwrap_err().to_string();
+        assert!(error.contains("the buffer `order` has other values"), "{error}");
     }
 
     #[test]

@@ -1,31 +1,26 @@
-//! Local training of custom models, with the same example order and the same steps as for built-in models.
+//! Serves the jobs of a custom model: opens it for a run, restores its state, and retries if its process exits.
 
 use super::{
-    ClientData, FitRequest, FitResult, ModelTensors, Objective, ObjectiveError, PlannedSteps,
-    PlannedStepsResult, RunMemory, TensorInfo,
-    micro_batches::{MicroBatches, StepRequest, gradient_of_parts},
+    ClientData, ModelTensors, Objective, ObjectiveError, SavedModelState, TensorInfo,
+    local_run::{ObjectiveRun, thread_limit},
     private_steps::PrivateRecords,
 };
 use crate::{
     DataShard, EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult,
-    OfferedModel, ProgressCallback, StepProgress, Train, TrainError, TrainJob,
-    engine_trainer::{batch_order, diverged, finished, step_size},
-    steps_due,
-    thread_limit::ThreadLimit,
+    OfferedModel, ProgressCallback, Train, TrainError, TrainJob,
 };
 use algorithms::{
-    LocalRun, Vector, axpy,
-    evaluation::{LOSS, Metrics},
-    local::{LocalSteps, LocalUpdateRule, Probe},
+    Vector,
+    local::{LocalUpdateRule, Probe},
     model_buffers::BUFFERS,
-    seed,
 };
 use data::{Dataset, Split, partition};
 use spec::{ExternalModel, PartitionSpec, RunSpec};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-/// Maximum number of example indices sent in one request.
-const MAX_INDICES_PER_REQUEST: usize = 1 << 20;
 /// Number of times a local run restarts after the model's process exits, before the round is declined.
 const RESTARTS: usize = 3;
 
@@ -41,6 +36,8 @@ pub struct ObjectiveTrainer<O> {
     opened: Option<OpenModel>,
     /// Id of the run that the last job belonged to.
     run: Option<String>,
+    /// The model's state after the last completed local run of each run. A peer's only run has no id.
+    states: BTreeMap<Option<String>, SavedModelState>,
 }
 
 /// The model that is open for the most recent run.
@@ -56,6 +53,10 @@ struct OpenModel {
     part: Option<(PartitionSpec, u64, Vec<usize>)>,
     /// Clients on whose records the model has passed the DP-SGD trial; `None` is the worker itself.
     passed_trial: BTreeSet<Option<usize>>,
+    /// Whether the model's state is the one that was last saved for the run.
+    has_saved_state: bool,
+    /// Whether the model's buffers have been set since it was opened.
+    has_buffers: bool,
 }
 
 impl<O: Objective> ObjectiveTrainer<O> {
@@ -69,6 +70,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             share: None,
             opened: None,
             run: None,
+            states: BTreeMap::new(),
         }
     }
 
@@ -99,6 +101,8 @@ impl<O: Objective> ObjectiveTrainer<O> {
                 first_buffers: None,
                 part: None,
                 passed_trial: BTreeSet::new(),
+                has_saved_state: false,
+                has_buffers: false,
             });
         }
         let opened = self.opened.as_ref().expect("was just opened");
@@ -140,7 +144,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
     ) -> Result<LocalResult, TrainError> {
         let mut restarts = 0;
         loop {
-            match self.attempt(job, client, report) {
+            match self.attempt_with_state(job, client, report) {
                 Ok(result) => return Ok(result),
                 Err(AttemptError::Failed(error)) => return Err(error),
                 Err(AttemptError::Gone(text)) if restarts == RESTARTS => {
@@ -152,6 +156,41 @@ impl<O: Objective> ObjectiveTrainer<O> {
                 }
             }
         }
+    }
+
+    /// Attempts a local run from the state that the run's last completed one left. Simulated clients keep no state,
+    /// because any process of the pool may serve them.
+    fn attempt_with_state(
+        &mut self,
+        job: &TrainJob,
+        client: ClientData<'_>,
+        report: ProgressCallback<'_>,
+    ) -> Result<LocalResult, AttemptError> {
+        self.open_model(&job.spec)?;
+        if client.number.is_some() || job.noisy_steps().is_some() || !self.objective.keeps_state() {
+            return self.attempt(job, client, report);
+        }
+        let is_current =
+            self.opened.as_mut().is_some_and(|opened| std::mem::take(&mut opened.has_saved_state));
+        if let Some(state) = self.states.get(&self.run).filter(|_| !is_current) {
+            self.objective.load_state(state)?;
+        }
+        let trained =
+            self.attempt(job, client, report).and_then(|trained| self.save_state().map(|()| trained));
+        if trained.is_err() && !self.states.contains_key(&self.run) {
+            // Only opening the model again returns it to its initial state.
+            self.opened = None;
+        }
+        trained
+    }
+
+    fn save_state(&mut self) -> Result<(), AttemptError> {
+        let state = SavedModelState::new()
+            .map_err(|error| TrainError::Training(format!("no memory for the model's state: {error}")))?;
+        self.objective.save_state(&state)?;
+        self.states.insert(self.run.clone(), state);
+        self.opened.iter_mut().for_each(|opened| opened.has_saved_state = true);
+        Ok(())
     }
 
     fn attempt(
@@ -185,15 +224,15 @@ impl<O: Objective> ObjectiveTrainer<O> {
             self.require_trial(private, client, examples)?;
         }
         self.put_buffers(job.buffers.as_ref(), client)?;
-        let local = ObjectiveRun { objective: &mut self.objective, job, client, examples };
         if let Some(private) = job.noisy_steps() {
-            let cores = local.cores();
-            let records = PrivateRecords { objective: local.objective, client, count: examples };
+            let cores = thread_limit(&self.objective, client);
+            let records = PrivateRecords { objective: &mut self.objective, client, count: examples };
             return records.train(job, private, cores, report).map_err(|error| match error {
                 TrainError::Training(text) if !self.objective.is_open() => AttemptError::Gone(text),
                 other => other.into(),
             });
         }
+        let local = ObjectiveRun::new(&mut self.objective, job, client, examples)?;
         let mut trained = if can_step { local.run(report) } else { local.fit() }?;
         if has_buffers {
             let buffers = Arc::new(self.objective.take_buffers()?);
@@ -235,7 +274,8 @@ impl<O: Objective> ObjectiveTrainer<O> {
     }
 
     /// Sets the open model's buffers for a client. If none are given, a worker keeps those from its last run.
-    /// A simulated client gets the initial buffers, because its process also serves other clients.
+    /// A model that was just opened gets the initial buffers. So does a simulated client, because its process also
+    /// serves other clients.
     fn put_buffers(
         &mut self,
         buffers: Option<&Vector>,
@@ -245,10 +285,11 @@ impl<O: Objective> ObjectiveTrainer<O> {
         if opened.anatomy.buffers.is_empty() {
             return Ok(());
         }
+        let has_buffers = std::mem::replace(&mut opened.has_buffers, true);
         if let Some(buffers) = buffers {
             return self.objective.put_buffers(buffers);
         }
-        if client.number.is_none() {
+        if client.number.is_none() && has_buffers {
             return Ok(());
         }
         let first = match &mut opened.first_buffers {
@@ -264,7 +305,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
 
 /// Why an attempt at a local run failed.
 #[derive(Debug)]
-enum AttemptError {
+pub(super) enum AttemptError {
     /// The model's process exited, so the run can be retried.
     Gone(String),
     Failed(TrainError),
@@ -296,182 +337,6 @@ impl From<ObjectiveError> for TrainError {
     }
 }
 
-/// A local run of a custom model in progress.
-struct ObjectiveRun<'a, O> {
-    objective: &'a mut O,
-    job: &'a TrainJob,
-    client: ClientData<'a>,
-    examples: usize,
-}
-
-impl<O: Objective> ObjectiveRun<'_, O> {
-    /// Returns an epoch's mini-batches as indices into the data set.
-    fn epoch(&self, epoch: u64) -> Vec<Vec<usize>> {
-        let job = self.job;
-        let mut order = batch_order(job, seed::hash_name(self.client.name), self.examples, epoch);
-        if let Some(own) = self.client.examples {
-            for example in &mut order {
-                *example = own[*example];
-            }
-        }
-        order.chunks(job.spec.batch(job.round)).map(<[usize]>::to_vec).collect()
-    }
-
-    fn begin(&mut self, epoch: u64, batches: &[Vec<usize>]) -> Result<(), ObjectiveError> {
-        let seed = epoch_seed(self.job, seed::hash_name(self.client.name), epoch);
-        self.objective.begin(self.client.number, batches, seed)
-    }
-
-    /// Returns the thread limit for optimiser steps. It is the model's limit if it has one. Otherwise a
-    /// simulated client gets one thread and a worker gets all.
-    fn cores(&self) -> ThreadLimit {
-        let unnamed = || if self.client.number.is_some() { 1 } else { rayon::current_num_threads() };
-        ThreadLimit(self.objective.threads().unwrap_or_else(unnamed))
-    }
-
-    /// Chooses the storage for the weights and the gradient.
-    ///
-    /// The model has one shared slot for each and overwrites the gradient on every response. The weights
-    /// therefore need private storage if the algorithm also takes gradients at other points. The gradient
-    /// needs it if mini-batches are accumulated in parts.
-    fn memory(&mut self) -> Result<[RunMemory; 2], ObjectiveError> {
-        let job = self.job;
-        let own = || RunMemory::Own(vec![0.0; job.model.len()]);
-        let Some([weights, gradient]) = self.objective.memory()? else { return Ok([own(), own()]) };
-        let is_here = matches!(job.plan.probe, Probe::Here);
-        let is_whole = job.spec.local.accumulate <= 1;
-        Ok([if is_here { weights } else { own() }, if is_whole { gradient } else { own() }])
-    }
-
-    fn run(mut self, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
-        let job = self.job;
-        let due = steps_due(&job.spec, job.round, self.examples);
-        let is_short = due as usize * job.spec.batch(job.round) <= MAX_INDICES_PER_REQUEST;
-        // The process cannot run a custom algorithm's steps, so it is only asked for gradients.
-        let is_known = !matches!(job.plan.update, LocalUpdateRule::Own(_));
-        if is_short && is_known && job.spec.local.accumulate <= 1 && self.objective.can_walk() {
-            return self.run_planned_steps(due, report);
-        }
-        let memory = self.memory()?;
-        let mut local_steps = LocalSteps::with_memory(&job.model, &job.plan, step_size(job), memory);
-        let cores = self.cores();
-        let mut start_loss = None;
-        if job.plan.start_loss {
-            start_loss = Some(mean_loss(&self.objective.evaluate(
-                local_steps.weights(),
-                self.client,
-                Split::Train,
-            )?)?);
-        }
-        let mut done = 0;
-        let mut loss = 0.0;
-        for epoch in 0.. {
-            let mut batches = self.epoch(epoch);
-            batches.truncate((due - done) as usize);
-            let parts = MicroBatches::new(&batches, job.spec.local.accumulate);
-            self.begin(epoch, &parts.examples)?;
-            for number in 0..parts.of_batch.len() {
-                let mut passes = 0;
-                loss += local_steps.step_on(&cores, |w, gradient| {
-                    let step = StepRequest { number, again: passes > 0 };
-                    passes += 1;
-                    gradient_of_parts(&mut *self.objective, &parts, step, w, gradient)
-                })?;
-                done += 1;
-                if !loss.is_finite() {
-                    return Err(diverged(job, "the loss", done).into());
-                }
-                if report(StepProgress { done: done.into(), due: due.into() }).is_break() {
-                    return Err(TrainError::Cancelled.into());
-                }
-            }
-            if done == due {
-                break;
-            }
-        }
-        let run = LocalRun { start_loss, ..local_steps.finish() };
-        Ok(finished(job, run, self.examples, loss / f64::from(due))?)
-    }
-
-    /// Returns the weights before the first step.
-    fn start(&self) -> Vec<f32> {
-        let mut start = self.job.model.as_ref().clone();
-        if let Some(offset) = &self.job.plan.offset {
-            axpy(&mut start, 1.0, offset);
-        }
-        start
-    }
-
-    /// Returns the first `due` mini-batches, across epochs.
-    fn batches(&self, due: u32) -> Vec<Vec<usize>> {
-        (0..).flat_map(|epoch| self.epoch(epoch)).take(due as usize).collect()
-    }
-
-    /// Has the model execute all steps in one request.
-    fn run_planned_steps(self, due: u32, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
-        let job = self.job;
-        let is_moved = job.plan.offset.is_some();
-        let start = if is_moved { Arc::new(self.start()) } else { Arc::clone(&job.model) };
-        let mut start_loss = None;
-        if job.plan.start_loss {
-            start_loss = Some(mean_loss(&self.objective.evaluate(&start, self.client, Split::Train)?)?);
-        }
-        let batches = self.batches(due);
-        let size = step_size(job);
-        let planned = PlannedSteps {
-            client: self.client.number,
-            batches: &batches,
-            seed: epoch_seed(job, seed::hash_name(self.client.name), 0),
-            plan: &job.plan,
-            size,
-        };
-        let PlannedStepsResult { end, loss, steps, carried } =
-            self.objective.walk(&start, planned, report)?;
-        if !loss.is_finite() {
-            return Err(diverged(job, "the loss", steps).into());
-        }
-        if report(StepProgress { done: due.into(), due: due.into() }).is_break() {
-            return Err(TrainError::Cancelled.into());
-        }
-        let reach = job.plan.update.effective_steps(steps);
-        let run = LocalRun { start_loss, carried, reach, ..LocalRun::new(start, end, steps, size.lr) };
-        Ok(finished(job, run, self.examples, loss)?)
-    }
-
-    /// Runs the model's custom training loop. The algorithm only sets the initial weights and uses the final
-    /// ones.
-    fn fit(mut self) -> Result<LocalResult, AttemptError> {
-        let job = self.job;
-        job.spec.check_custom_loop().map_err(|error| TrainError::Model(error.to_string()))?;
-        let start = self.start();
-        let due = steps_due(&job.spec, job.round, self.examples);
-        let batches = self.batches(due);
-        self.begin(0, &batches)?;
-        let mut end = start.clone();
-        let FitResult { steps, loss } =
-            self.objective.fit(&mut end, FitRequest { round: job.round, lr: job.lr })?;
-        let run = LocalRun::new(Arc::new(start), end, steps.unwrap_or(due).max(1), job.lr);
-        if loss.is_some_and(|loss| !loss.is_finite()) {
-            return Err(diverged(job, "the loss", run.steps).into());
-        }
-        Ok(finished(job, run, self.examples, loss.unwrap_or(f64::NAN))?)
-    }
-}
-
-/// Returns the seed for an epoch's batches. It is below 2^52, so that a process in any language can represent
-/// it exactly.
-fn epoch_seed(job: &TrainJob, worker: u64, epoch: u64) -> u64 {
-    seed::derive(job.spec.seed, "examples", &[job.round, worker, epoch]) >> 12
-}
-
-fn mean_loss(metrics: &Metrics) -> Result<f64, ObjectiveError> {
-    metrics.value(LOSS).ok_or_else(|| {
-        ObjectiveError::Model(
-            "the algorithm weights workers by `loss`, which this model does not measure".into(),
-        )
-    })
-}
-
 impl<O: Objective> Train for ObjectiveTrainer<O> {
     fn offers(&self) -> Vec<OfferedModel> {
         vec![OfferedModel { name: self.name.clone(), can: self.objective.abilities().names() }]
@@ -486,6 +351,7 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
     }
 
     fn release_run(&mut self, run: &str) {
+        self.states.remove(&Some(run.to_owned()));
         if self.run.as_deref() == Some(run) {
             self.opened = None;
             self.run = None;

@@ -7,6 +7,7 @@
 mod child;
 mod connection;
 mod metrics;
+mod responses;
 mod server_step;
 mod shared_memory;
 
@@ -15,7 +16,7 @@ pub use shared_memory::SharedVector;
 
 use super::{
     ClientData, FitRequest, FitResult, MiniBatch, ModelCapabilities, ModelTensors, Objective, ObjectiveError,
-    PlannedSteps, PlannedStepsResult, RunMemory, TensorInfo, planned_steps::PlanMessage,
+    PlannedSteps, PlannedStepsResult, RunMemory, SavedModelState, TensorInfo, planned_steps::PlanMessage,
     tensor_order::TensorOrder,
 };
 use crate::{ProgressCallback, RecordBound, StepProgress, memory::check_custom_model};
@@ -23,6 +24,7 @@ use algorithms::{Vectors, custom::intern_names, evaluation::Metrics};
 use child::ChildProcess;
 use connection::ProcessConnection;
 use data::Split;
+use responses::{abilities, field, parse_tensors};
 use rustix::{
     event::{PollFd, PollFlags, poll},
     io::Errno,
@@ -31,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use shared_memory::SharedMemory;
 use spec::ExternalModel;
-use std::{collections::BTreeMap, io, os::unix::net::UnixStream, path::PathBuf};
+use std::{collections::BTreeMap, fs::File, io, os::unix::net::UnixStream, path::PathBuf};
 
 /// Range of protocol versions that the worker supports.
 const PROTOCOL: [u32; 2] = [1, 1];
@@ -66,6 +68,8 @@ pub struct ModelProcess {
     deaths: u32,
     /// Maximum size in bytes of the worker's copies of the model's vectors.
     memory_limit: u64,
+    /// Factor for the model's own learning rates, if the run file sets none.
+    lr_scale: Option<f64>,
 }
 
 #[derive(Debug)]
@@ -81,6 +85,8 @@ struct ConnectedProcess {
 #[derive(Debug)]
 struct OpenProcessModel {
     batches: bool,
+    has_sampler: bool,
+    keeps_state: bool,
     memory: SharedMemory,
     arrangement: TensorOrder,
     /// Order of the buffers, which follow the trainable tensors.
@@ -145,6 +151,7 @@ impl ModelProcess {
             abilities,
             deaths: 0,
             memory_limit: u64::MAX,
+            lr_scale: None,
         }
     }
 
@@ -278,8 +285,12 @@ impl ModelProcess {
         let parts: Map<String, Value> =
             memory.offsets().map(|(name, at)| (name.to_owned(), json!([at, scalars]))).collect();
         let question = json!({"ask": "memory", "bytes": memory.bytes(), "parts": parts});
+        self.send_file(&question, memory.file())
+    }
+
+    fn send_file(&mut self, question: &Value, file: &File) -> Result<(), ObjectiveError> {
         let Some(live) = &mut self.live else { return Ok(()) };
-        let answered = live.line.request(&question, Some(memory.file()));
+        let answered = live.line.request(question, Some(file));
         self.check_response(answered).map(drop)
     }
 }
@@ -329,41 +340,6 @@ fn split_name(split: Split) -> &'static str {
     if split == Split::Train { "train" } else { "held_out" }
 }
 
-/// Parses a field of a response. The process is user code, so the field may be missing or invalid.
-fn field<T: for<'de> Deserialize<'de>>(answer: &Value, key: &str) -> Result<T, ObjectiveError> {
-    T::deserialize(&answer[key]).map_err(|error| {
-        // The error may quote a label, so it goes only to the local log.
-        tracing::warn!(key, %error, "cannot parse a response from the model's process");
-        ObjectiveError::Model(format!(
-            "the model's process gave no usable `{key}`; this worker's log says why"
-        ))
-    })
-}
-
-fn abilities(answer: &Value) -> Result<ModelCapabilities, ObjectiveError> {
-    let can: Vec<String> = field(answer, "can")?;
-    let has = |what: &str| can.iter().any(|name| name == what);
-    Ok(ModelCapabilities {
-        gradient: has("gradient"),
-        clipped_gradient: has("clipped_gradient"),
-        run: has("run"),
-        fit: has("fit"),
-        evaluate: has("evaluate"),
-    })
-}
-
-fn parse_tensors(answer: &Value) -> Result<ModelTensors, ObjectiveError> {
-    let tensors: Vec<(String, Vec<usize>, String)> = field(answer, "tensors")?;
-    let frozen = field(answer, "frozen")?;
-    let (buffers, trained): (Vec<_>, Vec<_>) = tensors.into_iter().partition(|(.., kind)| kind == "buffer");
-    let info = |(name, shape, _)| TensorInfo { name, shape };
-    Ok(ModelTensors {
-        trained: trained.into_iter().map(info).collect(),
-        buffers: buffers.into_iter().map(info).collect(),
-        frozen,
-    })
-}
-
 impl Objective for ModelProcess {
     fn open(&mut self, model: &ExternalModel, seed: u64) -> Result<ModelTensors, ObjectiveError> {
         self.ensure_running()?;
@@ -390,10 +366,21 @@ impl Objective for ModelProcess {
         let arrangement = TensorOrder::new(model, &anatomy)?;
         let memory = new_memory(trained + buffers, Vec::new())?;
         self.share_memory(&memory, trained + buffers)?;
-        let batches = field::<Vec<String>>(&answer, "can")?.iter().any(|name| name == "batches");
+        let can: Vec<String> = field(&answer, "can")?;
+        let [batches, has_sampler] =
+            ["batches", "sample"].map(|request| can.iter().any(|name| name == request));
+        let keeps_state = answer["keeps_state"] == true;
         if let Some(live) = &mut self.live {
             let buffers = TensorOrder::for_buffers(model, &anatomy);
-            live.model = Some(OpenProcessModel { batches, memory, arrangement, buffers, trained });
+            live.model = Some(OpenProcessModel {
+                batches,
+                has_sampler,
+                keeps_state,
+                memory,
+                arrangement,
+                buffers,
+                trained,
+            });
         }
         Ok(anatomy)
     }
@@ -555,9 +542,38 @@ impl Objective for ModelProcess {
         })
     }
 
+    fn sample(&mut self, client: ClientData<'_>, seed: u64) -> Result<Option<Vec<usize>>, ObjectiveError> {
+        if !self.model()?.has_sampler {
+            return Ok(None);
+        }
+        let question =
+            json!({"ask": "sample", "client": client.number, "examples": client.examples, "seed": seed});
+        field(&self.request(&question)?, "indices").map(Some)
+    }
+
+    fn set_lr_scale(&mut self, scale: Option<f64>) {
+        self.lr_scale = scale;
+    }
+
+    fn keeps_state(&self) -> bool {
+        self.live.as_ref().and_then(|live| live.model.as_ref()).is_some_and(|model| model.keeps_state)
+    }
+
+    fn save_state(&mut self, state: &SavedModelState) -> Result<(), ObjectiveError> {
+        self.send_file(&json!({"ask": "save_state"}), state.file())
+    }
+
+    fn load_state(&mut self, state: &SavedModelState) -> Result<(), ObjectiveError> {
+        self.send_file(&json!({"ask": "load_state"}), state.file())
+    }
+
     fn fit(&mut self, w: &mut [f32], run: FitRequest) -> Result<FitResult, ObjectiveError> {
         self.write_weights(w)?;
-        let answer = self.request(&json!({"ask": "fit", "round": run.round, "lr": run.lr}))?;
+        let mut question = json!({"ask": "fit", "round": run.round, "lr": run.lr});
+        if let Some(scale) = self.lr_scale {
+            question["lr_scale"] = json!(scale);
+        }
+        let answer = self.request(&question)?;
         self.deaths = 0;
         let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
         copy_out(arrangement, &memory.weights()[..*trained], w);

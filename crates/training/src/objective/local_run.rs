@@ -1,0 +1,251 @@
+//! One local run of a custom model, with the same example order and the same steps as for built-in models.
+
+use super::{
+    ClientData, FitRequest, FitResult, Objective, ObjectiveError, PlannedSteps, PlannedStepsResult,
+    RunMemory,
+    micro_batches::{MicroBatches, StepRequest, gradient_of_parts},
+    trainer::AttemptError,
+};
+use crate::{
+    LocalResult, ProgressCallback, StepProgress, TrainError, TrainJob,
+    engine_trainer::{batch_order, diverged, finished, step_size},
+    steps_due,
+    thread_limit::ThreadLimit,
+};
+use algorithms::{
+    LocalRun, axpy,
+    evaluation::{LOSS, Metrics},
+    local::{LocalSteps, LocalUpdateRule, Probe},
+    seed,
+};
+use data::Split;
+use std::sync::Arc;
+
+/// Maximum number of example indices sent in one request.
+const MAX_INDICES_PER_REQUEST: usize = 1 << 20;
+
+/// A local run of a custom model in progress.
+pub(super) struct ObjectiveRun<'a, O> {
+    objective: &'a mut O,
+    job: &'a TrainJob,
+    client: ClientData<'a>,
+    /// Number of examples, which is the client's aggregation weight.
+    examples: usize,
+    /// Number of examples in an epoch. It differs from `examples` if the model's sampler oversamples.
+    epoch_length: usize,
+    /// The first epoch of the model's sampler, until it is used.
+    first_sample: Option<Vec<usize>>,
+}
+
+/// Returns the thread limit for optimiser steps. It is the model's limit if it has one. Otherwise a simulated client
+/// gets one thread and a worker gets all.
+pub(super) fn thread_limit(objective: &impl Objective, client: ClientData<'_>) -> ThreadLimit {
+    let unnamed = || if client.number.is_some() { 1 } else { rayon::current_num_threads() };
+    ThreadLimit(objective.threads().unwrap_or_else(unnamed))
+}
+
+impl<'a, O: Objective> ObjectiveRun<'a, O> {
+    /// Prepares a local run on a client's `examples` examples.
+    pub(super) fn new(
+        objective: &'a mut O,
+        job: &'a TrainJob,
+        client: ClientData<'a>,
+        examples: usize,
+    ) -> Result<Self, ObjectiveError> {
+        let mut run = Self { objective, job, client, examples, epoch_length: examples, first_sample: None };
+        run.first_sample = run.sample(0)?;
+        if let Some(sample) = &run.first_sample {
+            // A sampler may select a subset, but repeating examples must not raise the client's weight.
+            (run.epoch_length, run.examples) = (sample.len(), examples.min(sample.len()));
+        }
+        Ok(run)
+    }
+
+    /// Returns an epoch's example indices from the model's sampler, if it has one.
+    fn sample(&mut self, epoch: u64) -> Result<Option<Vec<usize>>, ObjectiveError> {
+        let path = [self.job.round, seed::hash_name(self.client.name), epoch];
+        let seed = seed::derive(self.job.spec.seed, "sampler", &path) >> 12;
+        match self.objective.sample(self.client, seed)? {
+            Some(sample) if sample.is_empty() => Err(ObjectiveError::Data(
+                "the model's sampler selected no example; expected at least one".into(),
+            )),
+            sample => Ok(sample),
+        }
+    }
+
+    /// Returns an epoch's mini-batches as indices into the data set. Epochs must be requested in order.
+    fn epoch(&mut self, epoch: u64) -> Result<Vec<Vec<usize>>, ObjectiveError> {
+        let sample = if epoch == 0 { self.first_sample.take() } else { self.sample(epoch)? };
+        let order = sample.unwrap_or_else(|| self.shuffled(epoch));
+        Ok(order.chunks(self.job.spec.batch(self.job.round)).map(<[usize]>::to_vec).collect())
+    }
+
+    fn shuffled(&self, epoch: u64) -> Vec<usize> {
+        let mut order = batch_order(self.job, seed::hash_name(self.client.name), self.examples, epoch);
+        if let Some(own) = self.client.examples {
+            for example in &mut order {
+                *example = own[*example];
+            }
+        }
+        order
+    }
+
+    fn begin(&mut self, epoch: u64, batches: &[Vec<usize>]) -> Result<(), ObjectiveError> {
+        let seed = epoch_seed(self.job, seed::hash_name(self.client.name), epoch);
+        self.objective.begin(self.client.number, batches, seed)
+    }
+
+    /// Chooses the storage for the weights and the gradient.
+    ///
+    /// The model has one shared slot for each and overwrites the gradient on every response. The weights
+    /// therefore need private storage if the algorithm also takes gradients at other points. The gradient
+    /// needs it if mini-batches are accumulated in parts.
+    fn memory(&mut self) -> Result<[RunMemory; 2], ObjectiveError> {
+        let job = self.job;
+        let own = || RunMemory::Own(vec![0.0; job.model.len()]);
+        let Some([weights, gradient]) = self.objective.memory()? else { return Ok([own(), own()]) };
+        let is_here = matches!(job.plan.probe, Probe::Here);
+        let is_whole = job.spec.local.accumulate <= 1;
+        Ok([if is_here { weights } else { own() }, if is_whole { gradient } else { own() }])
+    }
+
+    /// Takes the algorithm's local steps with the model's gradients.
+    pub(super) fn run(mut self, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
+        let job = self.job;
+        let due = steps_due(&job.spec, job.round, self.epoch_length);
+        let is_short = due as usize * job.spec.batch(job.round) <= MAX_INDICES_PER_REQUEST;
+        // The process cannot run a custom algorithm's steps, so it is only asked for gradients.
+        let is_known = !matches!(job.plan.update, LocalUpdateRule::Own(_));
+        if is_short && is_known && job.spec.local.accumulate <= 1 && self.objective.can_walk() {
+            return self.run_planned_steps(due, report);
+        }
+        let memory = self.memory()?;
+        let mut local_steps = LocalSteps::with_memory(&job.model, &job.plan, step_size(job), memory);
+        let cores = thread_limit(&*self.objective, self.client);
+        let mut start_loss = None;
+        if job.plan.start_loss {
+            start_loss = Some(mean_loss(&self.objective.evaluate(
+                local_steps.weights(),
+                self.client,
+                Split::Train,
+            )?)?);
+        }
+        let mut done = 0;
+        let mut loss = 0.0;
+        for epoch in 0.. {
+            let mut batches = self.epoch(epoch)?;
+            batches.truncate((due - done) as usize);
+            let parts = MicroBatches::new(&batches, job.spec.local.accumulate);
+            self.begin(epoch, &parts.examples)?;
+            for number in 0..parts.of_batch.len() {
+                let mut passes = 0;
+                loss += local_steps.step_on(&cores, |w, gradient| {
+                    let step = StepRequest { number, again: passes > 0 };
+                    passes += 1;
+                    gradient_of_parts(&mut *self.objective, &parts, step, w, gradient)
+                })?;
+                done += 1;
+                if !loss.is_finite() {
+                    return Err(diverged(job, "the loss", done).into());
+                }
+                if report(StepProgress { done: done.into(), due: due.into() }).is_break() {
+                    return Err(TrainError::Cancelled.into());
+                }
+            }
+            if done == due {
+                break;
+            }
+        }
+        let run = LocalRun { start_loss, ..local_steps.finish() };
+        Ok(finished(job, run, self.examples, loss / f64::from(due))?)
+    }
+
+    /// Returns the weights before the first step.
+    fn start(&self) -> Vec<f32> {
+        let mut start = self.job.model.as_ref().clone();
+        if let Some(offset) = &self.job.plan.offset {
+            axpy(&mut start, 1.0, offset);
+        }
+        start
+    }
+
+    /// Returns the first `due` mini-batches, across epochs.
+    fn batches(&mut self, due: u32) -> Result<Vec<Vec<usize>>, ObjectiveError> {
+        let (mut batches, mut epoch) = (Vec::new(), 0);
+        while batches.len() < due as usize {
+            batches.extend(self.epoch(epoch)?);
+            epoch += 1;
+        }
+        batches.truncate(due as usize);
+        Ok(batches)
+    }
+
+    /// Has the model execute all steps in one request.
+    fn run_planned_steps(
+        mut self,
+        due: u32,
+        report: ProgressCallback<'_>,
+    ) -> Result<LocalResult, AttemptError> {
+        let job = self.job;
+        let is_moved = job.plan.offset.is_some();
+        let start = if is_moved { Arc::new(self.start()) } else { Arc::clone(&job.model) };
+        let mut start_loss = None;
+        if job.plan.start_loss {
+            start_loss = Some(mean_loss(&self.objective.evaluate(&start, self.client, Split::Train)?)?);
+        }
+        let batches = self.batches(due)?;
+        let size = step_size(job);
+        let planned = PlannedSteps {
+            client: self.client.number,
+            batches: &batches,
+            seed: epoch_seed(job, seed::hash_name(self.client.name), 0),
+            plan: &job.plan,
+            size,
+        };
+        let PlannedStepsResult { end, loss, steps, carried } =
+            self.objective.walk(&start, planned, report)?;
+        if !loss.is_finite() {
+            return Err(diverged(job, "the loss", steps).into());
+        }
+        if report(StepProgress { done: due.into(), due: due.into() }).is_break() {
+            return Err(TrainError::Cancelled.into());
+        }
+        let reach = job.plan.update.effective_steps(steps);
+        let run = LocalRun { start_loss, carried, reach, ..LocalRun::new(start, end, steps, size.lr) };
+        Ok(finished(job, run, self.examples, loss)?)
+    }
+
+    /// Runs the model's custom training loop. The algorithm only sets the initial weights and uses the final
+    /// ones.
+    pub(super) fn fit(mut self) -> Result<LocalResult, AttemptError> {
+        let job = self.job;
+        job.spec.check_custom_loop().map_err(|error| TrainError::Model(error.to_string()))?;
+        let start = self.start();
+        let due = steps_due(&job.spec, job.round, self.epoch_length);
+        let batches = self.batches(due)?;
+        self.begin(0, &batches)?;
+        self.objective.set_lr_scale(job.spec.lr_scale(job.lr));
+        let mut end = start.clone();
+        let FitResult { steps, loss } =
+            self.objective.fit(&mut end, FitRequest { round: job.round, lr: job.lr })?;
+        let run = LocalRun::new(Arc::new(start), end, steps.unwrap_or(due).max(1), job.lr);
+        if loss.is_some_and(|loss| !loss.is_finite()) {
+            return Err(diverged(job, "the loss", run.steps).into());
+        }
+        Ok(finished(job, run, self.examples, loss.unwrap_or(f64::NAN))?)
+    }
+}
+
+/// Returns the seed for an epoch's batches. It is below 2^52, so that a process in any language can represent
+/// it exactly.
+fn epoch_seed(job: &TrainJob, worker: u64, epoch: u64) -> u64 {
+    seed::derive(job.spec.seed, "examples", &[job.round, worker, epoch]) >> 12
+}
+
+fn mean_loss(metrics: &Metrics) -> Result<f64, ObjectiveError> {
+    metrics.value(LOSS).ok_or_else(|| {
+        ObjectiveError::Model(
+            "the algorithm weights workers by `loss`, which this model does not measure".into(),
+        )
+    })
+}
