@@ -101,7 +101,11 @@ impl CoordinatorRoute {
     async fn access(&self) -> Result<AccessClient<Channel>, Status> {
         let endpoint = self.endpoint().map_err(|error| Status::invalid_argument(error.to_string()))?;
         let channel = endpoint.connect_with_connector(self.connector()).await;
-        channel.map(AccessClient::new).map_err(|error| Status::unavailable(format_error_chain(&error)))
+        channel.map(AccessClient::new).map_err(|error| {
+            let mut status = Status::unavailable(format_error_chain(&error));
+            status.set_source(Arc::new(error));
+            status
+        })
     }
 }
 
@@ -189,7 +193,7 @@ pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result
     let bundle = match (held, &config.token) {
         (Some(held), None) => held,
         (Some(held), Some(_)) if held.identity().not_after > now_s() => held,
-        (_, Some(token)) => enrol_with_retries(config, &dial, token, &file).await?,
+        (_, Some(token)) => enrol_with_retries(config, &dial, token, &file, is_transient).await?,
         (None, None) => {
             return Err(wrong(format!(
                 "there is no certificate and no token; let an operator run `starling token create --role {role}`, \
@@ -206,11 +210,27 @@ pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result
     Ok(Membership { route, renewal: Some(CertificateRenewal { file, bundle, current }) })
 }
 
+/// Replaces a rejected certificate by enrolling with `token`. A token of another authority is not retried.
+pub(crate) async fn enrol_again(
+    config: &Config,
+    dial: &Arc<dyn Dial>,
+    token: &Token,
+) -> Result<(), WorkerError> {
+    let retries = |status: &Status| is_transient(status) && !is_other_authority(status);
+    enrol_with_retries(config, dial, token, &config.identity_file(), retries).await.map(drop)
+}
+
+/// Returns whether a connection failed because the server belongs to another certificate authority.
+fn is_other_authority(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(Connector::failure_cause(error), Some(cause) if cause.is_other_authority())
+}
+
 async fn enrol_with_retries(
     config: &Config,
     dial: &Arc<dyn Dial>,
     token: &Token,
     file: &Path,
+    retries: fn(&Status) -> bool,
 ) -> Result<IdentityBundle, WorkerError> {
     let url = &config.coordinator;
     let name = config.name.as_str();
@@ -221,7 +241,7 @@ async fn enrol_with_retries(
                 tracing::info!(name, token = token.id(), "enrolled");
                 return Ok(bundle);
             }
-            Err(status) if is_transient(&status) => {
+            Err(status) if retries(&status) => {
                 tracing::warn!(coordinator = url, why = status.message(), "cannot enrol yet, trying again");
                 tokio::time::sleep(backoff::delay(key, attempt.into(), attempt)).await;
             }
@@ -315,7 +335,7 @@ impl CertificateAge {
     }
 }
 
-fn now_s() -> u64 {
+pub(crate) fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::exit::error_chain;
 use ::worker::{access::CoordinatorRoute, config::is_loopback};
-use identity::{Dial, ProxyDialer, Role};
+use identity::{Connector, Dial, ProxyDialer, Role};
 use proto::{
     limits,
     v1::{self, fleet_client::FleetClient, operator_client::OperatorClient},
@@ -121,23 +121,24 @@ async fn check_handshake(report: &mut DoctorReport, route: &CoordinatorRoute, ur
             Some(())
         }
         Err(error) => {
-            report.fail("handshake", error_chain(&error), handshake_advice(&error));
+            let advice = match Connector::failure_cause(&error) {
+                Some(cause) => cause.advice(),
+                None => handshake_advice(&error),
+            };
+            // An error with a known cause already ends with its advice.
+            report.fail(
+                "handshake",
+                error_chain(&error).trim_end_matches(advice).trim_end_matches("; "),
+                advice,
+            );
             None
         }
     }
 }
 
 fn handshake_advice(error: &io::Error) -> &'static str {
-    use rustls::{CertificateError as Bad, Error};
+    use rustls::Error;
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(Bad::UnknownIssuer | Bad::BadSignature)) => {
-            "the coordinator uses another authority than this identity: check the address, or enrol with a \
-             token of this coordinator"
-        }
-        Some(Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. })) => {
-            "add this name to `hosts` under [tls] of the coordinator's configuration and restart it, or use a \
-             name that is there"
-        }
         Some(Error::InvalidMessage(_)) => "it does not speak TLS: use http:// if it serves plaintext",
         Some(Error::InvalidCertificate(_)) => "compare the clocks of both machines",
         _ => "check that it is a coordinator that listens there; use http:// if it serves plaintext",

@@ -10,6 +10,7 @@ mod providers;
 mod secure;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tls_hosts;
 
 use crate::{
     client::DEFAULT_URL,
@@ -210,6 +211,11 @@ fn coordinator(file: &Path) -> Vec<CheckResult> {
             report.warn("encryption", "none; anyone who can reach it can read and change models", advice);
         }
     }
+    if let Some(problem) =
+        config.tls.as_ref().and_then(|tls| tls_hosts::unreachable_by_name(settings.listen, tls))
+    {
+        report.warn("hosts", problem, tls_hosts::ADVICE);
+    }
     report.check_bind("address", settings.listen);
     if let Some(page) = &config.page {
         report.check_bind("page", page.listen);
@@ -229,7 +235,14 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
     let bundle = if config.is_encrypted() { certificates::worker(&mut report, &config, now) } else { None };
     disk::folder(&mut report, "state directory", &config.state_dir);
     disk::data_sets(&mut report, &config.datasets);
+    let advice = "the worker does not start until this is fixed";
+    if let Err(error) = ::worker::ledger::PrivacyLedgers::open(&config.state_dir) {
+        report.fail("privacy ledger", error, advice);
+    }
     if let Some(settings) = &config.secure {
+        if let Err(error) = ::worker::secure::check_files(&config.state_dir) {
+            report.fail("secure aggregation state", error, advice);
+        }
         secure::check(&mut report, settings, beside_coordinator || secure::has_local_coordinator(&config));
     }
     if config.datasets.is_empty() {

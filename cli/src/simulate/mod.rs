@@ -184,7 +184,12 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
         return forget::main(client, args, &sweep, &options);
     }
     let many = sweep.points.len() > 1;
-    let outcome = sweep::run(&sweep, &options, args, &mut |summary| Ok(report(summary, args.json, many)?))?;
+    let outcome = sweep::run(&sweep, &options, args, &mut |summary| Ok(report(summary, args.json, many)?));
+    // With overrides, the file's line may not be the one that gave the value.
+    let is_as_written = args.sets.is_empty() && !many;
+    let outcome = outcome
+        .map_err(CommandError::from)
+        .map_err(|error| if is_as_written { crate::run_file::locate(&args.file, error) } else { error })?;
     let done = outcome.folders.len();
     if many && done > 0 {
         let compared = compare::Comparison::read(&outcome.folders, output::note)?;

@@ -126,7 +126,8 @@ impl AccessControl {
             return Ok(());
         }
         let Some(identity) = &peer.identity else {
-            let why = "this call needs a certificate; ask an operator for a join token";
+            let why = "this call needs a certificate; ask an operator for a join token. If the client has one, a \
+                       proxy terminates TLS and must pass TCP through instead";
             return Err(self.denied(peer, path, ErrorCode::Unauthenticated, why));
         };
         if let Err(why) = closed.valid(identity, Clock::wall_s()) {

@@ -5,7 +5,7 @@
 //! not even renew it. Presenting a properly signed certificate early gives an attacker nothing, so only the
 //! expiry time is enforced.
 
-use crate::Identity;
+use crate::{Identity, dial::mark_foreign};
 use rustls::{
     DistinguishedName, Error,
     client::danger::{ServerCertVerified, ServerCertVerifier},
@@ -90,7 +90,9 @@ impl<V: ServerCertVerifier> ServerCertVerifier for SkewTolerantVerifier<V> {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let now = verification_time(end_entity, now);
-        self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+        self.0
+            .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+            .map_err(|error| mark_foreign(end_entity, error))
     }
 
     signatures!();

@@ -11,7 +11,7 @@ use page::{metrics, process::ResourceUsage, view};
 use std::{
     path::PathBuf,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -20,7 +20,7 @@ use std::{
 #[derive(Debug, Default)]
 pub(super) struct ActivityCounters {
     /// The worker's client certificate, once it has one.
-    pub(super) certificate: OnceLock<Arc<CurrentCertificate>>,
+    certificate: Mutex<Option<Arc<CurrentCertificate>>>,
     sessions: AtomicU64,
     trainings: AtomicU64,
     evaluations: AtomicU64,
@@ -34,6 +34,11 @@ impl ActivityCounters {
     pub(super) fn new(config: &Config) -> Self {
         let providers = config.providers.keys().cloned().collect();
         Self { providers, state_dir: config.state_dir.clone(), ..Self::default() }
+    }
+
+    /// Sets the certificate whose expiry the metrics show.
+    pub(super) fn set_certificate(&self, certificate: Option<Arc<CurrentCertificate>>) {
+        *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = certificate;
     }
 
     fn queries(&self) -> Vec<(String, u64)> {
@@ -67,7 +72,13 @@ impl ActivityCounters {
             jobs: vec![("train", count(&self.trainings)), ("evaluate", count(&self.evaluations))],
             declined: count(&self.declined),
             queries: self.queries(),
-            certificate: self.certificate.get().and_then(|shown| shown.identity()).map(Into::into),
+            certificate: self
+                .certificate
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .as_ref()
+                .and_then(|shown| shown.identity())
+                .map(Into::into),
             usage: ResourceUsage::of_this_process(),
         })
     }

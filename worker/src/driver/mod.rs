@@ -6,6 +6,7 @@
 mod activity;
 mod connection;
 mod consent;
+mod credentials;
 mod health;
 mod jobs;
 mod progress;
@@ -16,7 +17,6 @@ mod tests;
 
 use crate::{
     Config, Trainers, WorkerError,
-    access::{self, CoordinatorRoute, Membership},
     client_state::ClientStateStore,
     message::CoordinatorCommand,
     results::ResultRecorder,
@@ -24,6 +24,7 @@ use crate::{
     transfer::{LiveSession, SessionWatch, channel},
 };
 use activity::ActivityCounters;
+use credentials::Credentials;
 use futures::future::BoxFuture;
 use identity::{Dial, ProxyDialer};
 use jobs::{BlockingTrainer, DataDescriber, DescribableDatasets, JobRequest, JobRunner, PrivacyAccount};
@@ -46,7 +47,7 @@ use tokio::{
     task::{AbortHandle, JoinError, JoinSet, spawn_blocking},
     time::{Instant, sleep_until, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 use training::{
     OfferedModel, Train,
     objective::{Objective, ObjectiveTrainer},
@@ -147,16 +148,12 @@ async fn run_until(
         Some(address) => Some(health::serve(address, listening.clone(), Arc::clone(&activity)).await?),
         None => None,
     };
-    let membership = tokio::select! {
+    let credentials = tokio::select! {
         biased;
         () = stop.cancelled() => return Ok(()),
-        joined = access::join(&config, dial) => joined?,
+        joined = Credentials::obtain(&config, dial) => joined?,
     };
-    if let Some(certificate) = membership.certificate() {
-        let _ = activity.certificate.set(certificate);
-    }
-    let route = membership.route.clone();
-    let _renewing = AbortOnDropHandle::new(tokio::spawn(Membership::renew_forever(membership)));
+    activity.set_certificate(credentials.certificate.clone());
     let witness = Arc::new(RoundHistory::open(&config.state_dir, &config.coordinator));
     let config = Arc::new(config);
     let (events, inbox) = mpsc::channel(EVENTS);
@@ -186,7 +183,7 @@ async fn run_until(
         config,
         models,
         described,
-        route,
+        credentials,
         session,
         activity,
         witness,
@@ -223,7 +220,7 @@ struct SessionDriver {
     models: Vec<v1::ModelOffer>,
     /// Data sets that the worker can describe.
     described: DescribableDatasets,
-    route: CoordinatorRoute,
+    credentials: Credentials,
     session: Session,
     activity: Arc<ActivityCounters>,
     /// Record of committed rounds, which lets the coordinator detect a rollback.
@@ -288,8 +285,17 @@ impl SessionDriver {
                     continue;
                 }
             };
-            self.own.push_back(event);
+            let event = stop.run_until_cancelled(self.recover_identity(event)).await.transpose()?;
+            self.own.push_back(event.unwrap_or(SessionEvent::Stop));
         }
+    }
+
+    /// Replaces the certificate if `event` shows that the coordinator rejects it. Returns the event to handle.
+    async fn recover_identity(&mut self, event: SessionEvent) -> Result<SessionEvent, WorkerError> {
+        let Some(rejection) = self.credentials.detect_rejection(&event) else { return Ok(event) };
+        let why = self.credentials.recover(&self.config, rejection, self.opened).await?;
+        self.activity.set_certificate(self.credentials.certificate.clone());
+        Ok(SessionEvent::Lost(why))
     }
 
     /// Treats incoming vector data or part of a long message as a heartbeat. On a slow link, the real
@@ -374,7 +380,7 @@ impl SessionDriver {
         let (out, queue) = mpsc::channel(SESSION_QUEUE);
         let is_arriving = Arc::<AtomicBool>::default();
         let task = self.tasks.spawn(connection::run_connection(
-            self.route.clone(),
+            self.credentials.route.clone(),
             queue,
             self.events.clone(),
             Arc::clone(&self.witness),
@@ -386,7 +392,7 @@ impl SessionDriver {
 
     fn publish_connection(&mut self) {
         let Some(connection) = &self.connection else { return };
-        match channel::vector_client(&self.route) {
+        match channel::vector_client(&self.credentials.route) {
             Ok(vectors) => {
                 self.line.send_replace(Some(LiveSession { vectors, out: connection.out.clone() }));
             }
@@ -396,6 +402,9 @@ impl SessionDriver {
 
     /// Waits for the running job to finish. It has been cancelled or is writing client state.
     async fn finish(self) {
+        if let Some((_, cancel)) = &self.job {
+            cancel.cancel();
+        }
         let Self { orders, secure, consent, events, line, mut tasks, witness, .. } = self;
         tasks.spawn_blocking(move || witness.save());
         drop((orders, secure, consent, events, line));

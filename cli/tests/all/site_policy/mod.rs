@@ -1,6 +1,9 @@
 //! Tests site policies with real processes and the sample tables, including the output of `worker history`
 //! and the information that a refusal reveals.
 
+mod faults;
+mod results;
+
 use crate::fleet::{ProcessFleet, WORKERS, wait_until, worker_name};
 use serde_json::Value;
 use std::{fs, path::Path, process::Command};

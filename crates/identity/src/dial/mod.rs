@@ -4,11 +4,16 @@
 //! packets. The next address is therefore tried while the first attempt is still pending (Happy Eyeballs, RFC
 //! 8305).
 
+mod handshake_failure;
+
+pub(crate) use handshake_failure::mark_foreign;
+
 use crate::{
     name::{Identity, Role},
     revocation::SharedRevocations,
 };
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use handshake_failure::{HandshakeCause, explain};
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, pki_types::ServerName};
 use std::{
@@ -122,6 +127,11 @@ impl Connector {
         Self { revoked, ..self }
     }
 
+    /// Returns the likely cause of a failed handshake, from a connector's error or an error that wraps one.
+    pub fn failure_cause(error: &(dyn std::error::Error + 'static)) -> Option<HandshakeCause> {
+        HandshakeCause::find(error)
+    }
+
     /// Accepts only a server with this role and name.
     #[must_use]
     pub fn with_expected_identity(self, role: Role, name: &str) -> Self {
@@ -149,7 +159,7 @@ impl Service<Uri> for Connector {
             let Some(tls) = tls else { return Ok(TokioIo::new(socket)) };
             let host = named.map_or(host, str::to_owned);
             let name = ServerName::try_from(host).map_err(|error| wrong(&error.to_string()))?;
-            let stream = TlsConnector::from(tls).connect(name, socket).await?;
+            let stream = TlsConnector::from(tls).connect(name, socket).await.map_err(explain)?;
             let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let who = shown.and_then(|certificate| Identity::from_certificate(certificate).ok());
             if let Some((role, name)) = holder

@@ -1,0 +1,162 @@
+//! Keeps the worker's certificate renewed, and replaces it when the coordinator rejects it.
+//!
+//! Reconnecting cannot fix a rejected certificate. The worker therefore enrols again if it has an unused token, and
+//! otherwise exits. A wrong clock or a briefly misrouted connection must not have that effect.
+
+use crate::{
+    Config, WorkerError,
+    access::{self, CoordinatorRoute, Membership, now_s},
+    session::SessionEvent,
+};
+use identity::{CurrentCertificate, Dial, Token};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+/// How long only a server of another authority must answer before the worker gives up. That server is not
+/// authenticated, so one answer proves little.
+const OTHER_AUTHORITY_GRACE: Duration = Duration::from_secs(10);
+
+/// A sign that the coordinator does not accept this worker's certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum IdentityRejection {
+    /// The coordinator rejects the certificate for this reason, such as a revocation.
+    Refused(String),
+    /// The certificate has expired by the coordinator's clock.
+    Expired,
+    /// The server at the coordinator's address uses another certificate authority.
+    OtherAuthority,
+}
+
+impl IdentityRejection {
+    /// Returns the rejection that the reason for a lost connection shows, if any.
+    fn from_reason(why: &str) -> Option<Self> {
+        if let Some(message) = why.strip_prefix("Unauthenticated: ") {
+            return Some(if message.ends_with("has expired") {
+                Self::Expired
+            } else {
+                Self::Refused(message.to_owned())
+            });
+        }
+        why.contains("the server uses another authority").then_some(Self::OtherAuthority)
+    }
+}
+
+/// The worker's route to the coordinator, and the certificate behind it.
+pub(super) struct Credentials {
+    pub(super) route: CoordinatorRoute,
+    pub(super) certificate: Option<Arc<CurrentCertificate>>,
+    dial: Arc<dyn Dial>,
+    renewal: AbortOnDropHandle<()>,
+    /// Ids of the tokens that were tried after a rejection.
+    tried: Vec<String>,
+    /// Since when consecutive connections have reached another authority, and the id of the last one.
+    other_authority: Option<(Instant, u64)>,
+    /// Whether a connection is open on which the coordinator has not answered yet.
+    is_greeting: bool,
+}
+
+impl Credentials {
+    /// Loads the certificate, enrolling first if necessary, and starts to renew it.
+    pub(super) async fn obtain(config: &Config, dial: Arc<dyn Dial>) -> Result<Self, WorkerError> {
+        let membership = access::join(config, Arc::clone(&dial)).await?;
+        Ok(Self {
+            route: membership.route.clone(),
+            certificate: membership.certificate(),
+            dial,
+            renewal: AbortOnDropHandle::new(tokio::spawn(Membership::renew_forever(membership))),
+            tried: Vec::new(),
+            other_authority: None,
+            is_greeting: false,
+        })
+    }
+
+    /// Follows the session's events, and returns the rejection that a lost connection shows.
+    pub(super) fn detect_rejection(&mut self, event: &SessionEvent) -> Option<IdentityRejection> {
+        match event {
+            SessionEvent::Opened => self.is_greeting = true,
+            SessionEvent::Received(_) => self.is_greeting = false,
+            SessionEvent::Lost(why) => {
+                // In TLS 1.3, a server rejects an expired certificate after the client has finished its handshake.
+                // The client sees only a connection that closes without an answer.
+                let is_expired = std::mem::take(&mut self.is_greeting) && self.has_expired();
+                return IdentityRejection::from_reason(why)
+                    .or(is_expired.then_some(IdentityRejection::Expired));
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Returns whether the certificate has expired by this machine's clock.
+    fn has_expired(&self) -> bool {
+        let holder = self.certificate.as_ref().and_then(|certificate| certificate.identity());
+        holder.is_some_and(|holder| holder.not_after <= now_s())
+    }
+
+    /// Handles the rejection of the connection with this id. Returns the reason to log before reconnecting.
+    ///
+    /// # Errors
+    /// Fails with [`WorkerError::Denied`] if only a new token can help.
+    pub(super) async fn recover(
+        &mut self,
+        config: &Config,
+        rejection: IdentityRejection,
+        connection: u64,
+    ) -> Result<String, WorkerError> {
+        let (why, is_certain) = match rejection {
+            IdentityRejection::Refused(why) => (why, true),
+            IdentityRejection::Expired if !self.has_expired() => {
+                return Ok("the certificate has expired by the coordinator's clock, but not by this machine's; check \
+                           both clocks"
+                    .to_owned());
+            }
+            IdentityRejection::Expired => ("this worker's certificate has expired".to_owned(), true),
+            IdentityRejection::OtherAuthority => {
+                let earlier = self.other_authority.filter(|(_, last)| last + 1 == connection);
+                let since = earlier.map_or_else(Instant::now, |(since, _)| since);
+                self.other_authority = Some((since, connection));
+                (
+                    "the server at this address uses another certificate authority".to_owned(),
+                    since.elapsed() >= OTHER_AUTHORITY_GRACE,
+                )
+            }
+        };
+        let mut refusal = String::new();
+        for token in tokens(config).filter(|_| self.certificate.is_some()).collect::<Vec<_>>() {
+            if self.tried.contains(&token.id()) {
+                continue;
+            }
+            self.tried.push(token.id());
+            match access::enrol_again(config, &self.dial, &token).await {
+                Ok(()) => {
+                    self.renewal.abort();
+                    let renewed = Self::obtain(config, Arc::clone(&self.dial)).await?;
+                    *self = Self { tried: std::mem::take(&mut self.tried), ..renewed };
+                    return Ok(format!("{why}, so the worker has used its token to get a new certificate"));
+                }
+                Err(WorkerError::Denied { detail, .. }) => {
+                    refusal = format!(", and so was its token ({detail})")
+                }
+                Err(error) => tracing::debug!(%error, token = token.id(), "the token is of no use"),
+            }
+        }
+        if !is_certain {
+            return Ok(why);
+        }
+        let detail = format!(
+            "its identity {} was rejected ({why}){refusal}. Ask an operator to run `starling token create --name {}`, \
+             and start this worker with STARLING__TOKEN set to the new token",
+            config.identity_file().display(),
+            config.name
+        );
+        Err(WorkerError::Denied { coordinator: config.coordinator.clone(), detail })
+    }
+}
+
+/// Returns the token from the start, and the one that is in `token_file` now.
+fn tokens(config: &Config) -> impl Iterator<Item = Token> {
+    let mut current = Config { token: None, ..config.clone() };
+    let in_file = current.read_token().ok().and(current.token);
+    in_file.into_iter().chain(config.token.clone())
+}
