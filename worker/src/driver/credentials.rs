@@ -136,7 +136,7 @@ impl Credentials {
                     return Ok(format!("{why}, so the worker has used its token to get a new certificate"));
                 }
                 Err(WorkerError::Denied { detail, .. }) => {
-                    refusal = format!(", and so was its token ({detail})")
+                    refusal = format!(", and so was its token ({detail})");
                 }
                 Err(error) => tracing::debug!(%error, token = token.id(), "the token is of no use"),
             }

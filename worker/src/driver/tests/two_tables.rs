@@ -9,6 +9,7 @@
 use super::*;
 use algorithms::seed;
 use proto::spec::schema::SchemaContent;
+use tokio_util::task::AbortOnDropHandle;
 use training::EngineTrainer;
 
 const ROWS: usize = 60;
