@@ -17,12 +17,12 @@ import os
 import select
 import socket
 import struct
-import sys
 import time
-import traceback
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import IO, Any
 
+from starling.errors import ErrorLog, ExitError, summarise
 from starling.model import Cancelled, Failure, Model, Unsupported
 
 PROTOCOL = 1
@@ -62,17 +62,22 @@ class Connection:
 
     def has_input(self) -> bool:
         """Returns whether the socket has unread data or has been closed."""
-        return bool(select.select([self._end], [], [], 0)[0])
+        poll = select.poll()  # `select.select` fails for descriptors from 1,024 on.
+        poll.register(self._end, select.POLLIN)
+        return bool(poll.poll(0))
 
     def map_file(self, length: int) -> memoryview:
         """Maps `length` bytes of the file whose descriptor arrived with the last message."""
+        with self.take_file("memory") as file:
+            return memoryview(mmap.mmap(file.fileno(), length))
+
+    def take_file(self, request: str) -> IO[bytes]:
+        """Opens the file whose descriptor arrived with the last message, at its start."""
         if not self._files:
-            raise Failure("the `memory` request carried no file descriptor", "protocol")
-        file = self._files.pop()
-        try:
-            return memoryview(mmap.mmap(file, length))
-        finally:
-            os.close(file)
+            raise Failure(f"the `{request}` request carried no file descriptor", "protocol")
+        descriptor = self._files.pop()
+        os.lseek(descriptor, 0, os.SEEK_SET)
+        return open(descriptor, "r+b")
 
     def disconnect(self) -> None:
         """Disconnects in both directions, even if another process still holds this end of the socket."""
@@ -102,9 +107,21 @@ class Connection:
 class Responder:
     """Serves the binary's requests by calling a model."""
 
-    def __init__(self, model: Model, connection: Connection, *, is_child: bool) -> None:
-        """If `is_child` is true, the binary started this process, sets its thread count and decides when to give up."""
+    def __init__(
+        self,
+        model: Model,
+        connection: Connection,
+        *,
+        is_child: bool,
+        errors: ErrorLog | None = None,
+        between_runs: Callable[[], None] = lambda: None,
+    ) -> None:
+        """If `is_child` is true, the binary started this process and decides when to give up.
+
+        `between_runs` is called before each request, except during the steps of a local run.
+        """
         self._model, self._connection, self._is_child = model, connection, is_child
+        self._errors, self._between_runs = errors or ErrorLog(), between_runs
         self._failures = 0
         # Whether the current run uses DP-SGD. If so, a bad record must never make this process exit.
         self._is_private = False
@@ -122,13 +139,16 @@ class Responder:
                 return None
             if what == "cancel":
                 continue  # The response was already sent.
+            if what not in ("gradient", "clipped_gradient"):
+                self._between_runs()
             if what == until:
                 return request
             if not self.reply(self._handle_or_error(request)):
                 return None
             if self._failures >= FAILURES_MAX and not self._is_child:
-                print(f"{FAILURES_MAX} rounds in a row failed before their first step; giving up", file=sys.stderr)
-                raise SystemExit(1)
+                cause = self._errors.last
+                text = f"{FAILURES_MAX} rounds in a row failed before their first step; giving up"
+                raise ExitError(text if cause is None else f"{text} after {summarise(cause)}") from cause
         return None
 
     def reply(self, response: Json) -> bool:
@@ -139,6 +159,13 @@ class Responder:
             return False
         return True
 
+    def report_progress(self, step: int, total: int | None = None) -> None:
+        """Reports the steps of a `fit` request that has the key `progress`. Raises `Cancelled` if the round is over."""
+        self._check_cancelled(step)
+        if (now := time.monotonic()) > self._reported + REPORT_INTERVAL:
+            self._reported = now
+            self.reply({"step": step} if total is None else {"step": step, "of": total})
+
     def _handle_or_error(self, request: Json) -> Json:
         try:
             return self._handle(request)
@@ -147,7 +174,7 @@ class Responder:
         except Unsupported as refusal:  # The binary may only be probing, so it decides whether to log this.
             return {"error": {"kind": refusal.kind, "text": str(refusal)}}
         except Exception as error:
-            traceback.print_exc()  # Logged locally only, because it may quote private data.
+            self._errors.record(error)  # Logged locally only, because it may quote private data.
             if self._is_private and request["ask"] == "clipped_gradient":
                 return {"finite": False}  # A record may be the cause, which must stay secret.
             # A failed evaluation on held-out data does not fail the round.
@@ -162,10 +189,25 @@ class Responder:
                 return _handshake(model, request["protocol"])
             case "open":
                 self._is_private = False
-                threads = request.get("threads", 0) if self._is_child else 0
-                opened = model.open(request.get("options") or {}, request.get("seed") or 0, threads)
-                tensors = [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened]
-                return {"tensors": tensors, "frozen": [list(part) for part in model.frozen()], "can": list(model.can)}
+                self._errors.reset()
+                opened = model.open(request.get("options") or {}, request.get("seed") or 0, request.get("threads", 0))
+                return {
+                    "tensors": [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened],
+                    "frozen": [list(part) for part in model.frozen()],
+                    "can": list(model.can),
+                    **({"fixed_buffers": fixed} if (fixed := list(model.fixed_buffers())) else {}),
+                    **({"keeps_state": True} if model.keeps_state else {}),
+                }
+            case "save_state":
+                with self._connection.take_file("save_state") as file:
+                    model.save_state(file)
+                return {}
+            case "load_state":
+                with self._connection.take_file("load_state") as file:
+                    model.load_state(file)
+                return {}
+            case "sample":
+                return {"indices": list(model.sample(client, request.get("examples"), request["seed"]))}
             case "memory":
                 memory = self._connection.map_file(request["bytes"])
                 parts = request["parts"].items()
@@ -184,7 +226,7 @@ class Responder:
                 return {}
             case "gradient":
                 loss = model.gradient(request["batch"], request.get("again", False))
-                self._failures = 0
+                self._step_completed()
                 return {"loss": finite(loss)}
             case "begin_private":
                 self._is_private = True
@@ -193,7 +235,7 @@ class Responder:
             case "clipped_gradient":
                 layers = request.get("layers", False)
                 is_finite = model.clipped_gradient(request["batch"], request["norm"], layers)
-                self._failures = 0
+                self._step_completed()
                 return {"finite": bool(is_finite)}
             case "run":
                 plan, vectors, steps = request["plan"], request.get("vectors", []), request["steps"]
@@ -202,7 +244,10 @@ class Responder:
                 loss = model.run(plan, vectors, steps, self._report_step)
                 return {"loss": finite(loss), "steps": self._steps}
             case "fit":
-                fitted = model.fit(request["round"], request["lr"], self._check_cancelled)
+                model.set_lr_scale(request.get("lr_scale"))
+                model.describe_round(request)
+                report = self.report_progress if request.get("progress") else self._check_cancelled
+                fitted = model.fit(request["round"], request["lr"], report)
                 loss_entry = {"loss": finite(fitted["loss"])} if "loss" in fitted else {}
                 return {"steps": fitted.get("steps"), **loss_entry}
             case "evaluate":
@@ -215,18 +260,19 @@ class Responder:
             case unknown:
                 raise Unsupported(f"this version of the Python package does not support the request `{unknown}`")
 
-    def _check_cancelled(self, step: int) -> None:
+    def _step_completed(self) -> None:
         self._failures = 0
+        self._errors.step_completed()
+
+    def _check_cancelled(self, step: int) -> None:
+        self._step_completed()
         # Only `cancel` can arrive during a request. `serve` reads and discards it afterwards.
         if self._connection.has_input():
             raise Cancelled
 
     def _report_step(self, step: int) -> None:
-        self._check_cancelled(step)
+        self.report_progress(step)
         self._steps = step
-        if (now := time.monotonic()) > self._reported + REPORT_INTERVAL:
-            self._reported = now
-            self._connection.send({"step": step})
 
 
 def finite(number: float) -> float | None:
@@ -252,4 +298,4 @@ def _error_response(request: Json, error: Exception) -> Json:
 def _error_kind(request: str) -> str:
     """Returns the error kind to report for a failed request whose exception message stays private."""
     kinds = {"open": "model", "memory": "model", "initial": "model"}
-    return kinds.get(request, "data" if request in ("examples", "labels", "batches") else "training")
+    return kinds.get(request, "data" if request in ("examples", "labels", "sample", "batches") else "training")

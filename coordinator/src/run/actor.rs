@@ -18,6 +18,7 @@ use super::{
     decision_in,
     display::RunDisplay,
     event_log::EventLog,
+    final_model,
     key_exchange::KeyExchange,
     messages,
     metrics::PendingMetrics,
@@ -115,6 +116,7 @@ impl RunActor {
             number: self.record.number,
             commands: self.background.commands(),
             summary: self.display.subscribe(),
+            alerts: self.display.subscribe_to_alerts(),
             log: self.log.subscribe(),
         }
     }
@@ -221,6 +223,9 @@ impl RunActor {
             }
             ActorCommand::Look { reply } => {
                 let _ = reply.send(self.display.round_status(&self.machine, self.parts.clock, is_hidden));
+            }
+            ActorCommand::WantsModel { worker } => {
+                final_model::announce_again(&self.parts.fleet, &self.record, &worker);
             }
             ActorCommand::Progress { worker, progress } => {
                 self.display.note_progress(&worker, &progress);

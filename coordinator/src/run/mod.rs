@@ -20,6 +20,7 @@ mod display;
 mod eligibility;
 mod ending;
 mod event_log;
+pub(crate) mod final_model;
 mod joining;
 mod key_exchange;
 pub(crate) mod masked;
@@ -65,7 +66,7 @@ use proto::{
     model::InitialModelData,
     secure::{RING, width_of},
     spec::{RunSpec, SpecError},
-    v1::{Chunk, Introduction, OfferAnswer, Progress, RunDetail, RunSignature, RunSummary},
+    v1::{Chunk, Introduction, OfferAnswer, Progress, RunAlert, RunDetail, RunSignature, RunSummary},
 };
 use resume::ResumeError;
 use secure::CurrentMaskingGroup;
@@ -123,6 +124,8 @@ pub(crate) enum ActorCommand {
     Show { reply: oneshot::Sender<RunDetail> },
     /// Asks for the dashboard's view of the current round, and for rejection counts.
     Look { reply: oneshot::Sender<RoundStatus> },
+    /// A worker that has connected lacks the final model.
+    WantsModel { worker: String },
     /// Progress of a worker in its round.
     Progress { worker: String, progress: Progress },
     /// The central evaluation of a round is done.
@@ -442,6 +445,7 @@ pub(crate) struct RunHandle {
     pub(crate) number: u64,
     commands: mpsc::Sender<ActorCommand>,
     pub(crate) summary: watch::Receiver<RunSummary>,
+    pub(crate) alerts: watch::Receiver<Vec<RunAlert>>,
     /// The sequence number after the newest event, and whether the run has ended.
     pub(crate) log: watch::Receiver<(u64, bool)>,
 }

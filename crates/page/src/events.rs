@@ -19,6 +19,7 @@ pub fn line(event: &RunEvent) -> String {
             "{worker} quarantined after {rejections} rejected updates in a row; `starling worker release \
              {worker}` readmits it"
         ),
+        RunEvent::Alert { alert } => alert.message(),
         RunEvent::Paused {} => "paused".into(),
         RunEvent::Resumed { round } => format!("round {round}: resumed"),
         RunEvent::RoundMetrics { metrics } => metrics_line(metrics),
@@ -196,6 +197,10 @@ fn metrics_line(metrics: &RoundMetrics) -> String {
     add("ε", metrics.epsilon.map(|epsilon| format!("{epsilon:.4}")));
     if metrics.best.as_ref().is_some_and(|best| best.round == metrics.round) {
         parts.push("best so far".to_owned());
+    }
+    // Runs that hide their participants have no federated evaluation, so this is an evaluation-only run.
+    if metrics.participants == 0 && metrics.has_federated_scores() {
+        return format!("evaluated: {}", parts.join(", "));
     }
     parts.push(count(metrics.participants, "update"));
     if let Some(asynchronous) = &metrics.asynchronous {

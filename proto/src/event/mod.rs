@@ -4,7 +4,7 @@ mod best;
 
 pub use best::BestRound;
 
-use crate::digest::Digest;
+use crate::{digest::Digest, v1::RunAlert};
 pub use algorithms::evaluation::ClientSpread;
 use algorithms::evaluation::{CalibrationEstimate, ConfusionMatrix};
 use serde::{Deserialize, Serialize};
@@ -300,6 +300,12 @@ pub enum RunEvent {
         /// Number of this run's vectors that were deleted.
         deleted: usize,
     },
+    /// A condition arose that an operator should know about.
+    Alert {
+        /// The condition and its remedy.
+        #[serde(flatten)]
+        alert: RunAlert,
+    },
 }
 
 impl RunEvent {
@@ -391,6 +397,11 @@ impl RoundMetrics {
             asynchronous: None,
             model_digest,
         }
+    }
+
+    /// Returns whether any worker reported scores, for a run with federated evaluation.
+    pub fn has_federated_scores(&self) -> bool {
+        self.federated_loss.is_some() || self.federated_accuracy.is_some() || !self.client_metrics.is_empty()
     }
 }
 

@@ -20,10 +20,10 @@ use super::{
     store::{PeerStateRecord, PeerStore},
     training_job::{JobOutcome, ModelSummary},
 };
-use crate::WorkerError;
+use crate::{WorkerError, results::write_model};
 use gossip::machine::{Envelope, MessageBody, PeerAction, PeerEvent, PeerMachine, RoundPhase};
-use proto::{peers, v1};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use proto::{model_file::ModelValues, peers, v1};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
@@ -51,6 +51,8 @@ pub(super) struct PeerNode {
     pub(super) description: RunDescription,
     /// Detects the end of the run. With `None`, the peer runs until it is stopped.
     pub(super) finish: Option<CompletionTracker>,
+    /// File to which the model is written when the run is done.
+    pub(super) final_model: Option<PathBuf>,
     /// Whether an operator has asked this peer to leave the run.
     pub(super) leaving: bool,
 }
@@ -73,6 +75,7 @@ impl PeerNode {
         mut inputs: mpsc::Receiver<NodeInput>,
         stop: CancellationToken,
     ) -> Result<PeerExit, WorkerError> {
+        self.training.resume_after(self.round_log.recover());
         self.check_liveness().await?;
         self.drive(PeerEvent::Start).await?;
         let ended = loop {
@@ -91,6 +94,7 @@ impl PeerNode {
                 self.check_liveness().await?;
                 if self.is_done_everywhere() {
                     tracing::info!("all peers have done all rounds");
+                    self.write_final_model()?;
                     break PeerExit::Done;
                 }
             }
@@ -107,6 +111,7 @@ impl PeerNode {
             }
         };
         drop(inputs);
+        self.round_log.close();
         self.training.stop().await;
         Ok(ended)
     }
@@ -245,6 +250,10 @@ impl PeerNode {
                 let trained = trained.map_err(|error| WorkerError::Training(error.to_string()))?;
                 match trained.filter(|_| self.training.is_current(life)) {
                     Some(trained) => {
+                        if step.is_multiple_of(self.context.mixing.repeats) {
+                            self.round_log
+                                .record_trained(step / self.context.mixing.repeats, trained.summary.loss);
+                        }
                         let done = self.training.store_result(step, trained);
                         self.drive(PeerEvent::Trained { round: step, done }).await?;
                     }
@@ -293,10 +302,17 @@ impl PeerNode {
             w: self.machine.mass().value(),
             epsilon: self.training.epsilon(),
         };
-        self.round_log.record_local(round, own);
-        self.round_log.report(&report);
+        self.round_log.record_local(own, &report);
         self.round_log.flush_ready(Instant::now());
         tracing::info!(round, of = self.context.spec.rounds, "round done");
+    }
+
+    fn write_final_model(&self) -> Result<(), WorkerError> {
+        let (Some(file), Some(model)) = (&self.final_model, self.machine.model()) else { return Ok(()) };
+        let header = self.description.header(self.context.rounds_done(self.machine.round()), &model);
+        let values = ModelValues { weights: &model, ..ModelValues::default() };
+        let written = write_model(file, files::SHARED, &header, values, &[]);
+        written.map(drop).map_err(|error| WorkerError::Model(format!("`final_model`: {error}")))
     }
 
     /// Returns whether this peer has completed all rounds.

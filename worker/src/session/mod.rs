@@ -54,6 +54,7 @@ pub enum SessionEvent {
 
 /// An instruction from the state machine to the driver.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "an action is performed at once, never stored")]
 pub enum SessionAction {
     /// Open a connection, then report `Opened` or `Lost`.
     Connect,
@@ -239,6 +240,7 @@ impl Session {
             CoordinatorCommand::Assign(assignment) => self.scheduler.assign(*assignment, out),
             CoordinatorCommand::Evaluate(evaluation) => self.scheduler.evaluate(*evaluation, out),
             CoordinatorCommand::Open(opening) => self.scheduler.open(*opening, out),
+            CoordinatorCommand::FinalModel(model) => self.scheduler.keep_model(*model, out),
             CoordinatorCommand::Closed { run, round, included } => {
                 self.scheduler.closed(run, round, included, out);
             }
