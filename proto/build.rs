@@ -14,6 +14,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Coordinators and workers persist signatures, so the type must be serialisable.
     let configured = configured
         .type_attribute(".starling.v1.RunSignature", "#[derive(serde::Serialize, serde::Deserialize)]");
+    // A private run stores the shards of its workers.
+    let configured = configured
+        .type_attribute(".starling.v1.DataShard", "#[derive(serde::Serialize, serde::Deserialize)]");
     // Alerts are part of the event log and of JSON output.
     let configured = configured.type_attribute(
         ".starling.v1.RunAlert",

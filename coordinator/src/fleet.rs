@@ -5,7 +5,9 @@
 use crate::{
     Clock,
     machine::Event,
-    run::{self, ActorCommand, Ineligibility, RunHandle, SharedRun, check_model_offer, check_relay},
+    run::{
+        self, ActorCommand, Ineligibility, RunHandle, SharedRun, WorkerQueues, check_model_offer, check_relay,
+    },
     store::{Store, StoreError, StoreSnapshot},
 };
 use proto::{
@@ -54,6 +56,8 @@ pub(crate) struct WorkerOffers {
     pub(crate) described: Vec<String>,
     /// Datasets that the worker can describe in the same way if another worker's copy needs a schema.
     pub(crate) describable: Vec<String>,
+    /// The worker's shard, in which `of` is 0 if it has none. `None` if the worker did not report it.
+    pub(crate) share: Option<v1::DataShard>,
 }
 
 #[derive(Debug, Default)]
@@ -93,6 +97,16 @@ pub(crate) struct Fleet {
     quarantined: Mutex<BTreeSet<String>>,
     vectors: Mutex<BTreeMap<String, [BTreeSet<Digest>; 2]>>,
     sessions: AtomicU64,
+    pub(crate) queues: WorkerQueues,
+}
+
+/// Returns the names and offers of the connected workers that a run's `cohort.workers` selects.
+fn selected<'a>(
+    workers: &'a BTreeMap<String, KnownWorker>,
+    spec: &RunSpec,
+) -> impl Iterator<Item = (&'a String, &'a WorkerOffers)> {
+    let connected = workers.iter().filter_map(|(name, known)| Some((name, &known.session.as_ref()?.offers)));
+    connected.filter(|(name, _)| spec.cohort.selects(name))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -118,6 +132,7 @@ impl Fleet {
             quarantined: Mutex::new(quarantined),
             vectors: Mutex::default(),
             sessions: AtomicU64::new(0),
+            queues: WorkerQueues::default(),
         }
     }
 
@@ -251,9 +266,9 @@ impl Fleet {
     pub(crate) fn check_model(&self, spec: &RunSpec) -> Result<(), SpecError> {
         let Some(model) = spec.external() else { return Ok(()) };
         let workers = lock(&self.workers);
-        let sessions = workers.values().filter_map(|known| known.session.as_ref());
-        let can: Vec<_> =
-            sessions.filter_map(|session| check_model_offer(spec, model, &session.offers)).collect();
+        let can: Vec<_> = selected(&workers, spec)
+            .filter_map(|(_, offers)| check_model_offer(spec, model, offers))
+            .collect();
         if can.iter().any(Result::is_ok) { Ok(()) } else { can.into_iter().next().unwrap_or(Ok(())) }
     }
 
@@ -263,17 +278,35 @@ impl Fleet {
     /// Explains why the run cannot use the relay.
     pub(crate) fn check_relays(&self, spec: &RunSpec) -> Result<(), SpecError> {
         let workers = lock(&self.workers);
-        let sessions = workers.values().filter_map(|known| known.session.as_ref());
-        let holders = sessions.filter(|session| session.offers.datasets.contains(&spec.data.name));
-        let can: Vec<_> = holders.map(|session| check_relay(spec, &session.offers)).collect();
+        let holders =
+            selected(&workers, spec).filter(|(_, offers)| offers.datasets.contains(&spec.data.name));
+        let can: Vec<_> = holders.map(|(_, offers)| check_relay(spec, offers)).collect();
         if can.iter().any(Result::is_ok) { Ok(()) } else { can.into_iter().next().unwrap_or(Ok(())) }
+    }
+
+    /// Returns the shards of the connected workers that a run selects and that have its data or model.
+    pub(crate) fn shards(&self, spec: &RunSpec) -> BTreeMap<String, v1::DataShard> {
+        selected(&lock(&self.workers), spec)
+            .filter(|(_, offers)| run::has_data_or_model(spec, offers))
+            .filter_map(|(name, offers)| Some((name.clone(), offers.share.filter(|share| share.of > 0)?)))
+            .collect()
+    }
+
+    /// Returns the `[share]` setting that a worker reported in its latest session.
+    pub(crate) fn share(&self, worker: &str) -> Option<v1::DataShard> {
+        lock(&self.workers).get(worker)?.offers.share
     }
 
     /// Returns whether a worker is connected through a relay.
     pub(crate) fn is_relayed(&self, worker: &str) -> bool {
+        self.has_capability(worker, proto::RELAYED)
+    }
+
+    /// Returns whether a worker is connected and supports an optional feature.
+    pub(crate) fn has_capability(&self, worker: &str, feature: &str) -> bool {
         let workers = lock(&self.workers);
         let session = workers.get(worker).and_then(|known| known.session.as_ref());
-        session.is_some_and(|session| session.offers.capabilities.iter().any(|name| name == proto::RELAYED))
+        session.is_some_and(|session| session.offers.capabilities.iter().any(|name| name == feature))
     }
 
     /// Returns whether a connected worker must approve a run before it gets a job of that run.
@@ -442,24 +475,23 @@ impl Fleet {
         Ok(done)
     }
 
-    /// Returns whether a dataset needs a schema and every connected worker that has the dataset can describe
-    /// it. Returns `None` if no worker has the dataset.
-    pub(crate) fn needs_schema_negotiation(&self, dataset: &str) -> Option<bool> {
+    /// Returns whether a run's dataset needs a schema and every selected worker that has the dataset can describe
+    /// it. Returns `None` if no such worker is connected.
+    pub(crate) fn needs_schema_negotiation(&self, spec: &RunSpec) -> Option<bool> {
         let workers = lock(&self.workers);
-        let sessions = workers.values().filter_map(|known| known.session.as_ref());
-        let has = |names: &[String]| names.iter().any(|name| name == dataset);
-        let offers: Vec<&WorkerOffers> =
-            sessions.map(|session| &session.offers).filter(|offers| has(&offers.datasets)).collect();
+        let has = |names: &[String]| names.contains(&spec.data.name);
+        let offers: Vec<&WorkerOffers> = selected(&workers, spec)
+            .map(|(_, offers)| offers)
+            .filter(|offers| has(&offers.datasets))
+            .collect();
         let is_needed = offers.iter().any(|offers| has(&offers.described));
         let all_can = offers.iter().all(|offers| has(&offers.described) || has(&offers.describable));
         (!offers.is_empty()).then_some(is_needed && all_can)
     }
 
-    /// Returns the names of the connected workers' datasets.
-    pub(crate) fn datasets(&self) -> BTreeSet<String> {
-        let workers = lock(&self.workers);
-        let sessions = workers.values().filter_map(|known| known.session.as_ref());
-        sessions.flat_map(|session| session.offers.datasets.iter().cloned()).collect()
+    /// Returns the names of the datasets of the connected workers that a run selects.
+    pub(crate) fn datasets(&self, spec: &RunSpec) -> BTreeSet<String> {
+        selected(&lock(&self.workers), spec).flat_map(|(_, offers)| offers.datasets.iter().cloned()).collect()
     }
 
     /// Returns the numbers of known, connected and quarantined workers.

@@ -72,6 +72,12 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} worker(s) quarantined after repeated rejected updates." }
 
+      - alert: StarlingWorkerShutOut
+        expr: max by (instance, run, worker, remedy) (starling_run_worker_alert{kind="worker_excluded"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "Worker {{ $labels.worker }} is shut out of run {{ $labels.run }}: {{ $labels.remedy }}." }
+
       - alert: StarlingUpdatesRejected
         expr: sum by (instance, run, reason) (increase(starling_rejected_total[15m])) > 5
         labels: { severity: info }

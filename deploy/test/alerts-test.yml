@@ -21,6 +21,7 @@ tests:
       - { series: 'starling_workers{instance="c", state="connected"}', values: "10x30 7x100" }
       - { series: 'starling_workers{instance="c", state="quarantined"}', values: "0x10 1x100" }
       - { series: 'starling_rejected_total{instance="c", run="r-2", reason="norm"}', values: "0+2x100" }
+      - { series: 'starling_run_worker_alert{instance="c", run="r-2", kind="worker_excluded", worker="w-1", remedy="release it"}', values: "1x20" }
       - { series: 'starling_epsilon{instance="c", run="r-2"}', values: "7.5x100" }
       - { series: 'starling_epsilon_budget{instance="c", run="r-2"}', values: "8x100" }
     alert_rule_test:
@@ -74,6 +75,9 @@ tests:
       - eval_time: 12m
         alertname: StarlingWorkersQuarantined
         exp_alerts: [{ exp_labels: { severity: warning, instance: c, state: quarantined }, exp_annotations: { summary: "1 worker(s) quarantined after repeated rejected updates." } }]
+      - eval_time: 10m
+        alertname: StarlingWorkerShutOut
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, run: r-2, worker: w-1, remedy: release it }, exp_annotations: { summary: "Worker w-1 is shut out of run r-2: release it." } }]
       - eval_time: 20m
         alertname: StarlingUpdatesRejected
         exp_alerts: [{ exp_labels: { severity: info, instance: c, run: r-2, reason: norm }, exp_annotations: { summary: "Run r-2: updates are being rejected. Reason: norm." } }]

@@ -82,6 +82,8 @@ pub const OFFERS: &str = "offers";
 pub const RELAYED_OFFERS: &str = "relayed-offers";
 /// Capability of a worker that keeps the final model of each run in which it takes part.
 pub const FINAL_MODELS: &str = "final-models";
+/// Capability of a worker that knows the run file key `evaluation.only`.
+pub const EVALUATION_ONLY: &str = "evaluation-only";
 /// The optional features that this build supports.
 pub const CAPABILITIES: [&str; 9] = [
     "resume",

@@ -425,6 +425,7 @@ pub fn report(run: &RunId, round: u64, judged: WorkerEvaluation, by_name: bool) 
         metrics: proto::metrics::write(&metrics),
         scores: ranked.into_iter().map(score).collect(),
         by_name,
+        withheld: String::new(),
     }
 }
 

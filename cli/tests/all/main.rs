@@ -31,6 +31,7 @@ mod refusals;
 mod relayed;
 mod research;
 mod restore;
+mod run_status;
 mod simulate;
 mod site_policy;
 mod store;

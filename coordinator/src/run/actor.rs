@@ -5,15 +5,18 @@
 //! commits and evaluation run on blocking threads.
 //!
 //! The actor's state consists of independent parts: [`EventLog`], [`Aggregator`], [`PendingMetrics`],
-//! [`RunDisplay`], [`BackgroundJobs`], [`CommitLock`], [`RunApprovals`], [`KeyExchange`] and [`PendingReset`].
+//! [`RunDisplay`], [`BackgroundJobs`], [`CommitLock`], [`RunApprovals`], [`KeyExchange`], [`PendingReset`],
+//! [`ShardRegistry`], [`PendingJobs`] and [`AlertBoard`].
 //! [`SecureRound`] borrows some of them. The methods here, in `joining` and in `rounds` coordinate them.
 
 use super::{
     ActorCommand, RunContext, RunHandle, SharedRun,
     aggregator::Aggregator,
+    alerts::AlertBoard,
     approvals::RunApprovals,
     assignment_counts::AssignmentCounts,
     background::BackgroundJobs,
+    busy_workers::PendingJobs,
     commit_lock::CommitLock,
     decision_in,
     display::RunDisplay,
@@ -22,11 +25,13 @@ use super::{
     key_exchange::KeyExchange,
     messages,
     metrics::PendingMetrics,
+    missing_metrics,
     privacy_policy::PrivacyPolicy,
     reset::PendingReset,
     resume::{self, ResumeError},
     schema_negotiation,
     secure::SecureRound,
+    shards::ShardRegistry,
 };
 use crate::{
     access::{audit, audit::AuditNote},
@@ -64,6 +69,9 @@ pub(crate) struct RunActor {
     pub(super) told: BTreeMap<String, u64>,
     pub(super) metrics: PendingMetrics,
     pub(super) display: RunDisplay,
+    pub(super) alerts: AlertBoard,
+    pub(super) shards: ShardRegistry,
+    pub(super) jobs: PendingJobs,
     pub(super) background: BackgroundJobs,
     pub(super) commit_lock: CommitLock,
     /// The machine's pending timers, ordered by expiry time.
@@ -94,6 +102,9 @@ impl RunActor {
             told: BTreeMap::new(),
             metrics: PendingMetrics::default(),
             display: RunDisplay::new(&record, &machine),
+            alerts: AlertBoard::new(&record),
+            shards: ShardRegistry::new(&record),
+            jobs: PendingJobs::default(),
             background: BackgroundJobs::new(results),
             commit_lock: CommitLock::default(),
             timers: BTreeSet::new(),
@@ -133,6 +144,7 @@ impl RunActor {
         }
         loop {
             let due = self.timers.first().map(|(at, _)| self.parts.clock.instant(*at));
+            let check = self.jobs.next_check().map(|at| self.parts.clock.instant(at));
             tokio::select! {
                 biased;
                 () = self.parts.stop.cancelled() => break,
@@ -143,6 +155,10 @@ impl RunActor {
                         Some((_, token)) => self.handle(Event::Timer(token)).await,
                         None => {}
                     }
+                }
+                () = tokio::time::sleep_until(check.unwrap_or_else(tokio::time::Instant::now)), if check.is_some() => {
+                    self.find_busy_workers();
+                    self.flush();
                 }
                 Some(finished) = self.background.next_end() => {
                     if let Err(error) = finished {
@@ -164,6 +180,7 @@ impl RunActor {
                 if let Event::Joined { worker } = &event {
                     self.display.note_ineligible(worker, None);
                     self.approvals.reconnected(worker);
+                    self.jobs.note_progress(worker, None);
                 }
                 if matches!(event, Event::Joined { .. }) && self.choose_schema().await {
                     // `start` reports all connected workers to the new machine, including this one.
@@ -229,15 +246,14 @@ impl RunActor {
             }
             ActorCommand::Progress { worker, progress } => {
                 self.display.note_progress(&worker, &progress);
+                self.jobs.note_progress(&worker, Some(self.parts.clock.now()));
                 let v1::Progress { round, phase, done, .. } = progress;
                 self.handle(Event::Progress { worker, round, mark: (phase, done) }).await;
             }
             ActorCommand::Central { round, result } => {
-                let evaluation = result.unwrap_or_else(|error| {
-                    tracing::warn!(run = self.shared.id, round, error, "the model could not be evaluated");
-                    None
-                });
-                self.metrics.record_central(round, evaluation);
+                let host = self.parts.host.as_ref();
+                self.alerts.central = missing_metrics::explain_central(&self.shared.spec, host, &result);
+                self.metrics.record_central(round, result.ok().flatten());
                 self.process_metrics().await;
             }
             ActorCommand::Committed(done) => {
@@ -294,10 +310,17 @@ impl RunActor {
                     self.send(&worker, Body::Closed(v1::RoundClosed { run, round, included }));
                 }
                 Action::Evaluate { worker, round } => {
-                    let request = messages::evaluation_request(&self.shared, &self.record, round);
+                    let mut request = messages::evaluation_request(&self.shared, &self.record, round);
+                    if self.shared.spec.evaluation.only
+                        && !self.parts.fleet.has_capability(&worker, proto::EVALUATION_ONLY)
+                    {
+                        request.spec = messages::spec_for_older_evaluator(&self.shared);
+                    }
                     self.send(&worker, Body::Evaluate(request));
                 }
                 Action::FederatedDone { round, found } => {
+                    self.alerts.federated =
+                        missing_metrics::explain_federated(&self.shared.spec, &self.machine, &found);
                     self.metrics.record_federated(round, *found);
                     due.extend(self.publish_metrics());
                     self.store_federated_scores(round);
@@ -327,7 +350,11 @@ impl RunActor {
         self.flush();
     }
 
-    pub(super) fn send(&self, worker: &str, body: Body) {
+    pub(super) fn send(&mut self, worker: &str, body: Body) {
+        // The status of other runs must not reveal a secret cohort either.
+        if !self.shared.privacy.hides_cohort() {
+            self.jobs.note_message(worker, &body, self.parts.clock.now());
+        }
         self.parts.fleet.send(worker, CoordinatorMessage { body: Some(body) });
     }
 

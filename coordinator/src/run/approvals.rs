@@ -208,6 +208,11 @@ impl RunApprovals {
         parts.join("; ")
     }
 
+    /// Returns the workers that have refused, each with its reason.
+    pub(super) fn refusals(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.refused.iter().filter_map(|worker| Some((worker, &self.answers.get(worker)?.detail)))
+    }
+
     /// Returns the last answer of every worker.
     pub(super) fn list(&self) -> Vec<WorkerApproval> {
         let entry = |(worker, answer): (&String, &ApprovalAnswer)| WorkerApproval {

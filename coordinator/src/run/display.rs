@@ -1,6 +1,6 @@
 //! The status of a run that is shown to operators: its summary, worker progress and rejection counts.
 
-use super::{RoundStatus, approvals::RunApprovals};
+use super::{RoundStatus, alerts::extend_reason, approvals::RunApprovals};
 use crate::{
     Clock,
     machine::{RoundMachine, RunPhase},
@@ -57,7 +57,7 @@ impl RunDisplay {
         let summary = watch::Sender::new(status::summary(record, machine, &unfit));
         Self {
             summary,
-            alerts: watch::Sender::default(),
+            alerts: watch::Sender::new(record.alerts.clone()),
             progress: BTreeMap::new(),
             unfit,
             rejections: BTreeMap::new(),
@@ -84,11 +84,18 @@ impl RunDisplay {
     }
 
     /// Recomputes the summary, and notifies subscribers if it has changed.
-    pub(super) fn refresh(&self, record: &RunRecord, machine: &RoundMachine, approvals: &RunApprovals) {
+    pub(super) fn refresh(
+        &self,
+        record: &RunRecord,
+        machine: &RoundMachine,
+        approvals: &RunApprovals,
+        alerts: &[RunAlert],
+    ) {
+        self.alerts.send_replace(alerts.to_vec());
         let mut summary = status::summary(record, machine, &self.unfit);
         if !record.has_ended() {
             let is_held = machine.awaits_approvals() && *machine.phase() == RunPhase::Waiting;
-            summary.reason = approvals.explain(summary.reason, is_held);
+            summary.reason = extend_reason(approvals.explain(summary.reason, is_held), alerts);
         }
         self.summary.send_if_modified(|old| {
             let changed = *old != summary;
@@ -103,6 +110,11 @@ impl RunDisplay {
             Some(why) => drop(self.unfit.insert(worker.to_owned(), why)),
             None => drop(self.unfit.remove(worker)),
         }
+    }
+
+    /// Returns the connected workers that cannot take part, and why.
+    pub(super) fn ineligible(&self) -> &BTreeMap<String, String> {
+        &self.unfit
     }
 
     /// Replaces the list of connected workers that cannot take part.

@@ -9,7 +9,7 @@ use proto::spec::{ExternalModel, ModelSpec, RunSpec, SpecError};
 pub(crate) enum Ineligibility {
     /// The worker does not have the run's data or model, or is excluded from the run.
     Stranger,
-    /// The worker has the data and model, but misses another requirement, as the message explains.
+    /// The worker is expected to take part, but misses a requirement, as the message explains.
     Lacks(String),
 }
 
@@ -19,16 +19,22 @@ pub(crate) fn check_eligibility(
     worker: &str,
     offers: &WorkerOffers,
 ) -> Result<(), Ineligibility> {
-    if run.without.contains(worker) {
+    let spec = &run.spec;
+    if run.without.contains(worker) || !spec.cohort.selects(worker) {
         return Err(Ineligibility::Stranger);
     }
-    match &run.spec.model {
-        ModelSpec::External(model) => check_model_offer(&run.spec, model, offers)
-            .ok_or(Ineligibility::Stranger)?
-            .map_err(|error| Ineligibility::Lacks(error.detail))?,
-        ModelSpec::Flat { .. } => {}
-        _ if offers.datasets.contains(&run.spec.data.name) => {}
-        _ => return Err(Ineligibility::Stranger),
+    if !has_data_or_model(spec, offers) {
+        let (what, name) =
+            spec.external().map_or(("data set", &spec.data.name), |model| ("model", &model.name));
+        return Err(match spec.cohort.workers {
+            Some(_) => {
+                Ineligibility::Lacks(format!("`cohort.workers` selects it, but it has no {what} `{name}`"))
+            }
+            None => Ineligibility::Stranger,
+        });
+    }
+    if let Some(Err(error)) = spec.external().and_then(|model| check_model_offer(spec, model, offers)) {
+        return Err(Ineligibility::Lacks(error.detail));
     }
     check_relay(&run.spec, offers).map_err(|error| Ineligibility::Lacks(error.detail))?;
     let needed = [
@@ -53,6 +59,15 @@ pub(crate) fn check_eligibility(
         Some((_, feature)) => {
             Err(Ineligibility::Lacks(format!("its version of starling has no `{feature}`; upgrade it")))
         }
+    }
+}
+
+/// Returns whether a worker offers the run's custom model, or else has its data set.
+pub(crate) fn has_data_or_model(spec: &RunSpec, offers: &WorkerOffers) -> bool {
+    match &spec.model {
+        ModelSpec::External(model) => check_model_offer(spec, model, offers).is_some(),
+        ModelSpec::Flat { .. } => true,
+        _ => offers.datasets.contains(&spec.data.name),
     }
 }
 

@@ -1,7 +1,8 @@
-//! How a worker joins a run: first its site owner's approval, if required, and then the key exchange of a secure
-//! run. The state machine learns of the worker only after both.
+//! How a worker joins a run: its site owner's approval, if required, the check of its shard, and the key exchange of a
+//! secure run. The state machine learns of the worker only after all three. Workers that cannot join, or that keep the
+//! run waiting, are reported as alerts.
 
-use super::{actor::RunActor, key_exchange::key_exchange_timeout_ms};
+use super::{actor::RunActor, alerts::AlertSources, key_exchange::key_exchange_timeout_ms};
 use crate::machine::{Event, MachineTimer};
 use proto::v1::{self, DeclineReason, coordinator_message::Body};
 
@@ -14,7 +15,8 @@ impl RunActor {
             Event::Left { worker } => {
                 self.approvals.left(worker, self.parts.clock.now());
                 self.dismiss(worker, None).await;
-                true
+                self.handle(Event::Left { worker: worker.clone() }).await;
+                return self.release_shard(worker).await;
             }
             Event::Declined { worker, round: 0, reason: DeclineReason::Secure, detail } => {
                 !self.dismiss(worker, Some(detail.clone())).await
@@ -49,7 +51,8 @@ impl RunActor {
             self.join(worker).await;
         } else {
             self.dismiss(&worker, None).await;
-            self.handle(Event::Withdrawn { worker }).await;
+            self.handle(Event::Withdrawn { worker: worker.clone() }).await;
+            self.release_shard(&worker).await;
         }
         self.flush();
     }
@@ -69,6 +72,14 @@ impl RunActor {
     /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
     /// complete.
     async fn join(&mut self, worker: String) {
+        let is_member = self.machine.members().contains(&worker);
+        if let Err(why) = self.shards.claim(&worker, self.parts.fleet.share(&worker), is_member) {
+            self.mark_ineligible(&worker, why);
+            self.dismiss(&worker, None).await;
+            return self.handle(Event::Withdrawn { worker }).await;
+        }
+        // Log an overlap before this worker can open the first round.
+        self.refresh_alerts();
         if self.shared.spec.secure.is_none() {
             return self.handle(Event::Joined { worker }).await;
         }
@@ -78,6 +89,32 @@ impl RunActor {
             // The timeout starts with the first request, so reconnecting workers cannot extend it.
             let at = self.parts.clock.now() + key_exchange_timeout_ms(self.machine.rules());
             self.timers.insert((at, MachineTimer::Introductions));
+        }
+    }
+
+    /// Frees the shard of a worker that has left, and lets the workers that were refused try again.
+    async fn release_shard(&mut self, worker: &str) {
+        for refused in self.shards.release(worker, self.machine.members().contains(worker)) {
+            self.display.note_ineligible(&refused, None);
+            self.join(refused).await;
+        }
+        self.flush();
+    }
+
+    /// Compares the run's pending jobs with those of other runs.
+    pub(super) fn find_busy_workers(&mut self) {
+        let Self { jobs, shared, parts, machine, .. } = self;
+        jobs.check(&shared.id, &parts.fleet.queues, parts.clock.now(), |worker| {
+            machine.is_waiting_for(worker)
+        });
+    }
+
+    /// Recomputes the run's alerts and logs the new ones.
+    pub(super) fn refresh_alerts(&mut self) {
+        let Self { record, machine, approvals, shards, jobs, display, alerts, .. } = self;
+        let ineligible = display.ineligible();
+        for event in alerts.refresh(&AlertSources { record, machine, approvals, shards, jobs, ineligible }) {
+            self.publish(event);
         }
     }
 

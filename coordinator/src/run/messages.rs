@@ -66,6 +66,14 @@ pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: 
     }
 }
 
+/// Returns the run file of an evaluation-only run for a worker that would reject the key `evaluation.only`. Without
+/// the key, the request is that of an ordinary federated evaluation.
+pub(super) fn spec_for_older_evaluator(shared: &SharedRun) -> String {
+    let mut spec = shared.spec.for_workers();
+    spec.evaluation.only = false;
+    spec.to_json()
+}
+
 fn vector_ref(record: &RunRecord, name: &str, digest: Digest) -> VectorRef {
     VectorRef { name: name.to_owned(), digest: digest.0.to_vec(), length: record.length_of(name) }
 }

@@ -6,11 +6,13 @@
 
 mod actor;
 mod aggregator;
+mod alerts;
 mod approvals;
 mod assignment_counts;
 pub(crate) mod asynchronous;
 mod background;
 mod buffer_pool;
+mod busy_workers;
 pub(crate) mod combine;
 mod commit;
 mod commit_lock;
@@ -26,6 +28,7 @@ mod key_exchange;
 pub(crate) mod masked;
 mod messages;
 mod metrics;
+mod missing_metrics;
 pub(crate) mod numerics;
 pub(crate) mod payload;
 mod privacy_policy;
@@ -36,13 +39,18 @@ mod resume;
 mod rounds;
 mod schema_negotiation;
 mod secure;
+mod shards;
 
 pub(crate) use actor::RunActor;
 pub(crate) use aggregator::Contribution;
+pub(crate) use busy_workers::WorkerQueues;
 pub(crate) use context::RunContext;
-pub(crate) use eligibility::{Ineligibility, check_eligibility, check_model_offer, check_relay};
+pub(crate) use eligibility::{
+    Ineligibility, check_eligibility, check_model_offer, check_relay, has_data_or_model,
+};
 pub(crate) use privacy_policy::payment;
 pub(crate) use reset::check_reset;
+pub(crate) use shards::{shard_conflicts, uses_shards};
 
 use crate::{
     Config,

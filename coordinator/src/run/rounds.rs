@@ -13,6 +13,7 @@ use super::{
     decision_in,
     ending::RunEnding,
     final_model,
+    missing_metrics::require_scores,
     privacy_policy::forget_secrets,
     recovery::{self, RecoveredRounds},
     reset::is_idle,
@@ -173,7 +174,7 @@ impl RunActor {
 
     /// Returns a copy of the run record with the state machine's current state, for committing the round.
     fn record_to_close(&self) -> RunRecord {
-        let mut record = self.record.clone();
+        let mut record = RunRecord { shards: self.shards.durable_claims(), ..self.record.clone() };
         record.sync_from_machine(&self.machine, true);
         record
     }
@@ -356,6 +357,7 @@ impl RunActor {
     pub(super) fn publish(&mut self, event: RunEvent) {
         let Some(event) = self.shared.privacy.redact_event(event) else { return };
         status::log_event(&self.shared.id, &event);
+        self.alerts.observe(&event, &self.shared, self.record.has_model());
         let void = self.display.count(&event);
         self.parts.fleet.uncount_updates(&void);
         self.parts.fleet.count_event(&event);
@@ -373,6 +375,10 @@ impl RunActor {
             return;
         }
         self.record.opening = self.machine.opening();
+        self.record.shards = self.shards.durable_claims();
+        self.refresh_alerts();
+        self.record.alerts =
+            if self.record.has_ended() { self.alerts.current().to_vec() } else { Vec::new() };
         self.record.fix_masking_group();
         self.record.sync_from_machine(&self.machine, false);
         let events = self.log.take_unwritten();
@@ -397,12 +403,13 @@ impl RunActor {
 
     /// Writes the pending events without syncing, and notifies watchers.
     pub(super) fn flush(&mut self) {
+        self.refresh_alerts();
         self.log.write(&self.shared.id, &self.parts.store, &self.parts.health);
         self.announce();
     }
 
     fn announce(&mut self) {
-        self.display.refresh(&self.record, &self.machine, &self.approvals);
+        self.display.refresh(&self.record, &self.machine, &self.approvals, self.alerts.current());
         self.log.announce(self.record.has_ended());
     }
 
@@ -453,6 +460,9 @@ impl RunActor {
         );
         let waits = complete && !self.metrics.is_empty();
         let Some(end) = self.ending.take_if(|_| !waits) else { return };
+        // No alert is logged after the run's last event.
+        self.refresh_alerts();
+        let end = require_scores(end, &self.record, &self.parts.store, self.alerts.federated.last());
         let RunEnding { state, event, reason } = RunEnding::new(end, &self.record, self.machine.best());
         self.release_memory();
         forget_secrets(&mut self.record);
@@ -463,11 +473,12 @@ impl RunActor {
         let run = self.shared.id.clone();
         let round = self.record.round;
         let offered = self.approvals.reset(&self.record);
-        for worker in self.machine.members().union(&offered) {
+        for worker in &(self.machine.members() | &offered) {
             final_model::announce(&self.parts.fleet, &self.record, worker);
             let body = Body::Abandon(v1::Abandon { run: run.clone(), round, reason: reason.into() });
             self.send(worker, body);
         }
+        self.find_busy_workers();
     }
 
     /// Pauses the run if a reset is pending. An open round is abandoned, and a commit in progress finishes.

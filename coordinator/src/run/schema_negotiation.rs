@@ -21,7 +21,7 @@ pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Opti
     if !is_new || *is_given || !spec.asks_for_schema() {
         return None;
     }
-    match (parts.fleet.needs_schema_negotiation(&spec.data.name), record.has_model()) {
+    match (parts.fleet.needs_schema_negotiation(spec), record.has_model()) {
         (Some(true), true) => {
             let history = record.history.clone();
             let signature = record.signature.clone();

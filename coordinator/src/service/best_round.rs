@@ -46,7 +46,7 @@ fn allows_federated_evaluation(spec: &RunSpec) -> bool {
 
 /// Returns a warning if the run file relies on central evaluation but the coordinator cannot evaluate the
 /// model.
-pub(super) fn no_evaluation_warning(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
+pub(crate) fn no_evaluation_warning(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
     let EvaluationSpec { every, central, federated, .. } = spec.evaluation;
     let has_scores = spec.mode == RunMode::Federated && !matches!(spec.model, ModelSpec::Flat { .. });
     if every == 0 || !central || federated || !has_scores || host.can_evaluate(spec) {

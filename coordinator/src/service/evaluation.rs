@@ -17,6 +17,7 @@ pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerRep
         metrics,
         scores,
         by_name,
+        withheld,
         ..
     } = report;
     let (metrics, fault) = proto::metrics::read(&metrics);
@@ -55,6 +56,6 @@ pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerRep
         personal,
         details,
         by_name,
-        withheld: None,
+        withheld: (!withheld.is_empty()).then(|| withheld.chars().take(512).collect()),
     }
 }

@@ -67,7 +67,7 @@ pub(super) fn initial_model(
     let own = match service.parts.host.open(spec) {
         Ok(own) => own,
         Err(error) if given.is_none() && spec.asks_for_schema() => {
-            return check_workers_can_describe(service.fleet(), &spec.data.name, &error).map(|()| None);
+            return check_workers_can_describe(service.fleet(), spec, &error).map(|()| None);
         }
         Err(error) => return Err(ErrorCode::Spec.status(error.to_string())),
     };
@@ -80,14 +80,39 @@ pub(super) fn initial_model(
         .map_err(|detail| ErrorCode::Spec.status(format!("first weights: {detail}")))
 }
 
+/// Checks that an evaluation-only run is given a model. Returns a note if that model lacks personalised parts.
+pub(super) fn check_model_to_evaluate(
+    fleet: &Fleet,
+    spec: &RunSpec,
+    first: &InitialWeights,
+) -> Result<Option<String>, Status> {
+    match first {
+        InitialWeights::Own if spec.evaluation.only => Err(ErrorCode::Spec.status(
+            "evaluation.only: the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`",
+        )),
+        InitialWeights::Run(run) if spec.evaluation.only => {
+            let source = find_run(fleet, run)?.shared;
+            Ok(source.spec.has_personal_tensors().then(|| {
+                format!(
+                    "the `[personal]` tensors of run {} stayed at the sites, so this run evaluates its model with their \
+                     untrained initial values",
+                    source.id
+                )
+            }))
+        }
+        _ => Ok(None),
+    }
+}
+
 /// Checks that workers can be expected to describe the dataset: either the connected ones can, or none is
 /// connected and the coordinator does not know the dataset.
-fn check_workers_can_describe(fleet: &Fleet, data: &str, error: &HostError) -> Result<(), Status> {
+fn check_workers_can_describe(fleet: &Fleet, spec: &RunSpec, error: &HostError) -> Result<(), Status> {
     let is_unknown = matches!(error, HostError::Data(_));
-    let held = fleet.datasets();
-    match fleet.needs_schema_negotiation(data) {
+    let data = &spec.data.name;
+    let held = fleet.datasets(spec);
+    match fleet.needs_schema_negotiation(spec) {
         Some(true) => Ok(()),
-        None if is_unknown && fleet.connected().is_empty() => Ok(()),
+        None if is_unknown && !fleet.connected().iter().any(|worker| spec.cohort.selects(worker)) => Ok(()),
         None if is_unknown && !held.is_empty() => {
             let held: Vec<&str> = held.iter().map(String::as_str).collect();
             let near = nearest::nearest(data, held.iter().copied());

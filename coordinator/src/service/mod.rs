@@ -3,6 +3,7 @@
 mod access;
 mod backup;
 mod best_round;
+mod cohort_checks;
 mod download;
 mod evaluation;
 mod export;
@@ -21,6 +22,7 @@ mod unlearning;
 mod upload;
 mod weights;
 
+pub(crate) use best_round::no_evaluation_warning;
 pub(crate) use routes::FleetRoutes;
 pub(crate) use submit::restart_run;
 pub(crate) use upload::UploadReplies;

@@ -178,6 +178,7 @@ fn register_worker(
             capabilities: hello.capabilities.iter().take(limits::DATASETS_MAX).cloned().collect(),
             described: hello.described.iter().take(limits::DATASETS_MAX).cloned().collect(),
             describable: hello.describable.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            share: hello.share,
         },
         program: hello.program.chars().take(64).collect(),
         address: peer.address.to_string(),

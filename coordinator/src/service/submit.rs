@@ -2,8 +2,10 @@
 //! its first record.
 
 use super::{
-    CoordinatorService, best_round, draining, find_run,
-    initial_model::{InitialWeights, initial_model},
+    CoordinatorService, best_round,
+    cohort_checks::check_connected_workers,
+    draining, find_run,
+    initial_model::{InitialWeights, check_model_to_evaluate, initial_model},
     ledger::{admit_private_run, save_new_run},
     server_step,
     signature::check_submission,
@@ -61,6 +63,8 @@ pub(super) async fn submit(
     }
     service.fleet().check_model(&spec).map_err(invalid_spec)?;
     service.fleet().check_relays(&spec).map_err(invalid_spec)?;
+    let mut notes = check_connected_workers(service.fleet(), &spec).map_err(invalid_spec)?;
+    notes.extend(check_model_to_evaluate(service.fleet(), &spec, &first)?);
     let _one_at_a_time = service.submission.lock().await;
     check_run_limit(&service.parts)?;
     let preparing = service.clone();
@@ -79,10 +83,8 @@ pub(super) async fn submit(
         .flatten()
         .map(str::to_owned);
     let advice = advice.chain(record.spec.measured_schema_warning());
-    let notes = best_round::no_evaluation_warning(&record.spec, service.parts.host.as_ref())
-        .into_iter()
-        .chain(advice)
-        .collect();
+    notes.extend(best_round::no_evaluation_warning(&record.spec, service.parts.host.as_ref()));
+    notes.extend(advice);
     let summary = start_run(service, record, aggregator)?;
     service.parts.access.audit(audit_note(peer, AuditAction::Submitted, summary.id.as_str()));
     Ok(RunSummary { notes, ..summary })

@@ -13,7 +13,7 @@ use proto::{
     event::RunEvent,
     model::{BUFFERS, FileParts},
     spec::{ModelSpec, RunSpec, SpecError},
-    v1::RunSignature,
+    v1::{DataShard, RunAlert, RunSignature},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -121,6 +121,12 @@ pub struct RunRecord {
     /// The submitter's signature, which is passed on to workers that ask for offers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<RunSignature>,
+    /// In a private run that partitions its data, the shard with which each worker joined.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shards: BTreeMap<String, DataShard>,
+    /// The alerts that qualify the results of an ended run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub alerts: Vec<RunAlert>,
 }
 
 /// The parts of a model's file that training does not change.
@@ -167,6 +173,8 @@ impl RunRecord {
             history: RunHistory::default(),
             secure: None,
             signature: None,
+            shards: BTreeMap::new(),
+            alerts: Vec::new(),
         }
     }
 

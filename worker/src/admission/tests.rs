@@ -32,6 +32,20 @@ fn verdict(config: &Config, spec: &RunSpec, kind: JobKind) -> String {
     admitted.map_or_else(|refusal| refusal.detail, |_| "admitted".to_owned())
 }
 
+#[test]
+fn an_evaluation_only_run_gets_nothing_but_scores() {
+    let mut spec = run(&format!("{ONE_RECORD}evaluation.federated = true"), "");
+    (spec.rounds, spec.evaluation.only) = (1, true);
+    let config = site("policy.min_records = 5");
+    assert_verdict(&config, &spec, Evaluation, "admitted");
+    for kind in [Schema, InitialWeights, Training] {
+        assert_verdict(&config, &spec, kind, "nothing but scores");
+    }
+    assert_verdict(&site(BUDGET), &spec, Evaluation, "privacy budget");
+    let summary = consent::RunSummary::new(&config, &spec);
+    assert!(summary.trains.starts_with("nothing") && summary.sends.len() == 1, "{summary:?}");
+}
+
 #[track_caller]
 fn assert_verdict(config: &Config, spec: &RunSpec, kind: JobKind, expected: &str) {
     let verdict = verdict(config, spec, kind);

@@ -91,6 +91,10 @@ pub(super) fn to_worker_message(
             described: described.needy.clone(),
             describable: described.others.clone(),
             heard: observed_runs(config, witness),
+            share: Some(config.share.map_or_else(v1::DataShard::default, |share| v1::DataShard {
+                index: share.index as u64,
+                of: share.of as u64,
+            })),
         }),
         OutgoingMessage::Heartbeat { sequence } => Body::Heartbeat(v1::Heartbeat { sequence: *sequence }),
         OutgoingMessage::Answer(answer) => Body::Answer(answer.clone()),
@@ -128,5 +132,12 @@ fn capabilities(config: &Config) -> Vec<String> {
     let masks = config.secure.as_ref().map(|_| MASKS);
     let offers = consent::is_required(config).then_some(OFFERS);
     let models = config.keeps_results().then_some(FINAL_MODELS);
-    CAPABILITIES.into_iter().chain(masks).chain(offers).chain(models).map(ToOwned::to_owned).collect()
+    CAPABILITIES
+        .into_iter()
+        .chain([proto::EVALUATION_ONLY])
+        .chain(masks)
+        .chain(offers)
+        .chain(models)
+        .map(ToOwned::to_owned)
+        .collect()
 }

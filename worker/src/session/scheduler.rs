@@ -111,6 +111,10 @@ impl JobScheduler {
 
     pub(super) fn evaluate(&mut self, evaluation: EvaluationAssignment, out: &mut Vec<SessionAction>) {
         let run = evaluation.run.clone();
+        if evaluation.spec.evaluation.only && !self.finished.contains(&run) {
+            // Such a run sends no assignment, but `until_done` must notice its end.
+            self.activate(&run);
+        }
         let work = JobSpec::Evaluate(evaluation);
         if self.current.as_ref().is_some_and(|current| !current.cancelled && current.work == work) {
             return;

@@ -230,6 +230,7 @@ fn everything() -> String {
     let broken = Some(BrokenTransfers::default());
     let mut run = RunView { commit_seconds: Some(0.5), broken, void_rounds: Some(0), ..run() };
     run.copy_history(&history);
+    run.alerts = vec![proto::v1::RunAlert { worker: "w-1".to_owned(), ..Default::default() }];
     let site = CoordinatorView { free_bytes: Some(1), ..CoordinatorView::default() };
     let worker = WorkerView {
         jobs: vec![("train", 0)],

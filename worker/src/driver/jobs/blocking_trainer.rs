@@ -209,11 +209,10 @@ impl BlockingTrainer {
             if minimum > 1
                 && let Some(records) = context.trainer.count_records(&spec, split)?
             {
-                limits::check_records(
-                    records,
-                    minimum,
-                    if split == Split::Train { "training" } else { "held-out" },
-                )?;
+                match split {
+                    Split::Train => limits::check_records(records, minimum, "training")?,
+                    Split::Test => limits::check_held_out_records(records, minimum)?,
+                }
             }
             context.results.begin(&run, &spec, length, split == Split::Train);
             Ok(length)
@@ -331,7 +330,7 @@ impl BlockingTrainer {
             let shared = context.trainer.measure(&job, report)?;
             let minimum = context.min_records;
             if minimum > 1 && context.trainer.count_records(&job.spec, Split::Test)?.is_none() {
-                limits::check_records(shared.scores.predictions, minimum, "held-out")?;
+                limits::check_held_out_records(shared.scores.predictions, minimum)?;
             }
             let asked = job.spec.evaluation.details;
             let mut details = asked.then(|| context.trainer.details(&job, report)).transpose()?;

@@ -16,6 +16,18 @@ pub(super) fn check_records(records: u64, minimum: u64, what: &str) -> Result<()
     Err(JobError::Failed(DeclineReason::Data, detail))
 }
 
+/// Fails if scores would be based on fewer than `minimum` records. The message has no number, because even the
+/// minimum would bound the count.
+pub(super) fn check_held_out_records(records: u64, minimum: u64) -> Result<(), JobError> {
+    check_records(records, minimum, "held-out").map_err(|_| {
+        tracing::warn!(
+            "scores stay at this site: it has {records} held-out records, and the minimum is {minimum}"
+        );
+        let detail = "its site's policy withholds them (`policy.min_records`)";
+        JobError::Failed(DeclineReason::Data, detail.to_owned())
+    })
+}
+
 /// Returns whether every class that occurs has at least `minimum` records.
 pub(super) fn has_enough_per_class(details: &EvaluationDetails, minimum: u64) -> bool {
     let mut by_class: BTreeMap<u32, u64> = BTreeMap::new();

@@ -416,9 +416,14 @@ impl JobRunner {
             Ok(report) => report,
             Err(JobError::Cancelled) => return,
             // Send an empty report, so that the coordinator does not wait for one.
-            Err(JobError::Declined(_, detail) | JobError::Failed(_, detail)) => {
-                tracing::warn!(%run, round, detail, "cannot evaluate, reporting no predictions");
-                message::report(run, *round, WorkerEvaluation::default(), self.tells_scores)
+            Err(error) => {
+                let withheld = match error {
+                    JobError::Declined(_, detail) => detail,
+                    _ => gateway::HIDDEN_FAILURE.to_owned(),
+                };
+                tracing::warn!(%run, round, detail = withheld, "cannot evaluate, reporting no predictions");
+                let empty = message::report(run, *round, WorkerEvaluation::default(), self.tells_scores);
+                v1::EvaluationReport { withheld, ..empty }
             }
         };
         tracing::info!(%run, round, predictions = report.predictions, correct = report.correct, "evaluated");
@@ -433,13 +438,8 @@ impl JobRunner {
         let EvaluationAssignment { run, round, spec, .. } = order;
         let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation)?;
         let scores = match self.evaluate(order, cancel).await {
-            Err(failure @ JobError::Failed(..)) => {
-                permit
-                    .record(PendingDisclosure::text(DisclosureKind::Failure, "an evaluation without scores"))
-                    .await?;
-                return Err(failure);
-            }
-            scores => scores?,
+            Ok(scores) => scores,
+            Err(error) => return Err(permit.disclose(error).await),
         };
         let report = message::report(run, *round, scores, self.tells_scores);
         permit.record(PendingDisclosure::scores(&report)).await?;

@@ -1,0 +1,208 @@
+//! The alerts of a run: workers that are shut out or busy, missing metrics and overlapping shards.
+//!
+//! The current alerts are part of the run's status. Each is also written to the event log, but only when it arises, so
+//! that a lasting condition does not add a line to every round. Alerts about a worker's jobs derive from events that
+//! have passed redaction, and therefore never reveal a secret cohort.
+
+use super::{
+    SharedRun, approvals::RunApprovals, busy_workers::PendingJobs, reset::check_reset, shards::ShardRegistry,
+};
+use crate::{machine::RoundMachine, store::RunRecord};
+use proto::{
+    alert::AlertKind,
+    event::RunEvent,
+    v1::{DeclineReason, RunAlert},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most alerts of one kind that are listed. One more alert counts the rest.
+const LISTED: usize = 20;
+/// The words with which workers of every release report lost client state.
+const LOST_STATE: &str = "client state is lost";
+
+/// The parts of a run from which its alerts are derived.
+pub(super) struct AlertSources<'a> {
+    pub(super) record: &'a RunRecord,
+    pub(super) machine: &'a RoundMachine,
+    pub(super) approvals: &'a RunApprovals,
+    pub(super) shards: &'a ShardRegistry,
+    pub(super) jobs: &'a PendingJobs,
+    /// Connected workers that cannot take part, and why.
+    pub(super) ineligible: &'a BTreeMap<String, String>,
+}
+
+/// Collects a run's alerts and decides which of them are new.
+#[derive(Debug, Default)]
+pub(super) struct AlertBoard {
+    /// Workers that have declined a round and have had no update accepted since.
+    declined: BTreeMap<String, RunAlert>,
+    /// The gaps in the latest central evaluation.
+    pub(super) central: Option<RunAlert>,
+    /// The gaps in the latest federated evaluation.
+    pub(super) federated: Vec<RunAlert>,
+    current: Vec<RunAlert>,
+    /// The kind, worker and other run of the alerts that need no further event.
+    logged: BTreeSet<(String, String, String)>,
+}
+
+impl AlertBoard {
+    pub(super) fn new(record: &RunRecord) -> Self {
+        let current = if record.has_ended() { record.alerts.clone() } else { Vec::new() };
+        Self { current, ..Self::default() }
+    }
+
+    pub(super) fn current(&self) -> &[RunAlert] {
+        &self.current
+    }
+
+    /// Follows the run's event log.
+    pub(super) fn observe(&mut self, event: &RunEvent, run: &SharedRun, has_model: bool) {
+        match event {
+            // A worker that declines to describe its data or to supply initial weights may still train, and a failed
+            // transfer is retried in the next round.
+            RunEvent::WorkerDeclined { worker, reason, detail, .. }
+                if has_model && reason != DeclineReason::Transfer.label() =>
+            {
+                self.declined.insert(worker.clone(), decline_alert(run, worker, detail));
+            }
+            RunEvent::UpdateApplied { worker, .. } | RunEvent::UpdateBuffered { worker, .. } => {
+                self.declined.remove(worker);
+            }
+            RunEvent::StatesReset { .. } => self.declined.clear(),
+            // These events already state what the alert would.
+            RunEvent::Quarantined { worker, .. } | RunEvent::RunRefused { worker, .. } => {
+                self.logged.insert(identity(&RunAlert::new(AlertKind::WorkerExcluded, worker, "", "")));
+            }
+            _ => {}
+        }
+    }
+
+    /// Recomputes the alerts, and returns the events for those that are new. An ended run keeps only the alerts that
+    /// qualify its results.
+    pub(super) fn refresh(&mut self, sources: &AlertSources<'_>) -> Vec<RunEvent> {
+        if sources.record.has_ended() {
+            self.declined.clear();
+            self.current
+                .retain(|alert| alert.is(AlertKind::MetricMissing) || alert.is(AlertKind::ShardConflict));
+            return Vec::new();
+        }
+        let missing = self.central.iter().chain(&self.federated).cloned();
+        self.current = [
+            limited(AlertKind::WorkerExcluded, self.excluded_workers(sources)),
+            limited(AlertKind::WorkerBusy, busy_workers(sources)),
+            limited(AlertKind::ShardConflict, sources.shards.alerts()),
+            limited(AlertKind::MetricMissing, missing),
+        ]
+        .concat();
+        let current: BTreeSet<_> = self.current.iter().map(identity).collect();
+        let new = self.current.iter().filter(|alert| !self.logged.contains(&identity(alert)));
+        let events = new.map(|alert| RunEvent::Alert { alert: alert.clone() }).collect();
+        // Runs that share a worker wait for each other in every round, so that is logged only once.
+        self.logged.retain(|(kind, ..)| kind == AlertKind::WorkerBusy.label());
+        self.logged.extend(current);
+        events
+    }
+
+    /// Returns one alert for each worker that is shut out.
+    fn excluded_workers(&self, sources: &AlertSources<'_>) -> impl Iterator<Item = RunAlert> {
+        let AlertSources { machine, approvals, ineligible, .. } = sources;
+        let quarantined = machine.quarantined().map(|worker| {
+            let remedy = format!("`starling worker release {worker}` readmits it");
+            exclusion(worker, "it is quarantined after repeated invalid updates", remedy)
+        });
+        let refused = approvals
+            .refusals()
+            .map(|(worker, why)| exclusion(worker, why, "it joins when its site accepts the run"));
+        let ineligible = ineligible
+            .iter()
+            .map(|(worker, why)| exclusion(worker, why, "it joins when it reconnects with this corrected"));
+        let mut seen = BTreeSet::new();
+        let all = quarantined.chain(refused).chain(ineligible).chain(self.declined.values().cloned());
+        all.filter(move |alert| seen.insert(alert.worker.clone()))
+    }
+}
+
+fn identity(alert: &RunAlert) -> (String, String, String) {
+    // Several different alerts may concern the whole run.
+    let subject = if alert.worker.is_empty() { &alert.remedy } else { &alert.worker };
+    (alert.kind.clone(), subject.clone(), alert.other_run.clone())
+}
+
+fn exclusion(worker: &str, cause: &str, remedy: impl Into<String>) -> RunAlert {
+    RunAlert::new(
+        AlertKind::WorkerExcluded,
+        worker,
+        format!("worker `{worker}` is shut out: {cause}"),
+        remedy,
+    )
+}
+
+fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
+    if !detail.starts_with(LOST_STATE) {
+        let remedy = "it takes part again when its owner has fixed the cause and restarted it";
+        return exclusion(worker, &format!("it declined its last round ({detail})"), remedy);
+    }
+    let id = &run.id;
+    let alternative = if check_reset(run).is_ok() {
+        format!(
+            "reset the state of all workers with `starling run pause {id}` and `starling run resume {id} \
+             --reset-client-state`"
+        )
+    } else {
+        format!("start a new run with `starling run submit FILE --from {id}`")
+    };
+    exclusion(worker, "its client state is lost", format!("restore its `state_dir`, or {alternative}"))
+}
+
+fn busy_workers(sources: &AlertSources<'_>) -> impl Iterator<Item = RunAlert> {
+    let waiting = sources.jobs.busy().filter(|(worker, _)| sources.machine.is_waiting_for(worker));
+    waiting.map(|(worker, other)| {
+        let detail = format!("waiting for worker `{worker}`, which is busy with run {other}");
+        let remedy = format!("a worker runs one job at a time, and `starling run pause {other}` frees it");
+        RunAlert { other_run: other.clone(), ..RunAlert::new(AlertKind::WorkerBusy, worker, detail, remedy) }
+    })
+}
+
+/// Keeps the first alerts and counts the rest. Control characters are removed, because workers supply parts of the text.
+fn limited(kind: AlertKind, mut alerts: impl Iterator<Item = RunAlert>) -> Vec<RunAlert> {
+    let printable =
+        |alert: RunAlert| RunAlert { detail: alert.detail.replace(char::is_control, " "), ..alert };
+    let mut listed: Vec<RunAlert> = alerts.by_ref().take(LISTED).map(printable).collect();
+    let more = alerts.count();
+    if more > 0 {
+        let detail = format!("and {more} more alerts of the kind `{}`", kind.label());
+        listed.push(RunAlert::new(kind, "", detail, "they are listed as the others are resolved"));
+    }
+    listed
+}
+
+/// Adds the busy and excluded workers to the one-line `reason` of a run's summary.
+pub(super) fn extend_reason(reason: String, alerts: &[RunAlert]) -> String {
+    let busy = alerts.iter().find(|alert| alert.is(AlertKind::WorkerBusy)).map(|alert| alert.detail.clone());
+    let excluded: Vec<&str> = alerts
+        .iter()
+        .filter(|alert| alert.is(AlertKind::WorkerExcluded))
+        .map(|alert| if alert.worker.is_empty() { "and others" } else { alert.worker.as_str() })
+        .collect();
+    let excluded = (!excluded.is_empty()).then(|| format!("shut out: {}", excluded.join(", ")));
+    let parts = [Some(reason).filter(|reason| !reason.is_empty()), busy, excluded];
+    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_list_is_cut_and_text_from_workers_cannot_control_a_terminal() {
+        let all = (0..LISTED + 3).map(|index| exclusion(&format!("w{index}"), "no\u{1b}[2J\n", ""));
+        let alerts = limited(AlertKind::WorkerExcluded, all);
+        assert_eq!(alerts[0].detail, "worker `w0` is shut out: no [2J ");
+        assert!(alerts.len() == LISTED + 1 && alerts[LISTED].detail.starts_with("and 3 more"), "{alerts:?}");
+        let reason = extend_reason("paused".to_owned(), &alerts);
+        assert!(
+            reason.starts_with("paused; shut out: w0, w1") && reason.ends_with("w19, and others"),
+            "{reason}"
+        );
+    }
+}

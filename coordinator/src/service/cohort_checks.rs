@@ -1,0 +1,37 @@
+//! Compares a submitted run with the workers that are connected, so that the submitter learns of a problem at once.
+//! The run repeats these checks for workers that connect later.
+
+use crate::{
+    fleet::Fleet,
+    run::{shard_conflicts, uses_shards},
+};
+use proto::{
+    nearest::nearest,
+    spec::{RunSpec, SpecError},
+    v1::RunAlert,
+};
+
+/// The most notes of each kind in the reply to a submission.
+const NOTES_MAX: usize = 10;
+
+/// Returns the notes for the submitter.
+///
+/// # Errors
+/// Rejects a private run if the shards of its workers overlap.
+pub(super) fn check_connected_workers(fleet: &Fleet, spec: &RunSpec) -> Result<Vec<String>, SpecError> {
+    let conflicts = if uses_shards(spec) { shard_conflicts(&fleet.shards(spec)) } else { Vec::new() };
+    if let Some(conflict) = conflicts.first().filter(|_| spec.privacy.is_some()) {
+        let detail = format!("each record may belong to only one worker, but {}", conflict.message());
+        return Err(SpecError::new("privacy", detail));
+    }
+    let connected = fleet.connected();
+    let unmatched = spec.cohort.unmatched_entries(&connected).into_iter().take(NOTES_MAX).map(|entry| {
+        let near = nearest(entry, connected.iter().map(String::as_str));
+        let hint = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
+        format!(
+            "`{entry}` in `cohort.workers` matches no connected worker{hint}; the run waits only until \
+             `cohort.min_workers` workers are connected"
+        )
+    });
+    Ok(conflicts.iter().take(NOTES_MAX).map(RunAlert::message).chain(unmatched).collect())
+}
