@@ -26,6 +26,8 @@ export STARLING_PYTHON
 "$STARLING_PYTHON" --version > /dev/null 2>&1 || leave_out "Python 3"
 "$STARLING_PYTHON" -c 'import importlib.util as u; exit(not u.find_spec("torch"))' 2> /dev/null ||
   leave_out "Python with PyTorch"
+"$STARLING_PYTHON" -c 'import grpc_reflection' 2> /dev/null || leave_out "Python with grpcio-reflection"
+command -v grpcurl > /dev/null || leave_out grpcurl
 [ -n "${STARLING_NVRTC:-}" ] || leave_out NVRTC
 nvidia-smi -L > /dev/null 2>&1 || leave_out "a GPU"
 strace -o /dev/null true 2> /dev/null || leave_out strace

@@ -62,6 +62,9 @@ fn as_json(entry: &AuditEntry) -> Value {
         Ok(Value::Object(map)) => map,
         _ => serde_json::Map::new(),
     };
+    if let Some(action) = all.remove("exact_action") {
+        all.insert("action".into(), action);
+    }
     all.insert("sequence".into(), entry.sequence.into());
     all.insert("digest".into(), json!(entry.digest));
     Value::Object(all)

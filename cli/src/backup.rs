@@ -72,6 +72,12 @@ pub(crate) async fn main(args: &BackupArgs) -> Result<(), CommandError> {
         fs::remove_file(vectors.join(digest.to_string())).map_err(failed)?;
     }
     let BackupWriter { needed, runs, new, bytes, .. } = copy;
+    for digest in needed.difference(&digests(&vectors).map_err(failed)?) {
+        output::note(format!(
+            "the backup lacks vector {digest}, whose file is missing or damaged at the coordinator; keep any \
+             older backup that has it"
+        ));
+    }
     if args.remote.json {
         return output::line(json!({
             "folder": args.to, "runs": runs, "vectors": needed.len(), "new_vectors": new, "bytes": bytes,

@@ -326,6 +326,7 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
     match status.code() {
         Grpc::InvalidArgument => CommandError::usage(text),
         Grpc::NotFound => CommandError::new(FailureCode::NotFound, text),
+        Grpc::DataLoss => CommandError::new(FailureCode::Data, text),
         Grpc::FailedPrecondition | Grpc::AlreadyExists | Grpc::ResourceExhausted => {
             CommandError::new(FailureCode::Failed, text)
         }

@@ -7,7 +7,7 @@ use crate::{
     log::{self, LogArgs},
     missing_data,
     model_host::EngineHost,
-    output, systemd,
+    output, permissions, systemd,
 };
 use data::{DataInfo, DataSource};
 use identity::Listen;
@@ -193,8 +193,11 @@ pub(crate) fn main(args: &CoordinatorArgs) -> Result<(), CommandError> {
         let stop = CancellationToken::new();
         let shutdown = stop.clone().cancelled_owned();
         let listener = NotifyingListener::new(listener);
+        let folder = config.data_dir.clone();
         let work = ::coordinator::serve_with_page(config, host, listener, page, shutdown);
-        lifecycle::supervise(args.life, stop, work).await
+        lifecycle::supervise(args.life, stop, work)
+            .await
+            .map_err(|error| permissions::explain(error, &folder))
     })
 }
 

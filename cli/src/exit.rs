@@ -12,7 +12,7 @@ Exit codes:
     1  the run failed or was cancelled, or its state does not allow the command
     3  the run stopped because its privacy budget is spent; its model is saved
    64  wrong arguments, configuration or run file
-   65  damaged data: a transferred model does not have its announced digest
+   65  damaged data: a model or a stored file is corrupt or missing
    66  no such file, run or worker
    69  the coordinator cannot be reached, or an address cannot be listened on
    70  an internal error, or a process that did not stop cleanly

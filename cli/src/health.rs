@@ -1,27 +1,37 @@
 //! `starling health`: a gRPC health probe for containers and scripts.
 
 use crate::{
+    client::CoordinatorTarget,
     exit::{CommandError, FailureCode, error_chain},
     output,
 };
+use identity::{Connector, Dial, PEER_HOST, ProxyDialer, TcpDialer};
 use proto::limits;
 use serde_json::json;
-use std::error::Error;
+use std::{error::Error, path::PathBuf, sync::Arc};
 use tonic::{Request, Status, TimeoutExpired, transport::Endpoint};
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-/// Probes the health endpoint of a coordinator or worker.
+/// Probes the health endpoint of a coordinator, relay, worker or peer.
 ///
 /// Exits with 0 if the process is serving, 1 if it is not, and 69 if it does not respond.
 ///
 /// JSON fields: status.
 #[derive(Debug, clap::Args)]
 pub(crate) struct HealthArgs {
-    /// Plaintext health address (HOST:PORT), as set by `health` in the configuration
+    /// URL as for other commands (`https://HOST:PORT` or `http://HOST:PORT`), or the HOST:PORT that is set by
+    /// `health` in the configuration
     #[arg(default_value = "127.0.0.1:7082")]
     address: String,
+    /// URL to probe, as an alternative to ADDRESS
+    #[arg(long, value_name = "URL", conflicts_with = "address")]
+    coordinator: Option<String>,
+    /// Identity whose authority must have issued the certificate of an `https` URL; without it, the
+    /// certificate is not verified. Required for a peer
+    #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
+    identity: Option<PathBuf>,
     /// Service to check, such as `starling.v1.Fleet`
     #[arg(long, default_value = "")]
     service: String,
@@ -32,18 +42,24 @@ pub(crate) struct HealthArgs {
 
 /// Sends one health check and prints the status.
 pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
-    let HealthArgs { address, service, json } = args;
-    let wrong = |error: &dyn std::fmt::Display| {
-        CommandError::usage(format!("{address}: {error}; expected HOST:PORT"))
-    };
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| wrong(&error))?;
+    let HealthArgs { service, json, .. } = args;
+    let address = args.coordinator.as_ref().unwrap_or(&args.address);
+    let (endpoint, connector) = route(address, args.identity.as_ref())?;
     let silent = |why: String| {
         CommandError::new(FailureCode::Unavailable, format!("{address} does not answer: {why}"))
     };
-    let channel = endpoint
-        .connect_timeout(limits::CALL)
-        .connect()
+    let connecting = async {
+        match endpoint.connect_with_connector(connector.clone()).await {
+            // A peer's certificate has a fixed name instead of its host's.
+            Err(error) if args.identity.is_some() && address.starts_with("https://") => {
+                endpoint.connect_with_connector(connector.with_server_name(PEER_HOST)).await.or(Err(error))
+            }
+            connected => connected,
+        }
+    };
+    let channel = tokio::time::timeout(limits::CALL, connecting)
         .await
+        .map_err(|_| silent(format!("no connection within {} s", limits::CALL.as_secs())))?
         .map_err(|error| silent(error_chain(&error)))?;
     let mut request = Request::new(HealthCheckRequest { service: service.clone() });
     request.set_timeout(limits::CALL);
@@ -52,12 +68,15 @@ pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
             CommandError::new(FailureCode::Unavailable, format!("{address} has no service `{service}`"))
         }
         _ if is_timeout(&status) => silent(status.message().to_owned()),
+        _ if address.starts_with("https://") => {
+            silent(format!("{}; a peer answers only with --identity", error_chain(&status)))
+        }
         _ => CommandError::new(
             FailureCode::Unavailable,
             format!(
                 "{address} is open, but is not a plaintext health endpoint: expected the address under \
                  `health` in the \
-                 configuration of the coordinator or worker; it differs from the port with TLS that workers use"
+                 configuration of the coordinator or worker; for the port with TLS that workers use, give https://HOST:PORT"
             ),
         ),
     })?;
@@ -68,6 +87,33 @@ pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
         status.as_str_name().into()
     })?;
     if status == ServingStatus::Serving { Ok(()) } else { Err(CommandError::new(FailureCode::Failed, "")) }
+}
+
+/// Returns the endpoint of a URL or a bare address, and the connector that reaches it.
+fn route(address: &str, identity: Option<&PathBuf>) -> Result<(Endpoint, Connector), CommandError> {
+    let wrong = |why: &dyn std::fmt::Display| {
+        CommandError::usage(format!(
+            "{address}: {why}; expected https://HOST:PORT, http://HOST:PORT or HOST:PORT"
+        ))
+    };
+    let proxied = || -> Arc<dyn Dial> { Arc::new(ProxyDialer::from_environment()) };
+    let scheme = address.split_once("://").map(|(scheme, _)| scheme);
+    let url = if scheme.is_some() { address.to_owned() } else { format!("http://{address}") };
+    let endpoint = Endpoint::from_shared(url.clone()).map_err(|error| wrong(&error))?;
+    let connector = match (scheme, identity) {
+        (None, _) => Connector::new(Arc::new(TcpDialer), None),
+        (Some("http"), _) => Connector::new(proxied(), None),
+        (Some("https"), None) => {
+            Connector::new(proxied(), Some(identity::probe_client().map_err(CommandError::internal)?))
+        }
+        (Some("https"), Some(file)) => {
+            let target =
+                CoordinatorTarget { coordinator: url, identity: Some(file.clone()), insecure: false };
+            target.route()?.0.connector()
+        }
+        (Some(other), _) => return Err(wrong(&format!("unknown scheme `{other}`"))),
+    };
+    Ok((endpoint, connector))
 }
 
 /// Returns true if the call timed out.

@@ -96,6 +96,8 @@ starling run pause ward-1
 starling run resume ward-1
 [run cancel]
 starling run cancel ward-1
+[run delete]
+starling run delete ward-1
 [run extend]
 starling run extend ward-1 --rounds 20
 [run forget]
@@ -229,6 +231,7 @@ starling bench aggregate --json
 starling bench train --models lenet --against-torch
 [health]
 starling health 127.0.0.1:7082
+starling health https://127.0.0.1:7077
 [completions]
 starling completions bash > ~/.local/share/bash-completion/completions/starling
 [man]

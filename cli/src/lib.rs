@@ -31,6 +31,7 @@ mod missing_data;
 mod model_host;
 mod output;
 mod peer;
+mod permissions;
 mod predict;
 mod privacy;
 mod process;

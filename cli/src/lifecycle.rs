@@ -69,7 +69,16 @@ pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
 /// Returns the exit code for a daemon's error. The code lets a service manager skip restarts that cannot
 /// help.
 fn code(error: &(dyn Error + 'static)) -> FailureCode {
+    use coordinator::{ServeError, StoreError};
+    match error.downcast_ref::<ServeError>() {
+        Some(ServeError::Store(StoreError::InUse { .. }) | ServeError::Relay(_)) => {
+            return FailureCode::Usage;
+        }
+        Some(ServeError::Store(StoreError::DatabaseLost { .. })) => return FailureCode::Data,
+        _ => {}
+    }
     match error.downcast_ref::<worker::WorkerError>() {
+        Some(worker::WorkerError::StateDirInUse { .. }) => FailureCode::Usage,
         Some(worker::WorkerError::Denied { .. }) => FailureCode::Denied,
         _ => FailureCode::Internal,
     }

@@ -8,7 +8,7 @@ use crate::{
     lifecycle::{self, ShutdownArgs},
     log::{self, LogArgs},
     model_host::EngineHost,
-    output,
+    output, permissions,
 };
 use ::coordinator::Upstream;
 use ::worker::access::{Membership, join_as};
@@ -161,16 +161,19 @@ pub(crate) fn main(args: &RelayArgs) -> Result<(), CommandError> {
         if let Some(file) = &args.address_file {
             output::write_file(file, true, &[address.to_string().as_bytes()])?;
         }
-        let folder = &config.data_dir;
-        std::fs::create_dir_all(folder).map_err(|error| {
-            CommandError::new(FailureCode::Create, format!("{}: {error}", folder.display()))
+        let folder = above.state_dir.clone();
+        std::fs::create_dir_all(&config.data_dir).map_err(|error| {
+            let text = format!("{}: {error}", config.data_dir.display());
+            permissions::explain(CommandError::new(FailureCode::Create, text), &folder)
         })?;
         // Report readiness once the port is open, without waiting for enrolment. Booting a machine must not
         // block on an unreachable coordinator.
         let listener = NotifyingListener::new(listener);
         let stop = CancellationToken::new();
         let work = serve(above, config, listener, stop.clone());
-        lifecycle::supervise(args.life, stop, Box::pin(work)).await
+        lifecycle::supervise(args.life, stop, Box::pin(work))
+            .await
+            .map_err(|error| permissions::explain(error, &folder))
     })
 }
 

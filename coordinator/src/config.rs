@@ -1,7 +1,7 @@
 //! The coordinator's configuration and its defaults.
 
 use serde::{Deserialize, Serialize};
-use std::{net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf};
 
 /// The coordinator's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -30,6 +30,9 @@ pub struct Config {
     /// An additional address for health checks (`grpc.health.v1`) in plaintext and without authentication,
     /// for probes that have no certificate. Off by default.
     pub health: Option<SocketAddr>,
+    /// Deletes each run that has ended, with its models, this many seconds after its last event. Privacy
+    /// ledgers and the audit log keep their entries. Without this key, runs stay until an operator deletes them.
+    pub retention_s: Option<NonZeroU64>,
 }
 
 /// The read-only dashboard and Prometheus endpoint, served over HTTP.
@@ -134,6 +137,7 @@ impl Default for Config {
             tls: None,
             page: None,
             health: None,
+            retention_s: None,
         }
     }
 }

@@ -6,7 +6,9 @@
 //! reset, because they depend on models that the worker influenced. So are the server vectors that are means
 //! of client states.
 
-use crate::store::{BestRoundModels, ReplacedRun, RunHistory, RunRecord, StoreError, StoredRunState};
+use crate::store::{
+    BestRoundModels, ReplacedRun, RunHistory, RunRecord, StoreError, StoredRunState, Tombstone,
+};
 use algorithms::{Vectors, evaluation::ModelSelection};
 use proto::{
     digest::Digest,
@@ -49,6 +51,12 @@ pub(crate) enum RetrainError {
          run first, then submit this one again from the new model: `starling run submit FILE --from RUN`"
     )]
     Inherited { run: String, worker: String, origin: String },
+    /// The worker contributed to the model from which the run started, and that run was deleted.
+    #[error(
+        "run `{run}` started from the model of run `{origin}`, to which `{worker}` contributed and which was \
+         deleted; submit the run file as a new run without `{worker}` and without `--from` instead"
+    )]
+    InheritedFromDeleted { run: String, worker: String, origin: String },
     /// The run has no model yet.
     #[error("run `{run}` has no model yet; `starling run cancel {run}` ends it")]
     NoModel { run: String },
@@ -96,9 +104,10 @@ pub(crate) enum InitialWeightsSource {
 
 impl<'a> RetrainingPlan<'a> {
     /// Decides whether `record` can be retrained, and from which round. `runs` holds all runs of the
-    /// coordinator.
+    /// coordinator, and `deleted` those that it no longer has.
     pub(crate) fn plan(
         runs: &[RunRecord],
+        deleted: &[Tombstone],
         record: &'a RunRecord,
         worker: &'a str,
     ) -> Result<Self, RetrainError> {
@@ -123,9 +132,7 @@ impl<'a> RetrainingPlan<'a> {
         if !record.has_model() {
             return Err(RetrainError::NoModel { run });
         }
-        if let Some(origin) = ancestor_with_worker(runs, record, worker) {
-            return Err(RetrainError::Inherited { run, worker: name, origin });
-        }
+        check_ancestors(runs, deleted, record, worker)?;
         let is_private = record.spec.privacy.is_some();
         let is_founder = record.history.founders.contains(worker);
         let as_founder = is_founder.then_some(0);
@@ -337,18 +344,41 @@ fn replacement<'a>(runs: &'a [RunRecord], run: &str) -> Option<&'a RunRecord> {
     })
 }
 
-/// Returns the ancestor run, if any, to whose model the worker contributed.
-fn ancestor_with_worker(runs: &[RunRecord], record: &RunRecord, worker: &str) -> Option<String> {
+/// Rejects a run if the worker contributed to the model of one of its ancestors, even a deleted one.
+fn check_ancestors(
+    runs: &[RunRecord],
+    deleted: &[Tombstone],
+    record: &RunRecord,
+    worker: &str,
+) -> Result<(), RetrainError> {
     let mut origin = record.history.origin.as_ref();
     // A parent always has a lower number than the run that starts from its model.
     let mut number = record.number;
-    while let Some(parent) = runs.iter().find(|run| Some(&run.id) == origin && run.number < number) {
-        if parent.may_include_worker(worker) {
-            return Some(parent.id.clone());
+    let run = || record.id.clone();
+    while let Some(id) = origin {
+        if let Some(parent) = runs.iter().find(|run| run.id == *id && run.number < number) {
+            if parent.may_include_worker(worker) {
+                return Err(RetrainError::Inherited {
+                    run: run(),
+                    worker: worker.into(),
+                    origin: id.clone(),
+                });
+            }
+            (origin, number) = (parent.history.origin.as_ref(), parent.number);
+        } else if let Some(parent) = deleted.iter().find(|run| run.id == *id && run.number < number) {
+            if parent.contributors.contains(worker) {
+                return Err(RetrainError::InheritedFromDeleted {
+                    run: run(),
+                    worker: worker.into(),
+                    origin: id.clone(),
+                });
+            }
+            (origin, number) = (parent.origin.as_ref(), parent.number);
+        } else {
+            break;
         }
-        (origin, number) = (parent.history.origin.as_ref(), parent.number);
     }
-    None
+    Ok(())
 }
 
 /// Returns a message suffix that lists the run's contributing workers, unless the run is private.
@@ -403,11 +433,12 @@ mod tests {
     #[test]
     fn the_newest_state_that_the_worker_has_not_shaped_is_the_start() {
         let old = run("fedavg");
-        let from = |worker| RetrainingPlan::plan(&[], &old, worker).map(|plan| (plan.from, plan.counted));
+        let from =
+            |worker| RetrainingPlan::plan(&[], &[], &old, worker).map(|plan| (plan.from, plan.counted));
         assert_eq!(from("a"), Ok((0, Some((0, 7)))));
         assert_eq!(from("b"), Ok((2, Some((3, 7)))));
         assert_eq!(from("c"), Ok((4, Some((5, 7)))));
-        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &[], &old, "c").expect("it was counted");
         assert_eq!(plan.stale(), BTreeSet::from([6, 8].map(|at| Digest([at; 32]))));
         let history = plan.history(false);
         assert_eq!(history.first.keys().collect::<Vec<_>>(), ["a", "b"], "the others can leave later");
@@ -419,7 +450,7 @@ mod tests {
     #[test]
     fn means_of_client_states_begin_anew_and_other_server_vectors_go_on() {
         let old = run("scaffold");
-        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &[], &old, "c").expect("it was counted");
         let fresh: Vectors = [MODEL, "c"].map(|name| (name.to_owned(), Arc::new(vec![0.0; 2]))).into();
         let put = |anew: &Vectors| {
             assert_eq!(anew.keys().collect::<Vec<_>>(), ["c"]);
@@ -434,7 +465,7 @@ mod tests {
     fn a_worker_whose_data_or_weights_began_the_run_costs_all_rounds() {
         let mut old = run("fedavg");
         old.history.founders.insert("c".to_owned());
-        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &[], &old, "c").expect("it was counted");
         assert_eq!((plan.from, plan.history(false).kept.len()), (0, 0));
         assert_eq!(plan.initial_weights(), InitialWeightsSource::Own);
     }
@@ -457,7 +488,7 @@ mod tests {
             other("skin-3", &without_c),
             other("gone-4", &|record| record.drop_models()),
         ];
-        let plan = RetrainingPlan::plan(&runs, &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&runs, &[], &old, "c").expect("it was counted");
         let remains = plan.remaining_traces(&runs, false).join("\n");
         assert!(remains.contains("`starling run forget lung-2 --worker c`"), "{remains}");
         assert_eq!(remains.matches("run forget").count(), 1, "{remains}");
@@ -503,11 +534,11 @@ mod tests {
                 "is an unfinished retraining of run `x-0`",
             ),
         ] {
-            let error = RetrainingPlan::plan(&runs, &record, worker).expect_err(want).to_string();
+            let error = RetrainingPlan::plan(&runs, &[], &record, worker).expect_err(want).to_string();
             assert!(error.contains(want), "{want}: {error}");
         }
         let old = changed(&|record| record.history.first.clear());
-        let plan = RetrainingPlan::plan(&[], &old, "c").expect("it was counted");
+        let plan = RetrainingPlan::plan(&[], &[], &old, "c").expect("it was counted");
         assert_eq!(plan.from, 0, "an older version has not kept when it first counted");
     }
 }

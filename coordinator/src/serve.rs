@@ -12,7 +12,7 @@ use crate::{
     health::{Health, SERVICES},
     relay::{self, Relay, Upstream},
     run::RunContext,
-    service::{CoordinatorService, FleetRoutes, restart_run},
+    service::{CoordinatorService, FleetRoutes, enforce_retention, restart_run, sweep_deleted_vectors},
     store::{Store, StoreError, last_seen, load_verified_runs, take_backup_time},
     transport::incoming,
     web,
@@ -20,7 +20,7 @@ use crate::{
 use futures::{TryFutureExt, future::BoxFuture};
 use identity::{AnyListener, Listen, Role};
 use proto::{
-    DESCRIPTORS, limits,
+    limits,
     names::WorkerName,
     v1::{access_server::AccessServer, operator_server::OperatorServer},
 };
@@ -28,7 +28,10 @@ use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration
 use tokio::{net::TcpListener, sync::watch};
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tonic::transport::{Server, server::Router};
+use tonic::{
+    service::Routes,
+    transport::{Server, server::Router},
+};
 use tower::layer::util::{Identity as LayerIdentity, Stack};
 
 /// The time that sessions and runs get to end during shutdown.
@@ -237,6 +240,7 @@ async fn serve_until(
     if let Some(listener) = health_listener {
         let serving = Server::builder()
             .max_concurrent_streams(HEALTH_CALLS)
+            .add_routes(reflection(&[])?)
             .add_service(health_service.clone())
             .serve_with_incoming_shutdown(TcpListenerStream::new(listener), stop.clone().cancelled_owned());
         service
@@ -245,6 +249,7 @@ async fn serve_until(
     }
     let remembering = disk::persist_last_seen(Arc::clone(service.fleet()), Arc::clone(&store), stop.clone());
     service.tasks.spawn(remembering);
+    service.tasks.spawn(enforce_retention(service.clone()));
     service.tasks.spawn(Arc::clone(&access).renew_periodically(health.clone(), stop.clone()));
     if let Some(page) = page {
         service.tasks.spawn(web::serve(service.clone(), page, stop.clone()));
@@ -291,6 +296,9 @@ fn resume_runs(service: &CoordinatorService) -> Result<(), ServeError> {
     for record in &records {
         fleet.keep_vectors(&record.id, record.digests());
     }
+    if let Err(error) = sweep_deleted_vectors(&service.parts) {
+        tracing::warn!(%error, "the files of a deleted run cannot be removed");
+    }
     for record in records {
         let run = record.id.clone();
         restart_run(service, record)
@@ -326,10 +334,11 @@ fn router(
     service: &CoordinatorService,
     guard: AccessLayer,
 ) -> Result<Router<Stack<AccessLayer, LayerIdentity>>, ServeError> {
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(DESCRIPTORS)
-        .build_v1()
-        .map_err(|error| ServeError::Reflection(error.to_string()))?;
+    let mut served = vec!["starling.v1.Access", "starling.v1.Fleet"];
+    // A relay answers operators only to send them to its upstream coordinator.
+    if service.relay.is_none() {
+        served.push("starling.v1.Operator");
+    }
     let access = AccessServer::new(service.clone())
         .max_decoding_message_size(limits::MESSAGE_BYTES)
         .max_encoding_message_size(limits::MESSAGE_BYTES);
@@ -344,10 +353,14 @@ fn router(
         .http2_keepalive_interval(Some(limits::SILENCE))
         .http2_keepalive_timeout(Some(limits::PONG))
         .layer(guard)
-        .add_service(reflection)
+        .add_routes(reflection(&served)?)
         .add_service(access)
         .add_service(FleetRoutes(service.clone()))
         .add_service(operator))
+}
+
+fn reflection(services: &[&str]) -> Result<Routes, ServeError> {
+    proto::reflection::routes(services).map_err(|error| ServeError::Reflection(error.to_string()))
 }
 
 /// Forwards each health change to the gRPC health service, and reports "not serving" on shutdown.

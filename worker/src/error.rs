@@ -21,6 +21,16 @@ pub enum WorkerError {
         /// The problem and how to fix it.
         problem: String,
     },
+    /// Another process has locked the state directory.
+    #[error(
+        "state directory {}: another worker uses it, or another peer; stop that process, or give each its own \
+         `state_dir`",
+        path.display()
+    )]
+    StateDirInUse {
+        /// Path of the directory.
+        path: PathBuf,
+    },
     /// A privacy ledger cannot be used.
     #[error(transparent)]
     Ledger(#[from] crate::ledger::LedgerError),

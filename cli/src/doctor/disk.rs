@@ -22,8 +22,14 @@ pub(super) fn folder(report: &mut DoctorReport, what: &str, path: &Path) {
         path.ancestors().map(or_current_folder).find(|place| place.exists()).unwrap_or(Path::new("."));
     let shown = path.display();
     if let Err(error) = try_write(place) {
-        let advice = "give a folder that this user may write to, on a disk that works and is not full";
-        return report.fail(what, format!("{shown}: cannot write into {}: {error}", place.display()), advice);
+        let advice = crate::permissions::advice(path).unwrap_or_else(|| {
+            "give a folder that this user may write to, on a disk that works and is not full".to_owned()
+        });
+        return report.fail(
+            what,
+            format!("{shown}: cannot write into {}: {error}", place.display()),
+            &advice,
+        );
     }
     if exists {
         report.ok(what, format!("{shown} can be written to"));

@@ -155,8 +155,11 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
         tracing::info!(name = %config.name, run = spec.name, %address, "starting");
         systemd::ready();
         let stopping = stop.clone();
+        let folder = config.state_dir.clone();
         let work = async { node::run(config, spec, listener, Box::new(trainers), stopping).await.map(drop) };
-        lifecycle::supervise(args.daemon.life, stop, Box::pin(work)).await
+        lifecycle::supervise(args.daemon.life, stop, Box::pin(work))
+            .await
+            .map_err(|error| crate::permissions::explain(error, &folder))
     })
 }
 

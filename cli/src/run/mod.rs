@@ -1,5 +1,6 @@
 //! `starling run`: submits, watches and controls runs, and exports their results.
 
+mod delete;
 pub(crate) mod export;
 mod follow;
 mod forget;
@@ -137,6 +138,12 @@ enum RunSubcommand {
     ///
     /// JSON fields: the same as `run list`.
     Cancel(RunSelector),
+    /// Deletes a run that has ended, with its models, events and metrics.
+    ///
+    /// This cannot be undone, so export the model first. The privacy ledgers and the audit log keep their entries.
+    ///
+    /// JSON fields: run, rounds, freed_bytes.
+    Delete(RunSelector),
     /// Adds rounds to a finished run, which continues with its model and state.
     ///
     /// JSON fields: the same as `run list`.
@@ -211,6 +218,7 @@ async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
             control(&one, command).await
         }
         RunSubcommand::Cancel(one) => control(&one, RunCommand::Cancel).await,
+        RunSubcommand::Delete(one) => delete::delete(&one.run, &one.remote).await,
         RunSubcommand::Extend { one, rounds } => extend(&one, rounds).await,
         RunSubcommand::Forget(args) => forget::forget(&args).await,
         RunSubcommand::Export { one, average, best, output } => {

@@ -22,6 +22,13 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
             board.note(&format!("connection lost ({why}); trying again"));
             Ok(())
         }
+        RunNotice::Restored { first, last } => {
+            board.note(&format!(
+                "the coordinator was restored to an earlier state, from a backup or after a crash: events {first} \
+                 to {last} no longer exist; continuing from event {first}"
+            ));
+            Ok(())
+        }
         RunNotice::Back => {
             board.note("connected again");
             Ok(())

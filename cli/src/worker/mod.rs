@@ -199,8 +199,11 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
         // Report readiness without waiting for a connection. An unreachable coordinator must neither block
         // the machine's boot nor make systemd kill the worker.
         systemd::ready();
+        let folder = config.state_dir.clone();
         let work = ::worker::run(config, Box::new(trainers), stop.clone().cancelled_owned());
-        lifecycle::supervise(args.daemon.life, stop, work).await
+        lifecycle::supervise(args.daemon.life, stop, work)
+            .await
+            .map_err(|error| crate::permissions::explain(error, &folder))
     })
 }
 

@@ -47,10 +47,13 @@ pub enum AuditAction {
     LedgerReset,
     /// A call was denied.
     Denied,
+    /// A run was deleted, by an operator or because its retention period was over.
+    Deleted,
 }
 
 /// One entry of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredAuditRecord", into = "StoredAuditRecord")]
 pub struct AuditRecord {
     /// Milliseconds since 1970.
     pub time_ms: u64,
@@ -67,6 +70,44 @@ pub struct AuditRecord {
     pub outcome: String,
     /// The hexadecimal digest of the previous entry. Empty in the first entry.
     pub previous: String,
+}
+
+/// The stored and hashed form of an entry. Released clients report an unknown `action` as tampering, so a newer
+/// action is stored in `exact_action`, and `action` holds the nearest one that they know.
+#[derive(Serialize, Deserialize)]
+struct StoredAuditRecord {
+    time_ms: u64,
+    who: String,
+    address: String,
+    action: AuditAction,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exact_action: Option<String>,
+    subject: String,
+    outcome: String,
+    previous: String,
+}
+
+/// The `exact_action` of [`AuditAction::Deleted`].
+const DELETED: &str = "deleted";
+
+impl From<AuditRecord> for StoredAuditRecord {
+    fn from(record: AuditRecord) -> Self {
+        let AuditRecord { time_ms, who, address, action, subject, outcome, previous } = record;
+        let (action, exact_action) = match action {
+            AuditAction::Deleted => (AuditAction::Cancelled, Some(DELETED.to_owned())),
+            released => (released, None),
+        };
+        Self { time_ms, who, address, action, exact_action, subject, outcome, previous }
+    }
+}
+
+impl From<StoredAuditRecord> for AuditRecord {
+    fn from(stored: StoredAuditRecord) -> Self {
+        let StoredAuditRecord { time_ms, who, address, action, exact_action, subject, outcome, previous } =
+            stored;
+        let action = if exact_action.as_deref() == Some(DELETED) { AuditAction::Deleted } else { action };
+        Self { time_ms, who, address, action, subject, outcome, previous }
+    }
 }
 
 /// An audit entry that has not been timestamped and appended yet.
@@ -133,5 +174,18 @@ impl AuditNote {
     #[deprecated(note = "use `by_coordinator`")]
     pub fn own(action: AuditAction, subject: impl Into<String>) -> Self {
         Self::by_coordinator(action, subject)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deletion_is_stored_under_an_action_that_released_clients_know() {
+        let entry = AuditNote::by_coordinator(AuditAction::Deleted, "x-1").entry(1, String::new());
+        let stored = serde_json::to_value(&entry).unwrap();
+        assert_eq!(stored["action"], "cancelled");
+        assert_eq!(serde_json::from_value::<AuditRecord>(stored).unwrap(), entry);
     }
 }

@@ -38,6 +38,7 @@ const RULES: &[(&str, AllowedCallers)] = &[
     ("/starling.v1.Operator/ExtendRun", OPERATORS),
     ("/starling.v1.Operator/ForgetWorker", OPERATORS),
     ("/starling.v1.Operator/ControlRun", OPERATORS),
+    ("/starling.v1.Operator/DeleteRun", OPERATORS),
     ("/starling.v1.Operator/ReleaseWorker", OPERATORS),
     ("/starling.v1.Operator/ListRuns", READERS),
     ("/starling.v1.Operator/ShowRun", READERS),
@@ -48,6 +49,7 @@ const RULES: &[(&str, AllowedCallers)] = &[
     ("/starling.v1.Operator/ResetLedger", OPERATORS),
     ("/starling.v1.Operator/Backup", OPERATORS),
     ("/grpc.reflection.v1.ServerReflection/", AllowedCallers::Known),
+    ("/grpc.reflection.v1alpha.ServerReflection/", AllowedCallers::Known),
 ];
 
 /// Returns the callers that may call this path, or `None` if it is not served.

@@ -5,6 +5,7 @@ use super::{
     best_round::record_at_best_round,
     download::{self, VectorDownload},
     find_run,
+    submit::store_failed,
 };
 use crate::{
     access::{audit::AuditAction, audit_note},
@@ -12,7 +13,7 @@ use crate::{
         RunContext,
         final_model::{buffers_and_constants, file_parts, reference},
     },
-    store::RunRecord,
+    store::{RunRecord, Store, describe_missing},
     transport::RemotePeer,
 };
 use algorithms::average::AveragingConfig;
@@ -46,17 +47,26 @@ pub(super) async fn export(
     let (record, best) = best.map_or((record, None), |(record, best)| (record, Some(best)));
     let sent = select_vector(&record, &request)?;
     let digest = Digest::from_bytes(&sent.digest).expect("it was made of one");
-    let reader = parts
-        .store
-        .blobs()
-        .reader(digest)
-        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-        .ok_or_else(newer)?;
+    let reader = parts.store.blobs().reader(digest).map_err(store_failed)?;
+    let Some(reader) = reader else { return Err(explain_absence(&parts.store, &record.id, digest).await) };
     let offset = if request.digest == sent.digest { request.offset } else { 0 };
     let header = ExportHeader { best, ..export_header(&record, sent, request.average) };
     let header = stream::iter([Ok(Body::Header(header))]);
     let chunks = download::chunks(digest, VectorDownload::new(reader, offset, None)).map_ok(Body::Chunk);
     Ok(header.chain(chunks).map_ok(|body| ExportMessage { body: Some(body) }))
+}
+
+/// Explains why a vector has no file. If the run still refers to it, the file is lost. Otherwise a commit has
+/// replaced it.
+async fn explain_absence(store: &Arc<Store>, run: &str, digest: Digest) -> Status {
+    let reading = Arc::clone(store);
+    let runs = match tokio::task::spawn_blocking(move || reading.runs()).await {
+        Ok(Ok(runs)) => runs,
+        Ok(Err(error)) => return store_failed(error),
+        Err(error) => return ErrorCode::Store.status(error.to_string()),
+    };
+    let record = runs.iter().find(|record| record.id == run && record.digests().contains(&digest));
+    record.map_or_else(newer, |record| Status::data_loss(describe_missing(store.blobs(), record, digest)))
 }
 
 fn newer() -> Status {

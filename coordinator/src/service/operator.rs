@@ -3,6 +3,7 @@
 use super::{
     CoordinatorService,
     backup::back_up,
+    deletion::delete_run,
     draining,
     export::export,
     find_run,
@@ -116,6 +117,7 @@ impl Operator for CoordinatorService {
     ) -> Result<Response<Self::WatchRunStream>, Status> {
         let request = request.into_inner();
         let run = find_run(self.fleet(), &request.run)?;
+        let length = self.parts.store.next_sequence(&run.shared.id);
         let (sender, events) = mpsc::channel(PAGE);
         let service = self.clone();
         self.tasks.spawn(async move {
@@ -126,7 +128,20 @@ impl Operator for CoordinatorService {
                 () = follow(&service.parts.store, run, request.from, &sender) => {}
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(events))))
+        let mut response: Response<Self::WatchRunStream> =
+            Response::new(Box::pin(ReceiverStream::new(events)));
+        if let Ok(length) = length {
+            response.metadata_mut().insert(proto::event::LOG_LENGTH_HEADER, length.into());
+        }
+        Ok(response)
+    }
+
+    async fn delete_run(
+        &self,
+        request: Request<v1::RunRequest>,
+    ) -> Result<Response<v1::RunDeletion>, Status> {
+        let peer = peer_of(&request)?;
+        delete_run(self, &peer, request.into_inner().run).await.map(Response::new)
     }
 
     async fn control_run(

@@ -14,7 +14,7 @@ use crate::{
     machine,
     retrain::{InitialWeightsSource, RecordError, RetrainError, RetrainingPlan},
     run::{ActorCommand, ReplacementRun, RunContext, RunHandle},
-    store::{ReplacedRun, RunRecord, Store, StoredEvent, newest_model},
+    store::{ReplacedRun, RunRecord, Store, StoredEvent, newest_model, tombstones},
     transport::RemotePeer,
 };
 use privacy::{PrivacyJournal, PrivacyUnit};
@@ -81,7 +81,8 @@ fn plan(
     let record = runs.iter().find(|record| record.id == run);
     let record = record.ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
     let worker: String = wanted.worker.chars().take(80).collect();
-    let plan = RetrainingPlan::plan(&runs, record, &worker).map_err(refused)?;
+    let deleted = tombstones(&service.parts.store).map_err(store_failed)?;
+    let plan = RetrainingPlan::plan(&runs, &deleted, record, &worker).map_err(refused)?;
     let stale = if wanted.keep { Vec::new() } else { plan.stale().iter().map(ToString::to_string).collect() };
     let (promised_epsilon, epsilon) = privacy_cost(&service.parts, run, &record.spec)?;
     let connected = service.fleet().connected();

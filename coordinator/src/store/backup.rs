@@ -1,7 +1,7 @@
 //! Copies the database consistently while it is in use, by writing one read transaction to a new file.
 
 use super::{
-    EVENTS, META, METRICS, QUARANTINE, RUNS, RunRecord, Store, StoreError, access, decode,
+    EVENTS, META, METRICS, QUARANTINE, RUNS, RunRecord, Store, StoreError, access, decode, deletion,
     handle::CACHE_BYTES, last_seen, ledger, rollback,
 };
 use proto::digest::Digest;
@@ -72,6 +72,7 @@ impl StoreSnapshot {
         ledger::copy(&copying)?;
         last_seen::copy(&copying)?;
         rollback::copy(&copying)?;
+        deletion::copy(&copying)?;
         transaction.open_table(META)?.insert(COPIED, now_ms)?;
         transaction.commit()?;
         Ok(())

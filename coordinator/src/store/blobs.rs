@@ -99,7 +99,8 @@ impl BlobStore {
         })
     }
 
-    fn path(&self, digest: Digest) -> PathBuf {
+    /// Returns the path of a vector's file.
+    pub(super) fn path(&self, digest: Digest) -> PathBuf {
         self.dir.join(digest.to_string())
     }
 
@@ -291,6 +292,20 @@ impl BlobStore {
 
     /// Deletes every vector that is not in `keep`, except newly written ones that are still protected.
     pub fn retain(&self, keep: &BTreeSet<Digest>) -> Result<(), StoreError> {
+        self.discard_all_but(keep).map(drop)
+    }
+
+    /// Deletes vectors like [`Self::retain`], but durably and without keeping files for reuse. Returns the size
+    /// of the deleted vectors in bytes.
+    pub(crate) fn purge(&self, keep: &BTreeSet<Digest>) -> Result<u64, StoreError> {
+        let bytes = self.discard_all_but(keep)?;
+        self.shrink()?;
+        files::sync_folder(&self.dir).map_err(|error| self.failed(&error))?;
+        Ok(bytes)
+    }
+
+    fn discard_all_but(&self, keep: &BTreeSet<Digest>) -> Result<u64, StoreError> {
+        let mut bytes = 0;
         // Hold the lock throughout, so that a concurrent write is either protected or happens afterwards.
         let unnamed = self.unnamed();
         let is_kept = |digest: &Digest| keep.contains(digest) || unnamed.contains_key(digest);
@@ -300,14 +315,15 @@ impl BlobStore {
             let entry = entry.map_err(|error| self.failed(&error))?;
             let digest = entry.file_name().to_str().and_then(|name| name.parse::<Digest>().ok());
             if let Some(digest) = digest.filter(|digest| !is_kept(digest)) {
-                self.discard(digest, &entry).map_err(|error| self.failed(&error))?;
+                let length = entry.metadata().map_err(|error| self.failed(&error))?.len();
+                self.discard(digest, &entry, length).map_err(|error| self.failed(&error))?;
+                bytes += length;
             }
         }
-        Ok(())
+        Ok(bytes)
     }
 
-    fn discard(&self, digest: Digest, entry: &fs::DirEntry) -> std::io::Result<()> {
-        let length = entry.metadata()?.len();
+    fn discard(&self, digest: Digest, entry: &fs::DirEntry, length: u64) -> std::io::Result<()> {
         let mut files = self.files();
         let read = files.open.get(&digest).is_some_and(|file| file.strong_count() > 0);
         if read || length < SPARE_BYTES {

@@ -12,6 +12,8 @@ mod best_round;
 mod blobs;
 mod chunk_pool;
 mod damage;
+mod deletion;
+mod directory;
 mod handle;
 mod history;
 mod initial_model;
@@ -26,7 +28,10 @@ pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, T
 pub use backup::{StoreSnapshot, take_backup_time};
 pub use best_round::BestRoundModels;
 pub use blobs::{BlobReader, BlobStore};
-pub(crate) use damage::{is_damage, load_verified_runs, verify_vectors};
+pub(crate) use damage::{describe_missing, is_damage, load_verified_runs, verify_vectors};
+pub(crate) use deletion::{
+    Tombstone, delete_run_rows, finish_sweep, is_sweep_pending, tombstone, tombstones,
+};
 pub use history::{ReplacedRun, RunHistory, ServerState};
 pub use initial_model::{InitialModelError, begin_run, newest_model};
 pub use last_seen::{last_seen, set_last_seen};
@@ -56,8 +61,8 @@ pub(crate) const DATABASE: &str = "starling.redb";
 /// The name prefix of temporary directories for backups in progress.
 pub(crate) const COPIES: &str = ".backup-";
 const FORMAT: u64 = 1;
-/// The file that names the process that has, or last had, the directory open.
-const HOLDER: &str = "holder";
+/// The folder of the vector files in a data directory.
+const VECTORS: &str = "vectors";
 
 /// An error from the store. The failed operation has changed nothing.
 #[derive(Debug, thiserror::Error)]
@@ -71,12 +76,28 @@ pub enum StoreError {
         detail: String,
     },
     /// Another process has the data directory open.
-    #[error("data directory {}: is in use by another coordinator{holder}", path.display())]
+    #[error(
+        "data directory {}: is in use by another coordinator{holder}; stop that process, or give each coordinator \
+         and relay its own `data_dir`",
+        path.display()
+    )]
     InUse {
         /// The directory.
         path: PathBuf,
         /// A description of that process, if known.
         holder: String,
+    },
+    /// The database of a directory that was used before is missing, empty or corrupt.
+    #[error(
+        "data directory {}: {detail}; restore a backup. Starting with an empty directory instead would forget \
+         all runs, privacy ledgers and revocations",
+        path.display()
+    )]
+    DatabaseLost {
+        /// The directory.
+        path: PathBuf,
+        /// What is wrong with the database file.
+        detail: String,
     },
     /// The database failed.
     #[error("store: {0}")]
@@ -126,29 +147,7 @@ impl Store {
     /// Opens or creates the store of a data directory.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let fail = |detail: String| StoreError::Directory { path: dir.to_owned(), detail };
-        std::fs::create_dir_all(dir).map_err(|error| fail(format!("cannot be created: {error}")))?;
-        let file = dir.join(DATABASE);
-        let entries = std::fs::read_dir(dir).map_err(|error| fail(error.to_string()))?.count();
-        if !file.exists() && entries > 0 {
-            let detail = "is not empty and holds no starling.redb; give an empty or a new directory";
-            return Err(fail(detail.to_owned()));
-        }
-        // A store that was ever fully opened also has `holder` and `vectors`, so a lone database may be
-        // unfinished.
-        if entries == 1 {
-            handle::empty_if_unfinished(&file)
-                .map_err(|error| fail(format!("starling.redb cannot be opened: {error}")))?;
-        }
-        let database = DatabaseHandle::open(&file).map_err(|error| match error {
-            redb::DatabaseError::DatabaseAlreadyOpen => {
-                let holder = std::fs::read_to_string(dir.join(HOLDER)).unwrap_or_default();
-                let holder: String = holder.chars().take(80).collect();
-                StoreError::InUse { path: dir.to_owned(), holder }
-            }
-            error => fail(format!("starling.redb cannot be opened: {error}")),
-        })?;
-        // This file only improves the error message for the next process. The actual lock is on the database.
-        let _ = std::fs::write(dir.join(HOLDER), format!(" (process {})", std::process::id()));
+        let database = directory::open_database(dir)?;
         for entry in std::fs::read_dir(dir).map_err(|error| fail(error.to_string()))?.flatten() {
             if entry.file_name().to_string_lossy().starts_with(COPIES) {
                 // Remove a temporary backup that a crash left behind.
@@ -165,6 +164,7 @@ impl Store {
             access::prepare(&transaction)?;
             ledger::prepare(&transaction)?;
             last_seen::prepare(&transaction)?;
+            deletion::prepare(&transaction)?;
             let mut meta = transaction.open_table(META)?;
             let format = meta.get("format")?.map(|format| format.value());
             match format {
@@ -177,7 +177,7 @@ impl Store {
         }
         let begun = rollback::rounds_at_startup(&transaction)?;
         transaction.commit()?;
-        let blobs = BlobStore::open(dir.join("vectors"))?;
+        let blobs = BlobStore::open(dir.join(VECTORS))?;
         Ok(Self {
             folder: dir.to_owned(),
             database,

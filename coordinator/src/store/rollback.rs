@@ -5,7 +5,9 @@
 //! committed. Missing rounds are recorded once, and a missing run's number is never reused. For a private
 //! run, the missing releases are charged, because a rollback must not refund privacy budget.
 
-use super::{LedgerCharge, META, RUNS, RunRecord, Store, StoreError, backup::TableCopier, decode, ledger};
+use super::{
+    LedgerCharge, META, RUNS, RunRecord, Store, StoreError, backup::TableCopier, decode, ledger, tombstone,
+};
 use privacy::{LedgerError, PrivacyEvent, PrivacyJournal};
 use redb::{ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction};
 use serde::Deserialize;
@@ -113,9 +115,13 @@ pub fn detect_rollback(store: &Store, heard: &RoundsClaim) -> Result<Option<Miss
         Some(bytes) => Some(decode::<RunRecord>(run, bytes.value())?),
         None => None,
     };
-    let known = record.as_ref().map(|record| record.round);
+    let progress = match record {
+        Some(record) => Some((record.round, record.spec.asynchronous.is_some())),
+        None => tombstone(store, run)?.map(|deleted| (deleted.rounds, deleted.is_asynchronous)),
+    };
+    let known = progress.map(|(rounds, _)| rounds);
     // In an asynchronous run, an update is acknowledged before its version is committed.
-    let told = record.map(|record| record.round + u64::from(record.spec.asynchronous.is_some()));
+    let told = progress.map(|(rounds, is_asynchronous)| rounds + u64::from(is_asynchronous));
     let Some(missing) = note(&transaction, heard, told, store.begun.get(run).copied().or(known))? else {
         return Ok(None);
     };

@@ -28,7 +28,7 @@ pub use name::{Identity, Role, SerialNumberHex};
 pub use proxy::ProxyDialer;
 pub use revocation::{RevocableStream, RevocationList, SharedRevocations};
 pub use submitter::{SigningKey, SigningKeyError, SubmitterKey, SubmitterKeyError};
-pub use tls::{CurrentCertificate, client, enrolment_client, server};
+pub use tls::{CurrentCertificate, client, enrolment_client, probe_client, server};
 pub use token::{Fingerprint, Token, TokenError};
 
 /// Returns random bytes from the operating system.

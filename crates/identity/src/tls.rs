@@ -138,15 +138,47 @@ pub fn client(
 /// # Errors
 /// Fails if rustls rejects the settings.
 pub fn enrolment_client(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
+    anonymous_client(Arc::new(PinnedAuthorityVerifier { authority }))
+}
+
+fn anonymous_client(verifier: Arc<dyn ServerCertVerifier>) -> Result<Arc<ClientConfig>, IdentityError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(library_error)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedAuthorityVerifier { authority }))
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
     Ok(Arc::new(config))
+}
+
+/// Builds the configuration of a client that neither presents a certificate nor verifies the server's. Use it
+/// only for health probes, which send nothing secret.
+///
+/// # Errors
+/// Fails if rustls rejects the settings.
+pub fn probe_client() -> Result<Arc<ClientConfig>, IdentityError> {
+    anonymous_client(Arc::new(AnyServerVerifier))
+}
+
+/// Accepts every server certificate.
+#[derive(Debug)]
+struct AnyServerVerifier;
+
+impl ServerCertVerifier for AnyServerVerifier {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    signatures!();
 }
 
 /// Accepts certificates issued by the authority with the pinned fingerprint. The server sends the authority's

@@ -10,6 +10,9 @@ use algorithms::evaluation::{CalibrationEstimate, ConfusionMatrix};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The response header of `WatchRun` that holds the number of events in the run's log.
+pub const LOG_LENGTH_HEADER: &str = "starling-log-length";
+
 /// One event of a run. Serialised as JSON with the key `event`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]

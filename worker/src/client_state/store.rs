@@ -209,9 +209,7 @@ pub fn lock(dir: &Path) -> Result<File, WorkerError> {
     let lock = File::options().create(true).truncate(false).write(true).open(dir.join("lock"));
     let lock = lock.map_err(|error| fail(format!("its lock cannot be opened: {error}")))?;
     lock.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => {
-            fail("another worker uses it; give each worker a `state_dir` of its own".into())
-        }
+        TryLockError::WouldBlock => WorkerError::StateDirInUse { path: dir.to_owned() },
         TryLockError::Error(error) => fail(format!("cannot be locked: {error}")),
     })?;
     Ok(lock)

@@ -11,7 +11,7 @@ use std::{net::SocketAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{service::Routes, transport::Server};
+use tonic::transport::Server;
 
 /// Services with a health status. The empty name stands for the whole server.
 const SERVICES: [&str; 2] = ["", "starling.v1.Worker"];
@@ -36,7 +36,8 @@ pub(super) async fn serve(
     let (told, up) = watch::channel(false);
     let session = line.clone();
     let metrics = move || activity.metrics(session.borrow().is_some());
-    let health = Routes::new(proto::health::server(&SERVICES, up));
+    let reflection = proto::reflection::routes(&[]).expect("the descriptors are generated at build time");
+    let health = reflection.add_service(proto::health::server(&SERVICES, up));
     let routes = with_metrics(health.into_axum_router(), address, metrics);
     let serving = Server::builder()
         .accept_http1(true)

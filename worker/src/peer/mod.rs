@@ -195,7 +195,7 @@ async fn run_peer(
     let topology = check_topology(&mixing, spec.rounds)?;
     let bundle = bundle(&config)?;
     let unusable = |problem| WorkerError::StateDir { path: config.state_dir.clone(), problem };
-    let store = Arc::new(PeerStore::open(&config.state_dir).map_err(unusable)?);
+    let store = Arc::new(PeerStore::open(&config.state_dir)?);
     let run: [u8; 32] = *blake3::hash(spec.to_json().as_bytes()).as_bytes();
     let stored = store.load(run).map_err(unusable)?;
     let wrong = |detail| WorkerError::Identity { file: config.identity.clone(), detail };
@@ -384,6 +384,9 @@ fn serve(
     let peers = PeersServer::new(service)
         .max_decoding_message_size(limits::MESSAGE_BYTES)
         .max_encoding_message_size(limits::MESSAGE_BYTES);
+    let (is_up, health) = tokio::sync::watch::channel(true);
+    let reflection = proto::reflection::routes(&["starling.v1.Peers"])
+        .expect("the descriptors are generated at build time");
     let serving = Server::builder()
         .initial_stream_window_size(limits::WINDOW_BYTES)
         .initial_connection_window_size(limits::WINDOW_BYTES)
@@ -391,10 +394,12 @@ fn serve(
         .max_concurrent_streams(limits::STREAMS_PER_CONNECTION)
         .http2_keepalive_interval(Some(limits::SILENCE))
         .http2_keepalive_timeout(Some(limits::PONG))
+        .add_routes(reflection)
+        .add_service(proto::health::server(&["", "starling.v1.Peers"], health))
         .add_service(peers)
         .serve_with_incoming(incoming);
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-        let _accepting = accepting;
+        let _held = (accepting, is_up);
         if let Err(error) = serving.await {
             tracing::error!(%error, "this peer's server has stopped");
         }

@@ -11,6 +11,7 @@ use super::{
     digest_cache::DigestCache,
     vector_slots::{VectorLocation, VectorSlots},
 };
+use crate::{WorkerError, client_state};
 use gossip::machine::{CowVector, PeerState};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -60,12 +61,13 @@ pub(super) struct PeerStore {
 
 impl PeerStore {
     /// Opens the directory, creating it if necessary.
-    pub(super) fn open(dir: &Path) -> Result<Self, String> {
-        fs::create_dir_all(dir).map_err(|error| error.to_string())?;
-        let lock = File::create(dir.join("lock")).map_err(|error| error.to_string())?;
-        lock.try_lock().map_err(|_| "another peer is using it; give each its own `state_dir`".to_owned())?;
-        files::remove_partial(dir).map_err(|error| error.to_string())?;
-        let slots = Mutex::new(VectorSlots::new(dir).map_err(|error| error.to_string())?);
+    pub(super) fn open(dir: &Path) -> Result<Self, WorkerError> {
+        let unusable =
+            |error: io::Error| WorkerError::StateDir { path: dir.to_owned(), problem: error.to_string() };
+        fs::create_dir_all(dir).map_err(unusable)?;
+        let lock = client_state::lock(dir)?;
+        files::remove_partial(dir).map_err(unusable)?;
+        let slots = Mutex::new(VectorSlots::new(dir).map_err(unusable)?);
         Ok(Self { dir: dir.to_owned(), slots, _lock: lock })
     }
 
@@ -178,7 +180,7 @@ mod tests {
     fn a_record_survives_and_damage_is_noticed() {
         let folder = tempfile::tempdir().unwrap();
         let store = PeerStore::open(folder.path()).unwrap();
-        assert!(PeerStore::open(folder.path()).unwrap_err().contains("another peer"));
+        assert!(PeerStore::open(folder.path()).unwrap_err().to_string().contains("another peer"));
         assert!(store.load([7; 32]).unwrap().is_none());
         let mut machine = machine(vec![1.0, -2.0]);
         // Train once, so that the state includes transfers in flight.

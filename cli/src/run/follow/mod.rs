@@ -1,13 +1,20 @@
 //! Follows a run's event log across reconnections, delivering every event once and in order.
 //!
-//! Events are numbered consecutively, so a new connection resumes at the first unseen number. Duplicates are
-//! dropped, and a missing number is an error.
+//! Events are numbered consecutively, and a missing number is an error. A new connection resumes at the last
+//! delivered event. If that event is gone or differs, the coordinator was restored to an earlier state. The log
+//! is then compared from its beginning, and delivery continues at the first difference.
+
+mod cursor;
 
 use crate::{
     client::{CoordinatorTarget, OperatorConnection},
     exit::{CommandError, FailureCode},
 };
-use proto::{event::RunEvent, v1};
+use cursor::LogCursor;
+use proto::{
+    event::{LOG_LENGTH_HEADER, RunEvent},
+    v1,
+};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 use tonic::Code as Grpc;
@@ -63,6 +70,8 @@ pub(crate) enum RunNotice<'a> {
     Lost(&'a str),
     /// The connection was restored.
     Back,
+    /// The delivered events `first` to `last` no longer exist. Delivery continues at `first`.
+    Restored { first: u64, last: u64 },
 }
 
 /// Passes each event, starting at `from`, to `each` until the run ends. Returns the final event.
@@ -72,24 +81,30 @@ pub(crate) async fn follow(
     from: u64,
     mut each: impl FnMut(RunNotice<'_>) -> Result<(), CommandError>,
 ) -> Result<RunEvent, CommandError> {
-    let mut next = from;
+    let mut cursor = LogCursor::new(from);
     let mut lost: Option<Instant> = None;
     loop {
         let broken = match OperatorConnection::connect(target).await {
             Ok(mut operator) => {
-                let mut progressed = |seen: RunNotice<'_>| {
-                    if lost.take().is_some() {
-                        each(RunNotice::Back)?;
-                    }
-                    each(seen)
+                // `listen` reports `Back` for every new stream, but it matters only after a loss.
+                let mut notify = |notice: RunNotice<'_>| match notice {
+                    RunNotice::Back if lost.take().is_none() => Ok(()),
+                    notice => each(notice),
                 };
-                match listen(&mut operator, run, &mut next, &mut progressed).await? {
-                    StreamOutcome::Last(event) => return Ok(event),
-                    StreamOutcome::Broken(why) => CommandError::new(FailureCode::Unavailable, why),
+                let mut start = cursor.resume_at();
+                loop {
+                    match listen(&mut operator, run, start, &mut cursor, &mut notify).await? {
+                        StreamOutcome::Last(event) => return Ok(event),
+                        StreamOutcome::Replay => start = 0,
+                        StreamOutcome::Broken(why) => break CommandError::new(FailureCode::Unavailable, why),
+                    }
                 }
             }
             // Do not retry if the first attempt fails, because the address is probably wrong.
-            Err(failure) if failure.code != FailureCode::Unavailable || (lost.is_none() && next == from) => {
+            Err(failure)
+                if failure.code != FailureCode::Unavailable
+                    || (lost.is_none() && !cursor.has_delivered()) =>
+            {
                 return Err(failure);
             }
             Err(failure) => failure,
@@ -108,49 +123,111 @@ pub(crate) async fn follow(
 
 enum StreamOutcome {
     Last(RunEvent),
+    /// The log must be read from its beginning, to find where it changed or how the run ended.
+    Replay,
     Broken(String),
 }
 
-/// Streams events over one connection until the run ends or the connection breaks.
+/// Streams events from `start` on, until the run ends or the connection breaks. Events before the cursor are
+/// only compared.
 async fn listen(
     operator: &mut OperatorConnection,
     run: &str,
-    next: &mut u64,
+    start: u64,
+    cursor: &mut LogCursor,
     each: &mut impl FnMut(RunNotice<'_>) -> Result<(), CommandError>,
 ) -> Result<StreamOutcome, CommandError> {
-    let request = v1::WatchRunRequest { run: run.to_owned(), from: *next };
-    let mut stream = match operator.client.watch_run(request).await {
-        Ok(reply) => reply.into_inner(),
+    let request = v1::WatchRunRequest { run: run.to_owned(), from: start };
+    let reply = match operator.client.watch_run(request).await {
+        Ok(reply) => reply,
         Err(status) if is_interruption(status.code()) => {
             return Ok(StreamOutcome::Broken(status.message().to_owned()));
         }
+        Err(status) if status.code() == Grpc::NotFound && cursor.has_delivered() => {
+            return Err(vanished(run));
+        }
         Err(status) => return Err(operator.run_failure(run, &status).await),
     };
+    // Older coordinators do not send the length.
+    let length = reply.metadata().get(LOG_LENGTH_HEADER);
+    let length: Option<u64> = length.and_then(|length| length.to_str().ok()?.parse().ok());
+    if start > 0 && length.is_some_and(|length| cursor.is_beyond(length)) {
+        return Ok(StreamOutcome::Replay);
+    }
+    let mut stream = reply.into_inner();
+    let mut position = start;
     let mut last = None;
-    loop {
+    let closed = loop {
+        if length == Some(position) && cursor.is_beyond(position) {
+            rewind(cursor, position, each)?;
+        }
         let event = match stream.message().await {
             Ok(Some(event)) => event,
-            // The coordinator closes the stream after a final event, unless the run was resumed.
-            Ok(None) | Err(_) if last.is_some() => break,
-            Ok(None) => return Ok(StreamOutcome::Broken("the coordinator closed the stream".into())),
-            Err(status) if is_interruption(status.code()) => {
-                return Ok(StreamOutcome::Broken(status.message().to_owned()));
-            }
-            Err(status) => return Err(operator.run_failure(run, &status).await),
+            Ok(None) => break Ok(()),
+            Err(status) => break Err(status),
         };
-        if event.sequence < *next {
+        if event.sequence < position {
             continue;
         }
-        if event.sequence > *next {
-            let text = format!("event {} came instead of event {next}: the log has a gap", event.sequence);
+        if event.sequence > position {
+            let text =
+                format!("event {} came instead of event {position}: the log has a gap", event.sequence);
             return Err(CommandError::internal(text));
         }
-        *next += 1;
+        if position == start {
+            each(RunNotice::Back)?;
+        }
+        if cursor.conflicts_with(position, event.time_ms) {
+            match (start, position) {
+                // Even the submission differs, so another run has taken the id.
+                (_, 0) => return Err(vanished(run)),
+                (0, _) => rewind(cursor, position, each)?,
+                _ => return Ok(StreamOutcome::Replay),
+            }
+        }
         let logged = LoggedEvent::new(&event);
-        each(RunNotice::Event(&logged))?;
+        if position == cursor.next() {
+            cursor.advance(event.time_ms);
+            each(RunNotice::Event(&logged))?;
+        }
+        position += 1;
         last = end_after(last, logged.event);
+    };
+    // The coordinator closes the stream after a final event, unless the run was resumed.
+    let is_complete = position >= length.unwrap_or(0) && (closed.is_ok() || position >= cursor.next());
+    match (last.filter(|_| is_complete), closed) {
+        (Some(last), _) => {
+            if cursor.is_beyond(position) {
+                rewind(cursor, position, each)?;
+            }
+            Ok(StreamOutcome::Last(last))
+        }
+        (None, Ok(())) if start > 0 => Ok(StreamOutcome::Replay),
+        (None, Ok(())) => Ok(StreamOutcome::Broken("the coordinator closed the stream".into())),
+        (None, Err(status)) if is_interruption(status.code()) => {
+            Ok(StreamOutcome::Broken(status.message().to_owned()))
+        }
+        (None, Err(status)) => Err(operator.run_failure(run, &status).await),
     }
-    Ok(last.map_or_else(|| StreamOutcome::Broken(String::new()), StreamOutcome::Last))
+}
+
+/// Reports that the events from `sequence` on no longer exist, and continues there.
+fn rewind(
+    cursor: &mut LogCursor,
+    sequence: u64,
+    each: &mut impl FnMut(RunNotice<'_>) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
+    let last = cursor.next() - 1;
+    cursor.rewind(sequence);
+    each(RunNotice::Restored { first: sequence, last })
+}
+
+fn vanished(run: &str) -> CommandError {
+    let text = format!(
+        "run {run} no longer exists: it was deleted, or the coordinator was restored to an earlier state; \
+         `starling audit` shows what happened, and `starling run list` the remaining runs"
+    );
+    CommandError::new(FailureCode::NotFound, text)
 }
 
 /// Updates the run's final event with the next logged event. Late updates can still be logged after the end,

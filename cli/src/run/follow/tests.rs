@@ -73,6 +73,7 @@ async fn a_restart_of_the_coordinator_loses_no_event() {
                     RunNotice::Event(logged) => logged.sequence.to_string(),
                     RunNotice::Lost(_) => "lost".to_owned(),
                     RunNotice::Back => "back".to_owned(),
+                    RunNotice::Restored { .. } => "restored".to_owned(),
                 };
                 sender.send(text).map_err(CommandError::internal)
             };

@@ -1,0 +1,165 @@
+//! Deletes runs that have ended, at an operator's request or when their retention period is over.
+
+use super::{CoordinatorService, draining, find_run, submit::store_failed};
+use crate::{
+    Clock,
+    access::{
+        audit::{AuditAction, AuditNote},
+        audit_note,
+    },
+    run::{ActorCommand, DeletionError, DeletionRequest, RunContext, RunHandle},
+    store::{RunRecord, Store, StoreError, StoredRunState, finish_sweep, is_sweep_pending},
+    transport::RemotePeer,
+};
+use proto::v1::{self, ErrorCode};
+use std::time::Duration;
+use tonic::Status;
+
+/// The delay before a run that is still committing is asked again.
+const COMMIT_POLL: Duration = Duration::from_millis(100);
+/// How often a run that is still committing is asked, before the deletion fails.
+const COMMIT_POLLS: u32 = 100;
+/// The longest interval between two checks for expired runs.
+const RETENTION_CHECK: Duration = Duration::from_mins(1);
+
+/// Deletes a run at an operator's request.
+pub(super) async fn delete_run(
+    service: &CoordinatorService,
+    peer: &RemotePeer,
+    run: String,
+) -> Result<v1::RunDeletion, Status> {
+    let note = audit_note(peer, AuditAction::Deleted, "");
+    let deleting = service.clone();
+    // A separate task finishes the deletion even if the caller disconnects.
+    let task = service.tasks.spawn(async move {
+        let _one_at_a_time = deleting.submission.lock().await;
+        delete(&deleting.parts, &find_run(deleting.fleet(), &run)?, note, "by an operator").await
+    });
+    task.await.map_err(|error| ErrorCode::Store.status(error.to_string()))?
+}
+
+/// Deletes expired runs until the coordinator stops. Returns at once if no retention period is set.
+pub(crate) async fn enforce_retention(service: CoordinatorService) {
+    let parts = &service.parts;
+    let Some(seconds) = parts.config.retention_s else { return };
+    let retention = Duration::from_secs(seconds.get());
+    let cause = format!("after `retention_s` = {seconds}");
+    loop {
+        tokio::select! {
+            biased;
+            () = parts.stop.cancelled() => return,
+            () = tokio::time::sleep(RETENTION_CHECK.min(retention / 4)) => {}
+        }
+        for id in parts.fleet.runs().iter().map(|run| &run.shared.id) {
+            // Decide under the lock, because an operator may extend or delete the run meanwhile.
+            let _one_at_a_time = service.submission.lock().await;
+            let run = parts.fleet.run(id).filter(|run| run.shared.id == *id);
+            let Some(run) = run.filter(|run| is_expired(&parts.store, run, retention)) else { continue };
+            if parts.stop.is_cancelled() {
+                return;
+            }
+            let note = AuditNote::by_coordinator(AuditAction::Deleted, "");
+            if let Err(status) = delete(parts, &run, note, &cause).await {
+                tracing::warn!(run = id, why = status.message(), "an expired run cannot be deleted yet");
+            }
+        }
+    }
+}
+
+/// Returns whether a run has ended and its last event is older than `retention`.
+fn is_expired(store: &Store, run: &RunHandle, retention: Duration) -> bool {
+    let (next_sequence, has_ended) = *run.log.borrow();
+    if !has_ended {
+        return false;
+    }
+    let newest = store.events(&run.shared.id, next_sequence.saturating_sub(1), 1).unwrap_or_default();
+    let age = |time_ms| Duration::from_millis(Clock::unix_ms().saturating_sub(time_ms));
+    newest.first().is_some_and(|event| age(event.time_ms) >= retention)
+}
+
+/// Deletes a run's rows and then its vectors. The caller holds the submission lock, so no run starts from this
+/// one meanwhile.
+async fn delete(
+    parts: &RunContext,
+    run: &RunHandle,
+    note: AuditNote,
+    cause: &str,
+) -> Result<v1::RunDeletion, Status> {
+    let id = run.shared.id.clone();
+    blocking(parts, {
+        let id = id.clone();
+        move |parts| check_not_retraining(&parts.store.runs().map_err(store_failed)?, &id)
+    })
+    .await?;
+    let summary = run.summary.borrow().clone();
+    let model = if summary.model_digest.is_empty() { "none" } else { &summary.model_digest };
+    let outcome = format!("ok: deleted {cause}; rounds: {}; model: {model}", summary.committed);
+    delete_rows(run, AuditNote { subject: id.clone(), outcome, ..note }).await?;
+    let freed_bytes = blocking(parts, move |parts| {
+        parts.fleet.remove_run(&id);
+        sweep_deleted_vectors(parts).map_err(|error| {
+            ErrorCode::Store.status(format!(
+                "run `{id}` is deleted, but its files cannot be removed ({error}); the coordinator tries again \
+                 at its next start"
+            ))
+        })
+    })
+    .await?;
+    tracing::info!(run = summary.id, freed_bytes, "deleted {cause}");
+    Ok(v1::RunDeletion { run: summary.id, rounds: summary.committed, freed_bytes })
+}
+
+/// Has the run's actor delete the run's rows, once it is no longer committing.
+async fn delete_rows(run: &RunHandle, note: AuditNote) -> Result<(), Status> {
+    let id = &run.shared.id;
+    for _ in 0..COMMIT_POLLS {
+        let request = |reply| ActorCommand::Delete(DeletionRequest { note: note.clone(), reply });
+        match run.ask(request).await.ok_or_else(draining)? {
+            Ok(()) => return Ok(()),
+            Err(DeletionError::Committing) => tokio::time::sleep(COMMIT_POLL).await,
+            Err(DeletionError::Store(error)) => return Err(ErrorCode::Store.status(error)),
+            Err(DeletionError::Active) => {
+                let text = format!("run `{id}` has not ended; cancel it first with `starling run cancel {id}`");
+                return Err(ErrorCode::State.status(text));
+            }
+        }
+    }
+    Err(ErrorCode::State.status(format!("run `{id}` is still writing its last round; try again later")))
+}
+
+/// Rejects the deletion of either run of an unfinished retraining, which must still retire the old run.
+fn check_not_retraining(runs: &[RunRecord], id: &str) -> Result<(), Status> {
+    for new in runs {
+        let Some(old) = new.history.replaces.as_ref().map(|replaced| &replaced.run) else { continue };
+        let is_abandoned = matches!(new.state, StoredRunState::Cancelled {} | StoredRunState::Failed { .. });
+        let is_pending = || runs.iter().any(|run| run.id == *old && run.history.replaced_by.is_none());
+        if (new.id == id || old == id) && !is_abandoned && is_pending() {
+            let new = &new.id;
+            return Err(ErrorCode::State.status(format!(
+                "run `{old}` is being retrained as run `{new}`; wait for that (`starling run watch {new}`), or \
+                 cancel it"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Removes the vector files that deleted runs left, and returns their size in bytes. The vectors of all other
+/// runs must be registered with the fleet.
+pub(crate) fn sweep_deleted_vectors(parts: &RunContext) -> Result<u64, StoreError> {
+    if !is_sweep_pending(&parts.store)? {
+        return Ok(0);
+    }
+    let freed_bytes = parts.fleet.purge_vectors()?;
+    finish_sweep(&parts.store)?;
+    Ok(freed_bytes)
+}
+
+async fn blocking<T: Send + 'static>(
+    parts: &RunContext,
+    work: impl FnOnce(&RunContext) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let parts = parts.clone();
+    let done = tokio::task::spawn_blocking(move || work(&parts)).await;
+    done.map_err(|error| ErrorCode::Store.status(error.to_string()))?
+}

@@ -1,0 +1,188 @@
+//! Deletes a run's record, events and metrics in one transaction, and leaves a tombstone.
+//!
+//! Vector files are removed afterwards, because runs may share them. The transaction sets a flag that is
+//! cleared once they are gone, so the next start finishes a deletion that a crash interrupted. Privacy ledgers
+//! and the audit log are not touched, except that the deletion itself is audited.
+
+use super::{
+    EVENTS, META, METRICS, RUNS, RunRecord, Store, StoreError, StoredRunState, access, backup::TableCopier,
+    decode, encode,
+};
+use crate::access::audit::AuditNote;
+use redb::{ReadableTable, TableDefinition, WriteTransaction};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+const DELETED: TableDefinition<&str, &[u8]> = TableDefinition::new("deleted");
+/// The key that is present while the vector files of a deleted run may still exist.
+const SWEEP_PENDING: &str = "sweep";
+
+/// The little that the coordinator must remember about a deleted run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tombstone {
+    pub(crate) id: String,
+    pub(crate) number: u64,
+    /// The final state without its reason, for workers that missed the end of the run.
+    pub(crate) state: StoredRunState,
+    /// The number of committed rounds. Workers still report them, which must not look like a rollback.
+    pub(crate) rounds: u64,
+    pub(crate) is_asynchronous: bool,
+    /// The run from whose model this run started.
+    pub(crate) origin: Option<String>,
+    /// The workers that may have influenced the model. Unlearning needs them, so they are kept only if
+    /// another run started from this one.
+    pub(crate) contributors: BTreeSet<String>,
+}
+
+impl Tombstone {
+    fn new(record: &RunRecord, has_descendant: bool) -> Self {
+        let workers = record.members.iter().chain(record.committed.keys()).chain(record.history.first.keys());
+        let contributors = workers.filter(|worker| has_descendant && record.may_include_worker(worker));
+        Self {
+            id: record.id.clone(),
+            number: record.number,
+            state: match record.state {
+                StoredRunState::Finished { .. } | StoredRunState::Exhausted { .. } => {
+                    StoredRunState::Finished { reason: None }
+                }
+                StoredRunState::Failed { .. } => StoredRunState::Failed { reason: String::new() },
+                _ => StoredRunState::Cancelled {},
+            },
+            rounds: record.round,
+            is_asynchronous: record.spec.asynchronous.is_some(),
+            origin: record.history.origin.clone(),
+            contributors: contributors.cloned().collect(),
+        }
+    }
+}
+
+pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> {
+    transaction.open_table(DELETED)?;
+    Ok(())
+}
+
+pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
+    copying.table(DELETED)
+}
+
+/// Deletes a run's rows and writes `note` to the audit log, all or nothing. The caller must ensure that
+/// nothing writes to the run any more.
+pub(crate) fn delete_run_rows(
+    store: &Store,
+    record: &RunRecord,
+    note: AuditNote,
+    time_ms: u64,
+) -> Result<(), StoreError> {
+    let id = record.id.as_str();
+    let is_origin = |origin: &Option<String>| origin.as_deref() == Some(id);
+    let transaction = store.database.begin_write()?;
+    let mark = store.database.mark();
+    let has_descendant = store.runs()?.iter().any(|run| is_origin(&run.history.origin))
+        || tombstones(store)?.iter().any(|run| is_origin(&run.origin));
+    let tombstone = Tombstone::new(record, has_descendant);
+    transaction.open_table(RUNS)?.remove(id)?;
+    for table in [EVENTS, METRICS] {
+        transaction.open_table(table)?.retain_in((id, 0)..=(id, u64::MAX), |_, _| false)?;
+    }
+    transaction.open_table(DELETED)?.insert(id, encode(&tombstone).as_slice())?;
+    transaction.open_table(META)?.insert(SWEEP_PENDING, 1)?;
+    access::tables(&transaction)?.note(note, time_ms)?;
+    transaction.commit()?;
+    // Otherwise a later I/O error would write the run's unsynced events again.
+    store.database.forget_synced(mark);
+    Ok(())
+}
+
+/// Returns whether vector files of a deleted run may still exist.
+pub(crate) fn is_sweep_pending(store: &Store) -> Result<bool, StoreError> {
+    Ok(store.database.begin_read()?.open_table(META)?.get(SWEEP_PENDING)?.is_some())
+}
+
+/// Records that the vector files of all deleted runs are gone.
+pub(crate) fn finish_sweep(store: &Store) -> Result<(), StoreError> {
+    let transaction = store.database.begin_write()?;
+    transaction.open_table(META)?.remove(SWEEP_PENDING)?;
+    Ok(transaction.commit()?)
+}
+
+/// Returns the tombstone of a run, if the run was deleted.
+pub(crate) fn tombstone(store: &Store, run: &str) -> Result<Option<Tombstone>, StoreError> {
+    let table = store.database.begin_read()?.open_table(DELETED)?;
+    table.get(run)?.map(|bytes| decode(run, bytes.value())).transpose()
+}
+
+/// Returns the tombstones of all deleted runs.
+pub(crate) fn tombstones(store: &Store) -> Result<Vec<Tombstone>, StoreError> {
+    let table = store.database.begin_read()?.open_table(DELETED)?;
+    let rows = table.iter()?.map(|row| {
+        let (run, bytes) = row?;
+        decode(run.value(), bytes.value())
+    });
+    rows.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        access::audit::AuditAction,
+        store::{MissingRounds, RoundsClaim, StoreSnapshot, StoredEvent, detect_rollback, tests::record},
+    };
+    use proto::{digest::Digest, event::RunEvent};
+
+    fn delete(store: &Store, run: &RunRecord) {
+        delete_run_rows(store, run, AuditNote::by_coordinator(AuditAction::Deleted, &run.id), 1).unwrap();
+    }
+
+    #[test]
+    fn a_deletion_removes_the_rows_of_one_run_only() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let event = [StoredEvent { sequence: 0, time_ms: 5, event: RunEvent::Paused {} }];
+        let runs = [record("x-1", 1), record("x-10", 10)];
+        for run in &runs {
+            store.save(run, &event, None).unwrap();
+        }
+        delete(&store, &runs[0]);
+        assert_eq!(store.runs().unwrap(), runs[1..]);
+        assert_eq!(["x-1", "x-10"].map(|run| store.next_sequence(run).unwrap()), [0, 1]);
+        assert!(is_sweep_pending(&store).unwrap());
+        finish_sweep(&store).unwrap();
+        assert!(!is_sweep_pending(&store).unwrap());
+    }
+
+    #[test]
+    fn the_rounds_of_a_deleted_run_are_not_a_rollback_even_in_a_backup() {
+        let folder = tempfile::tempdir().unwrap();
+        let [original, backup] = ["a", "b"].map(|name| folder.path().join(name));
+        let store = Store::open(&original).unwrap();
+        let run = RunRecord { round: 4, ..record("x-1", 1) };
+        store.save(&run, &[], None).unwrap();
+        delete(&store, &run);
+        std::fs::create_dir(&backup).unwrap();
+        StoreSnapshot::new(&store).unwrap().write(&backup.join("starling.redb"), 1).unwrap();
+        for store in [store, Store::open(&backup).unwrap()] {
+            let claim =
+                |rounds| RoundsClaim { run: "x-1".into(), name: "x-1".into(), rounds, payments: None };
+            assert_eq!(detect_rollback(&store, &claim(4)).unwrap(), None);
+            let missing = detect_rollback(&store, &claim(5)).unwrap();
+            assert_eq!(missing, Some(MissingRounds { known: Some(4), paid: false }));
+        }
+    }
+
+    #[test]
+    fn worker_names_are_kept_only_for_a_run_that_another_started_from() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let [mut parent, mut child] = [record("x-1", 1), record("x-2", 2)];
+        child.history.origin = Some(parent.id.clone());
+        for run in [&mut parent, &mut child] {
+            run.vectors.insert(algorithms::MODEL.into(), Digest([1; 32]));
+            store.save(run, &[], None).unwrap();
+        }
+        delete(&store, &child);
+        delete(&store, &parent);
+        let counts: Vec<_> = tombstones(&store).unwrap().iter().map(|run| run.contributors.len()).collect();
+        assert_eq!(counts, [1, 0]);
+    }
+}
