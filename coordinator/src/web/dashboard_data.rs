@@ -99,7 +99,7 @@ impl DashboardData {
     }
 
     /// Returns all runs, newest first.
-    fn newest(&self) -> Vec<RunHandle> {
+    pub(super) fn newest(&self) -> Vec<RunHandle> {
         let mut runs = self.service.fleet().runs();
         runs.reverse();
         runs
@@ -124,7 +124,7 @@ impl DashboardData {
     }
 
     /// Refreshes several runs concurrently, so that a busy run does not delay the others.
-    async fn all(&self, handles: &[RunHandle]) -> Vec<RunView> {
+    pub(super) async fn all(&self, handles: &[RunHandle]) -> Vec<RunView> {
         let looks = stream::iter(handles.to_vec())
             .map(|handle| async move { RunView::clone(&*self.run_view(&handle).await) });
         looks.buffered(AT_ONCE).collect().await

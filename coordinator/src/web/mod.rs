@@ -5,6 +5,7 @@
 //! writers.
 
 mod access;
+mod comparison;
 mod dashboard_data;
 mod privacy_cost;
 mod run_cache;
@@ -67,6 +68,9 @@ fn router(service: CoordinatorService) -> Router {
         .route("/runs/{run}", get(run))
         .route("/runs/{run}/log", get(log))
         .route("/runs/{run}/log.json", get(log_json))
+        .route("/runs/{run}/site", get(site))
+        .route("/compare", get(comparison::html_page))
+        .route("/compare.json", get(comparison::json_page))
         .route("/workers", get(workers))
         .route("/workers.json", get(workers_json))
         .route("/metrics", get(prometheus))
@@ -105,6 +109,25 @@ async fn run(State(looks): DashboardState, Path(name): Path<String>) -> HttpResp
         Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
         Some(Ok(detail)) if is_json => http::json(&json::detail(&detail)),
         Some(Ok(detail)) => http::html(html::detail(&detail)),
+    }
+}
+
+/// Serves the results of the site that the query parameter `name` selects.
+async fn site(State(data): DashboardState, Path(id): Path<String>, uri: Uri) -> HttpResponse {
+    let worker = http::values(&uri, "name").next().unwrap_or_default();
+    match data.detail(&id, 0).await {
+        None => no_run(&id),
+        Some(Err(error)) => http::failure(StatusCode::INTERNAL_SERVER_ERROR, &error),
+        Some(Ok(detail)) => html::site_results(&detail, worker).map_or_else(
+            || {
+                let why = format!(
+                    "the latest evaluation of `{id}` has no results for the site `{worker}`. A site appears only if its \
+                     owner sets `tells_scores = true`."
+                );
+                http::failure(StatusCode::NOT_FOUND, &why)
+            },
+            http::html,
+        ),
     }
 }
 

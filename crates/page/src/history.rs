@@ -1,9 +1,10 @@
 //! A bounded summary of a run's metrics: totals, the latest record and a downsampled curve. The cost of
 //! rendering a page therefore does not grow with the number of rounds.
 
-use crate::plot::PlotPoint;
+use crate::{plot::PlotPoint, scores::has_worker_scores};
 use proto::event::RoundMetrics;
 use serde::Serialize;
+use std::sync::Arc;
 
 /// Maximum number of points in the curve. Must be even.
 const MOST: usize = 256;
@@ -30,12 +31,21 @@ pub struct MetricsHistory {
     filled: usize,
     points: Vec<PlotPoint>,
     totals: RunTotals,
-    last: Option<RoundMetrics>,
+    last: Option<Arc<RoundMetrics>>,
+    evaluation: Option<Arc<RoundMetrics>>,
 }
 
 impl Default for MetricsHistory {
     fn default() -> Self {
-        Self { next: 0, stride: 1, filled: 0, points: Vec::new(), totals: RunTotals::default(), last: None }
+        Self {
+            next: 0,
+            stride: 1,
+            filled: 0,
+            points: Vec::new(),
+            totals: RunTotals::default(),
+            last: None,
+            evaluation: None,
+        }
     }
 }
 
@@ -49,7 +59,10 @@ impl MetricsHistory {
         self.totals.bytes_down += line.bytes_down;
         self.totals.bytes_up += line.bytes_up;
         self.totals.rejected += line.rejected as u64;
-        self.last = Some(line.clone());
+        self.last = Some(Arc::new(line.clone()));
+        if has_worker_scores(line) {
+            self.evaluation.clone_from(&self.last);
+        }
         let point = PlotPoint::from(line);
         match self.points.last_mut() {
             Some(last) if self.filled < self.stride => {
@@ -86,7 +99,12 @@ impl MetricsHistory {
 
     /// Returns the latest metrics record.
     pub fn last(&self) -> Option<&RoundMetrics> {
-        self.last.as_ref()
+        self.last.as_deref()
+    }
+
+    /// Returns the latest metrics record that holds a federated evaluation.
+    pub fn evaluation(&self) -> Option<Arc<RoundMetrics>> {
+        self.evaluation.clone()
     }
 }
 

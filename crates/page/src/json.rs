@@ -38,15 +38,26 @@ fn cohort(cohort: &CohortView) -> Value {
     })
 }
 
-/// Returns a run with the extra fields `spec`, `metrics` (latest records), `curve` (all rounds, downsampled)
-/// and `log` (latest events).
+/// Returns a run with the extra fields `spec`, `metrics` (latest records), `curve` (all rounds, downsampled),
+/// `evaluation` (the latest record with a federated evaluation) and `log` (latest events).
 pub fn detail(detail: &RunDetailView) -> Value {
     let mut all = run(&detail.run);
     all["spec"] = detail.spec.clone();
     all["metrics"] = json!(detail.metrics);
     all["curve"] = json!(detail.run.points);
+    all["evaluation"] = json!(detail.run.evaluation.as_deref());
     all["log"] = detail.events.iter().map(line).collect();
     all
+}
+
+/// Returns an object whose field `runs` holds each compared run with its `curve`.
+pub fn comparison(runs: &[RunView]) -> Value {
+    let with_curve = |view: &RunView| {
+        let mut all = run(view);
+        all["curve"] = json!(view.points);
+        all
+    };
+    json!({ "runs": runs.iter().map(with_curve).collect::<Vec<_>>() })
 }
 
 /// Returns an event in the format of `starling run watch --json`.

@@ -18,6 +18,7 @@ pub mod peers;
 pub mod plot;
 pub mod process;
 mod scores;
+mod series;
 pub mod table;
 pub mod view;
 

@@ -1,4 +1,4 @@
-//! Plots a run's accuracy, loss and ε against rounds as SVG.
+//! Plots a run's accuracy, loss and ε against rounds as SVG. Rounds are numbered from 0, as in tables and logs.
 
 use plotters::{coord::Shift, prelude::*};
 use proto::event::RoundMetrics;
@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const WIDTH: u32 = 900;
 const PANEL_HEIGHT: u32 = 320;
+/// Width and height of a plot on the dashboard.
+const CHART_SIZE: (u32, u32) = (530, 270);
 /// Maximum number of custom metrics to plot, chosen in name order.
 const NAMED: usize = 8;
 /// Maximum number of points for which a curve shows markers.
@@ -20,6 +22,9 @@ pub const BLUE: RGBColor = RGBColor(31, 100, 180);
 const ORANGE: RGBColor = RGBColor(214, 108, 20);
 const GREEN: RGBColor = RGBColor(30, 132, 84);
 const PURPLE: RGBColor = RGBColor(120, 70, 170);
+/// Colours of the curves that share a plot on the dashboard.
+pub(crate) const PALETTE: [RGBColor; 8] =
+    [BLUE, ORANGE, GREEN, PURPLE, RGBColor(200, 40, 90), RGBColor(20, 165, 185), RGBColor(150, 130, 20), INK];
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
@@ -93,11 +98,11 @@ pub enum PlotError {
     Library(String),
 }
 
-/// A named curve. Each point is `(completed rounds, value)`.
-struct Curve<'a> {
-    name: &'a str,
-    colour: RGBColor,
-    points: Vec<(f64, f64)>,
+/// A named curve. Each point is `(zero-based round, value)`.
+pub(crate) struct Curve<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) colour: RGBColor,
+    pub(crate) points: Vec<(u64, f64)>,
 }
 
 /// Draws a run's metrics.
@@ -114,7 +119,7 @@ pub fn svg(title: &str, metrics: &[RoundMetrics]) -> Result<String, PlotError> {
 /// As for [`svg`].
 pub fn svg_from_points(title: &str, points: &[PlotPoint]) -> Result<String, PlotError> {
     let curve = |name, colour, value: fn(&PlotPoint) -> Option<f64>, unit: f64| {
-        let points = points.iter().filter_map(|point| Some(((point.round + 1) as f64, value(point)? * unit)));
+        let points = points.iter().filter_map(|point| Some((point.round, value(point)? * unit)));
         Curve { name, colour, points: points.collect() }
     };
     let accuracy = [
@@ -149,10 +154,22 @@ fn named(points: &[PlotPoint]) -> Vec<Curve<'_>> {
     let names: BTreeSet<&str> =
         points.iter().flat_map(|point| point.eval_metrics.keys().map(String::as_str)).collect();
     let curve = |name| {
-        let value = |point: &PlotPoint| Some(((point.round + 1) as f64, *point.eval_metrics.get(name)?));
+        let value = |point: &PlotPoint| Some((point.round, *point.eval_metrics.get(name)?));
         Curve { name, colour: BLUE, points: points.iter().filter_map(value).collect() }
     };
     names.into_iter().take(NAMED).map(curve).collect()
+}
+
+/// Draws one plot without a title or a legend.
+pub(crate) fn chart_svg(curves: &[Curve<'_>]) -> Result<String, PlotError> {
+    let draw = |text: &mut String| -> DrawResult {
+        let root = SVGBackend::with_string(text, CHART_SIZE).into_drawing_area();
+        panel(&root, None, curves)?;
+        Ok(root.present()?)
+    };
+    let mut text = String::new();
+    draw(&mut text).map_err(|error| PlotError::Library(error.to_string()))?;
+    Ok(text)
 }
 
 type DrawResult = Result<(), Box<dyn std::error::Error>>;
@@ -163,15 +180,17 @@ fn draw(text: &mut String, title: &str, panels: &[(&str, &[Curve<'_>])]) -> Draw
     root.fill(&WHITE)?;
     let root = root.titled(title, ("sans-serif", 22).into_font().color(&INK))?;
     for (area, (label, curves)) in root.split_evenly((panels.len(), 1)).iter().zip(panels) {
-        panel(area, label, curves)?;
+        panel(area, Some(label), curves)?;
     }
     root.present()?;
     Ok(())
 }
 
-fn panel(area: &Area<'_>, label: &str, curves: &[Curve<'_>]) -> DrawResult {
+/// Draws axes and curves. With a `label` for the y-axis, it also draws the legend.
+fn panel(area: &Area<'_>, label: Option<&str>, curves: &[Curve<'_>]) -> DrawResult {
     let points = || curves.iter().flat_map(|curve| &curve.points);
-    let last = points().map(|point| point.0).fold(1.0, f64::max);
+    let last = points().map(|point| point.0).max().unwrap_or(0) as f64;
+    let margin = (last * 0.02).max(0.1);
     let ends = curves.iter().find_map(|curve| curve.points.first().zip(curve.points.last()));
     let rises = ends.is_none_or(|(first, last)| first.1 <= last.1);
     let (low, high) = range(points().map(|point| point.1));
@@ -179,28 +198,32 @@ fn panel(area: &Area<'_>, label: &str, curves: &[Curve<'_>]) -> DrawResult {
         .margin(10)
         .x_label_area_size(38)
         .y_label_area_size(64)
-        .build_cartesian_2d(0.0..last * 1.02, low..high)?;
+        .build_cartesian_2d(-margin..last + margin, low..high)?;
     chart
         .configure_mesh()
         .light_line_style(TRANSPARENT)
         .bold_line_style(GRID)
         .axis_style(INK)
         .label_style(("sans-serif", 14).into_font().color(&INK))
-        .x_desc("rounds")
-        .y_desc(label)
-        .x_label_formatter(&|round| format!("{round:.0}"))
-        .x_labels((last as usize + 1).min(11))
+        .x_desc("round")
+        .y_desc(label.unwrap_or_default())
+        .x_label_formatter(&|round| round_label(*round))
+        .x_labels((last as usize + 2).min(11))
         .y_labels(6)
         .draw()?;
     for Curve { name, colour, points } in curves.iter().filter(|curve| !curve.points.is_empty()) {
         let style = colour.stroke_width(2);
+        let coordinates = points.iter().map(|&(round, value)| (round as f64, value));
         chart
-            .draw_series(LineSeries::new(points.iter().copied(), style))?
+            .draw_series(LineSeries::new(coordinates.clone(), style))?
             .label(*name)
             .legend(move |(x, y)| PathElement::new(vec![(x, y), (x + 18, y)], style));
         if points.len() <= DOTS {
-            chart.draw_series(points.iter().map(|&point| Circle::new(point, 3, colour.filled())))?;
+            chart.draw_series(coordinates.map(|point| Circle::new(point, 3, colour.filled())))?;
         }
+    }
+    if label.is_none() {
+        return Ok(());
     }
     chart
         .configure_series_labels()
@@ -211,6 +234,11 @@ fn panel(area: &Area<'_>, label: &str, curves: &[Curve<'_>]) -> DrawResult {
         .label_font(("sans-serif", 14).into_font().color(&INK))
         .draw()?;
     Ok(())
+}
+
+/// Labels a tick of the x-axis. A tick between two rounds has no label.
+fn round_label(tick: f64) -> String {
+    if (tick - tick.round()).abs() < 1e-6 { format!("{:.0}", tick.abs()) } else { String::new() }
 }
 
 /// Returns a non-empty range that covers the values with a small margin.
@@ -244,7 +272,7 @@ mod tests {
         let text = svg("digits-1", &lines).unwrap();
         // Five markers for the accuracy, and five for each of the two losses.
         assert_eq!(text.matches("<circle").count(), 15);
-        for want in ["digits-1", "accuracy, %", "held-out loss", "training loss", "rounds", "</svg>"] {
+        for want in ["digits-1", "accuracy, %", "held-out loss", "training loss", "round", "</svg>"] {
             assert!(text.contains(want), "{want}");
         }
         assert!(!text.contains("NaN") && !text.contains("workers&apos;"), "{text}");
@@ -274,6 +302,16 @@ mod tests {
             text.contains("\nf1\n") && text.contains("\nmae\n") && text.contains("height=\"1280\""),
             "{text}"
         );
+    }
+
+    #[test]
+    fn the_axis_numbers_rounds_from_zero() {
+        for rounds in 1..=6 {
+            let points = (0..rounds).map(|round| (round, 0.5)).collect();
+            let text = chart_svg(&[Curve { name: "loss", colour: BLUE, points }]).unwrap();
+            let ticks: Vec<u64> = text.lines().filter_map(|line| line.parse().ok()).collect();
+            assert_eq!(ticks, (0..rounds).collect::<Vec<_>>());
+        }
     }
 
     #[test]

@@ -13,10 +13,7 @@ const ALL: &str = "(all)";
 /// Returns the tables for the last round that workers evaluated. Classes without an entry in `names` are
 /// numbered.
 pub(crate) fn tables(metrics: &[RoundMetrics], names: &[String]) -> Vec<String> {
-    let is_evaluated = |line: &&RoundMetrics| {
-        line.clients.is_some() || !line.client_metrics.is_empty() || !line.by_worker.is_empty()
-    };
-    let Some(line) = metrics.iter().rev().find(is_evaluated) else { return Vec::new() };
+    let Some(line) = metrics.iter().rev().find(|line| has_worker_scores(line)) else { return Vec::new() };
     let heading = format!("worker, round {}", line.round);
     let all = line.clients.as_ref().map(|clients| WorkerScores {
         metrics: BTreeMap::new(),
@@ -32,8 +29,13 @@ pub(crate) fn tables(metrics: &[RoundMetrics], names: &[String]) -> Vec<String> 
     worker_table(&heading, &line.by_worker).into_iter().chain(unnamed_note(line)).chain(by_class).collect()
 }
 
+/// Returns whether a metrics record holds the results of a federated evaluation.
+pub(crate) fn has_worker_scores(line: &RoundMetrics) -> bool {
+    line.clients.is_some() || !line.client_metrics.is_empty() || !line.by_worker.is_empty()
+}
+
 /// Explains why some workers that reported scores have no row.
-fn unnamed_note(line: &RoundMetrics) -> Option<String> {
+pub(crate) fn unnamed_note(line: &RoundMetrics) -> Option<String> {
     let spreads = line.clients.iter().map(|clients| &clients.accuracy).chain(line.client_metrics.values());
     let reported = spreads.map(|spread| spread.clients).max()?;
     let unnamed = reported.saturating_sub(line.by_worker.len());

@@ -10,7 +10,7 @@ use proto::{
 };
 use serde::Serialize;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Status of a coordinator.
 #[derive(Debug, Clone, Default)]
@@ -126,6 +126,8 @@ pub struct RunView {
     pub summary: RunSummary,
     /// The latest metrics record.
     pub last: Option<RoundMetrics>,
+    /// The latest metrics record that holds a federated evaluation, with its per-site and per-class results.
+    pub evaluation: Option<Arc<RoundMetrics>>,
     /// Downsampled metrics for plotting.
     pub points: Vec<PlotPoint>,
     /// Totals over all rounds.
@@ -159,11 +161,12 @@ pub struct BrokenTransfers {
 }
 
 impl RunView {
-    /// Copies the curve, totals and latest record from `history`.
+    /// Copies the curve, totals and latest records from `history`.
     pub fn copy_history(&mut self, history: &MetricsHistory) {
         self.points = history.points().to_vec();
         self.totals = history.totals();
         self.last = history.last().cloned();
+        self.evaluation = history.evaluation();
     }
 }
 

@@ -19,6 +19,7 @@ const SCALARS: &[(&[&str], &str, &str)] = &[
     (&["char"], "character", "characters"),
     (&["PathBuf"], "path", "paths"),
     (&["SocketAddr"], "`\"IP:PORT\"`", "addresses"),
+    (&["PublicUrl"], "URL", "URLs"),
     (&["Digest"], "digest", "digests"),
     (&["Value"], "see description", "values"),
 ];

@@ -1,14 +1,20 @@
 //! Server-rendered HTML pages, with no scripts or external resources.
 //!
 //! The `maud` templates escape all text, because names and reasons are untrusted. Pages with changing content
-//! refresh every few seconds.
+//! refresh every few seconds. Every link is relative, so the pages work under any path prefix.
 
+mod alerts;
+mod charts;
+mod compare;
 mod peers;
+mod results;
 mod run;
 mod runs;
 mod workers;
 
+pub use compare::{MAX_COMPARED_RUNS, compare};
 pub use peers::peers;
+pub use results::site_results;
 pub use run::{detail, log};
 pub use runs::overview;
 pub use workers::workers;
@@ -23,11 +29,21 @@ body{font:15px/1.45 system-ui,sans-serif;color:#3c4048;max-width:1100px;margin:1
 h1{font-size:1.35rem;margin:.2rem 0 .8rem}h2{font-size:1.05rem;margin:1.4rem 0 .4rem}
 table{border-collapse:collapse;width:100%}th,td{text-align:left;padding:.25rem .6rem;border-bottom:1px solid #e2e4e8;vertical-align:top}
 th{font-weight:600;white-space:nowrap}td.n,th.n{text-align:right;font-variant-numeric:tabular-nums}
-td.w{overflow-wrap:anywhere}a{color:#1f64b4}nav{margin-bottom:.8rem}nav a{margin-right:1rem}
-.bad{color:#a3211a}.good{color:#1e8454}.dim{color:#7a7f88}svg{max-width:100%;height:auto}
+td.w{overflow-wrap:anywhere}a{color:#1f64b4}nav{display:flex;flex-wrap:wrap;gap:0 1rem;margin:.8rem 0}
+.bad{color:#a3211a}.good{color:#1e8454}.dim{color:#6a6f78}svg{max-width:100%;height:auto}
 .bar{background:#e2e4e8;height:8px;width:9rem;border-radius:4px;overflow:hidden}.bar i{display:block;height:8px;background:#1f64b4}
-dl{display:grid;grid-template-columns:max-content 1fr;gap:.15rem 1rem;margin:0}dt{color:#7a7f88}dd{margin:0;overflow-wrap:anywhere}
+dl{display:grid;grid-template-columns:max-content 1fr;gap:.15rem 1rem;margin:0}dt{color:#6a6f78}dd{margin:0;overflow-wrap:anywhere}
 pre{overflow:auto;background:#f6f7f8;padding:.6rem;font-size:13px}
+td.n,td.id{white-space:nowrap}th.n{white-space:normal;vertical-align:bottom}th{vertical-align:bottom}td.w{min-width:7rem}
+.scroll{overflow-x:auto}table.narrow{width:auto;min-width:50%}table.matrix{width:auto}.matrix td{min-width:2rem}
+td .bar{width:100%;min-width:4rem;margin-top:.3rem}tr.continued td{border-bottom:0}h1{overflow-wrap:anywhere}
+.charts{display:grid;grid-template-columns:repeat(auto-fill,minmax(min(26rem,100%),1fr));gap:1rem 1.5rem}
+figure{margin:0}figcaption{font-weight:600;overflow-wrap:anywhere}figure svg{display:block}
+.legend{display:flex;flex-wrap:wrap;justify-content:center;gap:0 1rem;list-style:none;margin:0;padding:0;font-size:14px;overflow-wrap:anywhere}
+.swatch{display:inline-block;width:1rem;height:4px;margin-right:.4rem;vertical-align:middle}
+.alerts{list-style:none;margin:.3rem 0 .8rem;padding:.4rem .8rem;background:#fdf5e6;border-left:3px solid #d66c14;overflow-wrap:anywhere}
+td .alerts{margin:.2rem 0}.alerts li+li{margin-top:.3rem}code{font-size:13px;background:#0000000d;padding:0 .2rem}
+label{display:inline-block;margin:0 1rem .4rem 0}form p{margin:0 0 .4rem}button{font:inherit;padding:.15rem .8rem}
 ";
 
 /// Wraps `body` in a complete HTML document.
@@ -48,9 +64,28 @@ pub(crate) fn document(title: &str, refresh: bool, body: &Markup) -> String {
     page.into_string()
 }
 
-/// Renders an error page.
+/// Renders the links that every coordinator page has, followed by `extra`. `root` is the relative URL of the
+/// overview.
+fn navigation(root: &str, extra: &Markup) -> Markup {
+    html! {
+        nav {
+            a href=(root) { "runs" }
+            @for page in ["compare", "workers", "metrics"] { a href=(format!("{root}{page}")) { (page) } }
+            (extra)
+        }
+    }
+}
+
+/// Renders an error page for a top-level path.
 pub fn error_page(title: &str, why: &str) -> String {
-    document(title, false, &html! { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } })
+    error_page_at("/", title, why)
+}
+
+/// Renders an error page for a request to `path`.
+pub(crate) fn error_page_at(path: &str, title: &str, why: &str) -> String {
+    let root = format!("./{}", "../".repeat(path.matches('/').count().saturating_sub(1)));
+    let body = html! { h1 { (title) } p { (alerts::with_code(why)) } p { a href=(root) { "Back to the overview" } } };
+    document(title, false, &body)
 }
 
 /// Renders a progress bar for `done` out of `due`.
@@ -65,7 +100,7 @@ pub(crate) fn pagination(path: &str, page: usize, pages: usize) -> Markup {
         @if pages > 1 {
             nav {
                 @if page > 1 { a href=(format!("{path}?page={}", page - 1)) { "newer" } }
-                span class="dim" { "part " (page) " of " (pages) }
+                span class="dim" { "page " (page) " of " (pages) }
                 @if page < pages { " " a href=(format!("{path}?page={}", page + 1)) { "older" } }
             }
         }

@@ -8,7 +8,7 @@ use maud::html;
 pub fn peers(peers: &PeersView) -> String {
     let title = peers.run.as_deref().unwrap_or("peers");
     let body = html! {
-        nav { a href="/peers.json" { "JSON" } a href="/metrics" { "metrics" } }
+        nav { a href="./peers.json" { "JSON" } a href="./metrics" { "metrics" } }
         h1 { (title) }
         p { (peers.headline()) }
         table {

@@ -1,12 +1,16 @@
 //! The detail page and the event log page of a run.
 
 use super::{
-    document, inline_svg, progress_bar,
+    alerts::{alert_list, with_code},
+    charts::run_charts,
+    document, navigation, progress_bar,
+    results::result_sections,
     runs::{cohort_summary, state_label},
 };
 use crate::{
-    plot,
-    table::{best, bytes, instant, percent},
+    plot::PlotPoint,
+    series,
+    table::{best, bytes, instant, or_dash},
     view::{LogEntry, PrivacyView, RunDetailView, RunView},
 };
 use maud::{Markup, html};
@@ -16,16 +20,21 @@ use proto::{event::RoundMetrics, v1::RunState};
 pub fn detail(detail: &RunDetailView) -> String {
     let run = &detail.run;
     let id = &run.summary.id;
-    let drawn = plot::svg_from_points(id, &run.points);
+    let links = html! {
+        a href=(format!("./{id}/log")) { "events" }
+        a href=(format!("../compare?run={id}")) { "compare this run" }
+        a href=(format!("./{id}.json")) { "JSON" }
+    };
+    // A run that only evaluates has one round, which the tables show better than a plot.
+    let has_curves = run.summary.rounds != 1 && !series::measured(&run.points.iter()).is_empty();
     let body = html! {
-        nav {
-            a href="/" { "runs" } a href="/workers" { "workers" } a href=(format!("/runs/{id}/log")) { "events" }
-            a href="/metrics" { "metrics" } a href=(format!("/runs/{id}.json")) { "JSON" }
-        }
+        (navigation("../", &links))
         h1 { (id) }
+        (alert_list(&run.alerts, usize::MAX, "../"))
         (summary_section(run, &detail.spec))
         @if let Some(privacy) = &run.privacy { (privacy_section(privacy)) }
-        @if let Ok(svg) = &drawn { h2 { "Curves" } (inline_svg(svg)) }
+        @if has_curves { h2 { "Curves" } (run_charts(&run.points)) }
+        (result_sections(detail))
         (members(run))
         @if !run.rejections.is_empty() {
             h2 { "Rejected updates" }
@@ -47,13 +56,13 @@ pub fn detail(detail: &RunDetailView) -> String {
 /// Renders one page of a run's event log, starting at sequence number `from`.
 pub fn log(run: &RunView, events: &[LogEntry], from: u64, size: u64) -> String {
     let id = &run.summary.id;
-    let path = format!("/runs/{id}/log");
+    let links = html! {
+        a href=(format!("../{id}")) { (id) }
+        @if from > 0 { a href=(format!("./log?from={}", from.saturating_sub(size))) { "older" } }
+        @if from.saturating_add(size) < run.events { a href=(format!("./log?from={}", from + size)) { "newer" } }
+    };
     let body = html! {
-        nav {
-            a href="/" { "runs" } a href=(format!("/runs/{id}")) { (id) }
-            @if from > 0 { a href=(format!("{path}?from={}", from.saturating_sub(size))) { "older" } }
-            @if from + size < run.events { a href=(format!("{path}?from={}", from + size)) { "newer" } }
-        }
+        (navigation("../../", &links))
         h1 { "Events of " (id) }
         p class="dim" { (run.events) " so far" }
         (lines(events))
@@ -69,12 +78,12 @@ fn summary_section(run: &RunView, spec: &serde_json::Value) -> Markup {
     let summary = &run.summary;
     html! {
         dl {
-            dt { "state" } dd { (state_label(summary.state)) @if !summary.reason.is_empty() { ": " (summary.reason) } }
+            dt { "state" } dd { (state_label(summary.state)) @if !summary.reason.is_empty() { ": " (with_code(&summary.reason)) } }
             dt { "rounds" } dd { (summary.committed) " of " (summary.rounds) " committed" (progress_bar(summary.committed, summary.rounds)) }
             @if let Some(round) = run.cohort.round { dt { "round" } dd { (round) " is open" } }
             @if !run.cohort.states.is_empty() || run.cohort.hidden { dt { "cohort" } dd { (cohort_summary(run)) } }
-            @if let Some(last) = &run.last {
-                dt { "latest metrics" } dd { "round " (last.round) ", " (scores(last)) }
+            @for metric in series::measured(&run.points.iter()) {
+                dt { (metric.name) } dd { (or_dash(metric.latest(&run.points), |value| metric.unit.format(value))) }
             }
             dt { "bytes" } dd { (bytes(run.totals.bytes_down)) " down, " (bytes(run.totals.bytes_up)) " up" }
             dt { "rejected" } dd { (run.totals.rejected) " updates" }
@@ -89,22 +98,6 @@ fn summary_section(run: &RunView, spec: &serde_json::Value) -> Markup {
             dt { "model digest" } dd { (if summary.model_digest.is_empty() { "–" } else { &summary.model_digest }) }
         }
     }
-}
-
-fn scores(line: &RoundMetrics) -> String {
-    let known = [
-        ("accuracy", line.eval_accuracy.map(percent)),
-        ("loss", line.eval_loss.map(|loss| format!("{loss:.4}"))),
-        ("workers' accuracy", line.federated_accuracy.map(percent)),
-        ("workers' loss", line.federated_loss.map(|loss| format!("{loss:.4}"))),
-        ("train loss", line.train_loss.map(|loss| format!("{loss:.4}"))),
-        ("ε", line.epsilon.map(|epsilon| format!("{epsilon:.4}"))),
-    ];
-    let mut parts: Vec<String> =
-        known.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", value?))).collect();
-    parts.extend(line.eval_metrics.iter().map(|(name, value)| format!("{name} {value:.4}")));
-    parts.push(format!("{:.1} s", line.seconds));
-    parts.join(", ")
 }
 
 fn privacy_section(privacy: &PrivacyView) -> Markup {
@@ -158,31 +151,41 @@ fn members(run: &RunView) -> Markup {
     }
 }
 
-fn rounds(lines: &[RoundMetrics]) -> Markup {
+fn rounds(records: &[RoundMetrics]) -> Markup {
+    let points: Vec<PlotPoint> = records.iter().map(PlotPoint::from).collect();
+    let metrics = series::measured(&points.iter());
     html! {
-        table {
-            tr { th class="n" { "round" } th { "scores" } @for name in ["updates", "rejected", "down", "up"] { th class="n" { (name) } } }
-            @for line in lines.iter().rev() {
+        div class="scroll" { table id="rounds" {
+            tr {
+                th class="n" { "round" }
+                @for metric in &metrics { th class="n" { (metric.name) } }
+                @for name in ["updates", "rejected", "seconds", "down", "up"] { th class="n" { (name) } }
+            }
+            @for (record, point) in records.iter().zip(&points).rev() {
                 tr {
-                    td class="n" { (line.round) } td { (scores(line)) }
-                    td class="n" { (line.participants) } td class="n" { (line.rejected) }
-                    td class="n" { (bytes(line.bytes_down)) } td class="n" { (bytes(line.bytes_up)) }
+                    td class="n" { (record.round) }
+                    @for metric in &metrics {
+                        td class="n" { (or_dash(metric.value(point), |value| metric.unit.format(value))) }
+                    }
+                    td class="n" { (record.participants) } td class="n" { (record.rejected) }
+                    td class="n" { (format!("{:.2}", record.seconds)) }
+                    td class="n" { (bytes(record.bytes_down)) } td class="n" { (bytes(record.bytes_up)) }
                 }
             }
-        }
+        } }
     }
 }
 
 fn lines(events: &[LogEntry]) -> Markup {
     html! {
-        table {
+        div class="scroll" { table {
             tr { th class="n" { "event" } th { "time" } th { "description" } }
             @for event in events.iter().rev() {
                 tr {
-                    td class="n" { (event.sequence) } td { (instant(event.time_ms / 1000)) }
+                    td class="n" { (event.sequence) } td class="id" { (instant(event.time_ms / 1000)) }
                     td class="w" { (event.text) }
                 }
             }
-        }
+        } }
     }
 }

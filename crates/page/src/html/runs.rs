@@ -1,6 +1,9 @@
 //! The overview page: coordinator health, worker counts and the list of runs.
 
-use super::{document, pagination, progress_bar};
+use super::{
+    alerts::{alert_list, with_code},
+    document, navigation, pagination, progress_bar,
+};
 use crate::{
     describe::state,
     plot::PlotPoint,
@@ -9,21 +12,21 @@ use crate::{
 };
 use maud::{Markup, html};
 
+/// Maximum number of alerts per run. The run's page lists all of them.
+const ALERTS: usize = 3;
+
 /// Renders the overview page.
 pub fn overview(site: &CoordinatorView, runs: &ListPage<RunView>) -> String {
     let body = html! {
-        nav {
-            a href="/" { "runs" } a href="/workers" { "workers" } a href="/metrics" { "metrics" }
-            a href="/runs.json" { "JSON" }
-        }
+        (navigation("./", &html! { a href="./runs.json" { "JSON" } }))
         h1 { "Coordinator" }
         (health(site))
         h2 { "Runs" }
         @if runs.items.is_empty() {
             p class="dim" { "No runs yet: " code { "starling run submit FILE" } }
         } @else {
-            (table(&runs.items))
-            (pagination("/", runs.page, runs.pages))
+            div class="scroll" { (table(&runs.items)) }
+            (pagination("./", runs.page, runs.pages))
         }
     };
     document("runs", true, &body)
@@ -40,7 +43,7 @@ fn health(site: &CoordinatorView) -> Markup {
             dt { "workers" }
             dd {
                 (site.fleet.connected) " online of " (site.fleet.known) " known, "
-                a href="/workers" { (site.fleet.quarantined) " quarantined" }
+                a href="./workers" { (site.fleet.quarantined) " quarantined" }
             }
             dt { "runs" } dd { (site.runs) }
             dt { "version" } dd { (site.version) }
@@ -50,9 +53,9 @@ fn health(site: &CoordinatorView) -> Markup {
 
 fn table(runs: &[RunView]) -> Markup {
     html! {
-        table {
+        table id="runs" {
             tr {
-                @for name in ["run", "state", "rounds", "", "cohort"] { th { (name) } }
+                @for name in ["run", "state", "rounds", "cohort"] { th { (name) } }
                 @for name in ["accuracy", "loss", "ε", "rejected", "down", "up"] { th class="n" { (name) } }
                 th { "over rounds" }
             }
@@ -72,12 +75,12 @@ fn row(run: &RunView) -> Markup {
     });
     let loss = newest(|point| point.eval_loss.or(point.federated_loss).or(point.train_loss));
     let epsilon = run.privacy.as_ref().map_or(last.and_then(|line| line.epsilon), |privacy| privacy.epsilon);
+    let has_notes = !summary.reason.is_empty() || !run.alerts.is_empty();
     html! {
-        tr {
-            td { a href=(format!("/runs/{}", summary.id)) { (summary.id) } br; span class="dim" { (summary.algorithm) " · " (summary.model) " · " (summary.data) } }
-            td { (state_label(summary.state)) @if !summary.reason.is_empty() { br; span class="dim" { (summary.reason) } } }
-            td { (summary.committed) " of " (summary.rounds) }
-            td { (progress_bar(summary.committed, summary.rounds)) }
+        tr class=[has_notes.then_some("continued")] {
+            td { a href=(format!("./runs/{}", summary.id)) { (summary.id) } br; span class="dim" { (summary.algorithm) " · " (summary.model) " · " (summary.data) } }
+            td { (state_label(summary.state)) }
+            td class="id" { (summary.committed) " of " (summary.rounds) (progress_bar(summary.committed, summary.rounds)) }
             td { (cohort_summary(run)) }
             td class="n" { (shown(score)) }
             td class="n" { (shown(loss.map(|loss| format!("{loss:.4}")))) }
@@ -86,6 +89,12 @@ fn row(run: &RunView) -> Markup {
             td class="n" { (bytes(run.totals.bytes_down)) }
             td class="n" { (bytes(run.totals.bytes_up)) }
             td { (spark(&run.points)) }
+        }
+        @if has_notes {
+            tr { td colspan="11" class="w" {
+                span class="dim" { (with_code(&summary.reason)) }
+                (alert_list(&run.alerts, ALERTS, "./"))
+            } }
         }
     }
 }

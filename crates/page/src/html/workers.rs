@@ -1,6 +1,6 @@
 //! The page that lists workers.
 
-use super::{document, pagination};
+use super::{document, navigation, pagination};
 use crate::{
     describe::{worker_models, worker_state},
     table::ago,
@@ -13,10 +13,10 @@ pub fn workers(workers: &WorkerListView) -> String {
     let census = workers.census;
     let part = &workers.part;
     let body = html! {
-        nav { a href="/" { "runs" } a href="/workers.json" { "JSON" } }
+        (navigation("./", &html! { a href="./workers.json" { "JSON" } }))
         h1 { "Workers" }
         p { (census.connected) " online of " (census.known) " known, " (census.quarantined) " quarantined" }
-        table {
+        div class="scroll" { table {
             tr {
                 @for name in ["worker", "state", "address", "data", "models", "program"] { th { (name) } }
                 @for name in ["seen", "applied", "rejected"] { th class="n" { (name) } }
@@ -31,8 +31,8 @@ pub fn workers(workers: &WorkerListView) -> String {
                     td class="n" { (worker.applied) } td class="n" { (worker.rejected) }
                 }
             }
-        }
-        (pagination("/workers", part.page, part.pages))
+        } }
+        (pagination("./workers", part.page, part.pages))
     };
     document("workers", true, &body)
 }

@@ -6,11 +6,13 @@
 
 mod metrics_route;
 mod peers;
+mod public_url;
 mod query;
 
 pub use metrics_route::with_metrics;
 pub use peers::peers_router;
-pub use query::number;
+pub use public_url::{PublicUrl, PublicUrlError};
+pub use query::{number, values};
 
 use axum::{
     Router,
@@ -18,10 +20,11 @@ use axum::{
     http::{
         HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode,
         header::{
-            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY,
+            CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY,
             X_CONTENT_TYPE_OPTIONS,
         },
     },
+    response::{IntoResponse, Redirect},
 };
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -51,7 +54,7 @@ const HEAD_BYTES: usize = 16 * 1024;
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// Content security policy that forbids loading any external resource.
-const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
 /// Error for requests whose `Host` header names another site.
 const ONLY_HERE: &str = "this page is for http://localhost and addresses of this machine only";
@@ -70,6 +73,11 @@ pub trait AccessPolicy: Send + Sync + 'static {
     /// Returns the timeout for producing a response.
     fn patience(&self) -> Duration {
         ANSWER
+    }
+
+    /// Returns the URL at which a reverse proxy publishes the pages, if one is configured.
+    fn public_url(&self) -> Option<PublicUrl> {
+        None
     }
 }
 
@@ -111,11 +119,61 @@ struct ClientConnection {
     refused: Option<IdentityError>,
 }
 
+/// What the server needs to answer a request.
+struct Responder {
+    router: Router,
+    /// Whether requests for other host names are rejected.
+    checks_host: bool,
+    public_url: Option<PublicUrl>,
+    timeout: Duration,
+}
+
+impl Responder {
+    async fn respond(&self, mut request: Request<Incoming>) -> Response<Body> {
+        let public_url = self.public_url.as_ref();
+        let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+        if self.checks_host
+            && !is_local(request.headers())
+            && !public_url.is_some_and(|url| url.matches_host(host))
+        {
+            let why = format!(
+                "{ONLY_HERE}, but the request is for `{host}`. Behind a reverse proxy, set `page.public_url` in \
+                 the coordinator's configuration, or make the proxy send `Host: localhost`."
+            );
+            return failure(StatusCode::MISDIRECTED_REQUEST, &why);
+        }
+        if let Some(location) = public_url.and_then(|url| url.redirect(request.uri())) {
+            return Redirect::temporary(&location).into_response();
+        }
+        if let Some(uri) = public_url.and_then(|url| url.strip_prefix(request.uri())) {
+            *request.uri_mut() = uri;
+        }
+        let path = request.uri().path().to_owned();
+        let mut response = match timeout(self.timeout, self.router.clone().oneshot(request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(never)) => match never {},
+            Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "this took too long; try again"),
+        };
+        if let Some(FailureReason(why)) = response.extensions_mut().remove() {
+            let page = crate::html::error_page_at(&path, &response.status().to_string(), &why);
+            response.headers_mut().remove(CONTENT_LENGTH);
+            *response.body_mut() = Body::from(page);
+        }
+        response
+    }
+}
+
+/// Marks an error page. Its link to the overview depends on the request's path, so the server renders it again.
+#[derive(Clone)]
+struct FailureReason(String);
+
 /// Serves requests until `stop` is cancelled.
 pub async fn serve(listener: TcpListener, router: Router, door: impl AccessPolicy, stop: CancellationToken) {
     // On loopback without TLS, reject other host names to prevent DNS rebinding attacks.
-    let only_here = door.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
+    let checks_host = door.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let patience = door.patience();
+    let responder =
+        Arc::new(Responder { router, checks_host, public_url: door.public_url(), timeout: patience });
     let door = Arc::new(door);
     let (sender, mut ready) = mpsc::channel(1);
     let open = move |io, _: SocketAddr| open(Arc::clone(&door), io);
@@ -135,12 +193,11 @@ pub async fn serve(listener: TcpListener, router: Router, door: impl AccessPolic
         let Some((place, visitor)) = visitor else { break };
         let Ok(visitor) = visitor else { continue };
         while visits.try_join_next().is_some() {}
-        let router = router.clone();
+        let responder = Arc::clone(&responder);
         visits.spawn(async move {
             let _place = place;
             // A timeout only affects this client, so it needs no handling.
-            let _ =
-                timeout(patience + TRANSFER, serve_connection(visitor, router, only_here, patience)).await;
+            let _ = timeout(patience + TRANSFER, serve_connection(visitor, &responder)).await;
         });
     }
     accepting.abort();
@@ -155,22 +212,14 @@ async fn open<D: AccessPolicy>(door: Arc<D>, io: impl Socket) -> Result<ClientCo
     Ok(ClientConnection { io, refused: door.admit(who.as_ref()).err() })
 }
 
-async fn serve_connection(visitor: ClientConnection, router: Router, only_here: bool, patience: Duration) {
+async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
     let ClientConnection { io, refused } = visitor;
     let service = service_fn(|request: Request<Incoming>| {
-        let router = router.clone();
         let refused = refused.clone();
         async move {
             let answer = match refused {
                 Some(why) => failure(StatusCode::FORBIDDEN, &why.to_string()),
-                None if only_here && !is_local(request.headers()) => {
-                    failure(StatusCode::MISDIRECTED_REQUEST, ONLY_HERE)
-                }
-                None => match timeout(patience, router.oneshot(request)).await {
-                    Ok(Ok(answer)) => answer,
-                    Ok(Err(never)) => match never {},
-                    Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "this took too long; try again"),
-                },
+                None => responder.respond(request).await,
             };
             Ok::<_, Infallible>(with_security_headers(answer))
         }
@@ -230,7 +279,10 @@ pub fn metrics(text: String) -> Response<Body> {
 
 /// Builds an HTML error response.
 pub fn failure(status: StatusCode, why: &str) -> Response<Body> {
-    content(status, "text/html; charset=utf-8", crate::html::error_page(&status.to_string(), why))
+    let mut response =
+        content(status, "text/html; charset=utf-8", crate::html::error_page(&status.to_string(), why));
+    response.extensions_mut().insert(FailureReason(why.to_owned()));
+    response
 }
 
 /// Returns a 404 response, for use with [`Router::fallback`].

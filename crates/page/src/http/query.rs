@@ -1,11 +1,16 @@
-//! Parses query parameters. Only numbers are supported, so no percent-decoding is needed.
+//! Parses query parameters. Values are numbers, run ids or worker names, none of which need percent-decoding.
 
 use axum::http::Uri;
 
+/// Returns every value of the query parameter `key`, in order.
+pub fn values<'a>(uri: &'a Uri, key: &'a str) -> impl Iterator<Item = &'a str> {
+    let pairs = uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
+    pairs.filter(move |(name, _)| *name == key).map(|(_, value)| value)
+}
+
 /// Returns the query parameter `key`, or `None` if it is missing or not a number.
 pub fn number(uri: &Uri, key: &str) -> Option<u64> {
-    let pairs = uri.query()?.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.filter(|(name, _)| *name == key).find_map(|(_, value)| value.parse().ok())
+    values(uri, key).find_map(|value| value.parse().ok())
 }
 
 #[cfg(test)]

@@ -1,0 +1,49 @@
+//! Serves `/compare`, which overlays the runs that the query names: `?run=ID&run=ID`.
+
+use super::{DashboardState, HttpResponse, RUNS, dashboard_data::DashboardData, no_run};
+use crate::run::RunHandle;
+use axum::{
+    extract::State,
+    http::{StatusCode, Uri},
+};
+use page::{
+    html::{self, MAX_COMPARED_RUNS},
+    http, json,
+    view::RunView,
+};
+
+/// The number of newest runs that are compared if the request has no query.
+const DEFAULT_RUNS: usize = 4;
+
+pub(super) async fn html_page(State(data): DashboardState, uri: Uri) -> HttpResponse {
+    let candidates: Vec<String> = data.newest().iter().take(RUNS).map(|run| run.shared.id.clone()).collect();
+    respond(&data, &uri, |runs| http::html(html::compare(runs, &candidates))).await
+}
+
+pub(super) async fn json_page(State(data): DashboardState, uri: Uri) -> HttpResponse {
+    respond(&data, &uri, |runs| http::json(&json::comparison(runs))).await
+}
+
+/// Renders the selected runs, or an error if one is unknown or there are too many.
+async fn respond(
+    data: &DashboardData,
+    uri: &Uri,
+    render: impl FnOnce(&[RunView]) -> HttpResponse,
+) -> HttpResponse {
+    let mut selected: Vec<RunHandle> = Vec::new();
+    if uri.query().is_none() {
+        selected.extend(data.newest().into_iter().take(DEFAULT_RUNS));
+    }
+    for id in http::values(uri, "run") {
+        let Some(run) = data.find(id) else { return no_run(id) };
+        if selected.iter().all(|known| known.shared.id != id) {
+            selected.push(run);
+        }
+    }
+    if selected.len() > MAX_COMPARED_RUNS {
+        let why =
+            format!("{} runs are selected. Go back and select at most {MAX_COMPARED_RUNS}.", selected.len());
+        return http::failure(StatusCode::BAD_REQUEST, &why);
+    }
+    render(&data.all(&selected).await)
+}

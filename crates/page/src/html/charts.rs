@@ -1,0 +1,73 @@
+//! The dashboard's plots. Titles and legends are HTML, so long names wrap and never cover a curve.
+
+use super::inline_svg;
+use crate::{
+    plot::{self, Curve, PALETTE, PlotPoint},
+    series::{self, Metric, Unit},
+    view::RunView,
+};
+use maud::{Markup, html};
+use plotters::style::RGBColor;
+
+/// Plots one run: its accuracies together, its losses together, and every other metric alone.
+pub(super) fn run_charts(points: &[PlotPoint]) -> Markup {
+    let metrics = series::measured(&points.iter());
+    let groups = metrics.chunk_by(|a, b| a.unit == b.unit && a.unit != Unit::Other);
+    html! {
+        div class="charts" {
+            @for group in groups {
+                @let curves = group.iter().zip(PALETTE).map(|(metric, colour)| Curve {
+                    name: metric.name,
+                    colour,
+                    points: metric.curve(points),
+                });
+                (figure(group_title(&group[0]), &curves.collect::<Vec<_>>()))
+            }
+        }
+    }
+}
+
+fn group_title<'a>(metric: &Metric<'a>) -> &'a str {
+    match metric.unit {
+        Unit::Accuracy => "accuracy, %",
+        Unit::Loss => "loss",
+        Unit::Other => metric.name,
+    }
+}
+
+/// Plots each metric with one curve per run. A run has the same colour in every plot.
+pub(super) fn overlay_charts(metrics: &[Metric<'_>], runs: &[RunView]) -> Markup {
+    html! {
+        div class="charts" {
+            @for metric in metrics {
+                @let curves = runs.iter().zip(PALETTE).map(|(run, colour)| Curve {
+                    name: &run.summary.id,
+                    colour,
+                    points: metric.curve(&run.points),
+                });
+                @let curves: Vec<_> = curves.filter(|curve| !curve.points.is_empty()).collect();
+                @let unit = if metric.unit == Unit::Accuracy { ", %" } else { "" };
+                (figure(&format!("{}{unit}", metric.name), &curves))
+            }
+        }
+    }
+}
+
+fn figure(title: &str, curves: &[Curve<'_>]) -> Markup {
+    html! {
+        figure {
+            figcaption { (title) }
+            @match plot::chart_svg(curves) {
+                Ok(svg) => { (inline_svg(&svg)) }
+                Err(error) => { p class="bad" { (error.to_string()) } }
+            }
+            ul class="legend" { @for curve in curves { li { (swatch(curve.colour)) (curve.name) } } }
+        }
+    }
+}
+
+/// Renders a sample of a curve's colour.
+pub(super) fn swatch(colour: RGBColor) -> Markup {
+    let RGBColor(red, green, blue) = colour;
+    html! { i class="swatch" style=(format!("background:rgb({red},{green},{blue})")) {} }
+}

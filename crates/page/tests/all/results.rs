@@ -1,0 +1,63 @@
+//! Tests the dashboard's alerts, per-site results and run comparison, with markup in every name.
+
+use page::{
+    MetricsHistory,
+    html::{compare, detail, overview, site_results},
+    view::{CoordinatorView, ListPage, RunDetailView, RunView},
+};
+use proto::{
+    alert::AlertKind,
+    digest::Digest,
+    event::{RoundMetrics, WorkerScores},
+    v1::RunAlert,
+};
+use std::collections::BTreeMap;
+
+const MARKUP: &str = "<script>";
+
+/// Returns a run whose only evaluation is followed by 300 rounds without one.
+fn evaluated_run() -> RunView {
+    let metrics = BTreeMap::from([(MARKUP.to_owned(), 0.25)]);
+    let record = |round| RoundMetrics::new(round, Digest::hash(b"m"));
+    let scores = WorkerScores { metrics: metrics.clone(), ..WorkerScores::default() };
+    let mut history = MetricsHistory::default();
+    history.push(&RoundMetrics {
+        eval_metrics: metrics,
+        by_worker: [("north".to_owned(), scores)].into(),
+        ..record(0)
+    });
+    (1..=300).for_each(|round| history.push(&record(round)));
+    let mut run = RunView::default();
+    run.copy_history(&history);
+    run
+}
+
+#[test]
+fn site_results_outlast_rounds_without_an_evaluation() {
+    let view = RunDetailView { run: evaluated_run(), ..RunDetailView::default() };
+    assert!(detail(&view).contains("Results by site, round 0"));
+    assert_eq!(site_results(&view, "south"), None);
+    for page in [detail(&view), site_results(&view, "north").unwrap(), compare(&[evaluated_run()], &[])] {
+        assert!(
+            page.contains("0.2500") && page.contains("&lt;script&gt;") && !page.contains(MARKUP),
+            "{page}"
+        );
+    }
+}
+
+#[test]
+fn alerts_are_escaped_and_link_the_other_run() {
+    let busy = RunAlert::new(AlertKind::WorkerBusy, "north", "`north` is busy", "");
+    let missing = RunAlert::new(AlertKind::MetricMissing, "", "no held-out data", "fix `<script>`");
+    let unknown =
+        RunAlert { kind: MARKUP.to_owned(), detail: "an odd ` mark".to_owned(), ..RunAlert::default() };
+    let alerts = vec![RunAlert { other_run: "long-1".to_owned(), ..busy }, missing, unknown];
+    let run = RunView { alerts, ..RunView::default() };
+    let list = overview(&CoordinatorView::default(), &ListPage::new(vec![run.clone()], 1, 1));
+    let page = detail(&RunDetailView { run, ..RunDetailView::default() });
+    for (page, link) in [(list, "\"./runs/long-1\""), (page, "\"../runs/long-1\"")] {
+        for text in [link, "no held-out data; fix <code>&lt;script&gt;</code>", "an odd ` mark"] {
+            assert!(page.contains(text) && !page.contains(MARKUP), "{text}: {page}");
+        }
+    }
+}
