@@ -1,4 +1,6 @@
 image: { repository: starling, tag: latest, pullPolicy: IfNotPresent }
+# Secrets for a private registry, such as [{ name: registry-login }].
+imagePullSecrets: []
 
 coordinator:
   enabled: true
@@ -13,7 +15,17 @@ coordinator:
   cpu: "1"
   # The Service type: ClusterIP, or LoadBalancer for workers outside the cluster.
   service: ClusterIP
-  # Appended to coordinator.toml. Define data sets and shapes here.
+  # Added to the pod, in the syntax of Kubernetes. A variable STARLING__KEY overrides a key of coordinator.toml.
+  env: []
+  envFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  tolerations: []
+  nodeSelector: {}
+  affinity: {}
+  podAnnotations: {}
+  # Appended to coordinator.toml: top-level keys first, then sections for data sets and shapes. Write further keys of
+  # [tls] and [page] as `tls.KEY` and `page.KEY`.
   config: |
     [data.digits]
     kind = "digits"
@@ -30,8 +42,18 @@ workers:
   cpu: "1"
   # The number of GPUs per worker.
   gpus: 0
-  # Appended to worker.toml. Define the site policy (docs/guides/site-policy.md) and data sets here. If you override
-  # this value, keep a [policy] section.
+  # Added to each pod, in the syntax of Kubernetes. A variable STARLING__KEY overrides a key of worker.toml. A mount with
+  # `subPathExpr: $(STARLING__NAME)` gives each worker its own folder of a shared volume.
+  env: []
+  envFrom: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  tolerations: []
+  nodeSelector: {}
+  affinity: {}
+  podAnnotations: {}
+  # Appended to worker.toml: top-level keys first, then sections for the site policy (docs/guides/site-policy.md) and
+  # data sets. If you override this value, keep a [policy] section.
   config: |
     [policy]
     runs = "all"

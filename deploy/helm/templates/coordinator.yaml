@@ -1,5 +1,5 @@
 {{- if .Values.coordinator.enabled }}
-{{- $name := printf "%s-coordinator" .Release.Name }}
+{{- $name := include "starling.name" (dict "release" .Release "component" "coordinator") }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -11,14 +11,12 @@ data:
     # Served without TLS, for the kubelet's probes.
     health = "0.0.0.0:7082"
     data_dir = "/var/lib/starling/coordinator"
-    [tls]
-    authority = "/keys/authority.pem"
-    hosts = {{ concat (list $name (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s.svc.cluster.local" $name .Release.Namespace) "localhost" "127.0.0.1") .Values.coordinator.hosts | toJson }}
-    [page]
-    listen = "0.0.0.0:8080"
+    tls.authority = "/keys/authority.pem"
+    tls.hosts = {{ concat (list $name (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s.svc.cluster.local" $name .Release.Namespace) "localhost" "127.0.0.1") .Values.coordinator.hosts | toJson }}
+    page.listen = "0.0.0.0:8080"
     # Clients need an observer or operator certificate.
-    tls = true
-    {{- .Values.coordinator.config | nindent 4 }}
+    page.tls = true
+    {{- include "starling.config" (dict "value" "coordinator.config" "text" .Values.coordinator.config "tables" (list "tls" "page")) | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -42,6 +40,7 @@ metadata:
 spec:
   replicas: 1
   serviceName: {{ $name }}
+  podManagementPolicy: {{ include "starling.coordinatorPolicy" . }}
   selector:
     matchLabels: {{- include "starling.labels" . | nindent 6 }}
       app.kubernetes.io/component: coordinator
@@ -50,15 +49,25 @@ spec:
       labels: {{- include "starling.labels" . | nindent 8 }}
         app.kubernetes.io/component: coordinator
       annotations:
-        checksum/config: {{ .Values.coordinator | toJson | sha256sum | trunc 16 }}
+        checksum/config: {{ .Values.coordinator | toJson | sha256sum | trunc 16 | quote }}
+        {{- with .Values.coordinator.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     spec:
       {{- include "starling.pod" . | nindent 6 }}
+      {{- include "starling.placement" .Values.coordinator | indent 6 }}
       # A graceful shutdown takes at most 12 s.
       terminationGracePeriodSeconds: 20
       containers:
         - name: coordinator
           {{- include "starling.container" . | nindent 10 }}
           args: [coordinator, --config, /etc/starling/coordinator.toml, --log-format, json]
+          {{- with .Values.coordinator.env }}
+          env: {{ toJson . }}
+          {{- end }}
+          {{- with .Values.coordinator.envFrom }}
+          envFrom: {{ toJson . }}
+          {{- end }}
           ports:
             - { name: grpc, containerPort: 7077 }
             - { name: health, containerPort: 7082 }
@@ -74,11 +83,17 @@ spec:
             - { name: config, mountPath: /etc/starling, readOnly: true }
             - { name: keys, mountPath: /keys, readOnly: true }
             - { name: data, mountPath: /var/lib/starling }
+            {{- with .Values.coordinator.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: { name: {{ $name }} }
         - name: keys
           secret: { secretName: {{ .Values.coordinator.authoritySecret }}, defaultMode: 0440 }
+        {{- with .Values.coordinator.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   volumeClaimTemplates:
     - metadata: { name: data }
