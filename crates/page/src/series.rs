@@ -12,7 +12,7 @@ type Field = fn(&PlotPoint) -> Option<f64>;
 const BUILT_IN: [(&str, Unit, Field); 8] = [
     ("accuracy", Unit::Accuracy, |point| point.eval_accuracy),
     ("workers' accuracy", Unit::Accuracy, |point| point.federated_accuracy),
-    ("worst 10 %", Unit::Accuracy, |point| point.worst_decile),
+    ("worst-decile accuracy", Unit::Accuracy, |point| point.worst_decile),
     ("personalised accuracy", Unit::Accuracy, |point| point.personal_accuracy),
     ("loss", Unit::Loss, |point| point.eval_loss),
     ("workers' loss", Unit::Loss, |point| point.federated_loss),

@@ -33,9 +33,9 @@ td.w{overflow-wrap:anywhere}a{color:#1f64b4}nav{display:flex;flex-wrap:wrap;gap:
 .bad{color:#a3211a}.good{color:#1e8454}.dim{color:#6a6f78}svg{max-width:100%;height:auto}
 .bar{background:#e2e4e8;height:8px;width:9rem;border-radius:4px;overflow:hidden}.bar i{display:block;height:8px;background:#1f64b4}
 dl{display:grid;grid-template-columns:max-content 1fr;gap:.15rem 1rem;margin:0}dt{color:#6a6f78}dd{margin:0;overflow-wrap:anywhere}
-pre{overflow:auto;background:#f6f7f8;padding:.6rem;font-size:13px}
+pre{overflow:auto;max-height:24rem;background:#f6f7f8;padding:.6rem;font-size:13px}
 td.n,td.id{white-space:nowrap}th.n{white-space:normal;vertical-align:bottom}th{vertical-align:bottom}td.w{min-width:7rem}
-.scroll{overflow-x:auto}table.narrow{width:auto;min-width:50%}table.matrix{width:auto}.matrix td{min-width:2rem}
+#runs td:first-child{min-width:11rem}.scroll{overflow-x:auto}table.narrow{width:auto;min-width:50%}table.matrix{width:auto}.matrix td{min-width:2rem}
 td .bar{width:100%;min-width:4rem;margin-top:.3rem}tr.continued td{border-bottom:0}h1{overflow-wrap:anywhere}
 .charts{display:grid;grid-template-columns:repeat(auto-fill,minmax(min(26rem,100%),1fr));gap:1rem 1.5rem}
 figure{margin:0}figcaption{font-weight:600;overflow-wrap:anywhere}figure svg{display:block}

@@ -16,6 +16,9 @@ use crate::{
 use maud::{Markup, html};
 use proto::{event::RoundMetrics, v1::RunState};
 
+/// Number of events on a run's page. The log page has the others.
+const NEWEST_EVENTS: usize = 10;
+
 /// Renders the detail page of a run.
 pub fn detail(detail: &RunDetailView) -> String {
     let run = &detail.run;
@@ -46,7 +49,8 @@ pub fn detail(detail: &RunDetailView) -> String {
         }
         @if !detail.metrics.is_empty() { h2 { "Newest rounds" } (rounds(&detail.metrics)) }
         h2 { "Newest events" }
-        (lines(&detail.events))
+        (lines(&detail.events[detail.events.len().saturating_sub(NEWEST_EVENTS)..]))
+        p { a href=(format!("./{id}/log")) { "All events" } }
         h2 { "Run file" }
         pre { (serde_json::to_string_pretty(&detail.spec).unwrap_or_default()) }
     };
