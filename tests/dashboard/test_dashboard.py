@@ -1,0 +1,186 @@
+"""Tests what Chromium displays of a real federation. Start them with run.sh."""
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import urljoin
+
+import pytest
+from federation import MARKUP, PUBLIC_HOST, Federation
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+SCREENSHOTS = Path(__file__).parents[2] / "target" / "screenshots"
+WARD = "model = { kind = 'linear' }\ndata = { name = 'ward' }\ncohort = { min_workers = 3 }\n"
+EVALUATION = "[evaluation]\nfederated = true\ncentral = false\ndetails = true\n"
+
+
+@pytest.fixture(scope="session")
+def federation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    """A federation with the finished runs `fast-1` (8 rounds) and `slow-2` (12 rounds)."""
+    federation = Federation(tmp_path_factory.mktemp("federation"))
+    try:
+        federation.start()
+        for name, rounds, rate in [("fast", 8, 0.3), ("slow", 12, 0.03)]:
+            settings = f"name = '{name}'\nrounds = {rounds}\nlocal = {{ lr = {rate} }}\n"
+            run = federation.submit(settings + WARD + EVALUATION, "--watch")
+            federation.wait_for(run, lambda status: status["state"] == "finished")
+        yield federation
+    finally:
+        federation.close()
+
+
+@pytest.fixture(scope="session")
+def browser() -> Iterator[Browser]:
+    """Chromium, which resolves the test's host names to loopback and no others."""
+    flags = [
+        "--host-resolver-rules=MAP *.example.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+        *["--no-proxy-server", "--disable-gpu", "--disable-quic", "--disable-sync"],
+    ]
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=flags)
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    """A page that fails the test on a dialogue or a violation of the content security policy."""
+    page = browser.new_page(viewport={"width": 1200, "height": 800})
+    messages: list[str] = []
+    page.on("console", lambda message: messages.append(message.text))
+    page.on("dialog", lambda dialog: messages.append("dialogue"))
+    yield page
+    page.close()
+    assert [text for text in messages if not text.startswith("Failed to load resource")] == []
+
+
+def screenshot(page: Page, name: str) -> None:
+    """Save a screenshot, and check that the page is no wider than the window."""
+    page.screenshot(path=SCREENSHOTS / f"{name}.png", full_page=True)
+    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
+
+
+def table(page: Page, name: str) -> list[dict[str, str]]:
+    """Return the rows of a table, keyed by column heading."""
+    heading, *rows = (text.split("\t") for text in page.locator(f"#{name} tr").all_inner_texts())
+    return [dict(zip(heading, row, strict=True)) for row in rows]
+
+
+def percent(fraction: float) -> str:
+    return f"{fraction * 100:.2f} %"
+
+
+def test_each_metric_has_a_column(federation: Federation, page: Page) -> None:
+    page.goto(f"{federation.url}/runs/fast-1")
+    screenshot(page, "run")
+    for row, record in zip(table(page, "rounds"), federation.json("runs/fast-1.json")["metrics"][::-1], strict=True):
+        assert row["round"] == str(record["round"])
+        assert row["workers' accuracy"] == percent(record["federated_accuracy"])
+        assert row["train loss"] == f"{record['train_loss']:.4f}"
+        assert "ε" not in row
+
+
+def test_plots_and_tables_number_rounds_alike(federation: Federation, page: Page) -> None:
+    page.goto(f"{federation.url}/runs/fast-1")
+    rounds = [row["round"] for row in table(page, "rounds")][::-1]
+    plot = page.locator("figure").first
+    ticks = plot.locator("text[text-anchor=middle]").evaluate_all(
+        "all => all.map(tick => [tick.getAttribute('x'), tick.textContent.trim()])"
+    )
+    markers = plot.locator("circle").evaluate_all("all => all.map(marker => marker.getAttribute('cx'))")
+    assert [dict(ticks).get(x) for x in markers[: len(rounds)]] == rounds == [str(number) for number in range(8)]
+
+
+def test_results_by_site_and_class(federation: Federation, page: Page) -> None:
+    record = federation.json("runs/fast-1.json")["evaluation"]
+    page.goto(f"{federation.url}/runs/fast-1")
+    accuracies = {site: percent(record["by_worker"][site]["metrics"]["accuracy"]) for site in ["east", "north"]}
+    assert {row["site"]: row["accuracy"] for row in table(page, "sites")} == accuracies
+    expect(page.get_by_text("1 of 3 workers appear only in the totals")).to_be_visible()
+    classes = table(page, "classes")
+    assert {row["class"] for row in classes} == {"healthy", "pneumonia", MARKUP}
+    assert sum(int(row["examples"]) for row in classes) == sum(record["clients"]["confusion"]["counts"])
+
+    page.locator("#sites").get_by_role("link", name="north").click()
+    expect(page.locator("h1")).to_have_text("north in fast-1")
+    screenshot(page, "site")
+    counts = [int(count) for count in page.locator("#confusion td").all_inner_texts()]
+    assert counts == record["by_worker"]["north"]["confusion"]["counts"]
+    response = page.goto(f"{federation.url}/runs/fast-1/site?name=south")
+    assert response is not None and response.status == 404
+
+
+def test_runs_are_overlaid_in_one_plot(federation: Federation, page: Page) -> None:
+    page.goto(f"{federation.url}/runs/fast-1")
+    page.get_by_role("link", name="compare this run").click()
+    page.get_by_label("slow-2").check()
+    page.get_by_role("button", name="Compare").click()
+    plot = page.locator("figure", has_text="train loss")
+    expect(plot.locator(".legend li")).to_have_text(["fast-1", "slow-2"])
+    screenshot(page, "compare")
+    colours = plot.locator("circle").evaluate_all("all => all.map(marker => marker.getAttribute('fill'))")
+    assert sorted(colours.count(colour) for colour in set(colours)) == [8, 12]
+    assert [len(run["curve"]) for run in federation.json("compare.json?run=slow-2&run=fast-1")["runs"]] == [12, 8]
+
+
+@pytest.mark.parametrize("prefix", ["default", "stripped/twice", "kept"])
+def test_every_link_works_behind_a_proxy(federation: Federation, page: Page, prefix: str) -> None:
+    root = f"http://{PUBLIC_HOST}:{federation.proxy_port}/{prefix}/"
+    page.goto(root.removesuffix("/") if prefix == "kept" else root)
+    assert page.url == root
+    pending, visited = {root}, set()
+    while pending:
+        url = pending.pop()
+        visited.add(url)
+        assert url.startswith(root)
+        # Chromium would download the metrics instead of displaying them.
+        if url.endswith(("metrics", ".json")):
+            path = url.replace(PUBLIC_HOST, "127.0.0.1")
+            assert page.request.get(path, headers={"Host": PUBLIC_HOST}).status == 200, url
+            continue
+        response = page.goto(url)
+        assert response is not None and response.status == 200, url
+        links = page.locator("a, form").evaluate_all("all => all.map(link => link.href ?? link.action)")
+        pending |= {link for link in links if "slow-2" not in link} - visited
+    assert {urljoin(root, path) for path in ["workers", "runs/fast-1/log", "runs/fast-1/site?name=east"]} <= visited
+
+    page.goto(f"{root}runs/unknown-9/log")
+    page.get_by_role("link", name="Back to the overview").click()
+    expect(page).to_have_url(root)
+
+
+def test_another_host_is_refused_with_advice(federation: Federation, page: Page) -> None:
+    response = page.goto(f"http://other.example.test:{federation.proxy_port}/kept/")
+    assert response is not None and response.status == 421
+    expect(page.locator("p").first).to_contain_text("page.public_url")
+
+
+def test_an_evaluation_run_shows_its_sites(federation: Federation, page: Page) -> None:
+    federation.command("run", "export", "fast-1", "--to", "model.safetensors")
+    run_file = f"name = 'check'\nrounds = 1\n{WARD}{EVALUATION}only = true\n"
+    run = federation.submit(run_file, "--weights", "model.safetensors", "--watch")
+    federation.wait_for(run, lambda status: status["evaluation"])
+    page.goto(f"{federation.url}/runs/{run}")
+    screenshot(page, "evaluation")
+    assert [row["site"] for row in table(page, "sites")] == ["east", "north"]
+    expect(page.locator("figure")).to_have_count(0)
+
+
+def test_alerts_name_the_worker_and_the_remedy(federation: Federation, page: Page) -> None:
+    run = federation.submit(
+        "name = 'stuck'\nrounds = 2\nmodel = { kind = 'linear' }\ndata = { name = 'digits' }\n"
+        "cohort = { min_workers = 3, min_updates = 3 }\n"
+    )
+    federation.wait_for(run, lambda status: status["alerts"])
+    [alert] = federation.json(f"runs/{run}.json")["alerts"]
+    assert (alert["kind"], alert["worker"]) == ("worker_excluded", "south")
+    for name, path in [("overview", ""), ("alerts", f"runs/{run}")]:
+        page.goto(f"{federation.url}/{path}")
+        for text in ["south", alert["remedy"].replace("`", "")]:
+            expect(page.locator(".alerts", has_text="worker excluded")).to_contain_text(text)
+        screenshot(page, name)
+
+
+def test_pages_fit_a_narrow_screen(federation: Federation, page: Page) -> None:
+    page.set_viewport_size({"width": 400, "height": 800})
+    for name, path in [("overview", ""), ("run", "runs/fast-1"), ("compare", "compare"), ("workers", "workers")]:
+        page.goto(f"{federation.url}/{path}")
+        screenshot(page, f"narrow-{name}")
