@@ -5,7 +5,7 @@ use crate::{
     exit::{CommandError, FailureCode, error_chain},
     renewal::ClientIdentity,
 };
-use identity::{IdentityBundle, ProxyDialer};
+use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
     limits,
     nearest::nearest,
@@ -128,7 +128,7 @@ impl OperatorConnection {
             .initial_stream_window_size(limits::WINDOW_BYTES)
             .initial_connection_window_size(limits::WINDOW_BYTES);
         let channel = endpoint.connect_with_connector(route.connector()).await;
-        let channel = channel.map_err(|error| unreachable(url, &error_chain(&error)))?;
+        let channel = channel.map_err(|error| connection_failure(url, &error))?;
         if let Some(held) = held {
             held.renew_if_due(&route).await;
         }
@@ -332,7 +332,7 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
         }
         Grpc::Unauthenticated | Grpc::PermissionDenied => CommandError::new(FailureCode::Denied, text),
         Grpc::Unavailable | Grpc::DeadlineExceeded | Grpc::Cancelled | Grpc::Unknown => {
-            unreachable(url, &error_chain(status))
+            connection_failure(url, status)
         }
         Grpc::Unimplemented => CommandError::new(
             FailureCode::Unavailable,
@@ -357,6 +357,15 @@ fn unknown_run(run: &str, runs: &[v1::RunSummary]) -> String {
     let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
     let ids: Vec<&str> = runs.iter().map(|known| known.id.as_str()).collect();
     format!("no run `{run}`; known: {}{near}", ids.join(", "))
+}
+
+/// Describes a failed connection. If the TLS handshake shows the cause, firewalls are not mentioned.
+fn connection_failure(url: &str, error: &(dyn std::error::Error + 'static)) -> CommandError {
+    let why = error_chain(error);
+    match Connector::failure_cause(error) {
+        Some(_) => CommandError::new(FailureCode::Unavailable, format!("cannot connect to {url}: {why}")),
+        None => unreachable(url, &why),
+    }
 }
 
 fn unreachable(url: &str, why: &str) -> CommandError {

@@ -160,6 +160,7 @@ pub(crate) fn main(args: &CoordinatorArgs) -> Result<(), CommandError> {
         .flag("insecure", args.insecure.then_some(true))
         .flag("page.listen", args.page);
     let (settings, config) = configure(&layers)?;
+    crate::doctor::tls_hosts::warn(settings.listen, config.tls.as_ref());
     if settings.plaintext {
         tracing::warn!(listen = %settings.listen, "plaintext: anyone who can reach this address can read \
             and change models");

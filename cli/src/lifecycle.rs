@@ -70,6 +70,7 @@ pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
 /// help.
 fn code(error: &(dyn Error + 'static)) -> FailureCode {
     use coordinator::{ServeError, StoreError};
+    use worker::{ledger::LedgerError, secure::SecureAggregationError};
     match error.downcast_ref::<ServeError>() {
         Some(ServeError::Store(StoreError::InUse { .. }) | ServeError::Relay(_)) => {
             return FailureCode::Usage;
@@ -80,6 +81,12 @@ fn code(error: &(dyn Error + 'static)) -> FailureCode {
     match error.downcast_ref::<worker::WorkerError>() {
         Some(worker::WorkerError::StateDirInUse { .. }) => FailureCode::Usage,
         Some(worker::WorkerError::Denied { .. }) => FailureCode::Denied,
+        Some(worker::WorkerError::Ledger(LedgerError::Incomplete { .. } | LedgerError::Damaged { .. })) => {
+            FailureCode::Data
+        }
+        Some(worker::WorkerError::Secure(SecureAggregationError::Disk(error))) if error.is_damage() => {
+            FailureCode::Data
+        }
         _ => FailureCode::Internal,
     }
 }

@@ -150,6 +150,7 @@ pub(crate) fn main(args: &RelayArgs) -> Result<(), CommandError> {
         .flag("coordinator", args.coordinator.as_ref())
         .flag("listen", args.listen);
     let (listen, above, config) = configure(&layers)?;
+    crate::doctor::tls_hosts::warn(listen, config.tls.as_ref());
     lifecycle::raise_file_limit();
     lifecycle::runtime()?.block_on(async {
         let cannot = |error| {

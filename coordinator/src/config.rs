@@ -48,6 +48,10 @@ pub struct DashboardConfig {
     /// Allows unencrypted serving on an address other than loopback. Default: false.
     #[serde(default)]
     pub insecure: bool,
+    /// The address at which a reverse proxy publishes the dashboard, such as `https://fl.example.org/starling/`.
+    /// The dashboard then also accepts this host name and this path prefix.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_url: Option<page::http::PublicUrl>,
 }
 
 /// The reason why the dashboard's configuration is not allowed.

@@ -352,6 +352,12 @@ impl Fleet {
         lock(&self.runs).insert(handle.shared.id.clone(), handle);
     }
 
+    /// Forgets a deleted run, so that its vectors are no longer protected.
+    pub(crate) fn remove_run(&self, id: &str) {
+        lock(&self.runs).remove(id);
+        lock(&self.vectors).remove(id);
+    }
+
     /// Looks up a run by id, or by name if the name is unique.
     pub(crate) fn run(&self, id: &str) -> Option<RunHandle> {
         let runs = lock(&self.runs);
@@ -443,6 +449,13 @@ impl Fleet {
         if let Err(error) = self.store.blobs().retain(&keep) {
             tracing::warn!(%error, "old vectors cannot be removed");
         }
+    }
+
+    /// Durably deletes the vectors that no run needs, and returns their size in bytes.
+    pub(crate) fn purge_vectors(&self) -> Result<u64, StoreError> {
+        // Hold the lock until the files are deleted, as in `collect_vectors`.
+        let vectors = lock(&self.vectors);
+        self.store.blobs().purge(&vectors.values().flatten().flatten().copied().collect())
     }
 
     /// Protects the vectors that a run starts with from garbage collection.

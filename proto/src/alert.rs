@@ -14,10 +14,12 @@ pub enum AlertKind {
     MetricMissing,
     /// The `[share]` settings of workers overlap.
     ShardConflict,
+    /// An update is all zeros. This is a single event and not a lasting condition, so it is only in the event log.
+    EmptyUpdate,
 }
 
 impl AlertKind {
-    /// All kinds that this build knows.
+    /// All kinds of lasting conditions, which a run's status lists.
     pub const ALL: [Self; 4] =
         [Self::WorkerExcluded, Self::WorkerBusy, Self::MetricMissing, Self::ShardConflict];
 
@@ -28,6 +30,7 @@ impl AlertKind {
             Self::WorkerBusy => "worker_busy",
             Self::MetricMissing => "metric_missing",
             Self::ShardConflict => "shard_conflict",
+            Self::EmptyUpdate => "empty_update",
         }
     }
 }

@@ -19,6 +19,7 @@ pub mod model_file;
 pub mod pacing;
 pub mod peers;
 pub mod reason;
+pub mod reflection;
 pub mod secure;
 
 pub use spec::{self, names, nearest};

@@ -10,6 +10,7 @@ use crate::{
 };
 use algorithms::{MODEL, Vector, Vectors};
 use serde::{Deserialize, Serialize};
+use spec::is_buffer_hash;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Name of the vector that holds the buffers, which the forward pass updates.
@@ -249,6 +250,18 @@ fn from_wire(tensors: &[v1::Tensor]) -> Tensors {
     tensors.iter().map(|tensor| (tensor.name.clone(), extents(&tensor.shape))).collect()
 }
 
+impl From<&(String, String)> for v1::FrozenTensor {
+    fn from((name, hash): &(String, String)) -> Self {
+        Self { name: name.clone(), mark: hash.clone() }
+    }
+}
+
+impl From<&v1::FrozenTensor> for (String, String) {
+    fn from(tensor: &v1::FrozenTensor) -> Self {
+        (tensor.name.clone(), tensor.mark.clone())
+    }
+}
+
 impl From<&ModelParts> for v1::ModelParts {
     fn from(parts: &ModelParts) -> Self {
         let constant = |constant: &ConstantTensor| v1::ConstantTensor {
@@ -256,15 +269,19 @@ impl From<&ModelParts> for v1::ModelParts {
             shape: constant.shape.iter().map(|extent| *extent as u64).collect(),
             element: constant.element.clone(),
         };
-        let frozen =
-            |(name, mark): &(String, String)| v1::FrozenTensor { name: name.clone(), mark: mark.clone() };
         let tied =
             |(name, tensor): &(String, String)| v1::TiedTensor { name: name.clone(), tensor: tensor.clone() };
         Self {
             tensors: to_wire(&parts.tensors),
             buffers: to_wire(&parts.buffers),
             constants: parts.file.constants.iter().map(constant).collect(),
-            frozen: parts.frozen.iter().map(frozen).collect(),
+            frozen: parts.frozen.iter().filter(|entry| !is_buffer_hash(entry)).map(Into::into).collect(),
+            buffer_hashes: parts
+                .frozen
+                .iter()
+                .filter(|entry| is_buffer_hash(entry))
+                .map(Into::into)
+                .collect(),
             tied: parts.file.tied.iter().map(tied).collect(),
         }
     }
@@ -280,7 +297,7 @@ impl From<&v1::ModelParts> for ModelParts {
         Self {
             tensors: from_wire(&parts.tensors),
             buffers: from_wire(&parts.buffers),
-            frozen: parts.frozen.iter().map(|one| (one.name.clone(), one.mark.clone())).collect(),
+            frozen: parts.frozen.iter().chain(&parts.buffer_hashes).map(Into::into).collect(),
             file: FileParts {
                 constants: parts.constants.iter().map(constant).collect(),
                 tied: parts.tied.iter().map(|one| (one.name.clone(), one.tensor.clone())).collect(),
@@ -319,7 +336,7 @@ mod tests {
         let parts = ModelParts {
             tensors: vec![named("fc.weight", &[2, 3]), named("fc.bias", &[2])],
             buffers: vec![named("bn.mean", &[2])],
-            frozen: vec![("base".into(), "0a".into())],
+            frozen: vec![("base".into(), "0a".into()), ("buffer:mask".into(), "0b".into())],
             file: FileParts {
                 constants: vec![constant("bn.count", "I64"), constant("mask", "BOOL")],
                 tied: vec![("head.weight".into(), "fc.weight".into())],
@@ -336,6 +353,7 @@ mod tests {
     #[test]
     fn a_model_arrives_as_it_was_sent() {
         let (header, vectors) = model().offer();
+        assert_eq!(header.model.as_ref().unwrap().frozen.len(), 1, "older versions see no hash of a buffer");
         let (parts, length) = announced_layout(&header).unwrap();
         let payload: Vec<f32> = vectors.values().flat_map(|vector| vector.iter().copied()).collect();
         assert_eq!((payload.len(), Digest::hash_vector(&payload).0.to_vec()), (length, header.digest));

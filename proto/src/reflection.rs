@@ -10,8 +10,11 @@ pub use tonic_reflection::server::Error as ReflectionError;
 use tonic_reflection::{pb, server::Builder};
 
 /// The services that every port with reflection serves.
-const COMMON_SERVICES: [&str; 3] =
-    ["grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
+const COMMON_SERVICES: [&str; 3] = [
+    "grpc.health.v1.Health",
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
+];
 
 /// Returns the reflection routes for a port that serves `grpc.health.v1` and these Starling services.
 ///

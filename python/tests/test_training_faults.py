@@ -1,7 +1,9 @@
 """Common PyTorch code either trains correctly or causes a message. The tests use the real binary."""
 
+import json
 import os
 import resource
+import threading
 
 import pytest
 import safetensors.torch
@@ -296,7 +298,7 @@ starling.work(Torch(lambda _: torch.nn.Linear(4, 2), loss, data, optimizer=lambd
 
 def test_concurrent_runs_keep_their_own_optimiser_state_on_a_worker(tmp_path, program):
     with Federation(tmp_path, program) as federation:
-        runs = {seed: federation.submit(RUN.format(seed=seed) + "lr = 0.2\n") for seed in (0, 1)}
+        runs = {seed: federation.submit(RUN.format(seed=seed)) for seed in (0, 1)}
         federation.serve("a", ADAM_WORKER)  # The worker restarts the script when it first meets the second run.
         for seed, run in runs.items():
             federation.last_metrics(run)
@@ -311,7 +313,7 @@ def test_concurrent_runs_keep_their_own_optimiser_state_on_a_worker(tmp_path, pr
         assert any(runs[0] in line for line in trained[4:]) and any(runs[1] in line for line in trained[4:])
 
 
-def test_a_worker_uses_its_thread_count_and_logs_an_empty_update(tmp_path, program, capfd):
+def test_a_federation_reports_empty_updates_and_different_buffers_and_passes_threads(tmp_path, program):
     seen = set()
 
     def no_training(model, batch):
@@ -319,8 +321,18 @@ def test_a_worker_uses_its_thread_count_and_logs_an_empty_update(tmp_path, progr
         return 0 * cross_entropy(model, batch)
 
     with Federation(tmp_path, program) as federation:
-        federation.submit(RUN.format(seed=0))
-        model = Torch(nn.Linear(4, 2), no_training, DATA)
-        starling.work(model, name="a", coordinator=federation.url, threads=3, until_done=True)
+        workers = []
+        for name, order in {"a": [0, 1], "b": [1, 0]}.items():
+            model = Torch(with_buffer(torch.tensor(order)), no_training, DATA)
+            flags = {"name": name, "coordinator": federation.url, "state_dir": tmp_path / name, "threads": 3}
+            workers.append(threading.Thread(target=starling.work, args=[model], kwargs={**flags, "until_done": True}))
+            workers[-1].daemon = True
+            workers[-1].start()
+        run = federation.submit(RUN.format(seed=0) + "[cohort]\nmin_workers = 2\n")
+        events = [json.loads(line) for line in federation.run("starling", "run", "watch", run, "--json").splitlines()]
+        for worker in workers:
+            worker.join(60)
+    assert [event["worker"] for event in events if event.get("kind") == "empty_update"] == ["a"] * 4
+    declined = next(event for event in events if event["event"] == "worker_declined")
+    assert declined["worker"] == "b" and "the buffer `table` has other values" in declined["detail"]
     assert seen == {3}
-    assert capfd.readouterr().err.count("local training changed nothing") == 4

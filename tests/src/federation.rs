@@ -51,7 +51,12 @@ impl TestCoordinator {
             };
             let address = listener.local_addr().expect("a bound socket has an address");
             let here = ([127, 0, 0, 1], 0).into();
-            let page = Some(coordinator::DashboardConfig { listen: here, tls: false, insecure: false });
+            let page = Some(coordinator::DashboardConfig {
+                listen: here,
+                tls: false,
+                insecure: false,
+                public_url: None,
+            });
             let config = coordinator::Config { data_dir: dir.to_owned(), page, ..limits.clone() };
             let page = coordinator::bind_page(&config).await.expect("a free port").expect("a page");
             let at = page.local_addr().expect("a bound socket has an address");

@@ -311,10 +311,15 @@ fn parse_vector_ref(vector: &v1::VectorRef) -> Result<RemoteVector, String> {
     Ok(RemoteVector { name: vector.name.clone(), digest, length: vector.length })
 }
 
+fn job_spec(json: &str, buffer_hashes: &[v1::FrozenTensor]) -> Result<RunSpec, String> {
+    let spec = RunSpec::from_json(json).map_err(|error| error.to_string())?;
+    Ok(spec.with_buffer_hashes(buffer_hashes.iter().map(Into::into)))
+}
+
 fn assignment(m: &v1::Assignment) -> Result<CoordinatorCommand, MessageError> {
     let run = run("assignment", &m.run)?;
     let parts = || -> Result<Assignment, String> {
-        let spec = RunSpec::from_json(&m.spec).map_err(|error| error.to_string())?;
+        let spec = job_spec(&m.spec, &m.buffer_hashes)?;
         if !(m.lr.is_finite() && m.lr >= 0.0) {
             return Err(format!("learning rate {}, expected a finite number of at least 0", m.lr));
         }
@@ -350,7 +355,7 @@ fn assignment(m: &v1::Assignment) -> Result<CoordinatorCommand, MessageError> {
 fn evaluation(m: &v1::EvaluationRequest) -> Result<CoordinatorCommand, MessageError> {
     let run = run("evaluation request", &m.run)?;
     let parts = || -> Result<EvaluationAssignment, String> {
-        let spec = RunSpec::from_json(&m.spec).map_err(|error| error.to_string())?;
+        let spec = job_spec(&m.spec, &m.buffer_hashes)?;
         let model = parse_vector_ref(m.model.as_ref().ok_or("no model, expected a vector")?)?;
         let packed = m.packed.as_ref().map(parse_vector_ref).transpose()?;
         let buffers = m.buffers.as_ref().map(parse_vector_ref).transpose()?;
@@ -528,7 +533,7 @@ mod tests {
             remaining_ms: 10,
             clip_norm: None,
             begins_anew: false,
-            together: vec![],
+            ..v1::Assignment::default()
         };
         v1::CoordinatorMessage { body: Some(Body::Assignment(assignment)) }
     }

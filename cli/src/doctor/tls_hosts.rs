@@ -23,6 +23,13 @@ pub(crate) fn unreachable_by_name(listen: SocketAddr, tls: &TlsConfig) -> Option
     })
 }
 
+/// Logs that problem when a coordinator or a relay starts.
+pub(crate) fn warn(listen: SocketAddr, tls: Option<&TlsConfig>) {
+    if let Some(problem) = tls.and_then(|tls| unreachable_by_name(listen, tls)) {
+        tracing::warn!("{problem}; {ADVICE}");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,7 +9,7 @@ use crate::{
     daemon::DaemonArgs,
     exit::{CommandError, FailureCode},
     lifecycle, missing_data, output, run,
-    run_file::read_spec,
+    run_file::{locate, read_spec},
     systemd, table,
     worker::parent,
 };
@@ -154,12 +154,12 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
         let address = listener.local_addr().map_err(cannot)?;
         tracing::info!(name = %config.name, run = spec.name, %address, "starting");
         systemd::ready();
-        let stopping = stop.clone();
+        let (stopping, file) = (stop.clone(), config.run.clone());
         let folder = config.state_dir.clone();
         let work = async { node::run(config, spec, listener, Box::new(trainers), stopping).await.map(drop) };
         lifecycle::supervise(args.daemon.life, stop, Box::pin(work))
             .await
-            .map_err(|error| crate::permissions::explain(error, &folder))
+            .map_err(|error| crate::permissions::explain(locate(&file, error), &folder))
     })
 }
 

@@ -20,7 +20,7 @@ use crate::{
     lifecycle, output, plot,
     privacy::warn_if_run_delta_too_large,
     provider::print_provider_cost,
-    run_file::read_spec,
+    run_file::{locate, read_spec},
 };
 use clap::Subcommand;
 use proto::{
@@ -266,10 +266,11 @@ async fn submit(
         }
     };
     let run = match (key, first) {
-        (Some(key), first) => signing::submit(&mut operator, text, first, &key).await?,
-        (None, Some(first)) => operator.submit_from(text, first).await?,
-        (None, None) => operator.submit(text).await?,
+        (Some(key), first) => signing::submit(&mut operator, text, first, &key).await,
+        (None, Some(first)) => operator.submit_from(text, first).await,
+        (None, None) => operator.submit(text).await,
     };
+    let run = run.map_err(|error| locate(file, error))?;
     run.notes.iter().for_each(|note| output::note(format!("note: {note}")));
     if remote.json {
         output::line(describe::run_json(&run))?;

@@ -21,6 +21,7 @@ mod manual;
 mod masked;
 mod namespaces;
 mod notify;
+mod operations;
 mod peer_fleet;
 mod peers;
 mod privacy;

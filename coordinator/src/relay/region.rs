@@ -295,7 +295,7 @@ impl RegionTask {
 
     /// Adds a validated update to its round's sum.
     async fn deliver(&mut self, upload: ValidatedUpdate) -> UploadDecision {
-        let ValidatedUpdate { worker, round, facts, fold_facts, payload } = upload;
+        let ValidatedUpdate { worker, round, facts, fold_facts, payload, .. } = upload;
         let decision = self.offer(&worker, round);
         let shared = Arc::clone(&self.shared);
         let own = self.round(round);

@@ -50,6 +50,7 @@ use proto::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::ControlFlow,
     sync::Arc,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -148,7 +149,11 @@ impl RunActor {
             tokio::select! {
                 biased;
                 () = self.parts.stop.cancelled() => break,
-                Some(command) = self.commands.recv() => self.command(command).await,
+                Some(command) = self.commands.recv() => {
+                    if self.command(command).await.is_break() {
+                        return;
+                    }
+                }
                 () = tokio::time::sleep_until(due.unwrap_or_else(tokio::time::Instant::now)), if due.is_some() => {
                     match self.timers.pop_first() {
                         Some((_, MachineTimer::Introductions)) => self.expire_key_exchange().await,
@@ -173,7 +178,8 @@ impl RunActor {
         self.flush();
     }
 
-    async fn command(&mut self, command: ActorCommand) {
+    /// Handles a command. Breaks if the run was deleted, after which nothing may be written.
+    async fn command(&mut self, command: ActorCommand) -> ControlFlow<()> {
         let is_hidden = self.shared.privacy.hides_cohort();
         match command {
             ActorCommand::Machine(event) => {
@@ -184,10 +190,12 @@ impl RunActor {
                 }
                 if matches!(event, Event::Joined { .. }) && self.choose_schema().await {
                     // `start` reports all connected workers to the new machine, including this one.
-                    return Box::pin(self.start()).await;
+                    Box::pin(self.start()).await;
+                } else {
+                    self.handle_session_event(event).await;
                 }
-                self.handle_session_event(event).await;
             }
+            ActorCommand::Delete(request) => return super::deletion::delete(self, request).await,
             ActorCommand::OfferAnswered { worker, answer } => self.offer_answered(worker, &answer).await,
             ActorCommand::Sign { signature, signed, reply } => {
                 let _ = reply.send(self.sign(signature, &signed).await);
@@ -261,6 +269,7 @@ impl RunActor {
                 self.handle_commit_result(round, done).await;
             }
         }
+        ControlFlow::Continue(())
     }
 
     pub(super) async fn handle(&mut self, event: Event) {

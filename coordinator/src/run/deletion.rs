@@ -3,7 +3,7 @@
 
 use super::actor::RunActor;
 use crate::{Clock, access::audit::AuditNote, store::delete_run_rows};
-use std::sync::Arc;
+use std::{ops::ControlFlow, sync::Arc};
 use tokio::sync::oneshot;
 
 /// Asks an actor to delete its run and exit.
@@ -25,8 +25,8 @@ pub(crate) enum DeletionError {
     Store(String),
 }
 
-/// Deletes the run's rows and replies. Returns true if the actor must exit without writing anything more.
-pub(super) async fn delete(actor: &mut RunActor, request: DeletionRequest) -> bool {
+/// Deletes the run's rows and replies. Breaks if the actor must exit without writing anything more.
+pub(super) async fn delete(actor: &mut RunActor, request: DeletionRequest) -> ControlFlow<()> {
     let result = if !actor.record.has_ended() {
         Err(DeletionError::Active)
     } else if actor.commit_lock.is_taken {
@@ -41,7 +41,7 @@ pub(super) async fn delete(actor: &mut RunActor, request: DeletionRequest) -> bo
             .and_then(|deleted| deleted.map_err(|error| error.to_string()))
             .map_err(DeletionError::Store)
     };
-    let is_deleted = result.is_ok();
+    let next = if result.is_ok() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
     let _ = request.reply.send(result);
-    is_deleted
+    next
 }

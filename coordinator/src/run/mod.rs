@@ -18,8 +18,10 @@ mod commit;
 mod commit_lock;
 mod context;
 mod decompression;
+mod deletion;
 mod display;
 mod eligibility;
+mod empty_update;
 mod ending;
 mod event_log;
 pub(crate) mod final_model;
@@ -45,6 +47,7 @@ pub(crate) use actor::RunActor;
 pub(crate) use aggregator::Contribution;
 pub(crate) use busy_workers::WorkerQueues;
 pub(crate) use context::RunContext;
+pub(crate) use deletion::{DeletionError, DeletionRequest};
 pub(crate) use eligibility::{
     Ineligibility, check_eligibility, check_model_offer, check_relay, has_data_or_model,
 };
@@ -128,6 +131,8 @@ pub(crate) enum ActorCommand {
     /// Marks this run as replaced by a retrained one. The reply is false while the run is still active or
     /// committing.
     GiveWay { to: ReplacementRun, reply: oneshot::Sender<bool> },
+    /// Deletes the run. On success the actor exits.
+    Delete(DeletionRequest),
     /// Asks for the run's full status.
     Show { reply: oneshot::Sender<RunDetail> },
     /// Asks for the dashboard's view of the current round, and for rejection counts.
@@ -182,6 +187,8 @@ pub(crate) struct ValidatedUpdate {
     pub(crate) round: u64,
     pub(crate) facts: UpdateStats,
     pub(crate) fold_facts: UploadMetadata,
+    /// Whether the update changes no weight.
+    pub(crate) is_empty: bool,
     pub(crate) payload: ReceivedPayload,
 }
 
@@ -306,7 +313,7 @@ impl SharedRun {
         Ok(Self {
             id: record.id.clone(),
             spec: record.spec.clone(),
-            spec_json: record.spec.for_workers().to_json(),
+            spec_json: record.spec.to_job_json(),
             without: record.history.without.clone(),
             replaces: record.history.replaces.as_ref().map(|replaced| replaced.run.clone()),
             wire: match (masked, &packing) {

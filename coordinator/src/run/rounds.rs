@@ -49,6 +49,12 @@ impl RunActor {
         }
         // The machine's decision on the event is final, so the upload must be aggregated before the event is sent.
         let mut event = self.aggregator.event_for(&upload, &self.shared);
+        let empty_update = match &upload {
+            Contribution::Update(update) if update.is_empty => {
+                super::empty_update::alert(&self.record, update.round, Some(&update.worker))
+            }
+            _ => None,
+        };
         match (self.aggregate_if_wanted(upload).await, &mut event) {
             (Err(reason), _) => return self.handle(Event::Failed { reason }).await,
             (Ok(Some(AddOutcome::Dropped)), _) => return,
@@ -71,6 +77,9 @@ impl RunActor {
         let persists_first = matches!(event, Event::Stored { .. });
         let actions = self.decide(event);
         let decision = decision_in(&actions);
+        if let Some(alert) = empty_update.filter(|_| decision == UploadDecision::Accept) {
+            self.publish(alert);
+        }
         if persists_first {
             self.perform(actions).await;
             let _ = reply.send(decision);
@@ -198,11 +207,18 @@ impl RunActor {
         self.display.end_commit(self.parts.clock.now());
         let digest = metrics.model_digest;
         self.timers.retain(|(_, token)| !token.is_over(round) && !self.machine.is_timer_obsolete(token));
+        // Masks hide the individual updates, so only their sum can be checked. A void round has no participants.
+        let is_masked = self.shared.spec.secure.is_some() && metrics.participants > 0;
+        let empty_sum = (is_masked && self.record.vectors.get(algorithms::MODEL) == Some(&digest))
+            .then(|| super::empty_update::alert(&self.record, round, None));
         // An operator may have paused, cancelled or signed the run meanwhile.
         let before = std::mem::replace(&mut self.record, record);
         (self.record.state, self.record.signature) = (before.state, before.signature);
         if let (Some(secure), Some(before)) = (&mut self.record.secure, before.secure) {
             secure.introductions = before.introductions;
+        }
+        if let Some(alert) = empty_sum.flatten() {
+            self.publish(alert);
         }
         self.display.forget_progress();
         let evaluation = &self.shared.spec.evaluation;

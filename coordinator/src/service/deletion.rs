@@ -119,7 +119,8 @@ async fn delete_rows(run: &RunHandle, note: AuditNote) -> Result<(), Status> {
             Err(DeletionError::Committing) => tokio::time::sleep(COMMIT_POLL).await,
             Err(DeletionError::Store(error)) => return Err(ErrorCode::Store.status(error)),
             Err(DeletionError::Active) => {
-                let text = format!("run `{id}` has not ended; cancel it first with `starling run cancel {id}`");
+                let text =
+                    format!("run `{id}` has not ended; cancel it first with `starling run cancel {id}`");
                 return Err(ErrorCode::State.status(text));
             }
         }

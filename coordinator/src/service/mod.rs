@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod best_round;
 mod cohort_checks;
+mod deletion;
 mod download;
 mod evaluation;
 mod export;
@@ -23,6 +24,7 @@ mod upload;
 mod weights;
 
 pub(crate) use best_round::no_evaluation_warning;
+pub(crate) use deletion::{enforce_retention, sweep_deleted_vectors};
 pub(crate) use routes::FleetRoutes;
 pub(crate) use submit::restart_run;
 pub(crate) use upload::UploadReplies;

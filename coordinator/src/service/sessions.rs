@@ -12,6 +12,7 @@ use crate::{
     machine::{Event, HelperAnswer},
     relay::UpstreamSession,
     run::{ActorCommand, RunContext},
+    store::{StoredRunState, tombstone},
     transport::RemotePeer,
 };
 use futures::Stream;
@@ -194,19 +195,32 @@ fn notify_ended_runs(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
     let history = parts.store.history();
     let has_keys = |heard: &&HeardRun| heard.has_keys && heard.history == history;
     for heard in heard.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
-        let known = parts.fleet.run(&heard.run).filter(|run| run.shared.id == heard.run);
-        let Some(summary) = known.map(|run| run.summary.borrow().clone()) else { continue };
-        let reason = match summary.state() {
-            RunState::Finished | RunState::Exhausted => AbandonReason::Finished,
-            RunState::Cancelled => AbandonReason::Cancelled,
-            RunState::Failed => AbandonReason::Failed,
-            _ => continue,
-        };
-        let run = summary.id;
-        let round = summary.committed;
+        let Some((reason, round)) = how_run_ended(parts, &heard.run) else { continue };
+        let run = heard.run.clone();
         let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
         parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
     }
+}
+
+/// Returns why a run ended and its number of rounds, even if it was deleted. `None` if it is active or unknown.
+fn how_run_ended(parts: &RunContext, id: &str) -> Option<(AbandonReason, u64)> {
+    let Some(run) = parts.fleet.run(id).filter(|run| run.shared.id == id) else {
+        let deleted = tombstone(&parts.store, id).ok()??;
+        let reason = match deleted.state {
+            StoredRunState::Finished { .. } => AbandonReason::Finished,
+            StoredRunState::Failed { .. } => AbandonReason::Failed,
+            _ => AbandonReason::Cancelled,
+        };
+        return Some((reason, deleted.rounds));
+    };
+    let summary = run.summary.borrow();
+    let reason = match summary.state() {
+        RunState::Finished | RunState::Exhausted => AbandonReason::Finished,
+        RunState::Cancelled => AbandonReason::Cancelled,
+        RunState::Failed => AbandonReason::Failed,
+        _ => return None,
+    };
+    Some((reason, summary.committed))
 }
 
 /// Asks the runs that ended while a worker was disconnected to send it their final models.

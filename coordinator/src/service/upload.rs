@@ -205,10 +205,10 @@ async fn receive_update(
         ReceiveOutcome::Whole(ReceivedUpload { payload, survey, slot }) => {
             let read = shared.decompress(payload, survey).await.and_then(|(payload, survey)| {
                 validate_values(&survey, &form, &facts, |range| payload.find_non_finite(range))?;
-                Ok(payload)
+                Ok((payload, survey.changes_no_weight(form.shapes)))
             });
             match read {
-                Ok(payload) => deliver(run, header, facts, payload, slot).await,
+                Ok((payload, is_empty)) => deliver(run, header, facts, payload, is_empty, slot).await,
                 Err(refusal) => reject(run, header, refusal).await,
             }
         }
@@ -302,6 +302,7 @@ async fn deliver(
     header: &UploadHeader,
     fold_facts: UploadMetadata,
     payload: ReceivedPayload,
+    is_empty: bool,
     slot: OwnedSemaphorePermit,
 ) -> Option<UploadDecision> {
     let facts = UpdateStats {
@@ -311,8 +312,14 @@ async fn deliver(
     };
     let worker = header.worker.clone();
     let round = header.round;
-    let upload =
-        Box::new(Contribution::Update(ValidatedUpdate { worker, round, facts, fold_facts, payload }));
+    let upload = Box::new(Contribution::Update(ValidatedUpdate {
+        worker,
+        round,
+        facts,
+        fold_facts,
+        is_empty,
+        payload,
+    }));
     let decision = run.ask(|reply| ActorCommand::Deliver { upload, reply }).await;
     // Hold the slot until the payload is aggregated, so that the limit on concurrent uploads bounds memory.
     drop(slot);

@@ -35,7 +35,7 @@ pub(super) fn open_database(dir: &Path) -> Result<DatabaseHandle, StoreError> {
         // A store that was ever fully opened also has `holder` and `vectors`, so a lone database may be
         // unfinished.
         Ok(_) if entries == 1 => {
-            handle::empty_if_unfinished(&file).map_err(|error| fail(unopened(&error)))?
+            handle::empty_if_unfinished(&file).map_err(|error| fail(unopened(&error)))?;
         }
         Ok(metadata) if metadata.len() == 0 => {
             return Err(lost(format!("{DATABASE} is empty (0 bytes), but the directory was used before")));

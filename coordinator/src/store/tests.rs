@@ -41,6 +41,8 @@ pub(super) fn record(id: &str, number: u64) -> RunRecord {
         profiles: BTreeMap::new(),
         file: None,
         is_given: false,
+        alerts: Vec::new(),
+        shards: BTreeMap::new(),
     }
 }
 

@@ -6,6 +6,7 @@ use crate::{
     Identity,
     bundle::IdentityBundle,
     clock_skew::{SkewTolerantVerifier, signatures, verification_time},
+    dial::mark_foreign,
     error::{IdentityError, library_error},
     token::Fingerprint,
 };
@@ -200,7 +201,9 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
         let authority = intermediates
             .iter()
             .find(|certificate| Fingerprint::from_certificate(certificate) == self.authority)
-            .ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
+            .ok_or_else(|| {
+                mark_foreign(end_entity, Error::InvalidCertificate(CertificateError::UnknownIssuer))
+            })?;
         WebPkiServerVerifier::builder_with_provider(roots(authority)?, provider())
             .build()
             .map_err(|error| Error::General(error.to_string()))?

@@ -186,13 +186,22 @@ pub(super) fn assignment(data: &[u8]) -> bool {
             clip_norm,
             begins_anew,
             together,
+            buffer_hashes: Vec::new(),
         };
         Body::Assignment(assignment)
     } else {
         let model = vectors.into_iter().next();
         let packed = model.clone();
         let buffers = model.clone();
-        Body::Evaluate(v1::EvaluationRequest { run, round, spec, model, packed, buffers })
+        Body::Evaluate(v1::EvaluationRequest {
+            run,
+            round,
+            spec,
+            model,
+            packed,
+            buffers,
+            buffer_hashes: Vec::new(),
+        })
     };
     matches!(
         worker::message::read(v1::CoordinatorMessage { body: Some(body) }),

@@ -26,7 +26,7 @@ async fn only_named_workers_take_part_also_if_they_connect_later() {
     federation.add("hospital-1", engine(0, 2));
     federation.add("clinic", TrainerKind::Toy(ShrinkTrainer::default()));
     federation.add_with("hospital-empty", TrainerKind::Toy(ShrinkTrainer::default()), |config| {
-        config.datasets.clear()
+        config.datasets.clear();
     });
     federation.wait_for_workers(3).await;
     let keys = "cohort={workers=['hospital-*','lab'],min_workers=2}\nevaluation={federated=true}";

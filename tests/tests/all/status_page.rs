@@ -356,7 +356,7 @@ impl TlsPageServer {
         let config = coordinator::Config {
             data_dir: dir.path().join("data"),
             tls: Some(coordinator::TlsConfig::new(file)),
-            page: Some(coordinator::DashboardConfig { listen, tls: true, insecure: false }),
+            page: Some(coordinator::DashboardConfig { listen, tls: true, insecure: false, public_url: None }),
             ..coordinator::Config::default()
         };
         let page = coordinator::bind_page(&config).await.unwrap().unwrap();
@@ -423,7 +423,7 @@ async fn with_tls_only_operators_and_observers_read() {
 async fn a_page_that_cannot_be_is_refused_with_what_to_do() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let with = |listen: SocketAddr, tls, insecure| coordinator::Config {
-        page: Some(coordinator::DashboardConfig { listen, tls, insecure }),
+        page: Some(coordinator::DashboardConfig { listen, tls, insecure, public_url: None }),
         ..coordinator::Config::default()
     };
     for (config, wants) in [

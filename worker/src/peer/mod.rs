@@ -197,6 +197,10 @@ async fn run_peer(
     let unusable = |problem| WorkerError::StateDir { path: config.state_dir.clone(), problem };
     let store = Arc::new(PeerStore::open(&config.state_dir)?);
     let run: [u8; 32] = *blake3::hash(spec.to_json().as_bytes()).as_bytes();
+    if spec.privacy.is_some() {
+        // Stop on a damaged ledger before contacting any other peer.
+        crate::ledger::PrivacyLedgers::open(config.ledger_dir.as_ref().unwrap_or(&config.state_dir))?;
+    }
     let stored = store.load(run).map_err(unusable)?;
     let wrong = |detail| WorkerError::Identity { file: config.identity.clone(), detail };
     let revoked = SharedRevocations::default();

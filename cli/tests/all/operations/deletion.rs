@@ -35,8 +35,7 @@ stop = 'schedule'
 ";
 
 /// A run that waits for more workers than there are.
-const WAITING: &str =
-    "name = 'heir'\nrounds = 1\nmodel = { kind = 'linear' }\ndata = { name = 'digits' }\ncohort = { min_workers = 9 }";
+const WAITING: &str = "name = 'heir'\nrounds = 1\nmodel = { kind = 'linear' }\ndata = { name = 'digits' }\ncohort = { min_workers = 9 }";
 
 fn run_ids(fleet: &ProcessFleet) -> Vec<String> {
     let runs = fleet.run_json(&["run", "list"]).unwrap();
@@ -113,7 +112,8 @@ fn unlearning_still_knows_who_contributed_to_a_deleted_ancestor() {
     assert!(refused.contains("is being retrained"), "{refused}");
     fleet.run_json(&["run", "cancel", retraining[0]["replacement"]["id"].as_str().unwrap()]).unwrap();
     fleet.run_json(&["run", "delete", &parent]).unwrap();
-    let refused = fleet.run_json(&["run", "forget", &child, "--worker", "worker-1", "--dry-run"]).unwrap_err();
+    let refused =
+        fleet.run_json(&["run", "forget", &child, "--worker", "worker-1", "--dry-run"]).unwrap_err();
     assert!(refused.contains("contributed and which was deleted"), "{refused}");
 }
 
@@ -172,7 +172,8 @@ fn a_kill_at_any_write_of_a_deletion_harms_no_other_run() {
     let mut fleet = ProcessFleet::new(false);
     let (source, library, armed) = (fleet.path("kill.c"), fleet.path("kill.so"), fleet.path("armed"));
     fs::write(&source, KILLER).unwrap();
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
+    let built =
+        Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
     assert!(built.expect("Rust links with cc").success());
     fleet.start();
     let [other, victim] = [PLAIN, PRIVATE].map(|text| submit(&fleet, text, &[]));
@@ -202,7 +203,10 @@ fn a_kill_at_any_write_of_a_deletion_harms_no_other_run() {
         fleet.start_coordinator();
         let is_kept = run_ids(&fleet).contains(&victim);
         if is_kept {
-            assert_eq!((fleet.events(&victim), vector_files(&fleet)), (victim_events.clone(), all_files.clone()));
+            assert_eq!(
+                (fleet.events(&victim), vector_files(&fleet)),
+                (victim_events.clone(), all_files.clone())
+            );
             kept += 1;
         } else {
             assert_eq!(vector_files(&fleet), needed, "kill {kill_at}");
@@ -214,9 +218,15 @@ fn a_kill_at_any_write_of_a_deletion_harms_no_other_run() {
         fleet.kill_coordinator();
         if is_complete {
             assert!(!is_kept, "a confirmed deletion is durable");
-            println!("{} kills: {kept} kept the run, {finished_at_start} were finished at start", kill_at - 1);
+            println!(
+                "{} kills: {kept} kept the run, {finished_at_start} were finished at start",
+                kill_at - 1
+            );
             break;
         }
     }
-    assert!(kept > 0 && finished_at_start > 1, "kills hit both sides of the commit: {kept}, {finished_at_start}");
+    assert!(
+        kept > 0 && finished_at_start > 1,
+        "kills hit both sides of the commit: {kept}, {finished_at_start}"
+    );
 }

@@ -32,7 +32,8 @@ fn submit(fleet: &ProcessFleet, text: &str, more: &[&str]) -> String {
 
 /// Submits a run that needs no worker to get its initial model, and then waits.
 fn submit_waiting(fleet: &ProcessFleet, name: &str) -> String {
-    let text = format!("name = '{name}'\nrounds = 1\nmodel = {{ kind = 'linear' }}\ndata = {{ name = 'digits' }}");
+    let text =
+        format!("name = '{name}'\nrounds = 1\nmodel = {{ kind = 'linear' }}\ndata = {{ name = 'digits' }}");
     submit(fleet, &text, &[])
 }
 
@@ -50,7 +51,9 @@ fn stop_coordinator(fleet: &mut ProcessFleet) {
 /// Replaces the folder `to` with a copy of the folder `from`.
 fn copy_folder(fleet: &ProcessFleet, from: &str, to: &str) {
     let _ = fs::remove_dir_all(fleet.path(to));
-    assert!(Command::new("cp").arg("-a").arg(fleet.path(from)).arg(fleet.path(to)).status().unwrap().success());
+    assert!(
+        Command::new("cp").arg("-a").arg(fleet.path(from)).arg(fleet.path(to)).status().unwrap().success()
+    );
 }
 
 /// Adds top-level keys to a configuration file.

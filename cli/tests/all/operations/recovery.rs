@@ -13,7 +13,8 @@ fn an_empty_database_stops_the_start_with_advice() {
     fs::write(fleet.path("coordinator/starling.redb"), "").unwrap();
     let mut start = starling();
     start.args(["coordinator", "--until-stdin-closes", "--config"]).arg(fleet.path("coordinator.toml"));
-    let mut coordinator = start.stdin(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().unwrap();
+    let mut coordinator =
+        start.stdin(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().unwrap();
     let status = wait_until("the refusal", || coordinator.try_wait().unwrap());
     let text = std::io::read_to_string(coordinator.stderr.take().unwrap()).unwrap();
     assert!(text.contains("starling.redb is empty") && text.contains("restore a backup"), "{text}");
@@ -32,7 +33,9 @@ fn a_missing_vector_is_reported_by_run_and_name() {
     fs::rename(&file, fleet.path("saved")).unwrap();
     fleet.start_coordinator();
 
-    let missing = |run: &str| format!("the model vector `w` of run `{run}` is missing: there is no file {}", file.display());
+    let missing = |run: &str| {
+        format!("the model vector `w` of run `{run}` is missing: there is no file {}", file.display())
+    };
     let log = fleet.log("coordinator");
     assert!(log.contains(&missing(&ended)) && log.contains(&missing(&active)), "{log}");
     let shown = fleet.run_json(&["run", "show", &active]).unwrap().remove(0);
@@ -41,7 +44,10 @@ fn a_missing_vector_is_reported_by_run_and_name() {
         outcome(starling().args(arguments).args(["--coordinator", &fleet.url(), "--to"]).arg(fleet.path(to)))
     };
     let (code, text) = at_coordinator(&["run", "export", &ended], "model");
-    assert!(code == Some(65) && text.contains(&missing(&ended)) && text.contains("backup"), "{code:?}: {text}");
+    assert!(
+        code == Some(65) && text.contains(&missing(&ended)) && text.contains("backup"),
+        "{code:?}: {text}"
+    );
     let (_, text) = at_coordinator(&["backup"], "backup");
     assert!(text.contains("the backup lacks vector"), "{text}");
 
@@ -63,7 +69,8 @@ fn watch_across_a_restore(toggles: usize) {
     fleet.run_json(&["backup", "--to", fleet.path("backup").to_str().unwrap()]).unwrap();
     (0..2).for_each(|_| toggle(&fleet));
     let mut watch = fleet.watch(&run);
-    let resumed = |fleet: &ProcessFleet| fleet.watched().iter().filter(|event| event["event"] == "resumed").count();
+    let resumed =
+        |fleet: &ProcessFleet| fleet.watched().iter().filter(|event| event["event"] == "resumed").count();
     wait_until("the events so far", || (resumed(&fleet) == 2).then_some(()));
     signal(&watch, Signal::STOP);
     fleet.kill_coordinator();

@@ -4,12 +4,19 @@ use super::{outcome, start_up::Daemons};
 use std::process::Command;
 
 const MUTUAL_TLS: &str = "-cacert ca/ca.pem -cert ca/operator.pem -key ca/operator.pem";
-const COMMON: [&str; 3] =
-    ["grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
+const COMMON: [&str; 3] = [
+    "grpc.health.v1.Health",
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
+];
 
 /// Returns the sorted names of the common services and of these Starling services.
 fn services(names: &[&str]) -> Vec<String> {
-    COMMON.map(str::to_owned).into_iter().chain(names.iter().map(|name| format!("starling.v1.{name}"))).collect()
+    COMMON
+        .map(str::to_owned)
+        .into_iter()
+        .chain(names.iter().map(|name| format!("starling.v1.{name}")))
+        .collect()
 }
 
 #[test]

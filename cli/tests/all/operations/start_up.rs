@@ -44,14 +44,23 @@ impl Daemons {
         let daemons = Self { folder, addresses, running: Vec::new() };
         let [coordinator, relay, worker, peer, health] = &daemons.addresses[..] else { unreachable!() };
         let configurations = [
-            format!("listen = '{coordinator}'\nhealth = '{health}'\ntls.authority = 'ca/authority.pem'\ndata_dir"),
+            format!(
+                "listen = '{coordinator}'\nhealth = '{health}'\ntls.authority = 'ca/authority.pem'\ndata_dir"
+            ),
             // On the health port, the relay finds a healthy upstream, but the worker gets no session.
-            format!("name = 'relay'\nlisten = '{relay}'\nplaintext = true\ncoordinator = 'http://{health}'\ndata_dir"),
-            format!("name = 'worker'\nhealth = '{worker}'\ncoordinator = 'http://{health}'\n{DATA}\nstate_dir"),
-            format!("name = 'peer'\nlisten = '{peer}'\nrun = 'run.toml'\nidentity = 'peer.pem'\n{DATA}\nstate_dir"),
+            format!(
+                "name = 'relay'\nlisten = '{relay}'\nplaintext = true\ncoordinator = 'http://{health}'\ndata_dir"
+            ),
+            format!(
+                "name = 'worker'\nhealth = '{worker}'\ncoordinator = 'http://{health}'\n{DATA}\nstate_dir"
+            ),
+            format!(
+                "name = 'peer'\nlisten = '{peer}'\nrun = 'run.toml'\nidentity = 'peer.pem'\n{DATA}\nstate_dir"
+            ),
         ];
         for (kind, text) in KINDS.iter().zip(configurations) {
-            fs::write(daemons.folder.path().join(format!("{kind}.toml")), format!("{text} = '{kind}-state'")).unwrap();
+            fs::write(daemons.folder.path().join(format!("{kind}.toml")), format!("{text} = '{kind}-state'"))
+                .unwrap();
         }
         daemons
     }

@@ -74,7 +74,7 @@ fn an_empty_ledger_or_key_file_stops_a_worker() {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(&file, "").unwrap();
         let (code, log) = exit_code_and_diagnostics(&mut first_worker(&fleet));
-        assert!(code != 0 && log.contains(name) && log.contains("from a backup"), "{code}: {log}");
+        assert!(code == 65 && log.contains(name) && log.contains("from a backup"), "{code}: {log}");
         fs::remove_file(file).unwrap();
     }
 }
@@ -116,7 +116,8 @@ fn every_command_names_the_line_of_a_run_file_error() {
         assert_line("[local]\nlr = -1", line);
         assert_line("\nhiden = [1]", line);
     }
-    // This error is found only once the model is built.
+    // These errors are found only once the model is built.
+    assert_line("[personal]\ntensors = ['none']", "run submit run.toml");
     assert_line("[personal]\ntensors = ['none']", "simulate run.toml --clients 2 --examples 100");
 }
 

@@ -87,7 +87,8 @@ impl Round {
         let (facts, fold_facts) = metadata(examples);
         let worker = format!("w{}", self.accepted.len());
         let payload = values.to_vec().into();
-        let update = ValidatedUpdate { worker: worker.clone(), round: 0, facts, fold_facts, payload };
+        let update =
+            ValidatedUpdate { worker: worker.clone(), round: 0, facts, fold_facts, is_empty: false, payload };
         let outcome = self.contribute(Contribution::Update(update), draws).unwrap();
         if let AddOutcome::Stored(digest) = outcome {
             let kept = StoredUpdate { digest, steps: 1, lr: 0.1 };

@@ -156,7 +156,7 @@ fn assignment(round: u64, w: &v1::VectorRef) -> v1::Assignment {
         remaining_ms: 60_000,
         clip_norm: None,
         begins_anew: false,
-        together: vec![],
+        ..v1::Assignment::default()
     }
 }
 
@@ -178,8 +178,7 @@ async fn idle(session: &mut MockSession, w: &v1::VectorRef) {
         round: 0,
         spec: evaluated.to_json(),
         model: Some(w.clone()),
-        packed: None,
-        buffers: None,
+        ..v1::EvaluationRequest::default()
     };
     session.send(Order::Evaluate(request)).await;
     let Body::Evaluation(report) = session.next_message().await else { panic!("no report") };
