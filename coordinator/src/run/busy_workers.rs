@@ -60,7 +60,10 @@ impl PendingJobs {
             Body::Model(_) => JobTask::Setup,
             Body::Assignment(job) => JobTask::Training(job.round),
             Body::Evaluate(job) => JobTask::Evaluation(job.round),
-            Body::Abandon(_) => return _ = self.jobs.remove(worker),
+            Body::Abandon(_) => {
+                self.jobs.remove(worker);
+                return;
+            }
             _ => return,
         };
         // A repeated request does not restart the wait.

@@ -40,13 +40,16 @@ pub(super) fn explain_central(
         }),
         // The workers supply the metrics, or the model has none.
         Ok(None) if spec.evaluation.federated || matches!(spec.model, ModelSpec::Flat { .. }) => None,
-        Ok(None) => Some(match no_evaluation_warning(spec, host) {
-            Some(warning) => alert("", warning, ""),
-            None => {
-                let detail = format!("the model is not evaluated, because `{data}` has no held-out examples");
-                alert("", detail, check_data)
-            }
-        }),
+        Ok(None) => Some(no_evaluation_warning(spec, host).map_or_else(
+            || {
+                alert(
+                    "",
+                    format!("the model is not evaluated, because `{data}` has no held-out examples"),
+                    check_data,
+                )
+            },
+            |warning| alert("", warning, ""),
+        )),
     }
 }
 
