@@ -1,8 +1,8 @@
 //! One local run of a custom model, with the same example order and the same steps as for built-in models.
 
 use super::{
-    ClientData, FitRequest, FitResult, Objective, ObjectiveError, PlannedSteps, PlannedStepsResult,
-    RunMemory,
+    ClientData, CustomLoopRound, FitRequest, FitResult, Objective, ObjectiveError, PlannedSteps,
+    PlannedStepsResult, RunMemory,
     micro_batches::{MicroBatches, StepRequest, gradient_of_parts},
     trainer::AttemptError,
 };
@@ -217,7 +217,7 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
 
     /// Runs the model's custom training loop. The algorithm only sets the initial weights and uses the final
     /// ones.
-    pub(super) fn fit(mut self) -> Result<LocalResult, AttemptError> {
+    pub(super) fn fit(mut self, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
         let job = self.job;
         job.spec.check_custom_loop().map_err(|error| TrainError::Model(error.to_string()))?;
         let start = self.start();
@@ -226,8 +226,9 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         self.begin(0, &batches)?;
         self.objective.set_lr_scale(job.spec.lr_scale(job.lr));
         let mut end = start.clone();
-        let FitResult { steps, loss } =
-            self.objective.fit(&mut end, FitRequest { round: job.round, lr: job.lr })?;
+        let request = FitRequest { round: job.round, lr: job.lr };
+        let round = CustomLoopRound { request, rounds: job.spec.rounds, client: self.client, steps: due };
+        let FitResult { steps, loss } = self.objective.fit_with_progress(&mut end, round, report)?;
         let run = LocalRun::new(Arc::new(start), end, steps.unwrap_or(due).max(1), job.lr);
         if loss.is_some_and(|loss| !loss.is_finite()) {
             return Err(diverged(job, "the loss", run.steps).into());

@@ -104,6 +104,19 @@ pub struct FitRequest {
     pub lr: f32,
 }
 
+/// A round of a model's custom training loop, with its place in the run.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct CustomLoopRound<'a> {
+    /// Round number and learning rate.
+    pub request: FitRequest,
+    /// Number of rounds in the run, which a learning rate schedule spans.
+    pub rounds: u64,
+    /// The client that trains, and its examples.
+    pub client: ClientData<'a>,
+    /// Number of local steps according to the run file. The loop may take a different number.
+    pub steps: u32,
+}
+
 /// Result of a model's custom training loop.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct FitResult {
@@ -359,6 +372,19 @@ pub trait Objective: Send {
     /// Fails if the loop fails or the model has no custom loop.
     fn fit(&mut self, _w: &mut [f32], _run: FitRequest) -> Result<FitResult, ObjectiveError> {
         Err(ObjectiveError::Training("this model has no custom training loop".into()))
+    }
+
+    /// Runs [`Self::fit`] for a model that uses the details of the round or reports its progress.
+    ///
+    /// # Errors
+    /// Same as [`Self::fit`]. Also fails if `report` cancels.
+    fn fit_with_progress(
+        &mut self,
+        w: &mut [f32],
+        round: CustomLoopRound<'_>,
+        _report: ProgressCallback<'_>,
+    ) -> Result<FitResult, ObjectiveError> {
+        self.fit(w, round.request)
     }
 
     /// Sets the buffers before the first step of a local run. Models without buffers ignore the call.

@@ -233,7 +233,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             });
         }
         let local = ObjectiveRun::new(&mut self.objective, job, client, examples)?;
-        let mut trained = if can_step { local.run(report) } else { local.fit() }?;
+        let mut trained = if can_step { local.run(report) } else { local.fit(report) }?;
         if has_buffers {
             let buffers = Arc::new(self.objective.take_buffers()?);
             trained.run.carried.insert(BUFFERS.to_owned(), buffers);

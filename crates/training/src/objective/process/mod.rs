@@ -6,6 +6,7 @@
 
 mod child;
 mod connection;
+mod custom_loop;
 mod metrics;
 mod responses;
 mod server_step;
@@ -15,9 +16,9 @@ pub use server_step::ServerProcess;
 pub use shared_memory::SharedVector;
 
 use super::{
-    ClientData, FitRequest, FitResult, MiniBatch, ModelCapabilities, ModelTensors, Objective, ObjectiveError,
-    PlannedSteps, PlannedStepsResult, RunMemory, SavedModelState, TensorInfo, planned_steps::PlanMessage,
-    tensor_order::TensorOrder,
+    ClientData, CustomLoopRound, FitRequest, FitResult, MiniBatch, ModelCapabilities, ModelTensors,
+    Objective, ObjectiveError, PlannedSteps, PlannedStepsResult, RunMemory, SavedModelState, TensorInfo,
+    planned_steps::PlanMessage, tensor_order::TensorOrder,
 };
 use crate::{ProgressCallback, RecordBound, StepProgress, memory::check_custom_model};
 use algorithms::{Vectors, custom::intern_names, evaluation::Metrics};
@@ -268,7 +269,7 @@ impl ModelProcess {
         let mut answer = first;
         let mut is_cancelled = false;
         while let Some(done) = answer["step"].as_u64() {
-            let progress = StepProgress { done, due };
+            let progress = StepProgress { done, due: answer["of"].as_u64().unwrap_or(due).max(done) };
             let Some(live) = &mut self.live else { break };
             let heard = if !is_cancelled && report(progress).is_break() {
                 is_cancelled = true;
@@ -568,18 +569,16 @@ impl Objective for ModelProcess {
     }
 
     fn fit(&mut self, w: &mut [f32], run: FitRequest) -> Result<FitResult, ObjectiveError> {
-        self.write_weights(w)?;
-        let mut question = json!({"ask": "fit", "round": run.round, "lr": run.lr});
-        if let Some(scale) = self.lr_scale {
-            question["lr_scale"] = json!(scale);
-        }
-        let answer = self.request(&question)?;
-        self.deaths = 0;
-        let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
-        copy_out(arrangement, &memory.weights()[..*trained], w);
-        let steps = answer["steps"].as_u64().map(|steps| u32::try_from(steps).unwrap_or(u32::MAX));
-        let told = answer.get("loss").map(|loss| loss.as_f64().unwrap_or(f64::NAN));
-        Ok(FitResult { steps, loss: told })
+        self.run_custom_loop(w, run, None)
+    }
+
+    fn fit_with_progress(
+        &mut self,
+        w: &mut [f32],
+        round: CustomLoopRound<'_>,
+        report: ProgressCallback<'_>,
+    ) -> Result<FitResult, ObjectiveError> {
+        self.run_custom_loop(w, round.request, Some((round, report)))
     }
 
     fn put_buffers(&mut self, values: &[f32]) -> Result<(), ObjectiveError> {
