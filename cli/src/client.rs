@@ -237,8 +237,8 @@ impl OperatorConnection {
             Ok(reply) => Ok(reply.into_inner()),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
                 let text = format!(
-                    "{} cannot train a run again without a worker: peers without a coordinator have no older model in \
-                     common, and a coordinator of an older version has to be upgraded first",
+                    "{} cannot retrain a run without a worker: decentralised peers share no earlier model, \
+                     and an older coordinator must be upgraded first",
                     self.url
                 );
                 Err(CommandError::new(FailureCode::Unavailable, text))

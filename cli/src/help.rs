@@ -4,7 +4,8 @@ use clap::{Arg, Command};
 
 /// Usage examples by command path. `cli/tests/all/help.rs` parses each one with the real parser.
 ///
-/// Keep a line under 100 characters, or clap wraps it and it can no longer be copied.
+/// Keep a line under 100 characters, or clap wraps it and it can no longer be copied. Continue a longer
+/// command with a backslash.
 const EXAMPLES: &str = "
 []
 starling demo
@@ -181,6 +182,9 @@ starling privacy noise --epsilon 2 --delta 1e-5 --rounds 100 --sampling-rate 0.0
 starling privacy rounds --epsilon 2 --delta 1e-5 --noise-multiplier 1.1 --sampling-rate 0.01
 [privacy curve]
 starling privacy curve --noise-multiplier 5 --rounds 100 --delta 1e-5 --out privacy.svg
+[privacy long-run]
+starling privacy long-run --clip 1 --clients 100 --steps 10 --learning-rate 0.1 \\
+  --smoothness 1 --noise 1 --rounds 50 --delta 1e-5
 [privacy pairwise]
 starling privacy pairwise run.toml --svg pairwise.svg
 starling privacy pairwise run.toml --peers peer-1 peer-2 peer-3
@@ -229,6 +233,33 @@ starling data images --size 64 --json
 starling bench round --workers 2,10 --parameters 1M
 starling bench aggregate --json
 starling bench train --models lenet --against-torch
+[bench round]
+starling bench round --workers 2,10 --parameters 1M
+[bench rule]
+starling bench rule my_algorithm.py:MyAlgorithm --against fedavg
+[bench gossip]
+starling bench gossip --peers 4 --rounds 4
+[bench mixing]
+starling bench mixing --peers 8,32 --topology ring
+[bench simulate]
+starling bench simulate --clients 100 --rounds 3 --epochs 1
+[bench aggregate]
+starling bench aggregate --updates 10 --parameters 1M
+[bench train]
+starling bench train --models lenet --against-torch
+starling bench train --check --device cuda
+[bench kernels]
+starling bench kernels --threads 2 --repeats 31
+[bench privacy]
+starling bench privacy --seconds 1.5 --batch 50,500
+[bench secure]
+starling bench secure --workers 10 --parameters 1M
+[bench connections]
+starling bench connections --workers 1000 --tls
+[bench relay]
+starling bench relay --regions 2 --workers 10
+[bench soak]
+starling bench soak --rounds 1000 --workers 12 --tls
 [health]
 starling health 127.0.0.1:7082
 starling health https://127.0.0.1:7077

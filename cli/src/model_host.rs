@@ -74,8 +74,8 @@ impl EngineHost {
                     return Err(format!("data set `{name}` is a table. {PRIVATE_SCHEMA}"));
                 }
                 return Err(format!(
-                    "data set `{name}` is a table: the run file needs `[data.schema]`, which `starling schema` makes \
-                     of the sites' tables"
+                    "data set `{name}` is a table: the run file needs `[data.schema]`, which `starling \
+                     schema` generates from the sites' tables"
                 ));
             }
             let load =

@@ -81,7 +81,7 @@ pub(crate) fn main(args: &PredictArgs) -> Result<(), CommandError> {
         |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Data, format!("{file}: {error}"));
     let notes = read_safetensors_metadata(&bytes).map_err(|error| damaged(&error))?;
     let Some(network) = notes.get("network") else {
-        let why = "it does not say which columns it needs; only models of tables, text and images with \
+        let why = "the file does not record the model's inputs; only models of tables, text and images with \
             named classes can be used";
         return Err(damaged(&why));
     };

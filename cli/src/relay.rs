@@ -111,7 +111,7 @@ pub(crate) fn configure(
     let (settings, config): (RelaySettings, ::coordinator::Config) = layers.extract_split(RELAY_KEYS)?;
     if config.page.is_some() {
         return Err(CommandError::usage(
-            "a relay has no page: runs are shown by the coordinator above; remove [page]",
+            "a relay has no dashboard, because its upstream coordinator shows the runs; remove [page]",
         ));
     }
     let RelaySettings { name, identity, token, token_file, listen, data_dir, plaintext, insecure, .. } =

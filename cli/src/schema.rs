@@ -64,7 +64,10 @@ pub(crate) fn main(args: &SchemaArgs) -> Result<(), CommandError> {
     }
     if let Some(to) = &args.tell {
         let [mut told] = <[SiteDescription; 1]>::try_from(told).map_err(|_| {
-            CommandError::usage("--tell: expected one table, folder or text, which is this site's")
+            CommandError::usage(
+                "--tell: expected exactly one table, image folder or text file with this \
+                site's data",
+            )
         })?;
         if let Some(name) = &args.site {
             told.name_mut().clone_from(name);
@@ -98,7 +101,7 @@ pub(crate) fn main(args: &SchemaArgs) -> Result<(), CommandError> {
 fn describe(args: &SchemaArgs, file: &Path) -> Result<(Vec<SiteDescription>, Vec<String>), CommandError> {
     if file.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("json")) {
         let site: SiteDescription = serde_json::from_str(&output::read_settings(file)?).map_err(|error| {
-            let expected = "expected what `starling schema DATA --tell FILE` wrote";
+            let expected = "expected a file written by `starling schema DATA --tell FILE`";
             CommandError::new(FailureCode::Data, format!("{}: {error}; {expected}", file.display()))
         })?;
         return Ok((vec![site], Vec::new()));

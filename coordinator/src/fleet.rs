@@ -393,8 +393,8 @@ impl Fleet {
         let name = worker.to_owned();
         match tokio::task::spawn_blocking(move || store.set_quarantine(&name, on)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(worker, %error, "the quarantine is not durable"),
-            Err(error) => tracing::error!(worker, %error, "the quarantine is not durable"),
+            Ok(Err(error)) => tracing::error!(worker, %error, "the quarantine could not be saved"),
+            Err(error) => tracing::error!(worker, %error, "the quarantine could not be saved"),
         }
         let text = if on {
             "quarantined after repeated rejections: updates are refused until an operator releases this worker"

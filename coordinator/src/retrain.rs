@@ -291,7 +291,7 @@ impl<'a> RetrainingPlan<'a> {
             ));
         }
         let heirs = runs.iter().filter(|other| other.history.origin.as_ref() == Some(run));
-        remains.extend(heirs.map(|heir| format!("run {}, which began with a model of {run}", heir.id)));
+        remains.extend(heirs.map(|heir| format!("run {}, which started from a model of {run}", heir.id)));
         let others = runs.iter().filter(|other| other.id != *run && other.may_include_worker(worker));
         remains.extend(others.map(|other| {
             let id = &other.id;
@@ -300,7 +300,10 @@ impl<'a> RetrainingPlan<'a> {
             )
         }));
         if self.record.spec.privacy.is_some() {
-            remains.push(format!("the privacy that {run} has spent: others may have learnt from it"));
+            remains.push(format!(
+                "the results that {run} has already released, whose privacy cost stays in \
+                the ledger"
+            ));
         }
         if keep {
             remains.push(format!(

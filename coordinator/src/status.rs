@@ -28,7 +28,7 @@ pub(crate) fn summary(
         StoredRunState::Finished { reason } => (RunState::Finished, reason.clone().unwrap_or_default()),
         StoredRunState::Cancelled {} => {
             let by = record.history.replaced_by.as_ref();
-            (RunState::Cancelled, by.map_or_else(String::new, |by| format!("trained again as run {by}")))
+            (RunState::Cancelled, by.map_or_else(String::new, |by| format!("retrained as run {by}")))
         }
         StoredRunState::Failed { reason } => (RunState::Failed, reason.clone()),
         StoredRunState::Exhausted { reason } => (RunState::Exhausted, reason.clone()),
@@ -106,10 +106,10 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
     let search = machine.model_search();
     if let (Some(name), Some(search)) = (model, search) {
         if let Some(worker) = search.asked() {
-            return format!("worker `{worker}` was asked for the first weights of `{name}`");
+            return format!("worker `{worker}` was asked for the initial weights of `{name}`");
         }
         if let Some((worker, why)) = search.refusal() {
-            return format!("worker `{worker}` cannot give the first weights of `{name}`: {why}");
+            return format!("worker `{worker}` cannot send the initial weights of `{name}`: {why}");
         }
     }
     let missing = machine.missing();
@@ -133,7 +133,8 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
     }
     let needed = machine.rules().min_workers;
     format!(
-        "needs the first weights of `{name}`: asks for them when {needed} workers that offer it are connected"
+        "needs the initial weights of `{name}`, and requests them when {needed} workers that offer it are \
+         connected"
     )
 }
 

@@ -47,7 +47,7 @@ pub fn validate_upload(
     if digest != announced {
         return Err(UpdateRejection::new(
             RejectReason::Digest,
-            format!("the payload has {digest}, announced was {announced}"),
+            format!("the payload has {digest}, but {announced} was announced"),
         ));
     }
     let mut survey = PayloadStats::new(shapes.iter().map(|(_, length)| *length));

@@ -118,7 +118,13 @@ impl ToeplitzFactor {
         require(first == 1.0, "coefficients", first, "1 as the first of them")?;
         let rise = coefficients.windows(2).find(|pair| !(pair[1] >= 0.0 && pair[1] <= pair[0]));
         let bad = rise.map_or(0.0, |pair| pair[1]);
-        require(rise.is_none(), "coefficients", bad, "from 1 not increasing and not negative")?;
+        require(
+            rise.is_none(),
+            "coefficients",
+            bad,
+            "a non-increasing, non-negative sequence that starts at \
+            1",
+        )?;
         Ok(Self::Banded { coefficients })
     }
 
@@ -132,7 +138,7 @@ impl ToeplitzFactor {
         require(same, "decays", decays.len() as f64, "as many decays as weights, at least one")?;
         let sum: f64 = weights.iter().sum();
         let good = sum <= 1.0 && weights.iter().all(|weight| *weight >= 0.0);
-        require(good, "weights", sum, "numbers from 0 that are at most 1 together")?;
+        require(good, "weights", sum, "non-negative numbers whose sum is at most 1")?;
         let bad = decays.iter().find(|decay| !(0.0..1.0).contains(*decay));
         require(bad.is_none(), "decays", bad.copied().unwrap_or(0.0), "numbers from 0 to below 1")?;
         Ok(Self::Buffered { weights, decays })

@@ -73,7 +73,7 @@ pub struct InitialModelData {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ModelError {
     /// The header lists no trainable tensors.
-    #[error("the header names no tensor that is trained")]
+    #[error("the header lists no trainable tensor")]
     Empty,
     /// Two tensors have the same name.
     #[error("two tensors are called `{0}`")]
@@ -367,7 +367,7 @@ mod tests {
             change(&mut header);
             announced_layout(&header).unwrap_err().to_string()
         };
-        assert!(refused(|header| header.model = None).contains("no tensor"));
+        assert!(refused(|header| header.model = None).contains("no trainable tensor"));
         assert!(
             refused(|header| header.vectors[0].length = 9).contains("20 scalars, but the tensors have 13")
         );

@@ -196,8 +196,8 @@ pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result
         (_, Some(token)) => enrol_with_retries(config, &dial, token, &file, is_transient).await?,
         (None, None) => {
             return Err(wrong(format!(
-                "there is no certificate and no token; let an operator run `starling token create --role {role}`, \
-                 and start once with STARLING__TOKEN set to what it prints"
+                "there is no certificate and no token; ask an operator to run `starling token create --role \
+                 {role}`, and start once with STARLING__TOKEN set to what it prints"
             )));
         }
     };

@@ -195,7 +195,7 @@ impl Config {
             Some(("http", host)) if self.insecure || is_loopback(host) => {}
             Some(("http", _)) => {
                 let text = "https://HOST:PORT, or `insecure = true` on a network that you trust: without \
-                            encryption everyone on the way can read and change models";
+                            encryption anyone on the network path can read and change models";
                 return wrong("coordinator", format!("`{}`", self.coordinator), text);
             }
             _ => return wrong("coordinator", format!("`{}`", self.coordinator), "https://HOST:PORT"),

@@ -87,9 +87,9 @@ pub enum AlgorithmRefusal {
     },
     /// The owner allows all algorithms, but secure aggregation requires each one to be listed explicitly.
     #[error(
-        "with [secure] this worker runs only algorithms that its owner has listed, since formulas can leave one \
-         update alone in a sum; `starling rule show --run {run}` prints this one, `own = [\"{digest}\"]` under \
-         [rules] allows it, from the worker's next start"
+        "with [secure] this worker runs only algorithms that its owner has listed, since a custom algorithm \
+         could isolate one update in a sum; `starling rule show --run {run}` prints this one, `own = \
+         [\"{digest}\"]` under [rules] allows it, from the worker's next start"
     )]
     Unlisted {
         /// The algorithm's digest.
@@ -104,7 +104,7 @@ impl AllowedCustomAlgorithms {
     fn allowed(&self) -> &'static str {
         match self {
             Self::Any(BlanketDecision::Allowed) => "every algorithm",
-            Self::Any(BlanketDecision::Refused) => "no algorithms of others",
+            Self::Any(BlanketDecision::Refused) => "no custom algorithms",
             Self::Listed(_) => "only algorithms that its owner has allowed",
         }
     }

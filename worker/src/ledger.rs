@@ -44,7 +44,8 @@ pub enum LedgerError {
     },
     /// The ledger file is corrupt or was edited.
     #[error(
-        "privacy ledger {} is damaged: {error}; put the right file back: what was released cannot be known without it",
+        "privacy ledger {} is damaged: {error}; restore the file, which is the only record of what was \
+         released",
         path.display()
     )]
     Damaged {
@@ -472,7 +473,7 @@ mod tests {
         }
         fs::write(&path, String::from_utf8(two).unwrap().replace("5.0", "-5.0")).unwrap();
         let error = PrivacyLedgers::open(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("digits.jsonl is damaged") && error.contains("put the right file"), "{error}");
+        assert!(error.contains("digits.jsonl is damaged") && error.contains("restore the file"), "{error}");
     }
 
     #[test]

@@ -20,8 +20,8 @@ pub(super) fn authority(report: &mut DoctorReport, tls: &TlsConfig, now: u64) {
     let authority = match CertificateAuthority::load(&tls.authority) {
         Ok(authority) => authority,
         Err(error) => {
-            let otherwise =
-                "name the file as `authority` under [tls]; `starling ca init --dir DIR` makes a new one";
+            let otherwise = "set `authority` under [tls] to the file's path; `starling ca init --dir DIR` creates a new \
+                 one";
             return report.fail("authority", &error, &advice(&error, otherwise));
         }
     };
@@ -107,7 +107,7 @@ fn load(report: &mut DoctorReport, file: &Path, get: &str) -> Option<IdentityBun
 fn advice(error: &BundleError, otherwise: &str) -> String {
     match error {
         BundleError::File { .. } => otherwise.to_owned(),
-        BundleError::Content { .. } => format!("restore the file from a copy; otherwise: {otherwise}"),
+        BundleError::Content { .. } => format!("restore the file from a backup; otherwise: {otherwise}"),
         BundleError::Readable { file, .. } => format!("run `chmod 600 {}`", file.display()),
     }
 }

@@ -176,7 +176,8 @@ async fn health(
     match answer.into_inner().status() {
         ServingStatus::Serving => report.ok("health", "SERVING"),
         other => {
-            let advice = "see the coordinator's log: its store or its certificate fails, or it is stopping";
+            let advice = "see the coordinator's log: its store or its certificate has a problem, or it is \
+                stopping";
             report.fail("health", other.as_str_name(), advice);
         }
     }

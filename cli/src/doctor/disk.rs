@@ -76,9 +76,8 @@ pub(super) fn data_sets(report: &mut DoctorReport, sources: &BTreeMap<String, Da
         match found {
             Ok(found) => report.ok(&what, found),
             Err(error) if needs_prediction_type(source) => {
-                let advice = format!(
-                    "set `predicts` under [data.{name}], or leave it to run files that have it under [data]"
-                );
+                let advice =
+                    format!("set `predicts` under [data.{name}], or set it under [data] in the run files");
                 report.warn(&what, error, &advice);
             }
             Err(error) => {

@@ -82,7 +82,9 @@ impl CheckResult {
             CheckOutcome::Fail => "fail",
         };
         let advice = if self.advice.is_empty() { String::new() } else { format!(" → {}", self.advice) };
-        format!("{result}  {}: {}{advice}", self.check, self.detail)
+        // The JSON values of `check` are released, so only the text output uses the clearer label.
+        let label = self.check.replace("'s life", " validity");
+        format!("{result}  {label}: {}{advice}", self.detail)
     }
 }
 

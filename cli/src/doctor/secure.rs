@@ -20,8 +20,9 @@ pub(super) fn check(report: &mut DoctorReport, settings: &SecureConfig, beside_c
         Ok(None) if beside_coordinator => {
             let detail = "the coordinator is on this machine, and its operator may be able to read the \
                 secret: with fake workers it could see single updates";
-            let advice = "let the owners exchange what `starling worker fingerprint` prints, by telephone or on paper, and \
-                          each name a file with it as `known` under [secure]";
+            let advice = "site owners should exchange the output of `starling worker fingerprint` by \
+                          telephone or on paper, save it in a file, and set `known` under [secure] to that \
+                          file";
             report.warn(WHAT, detail, advice);
         }
         Ok(None) => {

@@ -137,8 +137,8 @@ pub(super) fn warn_if_delta_too_large(delta: f64, units: Option<u64>) {
 fn too_large(delta: f64, units: u64) -> Option<String> {
     (delta * units as f64 >= 1.0).then(|| {
         format!(
-            "delta = {delta} is too large for {units} units: it must be below 1/{units}, or one of them may be \
-             published as it is"
+            "delta = {delta} is too large for {units} units: it must be below 1/{units}, or one of them \
+             could be published unprotected"
         )
     })
 }

@@ -42,7 +42,7 @@ fn draw(text: &mut String, title: &str, left: Points<'_>, right: Points<'_>, del
     let root = root.titled(title, ("sans-serif", 16).into_font().color(&INK))?;
     let areas = root.split_evenly((1, 2));
     let chance = [(0.0, 1.0), (1.0, 0.0)];
-    panel(&areas[0], "errors of the first kind", "errors of the second kind", left, Some(&chance))?;
+    panel(&areas[0], "type I error", "type II error", left, Some(&chance))?;
     panel(&areas[1], "rounds", &format!("epsilon at delta {delta:e}"), right, None)?;
     root.present()?;
     Ok(())
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn both_curves_and_their_axes_are_there() {
         let text = svg("run", &[(0.0, 1.0), (0.5, 0.2), (1.0, 0.0)], &[(1, 0.5), (2, 0.8)], 1e-5).unwrap();
-        for want in ["run", "first kind", "second kind", "epsilon at delta 1e-5", "rounds", "</svg>"] {
+        for want in ["run", "type I error", "type II error", "epsilon at delta 1e-5", "rounds", "</svg>"] {
             assert!(text.contains(want), "{want}");
         }
         // Besides the axes, there are three lines: the trade-off curve, the random-guessing diagonal and ε.

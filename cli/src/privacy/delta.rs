@@ -49,10 +49,7 @@ pub(crate) fn main(args: &DeltaArgs) -> Result<(), CommandError> {
         None => report::delta(&ledger, epsilon, group),
         Some(one) => {
             let refused = |why| {
-                CommandError::new(
-                    FailureCode::Failed,
-                    format!("`{}` makes no statement here: {why}", one.name()),
-                )
+                CommandError::new(FailureCode::Failed, format!("`{}` gives no bound here: {why}", one.name()))
             };
             (one.delta(&ledger, epsilon, group).map_err(refused)?.min(1.0), one)
         }

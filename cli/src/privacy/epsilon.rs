@@ -41,10 +41,7 @@ pub(crate) fn main(args: &EpsilonArgs) -> Result<(), CommandError> {
     let (all, (accountant, answer)) =
         compute_epsilon(args.accountant, &run.ledger()?, run.delta, group.get());
     let epsilon = answer.map_err(|why| {
-        CommandError::new(
-            FailureCode::Failed,
-            format!("`{}` makes no statement here: {why}", accountant.name()),
-        )
+        CommandError::new(FailureCode::Failed, format!("`{}` gives no bound here: {why}", accountant.name()))
     })?;
     if args.json {
         let found = json!({

@@ -14,7 +14,8 @@ use privacy::{
 use serde_json::{Value, json};
 
 /// The verdict printed for a published formula that is not a valid bound.
-const FALSE: &str = "false as stated: two rounds with linear losses already leak more; it never gates a run";
+const FALSE: &str = "false as stated: two rounds with linear losses already leak more; never used to enforce \
+    a budget";
 
 /// Computes privacy bounds for long runs of Noisy-FedAvg and Noisy-FedProx.
 ///
@@ -140,13 +141,14 @@ impl LongRunArgs {
     fn check(&self) -> Result<(), CommandError> {
         let constant = self.schedule == ScheduleName::Constant;
         if !constant && (self.proximal.is_some() || self.convexity.is_some()) {
-            let text = "`--proximal` and `--convexity` are covered for `--schedule constant` only";
+            let text = "`--proximal` and `--convexity` require `--schedule constant`";
             return Err(CommandError::usage(text));
         }
         let assumes = self.diameter.map(|_| "--diameter").or(self.convexity.map(|_| "--convexity"));
         match assumes {
             Some(flag) if self.threat != ThreatName::LastModelOnly => Err(CommandError::usage(format!(
-                "`{flag}`: the bound holds only where nobody sees a model before the last; use `--threat last-model-only` if that is so, else leave `{flag}` out: composition holds"
+                "`{flag}`: the bound holds only if the adversary sees no intermediate model; use `--threat \
+                 last-model-only` in that case, or omit `{flag}` to get the composition bound"
             ))),
             _ => Ok(()),
         }
@@ -170,7 +172,7 @@ impl LongRunArgs {
         let smooth = format!("gradients clipped to {}", self.clip.get());
         let convex = self.convexity.map(|beta| {
             format!(
-                "losses {}-strongly convex, {}-smooth, clipping never acts",
+                "losses {}-strongly convex, {}-smooth, clipping is never active",
                 beta.get(),
                 self.smoothness.get()
             )
@@ -204,9 +206,11 @@ impl LongRunArgs {
         let (name, verdict) = match self.schedule {
             ScheduleName::Constant => ("theorem 3(a)", FALSE),
             ScheduleName::Cyclic => ("theorem 3(b)", FALSE),
-            ScheduleName::Stage | ScheduleName::Continuous => {
-                ("theorem 3(c)", "holds, since it is above composition; it never gates a run")
-            }
+            ScheduleName::Stage | ScheduleName::Continuous => (
+                "theorem 3(c)",
+                "holds, since it exceeds the composition bound; never used to enforce a \
+                    budget",
+            ),
         };
         let mu = published::fed_avg(local, self.schedule(), self.noise, self.rounds);
         let none = "theorem 3(d) has a constant that depends on the number of local steps; there is no formula to print";

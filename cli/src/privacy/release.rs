@@ -139,7 +139,7 @@ impl StatisticArgs {
             StatisticKind::Quantiles => {
                 let rising = self.quantiles.windows(2).all(|two| two[0].get() < two[1].get());
                 if !rising {
-                    return Err(CommandError::usage("`--quantiles`: expected rising numbers"));
+                    return Err(CommandError::usage("`--quantiles`: expected increasing numbers"));
                 }
                 let quantiles = self.quantiles.clone();
                 let up_to = bound()?;
@@ -192,12 +192,13 @@ fn print_report(args: &ReleaseArgs, report: &ReleaseReport) -> Result<(), Comman
     }
     output::line(answer::text(drawn))?;
     output::line(format!(
-        "noise of deviation {} on each; the ledger of `{}` holds epsilon {} at delta {:e} for one record{}",
+        "noise with standard deviation {} on each value; the ledger of `{}` holds epsilon {} at delta {:e} \
+         for one record{}",
         drawn.deviation.get(),
         drawn.dataset,
         format_epsilon(epsilon),
         args.delta,
-        if paid { "" } else { ": this release was charged before" }
+        if paid { "" } else { ": this release was already charged" }
     ))
 }
 

@@ -55,7 +55,8 @@ pub(crate) fn read(
         (None, Some(network)) => serde_json::from_str(network).map_err(|error| damaged(&error))?,
         (None, None) => {
             let text = format!(
-                "it does not say which network it is: add {flag} FILE, the run file that it was trained by"
+                "the file does not record its network architecture; pass the run file it was trained with as \
+                 {flag} FILE"
             );
             return Err(damaged(&text));
         }

@@ -138,7 +138,8 @@ async fn score(State(served): State<Arc<ServedModel>>, request: Request) -> Resp
     let answered = match to_bytes(request.into_body(), QUESTION_BYTES).await {
         Ok(body) => spawn_blocking(move || answer(&served, &body)).await,
         Err(error) => Ok(Err(format!(
-            "the question cannot be read: {error}; it has at most {} MiB: ask for fewer inputs at a time (`batch`)",
+            "the request cannot be read: {error}; the limit is {} MiB, so send fewer inputs at a time \
+             (`batch`)",
             QUESTION_BYTES >> 20
         ))),
     };

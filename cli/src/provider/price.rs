@@ -16,21 +16,22 @@ fn text(spec: &RunSpec) -> Option<String> {
     let QueryCounts { update, run, always } = spec.queries()?;
     let whole = run.map_or_else(String::new, |run| format!(", {} in all", count(run)));
     let all = if spec.queries_all_examples() {
-        "; each update asks for all examples of its worker besides"
+        "; each update also queries all examples of its worker"
     } else {
         ""
     };
     let repeated = spec.batch(0);
     let judged = if spec.evaluation.federated {
-        "; each evaluation by workers asks for their held-out examples besides"
+        "; each federated evaluation also queries the workers' held-out examples"
     } else {
         ""
     };
     Some(format!(
-        "price: up to {} examples an update, {} for a worker that takes part in every round{whole}{all}{judged}; each worker asks for the \
-         first {repeated} twice, to see if answers are alike\n\
-         privacy: the provider `{name}` sees the inputs of all examples that are trained on, each several times with small \
-         changes; labels stay with the workers",
+        "price: up to {} examples per update, {} for a worker that takes part in every \
+         round{whole}{all}{judged}; each worker queries the first {repeated} twice, to check that the \
+         responses are repeatable\n\
+         privacy: the provider `{name}` sees the inputs of all examples that are trained on, each several \
+         times with small changes; labels stay with the workers",
         count(update),
         count(always)
     ))
@@ -53,12 +54,12 @@ mod tests {
         let asked = "kind='black-box'\nprovider='ward'\nclasses=10\nprompt={kind='frame'}\n";
         let said = text(&spec(asked)).unwrap();
         assert!(
-            said.contains("400 examples an update, 13,200 for")
-                && said.contains("39,600 in all; each worker asks for the first 20 twice"),
+            said.contains("400 examples per update, 13,200 for")
+                && said.contains("39,600 in all; each worker queries the first 20 twice"),
             "{said}"
         );
         assert!(said.contains("`ward` sees the inputs") && !said.contains("all examples of"), "{said}");
         let said = text(&spec(&format!("{asked}[algorithm]\nkind='qfedavg'\n"))).unwrap();
-        assert!(said.contains("asks for all examples of its worker"), "{said}");
+        assert!(said.contains("also queries all examples of its worker"), "{said}");
     }
 }

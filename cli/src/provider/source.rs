@@ -93,7 +93,10 @@ impl ProviderSourceArgs {
         run.map_or(Ok(()), |run| patient.serve(run)).map_err(|error| refused(error.to_string()))?;
         if examples > 0 {
             let about = count(examples);
-            output::note(format!("`{name}` is asked for about {about} examples, whose inputs it sees"));
+            output::note(format!(
+                "`{name}` will be queried with about {about} examples, and sees their \
+                inputs"
+            ));
         }
         Ok(BlackBoxModel { answers: Arc::new(patient), version: name.to_owned() })
     }

@@ -30,13 +30,13 @@ pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String
         let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
         return Ok(Some(format!("{text}{gap}\n[rules]\nown = [\"{digest}\"]\n")));
     };
-    let own = section.own.ok_or("`[rules]` is there without `own`; add `own = []` to it")?;
+    let own = section.own.ok_or("`[rules]` has no `own` key; add `own = []` to it")?;
     let mut listed = match own.get_ref() {
         // With secure aggregation, a worker only runs listed algorithms. Replacing "allowed" with a list
         // would block all others in its remaining runs.
         AllowedCustomAlgorithms::Any(BlanketDecision::Allowed) if file.secure.is_some() => {
             return Err(format!(
-                "`own = \"allowed\"` does not hold in runs with [secure]; write `own = [\"{digest}\"]`"
+                "`own = \"allowed\"` does not apply to runs with [secure]; write `own = [\"{digest}\"]`"
             ));
         }
         AllowedCustomAlgorithms::Any(BlanketDecision::Allowed) => return Ok(None),
@@ -99,7 +99,7 @@ mod tests {
         assert!(
             allow(&(with("\"allowed\"") + "[secure]"), a)
                 .unwrap_err()
-                .contains("does not hold in runs with [secure]")
+                .contains("does not apply to runs with [secure]")
         );
         assert!(allow("[rules]\n", a).unwrap_err().contains("own = []"));
         assert!(allow(&with("3"), a).unwrap_err().contains("list of digests"));

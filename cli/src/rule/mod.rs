@@ -158,7 +158,7 @@ pub(crate) fn read(rule: &str) -> Result<AlgorithmProgram, CommandError> {
     let wrong = |error: String| CommandError::usage(format!("{rule}: {error}"));
     let program = AlgorithmProgram::read(&value).map_err(|error| wrong(error.to_string()))?;
     if program.has_external_step() {
-        return Err(wrong("its server step is no formula; test it with `starling simulate`".into()));
+        return Err(wrong("its server step is not a formula; test it with `starling simulate`".into()));
     }
     Ok(program)
 }
@@ -168,5 +168,10 @@ async fn program_of_run(run: &str, remote: &RemoteArgs) -> Result<AlgorithmProgr
     let spec = RunSpec::from_json(&detail.spec).map_err(CommandError::internal)?;
     let kind = &spec.algorithm.kind;
     let program = spec.algorithm.program();
-    program.ok_or_else(|| CommandError::usage(format!("{run} trains by `{kind}`, which every worker has")))
+    program.ok_or_else(|| {
+        CommandError::usage(format!(
+            "{run} uses `{kind}`, which is built into every \
+        worker"
+        ))
+    })
 }

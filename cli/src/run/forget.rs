@@ -128,15 +128,16 @@ fn as_text(told: &Retraining, keep: bool) -> String {
         ));
     }
     if let Some((first, last)) = told.first_counted.zip(told.last_counted) {
-        lines.push(format!("{worker} was counted in {run} from round {first} to round {last}."));
+        lines.push(format!("{worker} contributed to {run} from round {first} to round {last}."));
     }
     let start = match from_round {
         0 => "from the start".to_owned(),
-        round => format!("from the state before round {round}, the newest that was kept from before"),
+        round => format!("from the state before round {round}, the latest checkpoint without that worker"),
     };
     let again = rounds - from_round;
     lines.push(format!(
-        "{again} of {rounds} rounds are trained again {start}, with the other workers ({others} so far). {run} ends."
+        "{again} of {rounds} rounds will be retrained {start}, with the other workers ({others} so far). \
+         This ends {run}."
     ));
     if !told.workers.is_empty() {
         let patience = told.patience_s;
@@ -151,7 +152,7 @@ fn as_text(told: &Retraining, keep: bool) -> String {
         ));
     }
     if let Some(epsilon) = told.epsilon {
-        lines.push(format!("That adds ε = {epsilon:.2} to what the privacy ledger holds."));
+        lines.push(format!("Retraining adds ε = {epsilon:.2} to the privacy ledger."));
     }
     lines.push(if keep {
         format!("The models of {run} are kept.")
@@ -160,9 +161,9 @@ fn as_text(told: &Retraining, keep: bool) -> String {
             1 => "the one vector".to_owned(),
             several => format!("the {several} vectors"),
         };
-        format!("When that is done, {vectors} of {run} that {worker} may have shaped will be deleted.")
+        format!("After retraining, {vectors} of {run} that {worker} may have influenced will be deleted.")
     });
-    lines.push(format!("What remembers {worker} all the same:"));
+    lines.push(format!("Information about {worker} may remain in:"));
     lines.extend(told.remains.iter().map(|what| format!("  - {what}")));
     lines.join("\n")
 }

@@ -123,6 +123,6 @@ async fn reply(
     }
     Err(CommandError::new(
         FailureCode::Unavailable,
-        format!("no byte of the weights moved for {} s", STALL.as_secs()),
+        format!("the upload of the weights made no progress for {} s", STALL.as_secs()),
     ))
 }

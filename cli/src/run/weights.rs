@@ -80,7 +80,7 @@ pub(crate) fn read_model_bytes(path: &Path) -> Result<Vec<u8>, CommandError> {
 
 fn content(file: &File) -> Result<SafetensorsHeader, String> {
     let mut length = [0; 8];
-    let none = "it is no safetensors file";
+    let none = "it is not a safetensors file";
     file.read_exact_at(&mut length, 0).map_err(|error| format!("{none}: {error}"))?;
     let length = u64::from_le_bytes(length);
     if length > HEADER_MAX {
@@ -101,7 +101,7 @@ fn content(file: &File) -> Result<SafetensorsHeader, String> {
     let end = entries.last().map_or(0, |(_, entry)| entry.data_offsets.1);
     let there = file.metadata().map_err(|error| error.to_string())?.len().saturating_sub(8 + length);
     if end > there {
-        return Err(format!("it is cut off: {there} of {end} bytes are there"));
+        return Err(format!("it is cut off after {there} of {end} bytes"));
     }
     Ok(SafetensorsHeader { entries, metadata, data: 8 + length })
 }
@@ -117,7 +117,7 @@ impl SafetensorsHeader {
     fn fill(&self, file: &File, entry: &TensorEntry, bytes: &mut [u8]) -> Result<(), String> {
         let (from, to) = entry.data_offsets;
         if to.checked_sub(from) != Some(bytes.len() as u64) {
-            return Err(format!("its bytes {from} to {to} are not of the shape {:?}", entry.shape));
+            return Err(format!("its bytes {from} to {to} do not match the shape {:?}", entry.shape));
         }
         file.read_exact_at(bytes, self.data + from).map_err(|error| error.to_string())
     }
@@ -138,7 +138,7 @@ fn model(file: &File, content: &SafetensorsHeader) -> Result<InitialModelData, S
         }
         if entry.dtype != "F32" {
             return Err(failed(format!(
-                "it is {}, expected F32; `starling.torch.save(model, file)` writes it so",
+                "it is {}, expected F32; `starling.torch.save(model, file)` writes F32 tensors",
                 entry.dtype
             )));
         }
@@ -154,7 +154,7 @@ fn model(file: &File, content: &SafetensorsHeader) -> Result<InitialModelData, S
         tensors.push((name.clone(), entry.shape.clone()));
     }
     if model.parts.tensors.is_empty() {
-        return Err("no tensor of it is trained".to_owned());
+        return Err("it has no trainable tensors".to_owned());
     }
     model.parts.frozen = content.metadata_value("frozen")?;
     model.parts.file = FileParts { constants: Vec::new(), tied: tied.into_iter().collect() };
@@ -211,7 +211,7 @@ mod tests {
         assert!(refusal.ends_with("of 1099511627776"), "{refusal}");
         content.write_all_at(&[b'#'; 8], 0).unwrap();
         let refusal = read_model_bytes(file.path()).unwrap_err().message;
-        assert!(refusal.contains("it is no safetensors file"), "{refusal}");
+        assert!(refusal.contains("it is not a safetensors file"), "{refusal}");
     }
 
     #[test]
@@ -247,7 +247,7 @@ mod tests {
         let whole = written(&[], &[("fc", Dtype::F32, &[0; 8])]);
         let bytes = std::fs::read(whole.path()).unwrap();
         for (content, want) in
-            [(&bytes[..bytes.len() - 4], "4 of 8 bytes"), (b"no model", "no safetensors file")]
+            [(&bytes[..bytes.len() - 4], "4 of 8 bytes"), (b"no model", "not a safetensors file")]
         {
             std::fs::write(whole.path(), content).unwrap();
             let failure = read(whole.path()).unwrap_err();

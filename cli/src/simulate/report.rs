@@ -17,7 +17,7 @@ pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Comm
         return output::line(summary);
     }
     if !many && summary["resumed"] == json!("finished") {
-        output::note("finished before: these are the stored results; choose another --out to run it anew");
+        output::note("already finished: these are the stored results; choose another --out to run it again");
     }
     output::line(if many { line(summary) } else { text(summary) })
 }
@@ -67,7 +67,7 @@ fn text(summary: &Value) -> String {
         let mean = percent(&summary["client_accuracy"]).or_else(|| percent(&told["mean"]))?;
         let worst = percent(&summary["client_accuracy_worst_decile"]);
         let worst = worst.or_else(|| percent(&told["worst_decile"]))?;
-        Some(format!("{mean} on average, {worst} for the worst tenth"))
+        Some(format!("{mean} on average, {worst} for the worst 10 %"))
     };
     let named = summary["eval_metrics"].as_object().into_iter().flatten();
     let before = [

@@ -22,8 +22,9 @@ pub(crate) fn find(
         return match model {
             None => Ok(None),
             Some(name) => Err(CommandError::usage(format!(
-                "--model {name} names the model of a process that starts this one, and none did; a worker that \
-                 starts the process has `[model.{name}]` with `command = [...]` in its configuration"
+                "--model {name} is only valid when the model's process starts this worker; to have the \
+                 worker start that process instead, add `[model.{name}]` with `command = [...]` to its \
+                 configuration"
             ))),
         };
     }

@@ -58,8 +58,9 @@ pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool)
     if !of_secret {
         return print("key", fingerprint(&config.state_dir).map_err(failed)?.to_string());
     }
-    let advice = "there is no secret in the configuration; give the worker's with --config, and write `secret` under \
-                  [secure] there: one owner gets it from `starling worker secret` and gives it to the others";
+    let advice = "there is no secret in the configuration; pass the worker's configuration with --config, \
+                  and set `secret` under [secure] in it. One site owner creates the secret with `starling \
+                  worker secret` and shares it with the others";
     let secure = config.secure.ok_or_else(|| CommandError::usage(advice))?;
     print("secret", secure.secret.fingerprint())
 }
@@ -69,7 +70,7 @@ pub(super) fn trust(place: &LocalWorker, name: &str, json: bool) -> Result<(), C
     let config = place.worker()?;
     if let Some(file) = config.secure.and_then(|secure| secure.known) {
         let text = format!(
-            "this worker takes part only with those in {}: correct the line of `{name}` there",
+            "this worker takes part only with the workers listed in {}: correct the line of `{name}` there",
             file.display()
         );
         return Err(CommandError::usage(text));

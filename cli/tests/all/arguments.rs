@@ -133,6 +133,6 @@ fn owners_compare_their_secret_without_telling_it() {
     let known = || said(&["fingerprint", "--config", &file], &[]);
     assert_eq!(known(), known(), "its key was kept");
     let stranger = starling(&["worker", "trust", "w2", "--config", &file], &[]);
-    assert_fails(&stranger, 66, &["no worker `w2` is remembered here"]);
+    assert_fails(&stranger, 66, &["no worker `w2` is known here"]);
     assert_fails(&starling(&["worker", "fingerprint", "--secret"], &[]), 64, &["`starling worker secret`"]);
 }

@@ -136,7 +136,7 @@ fn a_peer_refuses_what_its_owner_has_not_allowed() {
     fs::write(&peer, config).unwrap();
     let output = starling(&["peer", "--config", text(&peer)]).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("runs no algorithms of others"), "{said}");
+    assert!(!output.status.success() && said.contains("runs no custom algorithms"), "{said}");
     assert!(said.contains(&format!("rule allow {}", digest(&file))), "{said}");
 }
 

@@ -71,10 +71,11 @@ fn run_json(folder: &Path, name: &str, flags: &str) -> Vec<Value> {
 #[test]
 fn every_example_parses() {
     for (path, command) in commands() {
-        for example in examples(&command) {
+        let lines = examples(&command);
+        assert!(lines.iter().all(|line| line.len() < 100), "clap would wrap one of {lines:?}");
+        for example in lines.join("\n").replace("\\\n", "").lines() {
             assert!(example.starts_with(&path), "`{example}` is not an example of `{path}`");
-            assert!(example.len() < 100, "clap would wrap `{example}`");
-            if let Err(error) = starling::command().try_get_matches_from(arguments(&example)) {
+            if let Err(error) = starling::command().try_get_matches_from(arguments(example)) {
                 panic!("{example}: {error}");
             }
         }
@@ -84,10 +85,8 @@ fn every_example_parses() {
 #[test]
 fn common_commands_have_examples() {
     for (path, mut command) in commands() {
-        if !path.starts_with("starling bench ") && path != "starling privacy long-run" {
-            let help = command.render_long_help().to_string();
-            assert!(help.contains("Examples:\n  starling"), "add `{path}` to cli/src/help.rs");
-        }
+        let help = command.render_long_help().to_string();
+        assert!(help.contains("Examples:\n  starling"), "add `{path}` to cli/src/help.rs");
     }
 }
 

@@ -87,7 +87,8 @@ impl Observer {
 
     fn page(&self, path: &str) -> String {
         let notes = std::fs::read_to_string(&self.notes).unwrap();
-        let address = notes.lines().find_map(|line| line.strip_prefix("the page is at http://")).unwrap();
+        let address =
+            notes.lines().find_map(|line| line.strip_prefix("the dashboard is at http://")).unwrap();
         let address = address.trim_end_matches('/');
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes()).unwrap();
@@ -235,7 +236,7 @@ fn learned(fleet: &PeerFleet) {
     }
     assert!(found["planned"]["most"].as_f64().unwrap() > 15.0 && each.iter().all(|x| *x <= 20.0), "{found}");
     let svg = std::fs::read_to_string(&drawing).unwrap();
-    assert!(svg.contains("about peer") && svg.contains("ring-private"), "{svg}");
+    assert!(svg.contains("observed peer") && svg.contains("ring-private"), "{svg}");
     // Every peer must be listed, because an omitted one could have forwarded anything.
     let mut less = starling(&["privacy", "pairwise", text(&run), "--peers", text(&folders[0])]);
     let output = less.output().unwrap();

@@ -90,7 +90,7 @@ fn long_runs_are_bounded_under_their_assumptions_only() {
     close(&found["published"]["mu"], 0.258_557_679_301, 1e-9);
     assert!(found["published"]["verdict"].as_str().unwrap().contains("false as stated"), "{found}");
     assert_eq!(found["bounds"].as_array().unwrap().len(), 1);
-    let refused = assert_fails(&format!("{run} --diameter 0.01"), 64, &["nobody sees", "last-model-only"]);
+    let refused = assert_fails(&format!("{run} --diameter 0.01"), 64, &["intermediate", "last-model-only"]);
     assert!(refused.stdout.is_empty());
     let hidden = json(
         &format!("{run} --diameter 0.01 --threat last-model-only").replace("--rounds 2", "--rounds 500"),
@@ -280,7 +280,7 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
     assert!(after["paid"] == true && after["values"] == norms["values"], "{after}");
     assert_eq!(std::fs::read_to_string(&ledger).unwrap(), lines);
     assert_fails(&ask("--name q --what quantiles"), 64, &["--up-to"]);
-    assert_fails(&ask("--name q --what quantiles --up-to 1 --quantiles 0.9,0.1"), 64, &["rising"]);
+    assert_fails(&ask("--name q --what quantiles --up-to 1 --quantiles 0.9,0.1"), 64, &["increasing"]);
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn the_curves_are_drawn_once() {
     );
     let found = json(&run);
     let svg = std::fs::read_to_string(&file).unwrap();
-    assert!(svg.contains("epsilon at delta") && svg.contains("errors of the second kind"));
+    assert!(svg.contains("epsilon at delta") && svg.contains("type II error"));
     let trade_off = found["trade_off"].as_array().unwrap();
     assert!(trade_off.windows(2).all(|pair| pair[0][1].as_f64() >= pair[1][1].as_f64()), "{found}");
     assert!(trade_off[100][1].as_f64() < Some(0.5) && trade_off[100][1].as_f64() > Some(0.0), "{found}");
@@ -368,10 +368,10 @@ fn peers_far_away_learn_less_and_runs_without_a_promise_are_refused() {
     assert_eq!(json(&drawn)["drawing"], drawing.to_str().unwrap());
     let svg = std::fs::read_to_string(&drawing).unwrap();
     // Two 8 × 8 matrices: the proven bound, and the estimate that credits intermediate noise.
-    assert!(svg.matches("<rect x=").count() == 128 && svg.contains("if changes did not react"), "{svg}");
+    assert!(svg.matches("<rect x=").count() == 128 && svg.contains("non-adaptive updates"), "{svg}");
     assert_fails(&drawn, 73, &["--force"]);
     let text = starling(&write(6, ""));
-    assert!(String::from_utf8_lossy(&text.stdout).contains("against everybody who sees all messages"));
+    assert!(String::from_utf8_lossy(&text.stdout).contains("an adversary who sees all messages"));
     std::fs::write(&file, "name='p'\nrounds=3\nmodel={kind='linear'}\ndata={name='d'}\n").unwrap();
     assert_fails(&format!("pairwise {}", file.to_str().unwrap()), 65, &["this run has a coordinator"]);
 }

@@ -30,7 +30,7 @@ fn a_run_begins_with_a_file_or_another_run_and_goes_on_after_its_end() {
     assert_eq!((ends, fleet.metrics(&first).len()), (2, 4), "watching goes on over the first end");
 
     for (arguments, want) in [
-        (["--weights", spec], "it is no safetensors file"),
+        (["--weights", spec], "it is not a safetensors file"),
         (["--weights", "none"], "cannot read none"),
         (["--from", "none-9"], "no run `none-9`; known: "),
     ] {

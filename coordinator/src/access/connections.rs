@@ -51,7 +51,7 @@ impl ConnectionRegistry {
     pub(crate) fn reserve_slot(&self) -> Result<ConnectionSlot, String> {
         let mut open = lock(&self.open);
         if open.total >= self.max {
-            return Err(format!("{} connections are open, `connections_max`", open.total));
+            return Err(format!("{} connections are open, the limit set by `connections_max`", open.total));
         }
         open.total += 1;
         Ok(ConnectionSlot { open: Arc::clone(&self.open), taken: SlotKind::Total })

@@ -200,7 +200,7 @@ impl AccessControl {
         };
         if !token.admits(&key, &name) {
             let many = if token.uses > 1 { format!("{} machines", token.uses) } else { "one machine".into() };
-            return Err(refused(format!("the token was used already; it lets {many} join, once")));
+            return Err(refused(format!("the token was used already; it enrols only {many}")));
         }
         let holder = CertificateSubject { role: token.role, name };
         if token.name.as_ref() != Some(&holder.name) && closed.revoked_until(&holder).is_some() {
@@ -214,7 +214,8 @@ impl AccessControl {
             && !closed.is_revoked(&holder, known.issued, now)
         {
             let text = format!(
-                "{} `{}` has a certificate already; choose another name, or let an operator revoke that one",
+                "{} `{}` has a certificate already; choose another name, or ask an operator to revoke that \
+                 one",
                 holder.role, holder.name
             );
             return Err(ErrorCode::Name.status(text));

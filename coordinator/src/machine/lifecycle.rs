@@ -172,7 +172,7 @@ impl RoundMachine {
     ) {
         let mut decision = self.offer(worker, version);
         if self.defers_uploads() && decision == UploadDecision::Accept {
-            let detail = "the buffer is being committed: offer it again";
+            let detail = "the buffer is being committed: send the update again";
             decision = UploadDecision::reject(RejectReason::StaleRound, detail);
         }
         if self.emit_decision(worker, version, decision, out) {

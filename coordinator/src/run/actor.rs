@@ -452,7 +452,7 @@ impl RunActor {
         match begun {
             Ok(()) => {}
             Err(InitialModelError::Store(error)) => {
-                return tracing::error!(run = self.shared.id, %error, "the first weights cannot be stored");
+                return tracing::error!(run = self.shared.id, %error, "the initial weights cannot be stored");
             }
             Err(InitialModelError::Spec(error)) => {
                 let detail = error.to_string();

@@ -141,7 +141,7 @@ impl SecureRound<'_> {
         let closing = match UnmaskingPhase::new(MaskingGroup::clone(&circle), receipts.clone()) {
             Ok(closing) => closing,
             Err(objection @ ProtocolRefusal::CutOff { .. }) => {
-                tracing::info!(run = self.shared.id, round, "waits for more updates: {objection}");
+                tracing::info!(run = self.shared.id, round, "waiting for more updates: {objection}");
                 return Err(Event::Short { round });
             }
             Err(objection) => return Err(spoilt(objection.to_string(), None)),

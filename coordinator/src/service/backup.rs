@@ -93,7 +93,7 @@ fn send(
     tell(Body::Start(v1::BackupStart { vectors, runs: snapshot.runs as u64 }))?;
     for digest in snapshot.vectors.difference(known) {
         let Ok(file) = store.blobs().open_file(*digest) else {
-            tracing::warn!(vector = %digest, "a vector is missing: its run is not whole in the backup");
+            tracing::warn!(vector = %digest, "a vector is missing: its run is incomplete in the backup");
             continue;
         };
         send_file(digest.to_string(), &file)?;

@@ -77,7 +77,7 @@ pub(super) fn initial_model(
     };
     arrange(&given, own.tensors)
         .map(Some)
-        .map_err(|detail| ErrorCode::Spec.status(format!("first weights: {detail}")))
+        .map_err(|detail| ErrorCode::Spec.status(format!("initial weights: {detail}")))
 }
 
 /// Checks that an evaluation-only run is given a model. Returns a note if that model lacks personalised parts.
@@ -144,8 +144,9 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<Initial
 
 fn unpaid(model: &str) -> Status {
     ErrorCode::Spec.status(format!(
-        "privacy: the first weights of `{model}` would come from a worker and could depend on its data, which \
-         the privacy guarantee does not cover; give them with `starling run submit FILE --weights INIT.safetensors`"
+        "privacy: the initial weights of `{model}` would come from a worker and could depend on its data, \
+         which the privacy guarantee does not cover; give them with `starling run submit FILE --weights \
+         INIT.safetensors`"
     ))
 }
 

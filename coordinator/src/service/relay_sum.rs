@@ -80,7 +80,7 @@ fn validate_header(
     header: &UploadHeader,
 ) -> Result<(Vec<AcceptedUpdate>, Vec<UploadMetadata>), UpdateRejection> {
     if !allows_relay_sums(&run.shared.spec) {
-        let detail = "this run needs its updates one by one";
+        let detail = "this run needs individual updates, not sums";
         return Err(UpdateRejection::new(RejectReason::ElementType, detail));
     }
     if header.summed.len() > UPLOADS_MAX {

@@ -93,9 +93,10 @@ fn compare(service: &CoordinatorService, worker: &str, heard: HeardRun) -> Resul
         run,
         worker,
         "this data directory is an older copy, perhaps a restored backup: a worker knows {rounds} rounds of \
-         `{run}`, here are {here}{ledger}. Repeat all revocations made since the copy, and submit missing runs again"
+         `{run}`, but this copy has {here}{ledger}. Repeat all revocations made since the copy, and submit \
+         missing runs again"
     );
-    let outcome = format!("worker {worker} knows {rounds} rounds, here are {here}{ledger}");
+    let outcome = format!("worker {worker} knows {rounds} rounds, but this copy has {here}{ledger}");
     service
         .parts
         .access

@@ -266,7 +266,7 @@ async fn listen(
                 }
                 continue;
             }
-            Err(_) => return "no sign of life",
+            Err(_) => return "heartbeat timed out",
             Ok(Err(status)) => {
                 tracing::debug!(worker, %status, "nothing more can be read");
                 // Report a decoding error to the worker. On a broken connection, this has no effect.

@@ -139,7 +139,7 @@ impl DatabaseHandle {
         });
         let database = database.map_err(StorageError::Io)?;
         self.rewrite(&database).map_err(|error| {
-            StorageError::Io(io::Error::other(format!("what was not yet synced cannot be written: {error}")))
+            StorageError::Io(io::Error::other(format!("unsynced data cannot be written: {error}")))
         })?;
         tracing::info!(file = %self.file.display(), "rewrote the database file");
         *slot = Some(database);

@@ -118,8 +118,8 @@ impl RunRecord {
     pub(crate) fn why_no_model(&self) -> String {
         let id = &self.id;
         match &self.history.replaced_by {
-            Some(by) => format!("run `{id}` was trained again as run `{by}`, and its models are deleted"),
-            None => format!("run `{id}` has no model yet: it waits for its first weights"),
+            Some(by) => format!("run `{id}` was retrained as run `{by}`, and its models are deleted"),
+            None => format!("run `{id}` has no model yet: it waits for its initial weights"),
         }
     }
 

@@ -53,7 +53,7 @@ pub(crate) async fn serve(service: CoordinatorService, listener: TcpListener, st
     let door = DashboardAccess::new(Arc::clone(&service.parts.access), service.parts.config.page.as_ref());
     if let Ok(address) = listener.local_addr() {
         let scheme = if secure { "https" } else { "http" };
-        tracing::info!("the page is at {scheme}://{address}/");
+        tracing::info!("the dashboard is at {scheme}://{address}/");
     }
     http::serve(listener, router(service), door, stop).await;
 }

@@ -77,7 +77,7 @@ fn measure_round(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkEr
     let (masked, found) = measured(|| round.masked())?;
     if found != expected {
         return Err(BenchmarkError::internal(
-            "the mean of masked updates differs from that of the same updates",
+            "the mean of masked updates differs from the mean of the same updates without masks",
         ));
     }
     Ok(json!({

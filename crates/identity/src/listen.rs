@@ -115,8 +115,8 @@ pub async fn accept<L: Listen, C: Send + 'static, E: Display + Send + 'static, O
             drop(place);
             match opened {
                 Ok(Ok(connection)) => drop(ready.send(Ok(connection)).await),
-                Ok(Err(why)) => complain(&format!("{address} was not let in: {why}")),
-                Err(_) => complain(&format!("{address} was not let in: no handshake in time")),
+                Ok(Err(why)) => complain(&format!("rejected a connection from {address}: {why}")),
+                Err(_) => complain(&format!("rejected a connection from {address}: the handshake timed out")),
             }
         });
     }

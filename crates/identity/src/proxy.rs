@@ -161,9 +161,10 @@ impl Proxy {
         let line = answer.lines().next().unwrap_or_default();
         match line.split(' ').nth(1).unwrap_or_default() {
             status if status.len() == 3 && status.starts_with('2') => Ok(()),
-            "407" => {
-                Err(io::Error::other(format!("it wants another user or password in https_proxy; {EXPECTED}")))
-            }
+            "407" => Err(io::Error::other(format!(
+                "it requires a valid user and password in https_proxy; \
+                    {EXPECTED}"
+            ))),
             _ => Err(io::Error::other(format!("it refuses a connection to {to} with `{line}`"))),
         }
     }

@@ -48,7 +48,7 @@ pub fn worker_models(worker: &WorkerSummary) -> String {
         let answers = |question: &str| offer.can.iter().any(|can| can == question);
         let own_loop = answers("fit") && !answers("gradient");
         let name = if offer.name == "*" { "any" } else { &offer.name };
-        if own_loop { format!("{name} (own loop)") } else { name.to_owned() }
+        if own_loop { format!("{name} (custom loop)") } else { name.to_owned() }
     };
     worker.models.iter().map(offer).collect::<Vec<_>>().join(", ")
 }
@@ -228,7 +228,7 @@ fn queries(spec: &str, metrics: &[RoundMetrics]) -> Option<String> {
         Some(sum.saturating_add(update(line.round)?.saturating_mul(line.participants as u64)))
     })?;
     let whole = price.run.map_or_else(String::new, |run| format!(" of {}", table::count(run)));
-    Some(format!("{}{whole} by {updates} counted updates", table::count(asked)))
+    Some(format!("{}{whole} by {updates} accepted updates", table::count(asked)))
 }
 
 /// Describes how many rounds were void, which only happens with secure aggregation. Returns an empty string
@@ -238,7 +238,7 @@ fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
     let is_told = RunSpec::from_json(spec).is_ok_and(|spec| {
         empty > 0 && spec.secure.is_some() && (spec.privacy.is_none() || empty < metrics.len())
     });
-    if is_told { format!(", {empty} of them void: without a change") } else { String::new() }
+    if is_told { format!(", {empty} of them void (model unchanged)") } else { String::new() }
 }
 
 /// Returns a short explanation of secure aggregation, if the run uses it.
@@ -313,8 +313,8 @@ mod tests {
             };
             participants.map(line).to_vec()
         };
-        assert_eq!(void(&spec("[secure]"), &metrics([3, 0, 3])), ", 1 of them void: without a change");
-        assert_eq!(void(&spec("[secure]"), &metrics([0; 3])), ", 3 of them void: without a change");
+        assert_eq!(void(&spec("[secure]"), &metrics([3, 0, 3])), ", 1 of them void (model unchanged)");
+        assert_eq!(void(&spec("[secure]"), &metrics([0; 3])), ", 3 of them void (model unchanged)");
         assert_eq!(void(&spec(""), &metrics([3, 0, 3])), "");
     }
 
@@ -329,8 +329,8 @@ mod tests {
         };
         let growth = "batch=20\ngrowth={kind='step',every=1,factor=2.0,max=40}";
         for (run, want) in [
-            (run.to_owned(), "2,400 of 39,600 by 6 counted updates"),
-            (run.replace("batch=20", growth), "3,600 of 78,000 by 6 counted updates"),
+            (run.to_owned(), "2,400 of 39,600 by 6 accepted updates"),
+            (run.replace("batch=20", growth), "3,600 of 78,000 by 6 accepted updates"),
         ] {
             let spec = RunSpec::from_toml(&run).unwrap().to_json();
             let detail = RunDetail { spec, metrics: vec![line(0), line(1)], ..RunDetail::default() };

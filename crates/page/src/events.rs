@@ -152,19 +152,19 @@ fn round_line(event: &RunEvent) -> String {
             format!("round {round}: every worker begins with an empty client state, since {reason}")
         }
         RunEvent::TrainedAgain { run, worker, round } => {
-            format!("{run} again without {worker}, from round {round} on")
+            format!("retraining {run} without {worker}, from round {round} on")
         }
         RunEvent::Replaced { by, worker, deleted: 0 } => {
-            format!("trained again without {worker} as {by}; the models stay")
+            format!("retrained without {worker} as {by}; the models are kept")
         }
         RunEvent::Replaced { by, worker, deleted } => format!(
-            "trained again without {worker} as {by}; {} with its updates deleted",
+            "retrained without {worker} as {by}; {} with its updates deleted",
             count(*deleted, "vector")
         ),
         RunEvent::Extended { rounds } => format!("extended to {}", count(*rounds as usize, "round")),
-        RunEvent::ModelRequested { worker } => format!("{worker} was asked for the first weights"),
+        RunEvent::ModelRequested { worker } => format!("{worker} was asked for the initial weights"),
         RunEvent::ModelReceived { worker, parameters, .. } => {
-            format!("{worker} gave the first weights: {parameters} parameters")
+            format!("{worker} sent the initial weights: {parameters} parameters")
         }
         // `line` handles the remaining events. Print any new variant instead of dropping it.
         other => format!("{other:?}"),
@@ -185,7 +185,7 @@ fn metrics_line(metrics: &RoundMetrics) -> String {
     add("workers' accuracy", metrics.federated_accuracy.map(percent));
     add("workers' loss", metrics.federated_loss.map(loss));
     if let Some(clients) = &metrics.clients {
-        add("worst tenth", Some(percent(clients.accuracy.worst_decile)));
+        add("worst 10 %:", Some(percent(clients.accuracy.worst_decile)));
         add("personal accuracy", clients.personal.as_ref().map(|own| percent(own.mean_accuracy)));
         add("calibration error", clients.calibration.map(|c| format!("{:.4}", c.ece)));
         add("AUC", mean_auc(&clients.auc).map(|area| format!("{area:.4}")));
@@ -227,7 +227,7 @@ pub fn mean_auc(areas: &[Option<f64>]) -> Option<f64> {
 
 /// Formats a custom metric, with its value for the worst 10 % of workers if known.
 fn named(value: f64, workers: Option<&ClientSpread>) -> String {
-    let worst = |spread: &ClientSpread| format!(" (worst tenth {:.4})", spread.worst_decile);
+    let worst = |spread: &ClientSpread| format!(" (worst 10 %: {:.4})", spread.worst_decile);
     format!("{value:.4}{}", workers.map_or_else(String::new, worst))
 }
 
@@ -318,7 +318,7 @@ pub(crate) mod tests {
             .insert("f1".into(), ClientSpread { clients: 2, mean: 0.5, worst_decile: 0.25, variance: 0.0 });
         let text = line(&RunEvent::RoundMetrics { metrics: own.into() });
         assert!(
-            text.contains("loss 0.0690, f1 0.5000 (worst tenth 0.2500), mae 12.0000, train loss"),
+            text.contains("loss 0.0690, f1 0.5000 (worst 10 %: 0.2500), mae 12.0000, train loss"),
             "{text}"
         );
         let best = BestRound { round: 3, metric: "accuracy".into(), value: 0.931 };

@@ -125,7 +125,7 @@ pub fn svg_from_points(title: &str, points: &[PlotPoint]) -> Result<String, Plot
     let accuracy = [
         curve("held-out accuracy", BLUE, |point| point.eval_accuracy, 100.0),
         curve("workers' held-out accuracy", GREEN, |point| point.federated_accuracy, 100.0),
-        curve("worst tenth of the workers", ORANGE, |point| point.worst_decile, 100.0),
+        curve("worst 10 % of workers", ORANGE, |point| point.worst_decile, 100.0),
         curve("personal models, on average", PURPLE, |point| point.personal_accuracy, 100.0),
     ];
     let loss = [

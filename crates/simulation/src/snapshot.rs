@@ -30,7 +30,7 @@ pub(crate) fn write<T: Serialize>(file: &Path, state: &T) -> Result<(), Simulati
 /// may be writing to the folder.
 pub(crate) fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, SimulationError> {
     let failed = |why: &dyn std::fmt::Display| {
-        SimulationError::file(file, format!("{why}; remove the folder that it lies in to begin anew"))
+        SimulationError::file(file, format!("{why}; remove its folder to restart the simulation"))
     };
     file.parent().map_or(Ok(()), files::remove_partial).map_err(|error| failed(&error))?;
     let bytes = match fs::read(file) {
@@ -41,7 +41,7 @@ pub(crate) fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, Simula
     let body = bytes.strip_prefix(MAGIC).filter(|body| body.len() >= DIGEST_BYTES);
     let (body, digest) = body
         .map(|body| body.split_at(body.len() - DIGEST_BYTES))
-        .ok_or_else(|| failed(&"it is no snapshot of a simulation of this version"))?;
+        .ok_or_else(|| failed(&"it is not a simulation snapshot from this version of starling"))?;
     if blake3::hash(body).as_bytes() != digest {
         return Err(failed(&"it is damaged"));
     }
@@ -92,7 +92,7 @@ mod tests {
             let mut broken = whole.clone();
             broken[at] ^= 1;
             fs::write(&file, broken).unwrap();
-            assert!(read::<Vec<f32>>(&file).unwrap_err().to_string().contains("begin anew"), "byte {at}");
+            assert!(read::<Vec<f32>>(&file).unwrap_err().to_string().contains("to restart"), "byte {at}");
         }
         fs::write(&file, &whole[..whole.len() / 2]).unwrap();
         assert!(read::<Vec<f32>>(&file).is_err());

@@ -59,7 +59,7 @@ fn failed(error: &EngineError) -> SimulationError {
 /// Fails if a layer is not fully connected or is too wide.
 pub fn protected_layers(model: &Model) -> Result<Vec<DenseLayer>, SimulationError> {
     let Some(layers) = dense_layers(&model.named_shapes()) else {
-        let text = "the subspace method is there for models of fully connected layers, `linear` and `mlp`; choose \
+        let text = "the subspace method supports only the fully connected models `linear` and `mlp`; choose \
                     `uphill` or `again`";
         return Err(SimulationError::Setup(text.to_owned()));
     };
@@ -121,7 +121,7 @@ impl UnlearningTask<'_> {
     fn change(&self, climb: GradientAscent, batch: usize, seed: u64) -> Result<Vec<f64>, SimulationError> {
         let data = self.shares.shard(self.client);
         if data.is_empty() {
-            return Err(SimulationError::Setup("the client that is to leave has no examples".to_owned()));
+            return Err(SimulationError::Setup("the client to unlearn has no examples".to_owned()));
         }
         let batch = batch.clamp(1, data.len().max(1));
         let start: Vec<f64> = self.w.iter().copied().map(f64::from).collect();

@@ -153,7 +153,7 @@ fn plan_requirement(plan: &LocalPlan) -> Option<&'static str> {
         return Some("weights a worker by its loss before the first step");
     }
     if !matches!(probe, Probe::Here) {
-        return Some("takes gradients elsewhere than at the weights");
+        return Some("computes gradients at a point other than the current weights");
     }
     if !matches!(update, LocalUpdateRule::Sgd) {
         return Some("has its own local update rule");

@@ -202,7 +202,8 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<MixingSpec, SpecError> {
         return wrong(
             "topology.kind",
             format!(
-                "`{kind}` has matrices that are not symmetric, which `{algorithm}` needs; take an undirected graph, or `sgp`"
+                "`{kind}` has mixing matrices that are not symmetric, but `{algorithm}` needs symmetric \
+                 ones; use an undirected graph, or `sgp`"
             ),
         );
     }

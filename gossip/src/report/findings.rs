@@ -124,7 +124,7 @@ fn unbalanced(report: &TopologyReport) -> Option<String> {
     let advice = "balance the weights (edges with weights = \"sinkhorn\") or keep the starvation guard on";
     match bold {
         Some((step, safe)) => Some(format!("step {step} is above the safe {safe:.3}: lower it, {advice}")),
-        None => (delta < 0.2).then(|| format!("mass of a node falls to {delta:.3}: {advice}")),
+        None => (delta < 0.2).then(|| format!("the push-sum weight of a node falls to {delta:.3}: {advice}")),
     }
 }
 

@@ -44,7 +44,11 @@ pub(super) fn write(report: &TopologyReport, f: &mut fmt::Formatter<'_>) -> fmt:
     )?;
     let distance = maybe(report.consensus_distance, 6);
     let step = maybe(report.safe_step, 4);
-    writeln!(f, "predicted consensus distance: {distance} (needs a pilot)   safe step: {step} (needs L)")?;
+    writeln!(
+        f,
+        "predicted consensus distance: {distance} (needs a pilot run)   safe step: {step} (needs the \
+        smoothness constant L)"
+    )?;
     let factor = maybe(report.topology_factor, 3);
     let doubling = maybe(report.doubling, 2);
     writeln!(f, "topology factor (1 + 6·sqrt(n)·kappa)/n: {factor}; with twice the nodes: x{doubling}")?;

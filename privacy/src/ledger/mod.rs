@@ -317,7 +317,7 @@ fn check(event: &PrivacyEvent, adjacency: Adjacency) -> Result<(), LedgerError> 
     let refuse = |reason| Err(LedgerError::Adjacency { mechanism, adjacency: adjacency.name(), reason });
     match event.mechanism {
         Mechanism::RandomizedResponse { .. } if !replace => {
-            return refuse("an answer is always given, so that it can only be replaced; use `replace_one`");
+            return refuse("a response is always sent, so it can only be replaced; use `replace_one`");
         }
         Mechanism::Correlated { .. } if adjacency == Adjacency::AddRemove => {
             return refuse("rounds of participation are fixed; use `zero_out` or `replace_one`");

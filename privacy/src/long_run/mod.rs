@@ -155,7 +155,7 @@ pub struct NoisyRun {
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum LongRunError {
     /// The adversary sees models other than the last one.
-    #[error("this bound holds only if nobody sees a model before the last; use the composition bound")]
+    #[error("this bound holds only if the adversary sees no intermediate model; use the composition bound")]
     ModelsAreSeen,
     /// A parameter is out of range.
     #[error(transparent)]

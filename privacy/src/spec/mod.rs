@@ -493,7 +493,7 @@ impl PrivacySpec {
             return wrong("clipping", "shares are rotated, which mixes the layers: `clipping = \"flat\"`");
         }
         if self.participation.is_some() {
-            return wrong("participation", "a cap is covered for Gaussian noise only");
+            return wrong("participation", "a `participation` cap is supported with Gaussian noise only");
         }
         if self.adjacency == Adjacency::AddRemove {
             return wrong("adjacency", "an absent client adds no noise, so use `zero_out` or `replace_one`");
@@ -512,11 +512,11 @@ impl PrivacySpec {
         if self.mechanism == Kind::CentralDiscreteGaussian && self.participation.is_some() {
             return wrong(
                 "participation",
-                "a cap is covered for rounded Gaussian noise only: `central_gaussian`",
+                "a `participation` cap is supported with rounded Gaussian noise only: `central_gaussian`",
             );
         }
         if self.adaptive.is_some() && self.mechanism != Kind::CentralGaussian {
-            return wrong("adaptive_clipping", "the norm can follow a quantile with `central_gaussian` only");
+            return wrong("adaptive_clipping", "adaptive clipping is supported with `central_gaussian` only");
         }
         if self.metrics.is_some() && self.mechanism != Kind::CentralGaussian {
             return wrong("metrics", "private metrics are supported with `central_gaussian` only");

@@ -152,7 +152,7 @@ fn a_section_that_makes_no_sense_says_what_would() {
         ("modulus_bits = 8", "modulus_bits = 25", "from 8 to 24"),
         ("zero_out", "add_remove", "an absent client adds no noise"),
         (everyone, poisson, "would leak the secret sample"),
-        (everyone, "participation = { most = 2 }", "a cap is covered for Gaussian noise only"),
+        (everyone, "participation = { most = 2 }", "cap is supported with Gaussian noise only"),
         ("mechanism = \"skellam\"\nleast_shares = 40", "mechanism = \"central_gaussian\"", "leave it out"),
     ] {
         let error = shares(&[(from, to)]).unwrap_err();

@@ -53,7 +53,7 @@ async fn a_run_that_waits_says_what_its_workers_lack() {
     let mut federation = federation.restart_coordinator().await;
     waits_because(&mut federation, &run, "worker `site-1` cannot take part").await;
     federation.workers.remove(0).kill().await;
-    waits_because(&mut federation, &run, "asks for them when 1 workers").await;
+    waits_because(&mut federation, &run, "requests them when 1 workers").await;
 }
 
 /// Waits until a waiting run's reason contains `reason`, and returns the full text.
@@ -159,7 +159,7 @@ async fn a_built_in_model_begins_with_given_weights_too() {
     assert_eq!((w, header.parts), ([3.0, 4.0, 1.0, 2.0].map(|w| w * 0.99).to_vec(), None));
     let other = operator.upload_weights(first()).await.unwrap();
     let refused = operator.submit_from(&flat, other).await.unwrap_err();
-    assert!(refused.message().contains("first weights: tensor `body` is missing"), "{refused}");
+    assert!(refused.message().contains("initial weights: tensor `body` is missing"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,7 +214,7 @@ async fn a_worker_that_cannot_make_the_model_is_named_and_another_one_asked() {
     let declined = |event: &RunEvent| matches!(event, RunEvent::WorkerDeclined { .. });
     federation.operator.watch(&run, declined).await;
     let reason = federation.operator.show(&run).await.summary.unwrap().reason;
-    assert!(reason.contains("`site-1` cannot give the first weights of `cnn`: no such width"), "{reason}");
+    assert!(reason.contains("`site-1` cannot send the initial weights of `cnn`: no such width"), "{reason}");
     federation.add("site-2", TrainerKind::Own(CustomModelTrainer::new("cnn", 8.0)));
     let received =
         |event: &RunEvent| matches!(event, RunEvent::ModelReceived { worker, .. } if worker == "site-2");

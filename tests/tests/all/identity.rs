@@ -498,7 +498,7 @@ async fn workers_and_operators_come_through_a_proxy() {
     let token = admin.token(v1::Role::Worker, "w", 60).await;
     enrol(url, through("ann:secret"), &token, "w", &site.file("w.pem")).await.unwrap();
     let wrong = enrol(url, through("ann:guess"), &token, "w", &site.file("x.pem")).await;
-    refused(wrong, Code::Unavailable, "it wants another user or password");
+    refused(wrong, Code::Unavailable, "it requires a valid user and password");
     for request in asked.lock().unwrap().iter() {
         assert!(request.starts_with("CONNECT coordinator.invalid:7077 HTTP/1.1\r\n"), "{request}");
     }

@@ -24,8 +24,8 @@ const FINISHED: &str = "finished";
 pub enum StateError {
     /// The state file cannot be read or is invalid.
     #[error(
-        "client state {}: {error}; put the right file back, or cancel the run and start a new one (training on \
-         without it would bias the run for ever)", path.display()
+        "client state {}: {error}; restore the file, or cancel the run and start a new one (continuing \
+         without it would bias the run permanently)", path.display()
     )]
     Read {
         /// Path of the state file.

@@ -138,7 +138,7 @@ impl Credentials {
                 Err(WorkerError::Denied { detail, .. }) => {
                     refusal = format!(", and so was its token ({detail})");
                 }
-                Err(error) => tracing::debug!(%error, token = token.id(), "the token is of no use"),
+                Err(error) => tracing::debug!(%error, token = token.id(), "enrolling with the token failed"),
             }
         }
         if !is_certain {

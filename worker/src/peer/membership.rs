@@ -161,7 +161,7 @@ impl PeerNode {
         if let Some(receipts) = &mut self.receipts {
             receipts.record_sponsor(round)?;
         }
-        tracing::warn!(incarnation = me.incarnation, round, "was evicted: coming back");
+        tracing::warn!(incarnation = me.incarnation, round, "this peer was evicted; rejoining the run");
         let config = self.context.mixing.config.clone();
         let machine = PeerMachine::begin(config, me, membership, round, model);
         let machine = machine.map_err(|error| WorkerError::Internal(error.to_string()))?;

@@ -343,7 +343,11 @@ fn check_topology(mixing: &MixingSpec, rounds: u64) -> Result<String, WorkerErro
     let report = mixing.report(rounds);
     tracing::info!("topology of the run\n{}", report.to_string().trim_end());
     if !report.accepted() {
-        return Err(WorkerError::Run("the topology cannot bring the peers together, see the report".into()));
+        return Err(WorkerError::Run(
+            "the topology does not let the peers reach consensus; see the \
+            report"
+                .into(),
+        ));
     }
     Ok(serde_json::to_string(&report).unwrap_or_default())
 }
@@ -370,7 +374,8 @@ fn open_privacy(
 fn bundle(config: &Config) -> Result<IdentityBundle, WorkerError> {
     let wrong = |detail: String| WorkerError::Identity { file: config.identity.clone(), detail };
     let bundle = IdentityBundle::load(&config.identity).map_err(|error| wrong(error.to_string()))?;
-    let make = "there is no certificate; let the holder of the authority run `starling ca peer`";
+    let make = "there is no certificate; ask the holder of the certificate authority to run `starling ca \
+        peer`";
     let bundle = bundle.ok_or_else(|| wrong(make.into()))?;
     let holder = bundle.identity();
     if holder.role != Role::Peer || holder.name != config.name.as_str() {

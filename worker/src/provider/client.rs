@@ -159,7 +159,7 @@ impl ModelProviderClient {
                 .all(|row| row.len() == classes && row.iter().all(|score| score.is_finite()));
         if !is_whole {
             let text = format!(
-                "{}: the answer has {} rows of {} scores, expected {size} of {classes} finite numbers",
+                "{}: the response has {} rows of {} scores, expected {size} of {classes} finite numbers",
                 self.name,
                 reply.scores.len(),
                 reply.scores.first().map_or(0, Vec::len)

@@ -135,7 +135,7 @@ impl HttpProvider {
         }
         sender.ready().await.map_err(|error| unsent(&error))?;
         let lost = |error: &dyn fmt::Display| {
-            RequestFailure::counted(format!("{}: the answer was lost: {error}", self.name))
+            RequestFailure::counted(format!("{}: the response was lost: {error}", self.name))
         };
         let response = sender.send_request(request).await.map_err(|error| {
             // A cancelled request was never sent, because the provider had already closed the connection.
@@ -150,7 +150,7 @@ impl HttpProvider {
             Err(_) if !status.is_success() => Bytes::new(),
             Err(error) if error.is::<LengthLimitError>() => {
                 return Err(RequestFailure::Refused(format!(
-                    "{}: the answer is longer than {most} bytes",
+                    "{}: the response is longer than {most} bytes",
                     self.name
                 )));
             }
@@ -166,11 +166,11 @@ impl HttpProvider {
         if status.is_success() {
             return serde_json::from_slice(&body).map_err(|error| {
                 if error.is_eof() {
-                    return RequestFailure::counted(format!("{}: the answer breaks off", self.name));
+                    return RequestFailure::counted(format!("{}: the response is truncated", self.name));
                 }
                 // The error may quote the response, so it is only logged locally.
                 tracing::warn!(provider = self.name, %error, "cannot parse the provider's response");
-                RequestFailure::Refused(format!("{}: the answer has no `scores` that can be read", self.name))
+                RequestFailure::Refused(format!("{}: the response has no readable `scores`", self.name))
             });
         }
         match status.as_u16() {

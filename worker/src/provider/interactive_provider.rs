@@ -139,8 +139,8 @@ impl InteractiveProvider {
         let before = self.version.lock().unwrap_or_else(PoisonError::into_inner).replace(now.clone());
         if let Some(before) = before.filter(|before| *before != now) {
             (self.tell)(format!(
-                "the provider's model has changed from version `{before}` to `{now}`: what was measured before and after \
-                 is of two models"
+                "the provider's model has changed from version `{before}` to `{now}`: measurements before \
+                 and after the change come from different models"
             ));
         }
     }

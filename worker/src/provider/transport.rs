@@ -138,7 +138,9 @@ fn tls(config: &ProviderConfig, protocols: &[&[u8]]) -> Result<Arc<ClientConfig>
     if roots.is_empty() {
         return Err(match &config.ca {
             Some(file) => format!("`ca`: {}: it holds no certificate", file.display()),
-            None => "this machine trusts no certificates; name a file with the provider's in `ca`".into(),
+            None => "this machine trusts no certificates; set `ca` to a file with the provider's \
+                certificate"
+                .into(),
         });
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());

@@ -253,8 +253,7 @@ fn read_key(path: &Path) -> Result<Option<Digest>, KeyFileError> {
         bytes => bytes.map_err(KeyFileError::at(path))?,
     };
     let key = bytes.as_slice().try_into().map_err(|_| {
-        let text =
-            format!("a key of {} bytes, expected 32; put the right file back, or remove it", bytes.len());
+        let text = format!("a key of {} bytes, expected 32; restore the file, or remove it", bytes.len());
         io::Error::new(ErrorKind::InvalidData, text)
     });
     key.map(Some).map_err(KeyFileError::at(path))

@@ -104,8 +104,9 @@ impl KnownWorkers {
         let folder = self.path.parent().unwrap_or(Path::new("."));
         let folder = path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         Ok(format!(
-            "\"{name}\" shows another key than {since}. If its owner confirms by telephone that its new key is \
-             {shown}: `starling worker trust {name} --state-dir {}`. Until then this worker sends no update",
+            "\"{name}\" presents a different key than {since}. If its owner confirms by telephone that its \
+             new key is {shown}, run `starling worker trust {name} --state-dir {}`. Until then this worker \
+             sends no update",
             folder.display()
         ))
     }
@@ -118,12 +119,12 @@ impl KnownWorkers {
         let trusted = self.change(|known| {
             let Some(coworker) = known.get_mut(name) else {
                 let names: Vec<&str> = known.keys().map(String::as_str).collect();
-                let met = if names.is_empty() { "nobody yet".to_owned() } else { names.join(", ") };
-                return Err(format!("no worker `{name}` is remembered here; this one has met {met}"));
+                let met = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+                return Err(format!("no worker `{name}` is known here; known workers: {met}"));
             };
             let Some(key) = coworker.refused.take() else {
                 return Err(format!(
-                    "`{name}` has shown no other key than {}, which is trusted since {}",
+                    "`{name}` has presented no key other than {}, which has been trusted since {}",
                     coworker.key,
                     instant(coworker.since)
                 ));
@@ -191,8 +192,8 @@ mod tests {
     fn there_is_nothing_to_trust_unless_another_key_was_shown() {
         let dir = tempfile::tempdir().unwrap();
         let coworkers = met(dir.path());
-        assert!(coworkers.trust("bethesda").unwrap_err().to_string().contains("no other key"));
-        assert!(coworkers.trust("dulwich").unwrap_err().to_string().contains("has met bethesda"));
+        assert!(coworkers.trust("bethesda").unwrap_err().to_string().contains("no key other"));
+        assert!(coworkers.trust("dulwich").unwrap_err().to_string().contains("workers: bethesda"));
         assert_eq!(key(&coworkers), Fingerprint(OLD));
     }
 }

@@ -30,7 +30,7 @@ pub enum SecureAggregationError {
     Message(#[from] proto::secure::SecureError),
     /// A member's name is invalid. It is rejected because names appear in logs and in commands suggested to
     /// the owner.
-    #[error("the members' list has a name that no worker can have: {0}")]
+    #[error("the members' list has an invalid worker name: {0}")]
     Name(#[from] proto::names::NameError),
     /// A worker presented a key that differs from the remembered one.
     #[error("{0}")]
@@ -358,7 +358,8 @@ impl SecureRounds {
                 ParticipantAction::Remember(newcomers) => {
                     self.coworkers.remember(&newcomers)?;
                     for (worker, key) in newcomers {
-                        tracing::info!(%run, worker, key = %Fingerprint(key), "a worker that was not known before");
+                        tracing::info!(%run, worker, key = %Fingerprint(key), "trusting the key of a new \
+                            worker on first use");
                     }
                 }
                 ParticipantAction::Persist(record) => {
@@ -389,8 +390,9 @@ impl SecureRounds {
         let Some(shown) = member.map(|member| Fingerprint(member.vouching_key)) else { return fault };
         if let Some(file) = &self.settings.known {
             return SecureAggregationError::OtherKey(format!(
-                "\"{worker}\" shows another key than {} has. If its owner confirms by telephone that its new key \
-                 is {shown}, correct its line there. Until then this worker sends no update",
+                "\"{worker}\" presents a different key from the one in {}. If its owner confirms by \
+                 telephone that its new key is {shown}, correct its line there. Until then this worker sends \
+                 no update",
                 file.display()
             ));
         }

@@ -82,8 +82,9 @@ pub(crate) fn admit(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(),
     match (spec.secure, secure) {
         (Some(_), None) => Err(NO_SECRET.into()),
         (None, Some(SecureConfig { required: true, .. })) => Err(
-            "the run has no [secure], so that the coordinator would see this worker's updates, and its owner does not \
-             allow that; add [secure] to the run file, or let the owner write `required = false` under [secure]"
+            "the run has no [secure], so the coordinator would see this worker's updates, and its owner does \
+             not allow that; add [secure] to the run file, or ask the owner to set `required = false` under \
+             [secure]"
                 .into(),
         ),
         (Some(_), Some(own)) => check_shares(spec, own),
@@ -100,9 +101,9 @@ fn check_shares(spec: &RunSpec, SecureConfig { least, .. }: &SecureConfig) -> Re
         return Ok(());
     }
     Err(format!(
-        "a sum of {updates} updates (`cohort.min_updates`) has {shares} noise shares that the run counts on \
-         (`privacy.least_shares`) only if fewer of its workers help the coordinator than this worker's owner fears, \
-         {feared} (`secure.least` is {least}); more updates would do, or fewer shares that are counted on"
+        "a sum of {updates} updates (`cohort.min_updates`) has fewer than the required {shares} honest noise \
+         shares (`privacy.least_shares`) if {feared} of its workers collude with the coordinator, as this \
+         site assumes (`secure.least` is {least}); raise `cohort.min_updates` or lower `privacy.least_shares`"
     ))
 }
 

@@ -323,7 +323,7 @@ fn another_key_under_a_known_name_is_refused_until_the_owner_trusts_it() {
     let circle = circle_of(5, &workers, TASK);
     let told = workers[0].rounds.accept_group(&run(), circle.clone()).unwrap_err().to_string();
     assert!(
-        told.contains("\"dulwich\" shows another key") && told.contains("starling worker trust dulwich"),
+        told.contains("\"dulwich\" presents a different") && told.contains("starling worker trust dulwich"),
         "{told}"
     );
     KnownWorkers::new(workers[0].dir.path()).trust("dulwich").unwrap();

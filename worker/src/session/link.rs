@@ -93,7 +93,7 @@ impl CoordinatorLink {
                 self.lost(&timeout_message("connection", CONNECT_TIMEOUT), now, out);
             }
             (TimerKind::Deadline, LinkState::Greeting) => {
-                self.lost(&timeout_message("answer to the greeting", HELLO_TIMEOUT), now, out);
+                self.lost(&timeout_message("handshake response", HELLO_TIMEOUT), now, out);
             }
             (TimerKind::Heartbeat, LinkState::Connected { sequence, heartbeat, .. }) => {
                 out.push(SessionAction::Send(OutgoingMessage::Heartbeat { sequence: *sequence }));
@@ -105,7 +105,7 @@ impl CoordinatorLink {
                 let due = *heard + *silence;
                 let silence = *silence;
                 if due <= now {
-                    self.lost(&timeout_message("sign of life", silence), now, out);
+                    self.lost(&timeout_message("heartbeat", silence), now, out);
                 } else {
                     self.arm(TimerKind::Silence, due, out);
                 }
@@ -184,7 +184,8 @@ impl CoordinatorLink {
     ) {
         if !(PROTOCOL_OLDEST..=PROTOCOL_VERSION).contains(&version) {
             let why = format!(
-                "it wants protocol version {version}, this worker speaks {PROTOCOL_OLDEST} to {PROTOCOL_VERSION}"
+                "it requires protocol version {version}, this worker speaks {PROTOCOL_OLDEST} to \
+                 {PROTOCOL_VERSION}"
             );
             return self.end(Err(Incompatible(why)), out);
         }

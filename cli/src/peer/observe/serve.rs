@@ -31,7 +31,7 @@ pub(super) async fn start(
     };
     let listener = TcpListener::bind(address).await.map_err(cannot)?;
     let at = listener.local_addr().map_err(cannot)?;
-    crate::output::note(format!("the page is at http://{at}/"));
+    crate::output::note(format!("the dashboard is at http://{at}/"));
     let routes = http::peers_router(seen);
     Ok(AbortOnDropHandle::new(tokio::spawn(http::serve(
         listener,

@@ -241,21 +241,21 @@ impl FinishedRunReport {
                 ]
             };
             let names: Vec<Vec<String>> = self.peers.iter().enumerate().map(name).collect();
-            let heading = ["", "peer", "rounds", "epsilon against everybody"];
+            let heading = ["", "peer", "rounds", "epsilon (all messages)"];
             output::line(format!("{}\n\n{}\n", table::table(&heading, &names), self.matrix.text()))?;
         }
         let planned = match &self.planned {
             Some(_) if self.as_planned => ", as planned".to_owned(),
             Some(planned) => format!(
-                "; planned were at most {}, {} on average",
+                "; the plan gave at most {}, {} on average",
                 format_epsilon(planned.most()),
                 format_epsilon(planned.mean())
             ),
             None => "; arrival times were not known beforehand".to_owned(),
         };
         output::line(format!(
-            "epsilon at delta {:e}: {} against everybody who saw all messages\n  a peer about another: at most \
-             {}, {} on average{planned}",
+            "epsilon at delta {:e}: {} against an adversary who saw all messages\n  between two peers: at \
+             most {}, {} on average{planned}",
             self.delta,
             format_epsilon(self.everybody()),
             format_epsilon(self.matrix.most()),

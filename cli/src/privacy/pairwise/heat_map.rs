@@ -41,11 +41,11 @@ fn draw(out: &mut String, title: &str, rows: &[Vec<Option<f64>>], most: f64) {
         )
     };
     out.push_str(&text(middle, 22.0, 14.0, &title));
-    out.push_str(&text(middle, SIDE + 2.0 * MARGIN - 14.0, 13.0, "about peer"));
+    out.push_str(&text(middle, SIDE + 2.0 * MARGIN - 14.0, 13.0, "observed peer"));
     let _ = writeln!(
         out,
-        "<text transform=\"translate(16,{middle}) rotate(-90)\" font-size=\"13\" text-anchor=\"middle\">peer that \
-         learns</text>"
+        "<text transform=\"translate(16,{middle}) rotate(-90)\" font-size=\"13\" \
+         text-anchor=\"middle\">observing peer</text>"
     );
     let every = rows.len().div_ceil(NAMED).max(1);
     for (v, row) in rows.iter().enumerate() {
@@ -76,7 +76,7 @@ fn draw(out: &mut String, title: &str, rows: &[Vec<Option<f64>>], most: f64) {
             }
         }
     }
-    let scale = format!("white: 0; dark: {most:.4}, as everybody who sees all messages");
+    let scale = format!("white: 0; dark: {most:.4}, as for an adversary who sees all messages");
     out.push_str(&text(middle, SIDE + 2.0 * MARGIN + 6.0, 11.0, &scale));
 }
 

@@ -115,7 +115,7 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     })?;
     let is_known = matches!(mixing.config.method, MixingMethod::Average | MixingMethod::Momentum { .. });
     if mixing.own.is_some() || !is_known {
-        let why = "what its peers exchange is no average of models, and only model averaging can be analysed";
+        let why = "its peers do not average models, and only model averaging can be analysed";
         return Err(wrong(&format!("`{}`: {why}", spec.algorithm.label())));
     }
     let privacy = spec.privacy.as_ref().ok_or_else(|| wrong(&"it has no [privacy] section"))?;
@@ -182,9 +182,9 @@ impl PlannedRunReport {
     fn svg(&self) -> String {
         let name = &self.spec.name;
         let proved = (format!("{name}: epsilon at delta {:e}", self.delta), &self.proved.0[..]);
-        let condition = if self.spec.rounds == 1 { "" } else { ", if changes did not react" };
+        let condition = if self.spec.rounds == 1 { "" } else { ", non-adaptive updates" };
         let linear = self.linear.as_ref();
-        let linear = linear.map(|linear| (format!("with the noise between{condition}"), &linear.0[..]));
+        let linear = linear.map(|linear| (format!("with intermediate noise{condition}"), &linear.0[..]));
         heat_map::svg(&std::iter::once(proved).chain(linear).collect::<Vec<_>>(), self.everybody)
     }
 
@@ -196,25 +196,29 @@ impl PlannedRunReport {
             output::line(self.proved.text())?;
         }
         output::line(format!(
-            "epsilon at delta {:e}: {} against everybody who sees all messages\n  a peer about another: {}",
+            "epsilon at delta {:e}: {} against an adversary who sees all messages\n  between two peers: {}",
             self.delta,
             format_epsilon(self.everybody),
             told(&self.proved)
         ))?;
         match &self.linear {
             Some(linear) if self.spec.rounds == 1 => {
-                output::line(format!("  with the noise between them: {}", told(linear)))
+                output::line(format!("  counting the noise of intermediate peers: {}", told(linear)))
             }
             Some(linear) => output::line(format!(
-                "  if changes did not depend on what was received, with the noise between them: {}",
+                "  counting the noise of intermediate peers, if updates did not depend on received models: \
+                 {}",
                 told(linear)
             )),
             None if self.in_step => {
-                output::note("too many rounds or peers to count the noise between them");
+                output::note("too many rounds or peers to count the noise of intermediate peers");
                 Ok(())
             }
             None => {
-                output::note("not synchronous, or with deadlines: arrival times are not known beforehand");
+                output::note(
+                    "the run is asynchronous or has deadlines, so arrival times are not known in \
+                    advance",
+                );
                 Ok(())
             }
         }

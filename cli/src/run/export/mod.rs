@@ -179,7 +179,7 @@ async fn receive(
     loop {
         let next = tokio::time::timeout(limits::STALL, stream.message()).await;
         let message = next.map_err(|_| {
-            let text = format!("no byte of the model arrived for {} s", limits::STALL.as_secs());
+            let text = format!("the model download made no progress for {} s", limits::STALL.as_secs());
             CommandError::new(FailureCode::Unavailable, text)
         })?;
         let message = match message {
@@ -193,13 +193,13 @@ async fn receive(
                 if header.average != average {
                     return Err(CommandError::new(
                         FailureCode::NotFound,
-                        "this coordinator knows no averages of models",
+                        "this coordinator does not support model averages; upgrade it",
                     ));
                 }
                 if best && header.best.is_none() {
                     return Err(CommandError::new(
                         FailureCode::NotFound,
-                        "this coordinator knows no best rounds",
+                        "this coordinator does not support best-round selection; upgrade it",
                     ));
                 }
                 let (header, assembler) = match other {
@@ -223,7 +223,7 @@ async fn receive(
 /// Validates that the header's tensors add up to the announced vector length, and starts assembling the
 /// vector.
 pub(crate) fn open(header: ExportHeader) -> Result<(ExportHeader, ChunkAssembler), CommandError> {
-    let model = header.model.as_ref().ok_or_else(|| damaged("the header names no model"))?;
+    let model = header.model.as_ref().ok_or_else(|| damaged("the header lists no model"))?;
     let digest = Digest::from_bytes(&model.digest).map_err(damaged)?;
     let scalars = header.tensors.iter().try_fold(0_u64, |sum, tensor| {
         let size = tensor.shape.iter().try_fold(1_u64, |product, &extent| product.checked_mul(extent));
@@ -243,7 +243,7 @@ fn open_other(
     other: &VectorRef,
 ) -> Result<(ExportHeader, ChunkAssembler), CommandError> {
     if header.model.as_ref() != Some(other) || other.length > limits::PARAMETERS_MAX {
-        return Err(damaged(format!("another vector came instead of `{}`", other.name)));
+        return Err(damaged(format!("received another vector instead of `{}`", other.name)));
     }
     let digest = Digest::from_bytes(&other.digest).map_err(damaged)?;
     Ok((header, ChunkAssembler::growing(other.length as usize, digest)))

@@ -14,7 +14,7 @@ pub struct ClientSpread {
     pub clients: usize,
     /// Unweighted mean over the clients.
     pub mean: f64,
-    /// Mean over the worst tenth of the clients, rounded up to a whole number of clients.
+    /// Mean over the worst 10 % of the clients, rounded up to a whole number of clients.
     pub worst_decile: f64,
     /// Population variance over the clients.
     pub variance: f64,

@@ -199,7 +199,7 @@ impl PartitionRequest<'_> {
         if groups.len() < self.clients {
             let found = groups.len();
             let one = what.trim_end_matches('s');
-            return Err(self.refuse(format!("the data has only {found} {what}, and a {one} is not divided")));
+            return Err(self.refuse(format!("the data has only {found} {what}, and a {one} cannot be split")));
         }
         // Stable, so that keys of equal size stay in the data's own order.
         groups.sort_by_key(|group| Reverse(group.examples.len()));

@@ -185,7 +185,8 @@ impl SampleRows<'_> {
             let is_name = |cell: &String| !is_number(cell) || self.quoted.contains(cell.as_str());
             if !self.rows[1..].iter().filter_map(|row| row.first()).all(is_name) {
                 let said = format!(
-                    "the header names {} columns, the rows have {} cells: decimal commas between commas?",
+                    "the header names {} columns, the rows have {} cells: are decimal commas being read as \
+                     separators?",
                     first.len(),
                     self.width
                 );

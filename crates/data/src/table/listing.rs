@@ -185,7 +185,7 @@ fn reject_split_names(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError>
         return Ok(());
     };
     let problem = format!("found `train` and `{held_out}` among the clients' tables");
-    let expected = "no other table beside those of the splits (a worker's file names their folder as `path` and as \
-                    `test`), or of several clients only `train/CLIENT.csv` and `test/CLIENT.csv`";
+    let expected = "only the tables of the splits (set `path` and `test` to their folder in a worker's \
+                    configuration), or, for several clients, only `train/CLIENT.csv` and `test/CLIENT.csv`";
     Err(DataError::malformed(folder, problem, expected))
 }

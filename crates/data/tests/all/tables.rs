@@ -227,7 +227,7 @@ fn what_is_ambiguous_is_refused_with_the_key_that_decides() {
             "`1.234` (line 2, column x) can be 1234 or a fraction: set `decimal`",
         ),
         ("x;y\n1.5;a\n2,5;b\n", "decimal comma in `2,5` (line 3, column x), decimal point in `1.5` (line 2"),
-        ("a,y\n1,5,0\n2,5,1\n3,5,0\n", "decimal commas between commas?"),
+        ("a,y\n1,5,0\n2,5,1\n3,5,0\n", "decimal commas being read as separators?"),
         ("2019,2020,land\n1,2,x\n4,5,z\n", "set `header`"),
         ("a,a,y\n1,2,x\n2,3,z\n", "two columns are called `a`"),
         ("w,y\n5 kg,a\n11 lb,b\n6 kg,a\n", "column w holds several units"),

@@ -75,7 +75,7 @@ fn gpus_of(library: &str) -> Result<Vec<GpuInfo>, DeviceError> {
     // SAFETY: loading the driver runs its initialisers, which are safe to run in any process.
     let driver = unsafe { Library::new(library) }.map_err(|error| {
         let reason = library::reason(&error);
-        DeviceError::Driver(format!("the CUDA driver is not there ({library}: {reason})"))
+        DeviceError::Driver(format!("the CUDA driver cannot be loaded ({reason})"))
     })?;
     let call = |name: &str, code: c_int| match code {
         0 => Ok(()),

@@ -330,7 +330,7 @@ fn tallies(lane: &Arc<StreamLane>, steps: usize) -> Result<StepMetrics, EngineEr
 fn network(model: &Model) -> Result<&dyn crate::models::Network, EngineError> {
     match &model.network {
         Some((network, _)) => Ok(&**network),
-        None => Err(EngineError::Device("a bare vector has nothing to train".into())),
+        None => Err(EngineError::Device("a `flat` model has nothing to train".into())),
     }
 }
 

@@ -195,7 +195,7 @@ fn network(spec: &ModelSpec, info: &DataInfo, layout: &mut ParameterLayout) -> B
             let text = format!("`{}` is not a built-in model: the worker's owner provides it", model.name);
             Err(unfit("external", &text))
         }
-        ModelSpec::Flat { .. } => Err(unfit("flat", "a bare vector has no inputs")),
+        ModelSpec::Flat { .. } => Err(unfit("flat", "a `flat` model has no inputs")),
     }
 }
 

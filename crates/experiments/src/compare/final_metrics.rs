@@ -66,12 +66,12 @@ impl FinalMetric {
             Self::AtEnd(UNSEEN) => "unseen clients, %".into(),
             Self::AtEnd(UNSEEN_TUNED) => "unseen, fine-tuned, %".into(),
             Self::AtEnd(_) => "fine-tuned, %".into(),
-            Self::Worst => "worst tenth of clients, %".into(),
+            Self::Worst => "worst 10 % of clients, %".into(),
             Self::F1 => "F1, %".into(),
             Self::Auc => "AUC".into(),
             Self::Sensitivity(class) => format!("sensitivity {class}, %"),
             Self::Named(name) => display_name(name),
-            Self::NamedWorst(name) => format!("{}, worst tenth of clients", display_name(name)),
+            Self::NamedWorst(name) => format!("{}, worst 10 % of clients", display_name(name)),
         }
     }
 

@@ -420,7 +420,7 @@ mod tests {
         );
         let worst = ComparisonOptions { worst: true, ..ComparisonOptions::default() };
         let heading = compared.report(&worst).unwrap().table().heading;
-        assert_eq!(heading[4..], ["MAE, worst tenth of clients"]);
+        assert_eq!(heading[4..], ["MAE, worst 10 % of clients"]);
         assert_eq!((report.notes(), &report.json()[0]["against"]), (Vec::new(), &Value::Null));
         assert_eq!(report.json()[1]["against"]["metric"], "mae");
         assert!(svg(&compared, AccuracyCurve::HeldOut, None).unwrap().contains("mae"));
@@ -438,7 +438,7 @@ mod tests {
         let cells: Vec<&str> = sheet.rows[0].iter().map(|cell| cell.text.as_str()).collect();
         assert_eq!(
             sheet.heading[4..],
-            ["worst tenth of clients, %", "F1, %", "AUC", "sensitivity healthy, %", "sensitivity sick, %"]
+            ["worst 10 % of clients, %", "F1, %", "AUC", "sensitivity healthy, %", "sensitivity sick, %"]
         );
         assert_eq!(cells, ["a", "1", "50.00", "50.00", "25.00", "81.68", "0.9000", "95.65", "75.00"]);
         let chosen =

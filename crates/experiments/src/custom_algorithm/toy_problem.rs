@@ -55,7 +55,8 @@ impl fmt::Display for ToyProblemReport {
         )?;
         if findings.is_empty() {
             f.write_str(
-                "\nno fault found; the distances are those of a toy problem, and rank no algorithms",
+                "\nno fault found; the distances come from a toy problem and should not be used to rank \
+                 algorithms",
             )?;
         }
         findings.iter().try_for_each(|finding| write!(f, "\n{finding}"))
@@ -97,9 +98,9 @@ fn balance(program: &AlgorithmProgram, plain: &ToyFederation, lossy: &ToyFederat
             let follows = plain.follows(server, client);
             if server == client && !follows {
                 findings.push(format!(
-                    "`{server}` is the name of a vector of the server and of one that clients keep, so the first must \
-                     be the mean of the second, and it is not: give one of them another name, or multiply what `apply` \
-                     adds by `round.share`"
+                    "`{server}` names both a server vector and a client vector, so the first must be the \
+                     mean of the second, but it is not: rename one of them, or multiply what `apply` adds by \
+                     `round.share`"
                 ));
             } else if server == client && !lossy.follows(server, client) {
                 findings.push(format!(
@@ -108,8 +109,8 @@ fn balance(program: &AlgorithmProgram, plain: &ToyFederation, lossy: &ToyFederat
                 ));
             } else if server != client && follows {
                 findings.push(format!(
-                    "the server's `{server}` is the mean of the clients' `{client}`: give both one name, and it stays \
-                     so when clients join"
+                    "the server's `{server}` is the mean of the clients' `{client}`: give both the same \
+                     name, so that this still holds when clients join"
                 ));
             }
         }

@@ -40,7 +40,7 @@ pub fn summary_lines(summary: &Value) -> Vec<(String, String)> {
         [(TUNED, "after fine-tuning"), (UNSEEN, "unseen clients"), (UNSEEN_TUNED, "unseen, fine-tuned")]
     {
         if let (Some(mean), Some(worst)) = (percent(key), percent(&format!("{key}_worst_decile"))) {
-            lines.push((name.to_owned(), format!("{mean} on average, {worst} for the worst tenth")));
+            lines.push((name.to_owned(), format!("{mean} on average, {worst} for the worst 10 %")));
         }
     }
     let clients: Vec<FinalClientMetrics> =
@@ -84,7 +84,7 @@ mod tests {
         add_to_summary(&mut summary, &clients);
         assert_eq!([&summary[TUNED], &summary[UNSEEN], &summary[UNSEEN_TUNED]], [0.875, 0.25, 0.5]);
         let lines = summary_lines(&summary);
-        assert_eq!(lines[0].1, "87.50 % on average, 75.00 % for the worst tenth");
+        assert_eq!(lines[0].1, "87.50 % on average, 75.00 % for the worst 10 %");
         let north = "worker-1, 80 examples, accuracy 50.00 % on 10 held out";
         assert!(lines.contains(&("north".to_owned(), north.to_owned())), "{lines:?}");
     }

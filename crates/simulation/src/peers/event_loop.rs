@@ -46,7 +46,7 @@ pub fn run_keeping_state(
     let mut fleet = SimulatedPeers::new(setup)?;
     let report = fleet.mixing.report(setup.spec.rounds);
     if !report.accepted() {
-        let text = format!("the topology cannot bring the peers together\n{report}");
+        let text = format!("the topology does not let the peers reach consensus\n{report}");
         return Err(SimulationError::Setup(text));
     }
     let run = Digest(*blake3::hash(setup.spec.to_json().as_bytes()).as_bytes());
@@ -227,7 +227,7 @@ impl PeerEventLoop<'_, '_> {
                 continue;
             }
             let work = self.fleet.next_task(at, round);
-            let work = work.ok_or_else(|| SimulationError::Failed("a peer is without mass".into()))?;
+            let work = work.ok_or_else(|| SimulationError::Failed("a peer has no push-sum weight".into()))?;
             let end = self.clock.now + self.fleet.duration(at, round);
             self.clock.due.insert((end, at), (step, Some(work)));
         }

@@ -197,7 +197,7 @@ fn inspect_peer(
         let node = fleet.node(at);
         (node.machine.mass().value(), node.machine.model())
     };
-    let z = z.ok_or_else(|| SimulationError::Failed("a peer is without mass".into()))?;
+    let z = z.ok_or_else(|| SimulationError::Failed("a peer has no push-sum weight".into()))?;
     let go = &mut |_| ControlFlow::Continue(());
     let scores = test.map(|test| scores(&fleet.model, test, &z, go)).transpose().map_err(failed)?;
     Ok(PeerRoundEnd { at, w, sketch: fleet.sketch(round, &z), z, scores })

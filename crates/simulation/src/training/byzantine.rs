@@ -30,7 +30,7 @@ impl ByzantineClients {
     ) -> Result<Option<Self>, SimulationError> {
         let Some(attack) = spec.attack else { return Ok(None) };
         if attack.kind == AttackKind::LabelFlip && train.labels().is_none() {
-            let text = "attack: text and numbers have no classes to be flipped";
+            let text = "attack: text and regression data have no class labels to flip";
             return Err(SimulationError::Setup(text.into()));
         }
         let names: Vec<String> = (0..clients).map(client_name).collect();

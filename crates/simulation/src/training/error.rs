@@ -20,7 +20,7 @@ pub enum SimulationError {
     #[error("{0}")]
     Store(#[from] coordinator::StoreError),
     /// The simulation was stopped on request and can be resumed.
-    #[error("stopped after {rounds} rounds; the same command goes on from there")]
+    #[error("stopped after {rounds} rounds; run the same command to resume")]
     Stopped {
         /// Number of committed rounds.
         rounds: u64,

@@ -42,7 +42,11 @@ impl ClientShards {
             SimulationError::Setup(text.into())
         })?;
         if spec.data.noise > 0.0 && matches!(train.info(), DataInfo::Text { .. }) {
-            return Err(SimulationError::Setup("data.noise: text has no noise; leave the key out".into()));
+            return Err(SimulationError::Setup(
+                "data.noise: noise cannot be added to text; leave the key \
+                out"
+                .into(),
+            ));
         }
         let shares = Self::divide(train, division, clients, spec.partition_seed())?;
         Ok(Self { noise: noise_of(spec, clients), ..shares })

@@ -161,7 +161,7 @@ impl ImageSchema {
     pub(super) fn check(&self) -> Result<(), String> {
         let different: BTreeSet<String> = self.classes.iter().map(|class| normalise_value(class)).collect();
         if different.len() != self.classes.len() || !(1..=VALUES_MAX).contains(&self.classes.len()) {
-            return Err(format!("expected 1 to {VALUES_MAX} `classes`, no two alike"));
+            return Err(format!("expected 1 to {VALUES_MAX} `classes`, all distinct"));
         }
         let sides = 1..=usize::from(u16::MAX);
         if ![1, 3].contains(&self.channels) || !sides.contains(&self.height) || !sides.contains(&self.width) {

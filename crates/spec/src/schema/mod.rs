@@ -198,7 +198,7 @@ impl TableSchema {
                     let different: BTreeSet<String> =
                         values.iter().map(|value| normalise_value(value)).collect();
                     if different.len() != values.len() || !(1..=VALUES_MAX).contains(&values.len()) {
-                        return wrong(&format!("expected 1 to {VALUES_MAX} `values`, no two alike"));
+                        return wrong(&format!("expected 1 to {VALUES_MAX} `values`, all distinct"));
                     }
                 }
                 _ => {}
@@ -455,7 +455,7 @@ mod tests {
             ("\"table\"", "\"tabel\"", "table"),
             ("\"std\":1.5", "\"std\":-1.0", "`crp`: expected a finite"),
             ("\"smoker\"", "\"Town\"", "`Town`: the name occurs twice"),
-            ("\"malignant\"", "\"Benign \"", "`diagnosis`: expected 1 to 10000 `values`, no two alike"),
+            ("\"malignant\"", "\"Benign \"", "`diagnosis`: expected 1 to 10000 `values`, all distinct"),
         ] {
             let text = good.replacen(from, to, 1);
             assert_ne!(text, good);

@@ -60,7 +60,7 @@ impl TextSchema {
         if is_sound && (1..=ALPHABET_MAX).contains(&different.len()) {
             Ok(())
         } else {
-            Err(format!("expected an `alphabet` of 1 to {ALPHABET_MAX} characters, no two alike"))
+            Err(format!("expected an `alphabet` of 1 to {ALPHABET_MAX} characters, all distinct"))
         }
     }
 }
@@ -181,7 +181,7 @@ mod tests {
             Schema::from(TextSchema { alphabet: "\nab".to_owned() })
         );
         let twice = Schema::from_json(r#"{"version":1,"kind":"text","alphabet":"aba"}"#).unwrap_err();
-        assert!(twice.to_string().contains("no two alike"), "{twice}");
+        assert!(twice.to_string().contains("all distinct"), "{twice}");
     }
 
     #[test]

@@ -160,8 +160,8 @@ fn noisy_response_warning(losses: [f64; 2], again: f64, reach: f64) -> Option<St
     let advice = "estimates of the gradient are mostly noise; use a larger `reach` in [local.estimate]";
     if noise > 0.0 && noise >= change {
         return Some(format!(
-            "the same question gets answers that differ by {noise:.1e}, more than a step of {reach} changes them \
-             ({change:.1e}): {advice}"
+            "the same query gets responses that differ by {noise:.1e}, more than a step of {reach} changes \
+             them ({change:.1e}): {advice}"
         ));
     }
     (change == 0.0)

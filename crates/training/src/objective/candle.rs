@@ -188,7 +188,7 @@ where
 /// Logs a candle error and returns a generic one, because candle's message may contain data values.
 fn failed(error: &candle_core::Error) -> ObjectiveError {
     tracing::warn!(%error, "the candle model failed");
-    ObjectiveError::Training("the candle model failed; this worker's log says why".into())
+    ObjectiveError::Training("the candle model failed; this worker's log has the details".into())
 }
 
 // Deprecated aliases for names of earlier releases.

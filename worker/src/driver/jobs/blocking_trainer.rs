@@ -414,7 +414,7 @@ impl BlockingTrainer {
 /// Logs a failure to update the state. The next assignment can still reconcile from the file.
 fn log_state_error(settled: Result<(), JobError>) {
     if let Err(JobError::Declined(_, detail) | JobError::Failed(_, detail)) = settled {
-        tracing::warn!(detail, "client state was not brought up to date on disk");
+        tracing::warn!(detail, "the client state could not be updated on disk");
     }
 }
 

@@ -154,7 +154,7 @@ fn what_will_not_pass_is_refused() {
     for (does, want) in [
         (MockBehaviour::Fail(Code::Unauthenticated, None), "ward answers Unauthenticated"),
         (MockBehaviour::Fail(Code::InvalidArgument, None), "ward answers InvalidArgument"),
-        (MockBehaviour::Shorten, "ward: the answer has 3 rows of 2 scores, expected 3 of 2 finite numbers"),
+        (MockBehaviour::Shorten, "ward: the response has 3 rows of 2 scores, expected 3 of 2 finite numbers"),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let (address, _, _) = provider(&[does]);

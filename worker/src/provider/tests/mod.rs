@@ -215,10 +215,10 @@ fn what_will_not_pass_is_refused_without_the_providers_words() {
         (MockBehaviour::Say("401 Unauthorized", ""), "ward answers 401 Unauthorized"),
         (MockBehaviour::Say("302 Found", "Location: http://127.0.0.1/\r\n"), "ward answers 302 Found"),
         (MockBehaviour::Tell("404 Not Found", long), "ward answers 404 Not Found"),
-        (MockBehaviour::Tell("200 OK", long), "ward: the answer is longer than 65728 bytes"),
+        (MockBehaviour::Tell("200 OK", long), "ward: the response is longer than 65728 bytes"),
         (
             MockBehaviour::Tell("200 OK", "{\"scores\": [[\"a secret\"]]}"),
-            "ward: the answer has no `scores` that can be read",
+            "ward: the response has no readable `scores`",
         ),
     ] {
         let folder = tempfile::tempdir().unwrap();

@@ -99,7 +99,7 @@ fn describe(status: ExitStatus, where_told: &str) -> String {
     match (status.signal(), status.code()) {
         (Some(9), _) => "was ended by signal 9; out of memory?".to_owned(),
         (Some(signal), _) => format!("was ended by signal {signal}"),
-        (_, Some(code)) => format!("ended with exit code {code}; {where_told} says why"),
+        (_, Some(code)) => format!("ended with exit code {code}; {where_told} has the details"),
         _ => "ended".to_owned(),
     }
 }

@@ -11,7 +11,7 @@ pub(super) fn field<T: for<'de> Deserialize<'de>>(answer: &Value, key: &str) -> 
         // The error may quote a label, so it goes only to the local log.
         tracing::warn!(key, %error, "cannot parse a response from the model's process");
         ObjectiveError::Model(format!(
-            "the model's process gave no usable `{key}`; this worker's log says why"
+            "the model's process gave no usable `{key}`; this worker's log has the details"
         ))
     })
 }
