@@ -111,10 +111,10 @@ mutant "silence is not looked for" worker/src/session/link.rs \
     's/        self.arm\(TimerKind::Silence, now \+ silence, out\);\n//' 'invariant: "(bounded|answered)"'
 mutant "what the disk did not take is believed" worker/src/client_state/store.rs \
     's/self.records.remove\(run\);\n        \}\n        written/}\n        written/' \
-    'what_the_disk_did_not_take_is_not_believed' tests client_state
+    'a_failed_write_leaves_the_previous_state_in_effect' tests client_state
 mutant "refusals end a run although somebody can be asked" $machine/lifecycle.rs \
     's/late.is_empty\(\) && substitutes.is_empty\(\) && self.open.shortfalls >= MAX_ATTEMPTS/late.is_empty() \&\& self.open.attempt >= MAX_ATTEMPTS/' \
-    'refusals_do_not_end_a_run_while_somebody_can_be_asked' tests machine
+    'declines_do_not_end_a_run_while_another_worker_is_available' tests machine
 mutant "a worker in quarantine is waited for" $machine/lifecycle.rs \
     's/if self.awaits\(worker, self.round_of\(worker\)\) \{/if false {/' \
     'another_run_put_into_quarantine_is_not_waited_for' tests machine

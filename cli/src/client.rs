@@ -382,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_run_is_answered_with_the_known_ones() {
+    fn an_unknown_run_error_lists_the_known_runs() {
         let run = |id: &str| v1::RunSummary { id: id.into(), ..v1::RunSummary::default() };
         assert_eq!(unknown_run("a", &[]), "no run `a`; there are no runs yet");
         let text = unknown_run("mnits-1", &[run("mnist-1"), run("plays-2")]);
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_address_is_told_from_an_absent_coordinator() {
+    async fn an_invalid_address_and_an_unreachable_coordinator_give_different_errors() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         for (url, code, want) in [
             ("https://127.0.0.1:1", FailureCode::Usage, "--identity"),

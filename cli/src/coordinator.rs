@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plaintext_for_others_must_be_asked_for() {
+    fn plaintext_on_a_public_address_requires_the_insecure_flag() {
         let secret = CoordinatorSettings::default();
         secret.check(true).unwrap();
         let failure = secret.check(false).unwrap_err();

@@ -43,7 +43,7 @@ pub(crate) struct DataArgs {
 
 /// Runs `starling data`.
 pub(crate) fn main(args: &DataArgs) -> Result<(), CommandError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let path = args.data.canonicalize().map_err(|error| {
         CommandError::new(FailureCode::NotFound, format!("{}: {error}", args.data.display()))
     })?;
@@ -55,7 +55,7 @@ pub(crate) fn main(args: &DataArgs) -> Result<(), CommandError> {
         source.with_keys(&args.reading.keys()?).load_both(&run).map_err(unreadable)?;
     let digest = args.digest.then(|| [train.digest(), test.digest(), train.context_digest()].concat());
     let clients = clients(&train);
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     if args.json {
         let clients =
             clients.map(|all| all.into_iter().map(|(name, n)| (name, n.into())).collect::<Map<_, _>>());

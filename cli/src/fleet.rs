@@ -228,7 +228,7 @@ mod tests {
     use crate::config::ConfigLayers;
 
     #[test]
-    fn what_children_are_given_is_what_they_read() {
+    fn child_processes_can_parse_their_generated_configurations() {
         let folder = tempfile::tempdir().unwrap();
         let data = ("digits".to_owned(), DataSource::Digits { train: 100, test: 20, seed: 1 });
         let plan = FleetPlan { folder: folder.path().to_owned(), workers: 3, data, tls: true };

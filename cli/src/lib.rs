@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_type() {
+    fn typical_command_lines_parse() {
         for line in [
             "demo",
             "demo --workers 3 --rounds 2 --alpha 0.3 --algorithm scaffold --out x --seed 1 --json",
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused() {
+    fn invalid_command_lines_are_rejected() {
         for (line, want) in [
             ("demo --workers 0", "--workers"),
             ("demo --alpha 0.3 --partition iid", "cannot be used with"),

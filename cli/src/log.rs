@@ -177,7 +177,7 @@ impl Visit for JsonFields {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         match serde_json::from_str::<Value>(value) {
-            Ok(Value::Object(facts)) if field.name() == METADATA_FIELD => self.0.extend(facts),
+            Ok(Value::Object(fields)) if field.name() == METADATA_FIELD => self.0.extend(fields),
             _ => self.insert(field, value),
         }
     }
@@ -225,12 +225,12 @@ mod tests {
     }
 
     fn tell() {
-        let facts = r#"{"event":"waiting","eligible":0}"#;
-        tracing::info!(run = "r-1", rounds = 3, facts, "waiting for {}", "\u{1b}[1mworkers");
+        let fields = r#"{"event":"waiting","eligible":0}"#;
+        tracing::info!(run = "r-1", rounds = 3, fields, "waiting for {}", "\u{1b}[1mworkers");
     }
 
     #[test]
-    fn people_read_a_sentence_and_collectors_find_its_fields() {
+    fn text_logs_show_the_message_and_json_logs_add_its_fields() {
         let lines = Lines::default();
         let writer = lines.clone();
         let builder = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false);

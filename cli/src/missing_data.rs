@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_there_is_named_with_its_whole_path() {
+    fn missing_data_is_reported_with_its_full_path() {
         let folder = tempfile::tempdir().unwrap();
         let there = folder.path().join("there.csv");
         fs::write(&there, "x,y\n").unwrap();

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_log() {
+    fn tail_returns_the_last_lines_of_a_log() {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("log");
         let lines: Vec<String> = (0..40).map(|i| format!("line {i}")).collect();

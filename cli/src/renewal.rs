@@ -50,8 +50,8 @@ impl ClientIdentity {
 }
 
 fn is_due(holder: &Identity, now: u64) -> bool {
-    let life = holder.not_after.saturating_sub(holder.issued);
-    holder.not_after.saturating_sub(now) < (life / 3).min(LATEST_S)
+    let lifetime = holder.not_after.saturating_sub(holder.issued);
+    holder.not_after.saturating_sub(now) < (lifetime / 3).min(LATEST_S)
 }
 
 #[cfg(test)]
@@ -69,8 +69,8 @@ mod tests {
             issued: 0,
             not_after: days * DAY,
         };
-        for (life, day, due) in [(30, 19, false), (30, 21, true), (365, 300, false), (365, 356, true)] {
-            assert_eq!(is_due(&of(life), day * DAY), due, "{life} days, day {day}");
+        for (lifetime, day, due) in [(30, 19, false), (30, 21, true), (365, 300, false), (365, 356, true)] {
+            assert_eq!(is_due(&of(lifetime), day * DAY), due, "{lifetime} days, day {day}");
         }
     }
 }

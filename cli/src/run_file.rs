@@ -45,7 +45,7 @@ mod tests {
     use crate::exit::FailureCode;
 
     #[test]
-    fn a_run_file_is_checked_before_it_travels() {
+    fn a_run_file_is_validated_before_submission() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("run.toml");
         std::fs::write(&file, "name = \"a\"\nrouns = 3\n[model]\nkind = \"linear\"\n[data]\nname = \"d\"\n")

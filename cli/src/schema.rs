@@ -55,29 +55,29 @@ pub(crate) struct SchemaArgs {
 
 /// Runs `starling schema`.
 pub(crate) fn main(args: &SchemaArgs) -> Result<(), CommandError> {
-    let mut told = Vec::new();
+    let mut descriptions = Vec::new();
     let mut notes = Vec::new();
     for file in &args.files {
         let (sites, of_file) = describe(args, file)?;
-        told.extend(sites);
+        descriptions.extend(sites);
         notes.extend(of_file.into_iter().map(|note| format!("{}: {note}", file.display())));
     }
     if let Some(to) = &args.tell {
-        let [mut told] = <[SiteDescription; 1]>::try_from(told).map_err(|_| {
+        let [mut descriptions] = <[SiteDescription; 1]>::try_from(descriptions).map_err(|_| {
             CommandError::usage(
                 "--tell: expected exactly one table, image folder or text file with this \
                 site's data",
             )
         })?;
         if let Some(name) = &args.site {
-            told.name_mut().clone_from(name);
+            descriptions.name_mut().clone_from(name);
         }
         notes.iter().for_each(output::note);
-        let text = serde_json::to_string_pretty(&told).map_err(CommandError::internal)?;
+        let text = serde_json::to_string_pretty(&descriptions).map_err(CommandError::internal)?;
         return output::write_file(to, args.force, &[text.as_bytes(), b"\n"]);
     }
-    let NegotiatedSchema { schema, notes: agreed } =
-        negotiate_schema(told).map_err(|faults| CommandError::new(FailureCode::Data, faults.lines()))?;
+    let NegotiatedSchema { schema, notes: agreed } = negotiate_schema(descriptions)
+        .map_err(|faults| CommandError::new(FailureCode::Data, faults.lines()))?;
     notes.extend(agreed);
     let (text, object) = match (args.template, schema.content()) {
         (false, _) => (schema.to_run_file(), json!({ "schema": schema, "notes": notes })),
@@ -115,8 +115,8 @@ fn describe(args: &SchemaArgs, file: &Path) -> Result<(Vec<SiteDescription>, Vec
         let run = DataSpec { size: args.size.map(ImageSize::Square), ..DataSpec::default() };
         return data::describe_site(&source, &run, &name).map_err(unreadable);
     }
-    let told = source.describe().map_err(unreadable)?;
-    let TableDescriptions { sites, notes } = told.ok_or_else(|| {
+    let descriptions = source.describe().map_err(unreadable)?;
+    let TableDescriptions { sites, notes } = descriptions.ok_or_else(|| {
         CommandError::usage(format!("{}: expected a table, a folder of images or a text", file.display()))
     })?;
     Ok((sites.into_iter().map(SiteDescription::Table).collect(), notes))

@@ -90,7 +90,7 @@ mod tests {
     use engine::QueryError;
 
     #[test]
-    fn a_provider_that_refuses_is_no_mistake_of_ours() {
+    fn a_provider_refusal_is_not_reported_as_an_internal_error() {
         let refused = QueryError::Refused("ward answers 401 Unauthorized".into());
         let failure = engine_failure(&refused.into());
         assert_eq!((failure.code, &*failure.message), (FailureCode::Failed, "ward answers 401 Unauthorized"));

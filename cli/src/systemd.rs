@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_hears_by_path_and_by_name() {
+    fn notifications_reach_systemd_through_path_and_abstract_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();

@@ -115,9 +115,9 @@ pub fn round_metrics(
 }
 
 /// Writes a private run's noisy participant count and training loss into a round's metrics.
-pub fn apply_noisy_metrics(line: &mut RoundMetrics, told: NoisyMetrics) {
-    line.participants = told.participants as usize;
-    line.train_loss = told.train_loss;
+pub fn apply_noisy_metrics(line: &mut RoundMetrics, noisy_metrics: NoisyMetrics) {
+    line.participants = noisy_metrics.participants as usize;
+    line.train_loss = noisy_metrics.train_loss;
 }
 
 /// Returns the example-weighted mean loss of the updates that report one, summed in the given order.
@@ -139,8 +139,8 @@ pub type Effort = RoundStats;
 
 #[doc(hidden)]
 #[deprecated(note = "use `apply_noisy_metrics`")]
-pub fn tell_noisy_metrics(line: &mut RoundMetrics, told: NoisyMetrics) {
-    apply_noisy_metrics(line, told);
+pub fn tell_noisy_metrics(line: &mut RoundMetrics, noisy_metrics: NoisyMetrics) {
+    apply_noisy_metrics(line, noisy_metrics);
 }
 
 #[cfg(test)]
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_round_is_in_vectors_and_record() {
+    fn closing_a_round_updates_the_vectors_and_the_run_record() {
         let (mut record, mut server) = run();
         let before = server.clone();
         let Ok(()) = close(&mut record, &mut server, |server| Ok::<_, Infallible>(digests(server)));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_of_a_round_counts_examples_and_skips_the_silent() {
+    fn round_loss_is_weighted_by_examples_and_skips_missing_losses() {
         let counted = [counted("a", 1, Some(4.0)), counted("b", 3, Some(0.0)), counted("c", 9, None)];
         let line = round_metrics(0, Digest([0; 32]), &counted, RoundStats::default());
         assert_eq!((line.participants, line.train_loss), (3, Some(1.0)));

@@ -159,8 +159,8 @@ impl Config {
         /// Spill files cost processor time, so they are used only beyond this multiple of
         /// `upload_memory_mib`.
         const TIMES: u64 = 4;
-        let beside = TIMES * self.upload_memory_mib as u64 * 1024 * 1024 / bytes.max(1);
-        self.upload_slots(bytes).min(usize::try_from(beside).unwrap_or(usize::MAX).saturating_add(1))
+        let extra_slots = TIMES * self.upload_memory_mib as u64 * 1024 * 1024 / bytes.max(1);
+        self.upload_slots(bytes).min(usize::try_from(extra_slots).unwrap_or(usize::MAX).saturating_add(1))
     }
 }
 

@@ -85,11 +85,11 @@ impl Health {
     /// Returns whether all components work, and a message for each one that does not.
     pub(crate) fn status(&self) -> (bool, Vec<String>) {
         let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        let told = trouble
+        let messages = trouble
             .iter()
             .map(|(component, error)| format!("{} failed: {error}", component.label()))
             .collect();
-        (trouble.is_empty(), told)
+        (trouble.is_empty(), messages)
     }
 
     /// Returns the number of store failures since startup, including failed retries.
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_serves_once_all_that_it_waits_for_works() {
+    fn health_is_serving_once_all_components_are_ready() {
         let health = Health::new();
         health.report_not_ready(HealthComponent::Upstream, "not joined");
         assert_eq!(
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn it_serves_again_when_everything_is_mended() {
+    fn health_is_serving_again_once_all_failures_are_resolved() {
         let health = Health::new();
         let watch = health.watch();
         assert_eq!(health.store_errors(), 0);

@@ -200,9 +200,10 @@ impl<'a> RetrainingPlan<'a> {
         let state = old.history.kept.get(&from).cloned().unwrap_or_default();
         let spec = self.spec();
         let mirrored = spec.make_algorithm()?.mirrored();
-        let anew: Vectors = fresh.into_iter().filter(|(name, _)| mirrored.contains(&name.as_str())).collect();
+        let reset_vectors: Vectors =
+            fresh.into_iter().filter(|(name, _)| mirrored.contains(&name.as_str())).collect();
         let mut vectors = state.vectors;
-        vectors.extend(put(&anew)?);
+        vectors.extend(put(&reset_vectors)?);
         // The best round is chosen only among the retrained rounds.
         let selection = ModelSelection::from_round(from);
         let selected = if spec.criteria().is_some() {
@@ -434,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_state_that_the_worker_has_not_shaped_is_the_start() {
+    fn retraining_starts_from_the_newest_checkpoint_without_the_worker() {
         let old = run("fedavg");
         let from =
             |worker| RetrainingPlan::plan(&[], &[], &old, worker).map(|plan| (plan.from, plan.counted));
@@ -451,13 +452,13 @@ mod tests {
     }
 
     #[test]
-    fn means_of_client_states_begin_anew_and_other_server_vectors_go_on() {
+    fn means_of_client_states_are_reset_and_other_server_vectors_are_kept() {
         let old = run("scaffold");
         let plan = RetrainingPlan::plan(&[], &[], &old, "c").expect("it was counted");
         let fresh: Vectors = [MODEL, "c"].map(|name| (name.to_owned(), Arc::new(vec![0.0; 2]))).into();
-        let put = |anew: &Vectors| {
-            assert_eq!(anew.keys().collect::<Vec<_>>(), ["c"]);
-            Ok(anew.keys().map(|name| (name.clone(), Digest([0; 32]))).collect())
+        let put = |reset_vectors: &Vectors| {
+            assert_eq!(reset_vectors.keys().collect::<Vec<_>>(), ["c"]);
+            Ok(reset_vectors.keys().map(|name| (name.clone(), Digest([0; 32]))).collect())
         };
         let new = plan.record(2, fresh, put).expect("a record");
         assert_eq!((new.vectors[MODEL], new.vectors["c"]), (Digest([4; 32]), Digest([0; 32])));
@@ -465,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_whose_data_or_weights_began_the_run_costs_all_rounds() {
+    fn all_rounds_are_retrained_if_the_worker_supplied_the_schema_or_weights() {
         let mut old = run("fedavg");
         old.history.founders.insert("c".to_owned());
         let plan = RetrainingPlan::plan(&[], &[], &old, "c").expect("it was counted");
@@ -498,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_name_the_run_and_the_way_on() {
+    fn refusals_name_the_run_and_the_next_step() {
         let good = run("fedavg");
         let changed = |change: &dyn Fn(&mut RunRecord)| {
             let mut record = good.clone();

@@ -235,7 +235,7 @@ async fn serve_until(
         relay,
     };
     resume_runs(&service)?;
-    let (told, serving) = watch::channel(health.status().0);
+    let (serving_sender, serving) = watch::channel(health.status().0);
     let health_service = proto::health::server(&SERVICES, serving);
     if let Some(listener) = health_listener {
         let serving = Server::builder()
@@ -254,7 +254,7 @@ async fn serve_until(
     if let Some(page) = page {
         service.tasks.spawn(web::serve(service.clone(), page, stop.clone()));
     }
-    service.tasks.spawn(follow_health(health, told, stop.clone()));
+    service.tasks.spawn(follow_health(health, serving_sender, stop.clone()));
     if let Some((relay, joining)) = service.relay.clone().zip(joining) {
         service.tasks.spawn(Arc::clone(&relay.link).follow(joining, service.parts.stop.clone()));
     }
@@ -364,7 +364,7 @@ fn reflection(services: &[&str]) -> Result<Routes, ServeError> {
 }
 
 /// Forwards each health change to the gRPC health service, and reports "not serving" on shutdown.
-async fn follow_health(health: Health, told: watch::Sender<bool>, stop: CancellationToken) {
+async fn follow_health(health: Health, serving_sender: watch::Sender<bool>, stop: CancellationToken) {
     let mut changes = health.watch();
     changes.mark_changed();
     loop {
@@ -373,7 +373,7 @@ async fn follow_health(health: Health, told: watch::Sender<bool>, stop: Cancella
             () = stop.cancelled() => break,
             changed = changes.changed() => if changed.is_err() { break },
         }
-        told.send_replace(*changes.borrow_and_update());
+        serving_sender.send_replace(*changes.borrow_and_update());
     }
-    told.send_replace(false);
+    serving_sender.send_replace(false);
 }

@@ -67,7 +67,7 @@ impl UpdateSpool {
     pub fn add(
         &mut self,
         worker: &str,
-        facts: UploadMetadata,
+        metadata: UploadMetadata,
         draws: usize,
         parts: &[&[f32]],
     ) -> io::Result<()> {
@@ -80,7 +80,7 @@ impl UpdateSpool {
         }
         self.written += 1;
         for draw in 0..draws {
-            self.updates.insert((worker.to_owned(), draw), (start, facts));
+            self.updates.insert((worker.to_owned(), draw), (start, metadata));
         }
         Ok(())
     }
@@ -119,10 +119,10 @@ impl UpdateSpool {
         let at = self.shapes.iter().position(|(name, _)| *name == fold.from);
         let at = at.expect("a fold reads what its rule uploads");
         let start: u64 = self.shapes[..at].iter().map(|(_, length)| *length as u64 * 4).sum();
-        let update = |(slot, facts): &(u64, UploadMetadata)| (slot + start, fold.factor(facts));
+        let update = |(slot, metadata): &(u64, UploadMetadata)| (slot + start, fold.factor(metadata));
         let updates: Vec<(u64, f64)> = self.updates.values().map(update).collect();
         SpooledVector {
-            weights: self.updates.values().map(|(_, facts)| fold.weight(facts) as f64).collect(),
+            weights: self.updates.values().map(|(_, metadata)| fold.weight(metadata) as f64).collect(),
             length: self.shapes[at].1,
             step: (BLOCK / updates.len().max(1)).clamp(COORDINATES.start, COORDINATES.end),
             updates,
@@ -211,17 +211,17 @@ mod tests {
     fn update(worker: u64) -> (String, UploadMetadata, Vec<f32>) {
         let value =
             |at: u64| seed::unit_interval(seed::mix(worker << 32 | at)) as f32 - 0.5 + worker as f32 * 0.01;
-        let facts = UploadMetadata { examples: worker + 1, steps: 2, lr: 0.1 };
-        (format!("w{worker}"), facts, (0..D as u64).map(value).collect())
+        let metadata = UploadMetadata { examples: worker + 1, steps: 2, lr: 0.1 };
+        (format!("w{worker}"), metadata, (0..D as u64).map(value).collect())
     }
 
     fn spooled(order: &[u64]) -> UpdateSpool {
         let folder = tempfile::tempdir().unwrap();
         let mut spool = UpdateSpool::create(&folder.path().join("new"), vec![("delta", D)]).unwrap();
         for worker in order {
-            let (name, facts, values) = update(*worker);
+            let (name, metadata, values) = update(*worker);
             let (head, tail) = values.split_at(D / 3);
-            spool.add(&name, facts, 1, &[head, tail]).unwrap();
+            spool.add(&name, metadata, 1, &[head, tail]).unwrap();
         }
         spool
     }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_are_named() {
+    fn too_few_updates_for_the_combiner_is_an_error() {
         let error = spooled(&[0, 1]).combine(&Combiner::Krum { byzantine: 1 }, &FOLDS, |_| None);
         assert!(error.unwrap_err().to_string().contains("`krum` needs at least 5 updates"));
     }

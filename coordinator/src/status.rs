@@ -93,12 +93,12 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         Some(_) => "not enough eligible workers that match `cohort.workers` are connected",
         None => "not enough eligible workers are connected",
     };
-    if let Some(census) = machine.schema_negotiation() {
-        let asked: Vec<&str> = census.asked().collect();
+    if let Some(negotiation) = machine.schema_negotiation() {
+        let asked: Vec<&str> = negotiation.asked().collect();
         if !asked.is_empty() {
             return format!("waiting for {} to describe their data", asked.join(", "));
         }
-        if let Some((worker, why)) = census.refusal() {
+        if let Some((worker, why)) = negotiation.refusal() {
             return format!("worker `{worker}` cannot describe its data: {why}");
         }
     }
@@ -115,8 +115,8 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
     let missing = machine.missing();
     if let (Some(replaced), [_, ..]) = (&record.history.replaces, missing.as_slice()) {
         let run = &replaced.run;
-        let patience = machine.rules().deadline_ms / 1_000;
-        return format!("waiting up to {patience} s for workers of {run}: {}", missing.join(", "));
+        let deadline_s = machine.rules().deadline_ms / 1_000;
+        return format!("waiting up to {deadline_s} s for workers of {run}: {}", missing.join(", "));
     }
     if let Some((worker, why)) = unfit.first_key_value() {
         return format!("{few}: worker `{worker}` cannot take part: {why}");
@@ -242,8 +242,8 @@ fn members(
             "asked to help unmask the sum".to_owned()
         } else {
             // The last progress report of a worker that has finished is out of date.
-            let said = progress.get(worker).filter(|_| *member == MemberState::Training);
-            on_version(machine, worker, said.map_or("", String::as_str))
+            let reported = progress.get(worker).filter(|_| *member == MemberState::Training);
+            on_version(machine, worker, reported.map_or("", String::as_str))
         },
     });
     cohort.chain(buffered(machine))
@@ -304,7 +304,7 @@ pub(crate) fn progress(progress: &v1::Progress) -> String {
 /// action are warnings.
 pub(crate) fn log_event(run: &str, event: &RunEvent) {
     let line = page::events::line(event);
-    let facts = serde_json::to_string(event).unwrap_or_default();
+    let event_json = serde_json::to_string(event).unwrap_or_default();
     match event {
         RunEvent::UpdateRejected { .. }
         | RunEvent::WorkerDeclined { .. }
@@ -319,10 +319,10 @@ pub(crate) fn log_event(run: &str, event: &RunEvent) {
         | RunEvent::Alert { .. }
         | RunEvent::Quarantined { .. }
         | RunEvent::Exhausted { .. }
-        | RunEvent::Failed { .. } => tracing::warn!(run, facts, "{line}"),
+        | RunEvent::Failed { .. } => tracing::warn!(run, facts = event_json, "{line}"),
         RunEvent::UpdateApplied { .. } | RunEvent::UpdateBuffered { .. } => {
-            tracing::debug!(run, facts, "{line}");
+            tracing::debug!(run, facts = event_json, "{line}");
         }
-        _ => tracing::info!(run, facts, "{line}"),
+        _ => tracing::info!(run, facts = event_json, "{line}"),
     }
 }

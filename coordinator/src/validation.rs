@@ -33,14 +33,14 @@ pub fn validate_upload(
         lr: spec.lr(header.round),
         element: ElementType::F32,
     };
-    let facts = spec.aggregation_metadata(validate_header(header, &form)?);
+    let metadata = spec.aggregation_metadata(validate_header(header, &form)?);
     let announced = Digest::from_bytes(&header.digest)
         .map_err(|error| UpdateRejection::new(RejectReason::Digest, error.to_string()))?;
-    let due: usize = shapes.iter().map(|(_, length)| length).sum();
-    if values.len() != due {
+    let expected: usize = shapes.iter().map(|(_, length)| length).sum();
+    if values.len() != expected {
         return Err(UpdateRejection::new(
             RejectReason::Length,
-            format!("{} scalars, expected {due}", values.len()),
+            format!("{} scalars, expected {expected}", values.len()),
         ));
     }
     let digest = Digest::hash(bytemuck::cast_slice(values));
@@ -52,8 +52,8 @@ pub fn validate_upload(
     }
     let mut survey = PayloadStats::new(shapes.iter().map(|(_, length)| *length));
     survey.extend(values);
-    validate_values(&survey, &form, &facts, |range| find_non_finite(&values[range]))?;
-    Ok(facts)
+    validate_values(&survey, &form, &metadata, |range| find_non_finite(&values[range]))?;
+    Ok(metadata)
 }
 
 /// Checks an in-process upload like [`validate_upload`]. There is no digest to compare, and the vectors are passed
@@ -73,7 +73,7 @@ pub fn validate_local_upload(
     let max_norm = spec.vetting.max_norm;
     let lr = spec.lr(header.round);
     let form = UploadRequirements { shapes: &shapes, folds: &folds, max_norm, lr, element: ElementType::F32 };
-    let facts = spec.aggregation_metadata(validate_header(header, &form)?);
+    let metadata = spec.aggregation_metadata(validate_header(header, &form)?);
     for shape in &shapes {
         let (name, length) = *shape;
         let vector = upload.get(name).filter(|vector| vector.len() == length);
@@ -85,9 +85,9 @@ pub fn validate_local_upload(
         })?;
         let survey = PayloadStats::from_vector(values);
         let one = UploadRequirements { shapes: std::slice::from_ref(shape), ..form };
-        validate_values(&survey, &one, &facts, |range| find_non_finite(&values[range]))?;
+        validate_values(&survey, &one, &metadata, |range| find_non_finite(&values[range]))?;
     }
-    Ok(facts)
+    Ok(metadata)
 }
 
 // Deprecated aliases for names of earlier releases.

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.." || exit 2
 # Free ports and a separate project name keep the test away from any federation that is already running.
 export COMPOSE_PROJECT_NAME=starling-chaos STARLING_PORT=0 STARLING_PAGE_PORT=0
 # Timeout in seconds. It is generous because the machine may be busy with other tests.
-patience=400
+timeout=400
 failed=0 want=
 if docker compose version > /dev/null 2>&1; then compose=(docker compose); else compose=(docker-compose); fi
 dir=$(mktemp -d) disk=
@@ -32,8 +32,8 @@ partition = { kind = "dirichlet", alpha = 0.5 }
 [algorithm]
 kind = "scaffold"
 [local]
-steps = 8
-batch = 32
+steps = 4
+batch = 16
 lr = 0.05
 [cohort]
 min_updates = 3
@@ -46,13 +46,13 @@ every = 0'
 container() {
   docker ps --quiet --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" --filter "label=com.docker.compose.service=$1" | head -n 1
 }
-ask() { docker exec -i "$(container coordinator)" timeout "$patience" starling "$@"; }
+ask() { docker exec -i "$(container coordinator)" timeout "$timeout" starling "$@"; }
 net() { docker inspect -f '{{range $name, $_ := .NetworkSettings.Networks}}{{$name}}{{end}}' "$1"; }
 # Avoids `docker kill`, after which Docker would not restart the container.
 crash() { kill -9 "$(docker inspect -f '{{if .State.Pid}}{{.State.Pid}}{{end}}' "$1")"; }
 # field RUN NAME: prints one field of a run.
 field() { ask run list --json 2> /dev/null | python3 -c 'import json, sys; print(*(r[sys.argv[2]] for r in map(json.loads, sys.stdin) if r["id"] == sys.argv[1]))' "$@"; }
-told() { printf '%-24s %3s s  %s  %s\n' "$@"; }
+report() { printf '%-24s %3s s  %s  %s\n' "$@"; }
 
 nothing() { :; }
 coordinator_dies() { crash "$(container coordinator)"; }
@@ -75,23 +75,23 @@ for what in nothing coordinator_dies everybody_dies worker_restarts worker_is_cu
   if [ "$what" = volume_is_full ] && [ -z "$disk" ]; then echo "SKIPPED $what: there is no loop device"; skipped=1; continue; fi
   id=$(ask run submit /dev/stdin <<< "$run" | sed 's/submitted \([^:]*\):.*/\1/'); began=$SECONDS
   # Injects the fault mid-run: after a few rounds, and before the last.
-  until [ "$(field "$id" committed)" -gt 2 ] 2> /dev/null || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.2; done
+  until [ "$(field "$id" committed)" -gt 2 ] 2> /dev/null || [ $((SECONDS - began)) -gt "$timeout" ]; do sleep 0.2; done
   at=$(field "$id" committed); "$what"
-  until line=$(ask run list 2> /dev/null | grep "^$id " | grep -E 'finished|failed') || [ $((SECONDS - began)) -gt "$patience" ]; do
+  until line=$(ask run list 2> /dev/null | grep "^$id " | grep -E 'finished|failed') || [ $((SECONDS - began)) -gt "$timeout" ]; do
     ask run watch "$id" > /dev/null 2>&1 || sleep 0.5
   done
   digest=$(field "$id" model_digest)
   : "${want:=$digest}"
   if [ "${at:-0}" -gt 2 ] && [ "$at" -lt 60 ] && [ -n "$digest" ] && [ "$digest" = "$want" ] && [[ $line == *finished* ]]; then verdict=ok; else verdict=FAILED failed=$((failed + 1)); fi
-  told "$what" $((SECONDS - began)) "${digest:0:12}" "$verdict"
+  report "$what" $((SECONDS - began)) "${digest:0:12}" "$verdict"
 done
 
 # Two more workers must enrol and become healthy.
 began=$SECONDS; compose up -d --no-build --scale worker=5 > /dev/null 2>&1
-until [ "$(compose ps -q worker | xargs docker inspect -f '{{.State.Health.Status}}' | grep -cx healthy)" = 5 ] || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.5; done
+until [ "$(compose ps -q worker | xargs docker inspect -f '{{.State.Health.Status}}' | grep -cx healthy)" = 5 ] || [ $((SECONDS - began)) -gt "$timeout" ]; do sleep 0.5; done
 connected=$(ask worker list | grep -c ' connected ')
 if [ "$connected" = 5 ]; then verdict=ok; else verdict=FAILED failed=$((failed + 1)); fi
-told scaled_to_five $((SECONDS - began)) "$connected connected " "$verdict"
+report scaled_to_five $((SECONDS - began)) "$connected connected " "$verdict"
 echo "$((9 - failed - skipped)) passed, $failed failed, $skipped skipped"
 [ "$failed" = 0 ] || exit 1
 # 77 means that nothing failed, but a fault was not tested.

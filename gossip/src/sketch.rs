@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_sums_up_to_nothing_has_no_gap() {
+    fn sketches_that_sum_to_zero_have_zero_relative_norm() {
         let (a, b) = (sketch(1, &drawn(1, 500)), sketch(1, &drawn(2, 500)));
         let rest: Vec<f32> = a.iter().zip(&b).map(|(a, b)| -a - b).collect();
         assert!(relative_sum_norm(&[&a, &b, &rest]) < 1e-6 && relative_sum_norm(&[&a, &b]) > 0.3);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pilot_tells_drift_from_noise() {
+    fn a_pilot_distinguishes_drift_from_noise() {
         // Node i drifts by i in the first coordinate. The noise has variance 1/12 in each of 600 coordinates.
         let change = |round: u64, node: u64| {
             let mut change = drawn(1_000 * round + node, 600);

@@ -22,12 +22,12 @@ fn processor_ms() -> f64 {
 
 /// Repeats `call` for 60 ms of CPU time. Returns the mean milliseconds per call and the last result.
 fn timed<T>(call: impl Fn() -> T) -> (f64, T) {
-    let began = processor_ms();
+    let started = processor_ms();
     let mut calls = 0.0;
     loop {
         let result = call();
         calls += 1.0;
-        let spent = processor_ms() - began;
+        let spent = processor_ms() - started;
         if spent > 60.0 {
             return (spent / calls, result);
         }

@@ -28,16 +28,16 @@ fn processor_ns() -> f64 {
 
 /// Prints the CPU time per sample, where each call generates `draws` samples.
 fn report(name: &str, draws: usize, mut call: impl FnMut(u64)) {
-    let began = processor_ns();
+    let started = processor_ns();
     let mut calls = 0;
-    while processor_ns() - began < 4e8 {
+    while processor_ns() - started < 4e8 {
         // Reading the clock costs as much as hundreds of samples, so batch the calls.
         for _ in 0..10 {
             call(calls);
             calls += 1;
         }
     }
-    println!("{:10.1} ns  {name}", (processor_ns() - began) / (calls as f64 * draws as f64));
+    println!("{:10.1} ns  {name}", (processor_ns() - started) / (calls as f64 * draws as f64));
 }
 
 /// Prints the time needed to add noise to a large model on all cores.
@@ -47,7 +47,7 @@ fn report_large() {
     let variance = NonZeroU64::new(1 << 36).expect("not 0");
     let sampler = GaussianSampler::new(GaussianKind::Rounded, variance).expect("in bounds");
     let key = NoiseKey::new([1; 32]).release(1);
-    let (began, cores) = (Instant::now(), thread::available_parallelism().map_or(1, usize::from));
+    let (started, cores) = (Instant::now(), thread::available_parallelism().map_or(1, usize::from));
     let spent = Mutex::new(0.0);
     let work = Mutex::new(shards(&mut sum));
     let next = || work.lock().expect("nobody panics with it").next();
@@ -61,7 +61,8 @@ fn report_large() {
             });
         }
     });
-    let (wall, spent) = (began.elapsed().as_secs_f64(), spent.into_inner().expect("all threads have ended"));
+    let (wall, spent) =
+        (started.elapsed().as_secs_f64(), spent.into_inner().expect("all threads have ended"));
     println!("{wall:10.2} s   noise for 100 M parameters on {cores} cores ({spent:.2} processor seconds)");
     drop(work);
     black_box(&sum);

@@ -54,7 +54,7 @@ pub fn distinguish(
         half
     };
     let choose = [half(with, 0), half(without, 0)];
-    let judge = [half(with, 1), half(without, 1)];
+    let test_halves = [half(with, 1), half(without, 1)];
     let mut candidates: Vec<f64> = choose.concat();
     candidates.sort_by(f64::total_cmp);
     let stride = candidates.len().div_ceil(THRESHOLDS);
@@ -68,8 +68,8 @@ pub fn distinguish(
         candidates.iter().copied().fold(start, pick).1
     };
     let threshold = best(&|rates| rates.epsilon(delta));
-    let epsilon = RateIntervals::at(&judge, threshold, fail).epsilon(delta);
-    let mu = RateIntervals::at(&judge, best(&RateIntervals::mu), fail).mu();
+    let epsilon = RateIntervals::at(&test_halves, threshold, fail).epsilon(delta);
+    let mu = RateIntervals::at(&test_halves, best(&RateIntervals::mu), fail).mu();
     Ok(AuditBounds { epsilon: epsilon.max(0.0), mu: mu.max(0.0), threshold })
 }
 

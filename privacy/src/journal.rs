@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_is_told_and_keeps_the_lines() {
+    fn a_reset_is_recorded_and_keeps_earlier_entries() {
         let mut journal = PrivacyJournal::open("d", PrivacyUnit::Record, Adjacency::AddRemove);
         journal.release("a", 1, event(1.0)).unwrap();
         journal.reset("the records were replaced");

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_near_the_truth_and_nobody_moves_it_far() {
+    fn noisy_metrics_are_accurate_and_each_contribution_is_bounded() {
         let (metrics, z) = (spec(0.5), NoiseMultiplier::new(1.0).unwrap());
         let sampler = GaussianSampler::new(GaussianKind::Rounded, metrics.variance(z).unwrap()).unwrap();
         let mut tally = MetricSums::default();
@@ -174,12 +174,12 @@ mod tests {
             let key = NoiseKey::new([1; 32]).release(number);
             metrics.release(tally, &sampler, [&mut key.stream(0, 0), &mut key.stream(1, 0)])
         };
-        let told = release(tally, 1);
+        let released = release(tally, 1);
         // The noise on the count has standard deviation 2.
-        assert!(told.participants.abs_diff(400) < 15, "{told:?}");
-        assert!((told.train_loss.unwrap() - 1.5).abs() < 0.2, "{told:?}");
-        assert_eq!(release(tally, 1), told);
-        assert_ne!(release(tally, 2), told);
+        assert!(released.participants.abs_diff(400) < 15, "{released:?}");
+        assert!((released.train_loss.unwrap() - 1.5).abs() < 0.2, "{released:?}");
+        assert_eq!(release(tally, 1), released);
+        assert_ne!(release(tally, 2), released);
         let before = tally;
         for loss in [Some(1e30), Some(-1e30), Some(f64::NAN), None] {
             let mut after = before;
@@ -187,7 +187,7 @@ mod tests {
             let [count, loss] = [0, 1].map(|at| after.numbers()[at] - before.numbers()[at]);
             assert!(count == SCALE && (0..=SCALE).contains(&loss));
         }
-        let nobody = release(MetricSums::default(), 3);
-        assert!(nobody.participants < 15, "{nobody:?}");
+        let empty_round = release(MetricSums::default(), 3);
+        assert!(empty_round.participants < 15, "{empty_round:?}");
     }
 }

@@ -71,10 +71,10 @@ impl GossipView {
         // Whether each node's value at this step, including its update, can later reach v.
         let mut reaches = vec![false; self.nodes];
         for step in self.steps.iter().rev() {
-            let goes_on = |column: &Vec<(usize, f64)>| {
+            let reaches_observer = |column: &Vec<(usize, f64)>| {
                 column.iter().any(|(to, weight)| *weight > 0.0 && (*to == v || reaches[*to]))
             };
-            reaches = step.columns.iter().map(goes_on).collect();
+            reaches = step.columns.iter().map(reaches_observer).collect();
             if step.trains {
                 count.iter_mut().zip(&reaches).for_each(|(count, reaches)| *count += u64::from(*reaches));
             }
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_not_arrived_was_not_seen() {
+    fn only_updates_that_reached_a_node_count_as_observed() {
         let view = GossipView::new(8, vec![ring(8, true); 5]).unwrap();
         let rounds = view.rounds(0);
         // A neighbour's updates from all rounds arrive, and each further hop loses one round.
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_went_as_planned_taught_what_was_planned_and_losses_teach_less() {
+    fn a_trace_matches_its_plan_and_lost_messages_leak_less() {
         for (n, repeats, rounds) in [(8, 1, 5), (7, 2, 3), (3, 1, 4)] {
             let plan = (0..rounds * repeats).map(|step| ring(n, step % repeats == 0)).collect();
             let view = GossipView::new(n, plan).unwrap();
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_late_or_from_a_sponsor_was_seen_all_the_same() {
+    fn late_and_sponsor_messages_count_as_observed() {
         // Node 1 receives from node 0 late, in its fourth step. It sends to node 2 both before and after
         // that.
         let arrival = |by, at, from, step| ReceivedVector { by, at, from: Some(from), step: Some(step) };
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_not_as_if_each_had_noise_of_its_own() {
+    fn messages_that_share_noise_are_not_accounted_independently() {
         let n = 9;
         let linear = |mixings: usize| {
             let steps = (0..mixings).map(|step| ring(n, step == 0)).collect();

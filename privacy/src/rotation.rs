@@ -106,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn back_and_forth_is_nothing_and_the_norm_stays(
+        fn rotation_round_trips_and_preserves_the_norm(
             x in prop::collection::vec(-10.0_f32..10.0, 1..300), seed: u64,
         ) {
             let mut rotated = x.clone();

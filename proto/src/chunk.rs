@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_transfer_goes_on_where_it_stopped() {
+    fn an_interrupted_transfer_resumes_where_it_stopped() {
         let (a, b) = (vector(100_000), vector(70_001));
         let whole: Vec<f32> = a.iter().chain(b.iter()).copied().collect();
         let parts = vec![bytes_of(&a), bytes_of(&b)];
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_nobody_vouches_for_takes_no_memory() {
+    fn an_untrusted_length_allocates_no_memory() {
         let a = vector(70_001);
         let mut assembler = ChunkAssembler::growing(a.len(), Digest::hash_vector(&a));
         assert_eq!(assembler.values.capacity(), 0);

@@ -56,10 +56,10 @@ impl Health for SharedHealthState {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let is_known = self.services.contains(&request.get_ref().service.as_str());
-        let mut told = None;
+        let mut last_sent = None;
         let changes = WatchStream::new(self.serving.clone()).filter_map(move |serving| {
             let status = if is_known { status(serving) } else { ServingStatus::ServiceUnknown };
-            let is_new = told.replace(status) != Some(status);
+            let is_new = last_sent.replace(status) != Some(status);
             is_new.then(|| Ok(HealthCheckResponse { status: status.into() }))
         });
         Ok(Response::new(Box::pin(changes)))

@@ -190,8 +190,8 @@ impl<M: Message + Default> MessageStream<M> {
 
     fn end(&mut self, trailers: Option<&HeaderMap>) -> Result<(), Status> {
         self.ended = true;
-        let said = trailers.and_then(Status::from_header_map);
-        match said {
+        let trailer_status = trailers.and_then(Status::from_header_map);
+        match trailer_status {
             Some(status) if status.code() != tonic::Code::Ok => Err(status),
             None if self.response => Err(Status::unknown("the response ended without a status")),
             _ if self.length.is_some() || self.arrived.has_remaining() => {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_told_apart_from_a_break() {
+    fn end_of_stream_is_distinguished_from_truncation() {
         let frames = || chunk(10).frames().to_vec();
         let of = |trailers| all(MessageStream::<Chunk>::from_response(body(frames(), trailers), 100));
         assert_eq!(of(Some(Status::ok(""))).unwrap(), [chunk(10)]);

@@ -25,10 +25,10 @@ pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
 }
 
 /// Returns the valid metrics of a report, and the error for the first invalid one, if any.
-pub fn read(told: &[NamedMetric]) -> (Metrics, Option<MetricError>) {
+pub fn read(encoded: &[NamedMetric]) -> (Metrics, Option<MetricError>) {
     let mut metrics = Metrics::default();
     let mut fault = None;
-    for NamedMetric { name, sum, weight, function } in told {
+    for NamedMetric { name, sum, weight, function } in encoded {
         let function = match MetricFunction::try_from(*function) {
             Ok(MetricFunction::Unspecified) => MetricTransform::None,
             Ok(MetricFunction::Sqrt) => MetricTransform::Sqrt,
@@ -53,12 +53,12 @@ mod tests {
         metrics.insert("f1", Metric::new(3.0, 4.0)).unwrap();
         metrics.insert("rmse", Metric::new(3.0, 4.0).with(MetricTransform::Sqrt)).unwrap();
         metrics.insert("perplexity", Metric::new(3.0, 4.0).with(MetricTransform::Exp)).unwrap();
-        let mut told = write(&metrics);
-        assert_eq!(read(&told), (metrics.clone(), None));
-        let good = told[0].clone();
-        told.push(NamedMetric { name: "auc".into(), weight: 0.0, ..good.clone() });
-        told.push(NamedMetric { name: "x".into(), function: 9, ..good });
-        let (read, fault) = read(&told);
+        let mut encoded = write(&metrics);
+        assert_eq!(read(&encoded), (metrics.clone(), None));
+        let good = encoded[0].clone();
+        encoded.push(NamedMetric { name: "auc".into(), weight: 0.0, ..good.clone() });
+        encoded.push(NamedMetric { name: "x".into(), function: 9, ..good });
+        let (read, fault) = read(&encoded);
         assert_eq!(read, metrics);
         assert!(fault.unwrap().to_string().contains("`auc`"));
     }

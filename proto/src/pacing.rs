@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_grow_once_a_line_has_carried_much_in_little_time() {
+    fn frames_grow_once_a_connection_proves_fast() {
         let now = Instant::now();
         let mut speed = SpeedEstimate::unknown(now);
         let now = carry(&mut speed, now, BUFFERED_BYTES, MOMENT);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn full_buffers_before_a_slow_line_are_no_proof() {
+    fn filling_the_buffers_of_a_slow_connection_does_not_enlarge_frames() {
         for each in [20, 100, 400].map(Duration::from_millis) {
             let now = Instant::now();
             let mut speed = SpeedEstimate::unknown(now);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn small_models_prove_a_line_over_several_rounds() {
+    fn small_models_establish_connection_speed_over_several_rounds() {
         let mut now = Instant::now();
         let mut speed = SpeedEstimate::unknown(now);
         for _ in 0..4 {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn little_now_and_then_is_no_proof() {
+    fn occasional_small_transfers_do_not_enlarge_frames() {
         let mut now = Instant::now();
         let mut speed = SpeedEstimate::unknown(now);
         for _ in 0..100 {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_that_breaks_off_while_it_waits_tells_of_a_slow_line() {
+    fn a_transfer_aborted_while_blocked_marks_the_connection_as_slow() {
         let speed = ConnectionSpeed::default();
         speed.lock().frame_bytes = FRAME;
         let carried = |waited: Duration| PacedBody {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_is_cut_as_the_line_wants_it() {
+    async fn a_body_is_split_into_frames_that_suit_the_connection_speed() {
         let chunks = [1_u8, 2].map(|value| Bytes::from(vec![value; FRAME - 1]));
         let body = || {
             let frames = chunks.clone().map(|chunk| Ok::<_, Status>(Frame::data(chunk)));

@@ -52,8 +52,8 @@ fn fixed_bytes<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8;
 pub fn assignment_digest(assignment: &Assignment) -> Result<Digest, SecureError> {
     let mut vectors = masks::VectorDigests::new();
     for vector in &assignment.vectors {
-        let told = (vector.length, fixed_bytes("vectors.digest", &vector.digest)?);
-        if vectors.insert(&vector.name, told).is_some() {
+        let wire = (vector.length, fixed_bytes("vectors.digest", &vector.digest)?);
+        if vectors.insert(&vector.name, wire).is_some() {
             return Err(SecureError::Twice(vector.name.clone()));
         }
     }
@@ -64,12 +64,12 @@ pub fn assignment_digest(assignment: &Assignment) -> Result<Digest, SecureError>
 ///
 /// # Errors
 /// Fails if a key has the wrong length.
-pub fn parse_introduction(said: &v1::Introduction) -> Result<KeyAnnouncement, SecureError> {
+pub fn parse_introduction(introduction: &v1::Introduction) -> Result<KeyAnnouncement, SecureError> {
     Ok(KeyAnnouncement {
-        worker: said.worker.clone(),
-        mask_key: fixed_bytes("mask_key", &said.mask_key)?,
-        vouching_key: fixed_bytes("vouching_key", &said.vouching_key)?,
-        signature: said.signature.clone(),
+        worker: introduction.worker.clone(),
+        mask_key: fixed_bytes("mask_key", &introduction.mask_key)?,
+        vouching_key: fixed_bytes("vouching_key", &introduction.vouching_key)?,
+        signature: introduction.signature.clone(),
     })
 }
 
@@ -108,12 +108,12 @@ pub fn element(width: WordWidth) -> ElementType {
 }
 
 /// Builds the message that announces a round's masking group.
-pub fn mask_message(circle: &MaskingGroup) -> v1::Mask {
-    let terms = circle.terms();
+pub fn mask_message(group: &MaskingGroup) -> v1::Mask {
+    let terms = group.terms();
     v1::Mask {
         run: terms.run.clone(),
         round: terms.round,
-        members: circle.members().iter().map(|member| introduction_message(&terms.run, member)).collect(),
+        members: group.members().iter().map(|member| introduction_message(&terms.run, member)).collect(),
         task: terms.task.to_vec(),
         length: terms.length,
         bits: terms.width.bits().into(),
@@ -126,38 +126,38 @@ pub fn mask_message(circle: &MaskingGroup) -> v1::Mask {
 ///
 /// # Errors
 /// Fails if the message is malformed or the group is invalid.
-pub fn parse_masking_group(told: &v1::Mask) -> Result<MaskingGroup, SecureError> {
-    let members = told.members.iter().map(parse_introduction).collect::<Result<_, _>>()?;
+pub fn parse_masking_group(wire: &v1::Mask) -> Result<MaskingGroup, SecureError> {
+    let members = wire.members.iter().map(parse_introduction).collect::<Result<_, _>>()?;
     let terms = RoundParameters {
-        run: told.run.clone(),
-        round: told.round,
-        task: fixed_bytes("task", &told.task)?,
-        width: width(told.bits)?,
-        length: told.length,
-        min_updates: told.min_updates as usize,
+        run: wire.run.clone(),
+        round: wire.round,
+        task: fixed_bytes("task", &wire.task)?,
+        width: width(wire.bits)?,
+        length: wire.length,
+        min_updates: wire.min_updates as usize,
     };
     Ok(MaskingGroup::new(terms, members)?)
 }
 
 /// Builds the message that requests a vote on the set of updates.
-pub fn close_message(circle: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> v1::Close {
+pub fn close_message(group: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> v1::Close {
     let salts = salts.iter().map(|(index, salt)| (*index as u32, salt.to_vec())).collect();
-    v1::Close { run: circle.terms().run.clone(), round: circle.terms().round, salts }
+    v1::Close { run: group.terms().run.clone(), round: group.terms().round, salts }
 }
 
 /// Returns the salts of the updates to be summed, by member index.
 ///
 /// # Errors
 /// Fails if a salt has the wrong length.
-pub fn salts(told: &v1::Close) -> Result<BTreeMap<usize, Salt>, SecureError> {
-    told.salts.iter().map(|(index, salt)| Ok((*index as usize, fixed_bytes("salts", salt)?))).collect()
+pub fn salts(wire: &v1::Close) -> Result<BTreeMap<usize, Salt>, SecureError> {
+    wire.salts.iter().map(|(index, salt)| Ok((*index as usize, fixed_bytes("salts", salt)?))).collect()
 }
 
 /// Builds the message that requests unmasking shares.
-pub fn open_message(circle: &MaskingGroup, opening: &ShareRequest) -> v1::Open {
+pub fn open_message(group: &MaskingGroup, opening: &ShareRequest) -> v1::Open {
     v1::Open {
-        run: circle.terms().run.clone(),
-        round: circle.terms().round,
+        run: group.terms().run.clone(),
+        round: group.terms().round,
         set: opening.set.iter().map(|index| *index as u32).collect(),
         votes: opening.votes.iter().map(|(helper, vote)| (*helper as u32, vote.clone())).collect(),
         sealed: opening.sealed.clone(),
@@ -212,11 +212,11 @@ impl OpenAssembler {
 }
 
 /// Extracts the update set, the votes and the sealed shares from an `Open` message.
-pub fn parse_opening(told: v1::Open) -> ShareRequest {
+pub fn parse_opening(wire: v1::Open) -> ShareRequest {
     ShareRequest {
-        set: told.set.iter().map(|index| *index as usize).collect::<BTreeSet<_>>(),
-        votes: told.votes.into_iter().map(|(helper, vote)| (helper as usize, vote)).collect(),
-        sealed: told.sealed,
+        set: wire.set.iter().map(|index| *index as usize).collect::<BTreeSet<_>>(),
+        votes: wire.votes.into_iter().map(|(helper, vote)| (helper as usize, vote)).collect(),
+        sealed: wire.sealed,
     }
 }
 
@@ -230,8 +230,8 @@ pub fn task(assignment: &Assignment) -> Result<Digest, SecureError> {
 
 #[doc(hidden)]
 #[deprecated(note = "use `parse_introduction`")]
-pub fn introduction(said: &v1::Introduction) -> Result<KeyAnnouncement, SecureError> {
-    parse_introduction(said)
+pub fn introduction(introduction: &v1::Introduction) -> Result<KeyAnnouncement, SecureError> {
+    parse_introduction(introduction)
 }
 
 #[doc(hidden)]
@@ -242,26 +242,26 @@ pub fn introduce(run: &str, introduction: &KeyAnnouncement) -> v1::Introduction 
 
 #[doc(hidden)]
 #[deprecated(note = "use `mask_message`")]
-pub fn mask(circle: &MaskingGroup) -> v1::Mask {
-    mask_message(circle)
+pub fn mask(group: &MaskingGroup) -> v1::Mask {
+    mask_message(group)
 }
 
 #[doc(hidden)]
 #[deprecated(note = "use `parse_masking_group`")]
-pub fn circle(told: &v1::Mask) -> Result<MaskingGroup, SecureError> {
-    parse_masking_group(told)
+pub fn circle(wire: &v1::Mask) -> Result<MaskingGroup, SecureError> {
+    parse_masking_group(wire)
 }
 
 #[doc(hidden)]
 #[deprecated(note = "use `close_message`")]
-pub fn close(circle: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> v1::Close {
-    close_message(circle, salts)
+pub fn close(group: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> v1::Close {
+    close_message(group, salts)
 }
 
 #[doc(hidden)]
 #[deprecated(note = "use `open_message`")]
-pub fn open(circle: &MaskingGroup, opening: &ShareRequest) -> v1::Open {
-    open_message(circle, opening)
+pub fn open(group: &MaskingGroup, opening: &ShareRequest) -> v1::Open {
+    open_message(group, opening)
 }
 
 #[doc(hidden)]
@@ -276,8 +276,8 @@ pub use self::OpenAssembler as Pieces;
 
 #[doc(hidden)]
 #[deprecated(note = "use `parse_opening`")]
-pub fn opening(told: v1::Open) -> ShareRequest {
-    parse_opening(told)
+pub fn opening(wire: v1::Open) -> ShareRequest {
+    parse_opening(wire)
 }
 
 #[cfg(test)]
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_survives_the_wire() {
+    fn a_masking_group_survives_the_wire() {
         assert_eq!(parse_masking_group(&mask_message(&ring())).unwrap(), ring());
     }
 
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn no_second_model_hides_behind_the_one_that_all_are_told() {
+    fn an_assignment_with_a_duplicate_vector_name_is_refused() {
         let model = |digest| v1::VectorRef { name: "w".into(), digest: vec![digest; 32], length: 7 };
         let assignment = Assignment { vectors: vec![model(8), model(3)], ..Assignment::default() };
         assert_eq!(assignment_digest(&assignment), Err(SecureError::Twice("w".into())));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_is_too_long_for_a_message_travels_in_several() {
+    fn an_oversized_request_is_split_into_several_messages() {
         let sealed: Vec<u8> = (0..2 * PIECE + 7).map(|at| (at % 251) as u8).collect();
         let opened =
             ShareRequest { set: BTreeSet::from([0, 1]), votes: BTreeMap::from([(1, vec![7; 64])]), sealed };
@@ -349,16 +349,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_named() {
-        let mut told = mask_message(&ring());
-        told.members[1].mask_key = vec![0; 31];
+    fn malformed_keys_are_reported() {
+        let mut wire = mask_message(&ring());
+        wire.members[1].mask_key = vec![0; 31];
         assert_eq!(
-            parse_masking_group(&told).unwrap_err().to_string(),
+            parse_masking_group(&wire).unwrap_err().to_string(),
             "`mask_key` has 31 bytes, expected 32"
         );
-        let told = v1::Mask { bits: 16, ..mask_message(&ring()) };
+        let wire = v1::Mask { bits: 16, ..mask_message(&ring()) };
         assert_eq!(
-            parse_masking_group(&told).unwrap_err().to_string(),
+            parse_masking_group(&wire).unwrap_err().to_string(),
             "integers of 16 bits, expected 64 or 32"
         );
     }

@@ -81,7 +81,7 @@ def test_large_models_take_their_examples_in_groups(monkeypatch):
     torch.testing.assert_close(*found, atol=1e-6, rtol=0)
 
 
-def test_an_infinite_gradient_is_told():
+def test_an_infinite_gradient_is_reported():
     binary = Binary.over(Torch(nn.Linear(10, 10), loss, ROWS)).open()
     binary.weights.fill_(torch.inf)
     binary.announce([0, 1])
@@ -99,7 +99,7 @@ def test_batch_norm_refuses_single_examples_by_name():
     binary.close()
 
 
-def test_what_a_made_module_can_is_told_when_it_is_opened():
+def test_a_factory_module_reports_its_capabilities_when_opened():
     binary = Binary.over(Torch(lambda options: normed(), loss, IMAGES)).open()
     assert "clipped_gradient" in binary.can and "clipped_gradient" not in binary.opened["can"]
     binary.close()

@@ -40,7 +40,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("text", REFUSED)
-def test_what_cannot_work_is_told_before_anybody_joins(text):
+def test_invalid_data_is_reported_before_joining(text):
     with pytest.raises((TypeError, ValueError), match=text):
         Torch(**{"module": nn.Linear(2, 2), "loss": loss, "train": [1], **REFUSED[text]()})
 
@@ -73,7 +73,7 @@ class Where(torch.utils.data.Dataset):
         return os.getpid()
 
 
-def test_a_loader_that_is_to_stay_does_as_long_as_its_data():
+def test_persistent_loader_workers_live_as_long_as_their_data_set():
     reader = BatchReader(LoaderSettings(list, {"num_workers": 1, "persistent_workers": True}))
 
     def where(data):
@@ -101,7 +101,7 @@ def failing(error):
 
 
 @pytest.mark.parametrize("loaders", [0, 1])
-def test_errors_of_a_data_set_are_told_without_its_contents(loaders):
+def test_data_set_errors_are_reported_without_its_contents(loaders):
     for error, text in (
         (KeyError("Jane Roe"), "a batch cannot be read: KeyError; see the worker's log for details"),
         (starling.Failure("the disk is not mounted"), "the disk is not mounted"),
@@ -147,7 +147,7 @@ def test_labels_are_the_targets_or_the_second_part_of_each_example():
     binary.close()
 
 
-def test_an_error_ends_training_alone_with_its_own_text():
+def test_standalone_training_raises_the_original_error():
     with pytest.raises(ValueError, match="Jane Roe"):
         Torch(linear(), indiscreet, ROWS).alone()
     with pytest.raises(starling.Failure, match="the loss is a dict"):

@@ -37,7 +37,7 @@ def test_an_example_learns_alone(name, metric, low, high, base, monkeypatch, cap
     assert low <= last_metrics(capsys)[metric] <= high
 
 
-def test_of_a_pretrained_model_only_adapters_and_head_travel(base):
+def test_only_adapters_and_head_of_a_pretrained_model_are_uploaded(base):
     example = runpy.run_path(str(EXAMPLES / "lora.py"))
     model = Torch(example["adapted"], example["loss"], example["reviews"](0, 20), collate_fn=example["collate"])
     binary = Binary.over(model).open(options={"rank": 4})

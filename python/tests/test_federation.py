@@ -93,7 +93,7 @@ def test_an_example_learns_in_a_federation(name, run, metric, low, high, federat
     federation.wait_for_nobody()
 
 
-def test_a_script_that_stands_still_costs_rounds_and_not_the_run(federation):
+def test_a_stalled_script_misses_rounds_without_failing_the_run(federation):
     """Simulates a machine that is swapping, or a script that is paused in a debugger."""
     for k in range(2):
         federation.work(f"site-{k}", SCRIPT)
@@ -139,7 +139,7 @@ def test_script_and_program_end_together(name, federation):
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-def test_a_service_takes_its_script_along(how, federation):
+def test_stopping_a_worker_service_stops_its_script(how, federation):
     worker = federation.serve("site-1", changed(LOADERS, JOINS, "starling.work(model, name='ignored')"))
     federation.submit(run_file(rounds=10_000, lr=0.1, workers=1))
     federation.wait_for("uploaded", "site-1")

@@ -78,12 +78,12 @@ def test_a_model_that_never_makes_a_step_ends_the_script(capfd):
     assert told.err.splitlines()[-1].startswith("3 rounds in a row failed before their first step; giving up after ")
 
 
-def test_a_loop_of_ones_own_keeps_its_optimiser(capfd):
+def test_a_custom_loop_keeps_its_optimiser(capfd):
     assert own_loop(command=[*STANDIN, "fit_twice"]) == 8, "four batches in each round"
     assert capfd.readouterr().out == "{'steps': None}\n" * 2
 
 
-def test_a_loop_tells_the_loss_of_the_round_that_it_belongs_to(capfd):
+def test_a_loop_reports_the_loss_of_the_matching_round(capfd):
     own = Own(linear(), 3)
     for number, _ in enumerate(rounds(own, command=[*STANDIN, "fit_twice"])):
         if number == 0:
@@ -91,7 +91,7 @@ def test_a_loop_tells_the_loss_of_the_round_that_it_belongs_to(capfd):
     assert capfd.readouterr().out == "{'steps': 4, 'loss': 0.5}\n{'steps': 4}\n"
 
 
-def test_a_new_loop_ends_the_program_of_one_that_an_exception_left(capfd):
+def test_a_new_loop_stops_the_binary_of_an_abandoned_loop(capfd):
     own = Own(linear(), 3)
     kept = rounds(own, command=[*STANDIN, "fit_twice"])
     assert next(kept) == {"unknown key": 1, "round": 0, "lr": 0.1}
@@ -99,7 +99,7 @@ def test_a_new_loop_ends_the_program_of_one_that_an_exception_left(capfd):
     assert capfd.readouterr().out == "left\n"
 
 
-def test_a_daemon_starts_a_loop_of_ones_own():
+def test_a_daemon_starts_a_custom_loop():
     binary = Binary.start([sys.executable, models.__file__, "own"]).open()
     assert binary.can == ["fit", "evaluate"]
     before = binary.ask("evaluate", split="held_out")["metrics"]
@@ -123,7 +123,7 @@ def test_a_process_that_dies_is_noticed_although_its_loaders_live():
 
 
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_python_as_the_parent_takes_its_program_along(how):
+def test_stopping_the_python_parent_stops_the_binary(how):
     command = [sys.executable, models.__file__, "parent"]
     parent = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert parent.stdout.readline() == "joined\n"
@@ -141,7 +141,7 @@ class Busy:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_ctrl_c_is_heard_in_a_destructor(capfd):
+def test_ctrl_c_in_a_destructor_is_not_lost(capfd):
     def busy(model, batch):
         Busy()
         return loss(model, batch)
@@ -153,7 +153,7 @@ def test_ctrl_c_is_heard_in_a_destructor(capfd):
 
 
 @pytest.mark.parametrize("start_s", [0, 0.3], ids=["running", "starting"])
-def test_a_simulation_without_a_model_of_ones_own_ends_after_its_round(tmp_path, monkeypatch, start_s):
+def test_a_simulation_with_a_built_in_model_stops_after_its_round(tmp_path, monkeypatch, start_s):
     """Ctrl-C reaches both the script and the binary. Killing the binary at once would lose the current round."""
     program = tmp_path / "starling"
     program.write_text(f"#!/bin/sh\nkill -INT $PPID\nsleep 1\necho whole > {tmp_path}/round\n")

@@ -87,7 +87,7 @@ def test_masks_begin_with_the_largest_weights():
     assert masked(torch.ones(1, 4)).item() == pytest.approx(-1 + masked.module.bias.item())
 
 
-def test_sparse_kernels_take_what_is_left():
+def test_pruned_weights_fit_the_semi_structured_sparse_layout():
     conversions = pytest.importorskip("torch.sparse._semi_structured_conversions")
     masked = Masked(network())
     with torch.no_grad():
@@ -105,7 +105,7 @@ def test_sparse_kernels_take_what_is_left():
     assert torch.equal(pruned(x), masked(x))
 
 
-def test_only_logits_and_the_usual_cost_travel(tmp_path):
+def test_only_mask_logits_and_the_usual_cost_buffer_are_uploaded(tmp_path):
     base = network()
     binary = Binary.over(Torch(Masked(base), mask_loss(loss), [])).open()
     assert [name for name, _, _ in binary.tensors] == ["logits.0", "logits.1", "usual_cost"]
@@ -120,7 +120,7 @@ def test_only_logits_and_the_usual_cost_travel(tmp_path):
     assert torch.equal(fresh.pruned()[0].weight, trained.pruned()[0].weight)
 
 
-def test_a_mask_is_learned_by_which_a_smaller_weight_stays():
+def test_a_learned_mask_can_keep_a_smaller_weight():
     """The largest weights of each group multiply inputs that are always 0, so magnitude pruning is wrong."""
     base = nn.Linear(4, 1, bias=False)
     with torch.no_grad():

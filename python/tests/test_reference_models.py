@@ -28,7 +28,7 @@ def made():
     return data, nn.Sequential(nn.Linear(20, 16), nn.BatchNorm1d(16), nn.Dropout(0.5), nn.Linear(16, 4))
 
 
-def test_a_loss_looks_at_the_weights_that_an_algorithm_shows():
+def test_a_loss_can_use_the_reference_weights_of_an_algorithm():
     data, net = made()
     fresh, teacher = copy.deepcopy(net), copy.deepcopy(net).eval()
     binary = Binary.over(Torch(net, near_the_received, data, data)).open(["show.received"])
@@ -58,7 +58,7 @@ def test_a_loss_looks_at_the_weights_that_an_algorithm_shows():
     binary.close()
 
 
-def test_what_is_not_shown_or_not_looked_at_is_said():
+def test_missing_or_unused_reference_models_are_reported():
     data, net = made()
     binary = Binary.over(Torch(net, near_the_received, data)).open()
     binary.announce(list(range(10)))

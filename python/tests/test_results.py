@@ -11,7 +11,7 @@ from starling.results import read_rounds
 SVG = "{http://www.w3.org/2000/svg}"
 
 
-def test_rounds_have_the_names_of_their_owner_and_no_gaps(tmp_path):
+def test_rounds_keep_custom_metric_names_and_omit_missing_values(tmp_path):
     lines = [
         {"round": 0, "train_loss": 2.5, "eval_loss": None, "eval_accuracy": None, "bytes_up": 7},
         {"round": 1, "train_loss": 1.5, "eval_loss": 1.25, "eval_accuracy": 0.5, "eval_metrics": {"rmse": 3.0}},

@@ -224,12 +224,12 @@ MISTAKES = {
 }
 
 
-def test_helpers_have_any_name_beside_the_method_that_theirs_is_like():
+def test_helper_names_are_free_if_the_similar_method_is_defined():
     compile_rule(rule(finish=lambda self, run, got, own: ({"delta": run.delta}, {}), finished=lambda self: 1, _plan=id))
 
 
 @pytest.mark.parametrize("text", MISTAKES)
-def test_mistakes_are_said_before_a_run(text):
+def test_mistakes_are_reported_before_a_run(text):
     with pytest.raises(RuleError) as error:
         compile_rule(rule(**MISTAKES[text]))
     assert text in str(error.value)
@@ -303,7 +303,7 @@ PEER_MISTAKES = {
 
 
 @pytest.mark.parametrize("text", PEER_MISTAKES)
-def test_mistakes_in_rules_for_peers_are_said_before_a_run(text):
+def test_mistakes_in_peer_rules_are_reported_before_a_run(text):
     with pytest.raises(RuleError, match=text):
         compile_peer_rule(type("Mine", (PeerRule,), {"round": PEER_MISTAKES[text]})())
 
@@ -327,7 +327,7 @@ def computed(formulas, given, places):
 
 
 @pytest.mark.parametrize("name", ["PeerRule", "Adapting", "Tracking", "Halfway", "Combining"])
-def test_single_peers_do_what_a_round_says_for_all_at_once(name):
+def test_per_peer_formulas_match_the_whole_network_round(name):
     np = pytest.importorskip("numpy")
     rules = {"PeerRule": PeerRule, "Adapting": Adapting, "Combining": Combining}
     rule = rules[name]() if name in rules else load(f"{EXAMPLES}:{name}")

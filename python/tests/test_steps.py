@@ -24,7 +24,7 @@ def plain(net, data, lr=0.1):
 
 
 @pytest.mark.parametrize("make", [lenet, normed])
-def test_steps_over_the_line_are_those_of_plain_torch(make):
+def test_steps_over_the_connection_match_plain_torch(make):
     binary = Binary.over(Torch(make(), loss, IMAGES)).open()
     walk = binary.train(binary.weights.clone(), BATCHES, {"lr": 0.1})
     want = plain(make(), IMAGES)
@@ -103,7 +103,7 @@ def test_the_last_batch_may_have_one_example():
     binary.close()
 
 
-def test_shared_weights_travel_once_and_frozen_ones_never():
+def test_shared_weights_are_sent_once_and_frozen_ones_never():
     binary = Binary.over(Torch(Tied(), loss, ROWS)).open()
     assert binary.tensors == [
         ["inner.weight", [10, 10], "trained"],
@@ -114,7 +114,7 @@ def test_shared_weights_travel_once_and_frozen_ones_never():
     binary.close()
 
 
-def test_a_fingerprint_tells_other_values_and_shapes():
+def test_a_fingerprint_distinguishes_values_and_shapes():
     def fingerprint(values):
         net = nn.ParameterDict({"a": nn.Parameter(torch.zeros(1)), "b": nn.Parameter(values, requires_grad=False)})
         return Torch(net, loss, ROWS).frozen()

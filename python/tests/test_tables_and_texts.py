@@ -78,7 +78,7 @@ def test_rates_of_classes_are_shown_of_all_sites_and_of_those_that_allow_it(trai
 
 
 @pytest.mark.parametrize("word", ["garden", "огороды"])
-def test_a_model_of_text_goes_on_with_each_line(word, program, tmp_path):
+def test_a_text_model_predicts_the_next_character_of_each_line(word, program, tmp_path):
     (tmp_path / "text.txt").write_text(f"{word} " * 1000)
     (tmp_path / "new.txt").write_text(f"{word[:3]}\n\n{word} {word} {word[:5]}\n")
     (tmp_path / "run.toml").write_text("""

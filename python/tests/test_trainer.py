@@ -67,6 +67,6 @@ def test_a_trainer_made_before_the_loop_keeps_moments_and_schedule(tmp_path):
     assert trainer.lr_scheduler.last_epoch == 3 * STEPS
 
 
-def test_a_schedule_that_the_trainer_makes_begins_anew_in_each_round(tmp_path):
+def test_a_schedule_that_the_trainer_creates_restarts_each_round(tmp_path):
     trainer, _ = trained(tmp_path, Net())
     assert trainer.lr_scheduler.last_epoch == STEPS

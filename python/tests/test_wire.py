@@ -68,7 +68,7 @@ def test_a_question_may_have_the_fields_of_an_older_binary():
     binary.close()
 
 
-def test_what_nobody_knows_is_unsupported():
+def test_unknown_requests_are_unsupported():
     binary = Binary.over(Mean())
     assert refusal(binary, "dream") == (
         "unsupported",
@@ -80,7 +80,7 @@ def test_what_nobody_knows_is_unsupported():
     binary.close()
 
 
-def test_another_version_is_told():
+def test_a_version_mismatch_is_reported():
     binary = Binary.over(Mean())
     assert binary.ask("hello", protocol=[0, 2])["protocol"] == 1
     text = "the package uses protocol 1, the binary 2 to 3; install equal versions of both"
@@ -88,7 +88,7 @@ def test_another_version_is_told():
     binary.close()
 
 
-def test_what_an_exception_says_stays_at_home(capfd):
+def test_exception_text_stays_on_the_worker(capfd):
     binary = Binary.over(Mean(numbers=["Jane Roe"])).open()
     binary.announce([0])
     assert refusal(binary, "gradient", batch=0) == ("training", "TypeError; see the worker's log for details")

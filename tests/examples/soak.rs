@@ -69,7 +69,7 @@ impl Plan {
         run(&profile.schedule(algorithm, seed)).map_err(|error| error.to_string())
     }
 
-    fn work(&self, next: &AtomicU64, total: &Mutex<Total>, began: Instant) {
+    fn work(&self, next: &AtomicU64, total: &Mutex<Total>, started: Instant) {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= self.from + self.seeds {
@@ -83,7 +83,7 @@ impl Plan {
                 println!(
                     "{seeds} of {} seeds, {failed} failed, {:.0} s",
                     self.seeds,
-                    began.elapsed().as_secs_f64()
+                    started.elapsed().as_secs_f64()
                 );
             }
         }
@@ -116,11 +116,11 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let (next, total, began) = (AtomicU64::new(plan.from), Mutex::new(Total::default()), Instant::now());
+    let (next, total, started) = (AtomicU64::new(plan.from), Mutex::new(Total::default()), Instant::now());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
-            scope.spawn(|| plan.work(&next, &total, began));
+            scope.spawn(|| plan.work(&next, &total, started));
         }
     });
     let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -133,7 +133,7 @@ fn main() -> ExitCode {
         total.rounds,
         total.events,
         total.virtual_s / 3_600,
-        began.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
         total.failures.len()
     );
     for (name, count) in total.incidents.named() {

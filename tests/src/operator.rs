@@ -7,7 +7,7 @@ use proto::{
     model::InitialModelData,
     v1::{
         self, export_message::Body, operator_client::OperatorClient, submit_run_from_request::First,
-        upload_reply::Body as Reply, upload_request::Body as Sent,
+        upload_reply::Body as Reply, upload_request::Body as UploadBody,
     },
 };
 use std::{net::SocketAddr, time::Duration};
@@ -67,8 +67,8 @@ impl TestOperator {
         let (header, vectors) = model.offer();
         let digest = header.digest.clone();
         let parts: Vec<_> = vectors.values().map(bytes_of).collect();
-        let chunks = chunks(parts, 0).map(Sent::Chunk);
-        let sent = std::iter::once(Sent::Header(header)).chain(chunks);
+        let chunks = chunks(parts, 0).map(UploadBody::Chunk);
+        let sent = std::iter::once(UploadBody::Header(header)).chain(chunks);
         let sent: Vec<_> = sent.map(|body| v1::UploadRequest { body: Some(body) }).collect();
         let offered = self.client.offer_weights(futures::stream::iter(sent)).await;
         let mut replies = offered.expect("the call is known").into_inner();

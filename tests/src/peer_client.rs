@@ -45,11 +45,11 @@ impl PeerStatusClient {
         at: SocketAddr,
         wanted: impl Fn(&PeerStatusReply) -> bool,
     ) -> PeerStatusReply {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             match self.status(at).await {
                 Ok(status) if wanted(&status) => return status,
-                status => assert!(began.elapsed() < STATUS_TIMEOUT, "{status:?}"),
+                status => assert!(started.elapsed() < STATUS_TIMEOUT, "{status:?}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -9,7 +9,7 @@ use proto::{
     v1::{
         self, Chunk, CoordinatorMessage, ElementType, Outcome, RejectReason, UploadHeader, UploadRequest,
         UploadVerdict, VectorShape, WorkerMessage, coordinator_message::Body, fleet_client::FleetClient,
-        upload_reply::Body as Reply, upload_request::Body as Sent, worker_message::Body as Said,
+        upload_reply::Body as Reply, upload_request::Body as UploadBody, worker_message::Body as WorkerBody,
     },
 };
 use std::{net::SocketAddr, time::Duration};
@@ -37,12 +37,12 @@ pub struct ScriptedWorker {
 }
 
 /// Returns a valid `Hello` message.
-pub fn hello(name: &str) -> Said {
+pub fn hello(name: &str) -> WorkerBody {
     hello_with(name, &[])
 }
 
-fn hello_with(name: &str, capabilities: &[&str]) -> Said {
-    Said::Hello(v1::Hello {
+fn hello_with(name: &str, capabilities: &[&str]) -> WorkerBody {
+    WorkerBody::Hello(v1::Hello {
         protocol_version: PROTOCOL_VERSION,
         worker: name.to_owned(),
         program: "peer".to_owned(),
@@ -53,12 +53,12 @@ fn hello_with(name: &str, capabilities: &[&str]) -> Said {
 
 impl ScriptedWorker {
     /// Opens a session and sends `first` as its first message.
-    pub async fn open(address: SocketAddr, name: &str, first: Said) -> Self {
+    pub async fn open(address: SocketAddr, name: &str, first: WorkerBody) -> Self {
         Self::from_channel(channel(address), name, first).await.expect("the session is opened")
     }
 
     /// The same as [`Self::open`], on a connection that the test made.
-    pub async fn from_channel(channel: Channel, name: &str, first: Said) -> Result<Self, Status> {
+    pub async fn from_channel(channel: Channel, name: &str, first: WorkerBody) -> Result<Self, Status> {
         let mut fleet = FleetClient::new(channel);
         let (out, queue) = mpsc::channel(64);
         out.try_send(WorkerMessage { body: Some(first) }).expect("the queue is empty");
@@ -88,7 +88,7 @@ impl ScriptedWorker {
         Self::greet(channel(address), name, hello_with(name, &[MASKS])).await
     }
 
-    async fn greet(channel: Channel, name: &str, hello: Said) -> Self {
+    async fn greet(channel: Channel, name: &str, hello: WorkerBody) -> Self {
         let mut peer = Self::from_channel(channel, name, hello).await.expect("the session is opened");
         match peer.next().await {
             Ok(Body::Welcome(_)) => {}
@@ -97,7 +97,7 @@ impl ScriptedWorker {
         let out = peer.out.clone();
         peer.beat = Some(tokio::spawn(async move {
             for sequence in 0.. {
-                let body = Some(Said::Heartbeat(v1::Heartbeat { sequence }));
+                let body = Some(WorkerBody::Heartbeat(v1::Heartbeat { sequence }));
                 if out.send(WorkerMessage { body }).await.is_err() {
                     return;
                 }
@@ -121,11 +121,11 @@ impl ScriptedWorker {
 
     /// Sends a progress report.
     pub async fn send_progress(&self, progress: v1::Progress) {
-        self.send_message(Said::Progress(progress)).await;
+        self.send_message(WorkerBody::Progress(progress)).await;
     }
 
     /// Sends a message in the session.
-    pub async fn send_message(&self, said: Said) {
+    pub async fn send_message(&self, said: WorkerBody) {
         let message = WorkerMessage { body: Some(said) };
         self.out.send(message).await.expect("the session lives");
     }
@@ -260,7 +260,7 @@ pub async fn offer(
     header: UploadHeader,
 ) -> (mpsc::Sender<UploadRequest>, Streaming<v1::UploadReply>, Reply) {
     let (out, queue) = mpsc::channel(4);
-    out.try_send(UploadRequest { body: Some(Sent::Header(header)) }).expect("the queue is empty");
+    out.try_send(UploadRequest { body: Some(UploadBody::Header(header)) }).expect("the queue is empty");
     let mut replies = fleet.upload(ReceiverStream::new(queue)).await.expect("uploads are taken").into_inner();
     let first = reply(&mut replies).await;
     (out, replies, first)
@@ -285,7 +285,7 @@ pub async fn send(fleet: &mut FleetClient<Channel>, upload: RawUpload) -> (Uploa
         if ready > 0 && chunk.offset < ready {
             continue;
         }
-        if out.send(UploadRequest { body: Some(Sent::Chunk(chunk)) }).await.is_err() {
+        if out.send(UploadRequest { body: Some(UploadBody::Chunk(chunk)) }).await.is_err() {
             break;
         }
     }

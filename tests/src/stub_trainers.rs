@@ -107,13 +107,14 @@ impl Train for QuadraticTrainer {
         wait(self.pause, report)?;
         let size = StepSettings { lr: job.lr, weight_decay: 0.0, clip: None, compat: false };
         let mut local_steps = LocalSteps::new(&job.model, &job.plan, size);
-        let gap = |w: &[f32], k: usize| w[k] - self.centre * (1.0 + (k % 7) as f32 * 0.1);
+        let residual = |w: &[f32], k: usize| w[k] - self.centre * (1.0 + (k % 7) as f32 * 0.1);
         let w = local_steps.weights();
-        let loss = (0..w.len()).map(|k| 0.5 * f64::from(gap(w, k)).powi(2)).sum::<f64>() / w.len() as f64;
+        let loss =
+            (0..w.len()).map(|k| 0.5 * f64::from(residual(w, k)).powi(2)).sum::<f64>() / w.len() as f64;
         for _ in 0..STEPS {
             let Ok(()) = local_steps.step(|w, gradient| {
                 for (k, g) in gradient.iter_mut().enumerate() {
-                    *g = gap(w, k);
+                    *g = residual(w, k);
                 }
                 Ok::<_, Infallible>(())
             });

@@ -71,14 +71,14 @@ fn model() -> Result<impl Objective> {
     let (map, device) = (VarMap::new(), Device::Cpu);
     let variables = VarBuilder::from_varmap(&map, DType::F32, &device);
     // Both networks share the same variables.
-    let (net, judged) = (Net::new(&variables)?, Net::new(&variables)?);
+    let (net, eval_net) = (Net::new(&variables)?, Net::new(&variables)?);
     let (train, test) = (Points::new(TRAIN, &device)?, Points::new(TEST, &device)?);
     let seen = train.clone();
     let loss = move |examples: &[usize]| {
         let (places, outside) = train.batch(examples)?;
         cross_entropy(&net.forward(&places)?, &outside)
     };
-    let measure = move |split| measure(&judged, if split == Split::Train { &seen } else { &test });
+    let measure = move |split| measure(&eval_net, if split == Split::Train { &seen } else { &test });
     CandleObjective::new(&map, &device, ExampleCounts { train: TRAIN, test: TEST }, loss, measure)
 }
 

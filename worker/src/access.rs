@@ -286,8 +286,8 @@ impl Membership {
         let mut held = CertificateAge { since: Instant::now(), is_first: true };
         loop {
             let holder = bundle.identity();
-            let life = holder.not_after.saturating_sub(holder.issued);
-            let pause = (Duration::from_secs(life) / 20).clamp(RENEWAL_CHECK_MIN, RENEWAL_CHECK);
+            let lifetime = holder.not_after.saturating_sub(holder.issued);
+            let pause = (Duration::from_secs(lifetime) / 20).clamp(RENEWAL_CHECK_MIN, RENEWAL_CHECK);
             tokio::time::sleep(pause).await;
             if !held.is_due(holder, now_s()) {
                 continue;
@@ -325,13 +325,13 @@ struct CertificateAge {
 impl CertificateAge {
     /// Returns whether renewal is due at `now`, in Unix seconds.
     fn is_due(&self, holder: &Identity, now: u64) -> bool {
-        let life = holder.not_after.saturating_sub(holder.issued);
+        let lifetime = holder.not_after.saturating_sub(holder.issued);
         if now >= holder.issued {
-            return now - holder.issued >= life * 2 / 3;
+            return now - holder.issued >= lifetime * 2 / 3;
         }
         // The issue time is in the future. Renewal helps if the issuer's clock was ahead, but not if this
         // machine's clock is behind.
-        self.is_first || self.since.elapsed().as_secs() >= life / 3
+        self.is_first || self.since.elapsed().as_secs() >= lifetime / 3
     }
 }
 

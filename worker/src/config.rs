@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_named() {
+    fn invalid_configurations_are_rejected() {
         let error = Config { coordinator: "ftp://x".into(), ..config() }.check().unwrap_err().to_string();
         assert!(error.contains("`coordinator`") && error.contains("ftp://x"), "{error}");
         for local in ["http://127.0.0.1:1", "http://localhost:1", "http://[::1]:1", "https://far.example:1"] {

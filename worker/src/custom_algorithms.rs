@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_refuses_allows_or_lists_what_others_wrote() {
+    fn an_owner_can_refuse_allow_or_list_custom_algorithms() {
         let run = "slow-1".parse().unwrap();
         let check =
             |own: &str, beta| rules(own).unwrap().check(&spec(beta), &run).map_err(|error| error.to_string());
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_the_program_need_nobodys_leave() {
+    fn built_in_algorithms_need_no_approval() {
         let spec =
             RunSpec::from_toml("name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='d'}\n").unwrap();
         AlgorithmPolicy::default().check(&spec, &"r-1".parse().unwrap()).unwrap();

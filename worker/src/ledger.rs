@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_bytes_are_paid_for_once_and_others_again() {
+    fn identical_uploads_are_charged_once_and_different_ones_again() {
         let dir = tempfile::tempdir().unwrap();
         let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
         assert_eq!(lines(&ledgers), 0);
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_ends_it_until_somebody_says_otherwise() {
+    fn an_exhausted_budget_refuses_releases_until_it_is_raised() {
         let dir = tempfile::tempdir().unwrap();
         let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
         let mut paid = 0;
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_line_paid_for_nothing_and_a_changed_one_is_an_error() {
+    fn a_torn_entry_is_not_charged_and_a_modified_entry_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
         ledgers.charge(&payment(1, 50.0), "a").unwrap();
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_does_not_take_is_not_paid() {
+    fn a_failed_write_charges_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let mut ledgers = PrivacyLedgers::open(dir.path()).unwrap();
         fs::write(dir.path().join("ledger"), "in the way").unwrap();

@@ -391,8 +391,9 @@ fn final_model(m: &v1::FinalModel) -> Result<CoordinatorCommand, MessageError> {
 }
 
 /// Builds the protobuf report of an evaluation. `by_name` allows it to be shown under the worker's name.
-pub fn report(run: &RunId, round: u64, judged: WorkerEvaluation, by_name: bool) -> v1::EvaluationReport {
-    let WorkerEvaluation { shared: EvaluationResult { scores: shared, metrics }, personal, details } = judged;
+pub fn report(run: &RunId, round: u64, evaluated: WorkerEvaluation, by_name: bool) -> v1::EvaluationReport {
+    let WorkerEvaluation { shared: EvaluationResult { scores: shared, metrics }, personal, details } =
+        evaluated;
     let EvaluationDetails { confusion, parts, scores: ranked } = details.unwrap_or_default();
     let cell = |ConfusionCell { label, prediction, count }: ConfusionCell| v1::ConfusionCell {
         label,

@@ -8,7 +8,7 @@ use proto::{
     digest::Digest,
     v1::{
         self, Chunk, CoordinatorMessage, FetchRequest, UploadReply, UploadRequest, WorkerMessage,
-        coordinator_message::Body as Order,
+        coordinator_message::Body as CoordinatorBody,
         fleet_server::{Fleet, FleetServer},
         upload_reply::Body as Reply,
         upload_request::Body as Part,
@@ -165,7 +165,7 @@ impl Fleet for Service {
     async fn session(&self, request: Request<Streaming<WorkerMessage>>) -> Replies<CoordinatorMessage> {
         let mut messages = request.into_inner();
         let (orders, out) = mpsc::channel(64);
-        let (saying, heard) = mpsc::unbounded_channel();
+        let (message_sender, received) = mpsc::unbounded_channel();
         let state = Arc::clone(&self.state);
         let sessions = self.sessions.clone();
         tokio::spawn(async move {
@@ -174,15 +174,15 @@ impl Fleet for Service {
             };
             let refusal = state.lock().unwrap().refusals.pop_front();
             let answer = refusal.map_or_else(welcome, |code| {
-                Order::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() })
+                CoordinatorBody::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() })
             });
             let _ = orders.send(Ok(CoordinatorMessage { body: Some(answer) })).await;
             if refusal.is_some() {
                 return;
             }
-            let _ = sessions.send(MockSession { orders, heard });
+            let _ = sessions.send(MockSession { orders, heard: received });
             while let Some(Ok(message)) = messages.next().await {
-                let _ = saying.send(message.body.unwrap());
+                let _ = message_sender.send(message.body.unwrap());
             }
         });
         Ok(Response::new(ReceiverStream::new(out)))
@@ -278,8 +278,8 @@ async fn say(reply: &mpsc::Sender<RpcResult<UploadReply>>, body: Reply) {
     let _ = reply.send(Ok(UploadReply { body: Some(body) })).await;
 }
 
-fn welcome() -> Order {
-    Order::Welcome(v1::Welcome {
+fn welcome() -> CoordinatorBody {
+    CoordinatorBody::Welcome(v1::Welcome {
         protocol_version: PROTOCOL_VERSION,
         capabilities: Vec::new(),
         heartbeat_ms: 200,

@@ -122,9 +122,9 @@ pub(crate) fn main(args: &CaArgs) -> Result<(), CommandError> {
         CaCommand::Observer(args) => return run_issue_command(Role::Observer, args),
         CaCommand::Revoke(args) => return lifecycle::runtime()?.block_on(revoke::main(args)),
     };
-    let life_s = u64::from(init.days) * DAY_S;
+    let lifetime_s = u64::from(init.days) * DAY_S;
     let operator_s = u64::from(init.operator_days) * DAY_S;
-    let made = create_authority(&init.dir, &init.name, init.operator.as_str(), life_s, operator_s)?;
+    let made = create_authority(&init.dir, &init.name, init.operator.as_str(), lifetime_s, operator_s)?;
     if init.json {
         return output::line(json!({
             "authority": made.authority, "certificate": made.certificate, "operator": made.operator,
@@ -158,24 +158,24 @@ fn run_issue_command(role: Role, args: &IssueArgs) -> Result<(), CommandError> {
 pub(crate) fn issue_peer_certificate(
     authority: &Path,
     name: &str,
-    life_s: u64,
+    lifetime_s: u64,
     to: &Path,
 ) -> Result<u64, CommandError> {
-    issue_certificate(authority, Role::Peer, name, life_s, to)
+    issue_certificate(authority, Role::Peer, name, lifetime_s, to)
 }
 
 fn issue_certificate(
     authority: &Path,
     role: Role,
     name: &str,
-    life_s: u64,
+    lifetime_s: u64,
     to: &Path,
 ) -> Result<u64, CommandError> {
     output::refuse_existing_secret(to)?;
     let authority = CertificateAuthority::load(authority)
         .map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let validity = ValidityPeriod::lasting(now, life_s);
+    let validity = ValidityPeriod::lasting(now, lifetime_s);
     let bundle =
         IdentityBundle::issue(&authority, role, name, &[], validity).map_err(CommandError::internal)?;
     bundle.save(to).map_err(|error| CommandError::new(FailureCode::Create, error))?;
@@ -187,7 +187,7 @@ pub(crate) fn create_authority(
     dir: &Path,
     name: &str,
     operator: &str,
-    life_s: u64,
+    lifetime_s: u64,
     operator_s: u64,
 ) -> Result<AuthorityFiles, CommandError> {
     let cannot = |error: &dyn std::fmt::Display| CommandError::new(FailureCode::Create, error);
@@ -209,7 +209,7 @@ pub(crate) fn create_authority(
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let failed = |error: identity::AuthorityError| CommandError::internal(error);
     let authority =
-        CertificateAuthority::create(name, ValidityPeriod::lasting(now, life_s)).map_err(failed)?;
+        CertificateAuthority::create(name, ValidityPeriod::lasting(now, lifetime_s)).map_err(failed)?;
     let validity = ValidityPeriod::lasting(now, operator_s);
     let first = IdentityBundle::issue(&authority, Role::Operator, operator, &[], validity).map_err(failed)?;
     authority.save(&path("authority.pem")).map_err(|error| cannot(&error))?;
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_is_made_once() {
+    fn a_certificate_authority_is_created_only_once() {
         let folder = tempfile::tempdir().unwrap();
         let made = create_authority(folder.path(), "test", "anna", 1_000, 500).unwrap();
         let authority = CertificateAuthority::load(&made.authority).unwrap();

@@ -46,14 +46,14 @@ pub(super) async fn main(args: &RevokeArgs) -> Result<(), CommandError> {
     if args.json {
         return output::line(json!({ "list": file, "number": list.number(), "told": args.tell }));
     }
-    let told = if args.tell.is_empty() {
+    let notified = if args.tell.is_empty() {
         "no peers; use --tell HOST:PORT, or give peers the list as their `revoked`".to_owned()
     } else {
         args.tell.join(", ")
     };
     output::line(table::pairs(&[
         ("list", format!("{}  (public; number {})", file.display(), list.number())),
-        ("sent to", told),
+        ("sent to", notified),
     ]))
 }
 
@@ -80,7 +80,7 @@ mod tests {
     use crate::ca::create_authority;
 
     #[test]
-    fn a_list_grows_and_a_foreign_one_is_refused() {
+    fn the_revocation_list_grows_and_one_from_another_ca_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let made = create_authority(folder.path(), "test", "anna", 1_000, 500).unwrap();
         let file = folder.path().join("revoked.txt");

@@ -65,7 +65,7 @@ async fn train(
     peers: &mut LocalPeers,
     folder: &DemoFolder,
 ) -> Result<PeerDemoResult, CommandError> {
-    let began = Instant::now();
+    let started = Instant::now();
     if !args.json {
         let identity = folder.path("ca/operator.pem");
         let peer = peers.addresses[0];
@@ -76,13 +76,13 @@ async fn train(
     }
     let bar = bar(planned.spec.rounds, !args.json);
     let of = peers.addresses.len();
-    let tell = |round, answering| {
+    let report_progress = |round, answering| {
         bar.set_position(round);
         bar.set_message(format!("{answering} of {of} peers"));
     };
-    let statuses = peers.wait_until_finished(tell).await?;
+    let statuses = peers.wait_until_finished(report_progress).await?;
     bar.finish_and_clear();
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let (address, first) = statuses.first().ok_or_else(|| CommandError::internal("no peer is left"))?;
     let found = peers.asked.consensus(&address.to_string()).await?;
     let evaluation = evaluate(planned, &found.model)?;

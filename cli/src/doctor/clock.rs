@@ -27,7 +27,7 @@ pub(super) fn seconds(time: SystemTime) -> u64 {
 
 /// Compares the clock with this version's date, the certificate's issue time (`issued`) and the coordinator's
 /// clock.
-pub(super) fn check(report: &mut DoctorReport, now: u64, issued: Option<u64>, told: Option<ClockReading>) {
+pub(super) fn check(report: &mut DoctorReport, now: u64, issued: Option<u64>, reading: Option<ClockReading>) {
     let set = "set the clock of this machine and keep it synchronised (NTP; `timedatectl set-ntp true`)";
     let shown = instant(now);
     if now < WRITTEN_S {
@@ -38,7 +38,7 @@ pub(super) fn check(report: &mut DoctorReport, now: u64, issued: Option<u64>, to
         let text = format!("local time is {shown}, but the certificate was issued at {}", instant(issued));
         return report.fail("clock", text, set);
     }
-    let Some(ClockReading { theirs, ours }) = told else {
+    let Some(ClockReading { theirs, ours }) = reading else {
         let text = format!(
             "local time is {shown}, which is plausible; its accuracy cannot be known, because no \
              coordinator reported its time"

@@ -65,9 +65,9 @@ pub(super) async fn check(
             return None;
         }
     };
-    let told = health(report, &channel, is_plain).await?;
+    let clock_reading = health(report, &channel, is_plain).await?;
     call(report, channel, role).await;
-    told
+    clock_reading
 }
 
 /// Resolves a host and returns its addresses formatted for display.
@@ -172,7 +172,7 @@ async fn health(
     };
     let date = answer.metadata().get("date").and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| httpdate::parse_http_date(date).ok());
-    let told = date.map(|date| ClockReading { theirs: clock::seconds(date), ours: clock::now() });
+    let clock_reading = date.map(|date| ClockReading { theirs: clock::seconds(date), ours: clock::now() });
     match answer.into_inner().status() {
         ServingStatus::Serving => report.ok("health", "SERVING"),
         other => {
@@ -181,7 +181,7 @@ async fn health(
             report.fail("health", other.as_str_name(), advice);
         }
     }
-    Some(told)
+    Some(clock_reading)
 }
 
 /// Checks authorisation with a read-only call that this role may make.

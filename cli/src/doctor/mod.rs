@@ -278,8 +278,8 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
         }
         (None, None) => (Err("there is neither a certificate nor a token".to_owned()), None),
     };
-    let told = connectivity::check(&mut report, url, route, role).await;
-    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), told);
+    let clock_reading = connectivity::check(&mut report, url, route, role).await;
+    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), clock_reading);
     report.findings
 }
 
@@ -311,7 +311,7 @@ async fn client(url: &str, identity: Option<&Path>) -> Vec<CheckResult> {
         }
         None => (Err("there is no certificate".to_owned()), None),
     };
-    let told = connectivity::check(&mut report, url, route, role).await;
-    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), told);
+    let clock_reading = connectivity::check(&mut report, url, route, role).await;
+    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), clock_reading);
     report.findings
 }

@@ -42,7 +42,7 @@ mod tests {
     use crate::doctor::CheckOutcome;
 
     #[test]
-    fn a_budget_that_is_used_up_is_seen_before_a_run_is() {
+    fn an_exhausted_query_budget_is_reported_before_a_run_starts() {
         let folder = tempfile::tempdir().unwrap();
         let mut config = Config::new("w".parse().unwrap());
         config.state_dir = folder.path().to_owned();

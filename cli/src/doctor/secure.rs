@@ -37,17 +37,20 @@ mod tests {
     use crate::doctor::CheckOutcome;
     use masks::FederationSecret;
 
-    fn found(settings: &SecureConfig, beside: bool) -> CheckOutcome {
+    fn found(settings: &SecureConfig, is_colocated: bool) -> CheckOutcome {
         let mut report = DoctorReport::new("worker");
-        check(&mut report, settings, beside);
+        check(&mut report, settings, is_colocated);
         report.findings[0].result
     }
 
     #[test]
-    fn a_coordinator_beside_a_worker_needs_known_workers() {
+    fn a_worker_on_the_coordinators_host_gets_a_warning_without_known_workers() {
         let folder = tempfile::tempdir().unwrap();
         let open = SecureConfig::new(FederationSecret([3; 32]));
-        assert_eq!([true, false].map(|beside| found(&open, beside)), [CheckOutcome::Warn, CheckOutcome::Ok]);
+        assert_eq!(
+            [true, false].map(|is_colocated| found(&open, is_colocated)),
+            [CheckOutcome::Warn, CheckOutcome::Ok]
+        );
         let known = SecureConfig { known: Some(folder.path().join("known.toml")), ..open };
         assert_eq!(found(&known, true), CheckOutcome::Fail);
         std::fs::write(folder.path().join("known.toml"), "").unwrap();
@@ -55,12 +58,12 @@ mod tests {
     }
 
     #[test]
-    fn the_address_tells_where_the_coordinator_is() {
+    fn a_local_coordinator_is_detected_from_its_address() {
         let config = |url: &str| ::worker::Config {
             coordinator: url.into(),
             ..::worker::Config::new("w1".parse().unwrap())
         };
-        let beside = ["https://localhost:7077", "https://127.0.0.1:1", "https://fl.example:7077"];
-        assert_eq!(beside.map(|url| has_local_coordinator(&config(url))), [true, true, false]);
+        let is_colocated = ["https://localhost:7077", "https://127.0.0.1:1", "https://fl.example:7077"];
+        assert_eq!(is_colocated.map(|url| has_local_coordinator(&config(url))), [true, true, false]);
     }
 }

@@ -39,8 +39,13 @@ fn write(folder: &TempDir, name: &str, text: &str) -> PathBuf {
 }
 
 /// Creates an authority and its first operator, with lifetimes in seconds.
-fn authority(folder: &TempDir, life_s: u64, operator_s: u64) -> (CertificateAuthority, ca::AuthorityFiles) {
-    let made = ca::create_authority(&folder.path().join("ca"), "test", "anna", life_s, operator_s).unwrap();
+fn authority(
+    folder: &TempDir,
+    lifetime_s: u64,
+    operator_s: u64,
+) -> (CertificateAuthority, ca::AuthorityFiles) {
+    let made =
+        ca::create_authority(&folder.path().join("ca"), "test", "anna", lifetime_s, operator_s).unwrap();
     (CertificateAuthority::load(&made.authority).unwrap(), made)
 }
 
@@ -82,7 +87,7 @@ fn a_client_asks_the_coordinator_that_is_named_or_that_of_the_worker() {
 }
 
 #[test]
-fn a_misspelt_key_is_named_and_the_exit_code_tells() {
+fn a_misspelt_key_is_reported_and_sets_the_exit_code() {
     let folder = tempfile::tempdir().unwrap();
     let file = write(&folder, "c.toml", "plaintext = true\ndata_dri = \"x\"\n");
     let findings = coordinator(&file);
@@ -144,16 +149,16 @@ fn examine_authority(file: &Path, hosts: &[&str], now: u64) -> Vec<CheckResult> 
 }
 
 #[test]
-fn an_authority_that_ends_is_seen_before() {
+fn an_expiring_certificate_authority_is_reported_in_advance() {
     let folder = tempfile::tempdir().unwrap();
     let (_, made) = authority(&folder, 90 * DAY_S, DAY_S);
     let now = clock::now();
     let file = &made.authority;
     let late = examine_authority(file, &["a.example"], now + 65 * DAY_S);
-    let life = "coordinator authority's life";
-    assert_bad(&late, life, CheckOutcome::Warn, "less than a third", "starling ca init");
+    let check_name = "coordinator authority's life";
+    assert_bad(&late, check_name, CheckOutcome::Warn, "less than a third", "starling ca init");
     let ended = examine_authority(file, &["a.example"], now + 91 * DAY_S);
-    assert_bad(&ended, life, CheckOutcome::Fail, "expired at", "starling ca init");
+    assert_bad(&ended, check_name, CheckOutcome::Fail, "expired at", "starling ca init");
     assert_bad(
         &examine_authority(file, &["höst"], now),
         "coordinator hosts",
@@ -167,7 +172,7 @@ fn an_authority_that_ends_is_seen_before() {
 }
 
 #[test]
-fn a_certificate_is_of_its_key_its_holder_and_its_time() {
+fn a_certificate_is_checked_for_its_key_identity_and_validity_period() {
     let folder = tempfile::tempdir().unwrap();
     let (authority, _) = authority(&folder, 1000 * DAY_S, DAY_S);
     let now = clock::now();
@@ -189,10 +194,10 @@ fn a_certificate_is_of_its_key_its_holder_and_its_time() {
     let (findings, found) = at(now);
     assert!(found);
     assert_all_ok(&findings);
-    let life = "worker certificate's life";
-    assert_eq!(find(&findings, life).detail.split(" left").next(), Some("30 days"));
-    assert_bad(&at(now + 21 * DAY_S).0, life, CheckOutcome::Warn, "9 days left", "renews");
-    assert_bad(&at(now + 31 * DAY_S).0, life, CheckOutcome::Fail, "expired at", "new token");
+    let check_name = "worker certificate's life";
+    assert_eq!(find(&findings, check_name).detail.split(" left").next(), Some("30 days"));
+    assert_bad(&at(now + 21 * DAY_S).0, check_name, CheckOutcome::Warn, "9 days left", "renews");
+    assert_bad(&at(now + 31 * DAY_S).0, check_name, CheckOutcome::Fail, "expired at", "new token");
 
     let whole = fs::read_to_string(&file).unwrap();
     for (role, name) in [(Role::Worker, "w2"), (Role::Operator, "w1")] {
@@ -207,8 +212,8 @@ fn a_certificate_is_of_its_key_its_holder_and_its_time() {
 }
 
 #[test]
-fn a_clock_is_compared_with_what_is_known() {
-    let said = |now: u64, issued: Option<u64>, theirs: Option<u64>| {
+fn the_clock_is_compared_with_the_certificate_and_the_coordinator() {
+    let check_clock = |now: u64, issued: Option<u64>, theirs: Option<u64>| {
         let mut report = DoctorReport::new("client");
         clock::check(
             &mut report,
@@ -219,15 +224,15 @@ fn a_clock_is_compared_with_what_is_known() {
         report.findings
     };
     let now = 1_800_000_000;
-    assert_all_ok(&said(now, Some(now + 5), Some(now + 60)));
-    let alone = said(now, None, None);
+    assert_all_ok(&check_clock(now, Some(now + 5), Some(now + 60)));
+    let alone = check_clock(now, None, None);
     assert_all_ok(&alone);
     assert!(alone[0].detail.contains("cannot be known"), "{alone:?}");
     for (findings, detail) in [
-        (said(1_000, None, Some(1_000)), "before this version"),
-        (said(now, Some(now + 3_600), None), "issued at"),
-        (said(now, None, Some(now + 61)), "61 s behind"),
-        (said(now, None, Some(now - 100)), "100 s ahead of"),
+        (check_clock(1_000, None, Some(1_000)), "before this version"),
+        (check_clock(now, Some(now + 3_600), None), "issued at"),
+        (check_clock(now, None, Some(now + 61)), "61 s behind"),
+        (check_clock(now, None, Some(now - 100)), "100 s ahead of"),
     ] {
         assert_bad(&findings, "client clock", CheckOutcome::Fail, detail, "NTP");
     }
@@ -262,7 +267,7 @@ fn a_folder_must_be_writable_and_have_space() {
 }
 
 #[test]
-fn data_that_is_not_there_is_named() {
+fn missing_data_is_reported() {
     let mut report = DoctorReport::new("worker");
     let source = DataSource::Folder {
         path: "no/such/folder".into(),
@@ -276,7 +281,7 @@ fn data_that_is_not_there_is_named() {
 }
 
 #[test]
-fn a_table_whose_runs_may_say_what_is_predicted_is_no_failure() {
+fn a_table_with_an_ambiguous_prediction_target_is_only_a_warning() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("ward.csv");
     let rows = (0..20).map(|i| format!("{},{}\n", 85 - i, 3 + i % 7)).collect::<Vec<_>>();
@@ -298,7 +303,7 @@ async fn serve(data: &Path, tls: Option<TlsConfig>, stop: CancellationToken) -> 
 }
 
 #[tokio::test]
-async fn the_way_to_a_real_coordinator() {
+async fn connectivity_checks_pass_against_a_real_tls_coordinator() {
     let folder = tempfile::tempdir().unwrap();
     let (authority, made) = authority(&folder, 100 * DAY_S, DAY_S);
     let tls = TlsConfig { hosts: vec!["127.0.0.1".into()], ..TlsConfig::new(made.authority.clone()) };
@@ -361,7 +366,7 @@ async fn the_way_to_a_real_coordinator() {
 }
 
 #[tokio::test]
-async fn the_way_that_ends_early_or_is_plain() {
+async fn connectivity_checks_handle_plaintext_and_failed_connections() {
     let folder = tempfile::tempdir().unwrap();
     let address = serve(&folder.path().join("data"), None, CancellationToken::new()).await;
     assert_all_ok(&client(&format!("http://{address}"), None).await);

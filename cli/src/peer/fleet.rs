@@ -97,11 +97,11 @@ impl PeersPlan<'_> {
 }
 
 impl LocalPeers {
-    /// Waits until every live peer has finished all rounds. Calls `tell` with the slowest peer's round and
+    /// Waits until every live peer has finished all rounds. Calls `on_progress` with the slowest peer's round and
     /// the number of responding peers. If a peer dies, the others continue.
     pub(crate) async fn wait_until_finished(
         &mut self,
-        mut tell: impl FnMut(u64, usize),
+        mut on_progress: impl FnMut(u64, usize),
     ) -> Result<Vec<(SocketAddr, PeerStatusReply)>, CommandError> {
         let mut moved = Instant::now();
         let mut slowest = 0;
@@ -125,7 +125,7 @@ impl LocalPeers {
             if least != slowest {
                 (moved, slowest) = (Instant::now(), least);
             }
-            tell(least, statuses.len());
+            on_progress(least, statuses.len());
             if statuses.len() == running && statuses.iter().all(|(_, status)| is_done(status)) {
                 return Ok(statuses);
             }

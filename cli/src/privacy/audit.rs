@@ -162,7 +162,7 @@ pub(crate) fn main(args: &PrivacyAuditArgs) -> Result<(), CommandError> {
 /// Prints the report, and fails if the claim is refuted.
 fn print(args: &PrivacyAuditArgs, report: AuditReport) -> Result<(), CommandError> {
     let violated = report.is_violated();
-    let AuditReport { evidence: from, claim, proved, counts: mut told } = report;
+    let AuditReport { evidence: from, claim, proved, counts: mut details } = report;
     let name = |value: Option<clap::builder::PossibleValue>| value.map(|value| value.get_name().to_owned());
     if args.json {
         let all = json!({
@@ -174,9 +174,9 @@ fn print(args: &PrivacyAuditArgs, report: AuditReport) -> Result<(), CommandErro
             "violated": violated,
         });
         for (key, value) in all.as_object().into_iter().flatten() {
-            told[key] = value.clone();
+            details[key] = value.clone();
         }
-        output::line(told)?;
+        output::line(details)?;
     } else {
         output::line(format!(
             "epsilon is at least {} at delta {:e}, with confidence {} from {from}; claimed: {}",

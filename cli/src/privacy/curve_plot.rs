@@ -53,9 +53,9 @@ fn panel(
     x_label: &str,
     y_label: &str,
     points: Points<'_>,
-    beside: Option<Points<'_>>,
+    comparison: Option<Points<'_>>,
 ) -> Drawn {
-    let all = || points.iter().chain(beside.unwrap_or_default());
+    let all = || points.iter().chain(comparison.unwrap_or_default());
     let right = all().map(|point| point.0).fold(1e-9, f64::max);
     let top = all().map(|point| point.1).fold(1e-9, f64::max);
     let mut chart = ChartBuilder::on(area)
@@ -74,8 +74,8 @@ fn panel(
         .x_labels(6)
         .y_labels(6)
         .draw()?;
-    if let Some(beside) = beside {
-        chart.draw_series(LineSeries::new(beside.iter().copied(), GRID.stroke_width(2)))?;
+    if let Some(comparison) = comparison {
+        chart.draw_series(LineSeries::new(comparison.iter().copied(), GRID.stroke_width(2)))?;
     }
     chart.draw_series(LineSeries::new(points.iter().copied(), BLUE.stroke_width(2)))?;
     Ok(())
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_finite_is_said() {
+    fn a_curve_without_finite_values_is_an_error() {
         let failure = svg("run", &[(0.0, 1.0)], &[(1, f64::INFINITY)], 0.0).unwrap_err();
         assert!(failure.message.contains("nothing to draw"), "{failure}");
     }

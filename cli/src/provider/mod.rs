@@ -185,7 +185,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn questions_that_make_no_sense_are_refused_with_what_was_expected() {
+    fn invalid_queries_are_refused_with_the_expected_form() {
         let info = DataInfo::Images { channels: 1, height: 2, width: 2, classes: 3 };
         let model = Model::new(&ModelSpec::Linear {}, &info).unwrap();
         let file = save_safetensors(&model, &model.initial_weights(0), &BTreeMap::new()).unwrap();

@@ -21,14 +21,14 @@ fn text(spec: &RunSpec) -> Option<String> {
         ""
     };
     let repeated = spec.batch(0);
-    let judged = if spec.evaluation.federated {
+    let evaluation_note = if spec.evaluation.federated {
         "; each federated evaluation also queries the workers' held-out examples"
     } else {
         ""
     };
     Some(format!(
         "price: up to {} examples per update, {} for a worker that takes part in every \
-         round{whole}{all}{judged}; each worker queries the first {repeated} twice, to check that the \
+         round{whole}{all}{evaluation_note}; each worker queries the first {repeated} twice, to check that the \
          responses are repeatable\n\
          privacy: the provider `{name}` sees the inputs of all examples that are trained on, each several \
          times with small changes; labels stay with the workers",
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_that_asks_says_its_price_and_who_sees_the_data() {
+    fn a_black_box_run_reports_its_query_cost_and_who_sees_the_data() {
         let spec = |model: &str| {
             let text = format!(
                 "name='p'\nrounds=33\n[data]\nname='d'\n[cohort]\nsize=3\n[local]\nsteps=10\nbatch=20\n\
@@ -52,14 +52,17 @@ mod tests {
         };
         assert_eq!(text(&spec("kind='linear'")), None);
         let asked = "kind='black-box'\nprovider='ward'\nclasses=10\nprompt={kind='frame'}\n";
-        let said = text(&spec(asked)).unwrap();
+        let message = text(&spec(asked)).unwrap();
         assert!(
-            said.contains("400 examples per update, 13,200 for")
-                && said.contains("39,600 in all; each worker queries the first 20 twice"),
-            "{said}"
+            message.contains("400 examples per update, 13,200 for")
+                && message.contains("39,600 in all; each worker queries the first 20 twice"),
+            "{message}"
         );
-        assert!(said.contains("`ward` sees the inputs") && !said.contains("all examples of"), "{said}");
-        let said = text(&spec(&format!("{asked}[algorithm]\nkind='qfedavg'\n"))).unwrap();
-        assert!(said.contains("also queries all examples of its worker"), "{said}");
+        assert!(
+            message.contains("`ward` sees the inputs") && !message.contains("all examples of"),
+            "{message}"
+        );
+        let message = text(&spec(&format!("{asked}[algorithm]\nkind='qfedavg'\n"))).unwrap();
+        assert!(message.contains("also queries all examples of its worker"), "{message}");
     }
 }

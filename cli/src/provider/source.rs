@@ -64,14 +64,14 @@ impl ProviderSourceArgs {
         self.find(name, Some(run), all, None).map(Some)
     }
 
-    /// Opens the provider. `judged` is the number of examples if the caller only evaluates, querying each
+    /// Opens the provider. `evaluation_examples` is the number of examples if the caller only evaluates, querying each
     /// example once.
     fn find(
         &self,
         name: &str,
         run: Option<&RunSpec>,
         examples: u64,
-        judged: Option<usize>,
+        evaluation_examples: Option<usize>,
     ) -> Result<BlackBoxModel, CommandError> {
         if let Some((answers, version)) = self.frozen.model()? {
             return Ok(BlackBoxModel { answers, version });
@@ -87,8 +87,8 @@ impl ProviderSourceArgs {
         let refused = |why: String| CommandError::new(FailureCode::Failed, why);
         let patient = InteractiveProvider::open(&config, name, examples, output::note);
         let mut patient = patient.map_err(|error| refused(error.to_string()))?;
-        if let Some(judged) = judged {
-            patient = patient.with_cache_size(judged);
+        if let Some(evaluation_examples) = evaluation_examples {
+            patient = patient.with_cache_size(evaluation_examples);
         }
         run.map_or(Ok(()), |run| patient.serve(run)).map_err(|error| refused(error.to_string()))?;
         if examples > 0 {

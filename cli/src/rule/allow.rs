@@ -27,8 +27,8 @@ struct RulesSection {
 pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String> {
     let file: WorkerConfigSections = toml::from_str(text).map_err(|error| error.to_string())?;
     let Some(section) = file.rules else {
-        let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-        return Ok(Some(format!("{text}{gap}\n[rules]\nown = [\"{digest}\"]\n")));
+        let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+        return Ok(Some(format!("{text}{separator}\n[rules]\nown = [\"{digest}\"]\n")));
     };
     let own = section.own.ok_or("`[rules]` has no `own` key; add `own = []` to it")?;
     let mut listed = match own.get_ref() {

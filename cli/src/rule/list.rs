@@ -254,14 +254,14 @@ mod tests {
 
     /// Ensures that a typo in a feature's run file lines is not mistaken for an incompatibility.
     #[test]
-    fn fedavg_goes_with_everything() {
+    fn fedavg_supports_every_feature() {
         for feature in &FEATURES {
             assert!(!feature.refuses("fedavg"), "{}", feature.name);
         }
     }
 
     #[test]
-    fn a_refusal_includes_those_within_it() {
+    fn refusing_a_feature_also_refuses_its_sub_features() {
         for rule in RULES {
             for feature in &FEATURES {
                 let mut wider = FEATURES.iter().filter(|wider| feature.within == Some(wider.name));

@@ -58,8 +58,12 @@ pub(super) async fn forget(args: &ForgetArgs) -> Result<(), CommandError> {
         keep: args.keep,
     };
     if !args.yes {
-        let told = operator.forget(request(true)).await?;
-        output::line(if remote.json { as_json(&told).to_string() } else { as_text(&told, args.keep) })?;
+        let retraining = operator.forget(request(true)).await?;
+        output::line(if remote.json {
+            as_json(&retraining).to_string()
+        } else {
+            as_text(&retraining, args.keep)
+        })?;
         if args.dry_run {
             return Ok(());
         }
@@ -67,13 +71,13 @@ pub(super) async fn forget(args: &ForgetArgs) -> Result<(), CommandError> {
             return Err(CommandError::new(FailureCode::Failed, "nothing was changed"));
         }
     }
-    let told = operator.forget(request(false)).await?;
+    let retraining = operator.forget(request(false)).await?;
     if remote.json {
-        output::line(as_json(&told))?;
+        output::line(as_json(&retraining))?;
     } else if args.yes {
-        output::line(as_text(&told, args.keep))?;
+        output::line(as_text(&retraining, args.keep))?;
     }
-    let new = told.replacement.unwrap_or_default().id;
+    let new = retraining.replacement.unwrap_or_default().id;
     if !remote.json {
         output::line(format!("submitted {new}"))?;
     }
@@ -89,22 +93,22 @@ fn confirmed() -> Result<bool, CommandError> {
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
-fn as_json(told: &Retraining) -> Value {
+fn as_json(retraining: &Retraining) -> Value {
     json!({
-        "run": told.run,
-        "worker": told.worker,
-        "first_counted": told.first_counted,
-        "last_counted": told.last_counted,
-        "from_round": told.from_round,
-        "rounds": told.rounds,
-        "others": told.others,
-        "workers": told.workers,
-        "absent": told.absent,
-        "deleted": told.deleted,
-        "remains": told.remains,
-        "promised_epsilon": told.promised_epsilon,
-        "epsilon": told.epsilon,
-        "replacement": told.replacement.as_ref().map(describe::run_json),
+        "run": retraining.run,
+        "worker": retraining.worker,
+        "first_counted": retraining.first_counted,
+        "last_counted": retraining.last_counted,
+        "from_round": retraining.from_round,
+        "rounds": retraining.rounds,
+        "others": retraining.others,
+        "workers": retraining.workers,
+        "absent": retraining.absent,
+        "deleted": retraining.deleted,
+        "remains": retraining.remains,
+        "promised_epsilon": retraining.promised_epsilon,
+        "epsilon": retraining.epsilon,
+        "replacement": retraining.replacement.as_ref().map(describe::run_json),
     })
 }
 
@@ -117,17 +121,17 @@ fn named(workers: &[String]) -> String {
     }
 }
 
-fn as_text(told: &Retraining, keep: bool) -> String {
-    let Retraining { run, worker, from_round, rounds, others, .. } = told;
+fn as_text(retraining: &Retraining, keep: bool) -> String {
+    let Retraining { run, worker, from_round, rounds, others, .. } = retraining;
     let mut lines = Vec::new();
-    if let Some(promised) = told.promised_epsilon {
+    if let Some(guaranteed_epsilon) = retraining.promised_epsilon {
         lines.push(format!(
-            "{run} guarantees ε = {promised:.2} for each client: its model reveals little more about \
+            "{run} guarantees ε = {guaranteed_epsilon:.2} for each client: its model reveals little more about \
              {worker} than if it had \
              not taken part."
         ));
     }
-    if let Some((first, last)) = told.first_counted.zip(told.last_counted) {
+    if let Some((first, last)) = retraining.first_counted.zip(retraining.last_counted) {
         lines.push(format!("{worker} contributed to {run} from round {first} to round {last}."));
     }
     let start = match from_round {
@@ -139,32 +143,32 @@ fn as_text(told: &Retraining, keep: bool) -> String {
         "{again} of {rounds} rounds will be retrained {start}, with the other workers ({others} so far). \
          This ends {run}."
     ));
-    if !told.workers.is_empty() {
-        let patience = told.patience_s;
-        let names = named(&told.workers);
-        lines.push(format!("The first round waits up to {patience} s for all of them: {names}."));
+    if !retraining.workers.is_empty() {
+        let timeout_s = retraining.patience_s;
+        let names = named(&retraining.workers);
+        lines.push(format!("The first round waits up to {timeout_s} s for all of them: {names}."));
     }
-    if !told.absent.is_empty() {
+    if !retraining.absent.is_empty() {
         lines.push(format!(
             "Not connected: {}. Let them connect first, or the new model will differ from one trained \
              without {worker} from the start.",
-            named(&told.absent)
+            named(&retraining.absent)
         ));
     }
-    if let Some(epsilon) = told.epsilon {
+    if let Some(epsilon) = retraining.epsilon {
         lines.push(format!("Retraining adds ε = {epsilon:.2} to the privacy ledger."));
     }
     lines.push(if keep {
         format!("The models of {run} are kept.")
     } else {
-        let vectors = match told.deleted.len() {
+        let vectors = match retraining.deleted.len() {
             1 => "the one vector".to_owned(),
             several => format!("the {several} vectors"),
         };
         format!("After retraining, {vectors} of {run} that {worker} may have influenced will be deleted.")
     });
     lines.push(format!("Information about {worker} may remain in:"));
-    lines.extend(told.remains.iter().map(|what| format!("  - {what}")));
+    lines.extend(retraining.remains.iter().map(|what| format!("  - {what}")));
     lines.join("\n")
 }
 
@@ -191,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_operator_reads_what_happens_and_what_stays() {
+    fn the_unlearning_summary_lists_what_is_retrained_and_what_is_kept() {
         let text = as_text(&told(), false);
         for want in [
             "from round 14 to round 61",

@@ -15,7 +15,7 @@ use proto::{
     model::InitialModelData,
     v1::{
         Outcome, UploadHeader, UploadReply, UploadRequest, upload_reply::Body as Reply,
-        upload_request::Body as Sent,
+        upload_request::Body as UploadBody,
     },
 };
 use std::{io::IsTerminal, time::Duration};
@@ -72,10 +72,10 @@ async fn attempt(
             let moved = moved.clone();
             stream::iter(chunks(parts.clone(), offset).map(move |chunk| {
                 moved.set_position(chunk.offset + chunk.data.len() as u64);
-                UploadRequest { body: Some(Sent::Chunk(chunk)) }
+                UploadRequest { body: Some(UploadBody::Chunk(chunk)) }
             }))
         });
-    let header = UploadRequest { body: Some(Sent::Header(header.clone())) };
+    let header = UploadRequest { body: Some(UploadBody::Header(header.clone())) };
     let requests = stream::iter([header]).chain(payload);
     let mut replies = match operator.client.offer_weights(requests).await {
         Ok(reply) => reply.into_inner(),

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_first_weights_says_why() {
+    fn an_invalid_initial_weights_file_is_rejected_with_the_reason() {
         let half = written(&[], &[("fc", Dtype::F16, &[1, 2])]);
         assert!(read(half.path()).unwrap_err().message.contains("`fc`: it is F16, expected F32"));
         let whole = written(&[], &[("fc", Dtype::F32, &[0; 8])]);

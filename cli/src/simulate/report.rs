@@ -63,10 +63,10 @@ fn text(summary: &Value) -> String {
     };
     let clients = || {
         // Custom models and regression models are evaluated by the clients themselves.
-        let told = &summary["client_scores"]["accuracy"];
-        let mean = percent(&summary["client_accuracy"]).or_else(|| percent(&told["mean"]))?;
+        let accuracy = &summary["client_scores"]["accuracy"];
+        let mean = percent(&summary["client_accuracy"]).or_else(|| percent(&accuracy["mean"]))?;
         let worst = percent(&summary["client_accuracy_worst_decile"]);
-        let worst = worst.or_else(|| percent(&told["worst_decile"]))?;
+        let worst = worst.or_else(|| percent(&accuracy["worst_decile"]))?;
         Some(format!("{mean} on average, {worst} for the worst 10 %"))
     };
     let named = summary["eval_metrics"].as_object().into_iter().flatten();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_resumed_simulation_names_the_rounds_that_it_lacks() {
+    fn the_time_of_a_resumed_simulation_notes_the_excluded_rounds() {
         for (mut summary, want) in [
             (json!({"resumed": 0}), "1.5 s"),
             (json!({"resumed": 1}), "1.5 s without the first round"),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn few_classes_go_by_name() {
+    fn per_class_metrics_are_listed_by_name_for_few_classes() {
         let class = |name: &str| {
             json!({"name": name, "examples": 8, "sensitivity": 0.75, "specificity": 0.9, "precision": 0.6, "f1": 0.5,
                 "auc": 0.875})

@@ -124,7 +124,7 @@ fn arrow(out: &mut String, edge: &Edge, size: f64) {
     let length = dx.hypot(dy).max(1.0);
     let ux = dx / length;
     let uy = dy / length;
-    let gap = size + 2.0;
+    let spacing = size + 2.0;
     let bow = if *bent { 0.12 * length } else { 0.0 };
     let mx = x0 + dx / 2.0 - uy * bow;
     let my = y0 + dy / 2.0 + ux * bow;
@@ -133,10 +133,10 @@ fn arrow(out: &mut String, edge: &Edge, size: f64) {
         out,
         "<path d=\"M{:.1},{:.1} Q{mx:.1},{my:.1} {:.1},{:.1}\" fill=\"none\" stroke=\"#1f64b4\" \
          stroke-opacity=\"0.75\" marker-end=\"url(#tip)\"{start}/>",
-        x0 + ux * gap,
-        y0 + uy * gap,
-        x1 - ux * gap,
-        y1 - uy * gap
+        x0 + ux * spacing,
+        y0 + uy * spacing,
+        x1 - ux * spacing,
+        y1 - uy * spacing
     );
     let Some(label) = label else { return };
     // A third of the way, so that the labels of crossing edges do not meet in the middle.

@@ -50,7 +50,7 @@ fn misspelt_keys_are_named_wherever_they_come_from() {
 }
 
 #[test]
-fn a_page_that_cannot_be_is_refused_before_anything_runs() {
+fn an_invalid_dashboard_configuration_is_refused_at_start_up() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let base = format!("plaintext = true\nlisten = \"127.0.0.1:0\"\ndata_dir = \"{}\"\n", data.display());
@@ -80,19 +80,23 @@ fn a_page_that_cannot_be_is_refused_before_anything_runs() {
 }
 
 #[test]
-fn exit_codes_tell_what_was_wrong() {
+fn exit_codes_identify_the_kind_of_error() {
     let folder = tempfile::tempdir().unwrap();
     let run = folder.path().join("run.toml");
     std::fs::write(&run, "name = \"a\"\n").unwrap();
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let nobody = format!("http://{free}");
+    let unreachable_url = format!("http://{free}");
     let out = folder.path().to_str().unwrap();
     for (args, code, wants) in [
         (&["coordinater"][..], 64, &["'coordinator'"][..]),
         (&["worker", "--config", "no/such.toml"], 66, &["no/such.toml"]),
         (&["run", "submit", run.to_str().unwrap()], 64, &["run.toml", "rounds"]),
-        (&["run", "list", "--coordinator", &nobody], 69, &["starling coordinator", &nobody]),
-        (&["worker", "list", "--coordinator", &nobody], 69, &["starling coordinator"]),
+        (
+            &["run", "list", "--coordinator", &unreachable_url],
+            69,
+            &["starling coordinator", &unreachable_url],
+        ),
+        (&["worker", "list", "--coordinator", &unreachable_url], 69, &["starling coordinator"]),
         (
             &["demo", "--mode", "decentralised", "--algorithm", "choco-sgd", "--topology", "base-graph"],
             64,
@@ -114,23 +118,23 @@ fn exit_codes_tell_what_was_wrong() {
 }
 
 #[test]
-fn owners_compare_their_secret_without_telling_it() {
+fn owners_can_compare_federation_secrets_without_revealing_them() {
     let folder = tempfile::tempdir().unwrap();
-    let said = |args: &[&str], environment: &[(&str, &str)]| {
+    let stdout_of = |args: &[&str], environment: &[(&str, &str)]| {
         let output = starling(&[&["worker"], args].concat(), environment);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     };
-    let secret = said(&["secret"], &[]);
+    let secret = stdout_of(&["secret"], &[]);
     let state = folder.path().join("state");
     let file = config(
         &folder,
         &format!("name = \"w1\"\nstate_dir = \"{}\"\n[secure]\nsecret = \"{secret}\"\n", state.display()),
     );
-    let in_file = said(&["fingerprint", "--secret", "--config", &file], &[]);
-    let in_environment = said(&["fingerprint", "--secret"], &[("STARLING__SECURE__SECRET", &secret)]);
+    let in_file = stdout_of(&["fingerprint", "--secret", "--config", &file], &[]);
+    let in_environment = stdout_of(&["fingerprint", "--secret"], &[("STARLING__SECURE__SECRET", &secret)]);
     assert_eq!((in_file.len(), &in_file), (19, &in_environment));
-    let known = || said(&["fingerprint", "--config", &file], &[]);
+    let known = || stdout_of(&["fingerprint", "--config", &file], &[]);
     assert_eq!(known(), known(), "its key was kept");
     let stranger = starling(&["worker", "trust", "w2", "--config", &file], &[]);
     assert_fails(&stranger, 66, &["no worker `w2` is known here"]);

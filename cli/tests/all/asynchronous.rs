@@ -96,12 +96,12 @@ fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
             let base = &versions[usize::try_from(update.version).unwrap()];
             let work = LocalWork { spec: &spec, model: &model, examples: &shares.shard(client - 1), w: base };
             let result = train_locally(&work, client - 1, update.version).unwrap();
-            let facts = UploadMetadata {
+            let metadata = UploadMetadata {
                 examples: result.examples,
                 steps: result.run.steps,
                 lr: spec.lr(update.version),
             };
-            assert_eq!(facts.examples, update.examples);
+            assert_eq!(metadata.examples, update.examples);
             let mut change = result.run.into_delta();
             let digest = Digest::hash_vector(&Arc::new(change.clone()));
             assert_eq!(
@@ -114,15 +114,16 @@ fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
                 fedasync_change(&mut change, base, &server[MODEL], weight as f32);
                 mean.insert("delta".into(), Arc::new(change));
             } else {
-                let (sum, scale) = accumulators[0].begin_parallel_add(&facts);
+                let (sum, scale) = accumulators[0].begin_parallel_add(&metadata);
                 fold_into(sum, &change, scale * weight);
             }
         }
         if mean.is_empty() {
             mean.insert("delta".into(), Arc::new(accumulators.remove(0).mean().unwrap()));
         }
-        let facts = RoundFacts { included: updates.len(), population: WORKERS, population_before: WORKERS };
-        algorithm.apply(&mut server, &mean, &facts);
+        let metadata =
+            RoundFacts { included: updates.len(), population: WORKERS, population_before: WORKERS };
+        algorithm.apply(&mut server, &mean, &metadata);
         versions.push(Arc::clone(&server[MODEL]));
         digests.push(Digest::hash_vector(&server[MODEL]).to_string());
         assert_eq!(digests.len() as u64, round + 1);
@@ -136,7 +137,7 @@ fn count(events: &[Value], kind: &str) -> usize {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() {
+fn a_coordinator_crash_mid_buffer_neither_loses_nor_duplicates_updates() {
     let text = spec(LONG, "kind = \"fedbuff\"\nbuffer_size = 2\nmax_staleness = 30");
     let mut fleet = ProcessFleet::new(false);
     fleet.start();
@@ -185,7 +186,7 @@ fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() 
 
 #[test]
 #[ignore = "slow: kills processes"]
-fn mixing_goes_on_after_every_kill_and_can_be_made_again() {
+fn fedasync_resumes_after_every_kill_and_can_be_replayed() {
     let text = spec(
         LONG,
         "kind = \"fedasync\"\nalpha = 0.7\nconcurrency = 2\nstaleness = { kind = \"hinge\", a = 2.0, b = 1 }",

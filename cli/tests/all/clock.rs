@@ -80,7 +80,7 @@ impl ClockFixture {
 
 #[test]
 #[ignore = "needs faketime"]
-fn a_clock_that_is_wrong_or_jumps_locks_nobody_out() {
+fn a_wrong_or_jumping_clock_causes_no_lockout() {
     let library = library();
     let mut scene = ClockFixture::new(library);
     scene.await_round("with right clocks");

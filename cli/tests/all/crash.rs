@@ -91,7 +91,7 @@ const TRAINING: &[&str] = &["update_applied", "round_committed"];
 
 #[test]
 #[ignore = "slow: kills processes"]
-fn what_died_is_noticed_and_what_was_restarted_trains() {
+fn dead_processes_are_detected_and_restarted_ones_resume_training() {
     let mut fleet = ProcessFleet::new(true);
     fleet.start();
     let run = fleet.submit(1_000_000, 50);

@@ -57,7 +57,7 @@ fn digest(file: &Path) -> String {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn formulas_are_the_built_in_algorithms_that_they_say() {
+fn custom_peer_algorithms_match_their_built_in_equivalents() {
     let folder = tempfile::tempdir().unwrap();
     let of = |algorithm: &str| simulated(folder.path(), algorithm);
     assert_eq!(of("PeerRule")["model_digest"], of("dpsgd")["model_digest"]);
@@ -87,7 +87,7 @@ fn real_peers_whose_owners_allow_it_have_the_models_of_simulated_ones() {
     for index in 0..4 {
         fleet.wait(index, "all rounds are done", |status| status["phase"] == "finished");
     }
-    let began = Instant::now();
+    let started = Instant::now();
     for peer in summary["peers"].as_array().unwrap() {
         let file = fleet.path(peer["name"].as_str().unwrap()).join("metrics.jsonl");
         let last = loop {
@@ -96,7 +96,7 @@ fn real_peers_whose_owners_allow_it_have_the_models_of_simulated_ones() {
             if let Some(last) = lines.find(|line| line["round"] == 39) {
                 break last;
             }
-            assert!(began.elapsed() < LIMIT, "{} tells of no last round", peer["name"]);
+            assert!(started.elapsed() < LIMIT, "{} tells of no last round", peer["name"]);
             std::thread::sleep(Duration::from_millis(200));
         };
         assert_eq!(last["model_digest"], peer["digest"], "{}", peer["name"]);
@@ -105,7 +105,7 @@ fn real_peers_whose_owners_allow_it_have_the_models_of_simulated_ones() {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn formulas_of_private_peers_read_changes_with_noise_that_are_paid_for() {
+fn custom_algorithms_of_private_peers_see_only_noised_and_charged_updates() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("run.toml");
     // The noise, 500 per weight, is far larger than any training update.
@@ -135,13 +135,13 @@ fn a_peer_refuses_what_its_owner_has_not_allowed() {
     let peer = folder.path().join("peer.toml");
     fs::write(&peer, config).unwrap();
     let output = starling(&["peer", "--config", text(&peer)]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("runs no custom algorithms"), "{said}");
-    assert!(said.contains(&format!("rule allow {}", digest(&file))), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && stderr.contains("runs no custom algorithms"), "{stderr}");
+    assert!(stderr.contains(&format!("rule allow {}", digest(&file))), "{stderr}");
 }
 
 #[test]
-fn what_formulas_for_peers_do_not_go_with_is_refused() {
+fn unsupported_settings_for_custom_peer_algorithms_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("run.toml");
     for (algorithm, from, to, want) in [
@@ -155,7 +155,7 @@ fn what_formulas_for_peers_do_not_go_with_is_refused() {
         assert!(text_of_run.contains(from), "{from}: {text_of_run}");
         fs::write(&file, text_of_run.replacen(from, to, 1)).unwrap();
         let output = starling(&["simulate", text(&file), "--examples", "800"]).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(!output.status.success() && said.contains(want), "{to}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(!output.status.success() && stderr.contains(want), "{to}: {stderr}");
     }
 }

@@ -60,7 +60,7 @@ fn json(output: &Output) -> Vec<Value> {
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn an_idea_goes_from_a_simulation_to_workers_that_have_allowed_it() {
+fn a_custom_algorithm_runs_in_simulation_and_on_workers_that_allow_it() {
     let mut fleet = ProcessFleet::new(false);
     let folder = fleet.folder.path().to_owned();
     let bin = python(&folder);
@@ -72,8 +72,8 @@ fn an_idea_goes_from_a_simulation_to_workers_that_have_allowed_it() {
     let shown = &json(&starling("rule show rules.py:Leash --json"))[0];
     let digest = shown["digest"].as_str().unwrap();
     for index in 0..WORKERS {
-        let said = text(&starling(&format!("rule allow {digest} --config {}.toml", worker_name(index))));
-        assert!(said.contains("start the worker again"), "{said}");
+        let printed = text(&starling(&format!("rule allow {digest} --config {}.toml", worker_name(index))));
+        assert!(printed.contains("start the worker again"), "{printed}");
     }
     fleet.start();
     let made = json(&starling(&format!("run submit run.toml --watch --json --coordinator {}", fleet.url())));
@@ -128,7 +128,7 @@ fn allow_all(folder: &Path) {
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn one_program_serves_a_sweep_beside_other_algorithms() {
+fn a_sweep_can_mix_a_custom_algorithm_with_built_in_ones() {
     let folder = tempfile::tempdir().unwrap();
     let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
@@ -147,7 +147,7 @@ fn one_program_serves_a_sweep_beside_other_algorithms() {
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn mistakes_are_said_before_the_run() {
+fn custom_algorithm_errors_are_reported_before_the_run() {
     let folder = tempfile::tempdir().unwrap();
     let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
@@ -168,15 +168,15 @@ fn mistakes_are_said_before_the_run() {
         fs::write(folder.path().join("run.toml"), RUN.replace(from, to)).unwrap();
         for line in ["simulate run.toml --clients 3", &submit] {
             let output = starling(line);
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(!output.status.success() && said.contains(want), "{line}, {to}: {said}");
+            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(!output.status.success() && printed.contains(want), "{line}, {to}: {printed}");
         }
     }
 }
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn a_trial_tells_a_good_rule_from_one_that_parts() {
+fn rule_check_distinguishes_a_sound_algorithm_from_a_faulty_one() {
     let folder = tempfile::tempdir().unwrap();
     let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
@@ -214,7 +214,7 @@ class Solved(Rule):
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn each_point_is_computed_by_the_text_that_its_folder_stands_for() {
+fn each_trial_uses_the_algorithm_source_recorded_for_its_folder() {
     let folder = tempfile::tempdir().unwrap();
     let bin = python(folder.path());
     let starling = |line: &str| starling(folder.path(), &bin, &line.split(' ').collect::<Vec<_>>());
@@ -230,13 +230,13 @@ fn each_point_is_computed_by_the_text_that_its_folder_stands_for() {
     assert_eq!(digests.len(), 4, "{points:?}");
     fs::write(folder.path().join("a.py"), SOLVED.replace("server.w + v", "server.w + 2 * v")).unwrap();
     let changed = starling(simulate);
-    let said = String::from_utf8_lossy(&changed.stderr);
-    assert!(!changed.status.success() && said.contains("with other settings"), "{said}");
+    let printed = String::from_utf8_lossy(&changed.stderr);
+    assert!(!changed.status.success() && printed.contains("with other settings"), "{printed}");
 }
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn a_server_step_that_no_formula_says_survives_kills_of_its_process_and_of_the_coordinator() {
+fn an_external_server_step_survives_kills_of_its_process_and_the_coordinator() {
     let mut fleet = ProcessFleet::new(false);
     let folder = fleet.folder.path().to_owned();
     let bin = python(&folder);
@@ -251,8 +251,8 @@ fn a_server_step_that_no_formula_says_survives_kills_of_its_process_and_of_the_c
     fleet.start();
     let submit = format!("run submit run.toml --json --coordinator {}", fleet.url());
     let refused = starling(&submit);
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("[rules.Solved]"), "{said}");
+    let printed = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && printed.contains("[rules.Solved]"), "{printed}");
 
     fleet.kill_coordinator();
     let config = folder.join("coordinator.toml");

@@ -88,17 +88,17 @@ fn peers_mix_a_pytorch_model_and_its_statistics() {
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn a_peer_that_begins_with_other_weights_is_named_with_the_tensor() {
+fn a_peer_with_different_initial_weights_is_reported_with_the_tensor() {
     let python = python();
     let fleet = peers(&python, Some(2));
-    let began = Instant::now();
+    let started = Instant::now();
     let log = |index: usize| std::fs::read_to_string(fleet.path(&format!("peer-{index}.log"))).unwrap();
     let named = |index: usize, other: &str| {
         let log = log(index);
         log.lines().any(|line| line.contains("tensor `3.bias`") && line.contains(other))
     };
     while !(named(0, "peer-2") && named(2, "peer-0")) {
-        assert!(began.elapsed() < LIMIT, "{}\n{}", log(0), log(2));
+        assert!(started.elapsed() < LIMIT, "{}\n{}", log(0), log(2));
         sleep(Duration::from_millis(200));
     }
     assert_eq!(fleet.status(0).unwrap()["phase"], "meeting");

@@ -33,7 +33,7 @@ fn has_rounds(fleet: &ProcessFleet, run: &str, rounds: u64) -> bool {
 
 #[test]
 #[ignore = "slow: kills processes"]
-fn an_order_survives_kill_9_and_is_carried_out_once() {
+fn an_unlearning_request_survives_kill_9_and_runs_once() {
     let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();
     for index in [0, 2] {
@@ -50,8 +50,8 @@ fn an_order_survives_kill_9_and_is_carried_out_once() {
     assert!(why.contains("--yes"), "{why}");
     let planned = fleet.run_json(&["run", "forget", &old, "--worker", LEAVER, "--dry-run"]).unwrap();
     assert_eq!((planned[0]["from_round"].as_u64(), planned[0]["replacement"].is_null()), (Some(0), true));
-    let told = fleet.run_json(&["run", "forget", &old, "--worker", LEAVER, "--yes"]).unwrap();
-    let new = told[0]["replacement"]["id"].as_str().unwrap().to_owned();
+    let response = fleet.run_json(&["run", "forget", &old, "--worker", LEAVER, "--yes"]).unwrap();
+    let new = response[0]["replacement"]["id"].as_str().unwrap().to_owned();
     for rounds in [0, 3] {
         wait_until("rounds of the new run", || has_rounds(&fleet, &new, rounds).then_some(()));
         fleet.kill_coordinator();

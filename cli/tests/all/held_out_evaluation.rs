@@ -28,13 +28,13 @@ fn ward(patients: usize) -> String {
 fn starling(folder: &Path, line: &str) -> (Value, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     let output = command.current_dir(folder).args(line.split(' ')).output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{said}");
-    (serde_json::from_slice(&output.stdout).unwrap(), said)
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{stderr}");
+    (serde_json::from_slice(&output.stdout).unwrap(), stderr)
 }
 
 #[test]
-fn a_model_is_judged_by_rows_that_it_has_not_seen() {
+fn a_model_is_evaluated_on_held_out_rows() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: String| fs::write(folder.path().join(name), text).unwrap();
     write("ward.csv", ward(600));
@@ -49,12 +49,12 @@ fn a_model_is_judged_by_rows_that_it_has_not_seen() {
     let (point, _) = starling(folder.path(), simulate);
     assert_eq!(point["client_accuracy_worst_decile"], 0.0, "the hospital that differs is seen: {point}");
 
-    let judge = |rest: &str| {
+    let evaluate = |rest: &str| {
         let line = format!("evaluate --model one/model.safetensors --run one/run.toml --json --data {rest}");
-        let (found, said) = starling(folder.path(), &line);
-        (found["examples"].as_u64().unwrap(), said.contains("was trained on this table"))
+        let (found, stderr) = starling(folder.path(), &line);
+        (found["examples"].as_u64().unwrap(), stderr.contains("was trained on this table"))
     };
-    assert_eq!(judge("ward.csv"), (60, true));
-    assert_eq!(judge("new.csv"), (120, false));
-    assert_eq!(judge("new.csv --held-out"), (12, false));
+    assert_eq!(evaluate("ward.csv"), (60, true));
+    assert_eq!(evaluate("new.csv"), (120, false));
+    assert_eq!(evaluate("new.csv --held-out"), (12, false));
 }

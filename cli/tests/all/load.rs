@@ -38,7 +38,7 @@ fn all_are_connected_and_rounds_close() {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn nothing_grows_while_workers_come_and_go() {
+fn resource_use_stays_flat_while_workers_join_and_leave() {
     let rounds = variable("STARLING_SOAK_ROUNDS", "40");
     let seen = bench(&["soak", "--rounds", &rounds, "--workers", "8", "--tls"]);
     assert_eq!(seen["verdict"], "flat");
@@ -57,7 +57,7 @@ fn a_secure_round_is_measured_and_has_the_sum_of_its_updates() {
 fn a_secure_round_that_loses_too_many_workers_says_so() {
     for workers in ["10", "70"] {
         let output = run(&["secure", "--workers", workers, "--parameters", "1k", "--lost", "50"]);
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(1) && told.contains("choose a smaller `--lost`"), "{told}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && stderr.contains("choose a smaller `--lost`"), "{stderr}");
     }
 }

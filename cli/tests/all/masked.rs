@@ -12,7 +12,7 @@ fn end(fleet: &ProcessFleet, run: &str) -> String {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn a_secure_run_has_the_models_of_one_that_is_not() {
+fn a_secure_run_produces_the_same_models_as_a_plain_run() {
     let mut fleet = ProcessFleet::new(true);
     fleet.share_secret();
     fleet.start();
@@ -68,9 +68,9 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
     let mut watching = fleet.watch(&secure);
     // Every worker is a helper, too.
     for (kill, victim) in [0, WORKERS, 1].into_iter().cycle().take(3 * PHASES.len()).enumerate() {
-        let (before, began) = (fleet.watched().len(), Instant::now());
+        let (before, started) = (fleet.watched().len(), Instant::now());
         while !has_begun(&fleet, before, kill / 3) {
-            assert!(began.elapsed() < Duration::from_mins(3), "{:?} does not come", PHASES[kill / 3]);
+            assert!(started.elapsed() < Duration::from_mins(3), "{:?} does not come", PHASES[kill / 3]);
             std::thread::sleep(Duration::from_millis(1));
         }
         // Vary the moment within the phase between test runs.
@@ -83,7 +83,7 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn a_run_of_void_rounds_alone_fails_and_says_so_everywhere() {
+fn a_run_with_only_void_rounds_fails_and_reports_it_everywhere() {
     let mut fleet = ProcessFleet::new(false);
     fleet.share_secret();
     fleet.start();

@@ -107,10 +107,10 @@ fn rounds(fleet: &PeerFleet, of: &[usize]) -> Vec<(usize, u64)> {
 
 /// Observes the peers for a while, and prints their progress and how often the mass was balanced.
 fn watch(fleet: &PeerFleet, what: &str, of: &[usize], lasts: Duration) {
-    let (began, before) = (Instant::now(), rounds(fleet, of));
+    let (started, before) = (Instant::now(), rounds(fleet, of));
     let (mut seen, mut standing, mut longest) = (0, Instant::now(), Duration::ZERO);
     let mut last = before.iter().map(|(_, round)| *round).min();
-    while began.elapsed() < lasts {
+    while started.elapsed() < lasts {
         sleep(Duration::from_millis(250));
         let statuses: Vec<Value> = of.iter().filter_map(|peer| fleet.status(*peer)).collect();
         for status in &statuses {
@@ -123,7 +123,7 @@ fn watch(fleet: &PeerFleet, what: &str, of: &[usize], lasts: Duration) {
         }
         longest = longest.max(standing.elapsed());
     }
-    let (seconds, after) = (began.elapsed().as_secs_f64(), rounds(fleet, of));
+    let (seconds, after) = (started.elapsed().as_secs_f64(), rounds(fleet, of));
     let rate = |peer: usize| {
         let of = |rounds: &[(usize, u64)]| rounds.iter().find(|(other, _)| *other == peer).map(|(_, r)| *r);
         Some((of(&after)?.saturating_sub(of(&before)?)) as f64 / seconds)
@@ -170,11 +170,11 @@ fn peers_survive_a_bad_network() {
     let others: Vec<usize> = left.iter().copied().filter(|peer| *peer != 2).collect();
     watch(&fleet, "peer 2 without its cable", &others, HALF_A_MINUTE);
     network.cable(2, "up");
-    let began = Instant::now();
+    let started = Instant::now();
     for peer in [0, 2] {
         fleet.wait(peer, "peer 2 is back", |status| live(status) == PEERS - 1);
     }
-    println!("peer 2 is back after {:.1} s", began.elapsed().as_secs_f64());
+    println!("peer 2 is back after {:.1} s", started.elapsed().as_secs_f64());
 
     for order in ["cut 0 1", "cut 1 0", "cut 4 6"] {
         assert_eq!(network.order(order), "ok");
@@ -194,7 +194,7 @@ fn peers_survive_a_bad_network() {
 
 /// Checks that the remaining peers finish all rounds, conserve the published mass and have similar models.
 fn end_together(fleet: &PeerFleet, left: &[usize]) {
-    let began = Instant::now();
+    let started = Instant::now();
     for peer in left {
         fleet.wait(*peer, "all rounds are done", |status| {
             status["phase"] == "finished" && live(status) == PEERS - 1
@@ -211,7 +211,7 @@ fn end_together(fleet: &PeerFleet, left: &[usize]) {
     let epoch = &statuses[0]["epoch"];
     println!(
         "the end after {:.0} s: mass {} = {}, epoch {epoch}, at most {:.2} % of the mean model's length from it",
-        began.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
         sum("holding"),
         sum("account"),
         100.0 * off / norm

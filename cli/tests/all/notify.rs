@@ -54,7 +54,7 @@ impl Service {
 }
 
 #[test]
-fn systemd_hears_of_the_start_the_life_and_the_end() {
+fn systemd_receives_ready_watchdog_and_stopping_notifications() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path().display();
     let config = format!("listen = '127.0.0.1:0'\nplaintext = true\ndata_dir = '{at}/data'\n");

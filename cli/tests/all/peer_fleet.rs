@@ -135,7 +135,7 @@ impl PeerFleet {
 
     pub(crate) fn run_json(&self, args: &[&str], index: usize) -> Option<Value> {
         let identity = self.path("ca/operator.pem");
-        let inside = self.inside.as_ref().map(|(_, asker)| asker.as_str());
+        let inside = self.inside.as_ref().map(|(_, status_client)| status_client.as_str());
         let mut command = starling_in(inside, &[&["peer"], args].concat());
         command.args(["--peer", &self.addresses[index], "--identity", text(&identity), "--json"]);
         let output = command.output().unwrap();
@@ -148,13 +148,13 @@ impl PeerFleet {
 
     /// Waits until a peer's status satisfies `of`.
     pub(crate) fn wait(&self, index: usize, what: &str, of: impl Fn(&Value) -> bool) -> Value {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let status = self.status(index);
             if let Some(status) = status.as_ref().filter(|status| of(status)) {
                 return status.clone();
             }
-            if began.elapsed() > LIMIT {
+            if started.elapsed() > LIMIT {
                 let log = std::fs::read_to_string(self.path(&format!("peer-{index}.log"))).unwrap();
                 panic!("peer-{index}: {what}: {status:?}\n{log}");
             }

@@ -71,7 +71,7 @@ impl Observer {
 
     /// Waits until the observer's latest snapshot satisfies `wanted`, and returns it.
     fn until(&mut self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let text = std::fs::read_to_string(&self.out).unwrap();
             let newest = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()).next_back();
@@ -80,7 +80,7 @@ impl Observer {
             }
             let notes = || std::fs::read_to_string(&self.notes).unwrap();
             assert_eq!(self.child.try_wait().unwrap(), None, "{}", notes());
-            assert!(began.elapsed() < LIMIT, "{what}: {newest:?}\n{}", notes());
+            assert!(started.elapsed() < LIMIT, "{what}: {newest:?}\n{}", notes());
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -128,7 +128,7 @@ fn peers_survive_kills_keep_their_mass_and_end_together() {
         fleet.wait(*index, "all rounds are done", |status| status["phase"] == "finished");
     }
     // All remaining peers evict the one that was not restarted.
-    let began = Instant::now();
+    let started = Instant::now();
     let statuses: Vec<Value> = loop {
         let statuses: Vec<Value> = left.iter().filter_map(|index| fleet.status(*index)).collect();
         let epoch = statuses.first().map(|status| status["epoch"].clone());
@@ -136,7 +136,7 @@ fn peers_survive_kills_keep_their_mass_and_end_together() {
         if statuses.len() == left.len() && statuses.iter().all(agreed) {
             break statuses;
         }
-        assert!(began.elapsed() < LIMIT, "{statuses:#?}");
+        assert!(started.elapsed() < LIMIT, "{statuses:#?}");
         std::thread::sleep(Duration::from_millis(300));
     };
     // The observer sees the eviction too, and exits when the run ends.
@@ -173,7 +173,7 @@ fn peers_survive_kills_keep_their_mass_and_end_together() {
         if last["round"] == ROUNDS - 1 {
             break last;
         }
-        assert!(began.elapsed() < LIMIT, "{last}");
+        assert!(started.elapsed() < LIMIT, "{last}");
         std::thread::sleep(Duration::from_millis(200));
     };
     for key in ["consensus_distance", "mass", "w_min", "w_max", "eval_accuracy"] {
@@ -220,8 +220,8 @@ fn learned(fleet: &PeerFleet) {
     let mut ask =
         starling(&["privacy", "pairwise", text(&run), "--json", "--svg", text(&drawing), "--peers"]);
     let output = ask.args(&folders).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{stderr}");
     let found: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(found["peers"].as_array().unwrap().len(), 3, "{found}");
     let each: Vec<f64> = found["each"].as_array().unwrap().iter().map(|x| x.as_f64().unwrap()).collect();
@@ -240,8 +240,8 @@ fn learned(fleet: &PeerFleet) {
     // Every peer must be listed, because an omitted one could have forwarded anything.
     let mut less = starling(&["privacy", "pairwise", text(&run), "--peers", text(&folders[0])]);
     let output = less.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("is not among --peers"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && stderr.contains("is not among --peers"), "{stderr}");
     let line: Value = serde_json::from_str(
         std::fs::read_to_string(folders[0].join("metrics.jsonl")).unwrap().lines().last().unwrap(),
     )
@@ -252,7 +252,7 @@ fn learned(fleet: &PeerFleet) {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
+fn each_peer_charges_its_own_updates_and_reports_no_metrics() {
     let mut fleet = PeerFleet::start(PRIVATE, 3);
     fleet.wait(0, "the run begins", |status| status["round"].as_u64() >= Some(3));
     fleet.kill(1);
@@ -293,8 +293,8 @@ fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
     fleet.kill(2);
     let mut again = starling(&["peer", "--config", text(&fleet.path("peer-2.toml"))]);
     let output = again.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("each must add noise to its own update"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && stderr.contains("each must add noise to its own update"), "{stderr}");
 }
 
 /// Retransmissions are kept rare, because the test counts bytes and a busy machine responds late.
@@ -346,7 +346,7 @@ fn with_a_kill(algorithm: &str, steps: u64, graph: &str, messages: f64) -> f64 {
         let off = model.iter().zip(&mean).map(|(x, m)| (f64::from(*x) - m).powi(2)).sum::<f64>().sqrt();
         assert!(off < 0.5 * norm, "{algorithm}: {off} from the mean, whose length is {norm}");
     }
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         // Metrics records lag behind their rounds, so the file may not exist yet.
         let text = std::fs::read_to_string(fleet.path("peer-0/metrics.jsonl")).unwrap_or_default();
@@ -366,7 +366,7 @@ fn with_a_kill(algorithm: &str, steps: u64, graph: &str, messages: f64) -> f64 {
             bytes.sort_by(f64::total_cmp);
             return bytes[bytes.len() / 2] / LINEAR / messages;
         }
-        assert!(began.elapsed() < LIMIT, "{algorithm}: {:?}", lines.last());
+        assert!(started.elapsed() < LIMIT, "{algorithm}: {:?}", lines.last());
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -464,7 +464,7 @@ fn real_peers_weigh_changes_by_examples_as_simulated_ones_do() {
     };
     let (alone, alike) = (digests(&weighted, "weighted"), digests(&plain, "plain"));
     assert!(alone.iter().all(|(name, digest)| alike[name] != *digest), "weights change nothing");
-    let began = Instant::now();
+    let started = Instant::now();
     for name in &fleet.names {
         loop {
             let text = std::fs::read_to_string(fleet.path(name).join("metrics.jsonl")).unwrap_or_default();
@@ -473,7 +473,7 @@ fn real_peers_weigh_changes_by_examples_as_simulated_ones_do() {
                 assert_eq!(last["model_digest"], alone[name], "{name}");
                 break;
             }
-            assert!(began.elapsed() < LIMIT, "{name} tells of no last round");
+            assert!(started.elapsed() < LIMIT, "{name} tells of no last round");
             std::thread::sleep(Duration::from_millis(200));
         }
     }

@@ -64,7 +64,7 @@ fn epsilon_noise_and_rounds_are_each_others_inverse() {
 }
 
 #[test]
-fn what_cannot_be_answered_says_why() {
+fn unanswerable_privacy_queries_fail_with_the_reason() {
     let run = "--noise-multiplier 0.3 --delta 1e-5";
     assert_fails(&format!("rounds --epsilon 0.1 {run}"), 1, &["one round alone costs", "more noise"]);
     assert_fails(
@@ -200,7 +200,7 @@ fn pictures(folder: &std::path::Path) {
 }
 
 #[test]
-fn a_count_is_drawn_once_kept_paid_for_and_then_told() {
+fn a_count_is_noised_once_stored_charged_and_then_released() {
     let folder = tempfile::tempdir().unwrap();
     let (data, state) = (folder.path().join("data"), folder.path().join("state"));
     std::fs::create_dir(&data).unwrap();
@@ -242,7 +242,7 @@ fn a_count_is_drawn_once_kept_paid_for_and_then_told() {
 }
 
 #[test]
-fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
+fn quantiles_and_metrics_are_charged_once_and_repeated_like_counts() {
     let folder = tempfile::tempdir().unwrap();
     let (data, state) = (folder.path().join("data"), folder.path().join("state"));
     std::fs::create_dir(&data).unwrap();
@@ -255,9 +255,9 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
     };
     // Ten records and almost no noise.
     let metrics = json(&ask("--name m --what metrics --up-to 10"));
-    let told = &metrics["told"];
-    assert!(metrics["paid"] == true && told["examples"] == 10, "{metrics}");
-    let (accuracy, loss) = (told["accuracy"].as_f64().unwrap(), told["loss"].as_f64().unwrap());
+    let reported = &metrics["told"];
+    assert!(metrics["paid"] == true && reported["examples"] == 10, "{metrics}");
+    let (accuracy, loss) = (reported["accuracy"].as_f64().unwrap(), reported["loss"].as_f64().unwrap());
     assert!((0.0..=1.0).contains(&accuracy) && (1.5..4.0).contains(&loss), "{metrics}");
     let again = json(&ask("--name m --what metrics --up-to 10"));
     assert!(again["paid"] == false && again["values"] == metrics["values"], "{again}");
@@ -334,7 +334,7 @@ fn the_curves_are_drawn_once() {
 }
 
 #[test]
-fn peers_far_away_learn_less_and_runs_without_a_promise_are_refused() {
+fn distant_peers_learn_less_and_runs_without_a_guarantee_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("run.toml");
     let write = |rounds: u64, rest: &str| {

@@ -65,18 +65,21 @@ fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
     assert_eq!(paid(&journal), (1..=ROUNDS).collect::<Vec<_>>());
     let shown = metrics.last().unwrap()["epsilon"].as_f64().unwrap();
     assert!((shown - report::epsilon(journal.ledger(), 1e-5, 1).epsilon).abs() < 1e-9 && shown <= 8.0);
-    let told = fleet.run_json(&["privacy", "ledger", "show", "digits"]).unwrap();
-    assert!((told[0]["epsilon"].as_f64().unwrap() - shown).abs() < 1e-9, "{told:?}");
+    let shown_ledger = fleet.run_json(&["privacy", "ledger", "show", "digits"]).unwrap();
+    assert!((shown_ledger[0]["epsilon"].as_f64().unwrap() - shown).abs() < 1e-9, "{shown_ledger:?}");
 
     // The status page and the Prometheus metrics must match the ledger exactly.
     let page: Value = serde_json::from_str(&fleet.page(&format!("/runs/{run}.json"))).unwrap();
-    assert_eq!(page["privacy"]["epsilon"], told[0]["epsilon"], "{page}");
-    assert_eq!(page["privacy"]["accountant"], told[0]["accountant"]);
-    assert_eq!((&page["privacy"]["budget"], &page["privacy"]["unit"]), (&Value::from(8.0), &told[0]["unit"]));
+    assert_eq!(page["privacy"]["epsilon"], shown_ledger[0]["epsilon"], "{page}");
+    assert_eq!(page["privacy"]["accountant"], shown_ledger[0]["accountant"]);
+    assert_eq!(
+        (&page["privacy"]["budget"], &page["privacy"]["unit"]),
+        (&Value::from(8.0), &shown_ledger[0]["unit"])
+    );
     let metrics = fleet.page("/metrics");
     let line = format!("starling_epsilon{{run=\"{run}\"}} ");
     let scraped = metrics.lines().find_map(|text| text.strip_prefix(&line)).unwrap();
-    assert_eq!(scraped.parse::<f64>().ok(), told[0]["epsilon"].as_f64());
+    assert_eq!(scraped.parse::<f64>().ok(), shown_ledger[0]["epsilon"].as_f64());
 
     // A spent budget stays spent until an operator resets it and gives a reason.
     let refused = submit(&fleet).unwrap_err();

@@ -62,11 +62,11 @@ fn end(fleet: &ProcessFleet, run: &str) -> Value {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn a_worker_pays_once_for_each_round_whenever_it_dies() {
+fn a_worker_charges_each_round_once_despite_crashes() {
     let mut fleet = ProcessFleet::new(false);
     fleet.start();
-    let promise = format!("{STEPS}epsilon = 8.0\n");
-    let run = submit(&fleet, "steps", ROUNDS, 300, &promise).unwrap();
+    let guarantee = format!("{STEPS}epsilon = 8.0\n");
+    let run = submit(&fleet, "steps", ROUNDS, 300, &guarantee).unwrap();
     for kill in 0..4 {
         // Kill at times unrelated to the round boundaries.
         std::thread::sleep(Duration::from_millis(151 + 229 * kill));
@@ -82,18 +82,21 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
         assert_eq!(rounds(&own, &run), want, "{worker}: each round once");
         let epsilon = report::epsilon(own.ledger(), 1e-5, 1).epsilon;
         // The ε that the coordinator reports is that of a worker that took part in every round.
-        let told = metrics.last().unwrap()["epsilon"].as_f64().unwrap();
-        assert!((epsilon - told).abs() < 1e-9 && told <= 8.0 && told > 7.9, "{epsilon} {told}");
+        let reported = metrics.last().unwrap()["epsilon"].as_f64().unwrap();
+        assert!(
+            (epsilon - reported).abs() < 1e-9 && reported <= 8.0 && reported > 7.9,
+            "{epsilon} {reported}"
+        );
     }
     // Only the noisy updates leave the workers, so there is no training loss.
     assert!(metrics.iter().all(|line| line["train_loss"].is_null()), "{metrics:?}");
 
     // A spent budget stays spent, in both the coordinator's ledger and the workers'.
-    let refused = submit(&fleet, "again", ROUNDS, 300, &promise).unwrap_err();
+    let refused = submit(&fleet, "again", ROUNDS, 300, &guarantee).unwrap_err();
     assert!(refused.contains("not even one round fits"), "{refused}");
     let reset = ["privacy", "ledger", "reset", "digits", "--reason", "a test"];
     fleet.run_json(&reset).unwrap();
-    let again = submit(&fleet, "again", ROUNDS, 1, &promise).unwrap();
+    let again = submit(&fleet, "again", ROUNDS, 1, &guarantee).unwrap();
     let mut watching = fleet.watch(&again);
     let declined = wait_until("declined", || {
         let log = fleet.log("worker-2");
@@ -102,10 +105,10 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
     assert!(declined.contains("above the budget of 8"), "{declined}");
     fleet.run_json(&["run", "cancel", &again]).unwrap();
     wait_until("the end of the watch", || watching.try_wait().unwrap());
-    let told = fleet.watched();
+    let reported = fleet.watched();
     let why: BTreeSet<String> =
-        told.iter().filter_map(|event| event["detail"].as_str().map(str::to_owned)).collect();
-    assert!(why.iter().any(|why| why.contains("holds ε = ")), "{told:?}");
+        reported.iter().filter_map(|event| event["detail"].as_str().map(str::to_owned)).collect();
+    assert!(why.iter().any(|why| why.contains("holds ε = ")), "{reported:?}");
 
     // The owner can reset the worker's ledger only while the worker is stopped.
     let dir = fleet.path("worker-2");
@@ -120,7 +123,7 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
 /// noise, charging and releasing.
 #[test]
 #[ignore = "slow: starts real processes"]
-fn every_mechanism_has_paid_for_what_left_whoever_dies() {
+fn every_mechanism_charges_before_releasing_despite_crashes() {
     const FEW: u64 = 8;
     let each: Vec<u64> = (1..=FEW).collect();
     let local = "unit = \"client\"\nadjacency = \"replace_one\"\nmechanism = \"local_gaussian\"\n\
@@ -162,9 +165,12 @@ fn every_mechanism_has_paid_for_what_left_whoever_dies() {
         assert_eq!(shown["state"], "finished", "{name}: {shown}");
         let journal = central_ledger(&fleet);
         assert_eq!(&rounds(&journal, &run), central, "{name}");
-        let told = fleet.metrics(&run).last().unwrap()["epsilon"].as_f64().unwrap();
+        let reported = fleet.metrics(&run).last().unwrap()["epsilon"].as_f64().unwrap();
         let epsilon = report::epsilon(journal.ledger(), 1e-5, 1).epsilon;
-        assert!((epsilon - told).abs() < 1e-9 && told <= 8.0 && told > 7.0, "{name}: {epsilon} {told}");
+        assert!(
+            (epsilon - reported).abs() < 1e-9 && reported <= 8.0 && reported > 7.0,
+            "{name}: {epsilon} {reported}"
+        );
         for worker in ["worker-1", "worker-2", "worker-3"] {
             if let Some(own) = own {
                 assert_eq!(&rounds(&ledger(&fleet, worker), &run), own, "{name}, {worker}: each round once");
@@ -185,7 +191,7 @@ fn central_ledger(fleet: &ProcessFleet) -> PrivacyJournal {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn an_owner_has_a_budget_whatever_a_run_asks_for() {
+fn the_owners_budget_applies_regardless_of_the_run_file() {
     let mut fleet = ProcessFleet::new(false);
     let file = fleet.path("worker-1.toml");
     let text = fs::read_to_string(&file).unwrap();
@@ -206,9 +212,9 @@ fn an_owner_has_a_budget_whatever_a_run_asks_for() {
     let dir = fleet.path("worker-1");
     let shown = fleet.run_json(&["privacy", "ledger", "show", "--state-dir", dir.to_str().unwrap()]).unwrap();
     let spent = format!("holds ε = {:.6} at δ = 1e-5", shown[0]["epsilon"].as_f64().unwrap());
-    let told = fleet.events(&further);
+    let reported = fleet.events(&further);
     let declined = |event: &&Value| event["reason"] == "privacy" && event["worker"] == "worker-1";
-    let event = told.iter().find(declined).unwrap_or_else(|| panic!("{told:?}"));
+    let event = reported.iter().find(declined).unwrap_or_else(|| panic!("{reported:?}"));
     let detail = event["detail"].as_str().unwrap();
     assert!(detail.contains(&spent) && detail.contains("above the budget of 3"), "{spent}: {detail}");
     // A run without local noise gets no access to the data.

@@ -83,22 +83,23 @@ fn evaluate_prompt(fleet: &ProcessFleet, run: &str) {
         state.display()
     );
     fs::write(&config, text).unwrap();
-    let told = |flags: &[&str]| {
+    let run_evaluate = |flags: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
         command.arg("evaluate").arg("--model").arg(&prompt).arg("--run").arg(fleet.path("run.toml"));
         let output = command.args(["--examples", "500", "--json"]).args(flags).output().unwrap();
-        let is_judged = output.status.success();
-        (is_judged, String::from_utf8(if is_judged { output.stdout } else { output.stderr }).unwrap())
+        let succeeded = output.status.success();
+        (succeeded, String::from_utf8(if succeeded { output.stdout } else { output.stderr }).unwrap())
     };
-    let paid = told(&["--worker-config", config.to_str().unwrap()]);
+    let paid = run_evaluate(&["--worker-config", config.to_str().unwrap()]);
     let saved = fleet.path("trained/model.safetensors");
     let network = fleet.path("trained.toml");
-    let free = told(&["--provider", saved.to_str().unwrap(), "--provider-run", network.to_str().unwrap()]);
+    let free =
+        run_evaluate(&["--provider", saved.to_str().unwrap(), "--provider-run", network.to_str().unwrap()]);
     assert!(paid.0 && paid == free, "{paid:?}, {free:?}");
     let used = fs::read_to_string(state.join("queries/ward.json")).unwrap();
     assert!(used.contains("\"queries\":100,"), "each held-out example once: {used}");
-    let (is_judged, why) = told(&[]);
-    assert!(!is_judged && why.contains("--worker-config"), "{why}");
+    let (succeeded, why) = run_evaluate(&[]);
+    assert!(!succeeded && why.contains("--worker-config"), "{why}");
 }
 
 #[test]

@@ -17,13 +17,13 @@ fn a_worker_whose_token_is_refused_says_that_it_has_no_permission() {
 }
 
 #[test]
-fn a_port_with_tls_is_no_place_to_ask_for_health() {
+fn a_health_check_on_a_tls_port_points_to_the_health_address() {
     let mut fleet = ProcessFleet::new(true);
     fleet.start_coordinator();
     let url = fleet.url();
     let address = url.strip_prefix("https://").unwrap();
     let asked = Command::new(env!("CARGO_BIN_EXE_starling")).args(["health", address]).output().unwrap();
-    let told = String::from_utf8(asked.stderr).unwrap();
-    assert_eq!(asked.status.code(), Some(69), "{told}");
-    assert!(told.contains("expected the address under `health`") && !told.contains("http2"), "{told}");
+    let stderr = String::from_utf8(asked.stderr).unwrap();
+    assert_eq!(asked.status.code(), Some(69), "{stderr}");
+    assert!(stderr.contains("expected the address under `health`") && !stderr.contains("http2"), "{stderr}");
 }

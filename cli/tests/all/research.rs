@@ -12,7 +12,7 @@ fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn the_page_leads_from_an_idea_to_a_table() {
+fn the_research_guide_runs_from_custom_algorithm_to_results_table() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let page = fs::read_to_string(root.join("docs/tutorials/research.md")).unwrap();
     let folder = tempfile::tempdir().unwrap();

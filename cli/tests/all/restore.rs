@@ -42,7 +42,7 @@ fn copy(fleet: &ProcessFleet, from: &str, to: &str) {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn an_old_copy_of_the_folder_gives_no_privacy_back() {
+fn restoring_an_old_data_folder_refunds_no_privacy_budget() {
     let mut fleet = ProcessFleet::new(false);
     fleet.start();
     wait_until("all workers", || (0..WORKERS).all(|index| fleet.is_connected(index)).then_some(()));

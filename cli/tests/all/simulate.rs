@@ -103,7 +103,7 @@ fn a_sweep_is_run_once_and_can_be_compared_and_evaluated() {
 
 #[test]
 #[ignore = "slow: kills processes"]
-fn a_killed_or_interrupted_simulation_goes_on_with_the_same_bytes() {
+fn a_killed_or_interrupted_simulation_resumes_with_identical_results() {
     let text = RUN.replace("rounds = 4", "rounds = 60").replace("seeds = [0, 1]", "");
     let folder = prepare(&text);
     let line = |out: &str| {
@@ -119,10 +119,10 @@ fn a_killed_or_interrupted_simulation_goes_on_with_the_same_bytes() {
         let killed = signal == Signal::KILL;
         let seldom = if killed { "--checkpoint 0" } else { "--checkpoint 1000" };
         let ended = cut_off(folder.path(), &line(&out).replace("--checkpoint 0", seldom), signal);
-        let said = String::from_utf8_lossy(&ended.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
         if !killed {
-            assert_eq!(ended.status.code(), Some(130), "{said}");
-            assert!(said.contains("the simulation is not finished; run the same command"), "{said}");
+            assert_eq!(ended.status.code(), Some(130), "{stderr}");
+            assert!(stderr.contains("the simulation is not finished; run the same command"), "{stderr}");
         }
         assert!(!folder.path().join(&out).join("summary.json").exists(), "it was killed too late");
         let resumed = json(&starling(folder.path(), &line(&out)));
@@ -143,10 +143,10 @@ fn cut_off(folder: &Path, line: &str, signal: Signal) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the binary was built");
-    let began = Instant::now();
+    let started = Instant::now();
     let rounds = || std::fs::read_to_string(&metrics).map_or(0, |text| text.lines().count());
     while rounds() < 3 {
-        assert!(began.elapsed() < Duration::from_mins(1), "it does not start");
+        assert!(started.elapsed() < Duration::from_mins(1), "it does not start");
         std::thread::sleep(Duration::from_millis(2));
     }
     kill_process(Pid::from_child(&child), signal).expect("it runs");
@@ -154,16 +154,16 @@ fn cut_off(folder: &Path, line: &str, signal: Signal) -> Output {
 }
 
 #[test]
-fn points_run_side_by_side_and_stop_in_time() {
+fn trials_run_concurrently_and_stop_at_the_time_limit() {
     let folder = prepare(RUN);
     let path = folder.path();
     let one = json(&starling(path, "simulate run.toml --examples 400 --out one --json"));
     // Stop twice before any training. Nothing is lost, and the remaining work is reported.
     for _ in 0..2 {
         let stopped = starling(path, "simulate run.toml --examples 400 --out side --time-limit 0 --json");
-        let said = String::from_utf8_lossy(&stopped.stderr).into_owned();
-        assert_eq!(stopped.status.code(), Some(75), "{said}");
-        assert!(said.contains("0 of 4 trials"), "{said}");
+        let stderr = String::from_utf8_lossy(&stopped.stderr).into_owned();
+        assert_eq!(stopped.status.code(), Some(75), "{stderr}");
+        assert!(stderr.contains("0 of 4 trials"), "{stderr}");
     }
     let side =
         json(&starling(path, "simulate run.toml --examples 400 --out side --parallel 3 --threads 3 --json"));
@@ -179,7 +179,7 @@ fn points_run_side_by_side_and_stop_in_time() {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn a_simulation_stops_between_two_rounds_and_goes_on() {
+fn a_simulation_stops_between_rounds_and_resumes() {
     let single = RUN.split("seeds").next().expect("a part before it").replace("rounds = 4", "rounds = 400");
     let folder = prepare(&single);
     let path = folder.path();
@@ -195,9 +195,9 @@ fn a_simulation_stops_between_two_rounds_and_goes_on() {
             limit /= 2.0;
             continue;
         }
-        let said = String::from_utf8_lossy(&stopped.stderr);
-        assert_eq!(stopped.status.code(), Some(75), "{limit} s: {said}");
-        assert!(said.contains("time is up: the simulation is not finished"), "{said}");
+        let stderr = String::from_utf8_lossy(&stopped.stderr);
+        assert_eq!(stopped.status.code(), Some(75), "{limit} s: {stderr}");
+        assert!(stderr.contains("time is up: the simulation is not finished"), "{stderr}");
         if has_rounds() {
             break;
         }
@@ -209,7 +209,7 @@ fn a_simulation_stops_between_two_rounds_and_goes_on() {
 }
 
 #[test]
-fn changed_clients_are_other_data() {
+fn changed_client_assignments_count_as_different_data() {
     let run = |partition: &str| {
         format!(
             "name='ward'\nrounds=1\nmodel={{kind='linear'}}\nlocal={{batch=9}}\n[data]\nname='ward'\npartition={partition}"
@@ -246,7 +246,7 @@ fn changed_clients_are_other_data() {
 }
 
 #[test]
-fn mistakes_are_said_at_once() {
+fn simulation_errors_are_reported_immediately() {
     let folder = prepare(RUN);
     for (line, code, want) in [
         ("simulate run.toml --set local.lrr=1 --out x", 64, "did you mean `lr`"),
@@ -264,15 +264,15 @@ fn mistakes_are_said_at_once() {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn each_way_to_take_a_client_out_stands_beside_a_model_that_never_saw_it() {
+fn each_unlearning_method_is_compared_with_a_retrained_model() {
     let (text, _) = RUN.split_once("    [sweep]").expect("a sweep");
     let folder = prepare(&text.replace("seeds = [0, 1]", "").replace("rounds = 4", "rounds = 2"));
     let command = "simulate run.toml --examples 400 --forget worker-3 --out out --json --method";
     let rows = |method: &str| {
-        let told = json(&starling(folder.path(), &format!("{command} {method}"))).remove(0);
+        let report = json(&starling(folder.path(), &format!("{command} {method}"))).remove(0);
         let (name, _) = method.split_once(' ').unwrap_or((method, ""));
-        assert_eq!((&told["client"], &told["method"]), (&Value::from("worker-3"), &Value::from(name)));
-        told["rows"].as_array().expect("rows").clone()
+        assert_eq!((&report["client"], &report["method"]), (&Value::from("worker-3"), &Value::from(name)));
+        report["rows"].as_array().expect("rows").clone()
     };
     let (again, uphill, subspace) = (rows("again"), rows("uphill"), rows("subspace"));
     assert_eq!([again.len(), uphill.len(), subspace.len()], [2, 3, 3]);

@@ -46,7 +46,7 @@ fn await_health(fleet: &ProcessFleet, status: ServingStatus) -> f64 {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn a_disk_that_fails_and_is_mended_loses_nothing() {
+fn a_temporary_disk_failure_loses_nothing() {
     let want = undisturbed(false, ROUNDS, STEPS);
     let mut fleet = ProcessFleet::new(false);
     let command = limited(&fleet, "");
@@ -64,8 +64,8 @@ fn a_disk_that_fails_and_is_mended_loses_nothing() {
         std::thread::sleep(Duration::from_secs(1));
         assert_eq!(health(&fleet.url()), Some(ServingStatus::NotServing));
         limit_files(id, "unlimited");
-        let mended = await_health(&fleet, ServingStatus::Serving);
-        println!("a failing disk was noticed after {noticed:.1} s, a mended one after {mended:.1} s");
+        let recovered = await_health(&fleet, ServingStatus::Serving);
+        println!("a failing disk was noticed after {noticed:.1} s, a mended one after {recovered:.1} s");
     }
     let ended = wait_until("the end of the run", || watch.try_wait().unwrap());
     assert!(ended.success(), "{}", fleet.log("watch"));
@@ -253,16 +253,16 @@ fn a_damaged_model_stops_its_run_and_nothing_else() {
     assert_ne!(state(&fleet, &hurt)[0], "failed");
 }
 
-/// Checks a read-only store. Permissions have no effect if the test runs as root.
+/// Checks that a read-only database stops the start.
 fn read_only(fleet: &ProcessFleet, dir: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let set = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     let database = dir.join("starling.redb");
     set(&database, 0o400);
-    if fs::OpenOptions::new().append(true).open(&database).is_ok() {
-        println!("permissions do not bind this user: a read-only file was not tried");
-    } else {
-        assert!(refused(fleet, "").contains("Permission denied"));
-    }
+    // Root must first give up the capability that overrides permissions.
+    let unprivileged = r#"[ "$(id -u)" != 0 ] ||
+        exec setpriv --bounding-set=-dac_override --inh-caps=-dac_override "$0" coordinator --config "$1";"#;
+    let log = refused(fleet, unprivileged);
+    assert!(log.contains("Permission denied"), "{log}");
     set(&database, 0o600);
 }

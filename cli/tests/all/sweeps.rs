@@ -57,7 +57,7 @@ fn digests(points: &[Value]) -> BTreeMap<String, String> {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn eight_processes_share_a_hundred_points_and_two_that_die_leave_theirs_to_the_others() {
+fn eight_processes_share_a_hundred_trials_and_take_over_from_two_that_die() {
     let folder = prepare(&RUN.replace("rounds = 6", "rounds = 2").replace("[0, 1, 2, 3]", "'0..50'"));
     let path = folder.path();
     let alone = json(&starling(path, "simulate run.toml --examples 100 --threads 1 --out alone --json"));
@@ -66,10 +66,10 @@ fn eight_processes_share_a_hundred_points_and_two_that_die_leave_theirs_to_the_o
     let collect = |child: Child| std::thread::spawn(|| child.wait_with_output().expect("it ends"));
     let start = || command(path, shared).spawn().expect("the binary was built");
     let mut doomed = [start(), start()];
-    let began = Instant::now();
+    let started = Instant::now();
     let first = path.join("shared/algorithm=scaffold,seed=0/metrics.jsonl");
     while !first.exists() {
-        assert!(began.elapsed() < Duration::from_mins(1), "it does not start");
+        assert!(started.elapsed() < Duration::from_mins(1), "it does not start");
         std::thread::sleep(Duration::from_millis(2));
     }
     let mut others: Vec<_> = (0..6).map(|_| collect(start())).collect();
@@ -98,7 +98,7 @@ fn eight_processes_share_a_hundred_points_and_two_that_die_leave_theirs_to_the_o
 }
 
 #[test]
-fn points_are_listed_with_their_state_and_run_alone() {
+fn trials_are_listed_with_their_state_and_can_run_individually() {
     let folder = prepare(RUN);
     let path = folder.path();
     let states = || -> Vec<String> {
@@ -117,20 +117,21 @@ fn points_are_listed_with_their_state_and_run_alone() {
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(refused.status.code() == Some(64) && why.contains("expected 1 to 8"), "{why}");
     let rest = starling(path, "simulate run.toml --examples 400 --out out");
-    let told = String::from_utf8_lossy(&rest.stderr).into_owned();
-    let counted: Vec<usize> = (1..=8).filter_map(|number| told.find(&format!("{number}/8: "))).collect();
-    assert!(counted.len() == 8 && counted.is_sorted(), "{told}");
+    let diagnostics = String::from_utf8_lossy(&rest.stderr).into_owned();
+    let counted: Vec<usize> =
+        (1..=8).filter_map(|number| diagnostics.find(&format!("{number}/8: "))).collect();
+    assert!(counted.len() == 8 && counted.is_sorted(), "{diagnostics}");
 }
 
 #[test]
-fn points_that_fail_keep_no_other_from_running() {
+fn failed_trials_do_not_block_the_others() {
     let folder = prepare(&format!("{RUN}\n'local.lr' = [1e30, 0.1]"));
     let path = folder.path();
     let line = "simulate run.toml --seeds 0 --set rounds=2 --examples 400 --out out";
     let output = starling(path, line);
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{told}");
-    let (_, end) = told.split_once("error: 2 of 4 trials failed").expect("the sum at the end");
+    let diagnostics = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{diagnostics}");
+    let (_, end) = diagnostics.split_once("error: 2 of 4 trials failed").expect("the sum at the end");
     assert!(
         end.contains("every worker declined or was rejected") && end.contains("\n    algorithm=scaffold,lr="),
         "{end}"
@@ -177,7 +178,7 @@ fn a_table_has_the_labels_as_they_were_typed() {
 }
 
 #[test]
-fn a_simulation_whose_results_could_not_be_written_goes_on_from_its_checkpoint() {
+fn a_simulation_that_could_not_write_results_resumes_from_its_checkpoint() {
     for settings in [
         "",
         "mode = 'decentralised'\nalgorithm = { kind = 'dfedavg' }\ntopology = { kind = 'ring', nodes = 3 }",
@@ -193,9 +194,12 @@ fn a_simulation_whose_results_could_not_be_written_goes_on_from_its_checkpoint()
         std::fs::create_dir_all(&obstacle).unwrap();
         std::fs::copy(path.join("whole/point.json"), path.join("blocked/point.json")).unwrap();
         let blocked = starling(path, &format!("{simulate} blocked"));
-        let said = String::from_utf8_lossy(&blocked.stderr);
+        let stderr = String::from_utf8_lossy(&blocked.stderr);
         assert_eq!(blocked.status.code(), Some(73), "{settings}");
-        assert!(said.contains("model.safetensors") && said.contains("same command to resume"), "{said}");
+        assert!(
+            stderr.contains("model.safetensors") && stderr.contains("same command to resume"),
+            "{stderr}"
+        );
 
         std::fs::remove_dir(obstacle).unwrap();
         let resumed = json(&starling(path, &format!("{simulate} blocked")));
@@ -206,7 +210,7 @@ fn a_simulation_whose_results_could_not_be_written_goes_on_from_its_checkpoint()
 }
 
 #[test]
-fn no_claim_on_an_unfinished_simulation_has_the_number_of_an_earlier_one() {
+fn claim_numbers_of_an_unfinished_simulation_are_never_reused() {
     let folder =
         prepare("name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='digits',partition={kind='iid'}}");
     let path = folder.path();
@@ -221,12 +225,12 @@ fn no_claim_on_an_unfinished_simulation_has_the_number_of_an_earlier_one() {
 }
 
 #[test]
-fn a_comparison_names_the_points_that_it_leaves_out() {
+fn a_comparison_lists_the_trials_that_it_omits() {
     let folder = prepare(&RUN.replace("rounds = 6", "rounds = 1"));
     let path = folder.path();
     json(&starling(path, "simulate run.toml --examples 100 --out out --json"));
-    let said = || String::from_utf8(starling(path, "compare out").stderr).unwrap();
-    assert!(!said().contains("left out"));
+    let stderr = || String::from_utf8(starling(path, "compare out").stderr).unwrap();
+    assert!(!stderr().contains("left out"));
 
     for point in [
         "fedavg,seed=0",
@@ -238,7 +242,7 @@ fn a_comparison_names_the_points_that_it_leaves_out() {
     ] {
         std::fs::remove_file(path.join(format!("out/algorithm={point}/summary.json"))).unwrap();
     }
-    let said = said();
-    assert!(said.contains("left out") && said.contains("out/algorithm=fedavg,seed=0\n"), "{said}");
-    assert!(said.contains("and 1 more") && !said.contains("seed=3"), "{said}");
+    let stderr = stderr();
+    assert!(stderr.contains("left out") && stderr.contains("out/algorithm=fedavg,seed=0\n"), "{stderr}");
+    assert!(stderr.contains("and 1 more") && !stderr.contains("seed=3"), "{stderr}");
 }

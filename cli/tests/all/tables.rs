@@ -81,14 +81,14 @@ fn sites_with_different_programs_train_one_model_that_scores_new_rows() {
     let mut fleet = with_tables([german(&all[..80]), pandas(&healthy), reversed(&all[160..])]);
     let folder = fleet.folder.path().to_owned();
     let schema = starling(&folder, &["schema", "worker-1.csv", "worker-2.csv", "worker-3.csv"]).unwrap();
-    let told = ["worker-1", "worker-2", "worker-3"].map(|site| {
+    let reported = ["worker-1", "worker-2", "worker-3"].map(|site| {
         let file = format!("{site}.json");
         starling(&folder, &["schema", &format!("{site}.csv"), "--tell", &file]).unwrap();
         file
     });
-    assert!(!fs::read_to_string(folder.join(&told[0])).unwrap().contains("P1"), "no cell is told");
-    let of_told = starling(&folder, &["schema", &told[2], &told[0], &told[1]]).unwrap();
-    assert_eq!(schema, of_told, "neither the order of sites nor where it is made changes a byte");
+    assert!(!fs::read_to_string(folder.join(&reported[0])).unwrap().contains("P1"), "no cell is told");
+    let from_descriptions = starling(&folder, &["schema", &reported[2], &reported[0], &reported[1]]).unwrap();
+    assert_eq!(schema, from_descriptions, "neither the order of sites nor where it is made changes a byte");
 
     fs::write(folder.join("run.toml"), run_file(&schema)).unwrap();
     fleet.start();
@@ -140,10 +140,13 @@ fn a_number_is_predicted_in_its_own_unit() {
     let new = stays(500, 30);
     fs::write(folder.join("new.csv"), german(&new)).unwrap();
     let with = ["--model", "model.safetensors", "--data", "new.csv"];
-    let judged =
+    let evaluation =
         starling(&folder, &[&["evaluate", "--run", "run.toml", "--json"], &with[..]].concat()).unwrap();
-    let judged: serde_json::Value = serde_json::from_str(&judged).unwrap();
-    assert!(judged["mae"].as_f64().unwrap() < 0.3 && judged["r2"].as_f64().unwrap() > 0.99, "{judged}");
+    let evaluation: serde_json::Value = serde_json::from_str(&evaluation).unwrap();
+    assert!(
+        evaluation["mae"].as_f64().unwrap() < 0.3 && evaluation["r2"].as_f64().unwrap() > 0.99,
+        "{evaluation}"
+    );
     let scored = starling(&folder, &[&["predict"], &with[..]].concat()).unwrap();
     for (line, row) in scored.lines().skip(1).zip(&new) {
         let days: f64 = line.rsplit(';').next().unwrap().replace(',', ".").parse().unwrap();
@@ -206,9 +209,9 @@ fn sites_whose_texts_have_different_letters_train_one_model() {
     let model = folder.join("model.safetensors");
     fleet.run_json(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
     let with = ["--model", "model.safetensors", "--run", "run.toml", "--data", "worker-2.txt", "--json"];
-    let judged = starling(&folder, &[&["evaluate"], &with[..]].concat()).unwrap();
-    let judged: serde_json::Value = serde_json::from_str(&judged).unwrap();
-    assert_eq!(judged["confusion"]["classes"], agreed["inputs"], "the model knows its alphabet");
+    let evaluation = starling(&folder, &[&["evaluate"], &with[..]].concat()).unwrap();
+    let evaluation: serde_json::Value = serde_json::from_str(&evaluation).unwrap();
+    assert_eq!(evaluation["confusion"]["classes"], agreed["inputs"], "the model knows its alphabet");
 }
 
 #[test]
@@ -224,9 +227,9 @@ fn a_cell_that_cannot_be_read_is_shown_to_its_owner_only() {
     fs::write(folder.join("run.toml"), run).unwrap();
     fleet.start();
     let made = fleet.run_json(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
-    let told = serde_json::Value::from(fleet.events(made[0]["id"].as_str().unwrap())).to_string();
-    assert!(told.contains("line 11, column crp: not a number"), "{told}");
-    assert!(!told.contains("Zenzi") && !fleet.log("coordinator").contains("Zenzi"));
+    let reported = serde_json::Value::from(fleet.events(made[0]["id"].as_str().unwrap())).to_string();
+    assert!(reported.contains("line 11, column crp: not a number"), "{reported}");
+    assert!(!reported.contains("Zenzi") && !fleet.log("coordinator").contains("Zenzi"));
     assert!(fleet.log("worker-3").contains("Zenzi Quirlbach"), "its owner reads what is wrong");
 }
 

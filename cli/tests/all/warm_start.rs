@@ -9,7 +9,7 @@ fn id(answer: &[Value]) -> String {
 }
 
 #[test]
-fn a_run_begins_with_a_file_or_another_run_and_goes_on_after_its_end() {
+fn a_run_starts_from_a_file_or_another_run_and_can_be_extended() {
     let mut fleet = ProcessFleet::new(true);
     fleet.start();
     let first = fleet.submit(2, 20);

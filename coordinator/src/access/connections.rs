@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_counted_and_given_back() {
+    fn connection_slots_are_counted_and_released() {
         let connections = ConnectionRegistry::new(2);
         let cancel = CancellationToken::new();
         let mut first = connections.reserve_slot().unwrap();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_all_places() {
+    fn one_client_cannot_take_all_connection_slots() {
         let connections = ConnectionRegistry::new(usize::MAX);
         let cancel = CancellationToken::new();
         let take = |identity: Option<&Identity>| {
@@ -172,10 +172,10 @@ mod tests {
             (0..limits::CONNECTIONS_PER_IDENTITY).map(|_| take(Some(&worker("a"))).unwrap()).collect();
         assert!(take(Some(&worker("a"))).unwrap_err().contains("`a`"));
         take(Some(&worker("b"))).unwrap();
-        let nobody: Vec<ConnectionSlot> =
+        let anonymous: Vec<ConnectionSlot> =
             (0..limits::CONNECTIONS_ANONYMOUS).map(|_| take(None).unwrap()).collect();
         assert!(take(None).unwrap_err().contains("without a certificate"));
-        drop((one, nobody));
+        drop((one, anonymous));
         take(None).unwrap();
         take(Some(&worker("a"))).unwrap();
     }

@@ -412,7 +412,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_revocation_by_a_clock_that_runs_behind_counts_once_it_is_set() {
+    fn a_revocation_takes_effect_even_if_the_clock_is_behind() {
         let folder = tempfile::tempdir().unwrap();
         let (now, file) = (Clock::wall_s(), folder.path().join("authority.pem"));
         CertificateAuthority::create("test", ValidityPeriod::lasting(now, 9_000))

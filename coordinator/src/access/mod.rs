@@ -199,8 +199,8 @@ impl AccessControl {
     /// Renews the coordinator's certificate before it expires, until `stop` is cancelled.
     pub(crate) async fn renew_periodically(self: Arc<Self>, health: Health, stop: CancellationToken) {
         let Some(closed) = &self.closed else { return };
-        let life = Duration::from_secs(closed.settings.certificate_s);
-        let pause = (life / 20).clamp(RENEWAL_CHECK_MIN, RENEWAL_CHECK);
+        let lifetime = Duration::from_secs(closed.settings.certificate_s);
+        let pause = (lifetime / 20).clamp(RENEWAL_CHECK_MIN, RENEWAL_CHECK);
         let mut issued = Clock::wall_s();
         loop {
             tokio::select! {
@@ -346,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_relay_speaks_for_names_below_its_own() {
+    fn a_relay_may_act_only_for_names_under_its_prefix() {
         let is_its = |worker| check_behind_relay("north", worker).is_ok();
         assert!(is_its("north.ward-1") && is_its("north.east.1"));
         assert!(["north", "northern.1", "south.1", ""].iter().all(|worker| !is_its(worker)));

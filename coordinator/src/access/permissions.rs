@@ -64,7 +64,7 @@ pub(crate) fn allowed_callers(path: &str) -> Option<AllowedCallers> {
 mod tests {
     use super::*;
     #[test]
-    fn every_call_has_its_rule_and_every_rule_its_call() {
+    fn every_rpc_has_a_permission_and_every_permission_an_rpc() {
         // The coordinator serves neither the peer service, which has its own table, nor the provider service.
         let others = ["/starling.v1.Peers/", "/starling.v1.Provider/"];
         let own = |path: &String| !others.iter().any(|other| path.starts_with(other));

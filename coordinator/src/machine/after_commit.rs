@@ -19,8 +19,8 @@ impl RoundMachine {
         }
         for (worker, member) in std::mem::take(&mut self.open.cohort) {
             let included = matches!(member, MemberState::Counted(_));
-            if let MemberState::Counted(facts) = member {
-                self.roster.observations.record_update(&worker, facts, self.rules.sampler);
+            if let MemberState::Counted(stats) = member {
+                self.roster.observations.record_update(&worker, stats, self.rules.sampler);
                 self.roster.count(&worker, round);
             }
             if self.is_connected(&worker) {

@@ -261,9 +261,9 @@ fn personal(reports: &BTreeMap<String, PredictionTotals>) -> Option<PersonalScor
 /// Returns the distributions of accuracy and loss across the workers that made a prediction, or `None` if
 /// none did.
 fn spreads(reports: &BTreeMap<String, PredictionTotals>) -> Option<(ClientSpread, ClientSpread)> {
-    let judged = || reports.values().filter(|report| report.predictions > 0);
-    let accuracy = ClientSpread::from_scores(judged().map(PredictionTotals::accuracy).collect())?;
-    Some((accuracy, ClientSpread::from_losses(judged().map(PredictionTotals::loss).collect())?))
+    let with_predictions = || reports.values().filter(|report| report.predictions > 0);
+    let accuracy = ClientSpread::from_scores(with_predictions().map(PredictionTotals::accuracy).collect())?;
+    Some((accuracy, ClientSpread::from_losses(with_predictions().map(PredictionTotals::loss).collect())?))
 }
 
 /// The evaluation state of a run.
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn every_worker_counts_alike_and_personal_models_apart() {
+    fn workers_are_weighted_equally_and_personal_models_are_reported_separately() {
         let mut reports = EvaluationReports::default();
         for (worker, shared, personal) in [
             ("a", of(10, 5, 20.0), Some(of(10, 9, 1.0))),
@@ -420,13 +420,14 @@ mod tests {
         reports.add("open", WorkerReport { by_name: true, ..of(4, 3, 2.0).into() });
         reports.add("idle", WorkerReport { by_name: true, ..WorkerReport::default() });
         let metrics = BTreeMap::from([("accuracy".to_owned(), 0.75), ("loss".to_owned(), 0.5)]);
-        let due = BTreeMap::from([("open".to_owned(), WorkerScores { metrics, ..WorkerScores::default() })]);
-        assert_eq!(reports.findings().by_worker, due);
+        let expected =
+            BTreeMap::from([("open".to_owned(), WorkerScores { metrics, ..WorkerScores::default() })]);
+        assert_eq!(reports.findings().by_worker, expected);
     }
 
     /// Three workers report. The second makes no prediction that counts towards accuracy.
     #[test]
-    fn metrics_of_a_models_own_are_divided_once() {
+    fn custom_metrics_are_summed_before_they_are_divided() {
         let mut reports = EvaluationReports::default();
         for (worker, named) in [
             ("a", vec![("loss", 4.0, 2.0), ("auc", 0.9, 1.0)]),

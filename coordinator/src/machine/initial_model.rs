@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_by_name_is_asked_once_enough_are_there() {
+    fn the_first_worker_by_name_is_asked_once_enough_have_joined() {
         let mut machine = machine();
         assert!(join(&mut machine, 1, &["c", "b"]).is_empty());
         assert_eq!(join(&mut machine, 2, &["a"]), ["a"]);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn who_refuses_is_asked_again_when_it_comes_back() {
+    fn a_worker_that_declined_is_asked_again_after_reconnecting() {
         let mut machine = machine();
         join(&mut machine, 1, &["a", "b", "c"]);
         for (worker, next) in [("a", Some("b")), ("b", Some("c")), ("c", None)] {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_worker_is_waited_for_while_nobody_else_could_answer() {
+    fn a_slow_worker_is_awaited_while_no_other_can_answer() {
         let mut machine = machine();
         join(&mut machine, 1, &["a", "b", "c"]);
         assert_eq!(asked(&machine.handle(late("a", 1), 10_001)), ["b"]);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_is_lost_or_a_pause_ends_the_question() {
+    fn a_lost_worker_or_a_pause_cancels_the_model_request() {
         let mut machine = machine();
         join(&mut machine, 1, &["a", "b", "c", "d"]);
         machine.handle(Event::Left { worker: "a".into() }, 2);

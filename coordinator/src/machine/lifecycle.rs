@@ -25,8 +25,8 @@ impl RoundMachine {
         if let Some(search) = &mut self.search {
             search.ask_again(worker, out);
         }
-        if let Some(census) = &mut self.census {
-            census.forget(worker);
+        if let Some(negotiation) = &mut self.census {
+            negotiation.forget(worker);
         }
         if self.phase == RunPhase::Training || self.defers_uploads() {
             match self.open.cohort.get(worker) {
@@ -77,7 +77,7 @@ impl RoundMachine {
         if let Some(search) = &mut self.search {
             search.give_up(worker);
         }
-        if self.census.as_mut().is_some_and(|census| census.leave_out(worker)) {
+        if self.census.as_mut().is_some_and(|negotiation| negotiation.leave_out(worker)) {
             self.close_schema_negotiation(out);
         }
         let open = self.phase == RunPhase::Training || self.defers_uploads();
@@ -110,7 +110,10 @@ impl RoundMachine {
         let has_job = self.open.cohort.get(worker) == Some(&MemberState::Training)
             || self.evaluation.awaiting.contains(worker)
             || self.search.as_ref().is_some_and(|search| search.asked() == Some(worker))
-            || self.census.as_ref().is_some_and(|census| census.asked().any(|asked| asked == worker));
+            || self
+                .census
+                .as_ref()
+                .is_some_and(|negotiation| negotiation.asked().any(|asked| asked == worker));
         has_job && self.is_connected(worker)
     }
 
@@ -133,10 +136,10 @@ impl RoundMachine {
 
 /// Accepting and rejecting updates for the open round.
 impl RoundMachine {
-    pub(super) fn update(&mut self, worker: &str, round: u64, facts: UpdateStats, out: &mut Vec<Action>) {
+    pub(super) fn update(&mut self, worker: &str, round: u64, stats: UpdateStats, out: &mut Vec<Action>) {
         let decision = self.offer(worker, round);
         if self.emit_decision(worker, round, decision, out) {
-            self.open.count(worker, round, facts, &mut self.roster, out);
+            self.open.count(worker, round, stats, &mut self.roster, out);
             self.try_close(out);
         }
     }
@@ -154,8 +157,8 @@ impl RoundMachine {
         let is_accepted = decision == UploadDecision::Accept;
         out.push(Action::Verdict { worker, decision });
         if is_accepted {
-            for AcceptedUpdate { worker, facts } in updates {
-                self.open.count(&worker, round, facts, &mut self.roster, out);
+            for AcceptedUpdate { worker, facts: stats } in updates {
+                self.open.count(&worker, round, stats, &mut self.roster, out);
             }
             self.try_close(out);
         }
@@ -166,7 +169,7 @@ impl RoundMachine {
         &mut self,
         worker: &str,
         version: u64,
-        facts: UpdateStats,
+        stats: UpdateStats,
         kept: StoredUpdate,
         out: &mut Vec<Action>,
     ) {
@@ -176,7 +179,7 @@ impl RoundMachine {
             decision = UploadDecision::reject(RejectReason::StaleRound, detail);
         }
         if self.emit_decision(worker, version, decision, out) {
-            self.change_tasks(out, |mut tasks| tasks.store(worker, version, facts, kept));
+            self.change_tasks(out, |mut tasks| tasks.store(worker, version, stats, kept));
         }
     }
 
@@ -225,7 +228,11 @@ impl RoundMachine {
     ) {
         if self.search.as_mut().is_some_and(|search| search.record_decline(worker, decline, out)) {
             self.open_if_waiting(out);
-        } else if self.census.as_mut().is_some_and(|census| census.record_decline(worker, decline, out)) {
+        } else if self
+            .census
+            .as_mut()
+            .is_some_and(|negotiation| negotiation.record_decline(worker, decline, out))
+        {
             self.close_schema_negotiation(out);
         } else if self.awaits(worker, round) {
             self.settle(worker, MemberState::Declined);
@@ -338,8 +345,8 @@ impl RoundMachine {
         if let Some(search) = &mut self.search {
             return search.ask(&self.roster, self.now, self.rules.deadline_ms, out);
         }
-        if let Some(census) = &mut self.census {
-            census.ask_all(&self.roster, self.now, out);
+        if let Some(negotiation) = &mut self.census {
+            negotiation.ask_all(&self.roster, self.now, out);
             // After a pause, all connected workers may have answered already.
             return self.close_schema_negotiation(out);
         }
@@ -395,8 +402,8 @@ impl RoundMachine {
 
     /// Ends schema negotiation if every worker that was asked has answered.
     pub(super) fn close_schema_negotiation(&mut self, out: &mut Vec<Action>) {
-        if let Some(census) = self.census.as_mut().filter(|_| self.phase == RunPhase::Waiting) {
-            census.close(self.rules.min_workers, out);
+        if let Some(negotiation) = self.census.as_mut().filter(|_| self.phase == RunPhase::Waiting) {
+            negotiation.close(self.rules.min_workers, out);
         }
     }
 

@@ -174,10 +174,10 @@ impl RoundMachine {
             Event::Withdrawn { worker } => self.withdrawn(&worker, &mut out),
             Event::Joined { worker } => self.joined(&worker, &mut out),
             Event::Left { worker } => self.left(&worker, &mut out),
-            Event::Update { worker, round, facts } => self.update(&worker, round, facts, &mut out),
+            Event::Update { worker, round, facts: stats } => self.update(&worker, round, stats, &mut out),
             Event::Summed { round, updates } => self.count_sum(round, updates, &mut out),
-            Event::Stored { worker, round, facts, kept } => {
-                self.stored(&worker, round, facts, kept, &mut out);
+            Event::Stored { worker, round, facts: stats, kept } => {
+                self.stored(&worker, round, stats, kept, &mut out);
             }
             Event::Rejected { worker, round, reason, detail } => {
                 self.reject(&worker, round, UpdateRejection { reason, detail }, &mut out);
@@ -191,7 +191,11 @@ impl RoundMachine {
                 }
             }
             Event::Described { worker, text } => {
-                if self.census.as_mut().is_some_and(|census| census.record_description(worker, text)) {
+                if self
+                    .census
+                    .as_mut()
+                    .is_some_and(|negotiation| negotiation.record_description(worker, text))
+                {
                     self.close_schema_negotiation(&mut out);
                 }
             }
@@ -497,8 +501,8 @@ impl RoundMachine {
         if let Some(search) = &mut self.search {
             search.abandon(reason, &self.roster, out);
         }
-        if let Some(census) = &mut self.census {
-            census.stop(reason, &self.roster, out);
+        if let Some(negotiation) = &mut self.census {
+            negotiation.stop(reason, &self.roster, out);
         }
         self.pace.abandon(reason != AbandonReason::Paused, &mut self.open);
         self.evaluation.awaiting.clear();
@@ -560,7 +564,8 @@ impl RoundMachine {
             MachineTimer::Census { since } => {
                 let now = self.now;
                 let needed = self.rules.min_workers;
-                if self.census.as_mut().is_some_and(|census| census.expire(since, now, needed, out)) {
+                if self.census.as_mut().is_some_and(|negotiation| negotiation.expire(since, now, needed, out))
+                {
                     self.close_schema_negotiation(out);
                 }
             }

@@ -167,7 +167,7 @@ impl OpenRound {
     /// Returns the accepted updates, in name order.
     pub(super) fn accepted_updates(&self) -> Vec<AcceptedUpdate> {
         let counted = |(worker, member): (&String, &MemberState)| match member {
-            MemberState::Counted(facts) => Some(AcceptedUpdate { worker: worker.clone(), facts: *facts }),
+            MemberState::Counted(stats) => Some(AcceptedUpdate { worker: worker.clone(), facts: *stats }),
             _ => None,
         };
         self.cohort.iter().filter_map(counted).collect()
@@ -307,18 +307,18 @@ impl OpenRound {
         &mut self,
         worker: &str,
         round: u64,
-        facts: UpdateStats,
+        stats: UpdateStats,
         roster: &mut WorkerRoster,
         out: &mut Vec<Action>,
     ) {
         roster.reset_strikes(worker);
-        self.cohort.insert(worker.to_owned(), MemberState::Counted(facts));
+        self.cohort.insert(worker.to_owned(), MemberState::Counted(stats));
         out.push(Action::Publish(RunEvent::UpdateApplied {
             round,
             worker: worker.to_owned(),
-            examples: facts.examples,
-            train_loss: facts.train_loss,
-            seconds: facts.seconds,
+            examples: stats.examples,
+            train_loss: stats.train_loss,
+            seconds: stats.seconds,
         }));
     }
 

@@ -51,9 +51,9 @@ impl SamplerStatistics {
     }
 
     /// Updates a worker's profile from an accepted update, if the sampler uses profiles.
-    pub(super) fn record_update(&mut self, worker: &str, facts: UpdateStats, sampler: Option<CohortSampler>) {
+    pub(super) fn record_update(&mut self, worker: &str, stats: UpdateStats, sampler: Option<CohortSampler>) {
         if sampler.is_some_and(needs_profiles) {
-            let profile = WorkerProfile { examples: facts.examples, loss: facts.train_loss };
+            let profile = WorkerProfile { examples: stats.examples, loss: stats.train_loss };
             self.profiles.insert(worker.to_owned(), profile);
         }
     }

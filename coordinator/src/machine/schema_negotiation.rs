@@ -173,19 +173,19 @@ mod tests {
     }
 
     fn tell(machine: &mut RoundMachine, worker: &str) -> Option<Vec<String>> {
-        let told = Event::Described { worker: worker.to_owned(), text: worker.to_uppercase() };
-        agreed(machine.handle(told, 2))
+        let described = Event::Described { worker: worker.to_owned(), text: worker.to_uppercase() };
+        agreed(machine.handle(described, 2))
     }
 
     fn agreed(actions: Vec<Action>) -> Option<Vec<String>> {
         actions.into_iter().find_map(|action| match action {
-            Action::Agree { told } => Some(told.into_values().collect()),
+            Action::Agree { told: described } => Some(described.into_values().collect()),
             _ => None,
         })
     }
 
     #[test]
-    fn all_who_are_there_tell_before_the_first_round() {
+    fn all_connected_workers_describe_their_data_before_the_first_round() {
         let mut machine = machine();
         assert!(join(&mut machine, &["a", "b"]).is_empty());
         assert_eq!(join(&mut machine, &["c", "d"]), ["a", "b", "c", "d"]);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn who_refuses_or_is_late_is_left_out_if_enough_others_told() {
+    fn declining_or_late_workers_are_left_out_if_enough_others_answered() {
         let mut machine = machine();
         join(&mut machine, &["a", "b", "c", "d", "e"]);
         let (reason, detail) = (DeclineReason::Data, "no column `x`".to_owned());
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_is_asked_again() {
+    fn a_reconnecting_worker_is_asked_for_its_description_again() {
         let mut machine = machine();
         join(&mut machine, &["a", "b", "c"]);
         machine.handle(Event::Left { worker: "b".into() }, 2);

@@ -168,10 +168,11 @@ impl Unmasking<'_> {
             return false;
         }
         self.open.ahead.insert(worker.to_owned(), last);
-        let liars = GroupSizes::for_members(self.open.cohort.len()).map_or(0, |sizes| sizes.colluding);
+        let max_colluders =
+            GroupSizes::for_members(self.open.cohort.len()).map_or(0, |sizes| sizes.colluding);
         let mut claims: Vec<u64> = self.open.ahead.values().copied().collect();
         claims.sort_unstable();
-        let Some(last) = claims.iter().rev().nth(liars) else { return false };
+        let Some(last) = claims.iter().rev().nth(max_colluders) else { return false };
         self.open.lost = last.saturating_add(1);
         true
     }
@@ -202,8 +203,8 @@ impl Unmasking<'_> {
     }
 
     fn helper(&self, worker: &str) -> Option<usize> {
-        let circle = self.closing.as_ref().filter(|_| *self.phase == RunPhase::Closing)?.circle();
-        circle.helper_indices().binary_search(&circle.index(worker)?).ok()
+        let group = self.closing.as_ref().filter(|_| *self.phase == RunPhase::Closing)?.circle();
+        group.helper_indices().binary_search(&group.index(worker)?).ok()
     }
 
     fn arm_closing(&self, out: &mut Vec<Action>) {
@@ -262,8 +263,8 @@ pub(super) fn awaited_helpers(closing: &UnmaskingPhase) -> (Vec<String>, usize) 
 }
 
 fn name_of(closing: &UnmaskingPhase, helper: usize) -> String {
-    let circle = closing.circle();
-    circle.name(circle.helper_indices()[helper]).to_owned()
+    let group = closing.circle();
+    group.name(group.helper_indices()[helper]).to_owned()
 }
 
 // Deprecated aliases for names of earlier releases.

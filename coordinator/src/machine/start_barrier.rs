@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_round_takes_all_who_were_there_at_the_start() {
+    fn the_first_round_includes_all_workers_connected_at_the_start() {
         let mut machine = RoundMachine::new(rules(), RestoredState::default());
         machine.hold_start();
         machine.handle(Event::Start, 0);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_waits_for_the_workers_of_another_one_as_long_as_a_round_may_take() {
+    fn a_run_waits_one_round_deadline_for_the_workers_of_its_source_run() {
         let awaited = ["a", "b", "c", "d"].map(str::to_owned).into();
         let mut machine = RoundMachine::new(rules(), RestoredState { awaited, ..RestoredState::default() });
         let armed = machine.handle(Event::Start, 0);

@@ -102,7 +102,7 @@ impl TaskScheduler<'_> {
         &mut self,
         worker: &str,
         version: u64,
-        facts: UpdateStats,
+        stats: UpdateStats,
         kept: StoredUpdate,
     ) -> NextStep {
         self.state.end_task(worker, self.open);
@@ -115,16 +115,16 @@ impl TaskScheduler<'_> {
         self.state.late.remove(&worker);
         self.state.untold.push((worker.clone(), version));
         let buffer = &mut self.state.async_state.buffer;
-        buffer.push(BufferedUpdate { worker: worker.clone(), version, staleness, facts, kept });
+        buffer.push(BufferedUpdate { worker: worker.clone(), version, staleness, facts: stats, kept });
         self.out.push(Action::Publish(RunEvent::UpdateBuffered {
             round,
             worker,
             version,
             staleness,
             weight: self.state.rules.weight(staleness),
-            examples: facts.examples,
-            train_loss: facts.train_loss,
-            seconds: facts.seconds,
+            examples: stats.examples,
+            train_loss: stats.train_loss,
+            seconds: stats.seconds,
             digest: kept.digest,
             buffered: buffer.len(),
             buffer_size: self.state.rules.buffer_size(),

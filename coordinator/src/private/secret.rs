@@ -85,7 +85,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn coins_are_fair_independent_and_stay() {
+    fn poisson_sampling_is_unbiased_independent_and_repeatable() {
         let names: Vec<String> = (0..20_000).map(|n| format!("w{n}")).collect();
         let workers: Vec<&str> = names.iter().map(String::as_str).collect();
         let (one, other) = (RoundSecret::new([1; 32]), RoundSecret::new([2; 32]));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn noise_follows_the_sum_and_the_secret() {
+    fn noise_is_determined_by_the_round_the_sum_and_the_secret() {
         let secret = RoundSecret::new([7; 32]);
         assert_eq!(secret.noise(3, &[1, 2]), secret.noise(3, &[1, 2]));
         assert_ne!(secret.noise(3, &[1, 2]), secret.noise(3, &[1, 3]));

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_asked_again_whose_update_may_be_counted() {
+    fn a_worker_whose_update_may_be_aggregated_is_not_asked_again() {
         let mut members = round(&["a"]);
         members.record_summed(update("a"));
         assert!(!members.assign("a", 5) && !members.dismiss("a"));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_without_an_order_is_not_for_the_relay() {
+    fn an_update_without_an_assignment_is_not_handled_by_the_relay() {
         let mut members = round(&["a"]);
         assert!(matches!(members.offer("b"), UploadDecision::Reject(_)));
         members.record_forwarded("b", 3);

@@ -34,8 +34,8 @@ use proto::{
     spec::RunSpec,
     v1::{
         AbandonReason, Assignment, CoordinatorMessage, Outcome, UploadHeader, UploadRequest, WorkerMessage,
-        coordinator_message::Body, upload_reply::Body as Reply, upload_request::Body as Sent,
-        worker_message::Body as Said,
+        coordinator_message::Body, upload_reply::Body as Reply, upload_request::Body as UploadBody,
+        worker_message::Body as WorkerBody,
     },
 };
 use region::{RegionMessage, RegionTask};
@@ -111,24 +111,24 @@ impl Relay {
     }
 
     /// Forwards a worker's message to the coordinator.
-    pub(crate) async fn forward(&self, worker: &str, said: Said) {
-        if let Said::Decline(decline) = &said
+    pub(crate) async fn forward(&self, worker: &str, incoming: WorkerBody) {
+        if let WorkerBody::Decline(decline) = &incoming
             && let Some(region) = self.region(&decline.run)
         {
             let _ = region
                 .send(RegionMessage::Declined { worker: worker.to_owned(), round: decline.round })
                 .await;
         }
-        self.send_upstream(worker, said);
+        self.send_upstream(worker, incoming);
     }
 
     /// Sends a message on a worker's upstream session. If the queue is full, drops a progress report, and for
     /// any other message ends the session.
-    fn send_upstream(&self, worker: &str, said: Said) {
-        let is_needed = !matches!(said, Said::Progress(_));
+    fn send_upstream(&self, worker: &str, incoming: WorkerBody) {
+        let is_needed = !matches!(incoming, WorkerBody::Progress(_));
         let full = lock(&self.uplinks)
             .get(worker)
-            .is_some_and(|uplink| uplink.out.try_send(WorkerMessage { body: Some(said) }).is_err());
+            .is_some_and(|uplink| uplink.out.try_send(WorkerMessage { body: Some(incoming) }).is_err());
         if full && is_needed {
             self.parts.fleet.end_session(worker);
         }
@@ -236,7 +236,7 @@ impl Relay {
                 }
             }
         });
-        let first = UploadRequest { body: Some(Sent::Header(header.clone())) };
+        let first = UploadRequest { body: Some(UploadBody::Header(header.clone())) };
         let requests = futures::StreamExt::chain(stream::iter([first]), rest);
         let answered = match self.link.vectors() {
             Ok(mut client) => client.upload(requests).await,

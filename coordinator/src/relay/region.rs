@@ -18,7 +18,7 @@ use proto::{
     v1::{
         AbandonReason, Assignment, CoordinatorMessage, Decline, DeclineReason, ElementType, Outcome, Phase,
         Progress, RejectReason, SummedUpdate, UploadHeader, UploadVerdict, VectorShape,
-        coordinator_message::Body, worker_message::Body as Said,
+        coordinator_message::Body, worker_message::Body as WorkerBody,
     },
 };
 use std::{sync::Arc, time::Duration};
@@ -219,8 +219,8 @@ impl RegionTask {
             round.members.record_forwarded(worker, passed.at);
         }
         // Reserve a fifth of the remaining time for uploading the sum.
-        let patience = Duration::from_millis(order.remaining_ms / 5 * 4);
-        round.until = round.until.max(now.checked_add(patience).unwrap_or(now));
+        let time_limit = Duration::from_millis(order.remaining_ms / 5 * 4);
+        round.until = round.until.max(now.checked_add(time_limit).unwrap_or(now));
         round.changed = now;
         let beginning = self.relay.name.as_str().matches('.').count();
         let together = order.together.get(beginning).map_or(0, |count| *count as usize);
@@ -295,7 +295,7 @@ impl RegionTask {
 
     /// Adds a validated update to its round's sum.
     async fn deliver(&mut self, upload: ValidatedUpdate) -> UploadDecision {
-        let ValidatedUpdate { worker, round, facts, fold_facts, payload, .. } = upload;
+        let ValidatedUpdate { worker, round, facts: stats, fold_facts: metadata, payload, .. } = upload;
         let decision = self.offer(&worker, round);
         let shared = Arc::clone(&self.shared);
         let own = self.round(round);
@@ -306,7 +306,7 @@ impl RegionTask {
                 accumulators = accumulators_of(shared.folds.clone(), &shared.upload);
             }
             let folded =
-                payload.accumulate(shared.spec.combiner, &mut accumulators, &shared.upload, &fold_facts);
+                payload.accumulate(shared.spec.combiner, &mut accumulators, &shared.upload, &metadata);
             folded.expect("payloads of a relay are in memory");
             payload.recycle(&shared.buffers);
             accumulators
@@ -316,10 +316,10 @@ impl RegionTask {
         round.changed = Instant::now();
         round.members.record_summed(SummedUpdate {
             worker,
-            examples: facts.examples,
-            steps: fold_facts.steps,
-            train_loss: facts.train_loss.unwrap_or(f64::NAN),
-            seconds: facts.seconds,
+            examples: stats.examples,
+            steps: metadata.steps,
+            train_loss: stats.train_loss.unwrap_or(f64::NAN),
+            seconds: stats.seconds,
         });
         decision
     }
@@ -335,7 +335,7 @@ impl RegionTask {
         // An older coordinator, which does not know about rejections by relays, treats this as a decline.
         let reason = DeclineReason::Training.into();
         let decline = Decline { run, round, reason, detail, rejected, ..Decline::default() };
-        self.relay.send_upstream(worker, Said::Decline(decline));
+        self.relay.send_upstream(worker, WorkerBody::Decline(decline));
     }
 
     fn send_due(&mut self) {
@@ -402,7 +402,7 @@ impl RegionTask {
                     done: self.reports,
                     due: 0,
                 };
-                self.relay.send_upstream(worker, Said::Progress(progress));
+                self.relay.send_upstream(worker, WorkerBody::Progress(progress));
             }
         }
     }
@@ -413,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sum_waits_for_orders_only_while_some_may_be_missing() {
+    fn a_sum_waits_only_while_assignments_may_be_missing() {
         let now = Instant::now();
         let mut round = RegionRound {
             key: RoundKey { round: 1, model: Vec::new() },

@@ -7,7 +7,7 @@ use proto::{
     RELAYED, RELAYED_OFFERS, SUMS, limits,
     v1::{
         CoordinatorMessage, ErrorCode, Heartbeat, Hello, WorkerMessage, coordinator_message::Body,
-        worker_message::Body as Said,
+        worker_message::Body as WorkerBody,
     },
 };
 use std::{
@@ -80,7 +80,7 @@ impl Relay {
         let connections = self.link.connections().map_err(|status| absent(status.message()))?;
         let (mut client, seat) = connections.session();
         let (out, queue) = mpsc::channel(limits::SESSION_QUEUE);
-        let _ = out.try_send(WorkerMessage { body: Some(Said::Hello(hello)) });
+        let _ = out.try_send(WorkerMessage { body: Some(WorkerBody::Hello(hello)) });
         let greeting = async {
             let mut messages = client.session(ReceiverStream::new(queue)).await?.into_inner();
             let first = messages.message().await?.and_then(|message| message.body);
@@ -141,7 +141,7 @@ impl Relay {
                 biased;
                 () = session.cancel.cancelled() => return,
                 _ = beat.tick() => {
-                    let heartbeat = Said::Heartbeat(Heartbeat { sequence });
+                    let heartbeat = WorkerBody::Heartbeat(Heartbeat { sequence });
                     sequence += 1;
                     // If the queue is full, its messages already show that the session is alive.
                     let _ = out.try_send(WorkerMessage { body: Some(heartbeat) });

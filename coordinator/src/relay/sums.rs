@@ -8,7 +8,8 @@ use proto::{
     chunk::chunks,
     digest::Digest,
     v1::{
-        UploadHeader, UploadRequest, UploadVerdict, upload_reply::Body as Reply, upload_request::Body as Sent,
+        UploadHeader, UploadRequest, UploadVerdict, upload_reply::Body as Reply,
+        upload_request::Body as UploadBody,
     },
 };
 use std::time::Duration;
@@ -71,10 +72,10 @@ async fn offer_sum(
     let parts = parts.to_vec();
     let payload =
         stream::once(started).filter_map(|offset| future::ready(offset.ok())).flat_map(move |offset| {
-            let chunk = |chunk| UploadRequest { body: Some(Sent::Chunk(chunk)) };
+            let chunk = |chunk| UploadRequest { body: Some(UploadBody::Chunk(chunk)) };
             stream::iter(chunks(parts.clone(), offset).map(chunk))
         });
-    let first = UploadRequest { body: Some(Sent::Header(header.clone())) };
+    let first = UploadRequest { body: Some(UploadBody::Header(header.clone())) };
     let requests = stream::iter([first]).chain(payload);
     let mut replies = link.vectors()?.upload(requests).await?.into_inner();
     while let Some(reply) = replies.message().await? {

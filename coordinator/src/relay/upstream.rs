@@ -66,13 +66,13 @@ impl UpstreamLink {
     /// Mirrors the coordinator's health until the stream fails, and returns the reason.
     async fn listen_to_health(&self, connections: &UpstreamConnections) -> String {
         let asked = timeout(CALL, connections.watch_health()).await;
-        let mut told = match asked {
-            Ok(Ok(told)) => told,
+        let mut health_stream = match asked {
+            Ok(Ok(health_stream)) => health_stream,
             Ok(Err(status)) => return status.message().to_owned(),
             Err(_) => return format!("no answer in {} s", CALL.as_secs()),
         };
         loop {
-            match told.message().await {
+            match health_stream.message().await {
                 Ok(Some(answer)) if is_serving(&answer) => {
                     self.health.report_healthy(HealthComponent::Upstream);
                 }

@@ -200,7 +200,9 @@ impl RunActor {
             ActorCommand::Sign { signature, signed, reply } => {
                 let _ = reply.send(self.sign(signature, &signed).await);
             }
-            ActorCommand::Introduced { worker, said } => self.handle_keys(&worker, &said).await,
+            ActorCommand::Introduced { worker, said: introduction } => {
+                self.handle_keys(&worker, &introduction).await
+            }
             ActorCommand::Unfit { worker, why } => {
                 self.display.note_ineligible(&worker, why);
                 self.flush();
@@ -309,7 +311,7 @@ impl RunActor {
                 Action::AskModel { worker } => {
                     self.send(&worker, Body::Model(messages::first_request(&self.shared)));
                 }
-                Action::Agree { told } => Box::pin(self.negotiate_schema(told)).await,
+                Action::Agree { told: descriptions } => Box::pin(self.negotiate_schema(descriptions)).await,
                 Action::Abandon { worker, round, reason } => {
                     let run = self.shared.id.clone();
                     self.send(&worker, Body::Abandon(v1::Abandon { run, round, reason: reason.into() }));
@@ -369,8 +371,8 @@ impl RunActor {
 
     /// Returns the view that handles the open round of a secure run.
     pub(super) fn secure_round(&mut self) -> SecureRound<'_> {
-        let Self { machine, parts, shared, record, aggregator, display, told, .. } = self;
-        SecureRound { round: machine.round(), parts, shared, record, aggregator, display, told }
+        let Self { machine, parts, shared, record, aggregator, display, told: descriptions, .. } = self;
+        SecureRound { round: machine.round(), parts, shared, record, aggregator, display, told: descriptions }
     }
 
     /// Restores the set that was being unmasked when the coordinator stopped. Call before the machine starts.
@@ -487,12 +489,13 @@ impl RunActor {
     }
 
     /// Negotiates one schema from the workers' descriptions, and builds the model for it.
-    async fn negotiate_schema(&mut self, told: BTreeMap<String, String>) {
-        let sites: Vec<String> = told.keys().cloned().collect();
-        let (record, notes) = match schema_negotiation::negotiate(&self.parts, &self.record, told).await {
-            Ok(agreed) => agreed,
-            Err(reason) => return self.handle(Event::Failed { reason }).await,
-        };
+    async fn negotiate_schema(&mut self, descriptions: BTreeMap<String, String>) {
+        let sites: Vec<String> = descriptions.keys().cloned().collect();
+        let (record, notes) =
+            match schema_negotiation::negotiate(&self.parts, &self.record, descriptions).await {
+                Ok(agreed) => agreed,
+                Err(reason) => return self.handle(Event::Failed { reason }).await,
+            };
         let Some(schema) = record.spec.data.schema.clone() else { return };
         if let Err(error) = self.reload(record) {
             return self.handle(Event::Failed { reason: error.to_string() }).await;

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orders_are_counted_for_each_region_and_its_parts() {
+    fn assignments_are_counted_for_each_region_and_subregion() {
         let order = |worker: &str| Action::Assign {
             worker: worker.into(),
             round: 1,

@@ -177,7 +177,7 @@ impl CommitJob {
 /// update.
 fn apply_in_slices(
     algorithm: &dyn Algorithm,
-    facts: &RoundFacts,
+    metadata: &RoundFacts,
     accumulator: &mut Accumulator,
     model: &mut [f32],
 ) -> Option<()> {
@@ -189,7 +189,7 @@ fn apply_in_slices(
         let mut mean = vec![0.0; sum.len()];
         drain_into(&mut mean, sum, unit);
         let mut part = Vectors::from([(MODEL.to_owned(), Arc::new(model.to_vec()))]);
-        algorithm.apply(&mut part, &Vectors::from([(name.to_owned(), Arc::new(mean))]), facts);
+        algorithm.apply(&mut part, &Vectors::from([(name.to_owned(), Arc::new(mean))]), metadata);
         model.copy_from_slice(&part[MODEL]);
     });
     Some(())
@@ -201,18 +201,18 @@ mod tests {
     use algorithms::{Params, fold::UploadMetadata, make};
 
     #[test]
-    fn a_model_that_moves_by_parts_has_the_same_bits() {
+    fn a_model_updated_in_chunks_is_bit_identical() {
         let algorithm = make("fedavg", &Params::new()).unwrap();
-        let facts = RoundFacts { included: 1, population: 1, population_before: 0 };
+        let metadata = RoundFacts { included: 1, population: 1, population_before: 0 };
         let values =
             |factor: f32| (0..5 * BLOCK + 3).map(|i| (i as f32 * factor).sin()).collect::<Vec<f32>>();
         let mut accumulator = Accumulator::new(algorithm.folds()[0], values(0.1).len());
         accumulator.accumulate(&values(0.37), &UploadMetadata { examples: 3, steps: 1, lr: 0.1 });
         let mean = accumulator.clone().mean().unwrap();
         let mut whole = Vectors::from([(MODEL.to_owned(), Arc::new(values(0.1)))]);
-        algorithm.apply(&mut whole, &Vectors::from([("delta".to_owned(), Arc::new(mean))]), &facts);
+        algorithm.apply(&mut whole, &Vectors::from([("delta".to_owned(), Arc::new(mean))]), &metadata);
         let mut model = values(0.1);
-        apply_in_slices(algorithm.as_ref(), &facts, &mut accumulator, &mut model).unwrap();
+        apply_in_slices(algorithm.as_ref(), &metadata, &mut accumulator, &mut model).unwrap();
         assert!(model == *whole[MODEL], "another model");
         assert!(accumulator.sum().iter().all(|sum| *sum == 0), "the sum is empty for the next round");
     }

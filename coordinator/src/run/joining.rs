@@ -131,11 +131,11 @@ impl RunActor {
     }
 
     /// Handles the keys that a worker sent on request.
-    pub(super) async fn handle_keys(&mut self, worker: &str, said: &v1::Introduction) {
+    pub(super) async fn handle_keys(&mut self, worker: &str, introduction: &v1::Introduction) {
         if !self.introductions.stop_asking(worker) {
             return;
         }
-        match self.introductions.accept(worker, said, &mut self.record, &self.machine) {
+        match self.introductions.accept(worker, introduction, &mut self.record, &self.machine) {
             Ok(()) => self.display.note_ineligible(worker, None),
             Err(why) => self.mark_ineligible(worker, why),
         }

@@ -67,12 +67,12 @@ impl MaskedUploads {
     /// Adds an update, or returns an error if its masks do not match those of most of its neighbours.
     pub(super) fn add(
         &mut self,
-        circle: &MaskingGroup,
+        group: &MaskingGroup,
         mut update: MaskedUpdate,
     ) -> Result<(), MaskedUpdateError> {
-        let width = circle.terms().width;
-        let behind = update.payload.split_off(circle.terms().length as usize * words_per_integer(width));
-        self.add_parts(circle, &update.worker, update.payload, bytemuck::cast_slice(&behind))
+        let width = group.terms().width;
+        let behind = update.payload.split_off(group.terms().length as usize * words_per_integer(width));
+        self.add_parts(group, &update.worker, update.payload, bytemuck::cast_slice(&behind))
     }
 
     /// Adds an update that is given as its masked integers and its encrypted shares.
@@ -84,26 +84,26 @@ impl MaskedUploads {
     /// Panics if 32-bit integers are passed in words of another size.
     pub fn add_parts<W: Pod>(
         &mut self,
-        circle: &MaskingGroup,
+        group: &MaskingGroup,
         worker: &str,
         integers: Vec<W>,
         sealed: &[u8],
     ) -> Result<(), MaskedUpdateError> {
-        let index = circle.index(worker).ok_or(MaskedUpdateError::Stranger)?;
-        let receipt = UploadTrailer::read(circle, sealed)?.receipt();
-        let others = mismatched_neighbours(circle, index, &receipt, &self.receipts);
-        let there = circle.neighbours(index).iter().filter(|other| self.receipts.contains_key(other)).count();
+        let index = group.index(worker).ok_or(MaskedUpdateError::Stranger)?;
+        let receipt = UploadTrailer::read(group, sealed)?.receipt();
+        let others = mismatched_neighbours(group, index, &receipt, &self.receipts);
+        let there = group.neighbours(index).iter().filter(|other| self.receipts.contains_key(other)).count();
         if there > 1 && 2 * others.len() > there {
             return Err(MaskedUpdateError::OtherMasks(
-                others.iter().map(|other| circle.name(*other).to_owned()).collect(),
+                others.iter().map(|other| group.name(*other).to_owned()).collect(),
             ));
         }
-        match (self.sum.is_empty(), circle.terms().width) {
+        match (self.sum.is_empty(), group.terms().width) {
             // Reuse the first update's memory as the sum.
             (true, WordWidth::Bits32) => self.sum = RingVector::Narrow(bytemuck::cast_vec(integers)),
             (is_first, _) => {
                 if is_first {
-                    self.sum = zeros(circle);
+                    self.sum = zeros(group);
                 }
                 add(&mut self.sum, bytemuck::cast_slice(&integers));
             }
@@ -114,18 +114,18 @@ impl MaskedUploads {
     }
 
     /// Checks a complete set for masks that do not cancel.
-    pub fn find_mask_mismatch(&self, circle: &MaskingGroup) -> Option<MaskMismatch> {
-        if let Some(index) = outlier(circle, &self.receipts) {
-            let worker = circle.name(index).to_owned();
+    pub fn find_mask_mismatch(&self, group: &MaskingGroup) -> Option<MaskMismatch> {
+        if let Some(index) = outlier(group, &self.receipts) {
+            let worker = group.name(index).to_owned();
             let reason = format!(
                 "`{worker}` masks differently from the others: {HINT}; it is excluded from the next round"
             );
             return Some(MaskMismatch { reason, worker: Some(worker) });
         }
         self.receipts.iter().find_map(|(index, receipt)| {
-            let other = *mismatched_neighbours(circle, *index, receipt, &self.receipts).first()?;
-            let one = circle.name(*index);
-            let other = circle.name(other);
+            let other = *mismatched_neighbours(group, *index, receipt, &self.receipts).first()?;
+            let one = group.name(*index);
+            let other = group.name(other);
             Some(MaskMismatch {
                 reason: format!("`{one}` and `{other}` mask differently: {HINT}"),
                 worker: None,
@@ -134,8 +134,8 @@ impl MaskedUploads {
     }
 
     /// Returns the names of the workers whose updates are in the sum.
-    pub(super) fn workers(&self, circle: &MaskingGroup) -> Vec<String> {
-        self.receipts.keys().map(|index| circle.name(*index).to_owned()).collect()
+    pub(super) fn workers(&self, group: &MaskingGroup) -> Vec<String> {
+        self.receipts.keys().map(|index| group.name(*index).to_owned()).collect()
     }
 
     /// Returns the salts and tags, by member index.
@@ -159,8 +159,8 @@ impl MaskedUploads {
     }
 
     /// Returns each update's encrypted shares, by member index.
-    pub fn parts(&self, circle: &MaskingGroup) -> BTreeMap<usize, UploadTrailer<'_>> {
-        let read = self.sealed.iter().map(|(index, bytes)| (*index, UploadTrailer::read(circle, bytes)));
+    pub fn parts(&self, group: &MaskingGroup) -> BTreeMap<usize, UploadTrailer<'_>> {
+        let read = self.sealed.iter().map(|(index, bytes)| (*index, UploadTrailer::read(group, bytes)));
         read.filter_map(|(index, sealed)| Some((index, sealed.ok()?))).collect()
     }
 
@@ -172,27 +172,27 @@ impl MaskedUploads {
     /// Restores a set from its stored sum and encrypted shares. Returns `None` if their lengths do not match
     /// the group.
     pub(super) fn restore(
-        circle: &MaskingGroup,
+        group: &MaskingGroup,
         receipts: BTreeMap<usize, UploadReceipt>,
         sum: &[f32],
         sealed: &[f32],
     ) -> Option<Self> {
-        let length = UploadTrailer::length(circle);
+        let length = UploadTrailer::length(group);
         let bytes: &[u8] = bytemuck::cast_slice(sealed);
-        let is_whole = sum.len() == circle.terms().length as usize * words_per_integer(circle.terms().width)
+        let is_whole = sum.len() == group.terms().length as usize * words_per_integer(group.terms().width)
             && bytes.len() == length * receipts.len()
-            && receipts.keys().all(|index| *index < circle.members().len());
+            && receipts.keys().all(|index| *index < group.members().len());
         let sealed = receipts.keys().copied().zip(bytes.chunks(length).map(<[u8]>::to_vec)).collect();
-        let mut integers = zeros(circle);
+        let mut integers = zeros(group);
         add(&mut integers, bytemuck::cast_slice(sum));
         is_whole.then_some(Self { sum: integers, receipts, sealed })
     }
 }
 
 /// Returns an all-zero sum.
-fn zeros(circle: &MaskingGroup) -> RingVector {
-    let length = circle.terms().length as usize;
-    match circle.terms().width {
+fn zeros(group: &MaskingGroup) -> RingVector {
+    let length = group.terms().length as usize;
+    match group.terms().width {
         WordWidth::Bits32 => RingVector::Narrow(vec![0; length]),
         WordWidth::Bits64 => RingVector::Wide(vec![0; length]),
     }
@@ -237,8 +237,8 @@ pub use self::MaskedUpdateError as UnfitUpdate;
 impl MaskedUploads {
     #[doc(hidden)]
     #[deprecated(note = "use `find_mask_mismatch`")]
-    pub fn misfit(&self, circle: &MaskingGroup) -> Option<MaskMismatch> {
-        Self::find_mask_mismatch(self, circle)
+    pub fn misfit(&self, group: &MaskingGroup) -> Option<MaskMismatch> {
+        Self::find_mask_mismatch(self, group)
     }
 }
 
@@ -295,14 +295,9 @@ pub(crate) mod tests {
         bytemuck::pod_collect_to_vec(bytes)
     }
 
-    pub(crate) fn update(
-        circle: &MaskingGroup,
-        number: u8,
-        federation: u8,
-        integers: &[i64],
-    ) -> MaskedUpdate {
+    pub(crate) fn update(group: &MaskingGroup, number: u8, federation: u8, integers: &[i64]) -> MaskedUpdate {
         let mut worker = participant(number, federation);
-        worker.handle(ParticipantEvent::Members(Box::new(circle.clone())));
+        worker.handle(ParticipantEvent::Members(Box::new(group.clone())));
         let mut actions =
             worker.handle(ParticipantEvent::Trained { round: 0, task: [7; 32], secret: secret(number) });
         let Some(ParticipantAction::Upload { masked, .. }) = actions.pop() else { panic!("{actions:?}") };

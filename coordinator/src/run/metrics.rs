@@ -28,10 +28,10 @@ struct PendingRound {
 impl PendingMetrics {
     /// Adds the metrics of a committed round, with the evaluations that they wait for.
     pub(crate) fn insert(&mut self, metrics: RoundMetrics, central: bool, federated: bool) {
-        let told = metrics.federated_loss.is_some() || !metrics.eval_metrics.is_empty();
+        let has_worker_metrics = metrics.federated_loss.is_some() || !metrics.eval_metrics.is_empty();
         self.0.insert(
             metrics.round,
-            PendingRound { metrics, central, federated, by_workers: federated || told },
+            PendingRound { metrics, central, federated, by_workers: federated || has_worker_metrics },
         );
     }
 

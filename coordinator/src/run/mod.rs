@@ -493,12 +493,12 @@ impl RunHandle {
     /// Sends a request on a best-effort basis. Returns `None` if the queue is full or the reply times out.
     pub(crate) async fn ask_if_idle<T>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand,
     ) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.commands.try_send(command(reply)).ok()?;
-        tokio::time::timeout(patience, answer).await.ok()?.ok()
+        tokio::time::timeout(timeout, answer).await.ok()?.ok()
     }
 
     /// Sends a request and waits for the reply.

@@ -64,18 +64,18 @@ pub(crate) fn validate_header(
             return Err(UpdateRejection::new(RejectReason::ElementType, detail));
         }
     }
-    let facts = |detail: String| Err(UpdateRejection::new(RejectReason::Facts, detail));
+    let metadata = |detail: String| Err(UpdateRejection::new(RejectReason::Facts, detail));
     if !(1..=WEIGHT_MAX).contains(&header.examples) {
-        return facts(format!("{} examples, expected 1 to {WEIGHT_MAX}", header.examples));
+        return metadata(format!("{} examples, expected 1 to {WEIGHT_MAX}", header.examples));
     }
     if header.steps == 0 {
-        return facts("0 local steps, expected at least 1".to_owned());
+        return metadata("0 local steps, expected at least 1".to_owned());
     }
     if header.lr != form.lr {
-        return facts(format!("learning rate {}, the round's is {}", header.lr, form.lr));
+        return metadata(format!("learning rate {}, the round's is {}", header.lr, form.lr));
     }
     if !(header.seconds.is_finite() && header.seconds >= 0.0) {
-        return facts(format!("{} seconds of training", header.seconds));
+        return metadata(format!("{} seconds of training", header.seconds));
     }
     Ok(UploadMetadata { examples: header.examples, steps: header.steps, lr: header.lr })
 }
@@ -162,7 +162,7 @@ pub(crate) fn find_non_finite(values: &[f32]) -> Option<(usize, f32)> {
 pub(crate) fn validate_values(
     survey: &PayloadStats,
     form: &UploadRequirements<'_>,
-    facts: &UploadMetadata,
+    metadata: &UploadMetadata,
     not_finite: impl Fn(Range<usize>) -> Option<(usize, f32)>,
 ) -> Result<(), UpdateRejection> {
     assert_eq!(survey.done, form.shapes.len(), "a whole payload was surveyed");
@@ -178,7 +178,7 @@ pub(crate) fn validate_values(
                 format!("`{name}` has norm {norm:.4e}, at most {max:.4e} is accepted"),
             ));
         }
-        let factor = form.folds.iter().filter(|fold| fold.from == *name).map(|fold| fold.factor(facts));
+        let factor = form.folds.iter().filter(|fold| fold.from == *name).map(|fold| fold.factor(metadata));
         let folded = f64::from(largest) * factor.fold(0.0, f64::max);
         if folded > ELEMENT_MAX {
             let detail = format!(
@@ -209,9 +209,9 @@ pub fn accumulate(
     accumulators: &mut [Accumulator],
     shapes: &[(&str, usize)],
     values: &[f32],
-    facts: &UploadMetadata,
+    metadata: &UploadMetadata,
 ) {
-    accumulate_scaled(None, 1.0, accumulators, shapes, values, facts);
+    accumulate_scaled(None, 1.0, accumulators, shapes, values, metadata);
 }
 
 /// Adds a payload like [`accumulate`], scaling each vector by the combiner's factor and by `share`.
@@ -221,12 +221,12 @@ pub(crate) fn accumulate_scaled(
     accumulators: &mut [Accumulator],
     shapes: &[(&str, usize)],
     values: &[f32],
-    facts: &UploadMetadata,
+    metadata: &UploadMetadata,
 ) {
     for accumulator in accumulators {
         let source = &values[vector_range(shapes, accumulator.fold().from)];
         let factor = combiner.map_or(1.0, |combiner| combiner.factor_of(source)) * share;
-        let (sum, scale) = accumulator.begin_parallel_add(facts);
+        let (sum, scale) = accumulator.begin_parallel_add(metadata);
         accumulate_vector(sum, source, scale * factor);
     }
 }
@@ -251,9 +251,9 @@ pub fn fold(
     accumulators: &mut [Accumulator],
     shapes: &[(&str, usize)],
     values: &[f32],
-    facts: &UploadMetadata,
+    metadata: &UploadMetadata,
 ) {
-    accumulate(accumulators, shapes, values, facts);
+    accumulate(accumulators, shapes, values, metadata);
 }
 
 #[doc(hidden)]
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vector_that_is_there_is_surveyed_as_one_that_arrives() {
+    fn stats_of_a_whole_vector_match_those_of_a_streamed_one() {
         for length in [0, 5, BLOCK, 3 * BLOCK + 7] {
             let vector: Vec<f32> = (0..length).map(|i| (i as f32).sin() * 1e-3).collect();
             let mut arriving = PayloadStats::new(std::iter::once(length));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_vetted_by_name() {
+    fn invalid_headers_are_rejected_with_the_field_name() {
         assert_eq!(validate_header(&header(), &form(&shapes(4))).unwrap(), FACTS);
         let reason = |change: fn(&mut UploadHeader)| {
             let mut header = header();
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_survey_does_not_depend_on_how_a_payload_is_cut() {
+    fn payload_stats_do_not_depend_on_chunk_boundaries() {
         let length = BLOCK + 1_000;
         let values: Vec<f32> = (0..3 * length).map(|i| (i as f32 * 0.37).sin()).collect();
         let mut whole = PayloadStats::new([length; 3].into_iter());
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_vetted_by_name() {
+    fn invalid_values_are_rejected_with_the_vector_name() {
         let refusal = |values: &[f32]| vet(values, &form(&shapes(values.len()))).unwrap_err();
         assert!(vet(&[1.0, -2.0, 0.0, 3.0], &form(&shapes(4))).is_ok());
         let named = UpdateRejection::new(RejectReason::NotFinite, "`delta`[1] is NaN");
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn folding_over_threads_equals_folding_on_one() {
+    fn parallel_accumulation_equals_single_threaded_accumulation() {
         let values: Vec<f32> = (0..PARALLEL_THRESHOLD + 7).map(|i| (i as f32 * 0.37).sin()).collect();
         let mut parallel = vec![Accumulator::new(FOLDS[0], values.len())];
         let mut serial = Accumulator::new(FOLDS[0], values.len());
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn vectors_of_different_lengths_are_told_apart() {
+    fn vectors_of_different_lengths_are_distinguished() {
         let shapes = [("delta", 3), ("steps", 1)];
         let steps = Fold { into: "steps", from: "steps", ..FOLDS[0] };
         let mut accumulators = [Accumulator::new(FOLDS[0], 3), Accumulator::new(steps, 1)];

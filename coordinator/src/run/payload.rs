@@ -89,19 +89,21 @@ impl ReceivedPayload {
         combiner: Option<Combiner>,
         accumulators: &mut [Accumulator],
         shapes: &[(&str, usize)],
-        facts: &UploadMetadata,
+        metadata: &UploadMetadata,
     ) -> io::Result<()> {
         match self {
-            Self::Memory(values, _) => accumulate_scaled(combiner, 1.0, accumulators, shapes, values, facts),
+            Self::Memory(values, _) => {
+                accumulate_scaled(combiner, 1.0, accumulators, shapes, values, metadata)
+            }
             // A combiner's factor can depend on the whole vector, so read it all.
             Self::File(stored) if combiner.is_some() => {
                 let values = stored.read(0..stored.length)?;
-                accumulate_scaled(combiner, 1.0, accumulators, shapes, &values, facts);
+                accumulate_scaled(combiner, 1.0, accumulators, shapes, &values, metadata);
             }
             Self::File(stored) => {
                 for accumulator in accumulators {
                     let range = vector_range(shapes, accumulator.fold().from);
-                    let (sum, scale) = accumulator.begin_parallel_add(facts);
+                    let (sum, scale) = accumulator.begin_parallel_add(metadata);
                     stored.accumulate(range.start, sum, scale)?;
                 }
             }

@@ -37,8 +37,8 @@ impl PrivacyPolicy {
 
     /// Removes the loss and example count from a private run's update metadata, because the accounting does
     /// not cover them.
-    pub(super) fn redact_metadata(&self, facts: UpdateStats) -> UpdateStats {
-        if self.0.is_some() { UpdateStats { train_loss: None, examples: 1, ..facts } } else { facts }
+    pub(super) fn redact_metadata(&self, metadata: UpdateStats) -> UpdateStats {
+        if self.0.is_some() { UpdateStats { train_loss: None, examples: 1, ..metadata } } else { metadata }
     }
 
     /// Returns the event as it may be logged, or `None` if it must be withheld.
@@ -54,8 +54,8 @@ impl PrivacyPolicy {
     }
 
     /// Returns the round metadata that the algorithm may use without learning who took part.
-    pub(super) fn round_metadata(&self, facts: RoundFacts) -> RoundFacts {
-        self.summing_mechanism().map_or(facts, |aggregator| aggregator.round_facts())
+    pub(super) fn round_metadata(&self, metadata: RoundFacts) -> RoundFacts {
+        self.summing_mechanism().map_or(metadata, |aggregator| aggregator.round_facts())
     }
 
     /// Returns the ledger charge for committing a round. Pass `is_free` for a round that releases nothing.

@@ -90,8 +90,8 @@ async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<Run
             ((*name).to_owned(), Arc::new(values))
         };
         if record.has_model() {
-            let anew: Vectors = algorithm.mirrored().iter().map(empty).collect();
-            record.vectors.extend(store.blobs().put_all(&anew).map_err(|error| error.to_string())?);
+            let reset_vectors: Vectors = algorithm.mirrored().iter().map(empty).collect();
+            record.vectors.extend(store.blobs().put_all(&reset_vectors).map_err(|error| error.to_string())?);
         }
         record.invalidate_client_states();
         Ok(record)
@@ -123,7 +123,7 @@ mod tests {
     use proto::spec::RunSpec;
 
     #[test]
-    fn a_secure_round_that_was_paused_is_finished_before_states_begin_anew() {
+    fn a_paused_secure_round_finishes_before_client_states_are_reset() {
         let is_quiet_with = |rest: &str| {
             let text = "name='r'\nrounds=3\n[model]\nkind='flat'\nparameters=4\n[data]\nname='none'\n";
             let spec = RunSpec::from_toml(&format!("{text}{rest}")).unwrap();

@@ -164,11 +164,11 @@ impl RunActor {
             ..round_metrics(round, self.record.vectors[algorithms::MODEL], &counted, effort)
         };
         privacy.redact_metrics(&mut metrics);
-        let facts = RoundFacts { included: counted.len(), population, population_before };
+        let metadata = RoundFacts { included: counted.len(), population, population_before };
         let job = CommitJob {
             context: BlockingContext::new(&self.parts, &self.shared),
             server_step: self.parts.host.server_step(spec),
-            facts: privacy.round_metadata(facts),
+            facts: privacy.round_metadata(metadata),
             population,
             counted,
             payment: privacy.payment(&spec.data.name, round, is_void && !self.record.may_be_unmasked()),
@@ -341,11 +341,14 @@ impl RunActor {
     fn evaluate_again(&mut self, line: RoundMetrics, last: u64) {
         let evaluation = &self.shared.spec.evaluation;
         let due = is_due(evaluation.every, line.round, self.shared.spec.rounds);
-        let told = line.federated_loss.is_some()
+        let has_worker_metrics = line.federated_loss.is_some()
             || line.federated_accuracy.is_some()
             || !line.eval_metrics.is_empty();
-        let federated =
-            due && evaluation.federated && !told && line.round == last && self.record.opening.is_none();
+        let federated = due
+            && evaluation.federated
+            && !has_worker_metrics
+            && line.round == last
+            && self.record.opening.is_none();
         let central = due && evaluation.central;
         if federated {
             self.machine.evaluate_again();

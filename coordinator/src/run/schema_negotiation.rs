@@ -53,15 +53,16 @@ async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunReco
     made.await.map_err(|error| error.to_string())?
 }
 
-/// Merges the workers' descriptions in `told` into one schema. Returns the record with that schema and its
+/// Merges the workers' descriptions in `descriptions` into one schema. Returns the record with that schema and its
 /// model, and notes for the operator.
 pub(super) async fn negotiate(
     parts: &RunContext,
     record: &RunRecord,
-    told: BTreeMap<String, String>,
+    descriptions: BTreeMap<String, String>,
 ) -> Result<(RunRecord, Vec<String>), String> {
-    let founders = told.keys().cloned().collect();
-    let agreed = tokio::task::spawn_blocking(move || merge(told)).await.map_err(|error| error.to_string())?;
+    let founders = descriptions.keys().cloned().collect();
+    let agreed =
+        tokio::task::spawn_blocking(move || merge(descriptions)).await.map_err(|error| error.to_string())?;
     let NegotiatedSchema { schema, notes } = agreed
         .map_err(|why| format!("the sites' data `{}` do not fit together: {why}", record.spec.data.name))?;
     let mut record = record.clone();
@@ -82,17 +83,17 @@ pub(super) fn event(schema: &Schema, sites: Vec<String>, notes: Vec<String>) -> 
 }
 
 /// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
-fn merge(told: BTreeMap<String, String>) -> Result<NegotiatedSchema, String> {
+fn merge(descriptions: BTreeMap<String, String>) -> Result<NegotiatedSchema, String> {
     let mut sites = Vec::new();
     let mut unusable = Vec::new();
-    for (worker, text) in told {
+    for (worker, text) in descriptions {
         let read = serde_json::from_str::<Vec<SiteDescription>>(&text).map_err(|error| error.to_string());
-        let checked = read.and_then(|told| {
-            told.iter().try_for_each(SiteDescription::check).map_err(|error| error.to_string())?;
-            Ok(told)
+        let checked = read.and_then(|descriptions| {
+            descriptions.iter().try_for_each(SiteDescription::check).map_err(|error| error.to_string())?;
+            Ok(descriptions)
         });
         match checked {
-            Ok(told) => sites.extend(told),
+            Ok(descriptions) => sites.extend(descriptions),
             Err(why) => unusable.push(format!("the data description from {worker} is invalid: {why}")),
         }
     }

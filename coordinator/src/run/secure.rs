@@ -35,12 +35,12 @@ pub(crate) struct CurrentMaskingGroup(Mutex<Option<Arc<MaskingGroup>>>);
 impl CurrentMaskingGroup {
     /// Returns the masking group of this round, if it has been formed.
     pub(crate) fn for_round(&self, round: u64) -> Option<Arc<MaskingGroup>> {
-        let circle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        circle.clone().filter(|circle| circle.terms().round == round)
+        let group = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        group.clone().filter(|group| group.terms().round == round)
     }
 
-    pub(super) fn set(&self, circle: Arc<MaskingGroup>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(circle);
+    pub(super) fn set(&self, group: Arc<MaskingGroup>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(group);
     }
 }
 
@@ -82,8 +82,8 @@ impl SecureRound<'_> {
         if members.is_empty() {
             return None;
         }
-        if let Some(circle) = self.shared.circle.for_round(round) {
-            return Some(circle);
+        if let Some(group) = self.shared.circle.for_round(round) {
+            return Some(group);
         }
         let order = messages::assignment(self.shared, self.record, round, None, 0);
         let width = width_of(&self.shared.spec);
@@ -96,10 +96,10 @@ impl SecureRound<'_> {
             min_updates: self.shared.spec.required_updates(),
         };
         match MaskingGroup::new(terms, members.clone()) {
-            Ok(circle) => {
-                let circle = Arc::new(circle);
-                self.shared.circle.set(Arc::clone(&circle));
-                Some(circle)
+            Ok(group) => {
+                let group = Arc::new(group);
+                self.shared.circle.set(Arc::clone(&group));
+                Some(group)
             }
             Err(objection) => {
                 tracing::error!(run = self.shared.id, round, %objection, "the masking group cannot be formed");
@@ -110,9 +110,9 @@ impl SecureRound<'_> {
 
     /// Sends a worker the masking group, after its assignment.
     pub(super) fn send_masking_group(&mut self, worker: &str) {
-        if let Some(circle) = self.masking_group() {
-            self.told.insert(worker.to_owned(), circle.terms().round);
-            self.send(worker, Body::Mask(proto::secure::mask_message(&circle)));
+        if let Some(group) = self.masking_group() {
+            self.told.insert(worker.to_owned(), group.terms().round);
+            self.send(worker, Body::Mask(proto::secure::mask_message(&group)));
         }
     }
 
@@ -122,23 +122,24 @@ impl SecureRound<'_> {
     /// Returns the event that tells the machine why the set cannot be sealed.
     pub(super) async fn seal(&mut self, round: u64) -> Result<Option<SealedSet>, Event> {
         let spoilt = |reason: String, worker| Event::Spoilt { round, reason, worker };
-        let Some(circle) = self.masking_group() else {
+        let Some(group) = self.masking_group() else {
             return Err(spoilt("the round has no masking group".to_owned(), None));
         };
-        if let Some(misfit) = self.uploads().find_mask_mismatch(&circle) {
+        if let Some(misfit) = self.uploads().find_mask_mismatch(&group) {
             if let Some(worker) = &misfit.worker {
                 self.display.note_ineligible(worker, Some(misfit.reason.clone()));
             }
             // If the faulty worker is unknown, notify all of them.
-            let told = misfit.worker.clone().map_or_else(|| self.uploads().workers(&circle), |one| vec![one]);
-            for worker in told {
+            let recipients =
+                misfit.worker.clone().map_or_else(|| self.uploads().workers(&group), |one| vec![one]);
+            for worker in recipients {
                 let text = format!("run {}, round {round}: {}", self.shared.id, misfit.reason);
                 self.send(&worker, Body::Notice(v1::Notice { text }));
             }
             return Err(spoilt(misfit.reason, misfit.worker));
         }
         let receipts = self.uploads().receipts.clone();
-        let closing = match UnmaskingPhase::new(MaskingGroup::clone(&circle), receipts.clone()) {
+        let closing = match UnmaskingPhase::new(MaskingGroup::clone(&group), receipts.clone()) {
             Ok(closing) => closing,
             Err(objection @ ProtocolRefusal::CutOff { .. }) => {
                 tracing::info!(run = self.shared.id, round, "waiting for more updates: {objection}");
@@ -150,7 +151,7 @@ impl SecureRound<'_> {
         Ok(kept.map(|[sum, sealed]| SealedSet {
             state: StoredMaskedSet { sum, sealed, receipts },
             closing,
-            counted: self.uploads().workers(&circle),
+            counted: self.uploads().workers(&group),
         }))
     }
 
@@ -187,11 +188,11 @@ impl SecureRound<'_> {
     ) -> Result<(UnmaskingPhase, Vec<String>), String> {
         let StoredMaskedSet { sum, sealed, receipts } = state;
         let round = self.round;
-        let circle = self
+        let group = self
             .masking_group()
             .ok_or_else(|| format!("the masked sum of round {round} has no masking group"))?;
         let store = Arc::clone(&self.parts.store);
-        let members = Arc::clone(&circle);
+        let members = Arc::clone(&group);
         let read = tokio::task::spawn_blocking(move || {
             let sum = store.blobs().get(sum, Vec::new)?;
             let sealed = store.blobs().get(sealed, Vec::new)?;
@@ -201,46 +202,46 @@ impl SecureRound<'_> {
         let read = read.and_then(|read| read.map_err(|error| error.to_string()));
         let whole = read.and_then(|masked| masked.ok_or_else(|| "it has the wrong length".to_owned()));
         let begun = whole.and_then(|masked| {
-            let closing = UnmaskingPhase::new(MaskingGroup::clone(&circle), masked.receipts.clone());
+            let closing = UnmaskingPhase::new(MaskingGroup::clone(&group), masked.receipts.clone());
             Ok((closing.map_err(|error| error.to_string())?, masked))
         });
         let (closing, masked) =
             begun.map_err(|error| format!("the masked sum of round {round} cannot be read: {error}"))?;
-        let counted = masked.workers(&circle);
+        let counted = masked.workers(&group);
         *self.uploads() = masked;
         Ok((closing, counted))
     }
 
     /// Asks a worker to vote for the set.
     pub(super) fn ask_vote(&mut self, worker: &str) {
-        let Some(circle) = self.masking_group() else { return };
-        self.ensure_group_sent(worker, &circle);
+        let Some(group) = self.masking_group() else { return };
+        self.ensure_group_sent(worker, &group);
         let salts = self.uploads().salts();
-        self.send(worker, Body::Close(proto::secure::close_message(&circle, &salts)));
+        self.send(worker, Body::Close(proto::secure::close_message(&group, &salts)));
     }
 
     /// Asks a helper for its shares, and sends it the other helpers' votes.
     pub(super) fn ask_shares(&mut self, worker: &str, helper: usize, votes: BTreeMap<usize, Signature>) {
-        let Some(circle) = self.masking_group() else { return };
-        self.ensure_group_sent(worker, &circle);
+        let Some(group) = self.masking_group() else { return };
+        self.ensure_group_sent(worker, &group);
         let masked = self.uploads();
-        let sealed = bundle(&circle, helper, &masked.parts(&circle));
+        let sealed = bundle(&group, helper, &masked.parts(&group));
         let opening = ShareRequest { set: masked.set(), votes, sealed };
-        for piece in proto::secure::split_open(proto::secure::open_message(&circle, &opening)) {
+        for piece in proto::secure::split_open(proto::secure::open_message(&group, &opening)) {
             self.send(worker, Body::Open(piece));
         }
     }
 
     /// Sends the masking group to a worker that has not received it since it connected.
-    fn ensure_group_sent(&mut self, worker: &str, circle: &MaskingGroup) {
-        if self.told.get(worker) != Some(&circle.terms().round) {
+    fn ensure_group_sent(&mut self, worker: &str, group: &MaskingGroup) {
+        if self.told.get(worker) != Some(&group.terms().round) {
             self.send_masking_group(worker);
         }
     }
 
     /// Unmasks and decodes the sum. Returns the event that reports the result to the machine.
     pub(super) async fn unmask(&mut self, round: u64, masks: Masks) -> Event {
-        let Some(circle) = self.masking_group() else {
+        let Some(group) = self.masking_group() else {
             return Event::Unmasked { round, fault: Some("the round has no masking group".to_owned()) };
         };
         let masked = std::mem::take(self.uploads());
@@ -249,7 +250,7 @@ impl SecureRound<'_> {
         let unmasked = tokio::task::spawn_blocking(move || {
             let MaskedUploads { mut sum, receipts, .. } = masked;
             masked::unmask(&mut sum, &masks);
-            MaskedSum::from_unmasked(&shared, state.as_ref(), sum, receipts.len(), &circle)
+            MaskedSum::from_unmasked(&shared, state.as_ref(), sum, receipts.len(), &group)
         });
         let fault = match unmasked.await {
             Ok(Ok(sum)) => {

@@ -121,23 +121,23 @@ mod tests {
     }
 
     #[test]
-    fn whoever_submits_a_run_hears_that_nobody_judges_it() {
-        let said = |has_data: bool, keys: &str| {
+    fn submitting_a_run_without_evaluation_data_gives_a_warning() {
+        let warning_for = |has_data: bool, keys: &str| {
             let text = format!("name='r'\nrounds=9\nmodel={{kind='linear'}}\ndata={{name='ward'}}\n{keys}");
             no_evaluation_warning(&RunSpec::from_toml(&text).unwrap(), &Data(has_data))
         };
-        let note = said(false, "").unwrap();
+        let note = warning_for(false, "").unwrap();
         assert!(note.contains("no held-out set for `ward`") && note.contains("`federated = true`"), "{note}");
-        assert_eq!(said(true, ""), None);
+        assert_eq!(warning_for(true, ""), None);
         for decided in ["federated=true", "central=false", "every=0"] {
-            assert_eq!(said(false, &format!("[evaluation]\n{decided}\n")), None, "{decided}");
+            assert_eq!(warning_for(false, &format!("[evaluation]\n{decided}\n")), None, "{decided}");
         }
-        let masked = said(false, "[secure]\n").unwrap();
+        let masked = warning_for(false, "[secure]\n").unwrap();
         assert!(masked.contains("[data.ward]") && !masked.contains("federated"), "{masked}");
     }
 
     #[test]
-    fn data_do_not_help_a_coordinator_to_judge_a_model_that_only_answers() {
+    fn coordinator_data_cannot_evaluate_a_black_box_model() {
         let spec = |keys: &str| {
             let text = "name='r'\nrounds=9\n[data]\nname='d'\n[model]\nkind='black-box'\nprovider='ward'\nclasses=9\n\
                 prompt={kind='frame'}\n[local]\nsteps=1\n[local.estimate]\n";

@@ -30,13 +30,13 @@ pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerRep
         loss_sum,
     });
     let cell = |v1::ConfusionCell { label, prediction, count }| ConfusionCell { label, prediction, count };
-    let part = |told: CalibrationPart| ConfidenceBin {
-        part: told.part,
-        count: told.count,
-        residual: told.residual,
-        squares: told.squares,
-        spread: told.spread,
-        spread_squares: told.spread_squares,
+    let part = |has_details: CalibrationPart| ConfidenceBin {
+        part: has_details.part,
+        count: has_details.count,
+        residual: has_details.residual,
+        squares: has_details.squares,
+        spread: has_details.spread,
+        spread_squares: has_details.spread_squares,
     };
     let score = |v1::ScorePart { class, part, positive, negative }: v1::ScorePart| ScoreBin {
         class,
@@ -44,8 +44,8 @@ pub(super) fn decode_report(worker: &str, report: EvaluationReport) -> WorkerRep
         positive,
         negative,
     };
-    let told = !(confusion.is_empty() && calibration.is_empty());
-    let details = told.then(|| {
+    let has_details = !(confusion.is_empty() && calibration.is_empty());
+    let details = has_details.then(|| {
         let confusion = confusion.into_iter().map(cell).collect();
         let parts = calibration.into_iter().map(part).collect();
         Box::new(EvaluationDetails { confusion, parts, scores: scores.into_iter().map(score).collect() })

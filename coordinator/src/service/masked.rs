@@ -31,13 +31,13 @@ pub(super) async fn receive_masked(
     let worker = header.worker.clone();
     let round = header.round;
     // The masking group is formed before the round's first assignment.
-    let circle = run.shared.circle.for_round(round)?;
-    let digest = match validate_header(header, &circle, run.shared.spec.lr(round)) {
+    let group = run.shared.circle.for_round(round)?;
+    let digest = match validate_header(header, &group, run.shared.spec.lr(round)) {
         Ok(digest) => digest,
         Err(refusal) => return reject(run, header, refusal).await,
     };
-    let [(_, integers, _), (_, sealed, _)] = shapes(&circle);
-    let words = integers * words_per_integer(circle.terms().width) + sealed;
+    let [(_, integers, _), (_, sealed, _)] = shapes(&group);
+    let words = integers * words_per_integer(group.terms().width) + sealed;
     let receptacle =
         || (PayloadSink::memory(vec![0.0; words], digest), PayloadStats::new(std::iter::empty()));
     let incoming = run.shared.begin_upload(&worker, round, digest, receptacle).await;
@@ -56,16 +56,16 @@ pub(super) async fn receive_masked(
 }
 
 /// Returns the names, lengths and element types of the vectors in a masked update.
-fn shapes(circle: &MaskingGroup) -> [(&'static str, usize, ElementType); 2] {
+fn shapes(group: &MaskingGroup) -> [(&'static str, usize, ElementType); 2] {
     [
-        (RING, circle.terms().length as usize, element(circle.terms().width)),
-        (SEALED, UploadTrailer::length(circle) / 4, ElementType::Packed),
+        (RING, group.terms().length as usize, element(group.terms().width)),
+        (SEALED, UploadTrailer::length(group) / 4, ElementType::Packed),
     ]
 }
 
 /// Validates the header and checks that it reveals nothing about the update. Returns the payload's digest.
-fn validate_header(header: &UploadHeader, circle: &MaskingGroup, lr: f32) -> Result<Digest, UpdateRejection> {
-    let expected = shapes(circle);
+fn validate_header(header: &UploadHeader, group: &MaskingGroup, lr: f32) -> Result<Digest, UpdateRejection> {
+    let expected = shapes(group);
     let is_same = header.vectors.len() == expected.len()
         && header.vectors.iter().zip(&expected).all(|(vector, (name, length, element))| {
             vector.name == *name && vector.length == *length as u64 && vector.element() == *element
@@ -74,8 +74,8 @@ fn validate_header(header: &UploadHeader, circle: &MaskingGroup, lr: f32) -> Res
         let detail = format!("not a masked update of this round, which has {expected:?}");
         return Err(UpdateRejection::new(RejectReason::Shape, detail));
     }
-    let told = (header.examples, header.steps, header.train_loss, header.seconds);
-    if told != (1, 1, 0.0, 0.0) || header.lr != lr {
+    let reported = (header.examples, header.steps, header.train_loss, header.seconds);
+    if reported != (1, 1, 0.0, 0.0) || header.lr != lr {
         let detail = "a masked update must report 1 example, 1 step, no loss, no training time and \
             the round's learning rate";
         return Err(UpdateRejection::new(RejectReason::Facts, detail));
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_tells_something_of_the_update_is_refused() {
+    fn a_header_that_leaks_update_metadata_is_refused() {
         assert_eq!(validate_header(&header(), &circle(), 0.5).unwrap(), Digest([5; 32]));
         let reason = |change: fn(&mut UploadHeader)| {
             let mut header = header();

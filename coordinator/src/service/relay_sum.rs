@@ -34,7 +34,7 @@ pub(super) async fn receive_sum(
     if offer != UploadDecision::Accept {
         return Some(offer);
     }
-    let (updates, facts) = match validate_header(run, header) {
+    let (updates, stats) = match validate_header(run, header) {
         Ok(read) => read,
         Err(refusal) => return Some(UploadDecision::Reject(refusal)),
     };
@@ -66,7 +66,8 @@ pub(super) async fn receive_sum(
             Some(UploadDecision::reject(RejectReason::Range, detail))
         }
         (None, elements) => {
-            let upload = Box::new(Contribution::RelaySum(RelaySum { round, updates, facts, elements }));
+            let upload =
+                Box::new(Contribution::RelaySum(RelaySum { round, updates, facts: stats, elements }));
             run.ask(|reply| ActorCommand::Deliver { upload, reply }).await
         }
     };
@@ -105,14 +106,14 @@ fn validate_header(
             let detail = format!("`{worker}`: {examples} examples, {steps} steps, {seconds} seconds");
             return Err(UpdateRejection::new(RejectReason::Facts, detail));
         }
-        let facts = UpdateStats {
+        let stats = UpdateStats {
             examples: *examples,
             train_loss: Some(*train_loss).filter(|loss| loss.is_finite()),
             seconds: *seconds,
         };
-        let counted = AcceptedUpdate { worker: worker.clone(), facts };
-        let facts = UploadMetadata { examples: *examples, steps: *steps, lr };
-        Ok((counted, run.shared.spec.aggregation_metadata(facts)))
+        let counted = AcceptedUpdate { worker: worker.clone(), facts: stats };
+        let stats = UploadMetadata { examples: *examples, steps: *steps, lr };
+        Ok((counted, run.shared.spec.aggregation_metadata(stats)))
     };
     header.summed.iter().map(read).collect()
 }

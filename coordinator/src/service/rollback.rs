@@ -17,21 +17,21 @@ const RUNS_MAX: usize = 32;
 const COMPARED_MAX: usize = 10_000;
 
 /// Compares the rounds that a worker knows with the store, before the worker joins any run.
-pub(super) async fn check_for_rollback(service: &CoordinatorService, worker: &str, heard: Vec<HeardRun>) {
+pub(super) async fn check_for_rollback(service: &CoordinatorService, worker: &str, claimed: Vec<HeardRun>) {
     let history = service.parts.store.history();
-    let newer = |heard: &HeardRun| {
-        heard.history == history
-            && heard.run.parse::<RunId>().is_ok()
-            && service.compared().get(&name(heard)).is_none_or(|compared| heard.rounds > *compared)
+    let newer = |claimed: &HeardRun| {
+        claimed.history == history
+            && claimed.run.parse::<RunId>().is_ok()
+            && service.compared().get(&name(claimed)).is_none_or(|compared| claimed.rounds > *compared)
     };
-    let heard: Vec<HeardRun> = heard.into_iter().take(RUNS_MAX).filter(newer).collect();
-    if heard.is_empty() {
+    let claimed: Vec<HeardRun> = claimed.into_iter().take(RUNS_MAX).filter(newer).collect();
+    if claimed.is_empty() {
         return;
     }
     let service = service.clone();
     let worker = worker.to_owned();
     let compared = tokio::task::spawn_blocking(move || {
-        heard.into_iter().try_for_each(|heard| compare(&service, &worker, heard))
+        claimed.into_iter().try_for_each(|claimed| compare(&service, &worker, claimed))
     });
     let compared = compared.await.map_err(|error| error.to_string());
     if let Err(error) = compared.and_then(|compared| compared.map_err(|error| error.to_string())) {
@@ -41,9 +41,9 @@ pub(super) async fn check_for_rollback(service: &CoordinatorService, worker: &st
 
 /// Records the rounds that the store lacks, and charges their releases to the ledger. Call on a blocking
 /// thread.
-fn compare(service: &CoordinatorService, worker: &str, heard: HeardRun) -> Result<(), StoreError> {
-    let name = name(&heard);
-    let HeardRun { run, rounds, spec, length, .. } = heard;
+fn compare(service: &CoordinatorService, worker: &str, claimed: HeardRun) -> Result<(), StoreError> {
+    let name = name(&claimed);
+    let HeardRun { run, rounds, spec, length, .. } = claimed;
     let payments = payments(&spec, length, rounds);
     let dataset = payments.as_ref().map(|[payment, _]| payment.dataset.clone());
     let is_correlated = payments.as_ref().is_some_and(|[before, _]| before.event.is_some());
@@ -51,17 +51,17 @@ fn compare(service: &CoordinatorService, worker: &str, heard: HeardRun) -> Resul
         tracing::warn!(run, worker, rounds, "ignoring a worker's report of an invalid private run");
         return Ok(());
     }
-    let heard = RoundsClaim { run, name, rounds, payments };
-    let lost = detect_rollback(&service.parts.store, &heard)?;
+    let claimed = RoundsClaim { run, name, rounds, payments };
+    let lost = detect_rollback(&service.parts.store, &claimed)?;
     {
         let mut compared = service.compared();
         if compared.len() >= COMPARED_MAX {
             compared.clear();
         }
-        compared.insert(heard.name.clone(), heard.rounds);
+        compared.insert(claimed.name.clone(), claimed.rounds);
     }
     let Some(MissingRounds { known, paid }) = lost else { return Ok(()) };
-    let run = heard.run;
+    let run = claimed.run;
     let active = |handle: &RunHandle| handle.shared.id == run && !handle.has_ended();
     if let Some(handle) = service.fleet().run(&run).filter(|handle| is_correlated && active(handle)) {
         // Correlated noise is fixed per round. Reusing it on a different sum would reveal the difference of
@@ -105,11 +105,11 @@ fn compare(service: &CoordinatorService, worker: &str, heard: HeardRun) -> Resul
 }
 
 /// Returns the key under which a claim is recorded. Each claimed run file gets a separate key.
-fn name(heard: &HeardRun) -> String {
-    if heard.spec.is_empty() {
-        return heard.run.clone();
+fn name(claimed: &HeardRun) -> String {
+    if claimed.spec.is_empty() {
+        return claimed.run.clone();
     }
-    format!("{} {}", heard.run, Digest::hash(heard.spec.as_bytes()))
+    format!("{} {}", claimed.run, Digest::hash(claimed.spec.as_bytes()))
 }
 
 /// Returns a private run's charge before the first round and its charge per round. Returns `None` if the run

@@ -23,7 +23,7 @@ use proto::{
     names::WorkerName,
     v1::{
         self, AbandonReason, Chunk, CoordinatorMessage, DeclineReason, ErrorCode, HeardRun, RejectReason,
-        RunState, WorkerMessage, coordinator_message::Body, worker_message::Body as Said,
+        RunState, WorkerMessage, coordinator_message::Body, worker_message::Body as WorkerBody,
     },
 };
 use std::{
@@ -79,9 +79,9 @@ async fn serve_session(
     mut inbound: Streaming<WorkerMessage>,
     outbox: crate::fleet::Outbox,
 ) {
-    let say = |body: Body| CoordinatorMessage { body: Some(body) };
+    let to_message = |body: Body| CoordinatorMessage { body: Some(body) };
     let hello = match tokio::time::timeout(limits::SILENCE, inbound.message()).await {
-        Ok(Ok(Some(WorkerMessage { body: Some(Said::Hello(hello)) }))) => hello,
+        Ok(Ok(Some(WorkerMessage { body: Some(WorkerBody::Hello(hello)) }))) => hello,
         Ok(Ok(_)) => {
             let status = ErrorCode::Malformed.status("the first message of a session must be Hello");
             let _ = outbox.send(Err(status)).await;
@@ -98,7 +98,7 @@ async fn serve_session(
         Err((code, detail)) => {
             tracing::warn!(worker = hello.worker, code = code.label(), detail, "a worker was refused");
             let refusal = v1::Refusal { code: code.into(), detail };
-            let _ = outbox.send(Ok(say(Body::Refusal(refusal)))).await;
+            let _ = outbox.send(Ok(to_message(Body::Refusal(refusal)))).await;
             return;
         }
     };
@@ -111,7 +111,7 @@ async fn serve_session(
         silence_ms: limits::SILENCE.as_millis() as u32,
         history,
     };
-    let _ = outbox.send(Ok(say(Body::Welcome(welcome)))).await;
+    let _ = outbox.send(Ok(to_message(Body::Welcome(welcome)))).await;
     // The guard ends the upstream session together with this one.
     let _followed = service
         .relay
@@ -191,12 +191,12 @@ fn register_worker(
 }
 
 /// Notifies a worker of runs that ended while it was disconnected, if it still holds masking keys for them.
-fn notify_ended_runs(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
+fn notify_ended_runs(parts: &RunContext, worker: &str, observed: &[HeardRun]) {
     let history = parts.store.history();
-    let has_keys = |heard: &&HeardRun| heard.has_keys && heard.history == history;
-    for heard in heard.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
-        let Some((reason, round)) = how_run_ended(parts, &heard.run) else { continue };
-        let run = heard.run.clone();
+    let has_keys = |observed: &&HeardRun| observed.has_keys && observed.history == history;
+    for observed in observed.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
+        let Some((reason, round)) = how_run_ended(parts, &observed.run) else { continue };
+        let run = observed.run.clone();
         let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
         parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
     }
@@ -224,13 +224,13 @@ fn how_run_ended(parts: &RunContext, id: &str) -> Option<(AbandonReason, u64)> {
 }
 
 /// Asks the runs that ended while a worker was disconnected to send it their final models.
-async fn request_final_models(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
+async fn request_final_models(parts: &RunContext, worker: &str, observed: &[HeardRun]) {
     let history = parts.store.history();
-    let is_wanted = |heard: &&HeardRun| heard.wants_model && heard.history == history;
+    let is_wanted = |observed: &&HeardRun| observed.wants_model && observed.history == history;
     // Each run sends two messages. The worker asks for any further runs in its next session.
-    let ended: Vec<_> = (heard.iter().rev().filter(is_wanted))
-        .filter_map(|heard| {
-            parts.fleet.run(&heard.run).filter(|run| run.shared.id == heard.run && run.has_ended())
+    let ended: Vec<_> = (observed.iter().rev().filter(is_wanted))
+        .filter_map(|observed| {
+            parts.fleet.run(&observed.run).filter(|run| run.shared.id == observed.run && run.has_ended())
         })
         .take(limits::SESSION_QUEUE / 8)
         .collect();
@@ -246,20 +246,20 @@ async fn listen(
     session: &Session,
     inbound: &mut Streaming<WorkerMessage>,
 ) -> &'static str {
-    let mut heard = session.last_seen.load(Ordering::Relaxed);
+    let mut observed = session.last_seen.load(Ordering::Relaxed);
     loop {
         let silence = Duration::from_millis(service.fleet().idle_ms(session));
-        let patience =
+        let wait_limit =
             limits::SILENCE.saturating_sub(silence).clamp(limits::HEARTBEAT / 4, limits::HEARTBEAT * 3 / 2);
         let message = tokio::select! {
             biased;
             () = session.cancel.cancelled() => return "ended by the coordinator",
-            message = tokio::time::timeout(patience, inbound.message()) => message,
+            message = tokio::time::timeout(wait_limit, inbound.message()) => message,
         };
-        let said = match message {
+        let incoming = match message {
             Err(_) if service.fleet().idle_ms(session) < limits::SILENCE.as_millis() as u64 => {
                 let seen = session.last_seen.load(Ordering::Relaxed);
-                if std::mem::replace(&mut heard, seen) != seen {
+                if std::mem::replace(&mut observed, seen) != seen {
                     // The worker's heartbeats are queued behind an upload, but it still expects their echo.
                     let beat = Body::Heartbeat(v1::Heartbeat::default());
                     let _ = session.outbox.try_send(Ok(CoordinatorMessage { body: Some(beat) }));
@@ -276,30 +276,30 @@ async fn listen(
             Ok(Ok(None)) => return "the worker closed the session",
             Ok(Ok(Some(message))) => message.body,
         };
-        heard = service.parts.clock.now();
-        session.last_seen.store(heard, Ordering::Relaxed);
-        match said {
-            Some(Said::Heartbeat(beat)) => {
+        observed = service.parts.clock.now();
+        session.last_seen.store(observed, Ordering::Relaxed);
+        match incoming {
+            Some(WorkerBody::Heartbeat(beat)) => {
                 let echo = CoordinatorMessage { body: Some(Body::Heartbeat(beat)) };
                 // If the queue is full, its messages already show that the session is alive.
                 let _ = session.outbox.try_send(Ok(echo));
             }
-            Some(said) => forward(service, worker, said).await,
+            Some(incoming) => forward(service, worker, incoming).await,
             // A newer worker may send messages that this version does not know.
             None => {}
         }
     }
 }
 
-async fn forward(service: &CoordinatorService, worker: &str, said: Said) {
+async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBody) {
     if let Some(relay) = &service.relay {
-        return relay.forward(worker, said).await;
+        return relay.forward(worker, incoming).await;
     }
     let worker = worker.to_owned();
-    let ahead = last_round_ahead(&said).map(|last| Event::Ahead { worker: worker.clone(), last });
-    let (run, command) = match said {
-        Said::Progress(progress) => (progress.run.clone(), ActorCommand::Progress { worker, progress }),
-        Said::Decline(decline) => {
+    let ahead = last_round_ahead(&incoming).map(|last| Event::Ahead { worker: worker.clone(), last });
+    let (run, command) = match incoming {
+        WorkerBody::Progress(progress) => (progress.run.clone(), ActorCommand::Progress { worker, progress }),
+        WorkerBody::Decline(decline) => {
             let round = decline.round;
             let detail = decline.detail.chars().take(512).collect();
             let event = match decline.rejected() {
@@ -312,29 +312,29 @@ async fn forward(service: &CoordinatorService, worker: &str, said: Said) {
             };
             (decline.run, ActorCommand::Machine(event))
         }
-        Said::Evaluation(report) => {
+        WorkerBody::Evaluation(report) => {
             let run = report.run.clone();
             let round = report.round;
             let report = super::evaluation::decode_report(&worker, report);
             let event = Event::Evaluated { worker, round, report };
             (run, ActorCommand::Machine(event))
         }
-        Said::Description(told) => {
-            (told.run, ActorCommand::Machine(Event::Described { worker, text: told.sites }))
+        WorkerBody::Description(description) => {
+            (description.run, ActorCommand::Machine(Event::Described { worker, text: description.sites }))
         }
-        Said::Answer(answer) => (answer.run.clone(), ActorCommand::OfferAnswered { worker, answer }),
-        Said::Introduction(said) => {
-            (said.run.clone(), ActorCommand::Introduced { worker, said: Box::new(said) })
+        WorkerBody::Answer(answer) => (answer.run.clone(), ActorCommand::OfferAnswered { worker, answer }),
+        WorkerBody::Introduction(incoming) => {
+            (incoming.run.clone(), ActorCommand::Introduced { worker, said: Box::new(incoming) })
         }
-        Said::Vote(v1::Vote { run, round, signature, objection, .. }) => {
+        WorkerBody::Vote(v1::Vote { run, round, signature, objection, .. }) => {
             let answer = HelperAnswer::Vote(signature);
             (run, helper_command(worker, round, answer, &objection))
         }
-        Said::Shares(v1::Shares { run, round, shares, objection, .. }) => {
+        WorkerBody::Shares(v1::Shares { run, round, shares, objection, .. }) => {
             let answer = HelperAnswer::Shares(shares);
             (run, helper_command(worker, round, answer, &objection))
         }
-        Said::Hello(_) | Said::Heartbeat(_) => return,
+        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) => return,
     };
     if let Some(run) = service.fleet().run(&run) {
         run.send(command).await;
@@ -345,13 +345,14 @@ async fn forward(service: &CoordinatorService, worker: &str, said: Said) {
 }
 
 /// Returns the last secure round in which a worker took part, if that is why it declines a request.
-fn last_round_ahead(said: &Said) -> Option<u64> {
-    let (last, first) = match said {
-        Said::Decline(said) if said.reason() == DeclineReason::Secure => (said.last, said.round),
-        // A helper has legitimately taken part in the round that it answers for.
-        Said::Vote(v1::Vote { round, last, .. }) | Said::Shares(v1::Shares { round, last, .. }) => {
-            (*last, round.saturating_add(1))
+fn last_round_ahead(incoming: &WorkerBody) -> Option<u64> {
+    let (last, first) = match incoming {
+        WorkerBody::Decline(incoming) if incoming.reason() == DeclineReason::Secure => {
+            (incoming.last, incoming.round)
         }
+        // A helper has legitimately taken part in the round that it answers for.
+        WorkerBody::Vote(v1::Vote { round, last, .. })
+        | WorkerBody::Shares(v1::Shares { round, last, .. }) => (*last, round.saturating_add(1)),
         _ => return None,
     };
     last.filter(|last| *last >= first)

@@ -61,14 +61,14 @@ pub(super) async fn forget(
     let planning = service.clone();
     let wanted = request;
     let id = old.shared.id.clone();
-    let (mut told, prepared) = tokio::task::spawn_blocking(move || plan(&planning, &id, &wanted))
+    let (mut retraining, prepared) = tokio::task::spawn_blocking(move || plan(&planning, &id, &wanted))
         .await
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
         .inspect_err(|status| note_full_disk(service, status))?;
     if let Some(prepared) = prepared {
-        told.replacement = Some(start_retraining(service, peer, prepared, &told)?);
+        retraining.replacement = Some(start_retraining(service, peer, prepared, &retraining)?);
     }
-    Ok(told)
+    Ok(retraining)
 }
 
 /// Plans the retraining and prepares the new run. Call on a blocking thread.
@@ -87,7 +87,7 @@ fn plan(
     let (promised_epsilon, epsilon) = privacy_cost(&service.parts, run, &record.spec)?;
     let connected = service.fleet().connected();
     let workers = plan.workers().into_iter().collect::<Vec<_>>();
-    let told = v1::Retraining {
+    let retraining = v1::Retraining {
         run: run.to_owned(),
         worker: worker.clone(),
         first_counted: plan.counted.map(|(first, _)| first),
@@ -105,7 +105,7 @@ fn plan(
         patience_s: record.spec.cohort.deadline_s,
     };
     if wanted.dry_run {
-        return Ok((told, None));
+        return Ok((retraining, None));
     }
     let (mut record, aggregator) = if plan.from == 0 {
         prepare_from_start(service, &plan)?
@@ -115,7 +115,7 @@ fn plan(
     let first_weights = std::mem::take(&mut record.history.kept);
     record.history = plan.history(wanted.keep);
     record.history.kept.extend(first_weights);
-    Ok((told, Some((record, aggregator))))
+    Ok((retraining, Some((record, aggregator))))
 }
 
 /// Prepares a run that starts from round 0.
@@ -146,9 +146,11 @@ fn prepare_from_checkpoint(
         .initial_server_state(algorithm.as_ref(), model.weights, model.buffers)
         .map_err(invalid_spec)?;
     let number = store.next_number().map_err(store_failed)?;
-    plan.record(number, fresh, |anew| store.blobs().put_all(anew)).map_err(|error| match error {
-        RecordError::Spec(error) => invalid_spec(error),
-        RecordError::Store(error) => store_failed(error),
+    plan.record(number, fresh, |reset_vectors| store.blobs().put_all(reset_vectors)).map_err(|error| {
+        match error {
+            RecordError::Spec(error) => invalid_spec(error),
+            RecordError::Store(error) => store_failed(error),
+        }
     })
 }
 
@@ -162,9 +164,9 @@ fn privacy_cost(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option
     let open = || PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
     let known = parts.store.journal(&spec.data.name).map_err(store_failed)?;
     let journal = known.map_or_else(open, |journal| (*journal).clone());
-    let promised =
+    let guaranteed_epsilon =
         aggregator.added_epsilon(&open(), spec.rounds).filter(|_| privacy.unit() == PrivacyUnit::Client);
-    Ok((promised, aggregator.added_epsilon(&journal, spec.rounds)))
+    Ok((guaranteed_epsilon, aggregator.added_epsilon(&journal, spec.rounds)))
 }
 
 /// Persists and starts the new run. The request is written to the audit log first.
@@ -172,14 +174,14 @@ fn start_retraining(
     service: &CoordinatorService,
     peer: &RemotePeer,
     prepared: PreparedRun,
-    told: &v1::Retraining,
+    retraining: &v1::Retraining,
 ) -> Result<RunSummary, Status> {
     let (record, aggregator) = prepared;
     let now = Clock::unix_ms();
     let store = &service.parts.store;
-    let run = told.run.clone();
-    let worker = told.worker.clone();
-    let round = told.from_round;
+    let run = retraining.run.clone();
+    let worker = retraining.worker.clone();
+    let round = retraining.from_round;
     let subject = format!("{run}/{worker}");
     let before = find_run(service.fleet(), &run)?.summary.borrow().model_digest.clone();
     let outcome = format!("ok: from round {round} on as {}; model before: {before}", record.id);

@@ -21,7 +21,7 @@ use proto::{
     messages::MessageStream,
     v1::{
         ErrorCode, Outcome, RejectReason, UploadHeader, UploadReady, UploadReply, UploadRequest,
-        UploadVerdict, upload_reply::Body as Reply, upload_request::Body as Sent,
+        UploadVerdict, upload_reply::Body as Reply, upload_request::Body as UploadBody,
     },
 };
 use std::{
@@ -62,7 +62,7 @@ pub(super) async fn serve(
     let frames = Arc::<AtomicU64>::default();
     let mut inbound = inbound.counting(Arc::clone(&frames));
     let header = match tokio::time::timeout(limits::STALL, inbound.message()).await {
-        Ok(Ok(Some(UploadRequest { body: Some(Sent::Header(header)) }))) => header,
+        Ok(Ok(Some(UploadRequest { body: Some(UploadBody::Header(header)) }))) => header,
         Ok(Ok(_)) => {
             let status = ErrorCode::Malformed.status("the first message of an upload must be its header");
             let _ = replies.send(Err(status)).await;
@@ -185,8 +185,8 @@ async fn receive_update(
         lr: shared.spec.lr(round),
         element: shared.element(),
     };
-    let facts = match validate_header(header, &UploadRequirements { shapes: &shared.wire, ..form }) {
-        Ok(facts) => shared.spec.aggregation_metadata(facts),
+    let validated = match validate_header(header, &UploadRequirements { shapes: &shared.wire, ..form }) {
+        Ok(validated) => shared.spec.aggregation_metadata(validated),
         Err(refusal) => return reject(run, header, refusal).await,
     };
     let digest = match Digest::from_bytes(&header.digest) {
@@ -204,11 +204,11 @@ async fn receive_update(
         ReceiveOutcome::Decided(decision) => Some(decision),
         ReceiveOutcome::Whole(ReceivedUpload { payload, survey, slot }) => {
             let read = shared.decompress(payload, survey).await.and_then(|(payload, survey)| {
-                validate_values(&survey, &form, &facts, |range| payload.find_non_finite(range))?;
+                validate_values(&survey, &form, &validated, |range| payload.find_non_finite(range))?;
                 Ok((payload, survey.changes_no_weight(form.shapes)))
             });
             match read {
-                Ok((payload, is_empty)) => deliver(run, header, facts, payload, is_empty, slot).await,
+                Ok((payload, is_empty)) => deliver(run, header, validated, payload, is_empty, slot).await,
                 Err(refusal) => reject(run, header, refusal).await,
             }
         }
@@ -226,7 +226,7 @@ pub(super) async fn receive(
     while !incoming.is_complete() {
         let message = tokio::time::timeout(limits::STALL, inbound.message()).await;
         let chunk = match message {
-            Ok(Ok(Some(UploadRequest { body: Some(Sent::Chunk(chunk)) }))) => chunk,
+            Ok(Ok(Some(UploadRequest { body: Some(UploadBody::Chunk(chunk)) }))) => chunk,
             Ok(Ok(Some(_))) => {
                 return ReceiveOutcome::Refused(UpdateRejection::new(
                     RejectReason::Chunk,
@@ -281,9 +281,9 @@ impl TransferRateCheck {
         }
         let received = incoming.received();
         let moved = received - self.from;
-        let due = run.shared.min_transfer_bytes(elapsed);
-        if moved < due {
-            let detail = format!("{moved} bytes in {} s, expected at least {due}", elapsed.as_secs());
+        let min_bytes = run.shared.min_transfer_bytes(elapsed);
+        if moved < min_bytes {
+            let detail = format!("{moved} bytes in {} s, expected at least {min_bytes}", elapsed.as_secs());
             return Some(ReceiveOutcome::Refused(UpdateRejection::new(RejectReason::TooSlow, detail)));
         }
         *self = Self { since: Instant::now(), from: received };
@@ -300,12 +300,12 @@ impl TransferRateCheck {
 async fn deliver(
     run: &RunHandle,
     header: &UploadHeader,
-    fold_facts: UploadMetadata,
+    metadata: UploadMetadata,
     payload: ReceivedPayload,
     is_empty: bool,
     slot: OwnedSemaphorePermit,
 ) -> Option<UploadDecision> {
-    let facts = UpdateStats {
+    let validated = UpdateStats {
         examples: header.examples,
         train_loss: Some(header.train_loss).filter(|loss| loss.is_finite()),
         seconds: header.seconds,
@@ -315,8 +315,8 @@ async fn deliver(
     let upload = Box::new(Contribution::Update(ValidatedUpdate {
         worker,
         round,
-        facts,
-        fold_facts,
+        facts: validated,
+        fold_facts: metadata,
         is_empty,
         payload,
     }));

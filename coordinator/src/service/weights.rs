@@ -15,7 +15,7 @@ use proto::{
     model::{InitialModelData, announced_layout},
     v1::{
         ErrorCode, Outcome, RejectReason, UploadHeader, UploadReady, UploadReply, UploadRequest,
-        UploadVerdict, upload_reply::Body as Reply, upload_request::Body as Sent,
+        UploadVerdict, upload_reply::Body as Reply, upload_request::Body as UploadBody,
     },
 };
 use std::{
@@ -119,7 +119,7 @@ impl InitialModelUploads {
         let mut since = Instant::now();
         let mut from = assembler.received();
         while !assembler.is_complete() {
-            let Ok(Some(Ok(UploadRequest { body: Some(Sent::Chunk(chunk)) }))) =
+            let Ok(Some(Ok(UploadRequest { body: Some(UploadBody::Chunk(chunk)) }))) =
                 timeout(limits::STALL, inbound.next()).await
             else {
                 self.park(assembler);
@@ -188,7 +188,7 @@ pub(super) async fn receive_from_operator(
     if let Ok(Some(Err(status))) = first {
         return drop(replies.send(Err(status)).await);
     }
-    let Ok(Some(Ok(UploadRequest { body: Some(Sent::Header(header)) }))) = first else {
+    let Ok(Some(Ok(UploadRequest { body: Some(UploadBody::Header(header)) }))) = first else {
         let status = ErrorCode::Malformed.status("the first message of an offer must be its header");
         return drop(replies.send(Err(status)).await);
     };

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_together_is_there_together() {
+    fn access_changes_are_committed_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let token = TokenRecord {
             digest: "d".into(),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lets_as_many_machines_in_as_it_says() {
+    fn a_token_enrols_only_its_allowed_number_of_machines() {
         let text = r#"{"digest":"d","role":"worker","name":"edge-*","expires":9,"creator":"o","used":null,"uses":3}"#;
         let mut token: TokenRecord = serde_json::from_str(text).unwrap();
         for (key, left) in [("a", 2), ("a", 2), ("b", 1), ("c", 0)] {
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn each_line_of_the_audit_log_vouches_for_the_one_before() {
+    fn audit_log_entries_form_a_hash_chain() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
         for (time, subject) in [(5, "a"), (6, "b"), (7, "c")] {

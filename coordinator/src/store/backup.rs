@@ -130,7 +130,7 @@ mod tests {
     use crate::access::audit::{AuditAction, AuditNote};
 
     #[test]
-    fn a_copy_opens_and_says_once_that_it_is_one() {
+    fn a_backup_opens_and_reports_its_backup_time_once() {
         let folder = tempfile::tempdir().unwrap();
         let (source, copy) = (folder.path().join("a"), folder.path().join("b"));
         std::fs::create_dir(&copy).unwrap();

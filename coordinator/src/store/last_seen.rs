@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_away_for_a_season_is_forgotten() {
+    fn long_absent_workers_are_forgotten() {
         let folder = tempfile::tempdir().unwrap();
         let at = |ago_days: u64| MEMORY_MS * 2 - ago_days * 24 * 3600 * 1000;
         let workers = BTreeMap::from([("a".to_owned(), at(1)), ("b".to_owned(), at(100))]);

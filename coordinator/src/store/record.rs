@@ -237,8 +237,8 @@ impl RunRecord {
     pub fn profile(&mut self, counted: &[AcceptedUpdate]) {
         if self.spec.cohort.sampler.is_some_and(needs_profiles) {
             let of = |counted: &AcceptedUpdate| {
-                let facts = counted.facts;
-                (counted.worker.clone(), WorkerProfile { examples: facts.examples, loss: facts.train_loss })
+                let stats = counted.facts;
+                (counted.worker.clone(), WorkerProfile { examples: stats.examples, loss: stats.train_loss })
             };
             self.profiles.extend(counted.iter().map(of));
         }

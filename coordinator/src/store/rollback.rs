@@ -121,8 +121,9 @@ pub fn detect_rollback(store: &Store, heard: &RoundsClaim) -> Result<Option<Miss
     };
     let known = progress.map(|(rounds, _)| rounds);
     // In an asynchronous run, an update is acknowledged before its version is committed.
-    let told = progress.map(|(rounds, is_asynchronous)| rounds + u64::from(is_asynchronous));
-    let Some(missing) = note(&transaction, heard, told, store.begun.get(run).copied().or(known))? else {
+    let reported_rounds = progress.map(|(rounds, is_asynchronous)| rounds + u64::from(is_asynchronous));
+    let Some(missing) = note(&transaction, heard, reported_rounds, store.begun.get(run).copied().or(known))?
+    else {
         return Ok(None);
     };
     skip_number(&transaction, run)?;
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_old_copy_lacks_is_paid_for_once() {
+    fn rounds_missing_from_an_old_backup_are_charged_once() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
         store.save(&RunRecord { round: 4, ..record("a-1", 1) }, &[], None).unwrap();
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_that_were_done_again_are_missing_nevertheless() {
+    fn repeated_rounds_still_count_as_missing() {
         let cases = [
             ("nothing is missing", [20, 20, 5, 0], 0),
             ("five of ten are there", [10, 5, 5, 0], 5),

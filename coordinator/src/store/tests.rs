@@ -145,7 +145,7 @@ fn a_damaged_vector_is_refused() {
 }
 
 #[test]
-fn a_large_file_is_written_again_but_not_while_somebody_reads_it() {
+fn a_large_file_is_reused_but_not_while_it_is_being_read() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = BlobStore::open(dir.path().to_owned()).unwrap();
     let put = |value: f32| {
@@ -196,7 +196,7 @@ fn released(store: &Store, record: &RunRecord, round: u64) -> ReleaseOutcome {
 }
 
 #[test]
-fn a_release_is_paid_for_once_and_only_if_it_fits() {
+fn a_release_is_charged_once_and_only_within_the_budget() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let record = record("x-1", 1);
@@ -239,7 +239,7 @@ fn a_release_is_paid_for_once_and_only_if_it_fits() {
 }
 
 #[test]
-fn a_run_begins_with_a_model_and_gives_it_on() {
+fn a_run_stores_its_initial_model_and_passes_it_on() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let spec = |rest: &str| {
@@ -304,7 +304,7 @@ fn a_run_without_rounds_notes_the_first_version_that_counts_a_worker() {
 }
 
 #[test]
-fn a_run_can_forget_a_worker_that_was_counted_before_client_states_began_anew() {
+fn a_worker_aggregated_before_a_client_state_reset_can_be_unlearned() {
     let mut run = record("x-1", 1);
     run.invalidate_client_states();
     assert_eq!(

@@ -51,16 +51,16 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     if bytes.len() > AHEAD {
         let disk = file.try_clone()?;
         thread::scope(|scope| {
-            let (tell, told) = mpsc::channel();
+            let (sync_sender, sync_requests) = mpsc::channel();
             // Check every sync, because the system reports a failed write only once and a later sync
             // succeeds.
-            let begun = scope.spawn(move || told.iter().try_for_each(|()| disk.sync_data()));
+            let begun = scope.spawn(move || sync_requests.iter().try_for_each(|()| disk.sync_data()));
             bytes.chunks(AHEAD).try_for_each(|part| {
                 file.write_all(part)?;
-                let _ = tell.send(());
+                let _ = sync_sender.send(());
                 Ok::<_, std::io::Error>(())
             })?;
-            drop(tell);
+            drop(sync_sender);
             begun.join().unwrap_or_else(|_| Err(std::io::Error::other("the sync panicked")))
         })?;
     } else {

@@ -133,8 +133,8 @@ impl DashboardData {
     /// Returns the runs for Prometheus: the active ones and the newest ended ones.
     pub(super) async fn for_metrics(&self) -> Vec<RunView> {
         let (ended, active): (Vec<_>, Vec<_>) = self.newest().into_iter().partition(RunHandle::has_ended);
-        let told: Vec<RunHandle> = active.into_iter().chain(ended.into_iter().take(ENDED)).collect();
-        self.all(&told).await
+        let listed: Vec<RunHandle> = active.into_iter().chain(ended.into_iter().take(ENDED)).collect();
+        self.all(&listed).await
     }
 
     /// Returns a run with its latest metrics and events, or `None` if there is no run with this id.
@@ -185,13 +185,16 @@ impl DashboardData {
             all
         };
         let count = |of: fn(&WorkerSummary) -> bool| all.iter().filter(|worker| of(worker)).count();
-        let census = WorkerCounts {
+        let worker_counts = WorkerCounts {
             known: all.len(),
             connected: count(|worker| worker.connected),
             quarantined: count(|worker| worker.quarantined),
         };
         let part = ListPage::new(all.iter().collect(), page, size);
-        WorkerListView { census, part: part.with(part.items.iter().copied().cloned().collect()) }
+        WorkerListView {
+            census: worker_counts,
+            part: part.with(part.items.iter().copied().cloned().collect()),
+        }
     }
 
     fn list(&self) -> Vec<WorkerSummary> {

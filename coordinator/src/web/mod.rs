@@ -50,12 +50,13 @@ pub async fn bind_page(config: &Config) -> Result<Option<TcpListener>, ServeErro
 /// Serves the dashboard until `stop` is cancelled.
 pub(crate) async fn serve(service: CoordinatorService, listener: TcpListener, stop: CancellationToken) {
     let secure = service.parts.config.page.as_ref().is_some_and(|page| page.tls);
-    let door = DashboardAccess::new(Arc::clone(&service.parts.access), service.parts.config.page.as_ref());
+    let access_policy =
+        DashboardAccess::new(Arc::clone(&service.parts.access), service.parts.config.page.as_ref());
     if let Ok(address) = listener.local_addr() {
         let scheme = if secure { "https" } else { "http" };
         tracing::info!("the dashboard is at {scheme}://{address}/");
     }
-    http::serve(listener, router(service), door, stop).await;
+    http::serve(listener, router(service), access_policy, stop).await;
 }
 
 type HttpResponse = Response<Body>;

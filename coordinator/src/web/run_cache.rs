@@ -52,19 +52,19 @@ impl CachedRun {
             run.void_rounds = void_rounds;
         }
         let history = std::mem::take(&mut self.history);
-        let promise = self.promise.take();
+        let guarantee = self.promise.take();
         let shared = handle.clone();
         let reading = Arc::clone(store);
-        let read = tokio::task::spawn_blocking(move || read(&shared, &reading, history, promise)).await;
+        let read = tokio::task::spawn_blocking(move || read(&shared, &reading, history, guarantee)).await;
         let mut whole = true;
-        if let Ok((history, newest, promise, error)) = read {
+        if let Ok((history, newest, guarantee, error)) = read {
             whole = error.is_none() && newest.is_some();
             if let Some(error) = error {
                 tracing::warn!(run = run.summary.id, %error, "the page cannot read the store");
             }
             run.copy_history(newest.as_ref().unwrap_or(&history));
-            run.privacy = promise.as_ref().map(|(_, privacy)| privacy.clone());
-            (self.history, self.promise) = (history, promise);
+            run.privacy = guarantee.as_ref().map(|(_, privacy)| privacy.clone());
+            (self.history, self.promise) = (history, guarantee);
         }
         // If the metrics were not read completely, the next request continues at once.
         self.seen = whole.then(|| (Instant::now(), next, ended));
@@ -82,20 +82,20 @@ fn read(
     handle: &RunHandle,
     store: &Store,
     mut history: MetricsHistory,
-    promise: Option<(usize, PrivacyView)>,
+    guarantee: Option<(usize, PrivacyView)>,
 ) -> RefreshResult {
     let newest = catch_up(handle, store, &mut history);
-    let promise = privacy_summary(handle, store, promise);
+    let guarantee = privacy_summary(handle, store, guarantee);
     let mut failed = None;
     let newest = newest.unwrap_or_else(|error| {
         failed = Some(error);
         None
     });
-    let promise = promise.unwrap_or_else(|error| {
+    let guarantee = guarantee.unwrap_or_else(|error| {
         failed = Some(error);
         None
     });
-    (history, newest, promise, failed)
+    (history, newest, guarantee, failed)
 }
 
 fn catch_up(
@@ -105,10 +105,10 @@ fn catch_up(
 ) -> Result<Option<MetricsHistory>, StoreError> {
     let run = &handle.shared.id;
     let ended = handle.has_ended();
-    let told = if ended { u64::MAX } else { handle.shared.told.load(Ordering::Relaxed) };
+    let settled_rounds = if ended { u64::MAX } else { handle.shared.told.load(Ordering::Relaxed) };
     let lines = store.metrics_from(run, history.next(), LINES)?;
     let all = lines.len() < LINES;
-    let (settled, open): (Vec<_>, Vec<_>) = lines.into_iter().partition(|line| line.round < told);
+    let (settled, open): (Vec<_>, Vec<_>) = lines.into_iter().partition(|line| line.round < settled_rounds);
     for line in &settled {
         history.push(line);
     }

@@ -85,26 +85,26 @@ pub struct UploadMetadata {
 
 impl Fold {
     /// Returns the weight of one upload, which is at least 1.
-    pub fn weight(&self, facts: &UploadMetadata) -> u64 {
+    pub fn weight(&self, metadata: &UploadMetadata) -> u64 {
         match self.weighting {
-            Weighting::Examples => facts.examples.clamp(1, WEIGHT_MAX),
+            Weighting::Examples => metadata.examples.clamp(1, WEIGHT_MAX),
             Weighting::Uniform => 1,
         }
     }
 
     /// Returns the scale factor of one upload.
-    pub fn factor(&self, facts: &UploadMetadata) -> f64 {
-        self.scale.factor(facts.steps, f64::from(facts.lr))
+    pub fn factor(&self, metadata: &UploadMetadata) -> f64 {
+        self.scale.factor(metadata.steps, f64::from(metadata.lr))
     }
 
     /// Returns the fixed-point amount that an element of 1.0 in this upload adds to the sum.
-    fn quanta(&self, facts: &UploadMetadata) -> f64 {
-        self.quanta_with_bits(facts, self.fraction_bits())
+    fn quanta(&self, metadata: &UploadMetadata) -> f64 {
+        self.quanta_with_bits(metadata, self.fraction_bits())
     }
 
     /// Like `quanta`, for a sum with `fraction_bits` fractional bits.
-    pub(crate) fn quanta_with_bits(&self, facts: &UploadMetadata, fraction_bits: i32) -> f64 {
-        self.factor(facts) * self.weight(facts) as f64 * 2.0_f64.powi(fraction_bits)
+    pub(crate) fn quanta_with_bits(&self, metadata: &UploadMetadata, fraction_bits: i32) -> f64 {
+        self.factor(metadata) * self.weight(metadata) as f64 * 2.0_f64.powi(fraction_bits)
     }
 
     /// Returns the number of fractional bits in the sum.
@@ -171,23 +171,23 @@ impl Accumulator {
 
     /// Adds one upload. It must already be validated: every element is finite and at most [`ELEMENT_MAX`]
     /// after scaling.
-    pub fn accumulate(&mut self, x: &[f32], facts: &UploadMetadata) {
-        let scale = self.begin(facts);
+    pub fn accumulate(&mut self, x: &[f32], metadata: &UploadMetadata) {
+        let scale = self.begin(metadata);
         fold_into(&mut self.sum, x, scale);
     }
 
     /// Registers an upload for a caller that accumulates slices in parallel. Returns the sum and the scale to
     /// pass to [`fold_into`], which the caller must apply to every element exactly once.
-    pub fn begin_parallel_add(&mut self, facts: &UploadMetadata) -> (&mut [i64], f64) {
-        let scale = self.begin(facts);
+    pub fn begin_parallel_add(&mut self, metadata: &UploadMetadata) -> (&mut [i64], f64) {
+        let scale = self.begin(metadata);
         (&mut self.sum, scale)
     }
 
-    fn begin(&mut self, facts: &UploadMetadata) -> f64 {
+    fn begin(&mut self, metadata: &UploadMetadata) -> f64 {
         assert!(self.count < UPLOADS_MAX, "a cohort is at most {UPLOADS_MAX}");
-        self.weight += self.fold.weight(facts);
+        self.weight += self.fold.weight(metadata);
         self.count += 1;
-        self.fold.quanta(facts)
+        self.fold.quanta(metadata)
     }
 
     /// Returns the fixed-point sum so far.
@@ -202,8 +202,8 @@ impl Accumulator {
     /// If the lengths differ.
     pub fn merge(&mut self, sum: &[i64], uploads: &[UploadMetadata]) {
         assert_eq!(self.sum.len(), sum.len(), "merge: lengths differ");
-        for facts in uploads {
-            self.begin(facts);
+        for metadata in uploads {
+            self.begin(metadata);
         }
         for (own, more) in self.sum.iter_mut().zip(sum) {
             *own = own.wrapping_add(*more);
@@ -298,8 +298,8 @@ pub fn impossible(sum: &[i64], uploads: usize) -> Option<usize> {
 impl Accumulator {
     #[doc(hidden)]
     #[deprecated(note = "use `begin_parallel_add`")]
-    pub fn parts(&mut self, facts: &UploadMetadata) -> (&mut [i64], f64) {
-        Self::begin_parallel_add(self, facts)
+    pub fn parts(&mut self, metadata: &UploadMetadata) -> (&mut [i64], f64) {
+        Self::begin_parallel_add(self, metadata)
     }
 }
 
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_counted_has_no_mean() {
+    fn an_empty_accumulator_has_no_mean() {
         assert!(Accumulator::new(fold(Weighting::Uniform, Scale::One), 2).mean().is_none());
     }
 
@@ -354,9 +354,9 @@ mod tests {
     #[test]
     fn the_largest_round_does_not_overflow() {
         let mut acc = Accumulator::new(fold(Weighting::Examples, Scale::One), 1);
-        let facts = UploadMetadata { examples: WEIGHT_MAX, ..FACTS };
+        let metadata = UploadMetadata { examples: WEIGHT_MAX, ..FACTS };
         for _ in 0..UPLOADS_MAX {
-            acc.accumulate(&[-128.0], &facts);
+            acc.accumulate(&[-128.0], &metadata);
         }
         assert_eq!(acc.mean().unwrap(), [-128.0]);
     }
@@ -364,9 +364,9 @@ mod tests {
     #[test]
     fn a_sum_is_as_large_as_its_uploads_can_make_it() {
         let mut acc = Accumulator::new(fold(Weighting::Examples, Scale::One), 2);
-        let facts = UploadMetadata { examples: WEIGHT_MAX, ..FACTS };
-        acc.accumulate(&[0.0, -128.0], &facts);
-        acc.accumulate(&[0.0, -128.0], &facts);
+        let metadata = UploadMetadata { examples: WEIGHT_MAX, ..FACTS };
+        acc.accumulate(&[0.0, -128.0], &metadata);
+        acc.accumulate(&[0.0, -128.0], &metadata);
         assert_eq!([2, 1].map(|uploads| find_out_of_range(acc.sum(), uploads)), [None, Some(1)]);
         assert_eq!(find_out_of_range(&[i64::MIN], UPLOADS_MAX), Some(0));
     }
@@ -378,19 +378,19 @@ mod tests {
             relays in 1_usize..4,
         ) {
             let fold = fold(Weighting::Examples, Scale::InverseSteps);
-            let facts = |examples: u64| UploadMetadata { examples, steps: 1 + examples as u32 % 5, lr: 0.1 };
+            let metadata = |examples: u64| UploadMetadata { examples, steps: 1 + examples as u32 % 5, lr: 0.1 };
             let mut flat = Accumulator::new(fold, 7);
             for (x, examples) in &uploads {
-                flat.accumulate(x, &facts(*examples));
+                flat.accumulate(x, &metadata(*examples));
             }
             let mut root = Accumulator::new(fold, 7);
             for relay in 0..relays {
                 let mine: Vec<_> = uploads.iter().skip(relay).step_by(relays).collect();
                 let mut region = Accumulator::new(fold, 7);
                 for (x, examples) in &mine {
-                    region.accumulate(x, &facts(*examples));
+                    region.accumulate(x, &metadata(*examples));
                 }
-                let all: Vec<UploadMetadata> = mine.iter().map(|(_, examples)| facts(*examples)).collect();
+                let all: Vec<UploadMetadata> = mine.iter().map(|(_, examples)| metadata(*examples)).collect();
                 root.merge(region.sum(), &all);
             }
             prop_assert_eq!(root, flat);

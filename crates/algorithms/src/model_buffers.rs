@@ -135,7 +135,7 @@ impl<S: Scalar> Algorithm<S> for BufferAggregation<S> {
         self.base.lay_out(shapes);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
         let buffers = Arc::make_mut(server.get_mut(BUFFERS).expect("a run starts with every server vector"));
         let units = self.units(buffers);
         for ((value, change), unit) in buffers.iter_mut().zip(mean[BUFFERS].iter()).zip(units) {
@@ -144,7 +144,7 @@ impl<S: Scalar> Algorithm<S> for BufferAggregation<S> {
             let rounded_below = moved < 0.0 && moved > -unit * RESOLUTION;
             *value = if rounded_below { S::ZERO } else { S::of(moved) };
         }
-        self.base.apply(server, mean, facts);
+        self.base.apply(server, mean, metadata);
     }
 }
 

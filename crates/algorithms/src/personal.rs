@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_out_comes_back_and_never_leaves() {
+    fn personal_layers_are_restored_locally_and_never_uploaded() {
         let own = own(&["*norm*"]).unwrap().unwrap();
         let model: Vector<f32> = Arc::new(vec![0.1; 8]);
         let end: Vec<f32> = (0..8).map(|k| k as f32).collect();

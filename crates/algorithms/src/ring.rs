@@ -192,21 +192,27 @@ impl IntegerEncoding {
         folds: &[Fold],
         shapes: &[(&'static str, usize)],
         values: &[f32],
-        facts: &UploadMetadata,
+        metadata: &UploadMetadata,
         loss: Option<f64>,
     ) -> Result<RingVector, RingError> {
-        let facts = UploadMetadata { examples: facts.examples.clamp(1, self.weight_max()), ..*facts };
-        let scalars = self.scalars(facts.examples, loss);
+        let metadata =
+            UploadMetadata { examples: metadata.examples.clamp(1, self.weight_max()), ..*metadata };
+        let scalars = self.scalars(metadata.examples, loss);
         Ok(match self {
             Self::Wide => {
-                RingVector::Wide(self.encode_integers(folds, shapes, values, &facts, scalars, |word| word)?)
-            }
-            // The cast to `i32` is safe because `words` checks the bounds.
-            Self::Narrow(_) => {
-                RingVector::Narrow(
-                    self.encode_integers(folds, shapes, values, &facts, scalars, |word| word as i32)?,
+                RingVector::Wide(
+                    self.encode_integers(folds, shapes, values, &metadata, scalars, |word| word)?,
                 )
             }
+            // The cast to `i32` is safe because `words` checks the bounds.
+            Self::Narrow(_) => RingVector::Narrow(self.encode_integers(
+                folds,
+                shapes,
+                values,
+                &metadata,
+                scalars,
+                |word| word as i32,
+            )?),
         })
     }
 
@@ -215,7 +221,7 @@ impl IntegerEncoding {
         folds: &[Fold],
         shapes: &[(&'static str, usize)],
         values: &[f32],
-        facts: &UploadMetadata,
+        metadata: &UploadMetadata,
         scalars: [i64; SCALARS],
         word: impl Fn(i64) -> W,
     ) -> Result<Vec<W>, RingError> {
@@ -224,13 +230,13 @@ impl IntegerEncoding {
             let before = shapes.iter().take_while(|(name, _)| *name != fold.from);
             let start: usize = before.map(|(_, length)| length).sum();
             let source = &values[start..start + length_of(fold, shapes)];
-            let quanta = fold.quanta_with_bits(facts, self.fraction_bits(fold));
+            let quanta = fold.quanta_with_bits(metadata, self.fraction_bits(fold));
             let mut largest = 0;
             for block in source.chunks(BLOCK) {
                 largest = largest.max(magnitude(block));
                 words.extend(block.iter().map(|value| word(quantise(*value, quanta))));
             }
-            self.check(fold.from, source, f32::from_bits(largest), fold.factor(facts))?;
+            self.check(fold.from, source, f32::from_bits(largest), fold.factor(metadata))?;
         }
         words.extend(scalars.map(word));
         Ok(words)
@@ -318,11 +324,11 @@ impl IntegerEncoding {
         if let Some(at) = self.find_out_of_range(&sum, uploads) {
             return Err(wrong(at));
         }
-        let [examples, told, losses] = [end, end + 1, end + 2].map(|at| sum.get(at));
+        let [examples, loss_weight, losses] = [end, end + 1, end + 2].map(|at| sum.get(at));
         if !(uploads as i64..=uploads as i64 * self.weight_max() as i64).contains(&examples) {
             return Err(wrong(end));
         }
-        if !(0..=examples).contains(&told) {
+        if !(0..=examples).contains(&loss_weight) {
             return Err(wrong(end + 1));
         }
         let unit_of = |fold: &Fold| match fold.weighting {
@@ -333,7 +339,7 @@ impl IntegerEncoding {
             RingVector::Narrow(words) => means(folds, shapes, words, f64::from, unit_of),
             RingVector::Wide(words) => means(folds, shapes, words, |word| word as f64, unit_of),
         };
-        let train_loss = (told > 0).then(|| losses as f64 / (self.loss_unit() * told as f64));
+        let train_loss = (loss_weight > 0).then(|| losses as f64 / (self.loss_unit() * loss_weight as f64));
         Ok((means, DecodedTotals { examples: examples as u64, train_loss }))
     }
 
@@ -450,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_of_words_has_the_bits_of_accumulators_that_saw_each_update() {
+    fn a_sum_of_encoded_updates_matches_the_accumulators_bit_for_bit() {
         let updates = [([0.3, -1.5, 7e-4, 2.0], 5, Some(2.0)), ([-0.1, 9.0, 3.3, 1.0], 20, None)];
         let mut seen = accumulators_of(folds(), &SHAPES);
         let mut sum = vec![0_i64; encoded_length(&folds(), &SHAPES)];
@@ -468,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_summed_up_is_named_before_masks_hide_it() {
+    fn unencodable_values_are_rejected_before_masking() {
         let refusal = |value: f32| {
             let values = [0.0, value, 0.0, 1.0];
             IntegerEncoding::Wide.encode(&folds(), &SHAPES, &values, &facts(3), None).unwrap_err().to_string()
@@ -479,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_that_does_not_fit_is_not_told() {
+    fn an_out_of_range_loss_is_not_reported() {
         for loss in [None, Some(f64::NAN), Some(1e9)] {
             let words = IntegerEncoding::Wide.encode(&folds(), &SHAPES, &[0.0; 4], &facts(3), loss).unwrap();
             assert_eq!(IntegerEncoding::Wide.decode(&folds(), &SHAPES, words, 1).unwrap().1.train_loss, None);
@@ -535,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_in_32_bits_has_the_bits_of_one_in_64_where_the_bounds_leave_them() {
+    fn a_32_bit_sum_equals_the_64_bit_sum_when_the_bounds_allow() {
         let updates = [([0.3, -0.5, 7e-4, 0.25], 5), ([-0.1, 0.9, 0.3, -0.5], 20)];
         let mut seen = accumulators_of(folds(), &SHAPES);
         for (values, examples) in &updates {

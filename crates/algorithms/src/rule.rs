@@ -39,7 +39,7 @@ pub struct Rule {
 
 impl Rule {
     /// Creates the entry for an algorithm whose type is also its configuration. The citation is left empty.
-    pub const fn of<A: Settings + Algorithm<f32> + Algorithm<f64> + 'static>() -> Self {
+    pub const fn new<A: Settings + Algorithm<f32> + Algorithm<f64> + 'static>() -> Self {
         Self {
             name: A::NAME,
             citation: "",
@@ -381,7 +381,7 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
         self.base()?.unpack(packed, shapes)
     }
     /// Updates the server state from the round's means.
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts);
     /// Returns whether [`Self::apply`] changes only the model, and computes each parameter from that parameter and the
     /// same element of a single mean. The caller may then apply the algorithm to one slice of the model at a time.
     ///
@@ -407,4 +407,12 @@ pub fn initial_server_state<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vect
 #[deprecated(note = "use `initial_server_state`")]
 pub fn fresh_server<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vector<S>) -> Vectors<S> {
     initial_server_state::<S>(algorithm, model)
+}
+
+impl Rule {
+    #[doc(hidden)]
+    #[deprecated(note = "use `new`")]
+    pub const fn of<A: Settings + Algorithm<f32> + Algorithm<f64> + 'static>() -> Self {
+        Self::new::<A>()
+    }
 }

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_fresh_share_is_the_update_itself() {
+    fn a_fresh_update_with_mixing_weight_one_is_unchanged() {
         let base: Vec<f32> = (0..999).map(|k| (k as f32 * 0.37).sin() * 1e3).collect();
         let change: Vec<f32> = (0..999).map(|k| (k as f32 * 1.37).cos() * 1e-5).collect();
         let mut mixed = change.clone();

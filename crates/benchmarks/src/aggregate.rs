@@ -55,16 +55,16 @@ pub fn measure(options: &AggregateOptions) -> Result<AggregateReport, BenchmarkE
     let mut fold = Vec::new();
     let mut pass = Vec::new();
     for _ in 0..=options.repeats {
-        let began = Instant::now();
+        let started = Instant::now();
         for turn in 0..usize::from(options.updates) {
             coordinator::accumulate(&mut accumulators, &[("delta", size)], &updates[turn % 2], &FACTS);
         }
-        fold.push(began.elapsed().as_secs_f64());
-        let began = Instant::now();
+        fold.push(started.elapsed().as_secs_f64());
+        let started = Instant::now();
         for turn in 0..usize::from(options.updates) {
             add(&mut plain, &updates[turn % 2]);
         }
-        pass.push(began.elapsed().as_secs_f64());
+        pass.push(started.elapsed().as_secs_f64());
     }
     black_box((&accumulators, &plain));
     let fold = median(&mut fold[1..]);

@@ -58,9 +58,9 @@ pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<Connecti
     let folder = round_measurements::temporary_folder()?;
     let plan = round_measurements::plan(&folder, options.tls);
     let mut fleet = C::interruptible(C::start(&plan)).await?;
-    let mut crowd = InProcessWorkers::new(&plan, fleet.url())?;
-    let measured = C::interruptible(measure_cluster(options, &mut fleet, &mut crowd)).await;
-    let left = crowd.shut_down().await;
+    let mut worker_pool = InProcessWorkers::new(&plan, fleet.url())?;
+    let measured = C::interruptible(measure_cluster(options, &mut fleet, &mut worker_pool)).await;
+    let left = worker_pool.shut_down().await;
     let stopped = fleet.stop().await;
     let measured = measured?;
     left?;
@@ -71,7 +71,7 @@ pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<Connecti
 async fn measure_cluster(
     options: &ConnectionOptions,
     fleet: &mut impl Cluster,
-    crowd: &mut InProcessWorkers,
+    worker_pool: &mut InProcessWorkers,
 ) -> Result<ConnectionReport, BenchmarkError> {
     let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
     let resident =
@@ -81,26 +81,26 @@ async fn measure_cluster(
     fleet.connected_workers().await?;
     sleep(SETTLE).await;
     let mut measured = ConnectionReport { base: resident()?, ..ConnectionReport::default() };
-    let began = Instant::now();
+    let started = Instant::now();
     for number in 0..options.workers {
-        crowd.add(&format!("w{number}"))?;
+        worker_pool.add(&format!("w{number}"))?;
     }
     let connected = all_connected(fleet, options.workers as usize);
     tokio::select! {
         biased;
-        dead = crowd.wait_for_failure() => return Err(dead),
+        dead = worker_pool.wait_for_failure() => return Err(dead),
         connected = connected => connected?,
     }
-    measured.connect = began.elapsed().as_secs_f64();
+    measured.connect = started.elapsed().as_secs_f64();
     sleep(SETTLE).await;
     measured.idle = resident()?;
     let before = cpu()?;
-    let began = Instant::now();
+    let started = Instant::now();
     sleep(Duration::from_secs(u64::from(options.idle_s))).await;
     measured.idle_cpu = cpu()? - before;
-    measured.idle_seconds = began.elapsed().as_secs_f64();
+    measured.idle_seconds = started.elapsed().as_secs_f64();
     let spec = round_measurements::spec("connections", options.workers, options.parameters, options.rounds);
-    measured.rounds = RoundMeasurements::train(fleet, crowd, spec).await?;
+    measured.rounds = RoundMeasurements::train(fleet, worker_pool, spec).await?;
     sleep(SETTLE).await;
     measured.after = resident()?;
     measured.peak = process::peak_memory(id).unwrap_or(0);

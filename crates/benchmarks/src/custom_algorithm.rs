@@ -59,10 +59,10 @@ impl TimedServer {
     }
 
     fn step(&mut self) {
-        let facts = RoundFacts { included: 10, population: 100, population_before: 100 };
-        let began = Instant::now();
-        self.algorithm.apply(&mut self.vectors, &self.mean, &facts);
-        self.seconds.push(began.elapsed().as_secs_f64());
+        let metadata = RoundFacts { included: 10, population: 100, population_before: 100 };
+        let started = Instant::now();
+        self.algorithm.apply(&mut self.vectors, &self.mean, &metadata);
+        self.seconds.push(started.elapsed().as_secs_f64());
     }
 
     fn median(mut self) -> f64 {

@@ -48,10 +48,10 @@ impl RoundLowerBound {
     pub(super) fn measure(workers: u16, parameters: u64, folder: &Path) -> io::Result<Self> {
         let bytes = parameters * 4;
         let sample = bytes.min(SAMPLE / u64::from(workers));
-        let began = cpu_seconds();
+        let started = cpu_seconds();
         exchange(workers, sample, false)?;
         exchange(workers, sample, true)?;
-        let loopback = (cpu_seconds() - began) * bytes as f64 / sample as f64;
+        let loopback = (cpu_seconds() - started) * bytes as f64 / sample as f64;
         let size = parameters.min(SCALARS);
         let whole = parameters as f64 / size as f64;
         let (stored, disk) = store(folder, size as usize)?;
@@ -98,9 +98,9 @@ fn passes(workers: f64, size: usize) -> f64 {
     let spent = |work: &mut dyn FnMut()| {
         // The first call is a warm-up.
         work();
-        let began = cpu_seconds();
+        let started = cpu_seconds();
         work();
-        cpu_seconds() - began
+        cpu_seconds() - started
     };
     // The received chunk is in the cache, but its destination is not.
     let receive = spent(&mut || {
@@ -146,10 +146,10 @@ fn store(folder: &Path, size: usize) -> io::Result<(f64, f64)> {
     let path = folder.join("limit.partial");
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
     write(&mut file, size)?;
-    let began = Instant::now();
+    let started = Instant::now();
     let spent = cpu_seconds();
     write(&mut file, size)?;
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let written = cpu_seconds() - spent;
     file.rewind()?;
     let mut block = vec![0_u8; CHUNK_BYTES];

@@ -109,9 +109,9 @@ impl Network {
     }
 
     fn handle(&mut self, id: usize, event: PeerEvent<f32>) -> f64 {
-        let began = Instant::now();
+        let started = Instant::now();
         let actions = self.nodes[id].handle(event, 0);
-        let spent = began.elapsed().as_secs_f64();
+        let spent = started.elapsed().as_secs_f64();
         for action in actions {
             if let PeerAction::Send(envelope) = action {
                 let (_, payload) = proto::peers::write(&envelope);
@@ -138,20 +138,20 @@ fn time_loops(times: u64, length: usize) -> (f64, f64) {
     let mut kernel = f64::INFINITY;
     let each = || (0..times as usize).map(|k| k % pairs);
     for _ in 0..3 {
-        let began = Instant::now();
+        let started = Instant::now();
         for k in each() {
             shares[k][0].1.copy_from_slice(black_box(&x[k]));
             black_box(&mut shares[k][0].1);
         }
-        copy = began.elapsed().as_secs_f64().min(copy);
-        let began = Instant::now();
+        copy = started.elapsed().as_secs_f64().min(copy);
+        let started = Instant::now();
         for k in each() {
             f32::split(black_box(&mut x[k]), &mut shares[k]);
         }
         for k in each() {
             f32::add_all(black_box(&mut x[(k + 1) % pairs]), &[&shares[k][0].1]);
         }
-        kernel = began.elapsed().as_secs_f64().min(kernel);
+        kernel = started.elapsed().as_secs_f64().min(kernel);
     }
     (copy, kernel)
 }

@@ -203,9 +203,9 @@ pub fn measure_noise(options: &PrivacyOptions) -> Result<NoiseReport, BenchmarkE
 }
 
 fn timed<T>(f: impl FnOnce() -> T) -> (f64, T) {
-    let began = Instant::now();
+    let started = Instant::now();
     let value = f();
-    (began.elapsed().as_secs_f64(), value)
+    (started.elapsed().as_secs_f64(), value)
 }
 
 fn median(times: &mut [f64]) -> f64 {

@@ -55,12 +55,12 @@ async fn federation<C: Cluster>(
     let folder = round_measurements::temporary_folder()?;
     let plan = round_measurements::plan(&folder, false);
     let mut fleet = C::start(&plan).await?;
-    let mut crowd = InProcessWorkers::new(&plan, fleet.url())?;
+    let mut worker_pool = InProcessWorkers::new(&plan, fleet.url())?;
     for region in 0..options.regions {
         let name = format!("region-{region}");
         let url = if is_relayed { fleet.start_relay(&name).await? } else { fleet.url().to_owned() };
         for worker in 0..options.workers {
-            crowd.add_to(&format!("{name}.{worker}"), &url)?;
+            worker_pool.add_to(&format!("{name}.{worker}"), &url)?;
         }
     }
     let spec = round_measurements::spec(
@@ -69,8 +69,8 @@ async fn federation<C: Cluster>(
         options.parameters,
         options.rounds,
     );
-    let rounds = RoundMeasurements::train(&mut fleet, &mut crowd, spec).await?;
-    crowd.shut_down().await?;
+    let rounds = RoundMeasurements::train(&mut fleet, &mut worker_pool, spec).await?;
+    worker_pool.shut_down().await?;
     fleet.stop().await?;
     Ok(rounds)
 }

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_with_numbers() {
+    fn a_benchmark_too_large_for_memory_is_refused_with_the_sizes() {
         check_memory(10, 1_000_000, 8 << 30).unwrap();
         let failure = check_memory(10, 100_000_000, 8 << 30).unwrap_err();
         assert!(failure.message.contains("10 workers") && failure.message.contains("15.4 GB"), "{failure}");

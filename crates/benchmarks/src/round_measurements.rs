@@ -65,7 +65,7 @@ impl RoundMeasurements {
     /// Submits a run and records its rounds until it finishes.
     pub(super) async fn train(
         fleet: &mut impl Cluster,
-        crowd: &mut InProcessWorkers,
+        worker_pool: &mut InProcessWorkers,
         spec: String,
     ) -> Result<Self, BenchmarkError> {
         let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
@@ -78,7 +78,7 @@ impl RoundMeasurements {
         };
         tokio::select! {
             biased;
-            dead = crowd.wait_for_failure() => return Err(dead),
+            dead = worker_pool.wait_for_failure() => return Err(dead),
             ended = fleet.follow(&submitted, each) => ended?,
         }
         Ok(rounds)

@@ -119,9 +119,9 @@ fn timed<T>(spent: &mut f64, work: impl FnOnce() -> T) -> T {
         let time = clock_gettime(ClockId::ProcessCPUTime);
         time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9
     };
-    let began = now();
+    let started = now();
     let done = work();
-    *spent += now() - began;
+    *spent += now() - started;
     done
 }
 
@@ -162,12 +162,12 @@ impl SimulatedRound {
         };
         let members = (0..workers).map(introduce).collect();
         let mut checking = 0.0;
-        let circle =
+        let group =
             timed(&mut checking, || MaskingGroup::new(terms, members)).map_err(BenchmarkError::internal)?;
         let silent: BTreeSet<usize> = (0..lost).map(|at| at * workers / lost).collect();
         let present = (0..workers).filter(|index| !silent.contains(index)).collect();
         let update = (0..size).map(|at| (at % 1_013) as f32 * 1e-4 - 0.05).collect();
-        Ok(Self { circle, checking, present, shapes, ring, update })
+        Ok(Self { circle: group, checking, present, shapes, ring, update })
     }
 
     /// Aggregates the updates without masks.

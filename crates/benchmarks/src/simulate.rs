@@ -119,20 +119,21 @@ fn simulated(
         own: None,
         answers: None,
     };
-    let mut began = None;
+    let mut started = None;
     let mut ended = None;
     let mut cohorts = Vec::new();
     training::run(&setup, &mut |notice| match notice {
         // Start timing at the first round, to exclude setup.
         SimulationEvent::Event(proto::event::RunEvent::RoundOpened { cohort, .. }) => {
-            began.get_or_insert_with(now);
+            started.get_or_insert_with(now);
             cohorts.push(cohort.clone());
         }
         SimulationEvent::Event(proto::event::RunEvent::RoundCommitted { .. }) => ended = Some(now()),
         _ => {}
     })
     .map_err(BenchmarkError::internal)?;
-    let cost = began.zip(ended).map(|(from, to)| (to.0.saturating_sub(from.0).as_secs_f64(), to.1 - from.1));
+    let cost =
+        started.zip(ended).map(|(from, to)| (to.0.saturating_sub(from.0).as_secs_f64(), to.1 - from.1));
     Ok((cost.ok_or_else(|| BenchmarkError::internal("no round was committed"))?, cohorts))
 }
 
@@ -161,7 +162,7 @@ fn time_baseline(
     let spec = Arc::new(spec.clone());
     let mut w = Arc::new(model.initial_weights(spec.seed));
     let number = |name: &String| name.strip_prefix(training::CLIENT)?.parse::<usize>().ok()?.checked_sub(1);
-    let began = now();
+    let started = now();
     for (round, cohort) in cohorts.iter().enumerate() {
         let clients: Vec<usize> = cohort.iter().filter_map(number).collect();
         let runs = parallel_map(threads, clients.len(), |at| {
@@ -173,7 +174,7 @@ fn time_baseline(
         w = ends.into_iter().flatten().next().map_or(w, Arc::new);
     }
     let ended = now();
-    Ok((ended.0.saturating_sub(began.0).as_secs_f64(), ended.1 - began.1))
+    Ok((ended.0.saturating_sub(started.0).as_secs_f64(), ended.1 - started.1))
 }
 
 /// Measures the peak memory of a simulation with `clients` clients in a subprocess. The cohort size stays

@@ -65,10 +65,11 @@ pub async fn measure<C: Cluster>(
     let data = ("bench".to_owned(), DataSource::Digits { train: 10, test: 10, seed: 0 });
     let plan = ClusterPlan { folder: folder.path().to_owned(), workers: 0, data, tls: options.tls };
     let mut fleet = C::interruptible(C::start(&plan)).await?;
-    let mut crowd = InProcessWorkers::new(&plan, fleet.url())?;
+    let mut worker_pool = InProcessWorkers::new(&plan, fleet.url())?;
     let store = plan.folder.join("coordinator");
-    let measured = C::interruptible(measure_cluster(options, &mut fleet, &mut crowd, &store, on_round)).await;
-    let left = crowd.shut_down().await;
+    let measured =
+        C::interruptible(measure_cluster(options, &mut fleet, &mut worker_pool, &store, on_round)).await;
+    let left = worker_pool.shut_down().await;
     let stopped = fleet.stop().await;
     let measured = measured?;
     left?;
@@ -90,16 +91,16 @@ impl WorkerRotation {
     }
 
     /// Replaces the longest-connected worker with the longest-disconnected worker.
-    fn turn(&mut self, crowd: &mut InProcessWorkers) -> Result<(), BenchmarkError> {
+    fn turn(&mut self, worker_pool: &mut InProcessWorkers) -> Result<(), BenchmarkError> {
         let (Some(leaves), Some(comes)) = (self.here.pop_front(), self.away.pop_front()) else {
             return Ok(());
         };
         if self.turns.is_multiple_of(2) {
-            crowd.kill(&leaves);
+            worker_pool.kill(&leaves);
         } else {
-            crowd.request_shutdown(&leaves);
+            worker_pool.request_shutdown(&leaves);
         }
-        crowd.add(&comes)?;
+        worker_pool.add(&comes)?;
         self.turns += 1;
         self.away.push_back(leaves);
         self.here.push_back(comes);
@@ -110,17 +111,17 @@ impl WorkerRotation {
 async fn measure_cluster(
     options: &SoakOptions,
     fleet: &mut impl Cluster,
-    crowd: &mut InProcessWorkers,
+    worker_pool: &mut InProcessWorkers,
     store: &Path,
     on_round: &dyn Fn(u64),
 ) -> Result<SoakReport, BenchmarkError> {
     let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
     let mut shift = WorkerRotation::new(options.workers);
-    shift.here.iter().try_for_each(|name| crowd.add(name))?;
+    shift.here.iter().try_for_each(|name| worker_pool.add(name))?;
     let submitted = fleet.submit(spec(options)).await?;
     let every = u64::from((options.rounds / SAMPLES).max(1));
     let mut measured = SoakReport { joined: options.workers, ..SoakReport::default() };
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let each = |metrics: &RoundMetrics| {
         on_round(metrics.round + 1);
         measured.short += u64::from(metrics.participants < cohort(options) as usize);
@@ -131,10 +132,10 @@ async fn measure_cluster(
             measured.samples.push(ResourceSample { round: metrics.round, resident, files, disk });
         }
         measured.joined += 1;
-        shift.turn(crowd)
+        shift.turn(worker_pool)
     };
     fleet.follow(&submitted, each).await?;
-    measured.seconds = began.elapsed().as_secs_f64();
+    measured.seconds = started.elapsed().as_secs_f64();
     Ok(measured)
 }
 
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_grows_is_named() {
+    fn growing_resources_are_reported() {
         let options = SoakOptions { rounds: 100, workers: 8, parameters: 10_000, tls: false };
         let run = |memory: u64, files: usize, disk: u64| -> Vec<ResourceSample> {
             let of = |n: u64| ResourceSample {

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn rare_characters_are_not_told() {
+    fn rare_characters_are_not_reported() {
         let characters = CharacterCounts::from_text(
             &("ab\r\n".repeat(5) + "cccc\u{fffd}\u{fffd}\u{fffd}\u{fffd}\u{fffd}"),
         );

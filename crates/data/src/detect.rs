@@ -39,9 +39,10 @@ pub fn detect(path: &Path) -> Result<(String, DataSource), DataError> {
     let mut tables = table::files(path)?;
     let is_about =
         |path: &Path| ABOUT_IMAGES.contains(&stem(path).to_lowercase().as_str()) || table::is_parquet(path);
-    let may_tell = texts.iter().any(|text| is_about(text)) || tables.iter().any(|table| is_about(table));
+    let may_be_metadata =
+        texts.iter().any(|text| is_about(text)) || tables.iter().any(|table| is_about(table));
     // Do not search subfolders next to other data, because they may be unrelated.
-    if may_tell && folder::is_image_dataset(path)? {
+    if may_be_metadata && folder::is_image_dataset(path)? {
         texts.retain(|text| !is_about(text));
         tables.retain(|table| !is_about(table));
     }

@@ -57,8 +57,8 @@ impl<R: Read> Read for LimitedGzipReader<R> {
         })?;
         self.bytes += read as u64;
         if !self.in_parts && exceeds_decompression_limit(self.decoder.get_ref().bytes, self.bytes) {
-            let said = format!("{}: if the file is valid, unpack it first", too_large());
-            return Err(Error::new(ErrorKind::FileTooLarge, said));
+            let message = format!("{}: if the file is valid, unpack it first", too_large());
+            return Err(Error::new(ErrorKind::FileTooLarge, message));
         }
         Ok(read)
     }

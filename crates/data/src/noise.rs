@@ -43,7 +43,7 @@ mod tests {
     use crate::{BatchInputs, DataInfo, Dataset};
 
     #[test]
-    fn each_client_has_its_own_variance_and_each_example_one_draw() {
+    fn noise_variance_is_per_client_and_noise_is_fixed_per_example() {
         let info = DataInfo::Images { channels: 1, height: 20, width: 20, classes: 2 };
         let clean = Dataset::random(&info, 50);
         let values = |data: &Dataset, rows: &[usize]| match data.batch(rows, None).inputs {

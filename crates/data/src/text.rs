@@ -177,16 +177,16 @@ impl TextCorpus {
     pub(crate) fn summary(&self, schema: &TextSchema) -> String {
         let total = self.characters.total();
         let known = schema.vocabulary() - 1;
-        let mut said = vec![format!("{total} characters, alphabet of {known}")];
-        said.extend(self.remark.clone());
+        let mut notes = vec![format!("{total} characters, alphabet of {known}")];
+        notes.extend(self.remark.clone());
         if !self.characters.is_covered_by(schema) {
             let share = 100.0 * self.characters.unknown(schema) as f64 / total as f64;
             let is_missing = |character: char| !schema.alphabet.contains(character);
             let can_grow = known < ALPHABET_MAX && self.characters.frequent().chars().any(is_missing);
             let advice = if can_grow { ": a `[data.schema]` from `starling schema` has them" } else { "" };
-            said.push(format!("warning: {share:.1} % of the characters are unknown{advice}"));
+            notes.push(format!("warning: {share:.1} % of the characters are unknown{advice}"));
         }
-        said.join("; ")
+        notes.join("; ")
     }
 }
 

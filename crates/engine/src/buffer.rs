@@ -205,21 +205,21 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_begins_with_a_line_of_the_cache() {
+    fn a_buffer_is_aligned_to_a_cache_line() {
         for length in [1, 17, SMALL, 5_300, 5_000, 40_000] {
             assert_eq!(PooledBuffer::uninitialised(length).as_ptr().addr() % 64, 0, "{length}");
         }
     }
 
     #[test]
-    fn a_vector_that_somebody_else_made_is_not_kept() {
+    fn an_externally_allocated_vector_is_not_pooled() {
         const RARE: usize = 123_457;
         drop(PooledBuffer::from(vec![0.0; RARE]));
         assert!(BUFFER_POOL.lock().unwrap().iter().all(|waiting| waiting.capacity() != RARE));
     }
 
     #[test]
-    fn what_is_lent_is_read_in_place_and_never_written() {
+    fn borrowed_values_are_read_in_place_and_never_written() {
         let values: Vec<f32> = (0..3_000).map(|i| i as f32).collect();
         let sum = lend(&values, |lender| {
             let part = lender.part(10..2_900);

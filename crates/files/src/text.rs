@@ -27,8 +27,8 @@ pub fn refuse_large(path: &Path) -> io::Result<()> {
     if size <= SETTINGS_BYTES_MAX {
         return Ok(());
     }
-    let said = format!("{size} bytes, expected at most {SETTINGS_BYTES_MAX}: is it another file?");
-    Err(io::Error::new(ErrorKind::FileTooLarge, said))
+    let message = format!("{size} bytes, expected at most {SETTINGS_BYTES_MAX}: is it another file?");
+    Err(io::Error::new(ErrorKind::FileTooLarge, message))
 }
 
 /// Reads a file in UTF-8, or in UTF-16 with a byte order mark (as written by `>` in Windows PowerShell). The

@@ -138,10 +138,10 @@ impl Proxy {
             self.request_tunnel(&mut stream, host, port).await?;
             Ok(stream)
         };
-        let told = |error: io::Error| {
+        let with_context = |error: io::Error| {
             io::Error::new(error.kind(), format!("the proxy {}:{}: {error}", self.host, self.port))
         };
-        opened.await.map_err(told)
+        opened.await.map_err(with_context)
     }
 
     async fn request_tunnel(&self, stream: &mut TcpStream, host: &str, port: u16) -> io::Result<()> {

@@ -117,17 +117,17 @@ impl UnmaskingPhase {
     /// Starts or resumes unmasking a survivor set, which the caller must already have persisted. Fails if the
     /// set is not admissible.
     pub fn new(
-        circle: MaskingGroup,
+        group: MaskingGroup,
         receipts: BTreeMap<usize, UploadReceipt>,
     ) -> Result<Self, ProtocolRefusal> {
         let set = receipts.keys().copied().collect();
-        circle.check_set(&set)?;
-        let wanted = circle.required_seeds(&set).len();
+        group.check_set(&set)?;
+        let wanted = group.required_seeds(&set).len();
         let name =
-            circle.survivor_set_id(&receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect());
+            group.survivor_set_id(&receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect());
         let (votes, shares, refused) = Default::default();
         Ok(Self {
-            circle,
+            circle: group,
             receipts,
             name,
             wanted,

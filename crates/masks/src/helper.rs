@@ -33,27 +33,31 @@ pub(crate) fn reveal(
     voted: Option<&Digest>,
     secret: Option<&UploadSecret>,
 ) -> Result<Vec<u8>, ProtocolRefusal> {
-    let circle = seat.circle;
-    circle.check_set(&opening.set)?;
-    let updates = unbundle(circle, &opening.set, &opening.sealed)?;
+    let group = seat.circle;
+    group.check_set(&opening.set)?;
+    let updates = unbundle(group, &opening.set, &opening.sealed)?;
     let closing =
-        circle.survivor_set_id(&updates.iter().map(|(index, update)| (*index, update.salt)).collect());
+        group.survivor_set_id(&updates.iter().map(|(index, update)| (*index, update.salt)).collect());
     if voted != Some(&closing) {
-        return Err(ProtocolRefusal::NotVoted { round: circle.terms().round });
+        return Err(ProtocolRefusal::NotVoted { round: group.terms().round });
     }
-    check_votes(circle, &closing, &opening.votes)?;
+    check_votes(group, &closing, &opening.votes)?;
     let mut shares = Vec::new();
     let mut pairs = Vec::new();
     for (index, update) in &updates {
         let root = if *index == seat.index {
-            let secret =
-                secret.ok_or_else(|| ProtocolRefusal::Seal { worker: circle.name(*index).into() })?;
-            secret.self_encryption_key(circle)
+            let secret = secret.ok_or_else(|| ProtocolRefusal::Seal { worker: group.name(*index).into() })?;
+            secret.self_encryption_key(group)
         } else {
             seat.pairwise_key(*index)?
         };
-        let keys =
-            ShareEncryptionKeys { circle, from: *index, to: seat.index, salt: &update.salt, root: &root };
+        let keys = ShareEncryptionKeys {
+            circle: group,
+            from: *index,
+            to: seat.index,
+            salt: &update.salt,
+            root: &root,
+        };
         shares.extend(keys.decrypt_self_share(update.own)?);
         pairs.extend(dropout_shares(&keys, update, &opening.set)?);
     }
@@ -78,19 +82,19 @@ fn dropout_shares(
 /// Checks that each vote is signed by the helper that it is attributed to, and that the votes reach the
 /// threshold.
 fn check_votes(
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     closing: &Digest,
     votes: &BTreeMap<usize, Signature>,
 ) -> Result<(), ProtocolRefusal> {
     for (helper, signature) in votes {
         let index =
-            *circle.helper_indices().get(*helper).ok_or(ProtocolRefusal::NoMember { index: *helper })?;
-        if !is_valid_vote(&circle.members()[index].vouching_key, closing, signature) {
-            return Err(ProtocolRefusal::BadVote { worker: circle.name(index).into() });
+            *group.helper_indices().get(*helper).ok_or(ProtocolRefusal::NoMember { index: *helper })?;
+        if !is_valid_vote(&group.members()[index].vouching_key, closing, signature) {
+            return Err(ProtocolRefusal::BadVote { worker: group.name(index).into() });
         }
     }
     let there = votes.len();
-    let threshold = circle.sizes().threshold();
+    let threshold = group.sizes().threshold();
     if there < threshold { Err(ProtocolRefusal::FewVotes { there, threshold }) } else { Ok(()) }
 }
 

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn no_word_and_no_fingerprint_is_a_secret() {
+    fn passphrases_and_fingerprints_do_not_parse_as_secrets() {
         let long = "correct horse battery staple ".repeat(3);
         for text in ["", "hospitals", &long, &Fingerprint(KEY).to_string(), &"0".repeat(56)] {
             let error = text.parse::<FederationSecret>().unwrap_err().to_string();
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_compared_by_what_does_not_tell_them() {
+    fn secrets_are_compared_without_revealing_them() {
         let [one, other] = [FederationSecret(KEY), FederationSecret([1; 32])];
         assert_eq!(one.fingerprint().len(), 19);
         assert!(one.fingerprint() != other.fingerprint() && !one.text().contains(&one.fingerprint()[..4]));

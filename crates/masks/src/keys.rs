@@ -39,9 +39,9 @@ impl MaskKey {
         let shared = self.secret.diffie_hellman(&PublicKey::from(*theirs));
         let smaller = self.public.min(*theirs);
         let larger = self.public.max(*theirs);
-        let facts =
+        let hash_input =
             HashInput::default().bytes(shared.as_bytes()).bytes(&smaller).bytes(&larger).bytes(&federation.0);
-        shared.was_contributory().then(|| derive("pair", facts.as_bytes()))
+        shared.was_contributory().then(|| derive("pair", hash_input.as_bytes()))
     }
 }
 
@@ -64,8 +64,8 @@ impl WorkerSigningKey {
         self.sign(&HashInput::signed("vote").bytes(closing))
     }
 
-    fn sign(&self, facts: &HashInput) -> Signature {
-        self.0.sign(facts.as_bytes()).as_ref().to_vec()
+    fn sign(&self, hash_input: &HashInput) -> Signature {
+        self.0.sign(hash_input.as_bytes()).as_ref().to_vec()
     }
 }
 
@@ -77,8 +77,8 @@ pub(crate) fn is_valid_vote(vouching_key: &Digest, closing: &Digest, signature: 
     is_signed(vouching_key, &HashInput::signed("vote").bytes(closing), signature)
 }
 
-fn is_signed(vouching_key: &Digest, facts: &HashInput, signature: &[u8]) -> bool {
-    UnparsedPublicKey::new(&ED25519, vouching_key).verify(facts.as_bytes(), signature).is_ok()
+fn is_signed(vouching_key: &Digest, hash_input: &HashInput, signature: &[u8]) -> bool {
+    UnparsedPublicKey::new(&ED25519, vouching_key).verify(hash_input.as_bytes(), signature).is_ok()
 }
 
 /// 32 random bytes that all site owners share and the coordinator's operator does not know.

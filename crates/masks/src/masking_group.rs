@@ -23,12 +23,12 @@ pub type VectorDigests<'a> = BTreeMap<&'a str, (u64, Digest)>;
 /// Returns the task digest, which covers the exact bytes of the run specification, the learning rate, the
 /// clipping norm and all vectors.
 pub fn task_digest(spec: &str, lr: f32, clip_norm: Option<f64>, vectors: &VectorDigests<'_>) -> Digest {
-    let told = HashInput::default().text(spec).bytes(&lr.to_le_bytes());
-    let told = told.bytes(&clip_norm.unwrap_or(0.0).to_le_bytes());
-    let add = |told: HashInput, (name, (length, digest)): (&&str, &(u64, Digest))| {
-        told.text(name).u64(*length).bytes(digest)
+    let task_input = HashInput::default().text(spec).bytes(&lr.to_le_bytes());
+    let task_input = task_input.bytes(&clip_norm.unwrap_or(0.0).to_le_bytes());
+    let add = |task_input: HashInput, (name, (length, digest)): (&&str, &(u64, Digest))| {
+        task_input.text(name).u64(*length).bytes(digest)
     };
-    derive("task", vectors.iter().fold(told, add).as_bytes())
+    derive("task", vectors.iter().fold(task_input, add).as_bytes())
 }
 
 /// Public parameters of a round, identical for all members of its masking group.
@@ -249,14 +249,14 @@ fn group_id(
     sizes: &GroupSizes,
     least: usize,
 ) -> Digest {
-    let facts = HashInput::default().text(&terms.run).u64(terms.round).bytes(&terms.task);
-    let facts = facts.bytes(&[terms.width.bits()]).u64(terms.length);
+    let hash_input = HashInput::default().text(&terms.run).u64(terms.round).bytes(&terms.task);
+    let hash_input = hash_input.bytes(&[terms.width.bits()]).u64(terms.length);
     let numbers = [least, sizes.degree, sizes.helpers, sizes.threshold(), members.len()];
-    let facts = numbers.iter().fold(facts, |facts, number| facts.u32(*number as u32));
-    let add = |facts: HashInput, member: &KeyAnnouncement| {
-        facts.text(&member.worker).bytes(&member.mask_key).bytes(&member.vouching_key)
+    let hash_input = numbers.iter().fold(hash_input, |hash_input, number| hash_input.u32(*number as u32));
+    let add = |hash_input: HashInput, member: &KeyAnnouncement| {
+        hash_input.text(&member.worker).bytes(&member.mask_key).bytes(&member.vouching_key)
     };
-    derive("circle", members.iter().fold(facts, add).as_bytes())
+    derive("circle", members.iter().fold(hash_input, add).as_bytes())
 }
 
 // Deprecated aliases for names of earlier releases.

@@ -28,13 +28,13 @@ impl fmt::Debug for UploadSecret {
 }
 
 impl UploadSecret {
-    pub(crate) fn salt(&self, circle: &MaskingGroup) -> Salt {
-        keyed(&self.0, "salt", circle.id())
+    pub(crate) fn salt(&self, group: &MaskingGroup) -> Salt {
+        keyed(&self.0, "salt", group.id())
     }
 
     /// Derives the key with which a helper encrypts shares for itself.
-    pub(crate) fn self_encryption_key(&self, circle: &MaskingGroup) -> Digest {
-        keyed(&self.0, "self", circle.id())
+    pub(crate) fn self_encryption_key(&self, group: &MaskingGroup) -> Digest {
+        keyed(&self.0, "self", group.id())
     }
 }
 
@@ -49,15 +49,15 @@ pub(crate) struct GroupMembership<'a> {
 impl<'a> GroupMembership<'a> {
     /// Finds the worker in the group. Its entry must hold its own keys, or the coordinator could mask and
     /// vote in its name.
-    pub(crate) fn find(circle: &'a MaskingGroup, identity: &'a WorkerKeys) -> Result<Self, ProtocolRefusal> {
+    pub(crate) fn find(group: &'a MaskingGroup, identity: &'a WorkerKeys) -> Result<Self, ProtocolRefusal> {
         let own = (*identity.mask_key.public(), identity.vouching_key.public());
         let is_mine = |index: &usize| {
-            let member = &circle.members()[*index];
+            let member = &group.members()[*index];
             (member.mask_key, member.vouching_key) == own
         };
-        let found = circle.index(&identity.name).filter(is_mine);
+        let found = group.index(&identity.name).filter(is_mine);
         let index = found.ok_or_else(|| ProtocolRefusal::NotMyKeys { worker: identity.name.clone() })?;
-        Ok(Self { circle, identity, index })
+        Ok(Self { circle: group, identity, index })
     }
 
     /// Derives the pairwise key that this worker shares with member `other` for the run.
@@ -69,9 +69,9 @@ impl<'a> GroupMembership<'a> {
 
     /// Derives the masks and the trailer of an upload.
     pub(crate) fn mask(&self, secret: &UploadSecret) -> Result<UploadMasking, ProtocolRefusal> {
-        let circle = self.circle;
+        let group = self.circle;
         let id = self.circle.id();
-        let around = circle.neighbours(self.index);
+        let around = group.neighbours(self.index);
         let mut seeds: Vec<Digest> = vec![keyed(&secret.0, "own", id)];
         let mut masks = Masks::default();
         masks.push(seeds[0], Sign::Plus);
@@ -80,22 +80,27 @@ impl<'a> GroupMembership<'a> {
             masks.push(seed, sign(self.index, other));
             seeds.push(seed);
         }
-        let above = circle.sizes().threshold() - 1;
+        let above = group.sizes().threshold() - 1;
         let rows = self.coefficients(secret, seeds.len() * above);
-        let salt = secret.salt(circle);
+        let salt = secret.salt(group);
         let mut bytes = salt.to_vec();
         bytes.extend(seeds.iter().flat_map(tag));
-        for (number, helper) in circle.helper_indices().iter().enumerate() {
+        for (number, helper) in group.helper_indices().iter().enumerate() {
             let root = if *helper == self.index {
-                secret.self_encryption_key(circle)
+                secret.self_encryption_key(group)
             } else {
                 self.pairwise_key(*helper)?
             };
             let shared = |(at, seed): (usize, &Digest)| share(seed, &rows[at * above..][..above], number);
             let mut shares = seeds.iter().enumerate().map(shared);
             let own = shares.next().expect("its own seed is the first").to_vec();
-            let keys =
-                ShareEncryptionKeys { circle, from: self.index, to: *helper, salt: &salt, root: &root };
+            let keys = ShareEncryptionKeys {
+                circle: group,
+                from: self.index,
+                to: *helper,
+                salt: &salt,
+                root: &root,
+            };
             keys.seal(HelperShares { own, pairs: shares.flatten().collect() }, &mut bytes);
         }
         Ok(UploadMasking { masks, sealed: bytes })

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_circles_have_the_published_thresholds() {
+    fn small_groups_have_the_published_thresholds() {
         let rows = [
             (2, 2, 0, 2),
             (3, 2, 0, 3),
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_summed_up_alone_or_in_a_crowd_without_a_row() {
+    fn groups_that_are_too_small_or_too_large_have_no_sizes() {
         assert_eq!([0, 1, 10_001].map(GroupSizes::for_members), [None; 3]);
     }
 }

@@ -26,8 +26,8 @@ const SHARE: usize = 32;
 const SEAL: usize = 16;
 const OWN: usize = SHARE + SEAL;
 
-fn pairs_length(circle: &MaskingGroup) -> usize {
-    SHARE * circle.sizes().degree + SEAL
+fn pairs_length(group: &MaskingGroup) -> usize {
+    SHARE * group.sizes().degree + SEAL
 }
 
 /// One helper's shares of an update's self-mask seed and of its pairwise seeds, ordered by neighbour index.
@@ -50,8 +50,9 @@ pub(crate) struct ShareEncryptionKeys<'a> {
 
 impl ShareEncryptionKeys<'_> {
     fn key(&self, part: &str) -> LessSafeKey {
-        let facts = HashInput::default().bytes(self.circle.id()).u32(self.from as u32).u32(self.to as u32);
-        let key: Digest = keyed(self.root, part, facts.bytes(self.salt).as_bytes());
+        let hash_input =
+            HashInput::default().bytes(self.circle.id()).u32(self.from as u32).u32(self.to as u32);
+        let key: Digest = keyed(self.root, part, hash_input.bytes(self.salt).as_bytes());
         LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("any 32 bytes are a key"))
     }
 
@@ -109,16 +110,16 @@ pub struct UploadTrailer<'a> {
 
 impl<'a> UploadTrailer<'a> {
     /// Returns the trailer length in bytes, which is the same for all members of the group.
-    pub fn length(circle: &MaskingGroup) -> usize {
-        let sizes = circle.sizes();
-        SALT + TAG * (sizes.degree + 1) + sizes.helpers * (OWN + pairs_length(circle))
+    pub fn length(group: &MaskingGroup) -> usize {
+        let sizes = group.sizes();
+        SALT + TAG * (sizes.degree + 1) + sizes.helpers * (OWN + pairs_length(group))
     }
 
     /// Wraps `bytes` after checking their length.
-    pub fn read(circle: &MaskingGroup, bytes: &'a [u8]) -> Result<Self, ProtocolRefusal> {
+    pub fn read(group: &MaskingGroup, bytes: &'a [u8]) -> Result<Self, ProtocolRefusal> {
         let found = bytes.len();
-        let expected = Self::length(circle);
-        let sealed = Self { bytes, degree: circle.sizes().degree };
+        let expected = Self::length(group);
+        let sealed = Self { bytes, degree: group.sizes().degree };
         if found == expected { Ok(sealed) } else { Err(ProtocolRefusal::Length { found, expected }) }
     }
 
@@ -138,22 +139,22 @@ impl<'a> UploadTrailer<'a> {
 
 /// Collects the data that a helper needs to release its shares: each survivor's salt and its ciphertexts for
 /// that helper.
-pub fn bundle(circle: &MaskingGroup, helper: usize, set: &BTreeMap<usize, UploadTrailer<'_>>) -> Vec<u8> {
+pub fn bundle(group: &MaskingGroup, helper: usize, set: &BTreeMap<usize, UploadTrailer<'_>>) -> Vec<u8> {
     let members = set.keys().copied().collect();
     let mut out = Vec::new();
     for (index, sealed) in set {
         let (own, pairs) = sealed.parts(helper);
         out.extend_from_slice(&sealed.bytes[..SALT]);
         out.extend_from_slice(own);
-        if lacks_neighbours(circle, *index, &members) {
+        if lacks_neighbours(group, *index, &members) {
             out.extend_from_slice(pairs);
         }
     }
     out
 }
 
-fn lacks_neighbours(circle: &MaskingGroup, index: usize, set: &BTreeSet<usize>) -> bool {
-    circle.neighbours(index).iter().any(|other| !set.contains(other))
+fn lacks_neighbours(group: &MaskingGroup, index: usize, set: &BTreeSet<usize>) -> bool {
+    group.neighbours(index).iter().any(|other| !set.contains(other))
 }
 
 /// One survivor's entry in a [`bundle`].
@@ -166,12 +167,12 @@ pub(crate) struct BundleEntry<'a> {
 
 /// Splits a bundle into its entries. The caller must already have validated `set`.
 pub(crate) fn unbundle<'a>(
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     set: &BTreeSet<usize>,
     bytes: &'a [u8],
 ) -> Result<BTreeMap<usize, BundleEntry<'a>>, ProtocolRefusal> {
     let pairs = |index: &usize| {
-        if lacks_neighbours(circle, *index, set) { pairs_length(circle) } else { 0 }
+        if lacks_neighbours(group, *index, set) { pairs_length(group) } else { 0 }
     };
     let lengths: Vec<usize> = set.iter().map(pairs).collect();
     let found = bytes.len();

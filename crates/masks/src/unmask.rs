@@ -12,26 +12,26 @@ use std::collections::BTreeMap;
 /// Returns the neighbours in `others` whose pairwise tag differs from that of member `index`. A mismatch
 /// means that their keys, federation secrets or models differ, so the masks would not cancel.
 pub fn mismatched_neighbours(
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     index: usize,
     receipt: &UploadReceipt,
     others: &BTreeMap<usize, UploadReceipt>,
 ) -> Vec<usize> {
     let differs = |(at, other): (usize, usize)| {
         let theirs = others.get(&other)?;
-        (theirs.tags[1 + circle.rank(other, index)] != receipt.tags[1 + at]).then_some(other)
+        (theirs.tags[1 + group.rank(other, index)] != receipt.tags[1 + at]).then_some(other)
     };
-    circle.neighbours(index).into_iter().enumerate().filter_map(differs).collect()
+    group.neighbours(index).into_iter().enumerate().filter_map(differs).collect()
 }
 
 /// Returns the misconfigured member that should be excluded from the sum. Its tags must mismatch those of
 /// most of its neighbours, and it must have more mismatches than any other member.
 ///
 /// Returns `None` if all tags match or if no single member stands out.
-pub fn outlier(circle: &MaskingGroup, receipts: &BTreeMap<usize, UploadReceipt>) -> Option<usize> {
+pub fn outlier(group: &MaskingGroup, receipts: &BTreeMap<usize, UploadReceipt>) -> Option<usize> {
     let count = |(index, receipt): (&usize, &UploadReceipt)| {
-        let there = circle.neighbours(*index).iter().filter(|other| receipts.contains_key(other)).count();
-        let differing = mismatched_neighbours(circle, *index, receipt, receipts).len();
+        let there = group.neighbours(*index).iter().filter(|other| receipts.contains_key(other)).count();
+        let differing = mismatched_neighbours(group, *index, receipt, receipts).len();
         (2 * differing > there).then_some((differing, *index))
     };
     let mut suspects: Vec<(usize, usize)> = receipts.iter().filter_map(count).collect();
@@ -58,20 +58,20 @@ pub struct RecoveredMasks {
 /// Panics if there are fewer than `threshold` helpers, or if a helper's number of shares differs from
 /// [`MaskingGroup::required_seeds`].
 pub fn unmask(
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     receipts: &BTreeMap<usize, UploadReceipt>,
     shares: &BTreeMap<usize, Vec<u8>>,
 ) -> Result<RecoveredMasks, usize> {
-    let wanted = circle.required_seeds(&receipts.keys().copied().collect());
+    let wanted = group.required_seeds(&receipts.keys().copied().collect());
     let read = |(helper, bytes): (&usize, &Vec<u8>)| {
         (*helper, read_shares(bytes, wanted.len()).expect("the length was checked").to_vec())
     };
     let shares: BTreeMap<usize, Vec<Digest>> = shares.iter().map(read).collect();
-    let threshold = circle.sizes().threshold();
+    let threshold = group.sizes().threshold();
     let without = |liar: Option<usize>| {
         let others = shares.keys().copied().filter(|helper| Some(*helper) != liar);
         let helpers: Vec<usize> = others.take(threshold).collect();
-        (helpers.len() == threshold).then(|| reconstruct_masks(circle, receipts, &wanted, &helpers, &shares))
+        (helpers.len() == threshold).then(|| reconstruct_masks(group, receipts, &wanted, &helpers, &shares))
     };
     let misfit = match without(None).expect("as many helpers as the threshold") {
         Ok(masks) => return Ok(RecoveredMasks { masks, liar: None }),
@@ -85,7 +85,7 @@ pub fn unmask(
 /// Reconstructs the masks from exactly `threshold` helpers. The error is the first member whose seed does not
 /// match its tag.
 fn reconstruct_masks(
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     receipts: &BTreeMap<usize, UploadReceipt>,
     wanted: &[MaskSeedId],
     helpers: &[usize],
@@ -95,7 +95,7 @@ fn reconstruct_masks(
     let mut masks = Masks::default();
     for (at, secret) in wanted.iter().enumerate() {
         let seed = weights.reconstruct(helpers.iter().map(|helper| shares[helper][at]));
-        let place = secret.with.map_or(0, |other| 1 + circle.rank(secret.of, other));
+        let place = secret.with.map_or(0, |other| 1 + group.rank(secret.of, other));
         if tag(&seed) != receipts[&secret.of].tags[place] {
             return Err(secret.of);
         }
@@ -109,12 +109,12 @@ fn reconstruct_masks(
 #[doc(hidden)]
 #[deprecated(note = "use `mismatched_neighbours`")]
 pub fn differing(
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     index: usize,
     receipt: &UploadReceipt,
     others: &BTreeMap<usize, UploadReceipt>,
 ) -> Vec<usize> {
-    mismatched_neighbours(circle, index, receipt, others)
+    mismatched_neighbours(group, index, receipt, others)
 }
 
 #[doc(hidden)]

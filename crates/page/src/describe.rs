@@ -167,7 +167,7 @@ pub fn detail_text(detail: &RunDetail) -> String {
     let run = detail.summary.clone().unwrap_or_default();
     let digest = if run.model_digest.is_empty() { "–".into() } else { run.model_digest.clone() };
     let metrics = parse_metrics(&detail.metrics);
-    let mut facts = vec![
+    let mut fields = vec![
         ("run", run.id),
         ("state", state(run.state).into()),
         ("reason", if run.reason.is_empty() { "–".into() } else { run.reason }),
@@ -178,9 +178,9 @@ pub fn detail_text(detail: &RunDetail) -> String {
         ("digest", digest),
         ("best", or_dash(run.best, |best| table::best(best.round, &best.metric, best.value))),
     ];
-    facts.extend(queries(&detail.spec, &metrics).map(|text| ("queries", text)));
-    facts.extend(secure(&detail.spec).map(|text| ("secure", text)));
-    let mut text = table::pairs(&facts);
+    fields.extend(queries(&detail.spec, &metrics).map(|text| ("queries", text)));
+    fields.extend(secure(&detail.spec).map(|text| ("secure", text)));
+    let mut text = table::pairs(&fields);
     let mut section = |body: String| {
         text.push_str("\n\n");
         text.push_str(&body);
@@ -235,10 +235,10 @@ fn queries(spec: &str, metrics: &[RoundMetrics]) -> Option<String> {
 /// if a private run hides its participant counts.
 fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
     let empty = metrics.iter().filter(|line| line.participants == 0).count();
-    let is_told = RunSpec::from_json(spec).is_ok_and(|spec| {
+    let shows_void_rounds = RunSpec::from_json(spec).is_ok_and(|spec| {
         empty > 0 && spec.secure.is_some() && (spec.privacy.is_none() || empty < metrics.len())
     });
-    if is_told { format!(", {empty} of them void (model unchanged)") } else { String::new() }
+    if shows_void_rounds { format!(", {empty} of them void (model unchanged)") } else { String::new() }
 }
 
 /// Returns a short explanation of secure aggregation, if the run uses it.
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn void_rounds_of_a_secure_run_are_told() {
+    fn void_rounds_of_a_secure_run_are_reported() {
         let run = "name='s'\nrounds=9\n[model]\nkind='linear'\n[data]\nname='d'\n[cohort]\nmin_workers=3\n";
         let spec = |rest| RunSpec::from_toml(&format!("{run}{rest}")).unwrap().to_json();
         let metrics = |participants: [usize; 3]| {
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_asks_a_provider_tells_how_much_it_has_asked() {
+    fn a_black_box_run_reports_its_query_count() {
         let run = "name='p'\nrounds=33\n[model]\nkind='black-box'\nprovider='w'\nclasses=9\nprompt={kind='frame'}\n\
             [data]\nname='d'\n[cohort]\nsize=3\n[local]\nsteps=10\nbatch=20\n[local.estimate]\n";
         let line = |round| {

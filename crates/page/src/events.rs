@@ -121,8 +121,8 @@ fn round_line(event: &RunEvent) -> String {
                 columns if columns == inputs => count(*inputs, "column"),
                 columns => format!("{} as {}", count(*columns, "column"), count(*inputs, "input")),
             };
-            let told = format!("{} agree on their data: {inputs}, {what}{classes}", names(sites));
-            [vec![told], notes.clone()].concat().join("; ")
+            let message = format!("{} agree on their data: {inputs}, {what}{classes}", names(sites));
+            [vec![message], notes.clone()].concat().join("; ")
         }
         RunEvent::MetricMissing { round, metric, measured } => format!(
             "round {round}: `evaluation.best` asks for `{metric}`, which was not measured; available metrics: {}",
@@ -285,7 +285,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_happens_to_a_run() {
+    fn run_events_are_formatted() {
         let worker = "w2".to_owned();
         assert_lines(&[
             (RunEvent::Submitted { name: "a".into() }, "submitted"),
@@ -337,7 +337,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_happens_to_a_worker() {
+    fn worker_events_are_formatted() {
         let (worker, round) = ("w2".to_owned(), 3);
         let (reason, detail) = ("not finite".to_owned(), "element 7 is NaN".to_owned());
         let applied = |examples, train_loss| RunEvent::UpdateApplied {
@@ -369,7 +369,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_happens_to_a_round() {
+    fn round_events_are_formatted() {
         let round = 3;
         let nine: Vec<String> = (0..9).map(|i| format!("w{i}")).collect();
         assert_lines(&[
@@ -435,21 +435,21 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_metric_that_nobody_measures_is_told_once() {
+    fn a_missing_metric_is_reported_once() {
         let evaluation = |metric: &str| -> EvaluationSpec {
             let best = serde_json::json!({ "metric": metric });
             serde_json::from_value(serde_json::json!({ "federated": true, "every": 2, "best": best }))
                 .unwrap()
         };
-        let told = |round: u64, metric: &str| {
+        let message = |round: u64, metric: &str| {
             let others = BTreeMap::from([("f1".to_owned(), 0.75)]);
             let line =
                 RoundMetrics { federated_loss: Some(0.5), eval_metrics: others, ..metrics(round, 0.5) };
             line.missing_metric_event(&evaluation(metric)).map(|event| super::line(&event))
         };
-        assert!(told(1, "f2").unwrap().contains("`f2`, which was not measured; available metrics: loss"));
+        assert!(message(1, "f2").unwrap().contains("`f2`, which was not measured; available metrics: loss"));
         assert_eq!(
-            [told(3, "f2"), told(1, "f1"), told(1, "loss"), told(1, "train_loss")],
+            [message(3, "f2"), message(1, "f1"), message(1, "loss"), message(1, "train_loss")],
             [const { None }; 4]
         );
     }

@@ -167,14 +167,14 @@ pub(crate) const HEADING: [&str; 13] = [
 impl PeerStatus {
     /// Returns this peer's table row.
     pub(crate) fn cells(&self) -> Vec<String> {
-        let said = &self.said;
+        let report = &self.said;
         let float = |value: Option<f64>| or_dash(value, |value| format!("{value:.4}"));
         let short = |value: Option<f64>| or_dash(value, |value| format!("{value:.3e}"));
         let mut state = self.state.label().to_owned();
         if !self.suspected_by.is_empty() {
             state = format!("{state}, not reached by {}", self.suspected_by.len());
         }
-        if said.balanced == Some(false) {
+        if report.balanced == Some(false) {
             state = format!("{state}, weight accounting WRONG");
         }
         vec![
@@ -182,14 +182,14 @@ impl PeerStatus {
             state,
             self.address.clone(),
             self.incarnation.to_string(),
-            or_dash(said.phase.clone(), |phase| phase),
-            or_dash(said.round, |round| format!("{round} of {}", said.rounds.unwrap_or_default())),
-            or_dash(said.epoch, |epoch| epoch.to_string()),
-            float(said.w),
-            float(said.mass),
-            short(said.consensus_distance),
-            short(said.consensus_predicted),
-            or_dash(said.bytes_sent.zip(said.bytes_received), |(out, into)| {
+            or_dash(report.phase.clone(), |phase| phase),
+            or_dash(report.round, |round| format!("{round} of {}", report.rounds.unwrap_or_default())),
+            or_dash(report.epoch, |epoch| epoch.to_string()),
+            float(report.w),
+            float(report.mass),
+            short(report.consensus_distance),
+            short(report.consensus_predicted),
+            or_dash(report.bytes_sent.zip(report.bytes_received), |(out, into)| {
                 format!("{}, {}", bytes(out), bytes(into))
             }),
             or_dash(self.last_heard_s, |seconds| format!("{seconds:.1} s ago")),

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_price_of_a_private_run_is_in_the_picture() {
+    fn the_plot_of_a_private_run_shows_epsilon() {
         let lines: Vec<RoundMetrics> = (0..5)
             .map(|round| RoundMetrics { epsilon: Some(0.3 * (round + 1) as f64), ..metrics(round, 0.5) })
             .collect();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn each_metric_of_a_models_own_has_a_panel() {
+    fn each_custom_metric_has_a_panel() {
         let named = |round: u64| {
             [("f1", 0.5), ("mae", 30.0)].map(|(name, at)| (name.to_owned(), at / (round + 1) as f64))
         };
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_to_draw_is_said() {
+    fn an_empty_plot_is_an_error() {
         let bare = RoundMetrics { eval_loss: None, eval_accuracy: None, train_loss: None, ..metrics(0, 0.0) };
         assert!(svg("x", &[bare]).unwrap_err().to_string().contains("nothing to draw"));
         let infinite = RoundMetrics {

@@ -21,9 +21,9 @@ pub(crate) fn tables(metrics: &[RoundMetrics], names: &[String]) -> Vec<String> 
         auc: clients.auc.clone(),
     });
     let named = line.by_worker.iter().map(|(worker, scores)| (worker.as_str(), scores));
-    let judges = all.iter().map(|scores| (ALL, scores)).chain(named);
+    let score_sources = all.iter().map(|scores| (ALL, scores)).chain(named);
     let classes: Vec<Vec<String>> =
-        judges.flat_map(|(worker, scores)| class_rows(worker, scores, names)).collect();
+        score_sources.flat_map(|(worker, scores)| class_rows(worker, scores, names)).collect();
     let columns = [&heading, "class", "examples", "sensitivity", "specificity", "precision", "F1", "AUC"];
     let by_class = (!classes.is_empty()).then(|| table(&columns, &classes));
     worker_table(&heading, &line.by_worker).into_iter().chain(unnamed_note(line)).chain(by_class).collect()

@@ -68,9 +68,9 @@ impl CheckpointSchedule {
 
     /// Runs `write` and records how long it took.
     pub(crate) fn run_timed<T>(&mut self, write: impl FnOnce() -> T) -> T {
-        let began = Instant::now();
+        let started = Instant::now();
         let done = write();
-        (self.last, self.cost) = (Instant::now(), began.elapsed());
+        (self.last, self.cost) = (Instant::now(), started.elapsed());
         done
     }
 }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_is_told_and_nothing_is_none() {
+    fn a_corrupt_snapshot_is_an_error_and_a_missing_one_is_none() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("peers");
         assert_eq!(read::<Vec<f32>>(&file).unwrap(), None);

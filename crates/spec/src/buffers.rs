@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn buffers_stand_beside_the_algorithm_unless_workers_keep_them() {
+    fn buffers_are_aggregated_separately_unless_they_are_personal() {
         let (weights, buffers) = (vec![0.5; 8], vec![0.0, 0.0, 1.0, 1.0]);
         let spec = read("[algorithm]\nkind='fedadam'\n").unwrap();
         let algorithm = spec.make_algorithm().unwrap();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_leave_buffers_without_a_promise_is_refused_with_a_way_out() {
+    fn buffers_without_a_privacy_guarantee_are_refused_with_advice() {
         const PRIVATE: &str = "[cohort]\npopulation=9\n[privacy]\nunit='client'\nadjacency='zero_out'\n\
             mechanism='central_gaussian'\nclip_norm=0.5\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.2}\n";
         const AT_HOME: &str = "[personal]\ntensors=['*running*']\n";

@@ -71,9 +71,9 @@ impl RunSpec {
 
     /// Returns the `[data]` section, with `predicts` inferred from `evaluation.best` if it is not set.
     pub fn data_to_read(&self) -> DataSpec {
-        let judged = self.evaluation.best.as_ref().map(|best| best.metric.as_str());
+        let best_metric = self.evaluation.best.as_ref().map(|best| best.metric.as_str());
         let is_built_in = !matches!(self.model, ModelSpec::External(_));
-        let is_number = is_built_in && judged.is_some_and(|metric| REGRESSION_METRICS.contains(&metric));
+        let is_number = is_built_in && best_metric.is_some_and(|metric| REGRESSION_METRICS.contains(&metric));
         let predicts = self.data.predicts.or(is_number.then_some(PredictionTarget::Number));
         DataSpec { predicts, ..self.data.clone() }
     }
@@ -113,10 +113,10 @@ impl RunSpec {
     /// Adjusts an upload's metadata for aggregation. With momentum, the learning rate is replaced by the
     /// plain SGD rate that would move the weights equally far.
     #[must_use]
-    pub fn aggregation_metadata(&self, facts: UploadMetadata) -> UploadMetadata {
+    pub fn aggregation_metadata(&self, metadata: UploadMetadata) -> UploadMetadata {
         let momentum = self.local.optimizer.momentum();
-        let lr = momentum.map_or(facts.lr, |momentum| momentum.plain_lr(facts.steps, facts.lr));
-        UploadMetadata { lr, ..facts }
+        let lr = momentum.map_or(metadata.lr, |momentum| momentum.plain_lr(metadata.steps, metadata.lr));
+        UploadMetadata { lr, ..metadata }
     }
 
     // === Algorithm, buffers and personalised parameters ===
@@ -620,8 +620,8 @@ impl RunSpec {
     #[doc(hidden)]
     #[deprecated(note = "use `aggregation_metadata`")]
     #[must_use]
-    pub fn fold_facts(&self, facts: UploadMetadata) -> UploadMetadata {
-        Self::aggregation_metadata(self, facts)
+    pub fn fold_facts(&self, metadata: UploadMetadata) -> UploadMetadata {
+        Self::aggregation_metadata(self, metadata)
     }
 
     #[doc(hidden)]

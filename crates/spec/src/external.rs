@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_of_ones_own_needs_no_data_section() {
+    fn a_custom_model_needs_no_data_section() {
         let spec = run("[model.options]\nwidth=8\n").unwrap();
         assert_eq!((spec.data.name.as_str(), &spec.external().unwrap().options["width"]), ("cnn", &8.into()));
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_model_answers_decides_which_runs_it_trains() {
+    fn the_capabilities_of_a_model_decide_which_runs_it_supports() {
         let can = |rest: &str, can: &[&str]| {
             let can: Vec<String> = can.iter().map(|can| (*can).to_owned()).collect();
             run(rest).unwrap().check_abilities(&can).map_err(|error| error.to_string())
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loop_of_ones_own_runs_with_the_rules_that_ask_for_nothing_inside_it() {
+    fn a_custom_training_loop_supports_algorithms_without_step_corrections() {
         let runs = |kind: &str| run(&format!("[algorithm]\nkind='{kind}'\n")).unwrap().check_custom_loop();
         for kind in ["fedadagrad", "fedadam", "fedavg", "fedavgm", "fedinit", "fednova", "fedyogi"] {
             assert!(runs(kind).is_ok(), "{kind}");

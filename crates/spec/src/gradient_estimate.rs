@@ -102,8 +102,8 @@ pub(super) fn check_black_box(spec: &RunSpec) -> Result<(), SpecError> {
         "peers have no providers; `black-box` belongs to federated runs".into()
     })?;
     let known = spec.queries_of_update().and_then(|update| update(0)).is_some();
-    let says_enough = spec.local.steps.is_some() && spec.local.estimate.is_some();
-    require(known || !says_enough, "local.steps", || {
+    let is_specified = spec.local.steps.is_some() && spec.local.estimate.is_some();
+    require(known || !is_specified, "local.steps", || {
         let kind = &spec.algorithm.kind;
         format!(
             "`{kind}` or [personal] adds a training phase measured in epochs; give that phase a \
@@ -127,7 +127,7 @@ mod tests {
         [local]\nsteps=10\nbatch=20\n[local.estimate]\n";
 
     #[test]
-    fn a_run_file_has_its_price() {
+    fn the_query_cost_is_computed_from_the_run_file() {
         let spec = RunSpec::from_toml(GOOD).unwrap();
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
         assert_eq!(spec.queries(), Some(QueryCounts { update: 400, run: Some(39_600), always: 13_200 }));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_run_with_growing_batches_has_its_price_at_once() {
+    fn the_query_cost_of_a_long_run_with_growing_batches_is_computed_quickly() {
         let text = GOOD.replace("rounds=33", "rounds=10000000");
         let text = text.replace("batch=20", "batch=20\ngrowth={kind='linear',every=3,add=10,max=40}");
         let queries = RunSpec::from_toml(&text).unwrap().queries().unwrap();
@@ -147,16 +147,16 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_sure_to_be_in_all_rounds_has_the_queries_for_them_first() {
-        let everybody = GOOD.replace("size=3\n", "");
+    fn a_worker_in_every_round_needs_the_query_budget_for_the_whole_run() {
+        let full_participation = GOOD.replace("size=3\n", "");
         let due = |text: &str, round| RunSpec::from_toml(text).unwrap().queries_due(round, 1, 0);
-        assert_eq!([due(&everybody, 0), due(&everybody, 1)], [Some(13_200), Some(400)]);
+        assert_eq!([due(&full_participation, 0), due(&full_participation, 1)], [Some(13_200), Some(400)]);
         assert_eq!(due(GOOD, 0), Some(400));
-        let besides = |round| RunSpec::from_toml(&everybody).unwrap().queries_due(round, 1, 50);
+        let besides = |round| RunSpec::from_toml(&full_participation).unwrap().queries_due(round, 1, 50);
         assert_eq!([besides(0), besides(1)], [Some(13_200 + 33 * 50), Some(450)]);
         // Ditto's personalised phase runs first, so part of the budget is already used when the shared phase
         // starts.
-        let twice = format!("{everybody}[algorithm]\nkind='ditto'\n");
+        let twice = format!("{full_participation}[algorithm]\nkind='ditto'\n");
         assert_eq!(RunSpec::from_toml(&twice).unwrap().queries().unwrap().always, 26_400);
         assert_eq!(due(&twice, 0), Some(400));
     }
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_estimated_or_paid_is_named() {
+    fn invalid_or_unaffordable_gradient_estimates_are_rejected() {
         let private = "[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\n\
             epsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}\n";
         for (from, to, want) in [

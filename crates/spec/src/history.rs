@@ -38,7 +38,7 @@ mod tests {
     const RUN: &str = "name='r'\nrounds=9\nmodel={kind='linear'}\ndata={name='d'}\n";
 
     #[test]
-    fn states_are_kept_between_rounds_and_workers_do_not_hear_of_it() {
+    fn checkpoints_are_kept_periodically_and_not_sent_to_workers() {
         let spec = RunSpec::from_toml(&format!("{RUN}[history]\nevery=3\n")).unwrap();
         let kept: Vec<u64> = (1..=9).filter(|rounds| spec.keeps_state_after(*rounds)).collect();
         assert_eq!(kept, [3, 6]);

@@ -68,25 +68,25 @@ mod tests {
     }
 
     #[test]
-    fn workers_pay_where_the_noise_holds_against_the_coordinator() {
+    fn workers_charge_their_ledger_if_the_noise_protects_against_the_coordinator() {
         let read = |text: &str| RunSpec::from_toml(text).unwrap();
-        let facts = |text: &str| (read(text).has_private_sum(), read(text).charges_workers());
-        assert_eq!(facts(SHARES), (true, true));
-        assert_eq!(facts(&SHARES.replace("[secure]\n", "")), (true, false));
-        assert_eq!(facts(&central()), (true, false));
+        let properties = |text: &str| (read(text).has_private_sum(), read(text).charges_workers());
+        assert_eq!(properties(SHARES), (true, true));
+        assert_eq!(properties(&SHARES.replace("[secure]\n", "")), (true, false));
+        assert_eq!(properties(&central()), (true, false));
         let local = central().replace("central_gaussian", "local_gaussian").replace("population=5\n", "");
-        assert_eq!(facts(&local.replace("zero_out", "replace_one")), (false, true));
+        assert_eq!(properties(&local.replace("zero_out", "replace_one")), (false, true));
     }
 
     #[test]
-    fn what_no_mask_keeps_secret_or_nobody_can_count_is_refused_by_name() {
+    fn unsupported_combinations_of_masking_and_noise_are_refused() {
         let central = central();
         let participation = central.replace("sampling={kind='everyone'}", "participation={most=2}");
         RunSpec::from_toml(&participation).unwrap();
         let adaptive =
             "sampling={kind='everyone'}\nadaptive_clipping={quantile=0.5,learning_rate=0.2,count_noise=10.0}";
         let drawn = central.replace("min_updates=4\n", "");
-        let crowd = format!("population={}", MEMBERS_MAX + 1);
+        let too_many = format!("population={}", MEMBERS_MAX + 1);
         for (text, from, to, want) in [
             (&drawn, "kind='everyone'", "kind='poisson',rate=0.5", "privacy.sampling: members of a round"),
             (&central, "zero_out", "add_remove", "privacy.adjacency: members of a round"),
@@ -97,7 +97,7 @@ mod tests {
                 "epsilon=2.0\nmetrics={budget_share=0.1,loss_bound=1.0}",
                 "privacy.metrics: ",
             ),
-            (&central, "population=5", &crowd, "cohort.population: "),
+            (&central, "population=5", &too_many, "cohort.population: "),
             (&SHARES.to_owned(), "least_shares=3", "least_shares=4", "cohort.min_updates: 4, with"),
         ] {
             let changed = text.replace(from, to);

@@ -74,8 +74,8 @@ pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
         "`metric` has 1 to 64 letters, digits, `_`, `-`, `.` and `/`, e.g. `loss`".into()
     })?;
     if metric == TRAIN_LOSS {
-        let told = spec.privacy.as_ref().is_none_or(|privacy| privacy.metrics().is_some());
-        return require(told, BEST, || {
+        let with_metrics = spec.privacy.as_ref().is_none_or(|privacy| privacy.metrics().is_some());
+        return require(with_metrics, BEST, || {
             "the privacy budget does not cover `train_loss`; set `metrics` under `[privacy]`, or use \
              a metric of the coordinator's held-out set"
                 .into()
@@ -127,7 +127,7 @@ mod tests {
         mechanism='central_gaussian'\nclip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}\n";
 
     #[test]
-    fn a_run_says_what_its_best_round_is_told_by() {
+    fn a_run_specifies_the_metric_that_selects_its_best_round() {
         let text =
             format!("{RUN}[evaluation]\nevery=3\nbest={{metric='loss'}}\nstop={{after=10,by=0.001}}\n");
         let spec = RunSpec::from_toml(&text).unwrap();
@@ -136,8 +136,8 @@ mod tests {
         assert_eq!((criteria.best.goal(), criteria.every), (MetricGoal::Min, 3));
         assert_eq!(criteria.stop, Some(EarlyStopping { after: 10, by: 0.001 }));
         assert!(spec.is_evaluated_centrally());
-        let told = text.replace("metric='loss'", "metric='train_loss'");
-        let spec = RunSpec::from_toml(&told).unwrap();
+        let with_metrics = text.replace("metric='loss'", "metric='train_loss'");
+        let spec = RunSpec::from_toml(&with_metrics).unwrap();
         let criteria = spec.criteria().unwrap();
         assert_eq!(
             (criteria.best.goal(), criteria.every, spec.is_evaluated_centrally()),

@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_is_found_and_nonsense_is_not() {
+    fn a_typo_gets_a_suggestion_and_an_unrelated_word_does_not() {
         assert_eq!(nearest("rouds", ["name", "rounds", "seed"]), Some("rounds"));
         assert_eq!(nearest("quantum", ["name", "rounds", "seed"]), None);
     }

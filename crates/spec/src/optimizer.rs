@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_count_steps_by_their_reach_take_momentum() {
+    fn algorithms_that_use_effective_steps_accept_momentum() {
         let takes = |kind: &str, more: &str| {
             read("kind='sgd',momentum=0.9", &format!("algorithm={{kind='{kind}'}}\n{more}")).is_ok()
         };
@@ -273,8 +273,8 @@ mod tests {
         }
         let spec = read("kind='sgd',momentum=0.5", "algorithm={kind='scaffold'}\n").unwrap();
         let folds = spec.folds(spec.make_algorithm().unwrap().as_ref());
-        let facts = spec.aggregation_metadata(UploadMetadata { examples: 1, steps: 2, lr: 0.1 });
-        let factors: Vec<f64> = folds.iter().map(|fold| fold.factor(&facts)).collect();
+        let metadata = spec.aggregation_metadata(UploadMetadata { examples: 1, steps: 2, lr: 0.1 });
+        let factors: Vec<f64> = folds.iter().map(|fold| fold.factor(&metadata)).collect();
         assert_eq!(factors[0], 1.0);
         assert!((factors[1] - 1.0 / (2.5 * 0.1)).abs() < 1e-6, "two steps reach 1 + 1.5: {factors:?}");
     }

@@ -22,14 +22,16 @@ pub enum PredictionTarget {
 /// Rejects a schema that contradicts `data.predicts`.
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let (Some(predicts), Some(schema)) = (spec.data.predicts, &spec.data.schema) else { return Ok(()) };
-    let (said, found) = match (predicts, schema.quantity().is_some()) {
+    let (specified, found) = match (predicts, schema.quantity().is_some()) {
         (PredictionTarget::Number, false) => ("a number", "classes"),
         (PredictionTarget::Classes, true) => ("classes", "a number"),
         _ => return Ok(()),
     };
     let column = Schema::predicts(schema);
     require(false, "data.predicts", || {
-        format!("the run is to predict {said}, but the data have {found} in `{column}`; correct one of them")
+        format!(
+            "the run is to predict {specified}, but the data have {found} in `{column}`; correct one of them"
+        )
     })
 }
 
@@ -49,11 +51,12 @@ mod tests {
 
     #[test]
     fn the_key_or_a_metric_of_numbers_says_what_is_predicted() {
-        let said = |keys: &str| RunSpec::from_toml(&format!("{RUN}{keys}")).unwrap().data_to_read().predicts;
-        assert_eq!(said(""), None);
-        assert_eq!(said("predicts='number'"), Some(PredictionTarget::Number));
-        assert_eq!(said("[evaluation]\nbest='mae'"), Some(PredictionTarget::Number));
-        assert_eq!(said("[evaluation]\nbest='loss'"), None);
+        let specified =
+            |keys: &str| RunSpec::from_toml(&format!("{RUN}{keys}")).unwrap().data_to_read().predicts;
+        assert_eq!(specified(""), None);
+        assert_eq!(specified("predicts='number'"), Some(PredictionTarget::Number));
+        assert_eq!(specified("[evaluation]\nbest='mae'"), Some(PredictionTarget::Number));
+        assert_eq!(specified("[evaluation]\nbest='loss'"), None);
     }
 
     #[test]

@@ -160,7 +160,7 @@ mod tests {
         clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}\n";
 
     #[test]
-    fn rules_that_dp_sgd_does_not_pay_for_are_refused_by_name() {
+    fn algorithms_not_covered_by_dp_sgd_accounting_are_refused() {
         let mut refused = BTreeSet::new();
         for rule in algorithms::rules::RULES {
             let text = STEPS.replace("'fedavg'", &format!("'{}'", rule.name));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_make_noise_on_workers_worth_less_is_refused() {
+    fn settings_that_weaken_local_noise_are_refused() {
         let local = STEPS.replace("'record'", "'client'").replace("'dp_sgd'", "'local_gaussian'");
         let local = local
             .replace("'zero_out'", "'replace_one'")

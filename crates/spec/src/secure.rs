@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn one_line_is_enough_and_survives_the_wire() {
+    fn an_empty_secure_section_is_valid_and_round_trips() {
         let spec = read("[secure]\n").unwrap();
         assert_eq!(spec.secure, Some(SecureSpec::default()));
         assert!(spec.to_json().contains("\"secure\":{\"bits\":64}"), "older workers know no other key");
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_waits_for_a_crowd_unless_the_file_asks_for_two() {
+    fn a_secure_round_needs_three_updates_unless_two_are_configured() {
         let least = |rest: &str| read(rest).unwrap().required_updates();
         assert_eq!(least(""), 1);
         assert_eq!(least("[secure]"), 3);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_submits_for_few_workers_is_told_what_that_means() {
+    fn a_secure_run_with_few_workers_gives_a_warning() {
         let note = |rest: &str| read(rest).unwrap().few_workers_warning().unwrap_or_default();
         assert!(note("[secure]\n[cohort]\nmin_workers=2").starts_with("with two workers"));
         assert!(note("[secure]\n").starts_with("with three workers"));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_submits_masks_without_noise_is_told_of_noise_shares() {
+    fn masking_without_noise_gives_a_warning_about_noise_shares() {
         assert!(read("[secure]\n").unwrap().masks_without_noise_warning().unwrap().contains("noise shares"));
         assert_eq!(read("").unwrap().masks_without_noise_warning(), None);
     }
@@ -212,9 +212,9 @@ mod tests {
             let folds = spec.folds(algorithm.as_ref());
             let shapes = spec.summed_vectors(algorithm.as_ref(), 2);
             for (member, values, examples, loss) in updates {
-                let facts = fold::UploadMetadata { examples, steps: 1, lr: 0.5 };
+                let metadata = fold::UploadMetadata { examples, steps: 1, lr: 0.5 };
                 let words =
-                    spec.ring(4).encode(&folds, &shapes, &values, &facts, Some(loss)).unwrap().widened();
+                    spec.ring(4).encode(&folds, &shapes, &values, &metadata, Some(loss)).unwrap().widened();
                 let words: Vec<String> = words.iter().map(i64::to_string).collect();
                 let line = format!("\n{name}[{member}] = {}\n", words.join(" "));
                 assert!(page.contains(&line), "docs/concepts/secure-aggregation.md lacks {line}");

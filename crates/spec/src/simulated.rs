@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_division_has_the_seed_of_the_run_or_its_own() {
+    fn the_partition_uses_the_run_seed_or_its_own() {
         let seed = |keys: &str| {
             RunSpec::from_toml(&format!("{RUN}seed=3\ndata={{name='d'{keys}}}")).unwrap().partition_seed()
         };

@@ -139,7 +139,7 @@ impl MixingSpec {
 
     /// Returns the number of values sent to each neighbour before compression, for a model of `d` parameters.
     pub fn scalars(&self, d: usize) -> usize {
-        self.extra_vectors().map_or_else(|| self.config.method.scalars(d), |beside| (1 + beside) * d)
+        self.extra_vectors().map_or_else(|| self.config.method.scalars(d), |extra| (1 + extra) * d)
     }
 
     /// Returns the topology report of the run.

@@ -116,7 +116,7 @@ impl ClientRound<'_> {
     ) -> Result<ClientUpdate, TrainError> {
         let Self { spec, algorithm, own, privacy, .. } = *self;
         let LocalRunResults { result, down, kept } = self.train(received, state, train);
-        let told = self.reported_metadata(result.as_ref().ok());
+        let reported = self.reported_metadata(result.as_ref().ok());
         let own_loss = result.as_ref().ok().map(|run| run.loss);
         let buffers = result.as_ref().ok().and_then(|trained| trained.run.carried.get(BUFFERS).cloned());
         // Masked updates are summed in compressed form, so all clients must select the same indices.
@@ -132,10 +132,10 @@ impl ClientRound<'_> {
         if let (Some(received), Some(trained), Some(uploaded)) =
             (down.get(BUFFERS), &buffers, vectors.read.get(BUFFERS))
         {
-            BufferUpdate { received, trained, uploaded, examples: told.examples }
+            BufferUpdate { received, trained, uploaded, examples: reported.examples }
                 .warn_if_limited(spec, privacy.round);
         }
-        Ok(ClientUpdate { vectors, told, own_loss })
+        Ok(ClientUpdate { vectors, told: reported, own_loss })
     }
 
     fn reported_metadata(&self, result: Option<&LocalResult>) -> ReportedMetadata {

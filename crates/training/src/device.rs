@@ -65,8 +65,8 @@ impl TrainingLoop<'_> {
             batches,
             eager: false,
         };
-        let mut told = |done: usize| report(StepProgress { done: done as u64, due: due.into() });
-        let Some(run) = self.model.run_on_device(&job, &mut told) else {
+        let mut report_step = |done: usize| report(StepProgress { done: done as u64, due: due.into() });
+        let Some(run) = self.model.run_on_device(&job, &mut report_step) else {
             return Err(TrainError::Training("the model is not on a GPU".into()));
         };
         let (run, losses) = run.map_err(training_error)?.ok_or(TrainError::Cancelled)?;
@@ -85,8 +85,8 @@ pub(super) fn scores_on_device(
     report: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
 ) -> Option<Result<EvaluationScores, TrainError>> {
     let due = examples.len() as u64;
-    let mut told = |done: usize| report(StepProgress { done: done as u64, due });
-    let found = model.scores_on_device(w, examples, &mut told)?;
+    let mut report_step = |done: usize| report(StepProgress { done: done as u64, due });
+    let found = model.scores_on_device(w, examples, &mut report_step)?;
     Some(found.map_err(training_error).and_then(|outcome| {
         let outcome = outcome.ok_or(TrainError::Cancelled)?;
         Ok(EvaluationScores {

@@ -135,7 +135,7 @@ pub(crate) fn run_dp_sgd(
     report: ProgressCallback<'_>,
 ) -> Result<LocalResult, TrainError> {
     let TrainJob { spec, plan, .. } = job;
-    let Some(due) = spec.local.steps else {
+    let Some(total_steps) = spec.local.steps else {
         return Err(TrainError::Training("`dp_sgd` requires `local.steps`".into()));
     };
     if plan.start_loss || !matches!(plan.probe, Probe::Here | Probe::Fixed(_)) {
@@ -146,9 +146,9 @@ pub(crate) fn run_dp_sgd(
     let cores = gradients.cores();
     let mut steps = NoisySteps::over(private, gradients)?;
     let mut local_steps = LocalSteps::new(&job.model, plan, step_size(job));
-    for done in 1..=due {
+    for done in 1..=total_steps {
         local_steps.step_on(&cores, |w, grad| steps.gradient(w, grad))?;
-        if report(StepProgress { done: done.into(), due: due.into() }).is_break() {
+        if report(StepProgress { done: done.into(), due: total_steps.into() }).is_break() {
             return Err(TrainError::Cancelled);
         }
     }

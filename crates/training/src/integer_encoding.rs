@@ -33,7 +33,7 @@ pub fn integers(
     algorithm: &dyn Algorithm,
     scale: RoundScale,
     upload: &Vectors,
-    facts: UploadMetadata,
+    metadata: UploadMetadata,
     loss: f64,
 ) -> Result<RingVector, TrainError> {
     if let Some(shares) = upload.get(SHARES).filter(|_| spec.has_noise_shares()) {
@@ -61,7 +61,7 @@ pub fn integers(
     }
     let shapes = spec.summed_vectors(algorithm, scale.length);
     spec.ring(scale.members)
-        .encode(&spec.folds(algorithm), &shapes, &values, &spec.aggregation_metadata(facts), loss)
+        .encode(&spec.folds(algorithm), &shapes, &values, &spec.aggregation_metadata(metadata), loss)
         .map_err(|error| match error {
             RingError::Range { .. } => TrainError::Training(format!("{error}; {RANGE_ADVICE}")),
             other => TrainError::Training(other.to_string()),

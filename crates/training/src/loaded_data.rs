@@ -43,9 +43,9 @@ pub(super) struct LoadedData {
 impl LoadedData {
     /// Fingerprints the source's files and, if `is_limited`, estimates their memory. Loads no examples.
     pub(super) fn new(source: &DataSource, spec: &RunSpec, is_limited: bool) -> Self {
-        let began = Instant::now();
+        let started = Instant::now();
         let inventory = FileInventory::new(source);
-        let interval = check_interval(inventory.file_count(), began.elapsed());
+        let interval = check_interval(inventory.file_count(), started.elapsed());
         Self {
             reading: spec.data.clone(),
             is_tolerant: spec.charges_workers(),
@@ -55,7 +55,7 @@ impl LoadedData {
                 MemoryFootprint::default()
             },
             fingerprint: inventory.fingerprint(),
-            next_check: began + interval,
+            next_check: started + interval,
             interval,
             runs: BTreeSet::new(),
             train: None,

@@ -68,7 +68,7 @@ pub(super) fn prepare_upload(
         return Ok(PreparedUpload { payload: upload.clone(), read: upload, next });
     };
     let run = trained?;
-    let facts = run.plain_steps();
+    let metadata = run.plain_steps();
     let whole = algorithm.keeps_what_is_read().then(|| run.clone());
     let Finished { upload, mut next } = finish_update(algorithm, Ok(run), down, state, plan, &mut |_| ())?;
     let mut out = PreparedUpload { payload: Vectors::new(), read: Vectors::new(), next: Vectors::new() };
@@ -98,7 +98,7 @@ pub(super) fn prepare_upload(
     }
     match whole.and_then(|run| algorithm.keep(&run, &out.read, down, state)) {
         Some(kept) => next = kept,
-        None => algorithm.realign(&mut next, &errors, facts),
+        None => algorithm.realign(&mut next, &errors, metadata),
     }
     plan.store_personal_tensors(&mut next);
     out.next.extend(next);
@@ -107,7 +107,7 @@ pub(super) fn prepare_upload(
     }
     let detail = format!(
         "compression in round {} produced a value that is not finite (learning rate {})",
-        plan.round, facts.1
+        plan.round, metadata.1
     );
     Err(TrainError::Training(detail))
 }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_use_what_was_read_and_nothing_is_lost_for_ever() {
+    fn client_and_server_use_the_decoded_upload_and_the_residual_is_kept() {
         let packing = packing(Compressor::TopK { ratio: 0.1 });
         let state = Vectors::from([("lost.delta".to_owned(), Arc::new(some(3)))]);
         let plain = sent("scaffold", None, &state);

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_merged_and_weigh() {
+    fn example_counts_are_merged_and_determine_weights() {
         let (a, b) = (member(1, 0), member(2, 0));
         let mut left = Membership::new([a, b]);
         assert_eq!((left.weight(a), left.weight(b)), (1.0, 1.0), "nobody said anything");

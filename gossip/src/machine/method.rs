@@ -238,8 +238,8 @@ impl NumeratorLayout {
 
     /// Returns whether there are auxiliary vectors, which are reset in each epoch.
     pub(super) fn resets_each_epoch(&self) -> bool {
-        let beside = |parameters| self.length > parameters;
-        self.method == MixingMethod::Tracking || self.own_parameters.is_some_and(beside)
+        let has_extra_vectors = |parameters| self.length > parameters;
+        self.method == MixingMethod::Tracking || self.own_parameters.is_some_and(has_extra_vectors)
     }
 
     /// Validates that a training result is finite and has exactly the parts that the method needs.

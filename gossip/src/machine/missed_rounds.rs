@@ -26,8 +26,8 @@ pub(super) fn missed<T>(
         _ => return 0,
     };
     let link = state.link(*from).filter(|_| *to == state.me);
-    let Some(heard) = link.and_then(|link| link.heard) else { return 0 };
-    let known = heard.max(state.round);
+    let Some(last_received) = link.and_then(|link| link.heard) else { return 0 };
+    let known = last_received.max(state.round);
     if reached <= known || barrier == RoundBarrier::Asynchronous {
         return 0;
     }

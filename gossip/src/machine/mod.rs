@@ -126,13 +126,13 @@ impl<T: Scalar> PeerMachine<T> {
         Ok(Self { config, state, graph, pool: BufferPool::default(), outbox, now: 0 })
     }
 
-    /// Configures a custom algorithm that mixes `beside` auxiliary vectors with the model. `None` keeps the
+    /// Configures a custom algorithm that mixes `extra_vectors` auxiliary vectors with the model. `None` keeps the
     /// built-in method. Call it before the first event. It requires [`MixingMethod::Average`].
     #[must_use]
-    pub fn with_custom_algorithm(mut self, beside: Option<usize>) -> Self {
-        if let Some(beside) = beside.filter(|_| self.config.method == MixingMethod::Average) {
+    pub fn with_custom_algorithm(mut self, extra_vectors: Option<usize>) -> Self {
+        if let Some(extra_vectors) = extra_vectors.filter(|_| self.config.method == MixingMethod::Average) {
             let parameters = self.state.x.len();
-            self.state.x.edit().resize((1 + beside) * parameters, T::default());
+            self.state.x.edit().resize((1 + extra_vectors) * parameters, T::default());
             self.state.memory = MethodState::Own(CustomState::new(parameters));
         }
         self
@@ -390,8 +390,8 @@ impl<T: Scalar> PeerMachine<T> {
     #[doc(hidden)]
     #[deprecated(note = "use `with_custom_algorithm`")]
     #[must_use]
-    pub fn with_own(self, beside: Option<usize>) -> Self {
-        Self::with_custom_algorithm(self, beside)
+    pub fn with_own(self, extra_vectors: Option<usize>) -> Self {
+        Self::with_custom_algorithm(self, extra_vectors)
     }
 
     #[doc(hidden)]

@@ -57,8 +57,10 @@ impl<T: Scalar> PeerMachine<T> {
         }
         let round = self.state.round;
         for (peer, _) in self.graph.row(round) {
-            let heard = |link: &LinkLedger<T>| link.closed || link.heard.is_some_and(|heard| heard >= round);
-            if !self.state.links.get(&peer.id).is_some_and(heard) {
+            let has_received = |link: &LinkLedger<T>| {
+                link.closed || link.heard.is_some_and(|has_received| has_received >= round)
+            };
+            if !self.state.links.get(&peer.id).is_some_and(has_received) {
                 self.state.expected.insert((round, peer.id));
             }
         }

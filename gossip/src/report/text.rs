@@ -4,28 +4,30 @@ use super::{ByteCost, MixingMode, TopologyReport};
 use std::fmt;
 
 pub(super) fn write(report: &TopologyReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let facts = &report.analysis;
+    let analysis = &report.analysis;
     let mode = if report.plan.mode == MixingMode::Push { "push" } else { "symmetric" };
-    let period = if facts.periodic { format!("period {}", facts.rounds) } else { "no period".to_owned() };
-    writeln!(f, "nodes {}   mode {mode}   topology {} ({period})", facts.nodes, report.topology)?;
-    let doubly = match facts.row_error {
+    let period =
+        if analysis.periodic { format!("period {}", analysis.rounds) } else { "no period".to_owned() };
+    writeln!(f, "nodes {}   mode {mode}   topology {} ({period})", analysis.nodes, report.topology)?;
+    let doubly = match analysis.row_error {
         error if error < 1e-12 => "yes (w = 1)".to_owned(),
         error => format!("no (row sums off by {error:.3})"),
     };
-    let connected = yes(facts.components.len() <= 1);
-    let aperiodic = yes(facts.cycle_period == 1);
+    let connected = yes(analysis.components.len() <= 1);
+    let aperiodic = yes(analysis.cycle_period == 1);
     writeln!(f, "strongly connected: {connected}   aperiodic: {aperiodic}   doubly stochastic: {doubly}")?;
-    let exact = facts.exact_after.map(|rounds| format!(" (exact every {rounds} rounds)")).unwrap_or_default();
-    let sample = if facts.periodic { "" } else { " (sampled)" };
+    let exact =
+        analysis.exact_after.map(|rounds| format!(" (exact every {rounds} rounds)")).unwrap_or_default();
+    let sample = if analysis.periodic { "" } else { " (sampled)" };
     let lambda = report.lambda_round;
-    let gap = report.gap;
+    let spectral_gap = report.gap;
     let kappa = maybe(report.kappa, 3);
     writeln!(
         f,
-        "lambda {lambda:.6}{exact}{sample}   gap {gap:.6}   kappa {kappa}   transient {:.3}",
-        facts.transient
+        "lambda {lambda:.6}{exact}{sample}   gap {spectral_gap:.6}   kappa {kappa}   transient {:.3}",
+        analysis.transient
     )?;
-    let delta = facts.delta;
+    let delta = analysis.delta;
     writeln!(
         f,
         "delta: n·min pi {:.4}   min pi {:.4}   inf w {:.4}",
@@ -34,13 +36,13 @@ pub(super) fn write(report: &TopologyReport, f: &mut fmt::Formatter<'_>) -> fmt:
     let count = |rounds: Option<u64>| rounds.map_or_else(|| "never".to_owned(), |rounds| rounds.to_string());
     let hundredth = count(report.rounds_to_1e2);
     let thousandth = count(report.rounds_to_1e3);
-    let path = facts.diameter.map_or_else(|| "none".to_owned(), |hops| hops.to_string());
+    let path = analysis.diameter.map_or_else(|| "none".to_owned(), |hops| hops.to_string());
     let ByteCost { per_parameter, fixed } = report.bytes;
     writeln!(f, "rounds to 1e-2: {hundredth}   to 1e-3: {thousandth}   longest path: {path}")?;
     writeln!(
         f,
         "bytes/node/round: {per_parameter:.2}d + {fixed:.0}   messages at most {}",
-        facts.messages_max
+        analysis.messages_max
     )?;
     let distance = maybe(report.consensus_distance, 6);
     let step = maybe(report.safe_step, 4);

@@ -20,8 +20,8 @@ pub const ROW: AlgorithmEntry = AlgorithmEntry {
         let config: Config = parse(params)?;
         let average = GossipAveraging::new(local, 1);
         Ok(Box::new(match config.form {
-            Form::Atc => average,
-            Form::Awc => average.while_training(),
+            DpsgdVariant::Atc => average,
+            DpsgdVariant::Awc => average.while_training(),
         }))
     },
     defaults: || params_of(&Config::default()),
@@ -34,13 +34,13 @@ const LOCAL: LocalStepConfig = LocalStepConfig::SGD;
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Whether to mix the models after training (`atc`) or before training (`awc`).
-    pub form: Form,
+    pub form: DpsgdVariant,
 }
 
 /// Which models are mixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Form {
+pub enum DpsgdVariant {
     /// Adapt-then-combine: mixes the models after training.
     Atc,
     /// Combine-while-adapting: mixes the models from before training, so mixing can overlap with training.
@@ -49,6 +49,12 @@ pub enum Form {
 
 impl Default for Config {
     fn default() -> Self {
-        Self { form: Form::Atc }
+        Self { form: DpsgdVariant::Atc }
     }
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `DpsgdVariant`")]
+pub use self::DpsgdVariant as Form;

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_ring_luck_can_run_out() {
+    fn a_disconnected_random_graph_is_refused_with_advice_to_add_a_ring() {
         let lonely = RandomKOut(Config { degree: 1, ring: false, redraw: false });
         assert!(
             lonely

@@ -142,8 +142,8 @@ fn one_peer_and_k_peer_exponential_graphs_are_exact_where_they_should() {
         for kind in ["one-peer-exponential", "one-peer-hypercube"] {
             let graph = plain(kind, 1 << log);
             assert_eq!((distance_from_mean(&graph), graph.period()), (0.0, Some(log)), "{kind}");
-            let facts = analyse(&graph);
-            assert_eq!((facts.lambda, facts.exact_after), (0.0, Some(log)), "{kind}");
+            let analysis = analyse(&graph);
+            assert_eq!((analysis.lambda, analysis.exact_after), (0.0, Some(log)), "{kind}");
         }
     }
     for (name, want) in spectra().kpeer {
@@ -192,8 +192,8 @@ fn sinkhorn_balances_a_lopsided_graph() {
     let chain = plain("reset-chain", 8).topology().graph(&TopologyContext { nodes: 8, round: 0, seed: 0 });
     let edges: Vec<[usize; 2]> =
         chain.iter().enumerate().flat_map(|(from, to)| to.iter().map(move |to| [from, *to])).collect();
-    let facts = analyse(&schedule("edges", json!({"edges": edges, "weights": "sinkhorn"}), 8));
-    assert!(facts.row_error < 1e-12 && facts.delta.inf_w > 1.0 - 1e-9, "{facts:?}");
+    let analysis = analyse(&schedule("edges", json!({"edges": edges, "weights": "sinkhorn"}), 8));
+    assert!(analysis.row_error < 1e-12 && analysis.delta.inf_w > 1.0 - 1e-9, "{analysis:?}");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn schedules_without_a_period_are_sampled() {
     for (kind, keys) in
         [("random-pair", json!({"matching": true})), ("random-k-out", json!({"redraw": true}))]
     {
-        let facts = analyse(&schedule(kind, keys, 12));
-        assert!(!facts.periodic && facts.lambda > 0.1 && facts.lambda < 0.9, "{kind}: {facts:?}");
+        let analysis = analyse(&schedule(kind, keys, 12));
+        assert!(!analysis.periodic && analysis.lambda > 0.1 && analysis.lambda < 0.9, "{kind}: {analysis:?}");
     }
 }

@@ -54,8 +54,8 @@ fn trouble(net: &mut Net, stream: &mut RandomStream) {
         0 if net.up_ids().len() > 2 => {
             net.crash(id);
             net.run_until(net.now + 200);
-            let tell = some(net, stream);
-            net.evict(id, tell);
+            let notified = some(net, stream);
+            net.evict(id, notified);
             net.run_until(net.now + stream.below(200) as u64);
             if stream.below(2) == 0 {
                 net.join(id);
@@ -79,17 +79,17 @@ fn trouble(net: &mut Net, stream: &mut RandomStream) {
         3 if net.up_ids().len() > 2 => {
             net.leave(id);
             net.run_until(net.now + 400);
-            let tell = some(net, stream);
+            let notified = some(net, stream);
             if net.peers[&id].left {
-                net.evict(id, tell);
+                net.evict(id, notified);
             }
         }
         4 => net.join(20 + stream.below(3) as u64),
         // A live peer is wrongly evicted.
         5 if net.up_ids().len() > 2 => {
-            let tell = some(net, stream);
-            if tell != id {
-                net.evict(id, tell);
+            let notified = some(net, stream);
+            if notified != id {
+                net.evict(id, notified);
             }
         }
         _ => partition(net, stream),

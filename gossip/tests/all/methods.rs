@@ -186,7 +186,7 @@ fn after_changes_in(mut net: Net, steps: u64, rounds: u64) -> (f64, Net) {
 
 #[test]
 #[ignore = "slow: long computation"]
-fn tracking_finds_the_optimum_of_those_who_are_left() {
+fn tracking_finds_the_optimum_of_the_remaining_nodes() {
     for (mode, kind, barrier) in [
         (MixingMode::Symmetric, "ring", RoundBarrier::Synchronous),
         (MixingMode::Symmetric, "ring", RoundBarrier::Asynchronous),
@@ -208,13 +208,13 @@ fn tracking_finds_the_optimum_of_those_who_are_left() {
             // As a control, the check fails if one node is left out.
             let all: Vec<_> = net.up().collect();
             let missing = Net::tracked_gap(&all[1..]);
-            assert!(missing.is_none_or(|(gap, size)| gap > 1e-3 * size), "{missing:?}");
+            assert!(missing.is_none_or(|(error, size)| error > 1e-3 * size), "{missing:?}");
         }
     }
 }
 
 #[test]
-fn tracking_by_formulas_is_the_rule_and_finds_the_optimum_of_those_who_are_left() {
+fn custom_tracking_matches_the_built_in_rule_on_the_remaining_nodes() {
     let (mut net, mut chosen, schedule) =
         both("gradient-tracking", json!({}), symmetric("ring", json!({})), 6);
     let rule: Vec<NodeVectors> = (0..ROUNDS as u64)

@@ -79,7 +79,7 @@ fn the_example_of_the_design_comes_out() {
 }
 
 #[test]
-fn doubling_tells_rings_from_exponential_graphs() {
+fn doubling_distinguishes_rings_from_exponential_graphs() {
     let doubling =
         |kind| TopologyReport::new(&plain(kind, 64), MixingSetup::new(MixingMode::Push)).doubling.unwrap();
     for (kind, want) in [("ring", 3.3), ("star", 1.5), ("static-exponential", 0.83), ("full", 0.70)] {
@@ -99,8 +99,8 @@ fn each_fault_has_its_finding() {
     let push = || MixingSetup::new(MixingMode::Push);
     let split = report(&given(json!([[0, 1, 0.5], [1, 0, 0.5], [1, 2, 0.2]]), 3), push());
     assert!(codes(&split).contains(&"E1") && !split.accepted() && split.to_string().contains("[0, 1], [2]"));
-    let circle = report(&given(json!([[0, 1, 1.0], [1, 0, 1.0]]), 2), push());
-    assert!(codes(&circle).contains(&"E2") && circle.kappa.is_none() && circle.rounds_to_1e3.is_none());
+    let cycle = report(&given(json!([[0, 1, 1.0], [1, 0, 1.0]]), 2), push());
+    assert!(codes(&cycle).contains(&"E2") && cycle.kappa.is_none() && cycle.rounds_to_1e3.is_none());
     assert!(
         codes(&report(&plain("directed-ring", 4), MixingSetup::new(MixingMode::Symmetric))).contains(&"E3")
     );
@@ -243,7 +243,7 @@ fn a_run_that_has_just_begun_is_predicted_too() {
 }
 
 #[test]
-fn what_a_forecast_cannot_know_it_does_not_tell() {
+fn a_forecast_is_withheld_when_its_inputs_are_missing() {
     let changes = || Some(vec![vec![1.0; 4]; 4]);
     let one = |_| 1.0;
     let mut forecast = ConsensusForecast::new(plain("ring", 4), 1);

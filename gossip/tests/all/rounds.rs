@@ -187,7 +187,7 @@ fn a_restart_with_the_stored_state_loses_nothing() {
 
 #[test]
 #[ignore = "slow: long computation"]
-fn nobody_misses_a_round_while_all_wait_for_each_other() {
+fn no_node_misses_a_round_in_a_synchronous_run() {
     for (kind, mode, barrier) in [
         ("directed-ring", MixingMode::Push, RoundBarrier::Synchronous),
         ("directed-ring", MixingMode::Push, RoundBarrier::Bounded { rounds: 2 }),
@@ -213,7 +213,7 @@ fn nobody_misses_a_round_while_all_wait_for_each_other() {
 }
 
 #[test]
-fn a_node_learns_how_far_others_have_gone_on_without_it() {
+fn a_node_learns_how_many_rounds_it_has_missed() {
     let mut net =
         Net::new(config("static-exponential", json!({}), MixingMode::Push, RoundBarrier::Synchronous), 8, 6);
     net.run_until(500);

@@ -197,21 +197,21 @@ fn models(name: &str, keys: &Value, kind: &str, steps: usize) -> NodeVectors {
 }
 
 #[test]
-fn as_many_mixing_steps_as_a_period_are_training_with_everybody() {
-    let everybody = models("dfedsam", &json!({}), "full", 3);
+fn mixing_for_a_full_period_equals_the_complete_graph() {
+    let complete_graph = models("dfedsam", &json!({}), "full", 3);
     for kind in ["one-peer-hypercube", "base-graph"] {
-        near(kind, &models("dfedsam-mgs", &json!({"repeats": 3}), kind, 3), &everybody, 1e-12);
+        near(kind, &models("dfedsam-mgs", &json!({"repeats": 3}), kind, 3), &complete_graph, 1e-12);
     }
     near(
         "exponential",
         &models("dfedsam-mgs", &json!({"repeats": 3}), "one-peer-exponential", 3),
-        &everybody,
+        &complete_graph,
         1e-12,
     );
 }
 
 #[test]
-fn where_one_rule_is_another() {
+fn algorithms_coincide_in_their_special_cases() {
     for kind in ["ring", "static-exponential", "one-peer-exponential"] {
         let mut push = chosen("sgp", &json!({})).rule;
         run(push.as_mut(), &schedule(kind, json!({}), 8), &mut Quadratics::many(8, 2), 6);
@@ -237,7 +237,7 @@ fn where_one_rule_is_another() {
 }
 
 #[test]
-fn everybody_finds_the_common_optimum() {
+fn corrected_algorithms_find_the_common_optimum() {
     let task = |steps| Quadratics { eta: 0.02, ..Quadratics::many(8, steps) };
     let optimum: Vec<f64> = {
         let Quadratics { a, c, .. } = task(1);
@@ -270,7 +270,7 @@ fn everybody_finds_the_common_optimum() {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_algorithm_settings_are_refused() {
     let message = |name: &str, keys: Value| {
         choose(name, &serde_json::from_value::<Params>(keys).unwrap()).unwrap_err().to_string()
     };

@@ -98,10 +98,10 @@ fn matrices_and_their_analysis() {
     };
     same(&dense(&ring()), &golden["W_ring4_MH"]);
     same(&dense(&directed().mixing(0)), &golden["P_directed"]);
-    let facts = analyse(&directed());
-    assert!((facts.lambda - golden["P_lambda"].as_f64().unwrap()).abs() < 1e-9);
-    assert!((facts.delta.n_min_pi - 8.0 / 13.0).abs() < 1e-9);
-    same(&[facts.pi], &json!([golden["P_pi"]]));
+    let analysis = analyse(&directed());
+    assert!((analysis.lambda - golden["P_lambda"].as_f64().unwrap()).abs() < 1e-9);
+    assert!((analysis.delta.n_min_pi - 8.0 / 13.0).abs() < 1e-9);
+    same(&[analysis.pi], &json!([golden["P_pi"]]));
 }
 
 #[test]

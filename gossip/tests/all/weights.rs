@@ -64,7 +64,7 @@ fn every_example_counts_alike() {
 }
 
 #[test]
-fn the_course_is_that_of_weighted_changes() {
+fn the_trajectory_follows_example_weighted_updates() {
     let mut net =
         Net::sized(weighted("ring", json!({}), MixingMode::Symmetric, MixingMethod::Average), 5, 8, 3);
     assert!(net.run_to_round(1));
@@ -102,7 +102,7 @@ fn with_as_many_examples_nothing_changes() {
 }
 
 #[test]
-fn whoever_takes_part_counts() {
+fn weights_cover_the_nodes_that_take_part() {
     let mut net = Net::sized(weighted("full", json!({}), MixingMode::Push, MixingMethod::Average), 6, 6, 4);
     net.faults = Faults { loss: 0.2, duplicate: 0.1, delay: 10 };
     net.run_until(300);

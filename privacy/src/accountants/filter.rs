@@ -204,7 +204,7 @@ mod tests {
     /// Each event is chosen adaptively from the remaining budget. The total cost must reach the bound but
     /// never exceed it.
     #[test]
-    fn a_chooser_that_sees_what_is_left_cannot_exceed_the_bound() {
+    fn adaptively_chosen_events_cannot_exceed_the_bound() {
         let budget = PrivacyBudget::new(3.0, 1e-6).unwrap();
         for measure in [CostMeasure::Renyi { order: 8.0 }, CostMeasure::Concentrated] {
             let filter = PrivacyFilter::new(budget, measure).unwrap();

@@ -95,8 +95,8 @@ fn what_is_added_does_not_depend_on_the_sum() {
             matches!(&strategy, NoiseStrategy::Toeplitz { factor: ToeplitzFactor::Buffered { .. }, .. });
         for t in 0..16 {
             for (bare, full) in bare[t].iter().zip(&full[t]) {
-                let gap = (full - sums(t) - bare).abs();
-                assert!(gap <= i64::from(buffered), "{strategy:?} {t}: {gap}");
+                let difference = (full - sums(t) - bare).abs();
+                assert!(difference <= i64::from(buffered), "{strategy:?} {t}: {difference}");
             }
         }
     }
@@ -148,7 +148,7 @@ fn a_restarted_tree_adds_to_what_the_one_before_left() {
 }
 
 #[test]
-fn rounding_the_matrix_is_paid_for() {
+fn matrix_rounding_error_is_accounted_for() {
     // The variance must cover at least the sensitivity of the rounded matrix.
     let strategy = toeplitz_of(ToeplitzFactor::SquareRoot, 500);
     let z = NoiseMultiplier::new(1.0).unwrap();

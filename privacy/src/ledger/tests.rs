@@ -60,7 +60,7 @@ fn a_ledger_survives_a_round_trip_and_is_checked_on_the_way() {
 }
 
 #[test]
-fn one_answer_hides_nothing() {
+fn a_single_category_is_refused() {
     assert_eq!(
         Categories::try_from(1).unwrap_err().to_string(),
         "`categories` is 1, expected a number from 2"

@@ -195,8 +195,8 @@ mod tests {
         let third = Fixed384::exp_negative(0, Fixed384::ratio(1, 3));
         let cube = third.mul(third).mul(third);
         let e = Fixed384::exp_negative(1, Fixed384::ZERO);
-        let gap = if cube > e { cube.sub(e) } else { e.sub(cube) };
-        assert!(gap < Fixed384([0, 0, 0, 0, 0, 1 << 34]), "{gap:?}");
+        let difference = if cube > e { cube.sub(e) } else { e.sub(cube) };
+        assert!(difference < Fixed384([0, 0, 0, 0, 0, 1 << 34]), "{difference:?}");
     }
 
     #[test]

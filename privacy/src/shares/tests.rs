@@ -55,10 +55,10 @@ fn a_sum_comes_back_with_noise_of_the_promised_size() {
             let error =
                 back.iter().zip(&exact).map(|(a, b)| (f64::from(*a) - b).powi(2)).sum::<f64>() / 300.0;
             let quantum = shares.quantum();
-            let due = 10.0 * (shares.variance().get() as f64 + 0.1) * quantum * quantum;
+            let expected = 10.0 * (shares.variance().get() as f64 + 0.1) * quantum * quantum;
             // A mean of 300 squares has a standard deviation of 8%. Rounding adds at most a quarter of a
             // squared quantum to each.
-            assert!(error > 0.6 * due && error < 1.5 * due, "{law:?} {bits}: {error} {due}");
+            assert!(error > 0.6 * expected && error < 1.5 * expected, "{law:?} {bits}: {error} {expected}");
             // Eight shares alone must provide the requested multiplier, relative to the rounded norm.
             let least = 8.0 * shares.variance().get() as f64;
             assert!(least.sqrt() >= 2.0 * shares.norm() * (1.0 - 1e-12));
@@ -67,7 +67,7 @@ fn a_sum_comes_back_with_noise_of_the_promised_size() {
 }
 
 #[test]
-fn a_sum_that_nobody_has_reduced_before_has_the_same_bits() {
+fn an_unreduced_sum_decodes_to_the_same_bits() {
     for law in [ShareDistribution::DiscreteGaussian, ShareDistribution::Skellam] {
         // With as much noise as the ring can hold, individual integers wrap around.
         let shares = NoiseShares::plan(wanted(law, 300, 1, 10, 16), z(4.0)).checked().unwrap();

@@ -84,21 +84,21 @@ pub enum PlanError {
 }
 
 impl PrivacySpec {
-    /// Computes the privacy plan for a run with the dimensions in `facts`.
+    /// Computes the privacy plan for a run with the dimensions in `dimensions`.
     ///
     /// # Errors
     /// Fails if the combination of settings is unsupported, the modulus is too small, or no noise achieves
     /// the target ε.
-    pub fn plan(&self, facts: RunDimensions) -> Result<NoisePlan, PlanError> {
-        let grid = QuantisationGrid::new(self.clip_norm, facts.parameters)?;
+    pub fn plan(&self, dimensions: RunDimensions) -> Result<NoisePlan, PlanError> {
+        let grid = QuantisationGrid::new(self.clip_norm, dimensions.parameters)?;
         let noise_multiplier = match self.noise {
             NoiseLevel::Multiplier(multiplier) => multiplier,
             NoiseLevel::Epsilon(epsilon) => {
                 let budget = PrivacyBudget::new(epsilon, self.delta)?;
-                calibrate::noise(budget, self.calibration_accountant(), |z| self.ledger(z, grid, facts))?
+                calibrate::noise(budget, self.calibration_accountant(), |z| self.ledger(z, grid, dimensions))?
             }
         };
-        let ledger = self.ledger(noise_multiplier, grid, facts)?;
+        let ledger = self.ledger(noise_multiplier, grid, dimensions)?;
         let whole = self.report(&ledger)?;
         let left =
             self.metrics.map_or(Ok(noise_multiplier), |metrics| metrics.update_noise(noise_multiplier))?;
@@ -106,16 +106,16 @@ impl PrivacySpec {
             Some(adaptive) => QuantileClip::split(left, adaptive.count_noise)?,
             None => left,
         };
-        let [before, each_round] = self.events(noise_multiplier, grid, facts)?;
+        let [before, each_round] = self.events(noise_multiplier, grid, dimensions)?;
         let gate = match self.noise {
             NoiseLevel::Epsilon(epsilon) => {
                 Some(self.gate(PrivacyBudget::new(epsilon, self.delta)?, &ledger)?)
             }
             NoiseLevel::Multiplier(_) => None,
         };
-        let shares = self.shares(noise_multiplier, facts).map(NoiseShares::checked).transpose()?;
-        let strategy = (self.mechanism == MechanismKind::DpFtrl).then(|| self.correlation(facts));
-        let own = self.worker_event(noise_multiplier, facts);
+        let shares = self.shares(noise_multiplier, dimensions).map(NoiseShares::checked).transpose()?;
+        let strategy = (self.mechanism == MechanismKind::DpFtrl).then(|| self.correlation(dimensions));
+        let own = self.worker_event(noise_multiplier, dimensions);
         Ok(NoisePlan {
             noise_multiplier,
             update_noise,
@@ -160,24 +160,28 @@ impl PrivacySpec {
         &self,
         z: NoiseMultiplier,
         grid: QuantisationGrid,
-        facts: RunDimensions,
+        dimensions: RunDimensions,
     ) -> Result<PrivacyLedger, CalibrationError> {
         let mut ledger = PrivacyLedger::new(self.unit, self.adjacency);
-        let [before, each_round] = self.events(z, grid, facts)?;
+        let [before, each_round] = self.events(z, grid, dimensions)?;
         if let Some(event) = before {
             ledger.record(event)?;
         }
         if let Some(event) = each_round {
-            let count = event.count.saturating_mul(facts.rounds);
+            let count = event.count.saturating_mul(dimensions.rounds);
             ledger.record(PrivacyEvent { count, ..event })?;
         }
         Ok(ledger)
     }
 
     /// Returns the event that a worker charges for each round, if it adds the noise itself.
-    fn worker_event(&self, noise_multiplier: NoiseMultiplier, facts: RunDimensions) -> Option<PrivacyEvent> {
+    fn worker_event(
+        &self,
+        noise_multiplier: NoiseMultiplier,
+        dimensions: RunDimensions,
+    ) -> Option<PrivacyEvent> {
         let (sampling, count) = match self.mechanism {
-            MechanismKind::DpSgd => (self.sampling, facts.local_steps),
+            MechanismKind::DpSgd => (self.sampling, dimensions.local_steps),
             MechanismKind::LocalGaussian => (Sampling::Everyone, NonZeroU64::MIN),
             _ => return None,
         };
@@ -189,28 +193,30 @@ impl PrivacySpec {
         &self,
         z: NoiseMultiplier,
         grid: QuantisationGrid,
-        facts: RunDimensions,
+        dimensions: RunDimensions,
     ) -> Result<[Option<PrivacyEvent>; 2], ParameterError> {
         if self.participation.is_some() && self.mechanism != MechanismKind::DpSgd {
-            let rounds = facts.rounds.get();
+            let rounds = dimensions.rounds.get();
             let most = "at most 2^24 with a `participation` cap";
             crate::parameters::require(rounds <= MOST_ROUNDS, "rounds", rounds as f64, most)?;
         }
-        let steps = if self.mechanism == MechanismKind::DpSgd { facts.local_steps } else { NonZeroU64::MIN };
+        let steps =
+            if self.mechanism == MechanismKind::DpSgd { dimensions.local_steps } else { NonZeroU64::MIN };
         if let (Some(cap), MechanismKind::DpSgd) = (self.participation, self.mechanism) {
             // Charge in advance for all steps of all rounds in which a record's client may take part.
-            let rounds = cap.most.min(facts.rounds);
+            let rounds = cap.most.min(dimensions.rounds);
             let mechanism = Mechanism::Gaussian { noise_multiplier: z };
             let event =
                 PrivacyEvent { mechanism, sampling: self.sampling, count: steps.saturating_mul(rounds) };
             return Ok([Some(event), None]);
         }
         if self.participation.is_some() {
-            let mechanism = Mechanism::Correlated { noise_multiplier: z, strategy: self.correlation(facts) };
+            let mechanism =
+                Mechanism::Correlated { noise_multiplier: z, strategy: self.correlation(dimensions) };
             let event = PrivacyEvent { mechanism, sampling: Sampling::Everyone, count: NonZeroU64::MIN };
             return Ok([Some(event), None]);
         }
-        let mechanism = self.round_mechanism(z, grid, facts)?;
+        let mechanism = self.round_mechanism(z, grid, dimensions)?;
         Ok([None, Some(PrivacyEvent { mechanism, sampling: self.sampling, count: steps })])
     }
 
@@ -218,9 +224,9 @@ impl PrivacySpec {
         &self,
         z: NoiseMultiplier,
         grid: QuantisationGrid,
-        facts: RunDimensions,
+        dimensions: RunDimensions,
     ) -> Result<Mechanism, ParameterError> {
-        if let Some(shares) = self.shares(z, facts) {
+        if let Some(shares) = self.shares(z, dimensions) {
             return shares.mechanism();
         }
         Ok(match self.mechanism {
@@ -228,25 +234,25 @@ impl PrivacySpec {
                 Mechanism::Gaussian { noise_multiplier: z }
             }
             MechanismKind::DpFtrl => {
-                Mechanism::Correlated { noise_multiplier: z, strategy: self.correlation(facts) }
+                Mechanism::Correlated { noise_multiplier: z, strategy: self.correlation(dimensions) }
             }
             // Only the central discrete Gaussian remains, because noise shares were handled above.
             _ => Mechanism::DiscreteGaussian {
                 deviation: Positive::new((grid.variance(z)?.get() as f64).sqrt())?,
                 sensitivity: grid.sensitivity(),
-                dimensions: facts.parameters,
+                dimensions: dimensions.parameters,
             },
         })
     }
 
     /// Returns the plan for the noise shares, if the mechanism is distributed.
-    fn shares(&self, noise: NoiseMultiplier, facts: RunDimensions) -> Option<NoiseShares> {
+    fn shares(&self, noise: NoiseMultiplier, dimensions: RunDimensions) -> Option<NoiseShares> {
         let wanted = ShareRequirements {
             law: self.mechanism.law()?,
             clip_norm: self.clip_norm,
-            parameters: facts.parameters,
+            parameters: dimensions.parameters,
             least: self.least_shares?,
-            most: facts.clients,
+            most: dimensions.clients,
             modulus_bits: self.modulus_bits.unwrap_or_default(),
         };
         Some(NoiseShares::plan(wanted, noise))
@@ -254,8 +260,8 @@ impl PrivacySpec {
 
     /// Returns the noise strategy of a run with a participation cap. The default is independent noise in each
     /// round.
-    fn correlation(&self, facts: RunDimensions) -> NoiseStrategy {
-        let rounds = facts.rounds;
+    fn correlation(&self, dimensions: RunDimensions) -> NoiseStrategy {
+        let rounds = dimensions.rounds;
         let (most, separation) =
             self.participation.map_or((rounds, NonZeroU64::MIN), |cap| (cap.most, cap.separation));
         let participation = Participation { rounds, most: most.min(rounds), separation };
@@ -275,8 +281,8 @@ impl PrivacySpec {
     ///
     /// # Errors
     /// Fails if the expected number of clients is out of range.
-    pub fn adaptive_clip(&self, facts: RunDimensions) -> Result<Option<AdaptiveClip>, ParameterError> {
-        let expected = Positive::new(facts.clients.get() as f64)?;
+    pub fn adaptive_clip(&self, dimensions: RunDimensions) -> Result<Option<AdaptiveClip>, ParameterError> {
+        let expected = Positive::new(dimensions.clients.get() as f64)?;
         let start = |spec: super::AdaptiveSpec| {
             AdaptiveClip::new(spec.rule(), self.clip_norm, expected, spec.count_noise)
         };

@@ -212,7 +212,7 @@ fn no_number_that_makes_no_sense_gets_in() {
 }
 
 #[test]
-fn a_cap_costs_by_rounds_of_one_unit_and_not_by_rounds_of_the_run() {
+fn a_participation_cap_is_charged_per_participation_and_not_per_round() {
     let cap = |most: u64| {
         let cap = format!("participation = {{ most = {most} }}");
         let text = changed(&[

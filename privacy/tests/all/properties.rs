@@ -84,7 +84,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow: long computation"]
-    fn the_least_is_at_most_any_and_at_least_none(releases in releases(), adjacency in adjacency()) {
+    fn the_reported_epsilon_is_the_tightest_sound_bound(releases in releases(), adjacency in adjacency()) {
         let ledger = covered(adjacency, &releases);
         let least = report::epsilon(&ledger, 1e-6, 1);
         let grid = pld::epsilon(&ledger, 1e-6, 1).unwrap();

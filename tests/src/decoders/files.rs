@@ -287,10 +287,10 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
             let table = a_table("", ",", ".");
             let keys = TableOptions::default();
             let sheet = ParsedTable::read(table, &keys).expect("a table");
-            let told = sheet.infer_types(&keys).expect("a table").describe("a");
-            let schema = negotiate_schema(vec![SiteDescription::Table(told.clone())]).expect("one site agrees").schema;
+            let description = sheet.infer_types(&keys).expect("a table").describe("a");
+            let schema = negotiate_schema(vec![SiteDescription::Table(description.clone())]).expect("one site agrees").schema;
             let letters = br#"{"site":"a","characters":"\n abc\u00e4\u00df"}"#.to_vec();
-            vec![schema.to_json().into_bytes(), serde_json::to_vec(&told).expect("JSON"), letters]
+            vec![schema.to_json().into_bytes(), serde_json::to_vec(&description).expect("JSON"), letters]
         }
         "division" => vec!["a\nb\n".repeat(6).into_bytes(), br#"{"a": [0, 5], "b": [11]}"#.into(), b"[[1, 1], [2]]".into()],
         "text" => vec![

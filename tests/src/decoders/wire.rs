@@ -101,9 +101,9 @@ pub(super) fn header(data: &[u8]) -> bool {
     let rule = &RULES[usize::from(input.byte()) % RULES.len()];
     let algorithm = (rule.make)(&algorithms::Params::default()).expect("an empty section is valid");
     let spec = RunSpec::from_toml(SPEC).expect("the run file is valid");
-    let due = algorithm.upload(LENGTH);
+    let expected = algorithm.upload(LENGTH);
     let how = input.byte();
-    let mut vectors: Vec<v1::VectorShape> = due
+    let mut vectors: Vec<v1::VectorShape> = expected
         .iter()
         .map(|(name, length)| v1::VectorShape {
             name: (*name).to_owned(),
@@ -121,7 +121,7 @@ pub(super) fn header(data: &[u8]) -> bool {
         let at = usize::from(input.byte()) % (vectors.len() + 1);
         if how & 2 == 2 && at < vectors.len() { vectors[at] = strange } else { vectors.insert(at, strange) }
     }
-    let total: usize = due.iter().map(|(_, length)| length).sum();
+    let total: usize = expected.iter().map(|(_, length)| length).sum();
     let count = if how & 4 == 4 { usize::from(input.byte()) } else { total };
     let mut header = v1::UploadHeader {
         model: None,
@@ -144,12 +144,13 @@ pub(super) fn header(data: &[u8]) -> bool {
     let values: Vec<f32> = (0..count).map(|_| f32::from_le_bytes(input.array())).collect();
     let announced = if how & 32 == 32 { input.bytes(32) } else { Digest::hash_vector(&values).0.to_vec() };
     header.digest = announced;
-    let Ok(facts) = coordinator::validate_upload(&header, &values, &spec, algorithm.as_ref(), LENGTH) else {
+    let Ok(metadata) = coordinator::validate_upload(&header, &values, &spec, algorithm.as_ref(), LENGTH)
+    else {
         return false;
     };
     assert!(values.iter().all(|value| value.is_finite()));
     let mut accumulators = algorithms::fold::accumulators(algorithm.as_ref(), LENGTH);
-    coordinator::accumulate(&mut accumulators, &due, &values, &facts);
+    coordinator::accumulate(&mut accumulators, &expected, &values, &metadata);
     true
 }
 

@@ -40,13 +40,15 @@ impl Quadratic {
     ) -> LocalRun {
         let size = StepSettings { lr, weight_decay: 0.001, clip: Some(10.0), compat: false };
         let mut local_steps = LocalSteps::new(model, plan, size);
-        let gap = |w: &[f32], k: usize| w[k] - self.b[k] - noise;
-        let loss = |w: &[f32]| (0..w.len()).map(|k| 0.5 * f64::from(self.a[k] * gap(w, k) * gap(w, k))).sum();
+        let residual = |w: &[f32], k: usize| w[k] - self.b[k] - noise;
+        let loss = |w: &[f32]| {
+            (0..w.len()).map(|k| 0.5 * f64::from(self.a[k] * residual(w, k) * residual(w, k))).sum()
+        };
         let start_loss = plan.start_loss.then(|| loss(local_steps.weights()));
         for _ in 0..steps {
             let Ok(()) = local_steps.step(|w, gradient| {
                 for (k, g) in gradient.iter_mut().enumerate() {
-                    *g = self.a[k] * gap(w, k);
+                    *g = self.a[k] * residual(w, k);
                 }
                 Ok::<(), Infallible>(())
             });

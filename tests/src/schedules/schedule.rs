@@ -167,17 +167,17 @@ impl Schedule {
             spec["async"] =
                 serde_json::to_value(section).map_err(|error| SpecError::new("async", error.to_string()))?;
         }
-        if let Some(promise) = self.private {
-            spec["privacy"] = promise.section();
-            if !NoiseSetting::LOCAL.contains(&promise) {
+        if let Some(guarantee) = self.private {
+            spec["privacy"] = guarantee.section();
+            if !NoiseSetting::LOCAL.contains(&guarantee) {
                 spec["cohort"]["population"] = self.workers.into();
             }
-            if promise == NoiseSetting::Steps {
+            if guarantee == NoiseSetting::Steps {
                 // This model is never built. The toy data has no records, and vectors use the schedule's
                 // dimension.
                 spec["model"] = serde_json::json!({ "kind": "linear" });
             }
-            if NoiseSetting::SHARED.contains(&promise) {
+            if NoiseSetting::SHARED.contains(&guarantee) {
                 spec["vetting"]["max_norm"] = serde_json::Value::Null;
             }
         }

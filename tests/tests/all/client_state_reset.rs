@@ -47,7 +47,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_backup_goes_on_with_empty_client_states() {
+async fn a_restored_backup_resumes_with_empty_client_states() {
     let (federation, run) = begin().await;
     let backup = federation.workers_dir().with_file_name("backup");
     let mut federation = federation.restart_coordinator_after(|folder| copy(folder, &backup)).await;

@@ -214,7 +214,7 @@ fn equal_input_gives_equal_output() {
 }
 
 #[test]
-fn a_fresh_server_does_not_move_by_nothing() {
+fn a_zero_update_does_not_change_a_fresh_server() {
     each(|rule, algorithm| {
         let w = some_vector(4).as_ref().clone();
         let mut server = initial_server_state(algorithm, Arc::new(w.clone()));
@@ -279,7 +279,7 @@ fn round(algorithm: &dyn Algorithm, server: &mut Vectors, states: &mut [Vectors]
 }
 
 #[test]
-fn everybody_on_a_quadratic_gets_near_its_minimum() {
+fn full_participation_on_a_quadratic_approaches_its_minimum() {
     each(|rule, algorithm| {
         let mut server = initial_server_state(algorithm, Arc::new(vec![0.0; D]));
         let mut states = vec![Vectors::new(); CLIENTS];

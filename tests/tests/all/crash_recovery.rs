@@ -120,7 +120,7 @@ async fn disturbed(seed: u64) -> (Vec<Vec<Digest>>, [BTreeSet<String>; 2]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: kills processes"]
-async fn every_algorithm_gives_the_same_models_when_everybody_is_killed() {
+async fn every_algorithm_gives_the_same_models_when_all_processes_are_killed() {
     let (federation, runs) = begin(0).await;
     let want = end(federation, &runs).await;
     let (digests, hit) = disturbed(7).await;

@@ -6,7 +6,7 @@ use data::Split;
 use proto::{
     digest::Digest,
     spec::RunSpec,
-    v1::{Hello, RunState, worker_message::Body as Said},
+    v1::{Hello, RunState, worker_message::Body as WorkerBody},
 };
 use simulation::training::{self, SimulationSetup, StopSignal};
 use starling_tests::{
@@ -136,14 +136,14 @@ async fn a_worker_runs_what_its_owner_has_allowed() {
 async fn a_worker_of_an_earlier_release_is_not_asked() {
     let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&spec("Leash", "")).await;
-    let Said::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
+    let WorkerBody::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
     let earlier = ["resume", "federated-evaluation", "compression", "personal-parts"];
     let hello = Hello {
         capabilities: earlier.map(str::to_owned).to_vec(),
         datasets: vec!["digits".to_owned()],
         ..hello
     };
-    let _peer = ScriptedWorker::open(federation.coordinator.address, "site", Said::Hello(hello)).await;
+    let _peer = ScriptedWorker::open(federation.coordinator.address, "site", WorkerBody::Hello(hello)).await;
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         let summary = federation.operator.show(&run).await.summary.expect("a summary");
@@ -157,7 +157,7 @@ async fn a_worker_of_an_earlier_release_is_not_asked() {
 }
 
 #[test]
-fn a_mixed_model_is_no_mean_over_steps() {
+fn fedasync_refuses_a_custom_algorithm_that_averages_over_steps() {
     let text = spec("SparseMoves", "[async]\nkind='fedasync'\n").replace("\nsize = 2\n", "\n");
     let mut run = RunSpec::from_toml(&text).expect("its server moves by the change alone");
     run.algorithm.params["program"]["folds"][0]["over"] = "steps".into();
@@ -221,7 +221,7 @@ fn formulas_go_with_every_section_that_the_same_rule_in_rust_goes_with() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_as_for_rules_of_the_program() {
+fn invalid_settings_are_refused_as_for_built_in_algorithms() {
     let client = "population=9\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
                   clip_norm=0.5\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.2}\n";
     let median = "min_updates=2\n[combiner]\nkind='median'\n";

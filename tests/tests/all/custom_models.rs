@@ -8,8 +8,8 @@ use proto::{
     spec::RunSpec,
     v1::{
         ExportRequest, Hello, ModelOffer, RejectReason, RunState, UploadHeader, UploadRequest,
-        coordinator_message::Body, submit_run_from_request::First, upload_request::Body as Sent,
-        worker_message::Body as Said,
+        coordinator_message::Body, submit_run_from_request::First, upload_request::Body as UploadBody,
+        worker_message::Body as WorkerBody,
     },
 };
 use starling_tests::{
@@ -48,8 +48,8 @@ async fn a_run_that_waits_says_what_its_workers_lack() {
     let run = federation.operator.submit(&spec("[algorithm]\nkind='scaffold'\n")).await;
     let own_loop = CustomModelTrainer { can: &["fit", "evaluate"], ..CustomModelTrainer::new("cnn", 1.0) };
     federation.add("site-1", TrainerKind::Own(own_loop));
-    let told = waits_because(&mut federation, &run, "worker `site-1` cannot take part").await;
-    assert!(told.contains("`scaffold` corrects each local step"), "{told}");
+    let reason = waits_because(&mut federation, &run, "worker `site-1` cannot take part").await;
+    assert!(reason.contains("`scaffold` corrects each local step"), "{reason}");
     let mut federation = federation.restart_coordinator().await;
     waits_because(&mut federation, &run, "worker `site-1` cannot take part").await;
     federation.workers.remove(0).kill().await;
@@ -124,7 +124,7 @@ async fn workers_with_the_model_train_from_the_weights_of_a_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_goes_on_from_the_model_of_another() {
+async fn a_run_continues_from_the_model_of_another() {
     let mut federation = with_workers(&["site-1"]).await;
     let weights = federation.operator.upload_weights(first()).await.unwrap();
     let before = federation.operator.submit_from(&spec(""), weights).await.unwrap();
@@ -223,19 +223,19 @@ async fn a_worker_that_cannot_make_the_model_is_named_and_another_one_asked() {
 
 /// Connects a scripted worker that offers the model and has these capabilities.
 async fn by_hand(federation: &TestFederation, name: &str, capabilities: &[&str]) -> ScriptedWorker {
-    let Said::Hello(hello) = hello(name) else { panic!("a greeting is a Hello") };
+    let WorkerBody::Hello(hello) = hello(name) else { panic!("a greeting is a Hello") };
     let hello = Hello {
         capabilities: capabilities.iter().map(|name| (*name).to_owned()).collect(),
         models: vec![ModelOffer { name: "cnn".into(), can: vec!["gradient".into()] }],
         ..hello
     };
-    let mut peer = ScriptedWorker::open(federation.coordinator.address, name, Said::Hello(hello)).await;
+    let mut peer = ScriptedWorker::open(federation.coordinator.address, name, WorkerBody::Hello(hello)).await;
     assert!(matches!(peer.next().await, Ok(Body::Welcome(_))));
     peer
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn first_weights_go_on_where_they_broke_off_and_come_from_who_was_asked() {
+async fn initial_weight_uploads_resume_and_must_come_from_the_requested_worker() {
     let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&spec("")).await;
     let mut old = by_hand(&federation, "a-older-one", &["resume"]).await;
@@ -252,12 +252,12 @@ async fn first_weights_go_on_where_they_broke_off_and_come_from_who_was_asked() 
     let refused = old.send(of("a-older-one")).await;
     assert_eq!(refused, (UploadOutcome::Rejected(RejectReason::NotAssigned), None));
     let (out, replies, _) = offer(&mut asked.fleet, of("site-1").header).await;
-    out.send(UploadRequest { body: Some(Sent::Chunk(chunks[0].clone())) }).await.unwrap();
+    out.send(UploadRequest { body: Some(UploadBody::Chunk(chunks[0].clone())) }).await.unwrap();
     tokio::time::sleep(Duration::from_millis(200)).await;
     drop((out, replies));
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let (judged, from) = asked.send(of("site-1")).await;
-    assert_eq!((judged, from), (UploadOutcome::Applied, Some(chunks[0].data.len() as u64)));
+    let (outcome, from) = asked.send(of("site-1")).await;
+    assert_eq!((outcome, from), (UploadOutcome::Applied, Some(chunks[0].data.len() as u64)));
     assert_eq!(asked.send(of("site-1")).await.0, UploadOutcome::Duplicate, "the verdict may be lost");
     // This worker was not asked for the initial model, but can still train it.
     assert_eq!(old.assignment().await.vectors[0].length, 100_000);

@@ -143,7 +143,7 @@ async fn a_killed_worker_comes_back_and_the_run_gives_the_same_models() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_restarted_coordinator_goes_on_and_the_run_gives_the_same_models() {
+async fn a_restarted_coordinator_resumes_and_the_run_gives_the_same_models() {
     let spec = flat("restarted", "feddyn", 30, 4, 2);
     let mut federation = toys(2, 60).await;
     let run = federation.operator.submit(&spec).await;
@@ -166,8 +166,8 @@ async fn runs_share_workers_and_obey_their_operator() {
     // Let any commit in progress finish.
     sleep(Duration::from_millis(150)).await;
     let before = operator.digests(&paused).await;
-    let beside = operator.submit(&flat("beside", "feddyn", 3, 3, 2)).await;
-    operator.wait_until_finished(&beside).await;
+    let concurrent = operator.submit(&flat("beside", "feddyn", 3, 3, 2)).await;
+    operator.wait_until_finished(&concurrent).await;
     assert_eq!(operator.state(&paused).await, RunState::Paused);
     assert_eq!(operator.digests(&paused).await, before, "no round is committed while a run is paused");
     operator.control(&paused, RunCommand::Resume).await;
@@ -183,7 +183,7 @@ async fn runs_share_workers_and_obey_their_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn models_are_evaluated_here_and_there_and_can_be_taken_away() {
+async fn models_are_evaluated_centrally_and_on_workers_and_can_be_exported() {
     let mut federation = TestFederation::start().await;
     let rest = "[cohort]\nmin_workers=2\n[evaluation]\nfederated=true\ndetails=true\n";
     let run = federation.operator.submit(&digits("evaluated", "fedavg", 1, rest)).await;
@@ -322,7 +322,7 @@ async fn a_run_that_diverges_at_every_worker_ends_long_before_its_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_failed_run_goes_on_after_its_last_round_once_the_cause_is_mended() {
+async fn a_failed_run_resumes_after_its_last_round_once_the_cause_is_fixed() {
     let mut federation = TestFederation::start().await;
     let engine = TrainerKind::Engine { share: (0, 1), threads: 1 };
     federation.add("w0", engine);

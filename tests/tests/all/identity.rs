@@ -37,7 +37,7 @@ use worker::access::{CoordinatorRoute, enrol};
 
 const DAY: u64 = 24 * 3600;
 /// Timeout for anything that a test waits for.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
@@ -163,7 +163,7 @@ fn refused<T>(result: Result<T, Status>, code: Code, want: &str) {
 }
 
 #[tokio::test]
-async fn nobody_is_answered_without_a_certificate_but_about_health() {
+async fn only_health_checks_are_served_without_a_certificate() {
     let site = TlsCoordinator::start(DAY, |_| {}).await;
     let channel = site.anonymous().await;
     let mut client = Client::new(channel.clone());
@@ -187,7 +187,7 @@ async fn nobody_is_answered_without_a_certificate_but_about_health() {
 }
 
 #[tokio::test]
-async fn a_role_is_what_its_holder_may_do() {
+async fn roles_determine_permissions() {
     let site = TlsCoordinator::start(DAY, |_| {}).await;
     let worker = site.channel(&site.issue(Role::Worker, "w")).await;
     let mut client = Client::new(worker.clone());
@@ -337,7 +337,7 @@ async fn a_revocation_ends_live_streams_and_the_next_attempts() {
 }
 
 #[tokio::test]
-async fn ended_and_foreign_certificates_are_refused_by_name() {
+async fn expired_and_foreign_certificates_are_refused_with_the_reason() {
     let site = TlsCoordinator::start(DAY, |_| {}).await;
     let other = CertificateAuthority::create("other", ValidityPeriod::lasting(now(), DAY)).unwrap();
     let past = ValidityPeriod { from: now() - 100, until: now() - 10 };
@@ -372,7 +372,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 /// Also checks that workers enrol automatically, train over TLS and outlive their first certificates.
 #[tokio::test]
 #[ignore = "slow: runs a federation"]
-async fn certificates_are_renewed_before_they_end() {
+async fn certificates_are_renewed_before_they_expire() {
     let site = TlsCoordinator::start(DAY, |tls| tls.certificate_s = 3).await;
     let mut admin = site.admin().await;
     let mut config = worker::Config::new("w".parse().unwrap());
@@ -384,7 +384,7 @@ async fn certificates_are_renewed_before_they_end() {
     let toy = ShrinkTrainer { pause, ..ShrinkTrainer::default() };
     let task = tokio::spawn(worker::run(config.clone(), Box::new(toy), std::future::pending()));
     let run = admin.submit(20).await.unwrap().id;
-    let deadline = Instant::now() + PATIENCE + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT + TIMEOUT;
     loop {
         let run = admin.operator.show_run(v1::RunRequest { run: run.clone() }).await.unwrap().into_inner();
         let summary = run.summary.unwrap();
@@ -408,33 +408,33 @@ async fn certificates_are_renewed_before_they_end() {
 
 #[tokio::test]
 #[ignore = "slow: runs a federation"]
-async fn health_tells_when_the_authority_has_ended() {
+async fn health_reports_an_expired_authority() {
     let site = TlsCoordinator::start(3, |tls| tls.certificate_s = 2).await;
     let mut health = HealthClient::new(site.anonymous().await);
     let request = HealthCheckRequest { service: "starling.v1.Fleet".into() };
     let mut states = health.watch(request).await.unwrap().into_inner();
     assert_eq!(states.message().await.unwrap().unwrap().status, 1, "serving");
-    let next = tokio::time::timeout(PATIENCE, states.message()).await.expect("it changes in time");
+    let next = tokio::time::timeout(TIMEOUT, states.message()).await.expect("it changes in time");
     assert_eq!(next.unwrap().unwrap().status, 2, "not serving");
 }
 
 #[tokio::test]
-async fn health_tells_of_a_drain_before_the_connection_ends() {
+async fn health_reports_a_drain_before_the_connection_closes() {
     let mut site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut health = HealthClient::new(site.anonymous().await);
     let request = HealthCheckRequest { service: String::new() };
     let mut states = health.watch(request).await.unwrap().into_inner();
     assert_eq!(states.message().await.unwrap().unwrap().status, 1, "serving");
     site.stop.cancel();
-    let next = tokio::time::timeout(PATIENCE, states.message()).await.expect("it changes in time");
+    let next = tokio::time::timeout(TIMEOUT, states.message()).await.expect("it changes in time");
     assert_eq!(next.unwrap().unwrap().status, 2, "not serving");
     drop((states, health));
-    let stopped = tokio::time::timeout(PATIENCE, &mut site.task).await.expect("it stops in time");
+    let stopped = tokio::time::timeout(TIMEOUT, &mut site.task).await.expect("it stops in time");
     stopped.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn open_watches_hear_of_the_end_and_do_not_hold_it_up() {
+async fn open_watches_are_notified_of_shutdown_and_do_not_delay_it() {
     let mut site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut health = HealthClient::new(site.anonymous().await);
     let request = |service: &str| HealthCheckRequest { service: service.into() };
@@ -442,11 +442,11 @@ async fn open_watches_hear_of_the_end_and_do_not_hold_it_up() {
     let mut unknown = health.watch(request("other")).await.unwrap().into_inner();
     assert_eq!(known.message().await.unwrap().unwrap().status, 1, "serving");
     assert_eq!(unknown.message().await.unwrap().unwrap().status, 3, "no such service");
-    let began = Instant::now();
+    let started = Instant::now();
     site.stop.cancel();
-    let stopped = tokio::time::timeout(PATIENCE, &mut site.task).await.expect("it stops in time");
+    let stopped = tokio::time::timeout(TIMEOUT, &mut site.task).await.expect("it stops in time");
     stopped.unwrap().unwrap();
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     assert_eq!(known.message().await.unwrap().unwrap().status, 2, "not serving");
     assert_eq!(known.message().await.unwrap(), None);
     assert_eq!(unknown.message().await.unwrap(), None, "it heard one thing");
@@ -505,13 +505,13 @@ async fn workers_and_operators_come_through_a_proxy() {
 }
 
 #[tokio::test]
-async fn noise_is_answered_with_an_alert_and_hung_up_on() {
+async fn non_tls_bytes_get_an_alert_and_the_connection_is_closed() {
     let site = TlsCoordinator::start(DAY, |_| {}).await;
     for noise in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 600], b"\x16\x03\x01\x00\x05\x01\x00\x00\x01\x00"] {
         let mut stream = TcpStream::connect(site.address).await.unwrap();
         stream.write_all(noise).await.unwrap();
         let mut answer = Vec::new();
-        let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+        let read = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
         read.expect("it hangs up").unwrap();
         // A TLS record of type alert (RFC 8446, 6), fatal, with its reason.
         assert!(matches!(answer[..], [21, 3, _, 0, 2, 2, _]), "{answer:?}");
@@ -521,7 +521,7 @@ async fn noise_is_answered_with_an_alert_and_hung_up_on() {
 
 #[tokio::test]
 #[ignore = "slow: runs a federation"]
-async fn a_flood_of_connections_keeps_nobody_out() {
+async fn a_connection_flood_does_not_lock_out_clients() {
     let site = TlsCoordinator::start(DAY, |_| {}).await;
     let mut admin = site.admin().await;
     // Open more silent connections than there are handshake slots.
@@ -530,19 +530,19 @@ async fn a_flood_of_connections_keeps_nobody_out() {
         flood.push(TcpStream::connect(site.address).await.unwrap());
     }
     assert_eq!(admin.runs().await.unwrap().len(), 0, "who is there is served");
-    let began = Instant::now();
+    let started = Instant::now();
     let bundle = site.issue(Role::Worker, "w");
     let channel = loop {
         let (route, _) =
             CoordinatorRoute::with_certificate(&site.url(), Arc::new(TcpDialer), &bundle).unwrap();
         match route.endpoint().unwrap().connect_with_connector(route.connector()).await {
             Ok(channel) => break channel,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
     };
     let mut peer = ScriptedWorker::from_channel(channel, "w", hello("w")).await.unwrap();
     assert!(matches!(peer.next().await, Ok(Body::Welcome(_))));
-    assert!(began.elapsed() < limits::HANDSHAKE * 3, "{:?}", began.elapsed());
+    assert!(started.elapsed() < limits::HANDSHAKE * 3, "{:?}", started.elapsed());
     // Idle anonymous connections may occupy only a limited number of slots.
     let mut quiet = Vec::new();
     for _ in 0..limits::CONNECTIONS_ANONYMOUS * 2 {

@@ -65,9 +65,9 @@ fn refused(answer: Result<(), Status>, what: &str) {
 }
 
 /// Sends every kind of message that has a sender field, in the victim's name.
-async fn speak_as(liar: &Impostor, to: SocketAddr, victim: v1::PeerMember, me: v1::PeerMember) {
-    let run = || liar.run.clone();
-    let mut client = liar.asker.client(to);
+async fn speak_as(impostor: &Impostor, to: SocketAddr, victim: v1::PeerMember, me: v1::PeerMember) {
+    let run = || impostor.run.clone();
+    let mut client = impostor.asker.client(to);
     let question = v1::MeetRequest { run: run(), member: Some(victim) };
     refused(client.meet(question).await.map(drop), "a question");
     let message = |body| v1::PeerMessage { from: Some(victim), to: Some(me), body: Some(body) };
@@ -98,50 +98,50 @@ async fn speak_as(liar: &Impostor, to: SocketAddr, victim: v1::PeerMember, me: v
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn nobody_speaks_in_the_name_of_another_peer() {
+async fn a_peer_cannot_impersonate_another() {
     let dir = tempfile::tempdir().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(now, 3600)).unwrap();
     let a = HonestPeer::start(RUN, dir.path(), &authority, "a", &[]).await;
     let b = HonestPeer::start(RUN, dir.path(), &authority, "b", &[a.address]).await;
-    let asker = PeerStatusClient::new(&bundle(&authority, "mallory"));
+    let status_client = PeerStatusClient::new(&bundle(&authority, "mallory"));
     let spec = RunSpec::from_toml(RUN).unwrap();
-    let liar = Impostor { asker, run: blake3_of(&spec) };
+    let impostor = Impostor { asker: status_client, run: blake3_of(&spec) };
     let begun = |status: &v1::PeerStatusReply| status.round >= 2;
     let (at_a, at_b) = (
-        liar.asker.wait_for_status(a.address, begun).await,
-        liar.asker.wait_for_status(b.address, begun).await,
+        impostor.asker.wait_for_status(a.address, begun).await,
+        impostor.asker.wait_for_status(b.address, begun).await,
     );
 
-    speak_as(&liar, a.address, at_b.member.unwrap(), at_a.member.unwrap()).await;
+    speak_as(&impostor, a.address, at_b.member.unwrap(), at_a.member.unwrap()).await;
 
     // Send datagrams with a forged sender, and with a forged reply address.
     let place = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    refused(liar.rumour(a.address, place, &[("b", 9, place)]).await, "a rumour");
-    refused(liar.rumour(a.address, b.address, &[("mallory", 9, place)]).await, "an answer elsewhere");
+    refused(impostor.rumour(a.address, place, &[("b", 9, place)]).await, "a rumour");
+    refused(impostor.rumour(a.address, b.address, &[("mallory", 9, place)]).await, "an answer elsewhere");
     // Gossip about third parties is accepted, but must not change the address of a peer that has been
     // contacted directly.
     let later = now * 2_000;
     for _ in 0..4 {
         let of = [("mallory", 1, place), ("b", later, place), ("a", later, place)];
-        liar.rumour(a.address, place, &of).await.unwrap();
+        impostor.rumour(a.address, place, &of).await.unwrap();
         sleep(Duration::from_millis(300)).await;
     }
-    let status = liar.asker.status(a.address).await.unwrap();
+    let status = impostor.asker.status(a.address).await.unwrap();
     for member in &status.members {
         let true_one = if member.name == "a" { a.address } else { b.address };
         assert_eq!(member.address, true_one.to_string(), "{}", member.name);
         assert!(member.live && member.reachable, "{member:?}");
     }
     // A peer that answers at a forged address is not mistaken for the expected one.
-    let mut wrong = liar.asker.0.client_of("b", &a.address.to_string(), ConnectionKind::Small).unwrap();
+    let mut wrong = impostor.asker.0.client_of("b", &a.address.to_string(), ConnectionKind::Small).unwrap();
     let status = wrong.peer_status(v1::PeerStatusRequest {}).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
-    let mut right = liar.asker.0.client_of("a", &a.address.to_string(), ConnectionKind::Small).unwrap();
+    let mut right = impostor.asker.0.client_of("a", &a.address.to_string(), ConnectionKind::Small).unwrap();
     right.peer_status(v1::PeerStatusRequest {}).await.unwrap();
 
     for peer in [a, b] {
-        let status = liar.asker.wait_for_status(peer.address, |status| status.phase == "finished").await;
+        let status = impostor.asker.wait_for_status(peer.address, |status| status.phase == "finished").await;
         assert_eq!(status.members.len(), 2, "{status:?}");
         assert!(status.balanced && status.members.iter().all(|member| member.live), "{status:?}");
         assert_eq!(status.member.unwrap().id, peers::peer_id(&status.name));

@@ -5,7 +5,7 @@ use masks::{FederationSecret, KeyAnnouncement, MaskKey, WorkerSigningKey};
 use proto::{
     event::RunEvent,
     secure,
-    v1::{self, DeclineReason, coordinator_message::Body, worker_message::Body as Said},
+    v1::{self, DeclineReason, coordinator_message::Body, worker_message::Body as WorkerBody},
 };
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
@@ -21,17 +21,20 @@ const IDLER: &str = "idler";
 
 /// Joins every round but never uploads.
 async fn idle(mut peer: ScriptedWorker) {
-    while let Ok(told) = peer.next().await {
-        match told {
+    while let Ok(message) = peer.next().await {
+        match message {
             Body::Introduce(v1::Introduce { run }) => {
                 let (mask_key, vouching_key) = (MaskKey::new([1; 32]), WorkerSigningKey::new(&[2; 32]));
                 let introduction = KeyAnnouncement::new(&run, IDLER, &mask_key, &vouching_key);
-                peer.send_message(Said::Introduction(secure::introduction_message(&run, &introduction)))
-                    .await;
+                peer.send_message(WorkerBody::Introduction(secure::introduction_message(
+                    &run,
+                    &introduction,
+                )))
+                .await;
             }
             Body::Assignment(v1::Assignment { run, round, .. }) => {
                 let reason = DeclineReason::Training.into();
-                peer.send_message(Said::Decline(v1::Decline {
+                peer.send_message(WorkerBody::Decline(v1::Decline {
                     run,
                     round,
                     reason,
@@ -61,7 +64,7 @@ async fn crowd() -> (TestFederation, JoinHandle<()>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_crowd_has_the_models_of_the_same_run_without_masks_although_one_worker_is_missing() {
+async fn a_large_group_matches_the_unmasked_run_despite_a_dropout() {
     let (mut federation, idler) = crowd().await;
     let mut digests = Vec::new();
     for section in ["", "[secure]\n"] {
@@ -82,7 +85,7 @@ async fn a_crowd_has_the_models_of_the_same_run_without_masks_although_one_worke
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_crowd_adds_up_noise_shares_in_32_bits_although_one_worker_is_missing() {
+async fn a_large_group_sums_noise_shares_in_32_bits_despite_a_dropout() {
     let (mut federation, idler) = crowd().await;
     let spec = format!(
         "name='n'\nrounds=1\nmodel={{kind='flat',parameters=20}}\ndata={{name='digits'}}\nlocal={{steps=3,lr=0.1}}\n\

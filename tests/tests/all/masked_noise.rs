@@ -84,8 +84,8 @@ fn update(
     };
     let down = initial_server_state(algorithm, Arc::new(vec![0.5; D]));
     let done = client.run(down, &Vectors::new(), &mut train, &mut |_| ()).unwrap();
-    let facts = UploadMetadata { examples: done.told.examples, steps: done.told.steps, lr: 0.1 };
-    (done.vectors.payload, facts, done.told.train_loss)
+    let metadata = UploadMetadata { examples: done.told.examples, steps: done.told.steps, lr: 0.1 };
+    (done.vectors.payload, metadata, done.told.train_loss)
 }
 
 fn release(spec: &RunSpec, aggregator: &PrivateAggregator, sum: QuantisedSum) -> Vectors {
@@ -107,10 +107,10 @@ fn means(mechanism: [&str; 3]) -> [Vectors; 2] {
     let state = aggregator.start().unwrap();
     let mut hidden = vec![0_i64; secure.ring_length(algorithm, D)];
     for worker in 0..WORKERS {
-        let (upload, facts, loss) = update(&secure, algorithm, &aggregator, worker);
+        let (upload, metadata, loss) = update(&secure, algorithm, &aggregator, worker);
         let clip_norm = secure.has_central_noise().then_some(state.norm);
         let scale = RoundScale { length: D, members: WORKERS as usize, clip_norm };
-        let integers = integers(&secure, algorithm, scale, &upload, facts, loss).unwrap();
+        let integers = integers(&secure, algorithm, scale, &upload, metadata, loss).unwrap();
         hidden.iter_mut().zip(integers.widened()).for_each(|(sum, word)| *sum += word);
     }
     let updates = (0..WORKERS).map(|worker| update(&open, algorithm, &aggregator, worker));
@@ -124,9 +124,9 @@ fn means(mechanism: [&str; 3]) -> [Vectors; 2] {
     }
     let shapes = open.upload(algorithm, D);
     let mut seen = accumulators_of(open.folds(algorithm), &shapes);
-    for (upload, facts, _) in updates {
+    for (upload, metadata, _) in updates {
         for fold in &mut seen {
-            fold.accumulate(&upload[fold.fold().from], &facts);
+            fold.accumulate(&upload[fold.fold().from], &metadata);
         }
     }
     let (hidden, totals) = IntegerEncoding::Wide
@@ -153,7 +153,7 @@ fn mask(config: &mut worker::Config) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_masked_run_costs_what_it_costs_without_masks_and_noise_against_the_coordinator_each_worker() {
+async fn masking_keeps_the_privacy_cost_and_workers_charge_for_noise_shares() {
     let mut federation = TestFederation::start().await;
     for index in 0..WORKERS {
         let bowl = QuadraticTrainer { centre: index as f32, pause: Duration::ZERO };

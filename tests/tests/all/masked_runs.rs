@@ -13,7 +13,7 @@ use proto::{
     digest::Digest,
     event::RunEvent,
     secure::{self, RING, SEALED},
-    v1::{self, ElementType, RunCommand, coordinator_message::Body, worker_message::Body as Said},
+    v1::{self, ElementType, RunCommand, coordinator_message::Body, worker_message::Body as WorkerBody},
 };
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
@@ -85,7 +85,7 @@ async fn bowls() -> TestFederation {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sums_of_32_bits_give_the_models_of_a_run_without_masks_where_their_bounds_leave_all_bits() {
+async fn masked_32_bit_sums_match_an_unmasked_run_when_the_bounds_allow() {
     let mut federation = bowls().await;
     let mut digests = BTreeSet::new();
     for section in ["", "[secure]\n", "[secure]\nbits=32\nrange=4.0\nweight=10\n"] {
@@ -115,9 +115,9 @@ async fn an_update_that_does_not_fit_into_32_bits_is_declined_without_its_magnit
     let section = "[secure]\nbits=32\nrange=0.01\nweight=10\n";
     let run = federation.operator.submit(&flat(3, "").replace("[secure]\n", section)).await;
     let text = "this site cannot do the job; its owner finds the cause in the worker's log";
-    let is_told =
+    let is_declined =
         |event: &RunEvent| matches!(event, RunEvent::WorkerDeclined { detail, .. } if detail == text);
-    federation.operator.watch(&run, is_told).await;
+    federation.operator.watch(&run, is_declined).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,20 +125,20 @@ async fn a_worker_that_knows_no_sums_of_32_bits_is_not_asked_for_them() {
     let mut federation = TestFederation::start().await;
     let section = "[secure]\nbits=32\nrange=1.0\nweight=10\n";
     let run = federation.operator.submit(&flat(3, "").replace("[secure]\n", section)).await;
-    let Said::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
+    let WorkerBody::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
     let earlier = hello.capabilities.iter().filter(|name| *name != NARROW_SUMS).cloned();
     let hello = v1::Hello {
         capabilities: earlier.chain([MASKS.to_owned()]).collect(),
         datasets: vec!["digits".to_owned()],
         ..hello
     };
-    let _peer = ScriptedWorker::open(federation.coordinator.address, "site", Said::Hello(hello)).await;
+    let _peer = ScriptedWorker::open(federation.coordinator.address, "site", WorkerBody::Hello(hello)).await;
     wait_for_reason(&mut federation, &run, "has no `narrow-sums`").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn nobody_waits_for_a_worker_that_does_not_introduce_itself() {
+async fn a_worker_that_sends_no_keys_is_not_awaited() {
     let mut federation = TestFederation::start().await;
     let _silent = ScriptedWorker::join_masking(federation.coordinator.address, "silent").await;
     for name in NAMES {
@@ -157,7 +157,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_restored_backup_goes_on_after_the_rounds_that_workers_have_behind_them() {
+async fn a_restored_backup_skips_rounds_that_workers_already_completed() {
     const ROUNDS: usize = 30;
     for kind in ["fedavg", "scaffold"] {
         let mut federation = TestFederation::start().await;
@@ -189,7 +189,7 @@ async fn a_restored_backup_goes_on_after_the_rounds_that_workers_have_behind_the
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_restored_backup_sums_no_round_up_twice_although_its_run_had_ended_meanwhile() {
+async fn a_restored_backup_sums_no_round_twice_even_if_its_run_had_ended() {
     const ROUNDS: usize = 30;
     let mut federation = TestFederation::start().await;
     for (index, name) in NAMES.into_iter().enumerate() {
@@ -242,24 +242,27 @@ async fn upload_and_fall_silent(
             Body::Introduce(v1::Introduce { run }) => {
                 let (mask_key, vouching_key) = keys();
                 let introduction = KeyAnnouncement::new(&run, name, &mask_key, &vouching_key);
-                peer.send_message(Said::Introduction(secure::introduction_message(&run, &introduction)))
-                    .await;
+                peer.send_message(WorkerBody::Introduction(secure::introduction_message(
+                    &run,
+                    &introduction,
+                )))
+                .await;
             }
             Body::Assignment(assignment) => lr = assignment.lr,
-            Body::Mask(told) => {
-                let circle = secure::parse_masking_group(&told).expect("a circle");
-                let (round, task) = (told.round, circle.terms().task);
-                let mut words = vec![0_i64; circle.terms().length as usize];
-                participant.handle(ParticipantEvent::Members(Box::new(circle)));
+            Body::Mask(received) => {
+                let group = secure::parse_masking_group(&received).expect("a circle");
+                let (round, task) = (received.round, group.terms().task);
+                let mut words = vec![0_i64; group.terms().length as usize];
+                participant.handle(ParticipantEvent::Members(Box::new(group)));
                 let trained = ParticipantEvent::Trained { round, task, secret: UploadSecret([key + 2; 32]) };
                 let Some(ParticipantAction::Upload { masked, .. }) = participant.handle(trained).pop() else {
                     panic!("{name} uploads nothing")
                 };
                 masked.masks.apply(0, &mut words);
-                let upload = masked_upload(&told, name, lr, &words, &masked.sealed);
-                let judged = peer.send(upload).await.0;
-                if judged != UploadOutcome::Applied {
-                    return Err(format!("{judged:?}"));
+                let upload = masked_upload(&received, name, lr, &words, &masked.sealed);
+                let outcome = peer.send(upload).await.0;
+                if outcome != UploadOutcome::Applied {
+                    return Err(format!("{outcome:?}"));
                 }
             }
             Body::Close(asked) => return Ok(asked.round),
@@ -269,7 +272,7 @@ async fn upload_and_fall_silent(
     }
 }
 
-fn masked_upload(told: &v1::Mask, worker: &str, lr: f32, words: &[i64], sealed: &[u8]) -> RawUpload {
+fn masked_upload(received: &v1::Mask, worker: &str, lr: f32, words: &[i64], sealed: &[u8]) -> RawUpload {
     let shape = |name: &str, length: usize, element: ElementType| v1::VectorShape {
         name: name.to_owned(),
         length: length as u64,
@@ -278,8 +281,8 @@ fn masked_upload(told: &v1::Mask, worker: &str, lr: f32, words: &[i64], sealed: 
     let bytes: Vec<u8> =
         words.iter().flat_map(|word| word.to_le_bytes()).chain(sealed.iter().copied()).collect();
     let header = v1::UploadHeader {
-        run: told.run.clone(),
-        round: told.round,
+        run: received.run.clone(),
+        round: received.round,
         worker: worker.to_owned(),
         vectors: vec![
             shape(RING, words.len(), ElementType::Ring64),
@@ -330,7 +333,7 @@ async fn a_round_is_not_summed_up_a_second_time_when_its_run_has_failed_meanwhil
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
+async fn a_returning_worker_erases_its_keys_when_it_learns_that_the_run_ended() {
     let mut federation = TestFederation::start().await;
     let toy = TrainerKind::Toy(ShrinkTrainer { pause: Duration::from_secs(4), ..ShrinkTrainer::default() });
     for name in NAMES {
@@ -338,15 +341,15 @@ async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
     }
     let run = federation.operator.submit(&flat(9, "")).await;
     let start = Instant::now();
-    let mut told = BTreeSet::new();
-    while told.is_empty() {
+    let mut received = BTreeSet::new();
+    while received.is_empty() {
         assert!(start.elapsed() < TEST_TIMEOUT, "no worker says that it trains");
         sleep(Duration::from_millis(20)).await;
         let cohort = federation.operator.show(&run).await.cohort;
-        told =
+        received =
             cohort.into_iter().map(|member| member.progress).filter(|text| text.contains("train")).collect();
     }
-    assert_eq!(told, BTreeSet::from(["training".to_owned()]), "steps tell the number of examples");
+    assert_eq!(received, BTreeSet::from(["training".to_owned()]), "steps tell the number of examples");
     let key = federation.workers_dir().join(format!("w0/secure/{run}.key"));
     federation.workers.remove(0).kill().await;
     federation.operator.control(&run, RunCommand::Cancel).await;
@@ -361,7 +364,7 @@ async fn a_worker_that_was_away_erases_its_keys_when_it_hears_of_the_end() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_worker_that_was_set_up_anew_is_waited_for_until_the_others_trust_it() {
+async fn a_reinstalled_worker_is_awaited_until_the_others_trust_it() {
     let mut federation = TestFederation::start().await;
     for name in NAMES {
         federation.add_with(name, TrainerKind::Toy(ShrinkTrainer::default()), mask);
@@ -393,7 +396,7 @@ async fn a_worker_that_was_set_up_anew_is_waited_for_until_the_others_trust_it()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_with_another_secret_is_told() {
+async fn a_worker_with_a_different_secret_is_notified() {
     let mut federation = TestFederation::start().await;
     let toy = ShrinkTrainer { pause: Duration::from_millis(300), ..ShrinkTrainer::default() };
     for name in &NAMES[1..] {
@@ -401,7 +404,8 @@ async fn a_worker_with_another_secret_is_told() {
     }
     let mut peer = ScriptedWorker::join_masking(federation.coordinator.address, NAMES[0]).await;
     federation.operator.submit(&flat(1, "")).await;
-    let told = upload_and_fall_silent(&mut peer, NAMES[0], 20, FederationSecret([8; 32])).await.unwrap_err();
+    let received =
+        upload_and_fall_silent(&mut peer, NAMES[0], 20, FederationSecret([8; 32])).await.unwrap_err();
     // The last worker to upload is rejected immediately.
-    assert!(told.contains("`w0` masks differently") || told == "Rejected(Masks)", "{told}");
+    assert!(received.contains("`w0` masks differently") || received == "Rejected(Masks)", "{received}");
 }

@@ -10,7 +10,7 @@ use masks::{
     FederationSecret, KeyAnnouncement, MaskKey, MaskingGroup, Masks, Participant, RoundParameters,
     ShareRequest, UnmaskingPhase, UploadMasking, UploadSecret, UploadTrailer, WordWidth, WorkerKeys,
     WorkerSigningKey, bundle,
-    closing::{UnmaskingAction as Order, UnmaskingEvent as Heard},
+    closing::{UnmaskingAction, UnmaskingEvent},
     participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -37,13 +37,13 @@ fn masked(length: usize) -> (Vec<UploadMasking>, Masks) {
     };
     let (width, length) = (WordWidth::Bits64, length as u64);
     let terms = RoundParameters { run: RUN.into(), round: 0, task: [0; 32], width, length, min_updates: 2 };
-    let circle = MaskingGroup::new(terms, (0..NAMES.len()).map(introduce).collect()).unwrap();
+    let group = MaskingGroup::new(terms, (0..NAMES.len()).map(introduce).collect()).unwrap();
     let owner = GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false };
     let worker = |at: usize| Participant::new(identity(at), owner.clone(), ParticipantRecord::default());
     let mut workers: Vec<Participant> = (0..NAMES.len()).map(worker).collect();
     let mut uploads = Vec::new();
     for (at, worker) in workers.iter_mut().enumerate() {
-        worker.handle(ParticipantEvent::Members(Box::new(circle.clone())));
+        worker.handle(ParticipantEvent::Members(Box::new(group.clone())));
         let trained =
             ParticipantEvent::Trained { round: 0, task: [0; 32], secret: UploadSecret([30 + at as u8; 32]) };
         if at + 1 == NAMES.len() {
@@ -54,32 +54,34 @@ fn masked(length: usize) -> (Vec<UploadMasking>, Masks) {
         };
         uploads.push(*masked);
     }
-    let masks = open(&circle, &mut workers, &uploads);
+    let masks = open(&group, &mut workers, &uploads);
     (uploads, masks)
 }
 
-fn open(circle: &MaskingGroup, workers: &mut [Participant], uploads: &[UploadMasking]) -> Masks {
-    let sealed = uploads.iter().map(|masked| UploadTrailer::read(circle, &masked.sealed).unwrap());
+fn open(group: &MaskingGroup, workers: &mut [Participant], uploads: &[UploadMasking]) -> Masks {
+    let sealed = uploads.iter().map(|masked| UploadTrailer::read(group, &masked.sealed).unwrap());
     let sealed: BTreeMap<usize, UploadTrailer<'_>> = sealed.enumerate().collect();
     let receipts: BTreeMap<_, _> = sealed.iter().map(|(at, sealed)| (*at, sealed.receipt())).collect();
     let salts: BTreeMap<_, _> = receipts.iter().map(|(at, receipt)| (*at, receipt.salt)).collect();
-    let mut closing = UnmaskingPhase::new(circle.clone(), receipts).unwrap();
-    let mut orders: Vec<Order> =
-        (0..workers.len()).flat_map(|helper| closing.handle(Heard::Joined(helper))).collect();
+    let mut closing = UnmaskingPhase::new(group.clone(), receipts).unwrap();
+    let mut orders: Vec<UnmaskingAction> =
+        (0..workers.len()).flat_map(|helper| closing.handle(UnmaskingEvent::Joined(helper))).collect();
     while let Some(order) = orders.pop() {
         let (helper, event) = match order {
-            Order::AskVote(helper) => (helper, ParticipantEvent::Close { round: 0, salts: salts.clone() }),
-            Order::AskShares { helper, votes } => {
+            UnmaskingAction::AskVote(helper) => {
+                (helper, ParticipantEvent::Close { round: 0, salts: salts.clone() })
+            }
+            UnmaskingAction::AskShares { helper, votes } => {
                 let set = salts.keys().copied().collect();
-                let opening = ShareRequest { set, votes, sealed: bundle(circle, helper, &sealed) };
+                let opening = ShareRequest { set, votes, sealed: bundle(group, helper, &sealed) };
                 (helper, ParticipantEvent::Open { round: 0, opening })
             }
-            Order::Unmask(masks) => return masks,
+            UnmaskingAction::Unmask(masks) => return masks,
             other => panic!("{other:?}"),
         };
         orders.extend(closing.handle(match workers[helper].handle(event).pop() {
-            Some(ParticipantAction::Vote { signature, .. }) => Heard::Voted { helper, signature },
-            Some(ParticipantAction::Reveal { shares, .. }) => Heard::Revealed { helper, shares },
+            Some(ParticipantAction::Vote { signature, .. }) => UnmaskingEvent::Voted { helper, signature },
+            Some(ParticipantAction::Reveal { shares, .. }) => UnmaskingEvent::Revealed { helper, shares },
             other => panic!("{other:?}"),
         }));
     }

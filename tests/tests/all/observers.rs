@@ -31,8 +31,13 @@ fn refused<T>(answer: Result<T, Status>, what: &str) {
 }
 
 /// Sends every peer message as an observer, under both its own name and the victim's.
-async fn try_everything(asker: &PeerStatusClient, to: SocketAddr, run: &[u8], victim: v1::PeerMember) {
-    let mut client = asker.client(to);
+async fn try_everything(
+    status_client: &PeerStatusClient,
+    to: SocketAddr,
+    run: &[u8],
+    victim: v1::PeerMember,
+) {
+    let mut client = status_client.client(to);
     let own = v1::PeerMember { id: peers::peer_id("olga"), incarnation: 1 };
     for from in [own, victim] {
         let question = v1::MeetRequest { run: run.to_vec(), member: Some(from) };
@@ -72,7 +77,7 @@ async fn try_everything(asker: &PeerStatusClient, to: SocketAddr, run: &[u8], vi
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn an_observer_sees_everything_and_is_nobody() {
+async fn an_observer_sees_all_peers_without_becoming_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(now, 3_600)).unwrap();
@@ -88,7 +93,7 @@ async fn an_observer_sees_everything_and_is_nobody() {
     try_everything(&observer, a.address, &run, victim).await;
 
     // Start many clients that poll constantly, and some that disconnect in the middle of a response.
-    let crowd: Vec<_> = (0..24)
+    let pollers: Vec<_> = (0..24)
         .map(|_| {
             let (observer, at) = (observer.clone(), [a.address, b.address]);
             tokio::spawn(async move {
@@ -106,7 +111,7 @@ async fn an_observer_sees_everything_and_is_nobody() {
     let operator = PeerStatusClient::new(&bundle(&authority, Role::Operator, "anna"));
     let sum =
         |ends: &[v1::PeerStatusReply], of: fn(&v1::PeerStatusReply) -> f64| ends.iter().map(of).sum::<f64>();
-    let began = Instant::now();
+    let started = Instant::now();
     let ends = loop {
         let mut ends = Vec::new();
         for peer in [&a, &b] {
@@ -116,10 +121,10 @@ async fn an_observer_sees_everything_and_is_nobody() {
         if sum(&ends, |end| end.holding) == 2.0 {
             break ends;
         }
-        assert!(began.elapsed() < STATUS_TIMEOUT, "{ends:?}");
+        assert!(started.elapsed() < STATUS_TIMEOUT, "{ends:?}");
         sleep(Duration::from_millis(50)).await;
     };
-    crowd.iter().for_each(JoinHandle::abort);
+    pollers.iter().for_each(JoinHandle::abort);
     assert_eq!(sum(&ends, |end| end.account), 2.0, "two peers began with 1 each");
     for end in &ends {
         assert!(end.balanced && end.round == 40 && end.epoch == ends[0].epoch, "{end:?}");

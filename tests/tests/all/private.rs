@@ -20,12 +20,12 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 const DRAWN: &str = "sampling={kind='poisson',rate=0.5}\n";
 
 /// Returns a private run file for a flat model on the `digits` dataset.
-fn private(name: &str, rounds: u64, promise: &str) -> String {
+fn private(name: &str, rounds: u64, guarantee: &str) -> String {
     format!(
         "name='{name}'\nrounds={rounds}\n[model]\nkind='flat'\nparameters=1000\n[data]\nname='digits'\n\
          [cohort]\npopulation=4\nmin_workers=3\ndeadline_s=20\n\
          [privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\nclip_norm=0.5\ndelta=1e-5\n\
-         {promise}"
+         {guarantee}"
     )
 }
 
@@ -48,7 +48,7 @@ async fn journal(federation: &mut TestFederation) -> PrivacyJournal {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn what_is_shown_is_what_the_ledger_says_and_nothing_tells_who_took_part() {
+async fn reported_privacy_matches_the_ledger_and_participants_stay_hidden() {
     let mut federation = toys(0).await;
     let spec = private("shown", 8, &format!("epsilon=4.0\n{DRAWN}"));
     let run = federation.operator.submit(&spec).await;
@@ -98,7 +98,7 @@ async fn what_is_shown_is_what_the_ledger_says_and_nothing_tells_who_took_part()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_runs_under_way_will_spend_is_not_promised_twice() {
+async fn budget_reserved_by_active_runs_is_not_granted_twice() {
     // With no workers, the budget is reserved but not spent.
     let mut federation = TestFederation::start().await;
     let operator = &mut federation.operator;
@@ -171,7 +171,7 @@ async fn a_run_that_reaches_its_bound_stops_with_its_model() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_goes_on_with_the_same_ledger() {
+async fn a_restart_resumes_with_the_same_ledger() {
     let mut federation = toys(20).await;
     let run = federation.operator.submit(&private("restart", 6, &format!("epsilon=4.0\n{DRAWN}"))).await;
     federation.operator.wait_for_commit(&run, 1).await;
@@ -205,7 +205,7 @@ async fn the_coordinator_does_not_trust_a_workers_clipping() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dp_ftrl_pays_for_the_whole_run_before_the_first_round() {
+async fn dp_ftrl_charges_the_whole_run_before_the_first_round() {
     let mut federation = toys(0).await;
     let spec = private(
         "ftrl",
@@ -226,15 +226,15 @@ async fn dp_ftrl_pays_for_the_whole_run_before_the_first_round() {
 }
 
 fn shared(name: &str, rounds: u64, law: &str) -> String {
-    let promise = "noise_multiplier=1.0\nsampling={kind='everyone'}\nleast_shares=3\n";
-    private(name, rounds, promise)
+    let guarantee = "noise_multiplier=1.0\nsampling={kind='everyone'}\nleast_shares=3\n";
+    private(name, rounds, guarantee)
         .replace("central_gaussian", law)
         .replace("deadline_s=20", "min_updates=4\ndeadline_s=2")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn clients_add_the_noise_and_every_round_is_paid_for() {
+async fn clients_add_the_noise_and_every_round_is_charged() {
     let mut federation = toys(0).await;
     for (law, kind) in
         [("distributed_discrete_gaussian", "distributed_discrete_gaussian"), ("skellam", "skellam")]
@@ -296,10 +296,10 @@ async fn a_round_with_too_few_shares_is_not_released() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn what_is_told_of_a_round_is_paid_for_with_it() {
+async fn released_metrics_are_charged_with_their_round() {
     let mut federation = toys(0).await;
-    let told = format!("noise_multiplier=0.5\n{DRAWN}metrics={{budget_share=0.2,loss_bound=1.0}}\n");
-    let run = federation.operator.submit(&private("told", 12, &told)).await;
+    let with_metrics = format!("noise_multiplier=0.5\n{DRAWN}metrics={{budget_share=0.2,loss_bound=1.0}}\n");
+    let run = federation.operator.submit(&private("told", 12, &with_metrics)).await;
     federation.operator.wait_until_finished(&run).await;
     let lines = federation.operator.metrics(&run).await;
     // The stub's loss is 0.5. On average two of four workers take part, and the count has σ = 1.6.

@@ -95,7 +95,7 @@ async fn every_algorithm_gives_the_models_of_the_flat_federation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: kills processes"]
-async fn a_relay_that_is_killed_counts_nobody_twice_and_forgets_nobody() {
+async fn a_killed_relay_neither_duplicates_nor_loses_updates() {
     let specs = ["fedavg", "scaffold", "feddyn"].map(|kind| digits(kind, 6, 8));
     let flat = Regions::start(3, true, |index| share(index, 6)).await.train(&specs).await;
     let mut regions = Regions::start(3, false, |index| share(index, 6)).await;
@@ -203,14 +203,15 @@ async fn a_relay_serves_as_long_as_its_coordinator_does() {
     let mut regions = Regions::start(1, false, bowl).await;
     let mut health = HealthClient::new(channel(regions.relays[0].address));
     let watched = health.watch(HealthCheckRequest::default()).await.expect("health is told");
-    let mut told = watched.into_inner();
+    let mut updates = watched.into_inner();
     let mut seen = Vec::new();
     for serving in [true, false, true] {
         if seen.len() == 1 {
             regions.federation = regions.federation.crash_coordinator().await;
         }
         loop {
-            let next = tokio::time::timeout(TEST_TIMEOUT, told.message()).await.expect("it is told in time");
+            let next =
+                tokio::time::timeout(TEST_TIMEOUT, updates.message()).await.expect("it is told in time");
             let status = next.expect("the relay lives").expect("the relay lives").status;
             if (status == 1) == serving {
                 break;

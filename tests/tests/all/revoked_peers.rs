@@ -67,7 +67,7 @@ impl RevocationFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
+async fn a_peer_revoked_mid_run_is_fenced_and_the_others_continue() {
     let scene = RevocationFixture::new();
     let a = scene.start("a", &[], None).await;
     let b = scene.start("b", &[a.address], None).await;
@@ -89,9 +89,9 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
     assert_eq!(revoke(&scene.operator, a.address, &list).await.unwrap(), 1);
     for peer in [&a, &b] {
         let without = |status: &v1::PeerStatusReply| live(status) == ["a", "b"] || live(status) == ["b", "a"];
-        let began = scene.operator.wait_for_status(peer.address, without).await.round;
-        scene.operator.wait_for_status(peer.address, |status| status.round > began + 5).await;
-        let began = Instant::now();
+        let start_round = scene.operator.wait_for_status(peer.address, without).await.round;
+        scene.operator.wait_for_status(peer.address, |status| status.round > start_round + 5).await;
+        let start_round = Instant::now();
         loop {
             let refused = thief.status(peer.address).await.unwrap_err();
             if refused.code() == Code::Unauthenticated {
@@ -99,7 +99,7 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
                 break;
             }
             // The connection was cut in the middle of a call. The next call gets the reason.
-            assert!(began.elapsed() < STATUS_TIMEOUT, "{refused}");
+            assert!(start_round.elapsed() < STATUS_TIMEOUT, "{refused}");
         }
     }
     // The revoked peer is no longer contacted and its messages are ignored, so it stays evicted.
@@ -136,15 +136,15 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
 async fn a_list_is_read_again_when_it_changes_and_kept_over_a_restart() {
     let scene = RevocationFixture::new();
     let file = scene.path().join("revoked.txt");
-    let nobody = scene.authority.revoke(&RevocationList::default(), Role::Peer, "x", now()).unwrap();
-    std::fs::write(&file, nobody.text()).unwrap();
+    let unrelated_list = scene.authority.revoke(&RevocationList::default(), Role::Peer, "x", now()).unwrap();
+    std::fs::write(&file, unrelated_list.text()).unwrap();
     let a = scene.start("a", &[], None).await;
     let b = scene.start("b", &[a.address], Some(file.clone())).await;
     let c = scene.start("c", &[a.address], None).await;
     for peer in [&a, &b, &c] {
         scene.operator.wait_for_status(peer.address, at_work).await;
     }
-    let list = scene.authority.revoke(&nobody, Role::Peer, "c", now()).unwrap();
+    let list = scene.authority.revoke(&unrelated_list, Role::Peer, "c", now()).unwrap();
     std::fs::write(&file, list.text()).unwrap();
     // `a` has no list file and learns of the revocation from `b`.
     for peer in [&a, &b] {

@@ -33,7 +33,7 @@ async fn submit_halving(federation: &mut TestFederation, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_stops_when_a_metric_of_its_models_own_gets_no_better() {
+async fn a_run_stops_early_when_a_custom_metric_stops_improving() {
     let mut federation = TestFederation::start().await;
     let run = submit_halving(&mut federation, "halving").await;
     let events = federation.operator.wait_until_finished(&run).await;

@@ -286,7 +286,7 @@ async fn samplers_draw_the_same_in_both() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn masked_updates_that_keep_common_places_are_small_and_train() {
+async fn masked_updates_with_shared_sparse_positions_are_small_and_train() {
     let mut federation = TestFederation::start().await;
     let runs = [("fedavg", ""), ("scaffold", "unbiased=true\n")];
     let compressed = |(kind, keys): (&str, &str)| {

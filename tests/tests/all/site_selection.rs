@@ -5,7 +5,9 @@ use proto::{
     PROTOCOL_VERSION,
     alert::AlertKind,
     event::RunEvent,
-    v1::{self, coordinator_message::Body, submit_run_from_request::First, worker_message::Body as Said},
+    v1::{
+        self, coordinator_message::Body, submit_run_from_request::First, worker_message::Body as WorkerBody,
+    },
 };
 use starling_tests::{
     federation::{TestFederation, TrainerKind},
@@ -101,7 +103,7 @@ async fn an_older_worker_evaluates_without_seeing_the_new_keys_also_after_a_coor
             ..Default::default()
         };
         let mut worker =
-            ScriptedWorker::open(federation.coordinator.address, "old", Said::Hello(hello)).await;
+            ScriptedWorker::open(federation.coordinator.address, "old", WorkerBody::Hello(hello)).await;
         loop {
             if let Body::Evaluate(request) = worker.next().await.unwrap() {
                 return (worker, request);
@@ -114,7 +116,7 @@ async fn an_older_worker_evaluates_without_seeing_the_new_keys_also_after_a_coor
     let (worker, second) = request(&federation).await;
     assert_eq!(first, second);
     let report = v1::EvaluationReport { run: run.clone(), predictions: 4, correct: 3, ..Default::default() };
-    worker.send_message(Said::Evaluation(report)).await;
+    worker.send_message(WorkerBody::Evaluation(report)).await;
     federation.operator.wait_until_finished(&run).await;
     assert_eq!(federation.operator.metrics(&run).await[0].federated_accuracy, Some(0.75));
 }

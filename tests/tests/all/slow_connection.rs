@@ -67,7 +67,7 @@ async fn throttled_proxy(to: SocketAddr) -> SocketAddr {
 
 #[tokio::test]
 #[ignore = "slow: runs a federation"]
-async fn an_update_comes_over_a_slow_line_at_the_first_try() {
+async fn an_upload_over_a_slow_connection_succeeds_on_the_first_attempt() {
     let mut federation = TestFederation::start().await;
     // The 240 kB upload takes ten seconds, during which no heartbeat gets through.
     let run = federation.operator.submit(

@@ -27,7 +27,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 use tokio_util::sync::CancellationToken;
 
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 const PRIVATE: &str = "name='shown'\nrounds=6\n[model]\nkind='flat'\nparameters=1000\n[data]\nname='digits'\n\
     [cohort]\npopulation=4\nmin_workers=3\ndeadline_s=20\n[privacy]\nunit='client'\nadjacency='zero_out'\n\
@@ -50,19 +50,19 @@ async fn toys(count: usize, pause_ms: u64) -> TestFederation {
 }
 
 async fn until(page: SocketAddr, path: &str, wanted: impl Fn(&HttpResponse) -> bool) -> HttpResponse {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let reply = get(page, path).await;
         if wanted(&reply) {
             return reply;
         }
-        assert!(began.elapsed() < PATIENCE, "{path}: {reply:?}");
+        assert!(started.elapsed() < TIMEOUT, "{path}: {reply:?}");
         sleep(Duration::from_millis(200)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn page_metrics_and_ledger_tell_the_same_epsilon_and_nobody_who_took_part() {
+async fn page_metrics_and_ledger_show_the_same_epsilon_and_hide_participants() {
     let mut federation = toys(4, 0).await;
     let run = federation.operator.submit(PRIVATE).await;
     federation.operator.wait_until_finished(&run).await;
@@ -114,19 +114,19 @@ async fn page_metrics_and_ledger_tell_the_same_epsilon_and_nobody_who_took_part(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_is_seen_while_it_goes_on() {
+async fn the_page_shows_a_run_in_progress() {
     let mut federation = toys(3, 20).await;
     let run = federation.operator.submit(&plain("goes-on", 400)).await;
     federation.operator.wait_for_commit(&run, 3).await;
     let page = federation.coordinator.page;
     let path = format!("/runs/{run}.json");
     let moving = |reply: &HttpResponse| {
-        let told = reply.json();
-        told["cohort"]["members"].as_array().is_some_and(|members| members.len() == 3)
-            && told["bytes_up"].as_u64() > Some(0)
+        let shown = reply.json();
+        shown["cohort"]["members"].as_array().is_some_and(|members| members.len() == 3)
+            && shown["bytes_up"].as_u64() > Some(0)
     };
-    let told = until(page, &path, moving).await.json();
-    assert_eq!(told["state"], "running");
+    let shown = until(page, &path, moving).await.json();
+    assert_eq!(shown["state"], "running");
     let metrics = get(page, "/metrics").await;
     let of_run = |name: &str| metrics.metric(name, &format!("run=\"{run}\"")).unwrap_or(f64::NAN);
     let opened = of_run("starling_round_opened_timestamp_seconds");
@@ -138,12 +138,12 @@ async fn a_run_is_seen_while_it_goes_on() {
     assert!(metrics.metric("process_resident_memory_bytes", "") > Some(1e6), "{metrics:?}");
     // Once the run has stopped, the totals must equal the sums over its metrics records.
     federation.operator.control(&run, v1::RunCommand::Cancel).await;
-    let told = until(page, &path, |reply| reply.json()["state"] == "cancelled").await.json();
+    let shown = until(page, &path, |reply| reply.json()["state"] == "cancelled").await.json();
     let lines = federation.operator.metrics(&run).await;
     let sum = |of: fn(&RoundMetrics) -> u64| lines.iter().map(of).sum::<u64>();
-    assert_eq!(told["bytes_up"], sum(|line| line.bytes_up));
-    assert_eq!(told["bytes_down"], sum(|line| line.bytes_down));
-    assert_eq!(told["last"], serde_json::to_value(lines.last()).unwrap());
+    assert_eq!(shown["bytes_up"], sum(|line| line.bytes_up));
+    assert_eq!(shown["bytes_down"], sum(|line| line.bytes_down));
+    assert_eq!(shown["last"], serde_json::to_value(lines.last()).unwrap());
 
     let overview = get(page, "/").await;
     for want in [&*run, "cancelled", "3 online of 3 known", "0 quarantined", "serving", "/metrics"] {
@@ -167,7 +167,7 @@ async fn a_run_is_seen_while_it_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_there_and_what_may_not_be_asked_is_said() {
+async fn missing_pages_and_forbidden_requests_get_error_responses() {
     let federation = TestFederation::start().await;
     let page = federation.coordinator.page;
     for path in
@@ -217,34 +217,34 @@ async fn what_is_not_there_and_what_may_not_be_asked_is_said() {
     // closed connection.
     let (mut reader, mut writer) = stream.into_split();
     let _ = tokio::io::AsyncWriteExt::write_all(&mut writer, long.as_bytes()).await;
-    let mut said = Vec::new();
-    let _ = tokio::io::AsyncReadExt::read_to_end(&mut reader, &mut said).await;
-    assert!(!String::from_utf8_lossy(&said).contains("200 OK"));
+    let mut observed = Vec::new();
+    let _ = tokio::io::AsyncReadExt::read_to_end(&mut reader, &mut observed).await;
+    assert!(!String::from_utf8_lossy(&observed).contains("200 OK"));
     assert_eq!(get(page, "/").await.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_strangers_write_is_text() {
+async fn untrusted_input_is_rendered_as_text() {
     let mut federation = TestFederation::start().await;
     let page = federation.coordinator.page;
-    let said = |name: &str| match hello(name) {
+    let observed = |name: &str| match hello(name) {
         v1::worker_message::Body::Hello(hello) => v1::worker_message::Body::Hello(v1::Hello {
             program: "<script>alert('program')</script>".into(),
             ..hello
         }),
         other => other,
     };
-    let mut liar = ScriptedWorker::open(federation.coordinator.address, "liar", said("liar")).await;
-    liar.next().await.unwrap();
+    let mut malicious = ScriptedWorker::open(federation.coordinator.address, "liar", observed("liar")).await;
+    malicious.next().await.unwrap();
     federation.add("w1", TrainerKind::Toy(ShrinkTrainer::default()));
     let run = federation.operator.submit(&plain("lies", 1)).await;
-    let assignment = liar.assignment().await;
-    let update = liar.update(&assignment, &[f32::NAN; 100]);
-    assert_eq!(liar.send(update).await.0, UploadOutcome::Rejected(v1::RejectReason::NotFinite));
+    let assignment = malicious.assignment().await;
+    let update = malicious.update(&assignment, &[f32::NAN; 100]);
+    assert_eq!(malicious.send(update).await.0, UploadOutcome::Rejected(v1::RejectReason::NotFinite));
 
     let counted = |reply: &HttpResponse| reply.json()["rejections"][0]["count"] == 1;
-    let told = until(page, &format!("/runs/{run}.json"), counted).await.json();
-    assert_eq!(told["rejections"][0]["reason"], v1::RejectReason::NotFinite.label());
+    let shown = until(page, &format!("/runs/{run}.json"), counted).await.json();
+    assert_eq!(shown["rejections"][0]["reason"], v1::RejectReason::NotFinite.label());
     let metrics = get(page, "/metrics").await;
     let of = format!("run=\"{run}\",reason=\"{}\"", v1::RejectReason::NotFinite.label());
     assert_eq!(metrics.metric("starling_rejected_total", &of), Some(1.0));
@@ -293,10 +293,10 @@ async fn long_logs_are_read_in_parts() {
     let page = federation.coordinator.page;
     let path = format!("/runs/{run}.json");
     let whole = |reply: &HttpResponse| reply.json()["last"]["round"] == MANY - 1;
-    let told = until(page, &path, whole).await;
-    let curve = told.json()["curve"].as_array().unwrap().len();
+    let shown = until(page, &path, whole).await;
+    let curve = shown.json()["curve"].as_array().unwrap().len();
     assert!((128..=256).contains(&curve), "{curve}");
-    assert!(told.json()["events"].as_u64() > Some(MANY));
+    assert!(shown.json()["events"].as_u64() > Some(MANY));
     for path in [&*path, &format!("/runs/{run}"), &format!("/runs/{run}/log?from=100"), "/", "/metrics"] {
         let reply = get(page, path).await;
         assert!(reply.status == 200 && reply.body.len() < 300_000, "{path}: {}", reply.body.len());
@@ -308,7 +308,7 @@ async fn long_logs_are_read_in_parts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: runs a federation"]
-async fn a_crowd_at_the_page_holds_up_no_round() {
+async fn many_page_clients_do_not_delay_a_round() {
     let mut federation = toys(2, 0).await;
     let page = federation.coordinator.page;
     // Add clients that connect and stay silent, and clients that send requests constantly.
@@ -316,7 +316,7 @@ async fn a_crowd_at_the_page_holds_up_no_round() {
     for _ in 0..80 {
         silent.push(TcpStream::connect(page).await.unwrap());
     }
-    let crowd: Vec<_> = (0..20)
+    let clients: Vec<_> = (0..20)
         .map(|_| {
             tokio::spawn(async move {
                 loop {
@@ -330,9 +330,9 @@ async fn a_crowd_at_the_page_holds_up_no_round() {
     let run = federation.operator.submit(&plain("crowded", 30)).await;
     federation.operator.wait_until_finished(&run).await;
     // Silent clients are eventually disconnected, which frees their slots.
-    let told = until(page, &format!("/runs/{run}.json"), |reply| reply.json()["state"] == "finished").await;
-    assert_eq!(told.json()["committed"], 30);
-    crowd.iter().for_each(tokio::task::JoinHandle::abort);
+    let shown = until(page, &format!("/runs/{run}.json"), |reply| reply.json()["state"] == "finished").await;
+    assert_eq!(shown.json()["committed"], 30);
+    clients.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 struct TlsPageServer {
@@ -413,14 +413,14 @@ async fn with_tls_only_operators_and_observers_read() {
     let mut stream = TcpStream::connect(site.page).await.unwrap();
     let _ =
         tokio::io::AsyncWriteExt::write_all(&mut stream, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
-    let mut said = Vec::new();
-    let _ = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut said).await;
-    assert!(!said.starts_with(b"HTTP"), "{said:?}");
+    let mut observed = Vec::new();
+    let _ = tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut observed).await;
+    assert!(!observed.starts_with(b"HTTP"), "{observed:?}");
     site.stop.cancel();
 }
 
 #[tokio::test]
-async fn a_page_that_cannot_be_is_refused_with_what_to_do() {
+async fn an_invalid_page_configuration_is_refused_with_advice() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let with = |listen: SocketAddr, tls, insecure| coordinator::Config {
         page: Some(coordinator::DashboardConfig { listen, tls, insecure, public_url: None }),

@@ -43,20 +43,20 @@ fn files(federation: &TestFederation) -> BTreeSet<String> {
 }
 
 /// Waits until the replacement run has finished and the old run's models are deleted.
-async fn replaced(federation: &mut TestFederation, told: &Retraining) -> String {
-    let new = told.replacement.clone().expect("a new run").id;
+async fn replaced(federation: &mut TestFederation, retraining: &Retraining) -> String {
+    let new = retraining.replacement.clone().expect("a new run").id;
     federation.operator.wait_until_finished(&new).await;
     let deadline = Instant::now() + TEST_TIMEOUT;
-    let is_there = |files: &BTreeSet<String>| told.deleted.iter().any(|digest| files.contains(digest));
+    let is_there = |files: &BTreeSet<String>| retraining.deleted.iter().any(|digest| files.contains(digest));
     while is_there(&files(federation)) {
-        assert!(Instant::now() < deadline, "the old models stay: {told:?}");
+        assert!(Instant::now() < deadline, "the old models stay: {retraining:?}");
         sleep(Duration::from_millis(20)).await;
     }
     new
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_trained_again_is_the_run_in_which_the_worker_never_was() {
+async fn a_retrained_run_equals_a_run_without_the_worker() {
     for algorithm in ["fedavg", "scaffold"] {
         let mut without = sites((0..SHARES).filter(|share| *share != LEAVER)).await;
         let never = without.operator.submit(&digits(algorithm, SHARES - 1)).await;
@@ -72,10 +72,13 @@ async fn a_run_trained_again_is_the_run_in_which_the_worker_never_was() {
             want,
             "{algorithm}: the worker has shaped the model"
         );
-        let told = federation.operator.forget(&old, "w1").await.expect("it was counted");
-        assert_eq!((told.first_counted, told.last_counted, told.from_round), (Some(0), Some(2), 0));
-        assert!(!told.deleted.is_empty(), "{told:?}");
-        let new = replaced(&mut federation, &told).await;
+        let retraining = federation.operator.forget(&old, "w1").await.expect("it was counted");
+        assert_eq!(
+            (retraining.first_counted, retraining.last_counted, retraining.from_round),
+            (Some(0), Some(2), 0)
+        );
+        assert!(!retraining.deleted.is_empty(), "{retraining:?}");
+        let new = replaced(&mut federation, &retraining).await;
         assert_eq!(federation.operator.digests(&new).await, want, "{algorithm}");
         assert_eq!(federation.operator.state(&old).await, RunState::Cancelled);
         let why = federation.operator.export(&old).await.expect_err("its models are deleted");
@@ -108,7 +111,7 @@ async fn of_two(rounds: u64) -> Vec<Digest> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: kills processes"]
-async fn a_late_worker_costs_the_rounds_since_the_newest_older_state_alone_whatever_crashes() {
+async fn unlearning_a_late_worker_retrains_from_the_last_checkpoint_despite_crashes() {
     const ROUNDS: u64 = 12;
     let mut federation = TestFederation::start().await;
     federation.add("w0", bowl(0.0));
@@ -123,16 +126,16 @@ async fn a_late_worker_costs_the_rounds_since_the_newest_older_state_alone_whate
     federation.operator.wait_for_commit(&old, *first).await;
 
     // Start retraining in the middle of a round, and crash the coordinator twice.
-    let told = federation.operator.forget(&old, "w2").await.expect("it was counted");
+    let retraining = federation.operator.forget(&old, "w2").await.expect("it was counted");
     let from = first - first % 2;
-    assert_eq!((told.first_counted, told.from_round, told.others), (Some(*first), from, 2));
-    let new = told.replacement.clone().expect("a new run").id;
+    assert_eq!((retraining.first_counted, retraining.from_round, retraining.others), (Some(*first), from, 2));
+    let new = retraining.replacement.clone().expect("a new run").id;
     let mut federation = federation.crash_coordinator().await;
     let why = federation.operator.forget(&old, "w2").await.expect_err("it is under way");
     assert!(why.message().contains(&new), "{why}");
     federation.operator.wait_for_commit(&new, from + 1).await;
     let mut federation = federation.crash_coordinator().await;
-    assert_eq!(replaced(&mut federation, &told).await, new);
+    assert_eq!(replaced(&mut federation, &retraining).await, new);
     let digests = federation.operator.digests(&new).await;
     assert_eq!(digests, of_two(ROUNDS).await[from as usize..], "as if it had never come");
     assert_eq!(federation.operator.state(&old).await, RunState::Cancelled);
@@ -149,8 +152,8 @@ async fn a_restart_after_a_worker_was_forgotten_keeps_the_models_of_all_other_ru
     let all = bowls(1, "").replace("min_workers=2", "min_workers=3");
     let old = federation.operator.submit(&all).await;
     federation.operator.wait_until_finished(&old).await;
-    let told = federation.operator.forget(&old, "w2").await.expect("it was counted");
-    let mut others = vec![replaced(&mut federation, &told).await];
+    let retraining = federation.operator.forget(&old, "w2").await.expect("it was counted");
+    let mut others = vec![replaced(&mut federation, &retraining).await];
     for rounds in 1..=6 {
         let run = federation.operator.submit(&bowls(rounds, "")).await;
         federation.operator.wait_until_finished(&run).await;

@@ -9,7 +9,7 @@ use proto::{
     limits,
     v1::{
         self, ErrorCode, Heartbeat, RejectReason, UploadRequest, coordinator_message::Body,
-        upload_reply::Body as Reply, upload_request::Body as Sent, worker_message::Body as Said,
+        upload_reply::Body as Reply, upload_request::Body as UploadBody, worker_message::Body as WorkerBody,
     },
 };
 use starling_tests::{
@@ -100,16 +100,16 @@ fn peak_mib() -> u64 {
 }
 
 /// Checks that each case is rejected, in its own round alongside an honest worker.
-async fn each_is_refused(cases: &[Case], vetting: &str) {
+async fn each_is_refused(cases: &[Case], validation: &str) {
     let mut federation = TestFederation::start().await;
-    let rest = format!("min_workers=2\n[vetting]\nquarantine_after=0\n{vetting}");
+    let rest = format!("min_workers=2\n[vetting]\nquarantine_after=0\n{validation}");
     let run = federation.operator.submit(&flat(cases.len(), LENGTH, &rest)).await;
     federation.add("honest", TrainerKind::Toy(ShrinkTrainer::default()));
-    let mut liar = ScriptedWorker::join(federation.coordinator.address, "liar").await;
+    let mut malicious = ScriptedWorker::join(federation.coordinator.address, "liar").await;
     for (what, falsify, reason) in cases {
-        let assignment = liar.assignment().await;
-        let upload = falsify(liar.update(&assignment, &[0.001; LENGTH]));
-        assert_eq!(liar.send(upload).await.0, UploadOutcome::Rejected(*reason), "{what}");
+        let assignment = malicious.assignment().await;
+        let upload = falsify(malicious.update(&assignment, &[0.001; LENGTH]));
+        assert_eq!(malicious.send(upload).await.0, UploadOutcome::Rejected(*reason), "{what}");
     }
     let events = federation.operator.wait_until_finished(&run).await;
     let labels: Vec<String> = events
@@ -168,9 +168,10 @@ async fn a_worker_that_cannot_send_what_the_run_needs_is_not_asked() {
         (compression, "[personal]\ntensors=['head']\n", LENGTH as u64 * 2),
     ] {
         let mut federation = TestFederation::start().await;
-        let Said::Hello(greeting) = hello("old") else { panic!("a greeting is a Hello") };
+        let WorkerBody::Hello(greeting) = hello("old") else { panic!("a greeting is a Hello") };
         let old = v1::Hello { capabilities, ..greeting };
-        let mut old = ScriptedWorker::open(federation.coordinator.address, "old", Said::Hello(old)).await;
+        let mut old =
+            ScriptedWorker::open(federation.coordinator.address, "old", WorkerBody::Hello(old)).await;
         assert!(matches!(old.next().await, Ok(Body::Welcome(_))));
         let run = federation.operator.submit(&flat(2, LENGTH, section)).await;
         federation.add("new", TrainerKind::Bowl(QuadraticTrainer { centre: 0.5, pause: Duration::ZERO }));
@@ -198,7 +199,7 @@ async fn bad_shapes_are_refused_before_anything_is_allocated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn impossible_facts_are_refused() {
+async fn impossible_metadata_is_refused() {
     each_is_refused(FACTS, "").await;
 }
 
@@ -212,12 +213,12 @@ async fn a_header_in_place_of_a_chunk_is_refused() {
     let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&flat(1, LENGTH, "min_workers=2\n")).await;
     federation.add("honest", TrainerKind::Toy(ShrinkTrainer::default()));
-    let mut liar = ScriptedWorker::join(federation.coordinator.address, "liar").await;
-    let assignment = liar.assignment().await;
-    let header = liar.update(&assignment, &[0.001; LENGTH]).header;
-    let (out, mut replies, first) = offer(&mut liar.fleet, header.clone()).await;
+    let mut malicious = ScriptedWorker::join(federation.coordinator.address, "liar").await;
+    let assignment = malicious.assignment().await;
+    let header = malicious.update(&assignment, &[0.001; LENGTH]).header;
+    let (out, mut replies, first) = offer(&mut malicious.fleet, header.clone()).await;
     assert_eq!(first, Reply::Ready(v1::UploadReady { offset: 0 }));
-    out.send(UploadRequest { body: Some(Sent::Header(header)) }).await.unwrap();
+    out.send(UploadRequest { body: Some(UploadBody::Header(header)) }).await.unwrap();
     match replies.message().await.unwrap().unwrap().body.unwrap() {
         Reply::Verdict(verdict) => assert_eq!(verdict.reason(), RejectReason::Chunk),
         other @ Reply::Ready(_) => panic!("{other:?}"),
@@ -227,12 +228,12 @@ async fn a_header_in_place_of_a_chunk_is_refused() {
     let (out, queue) = tokio::sync::mpsc::channel(1);
     out.send(UploadRequest { body: None }).await.unwrap();
     let requests = tokio_stream::wrappers::ReceiverStream::new(queue);
-    let mut replies = liar.fleet.upload(requests).await.unwrap().into_inner();
+    let mut replies = malicious.fleet.upload(requests).await.unwrap().into_inner();
     assert_eq!(replies.message().await.unwrap_err().code(), Code::InvalidArgument);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_addressees_are_told_and_an_update_is_counted_once() {
+async fn misaddressed_uploads_are_rejected_and_an_update_is_counted_once() {
     let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&flat(2, LENGTH, "min_workers=2\n")).await;
     let address = federation.coordinator.address;
@@ -272,28 +273,28 @@ async fn repeated_faults_lead_to_quarantine_and_an_operator_out_of_it() {
     let spec = flat(5, LENGTH, "min_workers=2\n[vetting]\nquarantine_after=3\n");
     let run = federation.operator.submit(&spec).await;
     let address = federation.coordinator.address;
-    let mut liar = ScriptedWorker::join(address, "liar").await;
+    let mut malicious = ScriptedWorker::join(address, "liar").await;
     let mut honest = ScriptedWorker::join(address, "honest").await;
     let mut last = None;
     for _ in 0..3 {
-        let assignment = liar.assignment().await;
-        let bad = with(liar.update(&assignment, &[0.001; LENGTH]), f32::NAN);
-        assert_eq!(liar.send(bad.clone()).await.0, UploadOutcome::Rejected(RejectReason::NotFinite));
+        let assignment = malicious.assignment().await;
+        let bad = with(malicious.update(&assignment, &[0.001; LENGTH]), f32::NAN);
+        assert_eq!(malicious.send(bad.clone()).await.0, UploadOutcome::Rejected(RejectReason::NotFinite));
         last = Some(bad);
         honest.complete_round().await;
     }
-    assert!(liar.notice().await.contains("quarantined"));
-    assert_eq!(liar.send(last.unwrap()).await.0, UploadOutcome::Rejected(RejectReason::Quarantined));
+    assert!(malicious.notice().await.contains("quarantined"));
+    assert_eq!(malicious.send(last.unwrap()).await.0, UploadOutcome::Rejected(RejectReason::Quarantined));
     assert!(federation.operator.worker("liar").await.unwrap().quarantined);
     federation.operator.wait_for_commit(&run, 2).await;
     assert!(!federation.operator.release("liar").await.quarantined);
-    assert!(liar.notice().await.contains("released"));
+    assert!(malicious.notice().await.contains("released"));
     honest.complete_round().await;
-    let assignment = liar.assignment().await;
+    let assignment = malicious.assignment().await;
     assert_eq!(assignment.round, 4);
     honest.complete_round().await;
-    let good = liar.update(&assignment, &[0.001; LENGTH]);
-    assert_eq!(liar.send(good).await.0, UploadOutcome::Applied);
+    let good = malicious.update(&assignment, &[0.001; LENGTH]);
+    assert_eq!(malicious.send(good).await.0, UploadOutcome::Applied);
     let events = federation.operator.wait_until_finished(&run).await;
     let cohorts: Vec<usize> = events
         .iter()
@@ -307,9 +308,9 @@ async fn repeated_faults_lead_to_quarantine_and_an_operator_out_of_it() {
 }
 
 async fn refused(address: SocketAddr, name: &str, version: u32) -> ErrorCode {
-    let Said::Hello(greeting) = hello(name) else { panic!("hello greets") };
+    let WorkerBody::Hello(greeting) = hello(name) else { panic!("hello greets") };
     let greeting = v1::Hello { protocol_version: version, ..greeting };
-    let mut peer = ScriptedWorker::open(address, name, Said::Hello(greeting)).await;
+    let mut peer = ScriptedWorker::open(address, name, WorkerBody::Hello(greeting)).await;
     let Ok(Body::Refusal(refusal)) = peer.next().await else { panic!("{name:?} is welcome") };
     assert!(!refusal.detail.is_empty());
     assert!(peer.next().await.is_err(), "a refusal ends the stream");
@@ -320,7 +321,8 @@ async fn refused(address: SocketAddr, name: &str, version: u32) -> ErrorCode {
 async fn bad_greetings_are_refused() {
     let mut federation = TestFederation::start().await;
     let address = federation.coordinator.address;
-    let mut rude = ScriptedWorker::open(address, "rude", Said::Heartbeat(Heartbeat { sequence: 0 })).await;
+    let mut rude =
+        ScriptedWorker::open(address, "rude", WorkerBody::Heartbeat(Heartbeat { sequence: 0 })).await;
     assert_eq!(rude.next().await.unwrap_err().code(), Code::InvalidArgument);
     assert_eq!(refused(address, "old", 0).await, ErrorCode::Incompatible);
     for bad in ["", "../x", "a b", &"x".repeat(65)] {
@@ -330,9 +332,9 @@ async fn bad_greetings_are_refused() {
     assert_eq!(refused(address, "twice", 1).await, ErrorCode::Name);
     assert!(federation.operator.worker("twice").await.unwrap().connected);
     // A newer worker is answered with the coordinator's protocol version.
-    let Said::Hello(greeting) = hello("new") else { panic!("hello greets") };
+    let WorkerBody::Hello(greeting) = hello("new") else { panic!("hello greets") };
     let newer = v1::Hello { protocol_version: 99, capabilities: vec!["later".into()], ..greeting };
-    let mut newer = ScriptedWorker::open(address, "new", Said::Hello(newer)).await;
+    let mut newer = ScriptedWorker::open(address, "new", WorkerBody::Hello(newer)).await;
     let Ok(Body::Welcome(welcome)) = newer.next().await else { panic!("not welcome") };
     assert_eq!(welcome.protocol_version, 1);
 }
@@ -342,12 +344,12 @@ async fn bad_greetings_are_refused() {
 async fn a_silent_session_is_ended_within_5_seconds() {
     let mut federation = TestFederation::start().await;
     let mut silent = ScriptedWorker::open(federation.coordinator.address, "silent", hello("silent")).await;
-    let began = Instant::now();
+    let started = Instant::now();
     assert!(matches!(silent.next().await, Ok(Body::Welcome(_))));
     while federation.operator.worker("silent").await.unwrap().connected {
         sleep(Duration::from_millis(50)).await;
     }
-    let after = began.elapsed();
+    let after = started.elapsed();
     assert!((Duration::from_secs(3)..Duration::from_millis(5_500)).contains(&after), "after {after:?}");
     assert!(silent.next().await.is_err(), "the stream ended");
     // The name is free again.
@@ -355,7 +357,7 @@ async fn a_silent_session_is_ended_within_5_seconds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn noise_on_the_port_disturbs_nobody() {
+async fn garbage_on_the_port_does_not_affect_other_clients() {
     let mut federation = TestFederation::start().await;
     let address = federation.coordinator.address;
     let run = federation.operator.submit(&flat(5, LENGTH, "")).await;
@@ -464,7 +466,7 @@ fn begin_upload(address: SocketAddr, upload: RawUpload) {
         let (out, replies, first) = offer(&mut fleet, upload.header).await;
         assert_eq!(first, Reply::Ready(v1::UploadReady { offset: 0 }));
         for chunk in upload.chunks.into_iter().take(2) {
-            out.send(UploadRequest { body: Some(Sent::Chunk(chunk)) }).await.expect("the call lives");
+            out.send(UploadRequest { body: Some(UploadBody::Chunk(chunk)) }).await.expect("the call lives");
         }
         // Wait for the chunks to arrive.
         sleep(Duration::from_millis(200)).await;
@@ -475,7 +477,7 @@ fn begin_upload(address: SocketAddr, upload: RawUpload) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_whose_connection_breaks_goes_on_where_it_stopped() {
+async fn an_upload_resumes_after_its_connection_breaks() {
     const LONG: usize = 300_000;
     let mut federation = TestFederation::start().await;
     let run = federation.operator.submit(&flat(1, LONG, "")).await;
@@ -489,8 +491,8 @@ async fn an_upload_whose_connection_breaks_goes_on_where_it_stopped() {
     let first = upload.clone();
     tokio::task::spawn_blocking(move || begin_upload(address, first)).await.unwrap();
     sleep(Duration::from_millis(200)).await;
-    let (judged, offset) = send(&mut peer.fleet, upload).await;
-    assert_eq!((judged, offset), (UploadOutcome::Applied, Some(sizes[0] + sizes[1])));
+    let (outcome, offset) = send(&mut peer.fleet, upload).await;
+    assert_eq!((outcome, offset), (UploadOutcome::Applied, Some(sizes[0] + sizes[1])));
     federation.operator.wait_until_finished(&run).await;
     let line = federation.operator.metrics(&run).await.remove(0);
     assert_eq!((line.participants, line.rejected, line.bytes_up), (1, 0, LONG as u64 * 4));
@@ -517,7 +519,7 @@ async fn an_upload_that_breaks_after_the_end_of_its_run_leaves_no_file() {
         let assignment = peer.assignment().await;
         let mut upload = peer.update(&assignment, &vec![0.001; LONG]);
         let (out, replies, _) = offer(&mut peer.fleet, upload.header).await;
-        out.send(UploadRequest { body: Some(Sent::Chunk(upload.chunks.remove(0))) }).await.unwrap();
+        out.send(UploadRequest { body: Some(UploadBody::Chunk(upload.chunks.remove(0))) }).await.unwrap();
         calls.push((out, replies));
     }
     let spool = federation.workers_dir().with_file_name("coordinator/spool").canonicalize().unwrap();

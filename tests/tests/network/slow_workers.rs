@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proto::{
     chunk::chunk,
     event::RunEvent,
-    v1::{self, UploadRequest, upload_reply::Body as Reply, upload_request::Body as Sent},
+    v1::{self, UploadRequest, upload_reply::Body as Reply, upload_request::Body as UploadBody},
 };
 use starling_tests::{
     memory_dir,
@@ -88,7 +88,7 @@ fn a_worker_that_never_answers_is_named_and_not_waited_for() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn a_worker_that_tells_its_steps_is_slow_and_not_stuck() {
+fn a_worker_that_reports_progress_is_slow_and_not_stuck() {
     let outcome = run_with_faulty_worker(coordinator::Config::default(), "deadline_s=100\n", || async {
         let mut peer = join().await;
         loop {
@@ -121,7 +121,7 @@ async fn trickle(verdicts: Arc<Mutex<Vec<UploadOutcome>>>, bytes: usize, pause: 
         while at < whole.len() {
             let piece = whole.slice(at..(at + bytes).min(whole.len()));
             let sent = chunk(at as u64, piece);
-            if out.send(UploadRequest { body: Some(Sent::Chunk(sent)) }).await.is_err() {
+            if out.send(UploadRequest { body: Some(UploadBody::Chunk(sent)) }).await.is_err() {
                 break;
             }
             at += bytes;
@@ -146,7 +146,7 @@ fn too_slow(outcome: &Outcome) -> usize {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn a_slow_loris_loses_its_place() {
+fn a_slow_loris_loses_its_upload_slot() {
     let verdicts = Arc::default();
     let kept = Arc::clone(&verdicts);
     // Send a few bytes at a time, just often enough to avoid the stall timeout.
@@ -162,7 +162,7 @@ fn a_slow_loris_loses_its_place() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn who_is_slow_while_others_wait_must_hurry() {
+fn a_slow_upload_is_rejected_while_others_are_waiting() {
     // One chunk every 15 s takes four minutes in total, which would be allowed if no other upload were
     // waiting.
     let harm = || trickle(Arc::default(), 256 * 1024, Duration::from_secs(15));

@@ -51,7 +51,7 @@ fn a_hostile_network_and_crashes() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn losses_that_nobody_notices_and_reordering() {
+fn undetected_losses_and_reordering() {
     often(&survives("silent"), &["dropped", "duplicated", "reordered", "pauses"]);
 }
 
@@ -75,7 +75,7 @@ fn slow_workers_and_stuck_ones() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn disks_that_fail_and_are_mended_and_disks_that_are_lost() {
+fn temporary_disk_failures_and_lost_disks() {
     often(&survives("disks"), &["full_disks", "disk_losses", "store_failures", "coordinator_crashes"]);
 }
 
@@ -87,7 +87,7 @@ fn syncs_that_fail_before_the_machine_loses_power() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn backups_that_are_put_back_give_no_privacy_back() {
+fn restored_backups_refund_no_privacy_budget() {
     often(&survives("restored"), &["restores"]);
 }
 
@@ -117,7 +117,7 @@ fn noise_of_each_worker_and_its_ledger() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn runs_without_rounds() {
+fn asynchronous_runs_survive_faults() {
     often(
         &survives("buffered"),
         &["coordinator_crashes", "worker_crashes", "retries", "rejected", "late", "slow"],
@@ -126,7 +126,7 @@ fn runs_without_rounds() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn workers_that_mean_harm() {
+fn byzantine_workers_are_tolerated() {
     often(&survives("byzantine"), &["rejected", "quarantined"]);
 }
 
@@ -138,7 +138,7 @@ fn everything_at_once() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn rounds_that_cannot_do_without_anybody() {
+fn rounds_that_need_every_worker_survive_faults() {
     often(&survives("everybody"), &["retries", "store_failures"]);
 }
 

@@ -20,7 +20,7 @@ fn a_lying_coordinator_never_sees_an_update() {
 }
 
 #[test]
-fn an_honest_one_gets_the_sum_of_each_round() {
+fn an_honest_coordinator_gets_the_sum_of_each_round() {
     for seed in 0..SEEDS {
         let sums = trick("none").run(seed).unwrap();
         assert!(sums.len() == 2 && sums.iter().all(|sum| sum.len() >= 4), "seed {seed}: {sums:?}");
@@ -36,7 +36,7 @@ fn a_coordinator_that_tries_for_a_second_sum_gets_exactly_the_first() {
 }
 
 #[test]
-fn workers_that_forget_their_votes_and_uploads_give_one_away() {
+fn workers_that_lose_their_commitments_leak_an_update() {
     let error = trick("again").run_with_restore(0).unwrap_err();
     assert!(error.contains("invariant: \"hidden\""), "{error}");
 }

@@ -13,7 +13,7 @@ const REGRESSIONS: &[(&str, &str, &str, u64)] = &[
 ];
 
 #[test]
-fn what_was_mended_stays_mended() {
+fn fixed_bugs_do_not_regress() {
     for (defect, profile, algorithm, seed) in REGRESSIONS {
         let profile = FaultProfile::named(profile).expect("the profile exists");
         let report = run(&profile.schedule(algorithm, *seed)).expect("the schedule is valid");

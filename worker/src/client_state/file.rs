@@ -205,10 +205,10 @@ impl<R: Read> HashingReader<'_, R> {
     }
 
     fn pending(&mut self, header: PendingHeader) -> Result<PendingUpload, StateFileError> {
-        let PendingHeader { round, basis, facts, digest, upload, next } = header;
+        let PendingHeader { round, basis, facts: metadata, digest, upload, next } = header;
         let upload = self.vectors(&upload)?;
         let next = self.vectors(&next)?;
-        Ok(PendingUpload { round, basis, facts, digest, upload, next })
+        Ok(PendingUpload { round, basis, facts: metadata, digest, upload, next })
     }
 }
 

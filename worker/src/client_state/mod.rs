@@ -276,7 +276,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_state_of_void_rounds_gives_way_to_an_empty_one_but_for_personal_parts() {
+    fn resetting_client_state_keeps_only_personal_layers() {
         let mut state = durable();
         state.state.extend(vectors(OWN, 3.0));
         state.reset_shared_state(basis(5));

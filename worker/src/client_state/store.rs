@@ -283,10 +283,10 @@ mod tests {
     fn a_crash_between_write_and_rename_keeps_the_old_state() {
         let dir = tempfile::tempdir().unwrap();
         drop(filled(dir.path()));
-        let beside = dir.path().join("runs/.starling-1a2b3c");
-        fs::write(&beside, b"half of a new sta").unwrap();
+        let temporary = dir.path().join("runs/.starling-1a2b3c");
+        fs::write(&temporary, b"half of a new sta").unwrap();
         let mut states = open(dir.path());
-        assert!(!beside.exists());
+        assert!(!temporary.exists());
         assert_eq!(*states.get(&run(), "scaffold", true).unwrap(), durable());
         assert!(states.on_round_committed(&run(), 6, true).unwrap());
         drop(states);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_did_not_take_is_not_believed() {
+    fn a_failed_write_leaves_the_previous_state_in_effect() {
         let dir = tempfile::tempdir().unwrap();
         let mut states = filled(dir.path());
         // Removing the folder makes the write fail, even for root.

@@ -28,11 +28,11 @@ pub(super) async fn run_connection(
     route: CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
     events: mpsc::Sender<TaggedEvent>,
-    witness: Arc<RoundHistory>,
+    round_history: Arc<RoundHistory>,
     is_arriving: Arc<AtomicBool>,
     id: u64,
 ) {
-    let why = match read_session(&route, queue, &events, &witness, &is_arriving, id).await {
+    let why = match read_session(&route, queue, &events, &round_history, &is_arriving, id).await {
         Ok(()) => "the coordinator closed the session".to_owned(),
         Err(why) => why,
     };
@@ -43,7 +43,7 @@ async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
     events: &mpsc::Sender<TaggedEvent>,
-    witness: &Arc<RoundHistory>,
+    round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
     id: u64,
 ) -> Result<(), String> {
@@ -54,9 +54,9 @@ async fn read_session(
     while let Some(message) = messages.message().await.map_err(failed)? {
         // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
-        if witness.observe(&message) {
-            let witness = Arc::clone(witness);
-            spawn_blocking(move || witness.save());
+        if round_history.observe(&message) {
+            let round_history = Arc::clone(round_history);
+            spawn_blocking(move || round_history.save());
         }
         let command = match message::read(message) {
             Ok(Some(command)) => command,
@@ -74,13 +74,13 @@ async fn read_session(
 
 /// Converts an outgoing session message to protobuf.
 pub(super) fn to_worker_message(
-    say: &OutgoingMessage,
+    outgoing: &OutgoingMessage,
     config: &Config,
     models: &[v1::ModelOffer],
     described: &DescribableDatasets,
-    witness: &RoundHistory,
+    round_history: &RoundHistory,
 ) -> WorkerMessage {
-    let body = match say {
+    let body = match outgoing {
         OutgoingMessage::Hello => Body::Hello(v1::Hello {
             protocol_version: PROTOCOL_VERSION,
             capabilities: capabilities(config),
@@ -90,7 +90,7 @@ pub(super) fn to_worker_message(
             models: models.to_vec(),
             described: described.needy.clone(),
             describable: described.others.clone(),
-            heard: observed_runs(config, witness),
+            heard: observed_runs(config, round_history),
             share: Some(config.share.map_or_else(v1::DataShard::default, |share| v1::DataShard {
                 index: share.index as u64,
                 of: share.of as u64,
@@ -111,20 +111,20 @@ pub(super) fn to_worker_message(
 
 /// Lists the rounds seen in each run, whether this worker holds keys that it deletes when the run ends,
 /// and whether it lacks the final model.
-fn observed_runs(config: &Config, witness: &RoundHistory) -> Vec<v1::HeardRun> {
-    let mut heard = witness.observed_runs();
+fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<v1::HeardRun> {
+    let mut observed = round_history.observed_runs();
     if config.secure.is_some() {
-        for heard in &mut heard {
-            heard.has_keys = has_keys(&config.state_dir, &heard.run);
+        for observed in &mut observed {
+            observed.has_keys = has_keys(&config.state_dir, &observed.run);
         }
     }
     if config.keeps_results() {
         let results = SiteResults::new(&config.state_dir);
-        for heard in &mut heard {
-            heard.wants_model = results.lacks_model(&heard.run, heard.history);
+        for observed in &mut observed {
+            observed.wants_model = results.lacks_model(&observed.run, observed.history);
         }
     }
-    heard
+    observed
 }
 
 /// Lists this worker's optional features. Masking is available only if the owner has configured a secret.

@@ -33,7 +33,7 @@ pub(super) async fn serve(
         value: format!("`{address}`, which cannot be listened on ({error})"),
         expected: "an address of this machine with a free port".into(),
     })?;
-    let (told, up) = watch::channel(false);
+    let (up_sender, up) = watch::channel(false);
     let session = line.clone();
     let metrics = move || activity.metrics(session.borrow().is_some());
     let reflection = proto::reflection::routes(&[]).expect("the descriptors are generated at build time");
@@ -45,7 +45,7 @@ pub(super) async fn serve(
         .add_routes(routes.into())
         .serve_with_incoming(TcpListenerStream::new(listener));
     let both = async move {
-        let (served, ()) = tokio::join!(serving, follow(line, told));
+        let (served, ()) = tokio::join!(serving, follow(line, up_sender));
         if let Err(error) = served {
             tracing::error!(%error, "the health endpoint has stopped");
         }
@@ -54,12 +54,12 @@ pub(super) async fn serve(
     Ok(AbortOnDropHandle::new(tokio::spawn(both)))
 }
 
-async fn follow(mut line: watch::Receiver<Option<LiveSession>>, told: watch::Sender<bool>) {
+async fn follow(mut line: watch::Receiver<Option<LiveSession>>, up_sender: watch::Sender<bool>) {
     loop {
-        told.send_replace(line.borrow_and_update().is_some());
+        up_sender.send_replace(line.borrow_and_update().is_some());
         if line.changed().await.is_err() {
             // The driver has ended.
-            told.send_replace(false);
+            up_sender.send_replace(false);
             return;
         }
     }

@@ -154,7 +154,7 @@ async fn run_until(
         joined = Credentials::obtain(&config, dial) => joined?,
     };
     activity.set_certificate(credentials.certificate.clone());
-    let witness = Arc::new(RoundHistory::open(&config.state_dir, &config.coordinator));
+    let round_history = Arc::new(RoundHistory::open(&config.state_dir, &config.coordinator));
     let config = Arc::new(config);
     let (events, inbox) = mpsc::channel(EVENTS);
     let (orders, received) = mpsc::channel(1);
@@ -167,13 +167,13 @@ async fn run_until(
     let described = spawn_blocking(move || asked.names()).await;
     let described = described.map_err(|error| WorkerError::Internal(error.to_string()))?;
     let (masking, secure) = secure.map_or((None, None), |(masking, orders, desk)| {
-        tasks.spawn(desk.serve(Arc::clone(&witness)));
+        tasks.spawn(desk.serve(Arc::clone(&round_history)));
         (Some(masking), Some(orders))
     });
     let session = Session::new(&config.name).until_done(config.until_done).masking(masking.is_some());
     let consent = consent::start(&config, &events, &mut tasks);
     let session = session.requiring_consent(consent.is_some());
-    let history = Arc::clone(&witness);
+    let history = Arc::clone(&round_history);
     let results = ResultRecorder::new(&config, move || history.history());
     let trainer =
         BlockingTrainer::new(trainer, states, account, results, config.effective_policy().min_records);
@@ -186,7 +186,7 @@ async fn run_until(
         credentials,
         session,
         activity,
-        witness,
+        witness: round_history,
         line,
         events,
         orders,
@@ -322,9 +322,9 @@ impl SessionDriver {
                 }
             }
             SessionAction::Up => self.publish_connection(),
-            SessionAction::Send(say) => {
+            SessionAction::Send(outgoing) => {
                 let message = connection::to_worker_message(
-                    &say,
+                    &outgoing,
                     &self.config,
                     &self.models,
                     &self.described,
@@ -405,8 +405,8 @@ impl SessionDriver {
         if let Some((_, cancel)) = &self.job {
             cancel.cancel();
         }
-        let Self { orders, secure, consent, events, line, mut tasks, witness, .. } = self;
-        tasks.spawn_blocking(move || witness.save());
+        let Self { orders, secure, consent, events, line, mut tasks, witness: round_history, .. } = self;
+        tasks.spawn_blocking(move || round_history.save());
         drop((orders, secure, consent, events, line));
         let all = async { while tasks.join_next().await.is_some() {} };
         if timeout(SHUTDOWN_TIMEOUT, all).await.is_err() {

@@ -30,9 +30,9 @@ pub(super) struct ProgressReporter {
 }
 
 impl ProgressReporter {
-    /// Creates a reporter for one phase of a job that started at `began`.
-    pub(super) fn new(line: &SessionWatch, run: &RunId, round: u64, phase: Phase, began: Instant) -> Self {
-        Self { line: line.clone(), run: run.clone(), round, phase, last: began, moved: None }
+    /// Creates a reporter for one phase of a job that started at `started`.
+    pub(super) fn new(line: &SessionWatch, run: &RunId, round: u64, phase: Phase, started: Instant) -> Self {
+        Self { line: line.clone(), run: run.clone(), round, phase, last: started, moved: None }
     }
 
     /// Switches to timer-driven reports that only show that the phase is still running, until the handle is
@@ -54,7 +54,7 @@ impl ProgressReporter {
     }
 
     /// Reports progress on a best-effort basis. Skips the report if one was just sent or there is no session.
-    pub(super) fn report(&mut self, done: u64, due: u64) {
+    pub(super) fn report(&mut self, done: u64, total: u64) {
         if let Some(moved) = &self.moved {
             moved.send_replace(Instant::now());
             return;
@@ -63,16 +63,16 @@ impl ProgressReporter {
             return;
         }
         self.last = Instant::now();
-        self.send(done, due);
+        self.send(done, total);
     }
 
-    fn send(&self, done: u64, due: u64) {
+    fn send(&self, done: u64, total: u64) {
         let progress = v1::Progress {
             run: self.run.to_string(),
             round: self.round,
             phase: self.phase.into(),
             done,
-            due,
+            due: total,
         };
         if let Some(live) = &*self.line.0.borrow()
             // Leave half of the queue free for heartbeats.

@@ -103,24 +103,24 @@ impl RoundHistory {
     /// Returns the runs to report to the coordinator: the newest ones whose run files fit into half a
     /// message.
     pub(super) fn observed_runs(&self) -> Vec<HeardRun> {
-        let told = |heard: &ObservedRun| HeardRun {
-            history: heard.history,
-            run: heard.run.clone(),
-            rounds: heard.rounds,
-            spec: heard.spec.clone(),
-            length: heard.length,
+        let reported = |observed: &ObservedRun| HeardRun {
+            history: observed.history,
+            run: observed.run.clone(),
+            rounds: observed.rounds,
+            spec: observed.spec.clone(),
+            length: observed.length,
             has_keys: false,
             wants_model: false,
         };
         let memory = self.memory();
         let mut room = limits::MESSAGE_BYTES / 2;
-        let fits = |heard: &&ObservedRun| {
-            let left = room.checked_sub(heard.spec.len());
+        let fits = |observed: &&ObservedRun| {
+            let left = room.checked_sub(observed.spec.len());
             room = left.unwrap_or(room);
             left.is_some()
         };
-        let newest = memory.runs.iter().rev().filter(|heard| heard.coordinator == self.coordinator);
-        let mut runs: Vec<HeardRun> = newest.filter(fits).map(told).collect();
+        let newest = memory.runs.iter().rev().filter(|observed| observed.coordinator == self.coordinator);
+        let mut runs: Vec<HeardRun> = newest.filter(fits).map(reported).collect();
         runs.reverse();
         runs
     }
@@ -143,7 +143,7 @@ impl RoundHistory {
 
 impl HistoryState {
     fn position(&self, run: &str) -> Option<usize> {
-        self.runs.iter().position(|heard| heard.history == self.history && heard.run == run)
+        self.runs.iter().position(|observed| observed.history == self.history && observed.run == run)
     }
 
     fn record_rounds(&mut self, coordinator: &str, run: &str, rounds: u64) {
@@ -200,22 +200,29 @@ mod tests {
         said(Body::Welcome(Welcome { history, ..Welcome::default() }))
     }
 
-    fn rounds(witness: &RoundHistory) -> Vec<(u64, String, u64)> {
-        witness.observed_runs().into_iter().map(|heard| (heard.history, heard.run, heard.rounds)).collect()
+    fn rounds(round_history: &RoundHistory) -> Vec<(u64, String, u64)> {
+        round_history
+            .observed_runs()
+            .into_iter()
+            .map(|observed| (observed.history, observed.run, observed.rounds))
+            .collect()
     }
 
     #[test]
-    fn the_highest_round_of_each_history_is_told_after_a_restart() {
+    fn the_highest_round_of_each_history_is_reported_after_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("runs")).unwrap();
-        let witness = RoundHistory::open(folder.path(), "a");
-        assert!(!witness.observe(&closed("old-1", 3)), "a coordinator without history is not remembered");
+        let round_history = RoundHistory::open(folder.path(), "a");
+        assert!(
+            !round_history.observe(&closed("old-1", 3)),
+            "a coordinator without history is not remembered"
+        );
         for message in
             [welcome(7), closed("a-1", 4), closed("a-1", 2), closed("b-2", 0), welcome(8), closed("a-1", 0)]
         {
-            witness.observe(&message);
+            round_history.observe(&message);
         }
-        witness.save();
+        round_history.save();
         let want = [(7, "a-1".to_owned(), 5), (7, "b-2".to_owned(), 1), (8, "a-1".to_owned(), 1)];
         assert_eq!(rounds(&RoundHistory::open(folder.path(), "a")), want);
         assert!(
@@ -225,28 +232,28 @@ mod tests {
     }
 
     #[test]
-    fn run_files_that_do_not_fit_into_a_greeting_are_not_told() {
-        let witness = RoundHistory::open(Path::new("/nowhere"), "a");
+    fn run_files_too_large_for_the_hello_message_are_omitted() {
+        let round_history = RoundHistory::open(Path::new("/nowhere"), "a");
         for message in [welcome(1), closed("old-1", 0), closed("large-2", 0), closed("new-3", 0)] {
-            witness.observe(&message);
+            round_history.observe(&message);
         }
         let lengths = [1, limits::MESSAGE_BYTES / 2, 9];
-        for (heard, length) in witness.memory().runs.iter_mut().zip(lengths) {
-            heard.spec = "x".repeat(length);
+        for (observed, length) in round_history.memory().runs.iter_mut().zip(lengths) {
+            observed.spec = "x".repeat(length);
         }
-        let told: Vec<String> = rounds(&witness).into_iter().map(|(_, run, _)| run).collect();
-        assert_eq!(told, ["old-1", "new-3"]);
+        let reported: Vec<String> = rounds(&round_history).into_iter().map(|(_, run, _)| run).collect();
+        assert_eq!(reported, ["old-1", "new-3"]);
     }
 
     #[test]
-    fn the_run_heard_of_first_is_forgotten_first() {
-        let witness = RoundHistory::open(Path::new("/nowhere"), "a");
-        witness.observe(&welcome(1));
+    fn the_least_recently_observed_run_is_evicted_first() {
+        let round_history = RoundHistory::open(Path::new("/nowhere"), "a");
+        round_history.observe(&welcome(1));
         for run in 0..=RUNS {
-            witness.observe(&closed(&format!("r-{run}"), 0));
-            witness.observe(&closed("r-0", run as u64 + 1));
+            round_history.observe(&closed(&format!("r-{run}"), 0));
+            round_history.observe(&closed("r-0", run as u64 + 1));
         }
-        let known = rounds(&witness);
+        let known = rounds(&round_history);
         assert_eq!(known.len(), RUNS);
         assert_eq!(known.last().unwrap().1, "r-0");
         assert!(known.iter().all(|(_, run, _)| run != "r-1"));

@@ -63,18 +63,18 @@ pub(super) fn open(
     let Some(settings) = &config.secure else { return Ok(None) };
     let rounds = SecureRounds::open(&config.state_dir, &config.name, settings)?;
     let rounds = Arc::new(Mutex::new(rounds));
-    let (told, met) = watch::channel(GroupDecisions::new());
-    let told = Arc::new(told);
+    let (announced, met) = watch::channel(GroupDecisions::new());
+    let announced = Arc::new(announced);
     let (orders, steps) = mpsc::channel(STEPS);
     let pieces = OpenAssembler::default();
     let desk = SecureResponder {
         rounds: Arc::clone(&rounds),
-        met: Arc::clone(&told),
+        met: Arc::clone(&announced),
         line: line.clone(),
         steps,
         pieces,
     };
-    Ok(Some((MaskingHandle { rounds, met }, SecureWorkSender { met: told, steps: orders }, desk)))
+    Ok(Some((MaskingHandle { rounds, met }, SecureWorkSender { met: announced, steps: orders }, desk)))
 }
 
 impl SecureWorkSender {
@@ -101,8 +101,9 @@ impl MaskingHandle {
     /// Waits until a round's masking group is accepted. If it is rejected, the responder notifies the
     /// coordinator.
     pub(super) async fn wait_for_group(&mut self, run: &RunId, round: u64) -> Result<(), JobError> {
-        let is_told = |met: &GroupDecisions| met.get(run).is_some_and(|(told, _)| *told == round);
-        let met = self.met.wait_for(is_told).await.map_err(|_| JobError::Cancelled)?;
+        let is_decided =
+            |met: &GroupDecisions| met.get(run).is_some_and(|(announced, _)| *announced == round);
+        let met = self.met.wait_for(is_decided).await.map_err(|_| JobError::Cancelled)?;
         if met[run].1 { Ok(()) } else { Err(JobError::Cancelled) }
     }
 
@@ -146,12 +147,12 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl SecureResponder {
-    /// Answers requests until the channel closes. `witness` supplies the current coordinator's history id.
-    pub(super) async fn serve(mut self, witness: Arc<RoundHistory>) {
+    /// Answers requests until the channel closes. `round_history` supplies the current coordinator's history id.
+    pub(super) async fn serve(mut self, round_history: Arc<RoundHistory>) {
         while let Some(work) = self.steps.recv().await {
             match work {
                 SecureWork::Assigned { .. } => {}
-                SecureWork::Step(request) => self.answer(request, witness.history()).await,
+                SecureWork::Step(request) => self.answer(request, round_history.history()).await,
                 SecureWork::Closed { run, round } => {
                     self.persist(move |rounds| rounds.on_round_committed(&run, round)).await;
                 }
@@ -210,10 +211,10 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
             Ok(introduction) => Body::Introduction(secure::introduction_message(run.as_str(), &introduction)),
             Err(error) => Body::Decline(decline(run, 0, log_objection(rounds, run, 0, &error))),
         }),
-        SecureStep::Mask(told) => {
-            let met = secure::parse_masking_group(&told)
+        SecureStep::Mask(announced) => {
+            let met = secure::parse_masking_group(&announced)
                 .map_err(SecureAggregationError::from)
-                .and_then(|circle| rounds.accept_group(run, circle));
+                .and_then(|group| rounds.accept_group(run, group));
             met.err().map(|error| {
                 let last = rounds.last(run);
                 let can_settle = error.can_settle();
@@ -224,8 +225,8 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
                 })
             })
         }
-        SecureStep::Close(told) => {
-            let salts = secure::salts(&told).map_err(SecureAggregationError::from);
+        SecureStep::Close(announced) => {
+            let salts = secure::salts(&announced).map_err(SecureAggregationError::from);
             let voted = salts.and_then(|salts| rounds.vote(run, round, salts));
             let objection = voted
                 .as_ref()
@@ -236,8 +237,8 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
             let last = rounds.last(run);
             Some(Body::Vote(v1::Vote { run: name, round, signature, objection, last }))
         }
-        SecureStep::Open(told) => {
-            let revealed = rounds.reveal(run, round, secure::parse_opening(told));
+        SecureStep::Open(announced) => {
+            let revealed = rounds.reveal(run, round, secure::parse_opening(announced));
             let objection = revealed
                 .as_ref()
                 .err()

@@ -90,14 +90,14 @@ impl PeerBootstrap<'_> {
 
     async fn meet(&self, mut me: Member, detector: &FailureDetector) -> InitialPeerState {
         let nodes = self.context.mixing.nodes;
-        let mut told = 0;
+        let mut logged_count = 0;
         let refusals = LogLimiter::default();
         loop {
             let live = detector.live().await;
-            if live.len() != told {
-                told = live.len();
+            if live.len() != logged_count {
+                logged_count = live.len();
                 let names: Vec<&str> = live.keys().map(String::as_str).collect();
-                tracing::info!(met = told, of = nodes, names = names.join(", "), "meeting");
+                tracing::info!(met = logged_count, of = nodes, names = names.join(", "), "meeting");
             }
             for (name, address) in live.iter().filter(|(name, _)| **name != self.context.name) {
                 let Some(reply) = self.query_peer(name, address, me).await else { continue };

@@ -23,10 +23,10 @@ pub(super) struct PeerClock {
 }
 
 impl PeerClock {
-    /// Creates a clock that reads `wall` (Unix milliseconds) at the instant `began`.
-    pub(super) fn new(wall: u64, began: Instant) -> Self {
+    /// Creates a clock that reads `wall` (Unix milliseconds) at the instant `started`.
+    pub(super) fn new(wall: u64, started: Instant) -> Self {
         let now = Instant::now();
-        Self { wall, began, wake: None, looked: now, spread: now, turn: 0 }
+        Self { wall, began: started, wake: None, looked: now, spread: now, turn: 0 }
     }
 
     /// Returns Unix time in milliseconds. It is monotonic within the process and comparable with times in

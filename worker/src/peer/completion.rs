@@ -66,10 +66,10 @@ impl CompletionTracker {
     fn poll_progress(&mut self, context: Arc<PeerContext>, me: Member, id: u64, contact: PeerContact) {
         let done = Arc::clone(&self.done);
         self.questions.spawn(async move {
-            let due = context.spec.rounds * context.mixing.repeats;
+            let total_steps = context.spec.rounds * context.mixing.repeats;
             let bootstrap = PeerBootstrap { context: &context, first: InitialTensorHashes::default() };
             let reply = bootstrap.query_peer(&contact.name, &contact.address, me).await;
-            if reply.is_some_and(|reply| reply.begun && reply.round >= due) {
+            if reply.is_some_and(|reply| reply.begun && reply.round >= total_steps) {
                 lock(&done).insert(id);
             }
         });

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_named() {
+    fn invalid_configurations_are_rejected() {
         config().check().unwrap();
         let text = serde_json::to_string(&config()).unwrap();
         assert_eq!(serde_json::from_str::<Config>(&text).unwrap(), config());

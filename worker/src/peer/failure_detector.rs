@@ -93,7 +93,7 @@ impl FailureDetector {
         peer: DetectorConfig,
         net: PeerConnections,
     ) -> Result<(Self, DatagramInbox), String> {
-        let (queue, heard) = mpsc::channel(QUEUE);
+        let (queue, receiver) = mpsc::channel(QUEUE);
         let me = (peer.name.clone(), peer.address);
         let config = ChitchatConfig {
             chitchat_id: ChitchatId::new(peer.name, peer.generation, peer.address),
@@ -111,8 +111,12 @@ impl FailureDetector {
             catchup_callback: None,
             extra_liveness_predicate: None,
         };
-        let calls =
-            GrpcTransport { net, run: peer.run.to_vec(), own: peer.address, heard: Mutex::new(Some(heard)) };
+        let calls = GrpcTransport {
+            net,
+            run: peer.run.to_vec(),
+            own: peer.address,
+            heard: Mutex::new(Some(receiver)),
+        };
         let handle = spawn_chitchat(config, Vec::new(), &calls).await.map_err(|error| error.to_string())?;
         let own_addresses = SelfReportedAddresses::default();
         let inbox = DatagramInbox { queue, own_addresses: own_addresses.clone() };
@@ -134,8 +138,8 @@ impl FailureDetector {
             newest.into_iter().map(|(name, (_, address))| (name, address)).collect();
         // Gossip about third parties is unauthenticated, so prefer the address that a peer reported itself.
         for (name, address) in &mut live {
-            if let Some(told) = self.own_addresses.known().get(name) {
-                *address = *told;
+            if let Some(known_address) = self.own_addresses.known().get(name) {
+                *address = *known_address;
             }
         }
         live.insert(self.me.0.clone(), self.me.1);
@@ -161,9 +165,14 @@ struct GrpcSocket {
 #[async_trait]
 impl Transport for GrpcTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let heard = heard.context("the transport is opened once")?;
-        Ok(Box::new(GrpcSocket { net: self.net.clone(), run: self.run.clone(), own: self.own, heard }))
+        let receiver = self.heard.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let receiver = receiver.context("the transport is opened once")?;
+        Ok(Box::new(GrpcSocket {
+            net: self.net.clone(),
+            run: self.run.clone(),
+            own: self.own,
+            heard: receiver,
+        }))
     }
 }
 

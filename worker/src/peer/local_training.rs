@@ -58,7 +58,7 @@ impl LocalTraining {
         last_end: Option<Arc<Vec<f32>>>,
         is_sponsored: bool,
     ) -> Self {
-        let (teller, results) = mpsc::unbounded_channel();
+        let (outcome_sender, results) = mpsc::unbounded_channel();
         Self {
             context,
             private,
@@ -67,7 +67,7 @@ impl LocalTraining {
             jobs: JoinSet::new(),
             cancel: CancellationToken::new(),
             results,
-            teller,
+            teller: outcome_sender,
             life: 0,
             wanted: None,
             last_end,
@@ -142,12 +142,12 @@ impl LocalTraining {
     }
 
     fn spawn(&mut self, job: PeerTrainingJob, trainer: Box<dyn Train>) {
-        let teller = self.teller.clone();
+        let outcome_sender = self.teller.clone();
         let pace = self.pace;
         let run = move || {
-            let tell = |outcome| drop(teller.send(outcome));
-            let done = job.run(trainer, tell);
-            tell(done);
+            let send_outcome = |outcome| drop(outcome_sender.send(outcome));
+            let done = job.run(trainer, send_outcome);
+            send_outcome(done);
         };
         if pace.is_zero() {
             self.jobs.spawn_blocking(run);
@@ -202,9 +202,9 @@ impl LocalTraining {
         done
     }
 
-    /// Returns whether `life` is the current incarnation.
-    pub(super) fn is_current(&self, life: u64) -> bool {
-        life == self.life
+    /// Returns whether `incarnation` is the current incarnation.
+    pub(super) fn is_current(&self, incarnation: u64) -> bool {
+        incarnation == self.life
     }
 
     /// Returns whether no job is running.

@@ -50,22 +50,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_one_line_and_a_number() {
+    fn repeated_messages_are_logged_once_with_a_count() {
         let refusals = LogLimiter::default();
-        let began = Instant::now();
-        assert_eq!(refusals.record("a", began), Some(0));
+        let started = Instant::now();
+        assert_eq!(refusals.record("a", started), Some(0));
         for _ in 0..5_000 {
-            assert_eq!(refusals.record("a", began + LOG_INTERVAL / 2), None);
+            assert_eq!(refusals.record("a", started + LOG_INTERVAL / 2), None);
         }
         assert_eq!(
-            refusals.record("b", began + LOG_INTERVAL / 2),
+            refusals.record("b", started + LOG_INTERVAL / 2),
             Some(0),
             "another caller is not the first one's"
         );
-        assert_eq!(refusals.record("a", began + LOG_INTERVAL), Some(5_000));
-        assert_eq!(refusals.record("a", began + 2 * LOG_INTERVAL), Some(0));
+        assert_eq!(refusals.record("a", started + LOG_INTERVAL), Some(5_000));
+        assert_eq!(refusals.record("a", started + 2 * LOG_INTERVAL), Some(0));
         for caller in 0..2 * CALLERS {
-            refusals.record(&format!("c{caller}"), began);
+            refusals.record(&format!("c{caller}"), started);
         }
         assert_eq!(refusals.0.lock().unwrap().len(), CALLERS);
     }

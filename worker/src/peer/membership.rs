@@ -7,7 +7,7 @@ use super::{
 };
 use crate::WorkerError;
 use gossip::machine::{Envelope, Member, Membership, MessageBody, PeerEvent, PeerMachine, RoundPhase};
-use proto::v1::tell_request::Body as Told;
+use proto::v1::tell_request::Body as TellBody;
 use tokio::time::Instant;
 
 impl PeerNode {
@@ -32,11 +32,11 @@ impl PeerNode {
             let id = member.id;
             let silence = self.outbox.silence_duration(member.id);
             // With only two peers, there can be no witness.
-            let is_witnessed = others.len() < 2 || self.reachability.has_witness(id, silence, &answers);
-            if let Some(suspected) = self.reachability.update_suspicion(id, silence, is_witnessed) {
+            let is_confirmed = others.len() < 2 || self.reachability.has_witness(id, silence, &answers);
+            if let Some(suspected) = self.reachability.update_suspicion(id, silence, is_confirmed) {
                 self.drive(PeerEvent::Suspected { id, suspected }).await?;
             }
-            if is_witnessed && self.reachability.should_evict(id) {
+            if is_confirmed && self.reachability.should_evict(id) {
                 let mut membership = self.machine.membership().clone();
                 membership.evict(*member);
                 self.drive(PeerEvent::Membership(membership)).await?;
@@ -64,7 +64,7 @@ impl PeerNode {
             self.send_view(to);
             let list = self.context.shared.revoked.list();
             if list.number() > 0 {
-                self.outbox.send_control(to.id, Told::Revocations(list.text().to_owned()));
+                self.outbox.send_control(to.id, TellBody::Revocations(list.text().to_owned()));
             }
         }
     }
@@ -101,7 +101,7 @@ impl PeerNode {
         let Some(list) = self.revocations.poll_new_list().await? else { return Ok(()) };
         let me = self.machine.me();
         for id in self.reachability.ids().filter(|id| *id != me.id) {
-            self.outbox.send_control(id, Told::Revocations(list.text().to_owned()));
+            self.outbox.send_control(id, TellBody::Revocations(list.text().to_owned()));
         }
         self.revocations.check_own()?;
         let mut membership = self.machine.membership().clone();

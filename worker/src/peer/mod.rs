@@ -188,7 +188,7 @@ async fn run_peer(
     stop: CancellationToken,
 ) -> Result<PeerExit, WorkerError> {
     let PeerEnvironment { listener, address, dial, wall, pace } = place;
-    let began = Instant::now();
+    let started = Instant::now();
     config.check()?;
     config.rules.check_peer(&spec).map_err(|refusal| WorkerError::Run(refusal.to_string()))?;
     let mixing = spec.mixing().map_err(|error| WorkerError::Run(error.to_string()))?;
@@ -257,10 +257,10 @@ async fn run_peer(
     };
     // Release this reference, so that the state machine can update its model in place.
     drop(initial);
-    let patience = Duration::from_secs_f64(context.mixing.evict_after_s);
+    let eviction_timeout = Duration::from_secs_f64(context.mixing.evict_after_s);
     let node = PeerNode {
         machine: machine.map_err(|error| WorkerError::Internal(error.to_string()))?,
-        clock: PeerClock::new(wall, began),
+        clock: PeerClock::new(wall, started),
         outbox: Outbox::new(context.net.clone(), &context.shared),
         training: LocalTraining::new(Arc::clone(&context), trainer, private, pace, last_end, is_sponsored),
         round_log: RoundLog::new(
@@ -269,7 +269,7 @@ async fn run_peer(
             store.path("metrics.jsonl"),
         ),
         receipts,
-        reachability: Reachability::new(detector, patience),
+        reachability: Reachability::new(detector, eviction_timeout),
         revocations,
         recovery: PartitionRecovery::default(),
         description,
@@ -361,12 +361,12 @@ fn open_privacy(
 ) -> Result<Option<Arc<Mutex<PeerPrivacy>>>, String> {
     let own = config.ledger_dir.as_deref();
     let folder = own.unwrap_or(&config.state_dir);
-    let told = |why: String| format!("privacy: {why}");
-    let Some(private) = PeerPrivacy::open(spec, folder, own.is_some(), length).map_err(told)? else {
+    let privacy_error = |why: String| format!("privacy: {why}");
+    let Some(private) = PeerPrivacy::open(spec, folder, own.is_some(), length).map_err(privacy_error)? else {
         return Ok(None);
     };
     if begins {
-        private.admit(spec.rounds).map_err(told)?;
+        private.admit(spec.rounds).map_err(privacy_error)?;
     }
     Ok(Some(Arc::new(Mutex::new(private))))
 }

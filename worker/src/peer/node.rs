@@ -240,15 +240,15 @@ impl PeerNode {
 
     async fn handle_training_outcome(&mut self, outcome: JobOutcome) -> Result<(), WorkerError> {
         match outcome {
-            JobOutcome::Measured { life, step, measured } => {
-                if self.training.is_current(life) {
+            JobOutcome::Measured { life: incarnation, step, measured } => {
+                if self.training.is_current(incarnation) {
                     self.report(step, measured);
                 }
             }
-            JobOutcome::Done { life, step, trained, trainer } => {
+            JobOutcome::Done { life: incarnation, step, trained, trainer } => {
                 self.training.take_back(trainer);
                 let trained = trained.map_err(|error| WorkerError::Training(error.to_string()))?;
-                match trained.filter(|_| self.training.is_current(life)) {
+                match trained.filter(|_| self.training.is_current(incarnation)) {
                     Some(trained) => {
                         if step.is_multiple_of(self.context.mixing.repeats) {
                             self.round_log
@@ -274,8 +274,9 @@ impl PeerNode {
         let round = self.context.rounds_done(step).saturating_sub(1);
         let summary = self.training.take_summary();
         // Send no sketches in a private run, where a peer may only learn from the vectors on its own edges.
-        let told = self.context.spec.privacy.is_none();
-        let bytes = |values: &[f32]| if told { bytemuck::cast_slice(values).to_vec() } else { Vec::new() };
+        let reports_vectors = self.context.spec.privacy.is_none();
+        let bytes =
+            |values: &[f32]| if reports_vectors { bytemuck::cast_slice(values).to_vec() } else { Vec::new() };
         let report = v1::PeerReport {
             from: Some(peers::member(self.machine.me())),
             round,

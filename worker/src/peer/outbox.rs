@@ -58,13 +58,13 @@ impl SilenceTracker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the result of a call that started at `began`.
-    fn record_call(&self, began: Instant, got_through: bool) {
+    /// Records the result of a call that started at `started`.
+    fn record_call(&self, started: Instant, got_through: bool) {
         let mut calls = self.lock();
         if got_through {
-            *calls = CallHistory { silent_since: None, answered: calls.answered.max(Some(began)) };
+            *calls = CallHistory { silent_since: None, answered: calls.answered.max(Some(started)) };
         } else {
-            calls.silent_since = Some(calls.silent_since.map_or(began, |since| since.min(began)));
+            calls.silent_since = Some(calls.silent_since.map_or(started, |since| since.min(started)));
         }
     }
 }
@@ -80,8 +80,8 @@ struct FailedAttempt {
 impl FailedAttempt {
     /// Returns the time from which this failure shows the peer to be unreachable. An interrupted transfer
     /// counts only from its failure, because the receiver has usually just restarted.
-    fn silent_since(&self, began: Instant, failed: Instant) -> Instant {
-        if self.is_halfway { failed } else { began }
+    fn silent_since(&self, started: Instant, failed: Instant) -> Instant {
+        if self.is_halfway { failed } else { started }
     }
 }
 
@@ -184,9 +184,9 @@ impl Outbox {
             silence: Arc::clone(&silence),
             refusals: Arc::clone(&self.refusals),
         };
-        let telling = tell(line.clone(), queue);
+        let sending = tell(line.clone(), queue);
         let handing = send_vectors(line, Arc::clone(&vectors), Arc::clone(&self.sent));
-        let tasks = [tokio::spawn(telling), tokio::spawn(handing)].map(AbortOnDropHandle::new);
+        let tasks = [tokio::spawn(sending), tokio::spawn(handing)].map(AbortOnDropHandle::new);
         self.boxes.insert(id, PeerMailbox { silence, address: sender, small, vectors, _tasks: tasks });
     }
 
@@ -233,10 +233,10 @@ async fn tell(line: PeerLink, mut queue: mpsc::Receiver<v1::TellRequest>) {
         let Ok(mut client) = line.net.client_of(&line.name, &address, ConnectionKind::Small) else {
             continue;
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let reply = timeout(CALL, client.tell(request)).await;
         line.silence
-            .record_call(began, matches!(&reply, Ok(reply) if reply.as_ref().err().is_none_or(answered)));
+            .record_call(started, matches!(&reply, Ok(reply) if reply.as_ref().err().is_none_or(answered)));
         match reply {
             Ok(Ok(_)) => {}
             Ok(Err(status)) => {
@@ -266,15 +266,15 @@ async fn send_vectors(line: PeerLink, vectors: Arc<VectorQueue>, sent: Arc<Atomi
         vectors.bell.notified().await;
         while let Some((envelope, key)) = take(&vectors) {
             for attempt in 0..TRIES {
-                let began = Instant::now();
+                let started = Instant::now();
                 match try_send_vector(&line, &envelope).await {
                     Ok(bytes) => {
-                        line.silence.record_call(began, true);
+                        line.silence.record_call(started, true);
                         sent.fetch_add(bytes, Ordering::Relaxed);
                         break;
                     }
                     Err(failed) => {
-                        line.silence.record_call(failed.silent_since(began, Instant::now()), false);
+                        line.silence.record_call(failed.silent_since(started, Instant::now()), false);
                         tracing::debug!(
                             to = envelope.to.id,
                             seq = key.3,
@@ -383,15 +383,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_transfer_that_breaks_off_is_no_long_silence() {
-        let began = Instant::now();
-        let failed = began + STALL;
+    fn an_interrupted_long_transfer_does_not_count_as_silence() {
+        let started = Instant::now();
+        let failed = started + STALL;
         let silent_since = |is_halfway| {
             let silence = SilenceTracker::default();
             let tried = FailedAttempt { why: "cut".into(), is_halfway };
-            silence.record_call(tried.silent_since(began, failed), false);
+            silence.record_call(tried.silent_since(started, failed), false);
             silence.lock().silent_since
         };
-        assert_eq!([true, false].map(silent_since), [Some(failed), Some(began)]);
+        assert_eq!([true, false].map(silent_since), [Some(failed), Some(started)]);
     }
 }

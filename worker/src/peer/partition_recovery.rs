@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_has_not_gone_on_itself_is_left_behind() {
+    fn only_a_peer_that_has_not_advanced_alone_is_left_behind() {
         let mut recovery = PartitionRecovery::default();
         assert_eq!([5, 6].map(|missed| recovery.is_left_behind(7, 1, missed)), [false, true]);
         for round in [10, 20, 30] {
@@ -275,15 +275,15 @@ mod tests {
     }
 
     #[test]
-    fn an_evicted_peer_looks_for_the_others_before_it_goes_on_alone() {
-        let (mut recovery, began) = (PartitionRecovery::default(), Instant::now());
+    fn an_evicted_peer_looks_for_the_others_before_continuing_alone() {
+        let (mut recovery, started) = (PartitionRecovery::default(), Instant::now());
         let is_searching =
-            [0, 1, 2, 3].map(|halves| recovery.is_searching(began + SEARCH_TIMEOUT / 2 * halves));
+            [0, 1, 2, 3].map(|halves| recovery.is_searching(started + SEARCH_TIMEOUT / 2 * halves));
         assert_eq!(is_searching, [true, true, true, false]);
     }
 
     #[test]
-    fn the_smaller_side_yields_and_news_are_merged() {
+    fn the_smaller_partition_yields_and_membership_views_are_merged() {
         let (large, small) = (view(&[3, 4]), view(&[0, 1, 2]));
         assert_eq!(compare_views(member(3), &small, member(0), &large), ViewAction::Yield);
         assert_eq!(compare_views(member(0), &large, member(3), &small), ViewAction::Answer);

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_paid_for_and_noised_and_the_budget_ends_it() {
+    fn each_update_is_charged_and_noised_until_the_budget_is_exhausted() {
         let folder = tempfile::tempdir().unwrap();
         let spec = spec("epsilon=8.0\n");
         let open = || PeerPrivacy::open(&spec, folder.path(), true, 3).unwrap().unwrap();

@@ -62,10 +62,10 @@ fn has_answered_since(since: Instant, id: u64, answers: &[(u64, Option<Instant>)
 
 impl Reachability {
     /// Creates a tracker that knows no peers until the first [`Self::refresh`].
-    pub(super) fn new(detector: FailureDetector, patience: Duration) -> Self {
+    pub(super) fn new(detector: FailureDetector, timeout: Duration) -> Self {
         Self {
             detector,
-            patience,
+            patience: timeout,
             contacts: BTreeMap::new(),
             reachable: BTreeSet::new(),
             missing: BTreeMap::new(),
@@ -112,8 +112,8 @@ impl Reachability {
     /// Returns whether another peer has answered since `id` went silent, or the wait for the network has
     /// timed out. `answers` holds the start time of each other peer's last answered call.
     pub(super) fn has_witness(&self, id: u64, silence: Duration, answers: &[(u64, Option<Instant>)]) -> bool {
-        let began = Instant::now().checked_sub(silence);
-        let since = began.into_iter().chain(self.missing.get(&id).copied()).min();
+        let started = Instant::now().checked_sub(silence);
+        let since = started.into_iter().chain(self.missing.get(&id).copied()).min();
         self.is_left_alone || since.is_some_and(|since| has_answered_since(since, id, answers))
     }
 
@@ -130,17 +130,17 @@ impl Reachability {
         &mut self,
         id: u64,
         silence: Duration,
-        is_witnessed: bool,
+        is_confirmed: bool,
     ) -> Option<bool> {
         if self.reachable.contains(&id) {
             self.missing.remove(&id);
             let why = "other peers report it alive, but calls to it fail";
-            let is_silent = silence > SILENCE_TIMEOUT && (is_witnessed || self.suspected.contains(&id));
+            let is_silent = silence > SILENCE_TIMEOUT && (is_confirmed || self.suspected.contains(&id));
             return self.suspect(id, is_silent, why);
         }
         let since = *self.missing.entry(id).or_insert_with(Instant::now);
         // A newly started peer has no contacts yet. It must wait for them, or it would train alone.
-        if is_witnessed && (self.contacts.contains_key(&id) || since.elapsed() > self.patience) {
+        if is_confirmed && (self.contacts.contains_key(&id) || since.elapsed() > self.patience) {
             return self.suspect(id, true, "it cannot be reached");
         }
         None
@@ -223,14 +223,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_has_answered_since_is_a_witness() {
+    fn only_a_peer_that_answered_after_the_cut_confirms_a_failure() {
         let (cut, later) = (Instant::now(), Instant::now() + WITNESS_MARGIN * 2);
-        let is_witnessed = |answers: &[(u64, Option<Instant>)]| has_answered_since(cut, 1, answers);
+        let is_confirmed = |answers: &[(u64, Option<Instant>)]| has_answered_since(cut, 1, answers);
         assert!(
-            !is_witnessed(&[(1, None), (2, Some(cut)), (3, None)]),
+            !is_confirmed(&[(1, None), (2, Some(cut)), (3, None)]),
             "all were cut off in the same moment"
         );
-        assert!(!is_witnessed(&[(1, Some(later))]), "nobody is a witness of its own absence");
-        assert!(is_witnessed(&[(1, None), (2, Some(later)), (3, None)]));
+        assert!(!is_confirmed(&[(1, Some(later))]), "nobody is a witness of its own absence");
+        assert!(is_confirmed(&[(1, None), (2, Some(later)), (3, None)]));
     }
 }

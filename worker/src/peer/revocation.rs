@@ -46,17 +46,17 @@ impl RevocationLists {
         identity: Identity,
         shared: Arc<SharedPeerState>,
     ) -> Result<Self, WorkerError> {
-        let mut said = String::new();
+        let mut last_message = String::new();
         for (path, must) in [(Some(&kept), false), (file.as_ref(), true)] {
             let Some(path) = path else { continue };
             let wrong = |detail| WorkerError::Identity { file: path.clone(), detail };
-            said = match fs::read_to_string(path) {
+            last_message = match fs::read_to_string(path) {
                 Err(error) if !must && error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.map_err(|error| wrong(error.to_string()))?,
             };
-            shared.apply_revocations(&said).map_err(|error| wrong(error.to_string()))?;
+            shared.apply_revocations(&last_message).map_err(|error| wrong(error.to_string()))?;
         }
-        Ok(Self { shared, identity, file, said, looked: Instant::now(), kept, heeded: 0 })
+        Ok(Self { shared, identity, file, said: last_message, looked: Instant::now(), kept, heeded: 0 })
     }
 
     /// Returns the current list if it is newer than the last one applied, and stores it.

@@ -41,11 +41,13 @@ impl SelfReportedAddresses {
         // If the peer appears several times, the sender is its latest generation.
         let own = ids.iter().filter(|id| *id.node_id == *name).max_by_key(|id| id.generation_id);
         match own.map(|id| id.gossip_advertise_addr) {
-            Some(told) if told == address => {
+            Some(known_address) if known_address == address => {
                 self.known().insert(name.to_owned(), address);
                 Ok(())
             }
-            Some(told) => Err(GossipRejection::Elsewhere { name: name.to_owned(), told, address }),
+            Some(known_address) => {
+                Err(GossipRejection::Elsewhere { name: name.to_owned(), told: known_address, address })
+            }
             None => {
                 let mut names: Vec<String> = ids.iter().map(|id| format!("`{}`", id.node_id)).collect();
                 names.truncate(3);
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_speaks_as_itself_and_may_tell_of_others() {
+    fn a_sender_must_use_its_own_identity_but_may_report_on_others() {
         let other = "127.0.0.1:7002";
         assert_eq!(check(&syn(&[("a", 2, HERE)])), Ok(()));
         assert_eq!(check(&syn(&[("a", 1, other), ("a", 2, HERE), ("b", 7, other)])), Ok(()));
@@ -119,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn who_speaks_as_another_is_refused() {
+    fn a_sender_that_impersonates_another_is_refused() {
         let refused = check(&syn(&[("b", 2, HERE)])).unwrap_err();
         assert_eq!(refused, GossipRejection::Impostor { name: "a".into(), of: "`b`".into() });
         let refused = check(&syn(&[("a", 9, "127.0.0.1:7002"), ("a", 2, HERE)])).unwrap_err();

@@ -106,14 +106,15 @@ impl PeerStore {
 
     /// Replaces the stored record atomically and durably.
     pub(super) fn save(&self, record: PeerStateRecord, digests: &DigestCache) -> Result<(), String> {
-        let told = |error: io::Error| error.to_string();
+        let to_message = |error: io::Error| error.to_string();
         let PeerStateRecord { run, mut machine, mut last_end } = record;
         let whole: Vec<_> = vectors(&mut machine, &mut last_end).map(std::mem::take).collect();
         let mut slots = self.slots();
-        let places = slots.store(&whole, digests).map_err(told)?;
+        let places = slots.store(&whole, digests).map_err(to_message)?;
         let hollow = StoredRecord { run, machine, last_end, places };
         let bytes = bytes(&hollow)?;
-        files::replace_file(&self.path("state"), files::SECRET, |out| out.write_all(&bytes)).map_err(told)?;
+        files::replace_file(&self.path("state"), files::SECRET, |out| out.write_all(&bytes))
+            .map_err(to_message)?;
         slots.mark_current(&hollow.places);
         Ok(())
     }
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn long_vectors_are_written_once_and_never_over_the_record_in_force() {
+    fn long_vectors_are_written_once_and_never_overwrite_the_current_record() {
         let folder = tempfile::tempdir().unwrap();
         let (store, digests) = (PeerStore::open(folder.path()).unwrap(), DigestCache::default());
         let length = 20_000;

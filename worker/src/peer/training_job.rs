@@ -81,8 +81,12 @@ pub(super) struct PeerTrainingJob {
 }
 
 impl PeerTrainingJob {
-    /// Runs the job. The measurements are passed to `tell` before training starts.
-    pub(super) fn run(mut self, mut trainer: Box<dyn Train>, tell: impl Fn(JobOutcome)) -> JobOutcome {
+    /// Runs the job. The measurements are passed to `send_outcome` before training starts.
+    pub(super) fn run(
+        mut self,
+        mut trainer: Box<dyn Train>,
+        send_outcome: impl Fn(JobOutcome),
+    ) -> JobOutcome {
         let model = std::mem::take(&mut self.request.model);
         if let Some(evaluate) = self.measure {
             let scores = evaluate.then(|| self.evaluate(trainer.as_mut(), &model)).flatten();
@@ -93,9 +97,9 @@ impl PeerTrainingJob {
                 digest: self.context.shared.digests.get_or_compute(&model),
                 scores,
             };
-            tell(JobOutcome::Measured { life: self.life, step: self.step, measured });
+            send_outcome(JobOutcome::Measured { life: self.life, step: self.step, measured });
         }
-        let life = self.life;
+        let incarnation = self.life;
         let step = self.step;
         let trained = self.train.map(|round| {
             if let Some(own) = &self.own {
@@ -104,7 +108,7 @@ impl PeerTrainingJob {
             let raw = self.train(trainer.as_mut(), round, &model)?;
             self.finish(round, &model, raw)
         });
-        JobOutcome::Done { life, step, trained: trained.transpose(), trainer }
+        JobOutcome::Done { life: incarnation, step, trained: trained.transpose(), trainer }
     }
 
     fn evaluate(&self, trainer: &mut dyn Train, model: &Arc<Vec<f32>>) -> Option<EvaluationResult> {

@@ -78,7 +78,7 @@ mod tests {
     use proto::spec::RunSpec;
 
     #[test]
-    fn differences_travel_as_words_and_come_back() {
+    fn compressed_differences_round_trip() {
         let run = "name='c'\nmode='decentralised'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='d'\n\
                    [algorithm]\nkind='choco-sgd'\ncompressor={kind='top-k',ratio=0.1}\n[topology]\n\
                    kind='ring'\nnodes=4\n";

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn backups_leave_the_keys_of_runs_out_and_nobody_else_reads_them() {
+    fn run_keys_are_excluded_from_backups_and_readable_only_by_their_owner() {
         let dir = tempfile::tempdir().unwrap();
         KeyFolder::open(dir.path()).unwrap().make_mask_key(&run(), HISTORY).unwrap();
         let tag = fs::read_to_string(dir.path().join("secure/CACHEDIR.TAG")).unwrap();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_mask_key_begins_with_the_commitments_of_the_same_run_alone() {
+    fn a_new_mask_key_inherits_commitments_only_from_the_same_run() {
         let dir = tempfile::tempdir().unwrap();
         let folder = KeyFolder::open(dir.path()).unwrap();
         let mut keys = BTreeSet::new();

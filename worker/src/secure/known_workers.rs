@@ -178,10 +178,11 @@ mod tests {
     fn another_key_counts_once_its_owner_has_confirmed_it() {
         let dir = tempfile::tempdir().unwrap();
         let coworkers = met(dir.path());
-        let told = coworkers.refuse("bethesda", Fingerprint(NEW)).unwrap();
+        let message = coworkers.refuse("bethesda", Fingerprint(NEW)).unwrap();
         assert!(
-            told.contains(&Fingerprint(NEW).to_string()) && told.contains("starling worker trust bethesda"),
-            "{told}"
+            message.contains(&Fingerprint(NEW).to_string())
+                && message.contains("starling worker trust bethesda"),
+            "{message}"
         );
         assert_eq!(key(&coworkers), Fingerprint(OLD));
         assert_eq!(KnownWorkers::new(dir.path()).trust("bethesda").unwrap(), Fingerprint(NEW));

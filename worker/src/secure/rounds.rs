@@ -133,12 +133,12 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the worker declines to take part with this group.
-    pub fn accept_group(&mut self, run: &RunId, circle: MaskingGroup) -> Result<(), SecureAggregationError> {
-        for member in circle.members() {
+    pub fn accept_group(&mut self, run: &RunId, group: MaskingGroup) -> Result<(), SecureAggregationError> {
+        for member in group.members() {
             member.worker.parse::<WorkerName>()?;
         }
-        self.step(run, &circle, None, None)?;
-        self.circles.insert(run.clone(), circle);
+        self.step(run, &group, None, None)?;
+        self.circles.insert(run.clone(), group);
         self.told.clear();
         Ok(())
     }
@@ -152,7 +152,7 @@ impl SecureRounds {
 
     /// Returns the last round whose masking group was accepted.
     pub fn last_accepted_round(&self, run: &RunId) -> Option<u64> {
-        self.circles.get(run).map(|circle| circle.terms().round)
+        self.circles.get(run).map(|group| group.terms().round)
     }
 
     /// Checks that the group's minimum number of updates is at least `needed`, and returns the group's size.
@@ -166,12 +166,12 @@ impl SecureRounds {
         round: u64,
         needed: usize,
     ) -> Result<usize, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
-        let least = circle.min_set_size();
+        let group = self.masking_group(run, round)?;
+        let least = group.min_set_size();
         if least < needed {
             Err(SecureAggregationError::Least { least, needed })
         } else {
-            Ok(circle.members().len())
+            Ok(group.members().len())
         }
     }
 
@@ -205,20 +205,20 @@ impl SecureRounds {
         update: Digest,
         length: usize,
     ) -> Result<UploadMasking, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
+        let group = self.masking_group(run, round)?;
         let found = length;
-        let expected = circle.terms().length as usize;
+        let expected = group.terms().length as usize;
         if found != expected {
             return Err(ProtocolRefusal::Length { found, expected }.into());
         }
         if self.folder.stored(run)?.update == Some(update)
-            && let Some(ParticipantAction::Upload { masked, .. }) = self.step(run, &circle, None, None)?
+            && let Some(ParticipantAction::Upload { masked, .. }) = self.step(run, &group, None, None)?
         {
             return Ok(*masked);
         }
         let trained =
             ParticipantEvent::Trained { round, task: *task, secret: UploadSecret(identity::random()) };
-        match self.step(run, &circle, Some(trained), Some(update))? {
+        match self.step(run, &group, Some(trained), Some(update))? {
             Some(ParticipantAction::Upload { masked, .. }) => Ok(*masked),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
@@ -255,8 +255,8 @@ impl SecureRounds {
         round: u64,
         salts: BTreeMap<usize, Salt>,
     ) -> Result<Signature, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
-        match self.step(run, &circle, Some(ParticipantEvent::Close { round, salts }), None)? {
+        let group = self.masking_group(run, round)?;
+        match self.step(run, &group, Some(ParticipantEvent::Close { round, salts }), None)? {
             Some(ParticipantAction::Vote { signature, .. }) => Ok(signature),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
@@ -272,8 +272,8 @@ impl SecureRounds {
         round: u64,
         opening: ShareRequest,
     ) -> Result<Vec<u8>, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
-        match self.step(run, &circle, Some(ParticipantEvent::Open { round, opening }), None)? {
+        let group = self.masking_group(run, round)?;
+        match self.step(run, &group, Some(ParticipantEvent::Open { round, opening }), None)? {
             Some(ParticipantAction::Reveal { shares, .. }) => Ok(shares),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
@@ -306,8 +306,8 @@ impl SecureRounds {
     }
 
     fn masking_group(&self, run: &RunId, round: u64) -> Result<MaskingGroup, SecureAggregationError> {
-        let circle = self.circles.get(run).filter(|circle| circle.terms().round == round);
-        Ok(circle.cloned().ok_or(ProtocolRefusal::NoCircle { round })?)
+        let group = self.circles.get(run).filter(|group| group.terms().round == round);
+        Ok(group.cloned().ok_or(ProtocolRefusal::NoCircle { round })?)
     }
 
     /// Loads a run's protocol participant from disk. Returns `None` if there is no mask key.
@@ -334,13 +334,13 @@ impl SecureRounds {
     fn step(
         &self,
         run: &RunId,
-        circle: &MaskingGroup,
+        group: &MaskingGroup,
         event: Option<ParticipantEvent>,
         update: Option<Digest>,
     ) -> Result<Option<ParticipantAction>, SecureAggregationError> {
         let mut participant = self.participant(run)?.ok_or(SecureAggregationError::NoKey)?;
-        let met = participant.handle(ParticipantEvent::Members(Box::new(circle.clone())));
-        let again = self.perform(run, met, None).map_err(|fault| self.explain(circle, fault))?;
+        let met = participant.handle(ParticipantEvent::Members(Box::new(group.clone())));
+        let again = self.perform(run, met, None).map_err(|fault| self.explain(group, fault))?;
         let Some(event) = event else { return Ok(again) };
         self.perform(run, participant.handle(event), update)
     }
@@ -382,11 +382,11 @@ impl SecureRounds {
     }
 
     /// Adds instructions for the owner to an error about a changed key.
-    fn explain(&self, circle: &MaskingGroup, fault: SecureAggregationError) -> SecureAggregationError {
+    fn explain(&self, group: &MaskingGroup, fault: SecureAggregationError) -> SecureAggregationError {
         let SecureAggregationError::Objection(ProtocolRefusal::OtherKey { worker }) = &fault else {
             return fault;
         };
-        let member = circle.index(worker).map(|index| &circle.members()[index]);
+        let member = group.index(worker).map(|index| &group.members()[index]);
         let Some(shown) = member.map(|member| Fingerprint(member.vouching_key)) else { return fault };
         if let Some(file) = &self.settings.known {
             return SecureAggregationError::OtherKey(format!(
@@ -417,8 +417,8 @@ impl SecureRounds {
 
     #[doc(hidden)]
     #[deprecated(note = "use `accept_group`")]
-    pub fn meet(&mut self, run: &RunId, circle: MaskingGroup) -> Result<(), SecureAggregationError> {
-        Self::accept_group(self, run, circle)
+    pub fn meet(&mut self, run: &RunId, group: MaskingGroup) -> Result<(), SecureAggregationError> {
+        Self::accept_group(self, run, group)
     }
 
     #[doc(hidden)]

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_no_secret() {
+    fn a_passphrase_is_not_accepted_as_a_secret() {
         let error = toml::from_str::<SecureConfig>("secret = \"hospitals\"").unwrap_err().to_string();
         assert!(error.contains("`starling worker secret`"), "{error}");
     }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn noise_must_be_enough_without_the_shares_of_those_who_are_feared() {
+    fn noise_must_suffice_without_the_shares_of_tolerated_colluders() {
         let shares = "[secure]\n[cohort]\npopulation=6\nmin_updates=5\n[privacy]\nunit='client'\nleast_shares=3\n\
                       adjacency='zero_out'\nmechanism='skellam'\nclip_norm=1.0\nepsilon=2.0\ndelta=1e-5\n\
                       sampling={kind='everyone'}";

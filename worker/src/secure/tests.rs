@@ -71,11 +71,11 @@ fn circle_of(round: u64, workers: &[Worker], task: Digest) -> MaskingGroup {
 
 /// Has every worker accept the masking group of a round.
 fn meet(round: u64, workers: &mut [Worker]) -> MaskingGroup {
-    let circle = circle_of(round, workers, TASK);
+    let group = circle_of(round, workers, TASK);
     for worker in workers {
-        worker.rounds.accept_group(&run(), circle.clone()).unwrap();
+        worker.rounds.accept_group(&run(), group.clone()).unwrap();
     }
-    circle
+    group
 }
 
 fn objection<T: std::fmt::Debug>(refused: Result<T, SecureAggregationError>) -> ProtocolRefusal {
@@ -85,19 +85,19 @@ fn objection<T: std::fmt::Debug>(refused: Result<T, SecureAggregationError>) -> 
     }
 }
 
-fn salts(circle: &MaskingGroup, uploads: &[UploadMasking]) -> BTreeMap<usize, Salt> {
-    receipts(circle, uploads).into_iter().map(|(index, receipt)| (index, receipt.salt)).collect()
+fn salts(group: &MaskingGroup, uploads: &[UploadMasking]) -> BTreeMap<usize, Salt> {
+    receipts(group, uploads).into_iter().map(|(index, receipt)| (index, receipt.salt)).collect()
 }
 
-fn receipts(circle: &MaskingGroup, uploads: &[UploadMasking]) -> BTreeMap<usize, UploadReceipt> {
-    let receipt = |upload: &UploadMasking| UploadTrailer::read(circle, &upload.sealed).unwrap().receipt();
+fn receipts(group: &MaskingGroup, uploads: &[UploadMasking]) -> BTreeMap<usize, UploadReceipt> {
+    let receipt = |upload: &UploadMasking| UploadTrailer::read(group, &upload.sealed).unwrap().receipt();
     uploads.iter().map(receipt).enumerate().collect()
 }
 
 #[test]
-fn a_round_is_opened_although_everybody_was_restarted_between_all_steps() {
+fn a_round_is_unmasked_although_all_workers_restart_between_steps() {
     let mut workers = workers();
-    let circle = meet(4, &mut workers);
+    let group = meet(4, &mut workers);
     let mut sum = vec![0_i64; LENGTH];
     let mut uploads = Vec::new();
     for (worker, update) in workers.iter_mut().zip(1_i64..) {
@@ -107,34 +107,34 @@ fn a_round_is_opened_although_everybody_was_restarted_between_all_steps() {
         sum.iter_mut().zip(words).for_each(|(sum, word)| *sum = sum.wrapping_add(word));
         uploads.push(masked);
     }
-    let salts = salts(&circle, &uploads);
+    let salts = salts(&group, &uploads);
     let mut votes = BTreeMap::<usize, Signature>::new();
     for (helper, worker) in workers.iter_mut().enumerate() {
         worker.restart();
-        worker.rounds.accept_group(&run(), circle.clone()).unwrap();
+        worker.rounds.accept_group(&run(), group.clone()).unwrap();
         votes.insert(helper, worker.rounds.vote(&run(), 4, salts.clone()).unwrap());
     }
-    let sealed = |upload| UploadTrailer::read(&circle, upload).unwrap();
+    let sealed = |upload| UploadTrailer::read(&group, upload).unwrap();
     let parts = uploads.iter().map(|upload| sealed(&upload.sealed)).enumerate().collect();
     let mut shares = BTreeMap::new();
     for (helper, worker) in workers.iter_mut().enumerate() {
         worker.restart();
-        worker.rounds.accept_group(&run(), circle.clone()).unwrap();
+        worker.rounds.accept_group(&run(), group.clone()).unwrap();
         let set = BTreeSet::from([0, 1, 2]);
-        let opening = ShareRequest { set, votes: votes.clone(), sealed: bundle(&circle, helper, &parts) };
+        let opening = ShareRequest { set, votes: votes.clone(), sealed: bundle(&group, helper, &parts) };
         shares.insert(helper, worker.rounds.reveal(&run(), 4, opening).unwrap());
     }
-    unmask(&circle, &receipts(&circle, &uploads), &shares).unwrap().masks.apply(0, &mut sum);
+    unmask(&group, &receipts(&group, &uploads), &shares).unwrap().masks.apply(0, &mut sum);
     assert_eq!(sum, [6; LENGTH]);
 }
 
 #[test]
 fn an_update_has_the_same_bytes_after_a_restart() {
     let mut workers = workers();
-    let circle = meet(4, &mut workers);
+    let group = meet(4, &mut workers);
     let sent = workers[0].mask(4, UPDATE).unwrap();
     workers[0].restart();
-    workers[0].rounds.accept_group(&run(), circle).unwrap();
+    workers[0].rounds.accept_group(&run(), group).unwrap();
     assert_eq!(workers[0].mask(4, UPDATE).unwrap(), sent);
 }
 
@@ -150,14 +150,14 @@ fn another_update_of_the_same_round_never_has_the_same_masks() {
 #[test]
 fn a_group_of_three_gets_one_update_of_each_worker() {
     let mut workers = workers();
-    let circle = meet(4, &mut workers);
+    let group = meet(4, &mut workers);
     let sent = workers[0].mask(4, UPDATE).unwrap();
     assert_eq!(objection(workers[0].mask(4, [2; 32])), ProtocolRefusal::SecondUpload { round: 4 });
     assert_eq!(workers[0].mask(4, UPDATE).unwrap(), sent, "a retry is no second update");
     workers[0].rounds.on_round_committed(&run(), 4).unwrap();
     workers[0].restart();
     assert_eq!(
-        objection(workers[0].rounds.accept_group(&run(), circle)),
+        objection(workers[0].rounds.accept_group(&run(), group)),
         ProtocolRefusal::SecondUpload { round: 4 }
     );
     meet(5, &mut workers);
@@ -165,7 +165,7 @@ fn a_group_of_three_gets_one_update_of_each_worker() {
 }
 
 #[test]
-fn a_round_that_is_said_to_be_closed_is_not_masked_for_others() {
+fn a_round_reported_as_committed_is_not_masked_for_another_group() {
     let mut workers = workers();
     meet(4, &mut workers);
     workers[0].mask(4, UPDATE).unwrap();
@@ -182,20 +182,20 @@ fn a_round_that_is_said_to_be_closed_is_not_masked_for_others() {
 #[test]
 fn a_worker_votes_alike_after_a_restart_and_for_no_other_set() {
     let mut workers = workers();
-    let circle = meet(4, &mut workers);
+    let group = meet(4, &mut workers);
     let uploads: Vec<UploadMasking> =
         workers.iter_mut().map(|worker| worker.mask(4, UPDATE).unwrap()).collect();
-    let salts = salts(&circle, &uploads);
+    let salts = salts(&group, &uploads);
     let vote = workers[0].rounds.vote(&run(), 4, salts.clone()).unwrap();
     workers[0].restart();
-    workers[0].rounds.accept_group(&run(), circle).unwrap();
+    workers[0].rounds.accept_group(&run(), group).unwrap();
     assert_eq!(workers[0].rounds.vote(&run(), 4, salts.clone()).unwrap(), vote);
     let other = salts.into_keys().map(|index| (index, [0; 16])).collect();
     assert_eq!(objection(workers[0].rounds.vote(&run(), 4, other)), ProtocolRefusal::AnotherSet { round: 4 });
 }
 
 #[test]
-fn nothing_leaves_that_is_not_on_the_disk() {
+fn nothing_is_sent_before_it_is_persisted() {
     let mut workers = workers();
     meet(4, &mut workers);
     let record = workers[0].dir.path().join("secure/heart-1.record");
@@ -206,10 +206,10 @@ fn nothing_leaves_that_is_not_on_the_disk() {
 }
 
 #[test]
-fn an_update_of_another_model_does_not_leave() {
+fn an_update_for_a_different_task_is_not_masked() {
     let mut workers = workers();
-    let circle = circle_of(4, &workers, [8; 32]);
-    workers[0].rounds.accept_group(&run(), circle).unwrap();
+    let group = circle_of(4, &workers, [8; 32]);
+    workers[0].rounds.accept_group(&run(), group).unwrap();
     assert_eq!(objection(workers[0].mask(4, UPDATE)), ProtocolRefusal::AnotherTask { round: 4 });
 }
 
@@ -223,7 +223,7 @@ fn without_members_no_update_leaves() {
 #[test]
 fn keys_are_erased_when_the_run_is_over() {
     let mut workers = workers();
-    let circle = meet(4, &mut workers);
+    let group = meet(4, &mut workers);
     workers[0].mask(4, UPDATE).unwrap();
     workers[0].rounds.on_run_ended(&run()).unwrap();
     let left: Vec<_> = fs::read_dir(workers[0].dir.path().join("secure"))
@@ -234,7 +234,7 @@ fn keys_are_erased_when_the_run_is_over() {
         left.into_iter().collect::<BTreeSet<_>>(),
         ["CACHEDIR.TAG", "heart-1.record"].map(Into::into).into()
     );
-    assert!(matches!(workers[0].rounds.accept_group(&run(), circle), Err(SecureAggregationError::NoKey)));
+    assert!(matches!(workers[0].rounds.accept_group(&run(), group), Err(SecureAggregationError::NoKey)));
 }
 
 #[test]
@@ -246,9 +246,9 @@ fn no_round_is_masked_twice_although_its_run_was_over_meanwhile() {
         worker.rounds.on_run_ended(&run()).unwrap();
         worker.restart();
     }
-    let circle = circle_of(4, &workers, TASK);
+    let group = circle_of(4, &workers, TASK);
     assert_eq!(
-        objection(workers[0].rounds.accept_group(&run(), circle)),
+        objection(workers[0].rounds.accept_group(&run(), group)),
         ProtocolRefusal::AnotherCircle { round: 4 }
     );
     assert_eq!(workers[0].rounds.last(&run()), Some(4), "of which the coordinator is told");
@@ -276,18 +276,18 @@ fn a_run_of_another_coordinator_may_have_the_same_name() {
 #[test]
 fn another_history_replaces_the_mask_key_and_erases_no_commitment() {
     let mut workers = workers();
-    let circle = meet(4, &mut workers);
+    let group = meet(4, &mut workers);
     let salts: BTreeMap<usize, Salt> = (0..3).map(|index| (index, [1; 16])).collect();
     workers[0].mask(4, UPDATE).unwrap();
     workers[1].rounds.vote(&run(), 4, salts.clone()).unwrap();
-    let mut keys = BTreeSet::from([circle.members()[1].mask_key]);
+    let mut keys = BTreeSet::from([group.members()[1].mask_key]);
     for history in [1, 2, 0] {
         for worker in &mut workers {
             worker.restart();
             worker.rounds.set_history(history);
         }
         assert!(keys.insert(circle_of(4, &workers, TASK).members()[1].mask_key), "history {history}");
-        let refused = objection(workers[1].rounds.accept_group(&run(), circle.clone()));
+        let refused = objection(workers[1].rounds.accept_group(&run(), group.clone()));
         assert_eq!(refused, ProtocolRefusal::NotMyKeys { worker: "charite".into() });
     }
     let again = circle_of(4, &workers, TASK);
@@ -320,47 +320,48 @@ fn another_key_under_a_known_name_is_refused_until_the_owner_trusts_it() {
     let mut workers = workers();
     meet(4, &mut workers);
     workers[2] = Worker::new("dulwich");
-    let circle = circle_of(5, &workers, TASK);
-    let told = workers[0].rounds.accept_group(&run(), circle.clone()).unwrap_err().to_string();
+    let group = circle_of(5, &workers, TASK);
+    let message = workers[0].rounds.accept_group(&run(), group.clone()).unwrap_err().to_string();
     assert!(
-        told.contains("\"dulwich\" presents a different") && told.contains("starling worker trust dulwich"),
-        "{told}"
+        message.contains("\"dulwich\" presents a different")
+            && message.contains("starling worker trust dulwich"),
+        "{message}"
     );
     KnownWorkers::new(workers[0].dir.path()).trust("dulwich").unwrap();
-    workers[0].rounds.accept_group(&run(), circle).unwrap();
+    workers[0].rounds.accept_group(&run(), group).unwrap();
 }
 
 #[test]
-fn an_owner_with_known_workers_meets_nobody_else() {
+fn an_owner_with_known_workers_refuses_all_others() {
     let mut workers = workers();
     let file = workers[0].dir.path().join("known.toml");
     let line =
         |worker: &Worker| format!("{} = \"{}\"\n", worker.name, fingerprint(worker.dir.path()).unwrap());
     fs::write(&file, line(&workers[1])).unwrap();
     workers[0].reopen(&SecureConfig { known: Some(file.clone()), ..settings() });
-    let circle = circle_of(4, &workers, TASK);
-    let refused = workers[0].rounds.accept_group(&run(), circle.clone());
+    let group = circle_of(4, &workers, TASK);
+    let refused = workers[0].rounds.accept_group(&run(), group.clone());
     assert_eq!(objection(refused), ProtocolRefusal::Stranger { worker: "dulwich".into() });
     fs::write(&file, [line(&workers[1]), line(&workers[2])].concat()).unwrap();
-    workers[0].rounds.accept_group(&run(), circle).unwrap();
+    workers[0].rounds.accept_group(&run(), group).unwrap();
 }
 
 #[test]
-fn an_owner_who_fears_more_wants_a_larger_crowd() {
+fn a_higher_owner_minimum_refuses_a_small_group() {
     let mut workers = workers();
     workers[0].reopen(&SecureConfig { least: 4, ..settings() });
-    let circle = circle_of(4, &workers, TASK);
+    let group = circle_of(4, &workers, TASK);
     let few = ProtocolRefusal::TooFew { members: 3, least: 3, floor: 4 };
-    assert_eq!(objection(workers[0].rounds.accept_group(&run(), circle)), few);
+    assert_eq!(objection(workers[0].rounds.accept_group(&run(), group)), few);
 }
 
 #[test]
-fn a_name_that_is_a_command_is_refused() {
+fn a_worker_name_with_shell_syntax_is_refused() {
     let mut workers = workers();
     let terms = circle_of(4, &workers, TASK).terms().clone();
     let (mask_key, vouching_key) = (masks::MaskKey::new([5; 32]), WorkerSigningKey::new(&[5; 32]));
     let evil = masks::KeyAnnouncement::new(run().as_str(), "x; rm -r ~", &mask_key, &vouching_key);
     let members = workers[..2].iter().map(|worker| worker.rounds.introduce(&run()).unwrap()).chain([evil]);
-    let circle = MaskingGroup::new(terms, members.collect()).unwrap();
-    assert!(matches!(workers[0].rounds.accept_group(&run(), circle), Err(SecureAggregationError::Name(_))));
+    let group = MaskingGroup::new(terms, members.collect()).unwrap();
+    assert!(matches!(workers[0].rounds.accept_group(&run(), group), Err(SecureAggregationError::Name(_))));
 }

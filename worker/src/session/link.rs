@@ -101,8 +101,8 @@ impl CoordinatorLink {
                 let next = now + *heartbeat;
                 self.arm(TimerKind::Heartbeat, next, out);
             }
-            (TimerKind::Silence, LinkState::Connected { heard, silence, .. }) => {
-                let due = *heard + *silence;
+            (TimerKind::Silence, LinkState::Connected { heard: last_received, silence, .. }) => {
+                let due = *last_received + *silence;
                 let silence = *silence;
                 if due <= now {
                     self.lost(&timeout_message("heartbeat", silence), now, out);
@@ -137,8 +137,8 @@ impl CoordinatorLink {
                 self.lost("the coordinator sent a message before completing the handshake", now, out);
                 None
             }
-            (LinkState::Connected { heard, .. }, command) => {
-                *heard = now;
+            (LinkState::Connected { heard: last_received, .. }, command) => {
+                *last_received = now;
                 Some(command)
             }
             _ => None,

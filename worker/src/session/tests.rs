@@ -428,7 +428,7 @@ fn a_run_is_forgotten_again_after_an_evaluation_that_follows_its_end() {
 }
 
 #[test]
-fn an_order_that_is_not_understood_is_declined() {
+fn an_assignment_that_is_not_understood_is_declined() {
     let mut bed = TestBed::connected();
     let actions =
         bed.command(CoordinatorCommand::Unusable { run: run("a"), round: 2, detail: "new model".into() });

@@ -167,16 +167,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_frame_that_arrives_is_told_of() {
+    async fn every_arriving_frame_is_signalled() {
         let asked = stream::iter([1, 2].map(|offset| FetchRequest { offset, ..FetchRequest::default() }));
         let frames = asked.flat_map(|message| stream::iter(data(message).map(Ok::<_, Status>)));
         let is_arriving = Arc::<AtomicBool>::default();
         let mut body = signal_on_frame(Body::new(StreamBody::new(frames)), Arc::clone(&is_arriving));
-        let mut told = Vec::new();
+        let mut signalled = Vec::new();
         while let Some(frame) = body.frame().await {
             frame.expect("nothing breaks");
-            told.push(is_arriving.swap(false, Ordering::Relaxed));
+            signalled.push(is_arriving.swap(false, Ordering::Relaxed));
         }
-        assert_eq!(told, [true, true]);
+        assert_eq!(signalled, [true, true]);
     }
 }

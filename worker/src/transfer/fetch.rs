@@ -22,7 +22,7 @@ pub async fn fetch(
     room: Vec<f32>,
     report: &mut (dyn FnMut(u64) + Send),
 ) -> Result<Vec<f32>, TransferError> {
-    let mut patience = TransferBackoff::new(seed::hash_name(&digest.to_string()));
+    let mut backoff = TransferBackoff::new(seed::hash_name(&digest.to_string()));
     let mut damaged = 0;
     let length = room.len();
     let mut assembler = ChunkAssembler::filling(room, digest);
@@ -49,7 +49,7 @@ pub async fn fetch(
             Err(AttemptError::Refused(why)) => return Err(TransferError::Refused(why)),
             Err(AttemptError::Again(why)) => {
                 tracing::warn!(%digest, received, why, "fetch interrupted, resuming");
-                sleep(patience.next_delay(received)).await;
+                sleep(backoff.next_delay(received)).await;
             }
         }
     }

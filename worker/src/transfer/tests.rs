@@ -41,7 +41,7 @@ fn offer(vectors: &[(&str, &Vector)]) -> VectorUpload {
 }
 
 #[tokio::test]
-async fn a_broken_fetch_goes_on_where_it_stopped() {
+async fn an_interrupted_fetch_resumes_where_it_stopped() {
     let coordinator = MockCoordinator::start().await;
     let sent = vector(300_000);
     coordinator.publish(&sent);
@@ -73,7 +73,7 @@ async fn what_cannot_be_fetched_is_an_error_at_once() {
 }
 
 #[tokio::test]
-async fn a_broken_upload_goes_on_where_the_coordinator_wants_it() {
+async fn an_interrupted_upload_resumes_at_the_coordinators_offset() {
     let coordinator = MockCoordinator::start().await;
     let (a, b) = (vector(200_000), vector(100_001));
     coordinator.state().cut_upload.extend([3, 0]);
@@ -113,11 +113,11 @@ async fn a_transfer_waits_for_the_session() {
 }
 
 #[test]
-fn pauses_start_over_when_something_moved() {
-    let mut patience = TransferBackoff::new(1);
+fn backoff_resets_after_progress() {
+    let mut backoff = TransferBackoff::new(1);
     for _ in 0..20 {
-        patience.next_delay(5);
+        backoff.next_delay(5);
     }
-    assert!(patience.attempt > 5);
-    assert!(patience.next_delay(6) <= Duration::from_millis(200));
+    assert!(backoff.attempt > 5);
+    assert!(backoff.next_delay(6) <= Duration::from_millis(200));
 }

@@ -84,7 +84,7 @@ pub(crate) async fn upload_bytes(
     parts: &[Bytes],
     report: &mut (dyn FnMut(u64) + Send),
 ) -> Result<UploadOutcome, TransferError> {
-    let mut patience = TransferBackoff::new(seed::hash_name(&header.worker));
+    let mut retry_policy = TransferBackoff::new(seed::hash_name(&header.worker));
     loop {
         let live = line.live().await?;
         let sent = Arc::new(AtomicU64::new(0));
@@ -99,7 +99,7 @@ pub(crate) async fn upload_bytes(
             Err(AttemptError::Again(why)) => {
                 let sent = sent.load(Ordering::Relaxed);
                 tracing::warn!(run = header.run, sent, why, "upload interrupted, retrying");
-                sleep(patience.next_delay(sent)).await;
+                sleep(retry_policy.next_delay(sent)).await;
             }
         }
     }
@@ -130,8 +130,8 @@ async fn attempt(
         timeout(QUEUE_TIMEOUT, live.vectors.upload(requests)).await.map_err(|_| stalled(QUEUE_TIMEOUT))??;
     let mut start = Some(start);
     loop {
-        let patience = if start.is_some() { QUEUE_TIMEOUT } else { DRAIN_TIMEOUT };
-        match reply(&mut replies, patience, sent, report).await?.body {
+        let retry_policy = if start.is_some() { QUEUE_TIMEOUT } else { DRAIN_TIMEOUT };
+        match reply(&mut replies, retry_policy, sent, report).await?.body {
             Some(Reply::Ready(ready)) => {
                 let start = start.take().ok_or_else(|| AttemptError::Again("asked twice to start".into()))?;
                 start.send(ready.offset).map_err(|_| AttemptError::Again("the connection closed".into()))?;
@@ -151,10 +151,10 @@ async fn attempt(
     }
 }
 
-/// Waits for the next reply, and times out if no bytes are sent for `patience`.
+/// Waits for the next reply, and times out if no bytes are sent for `retry_policy`.
 async fn reply(
     replies: &mut Streaming<UploadReply>,
-    patience: Duration,
+    retry_policy: Duration,
     sent: &AtomicU64,
     report: &mut (dyn FnMut(u64) + Send),
 ) -> Result<UploadReply, AttemptError> {
@@ -170,8 +170,8 @@ async fn reply(
         still = if now == seen { still + POLL_INTERVAL } else { Duration::ZERO };
         seen = now;
         report(now);
-        if still >= patience {
-            return Err(stalled(patience));
+        if still >= retry_policy {
+            return Err(stalled(retry_policy));
         }
     }
 }

@@ -68,7 +68,7 @@ fn seconds(text: &str) -> Result<f64, String> {
 pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
     let who = PeerTarget { peer: String::new(), identity: args.identity.clone() };
     let asked = PeerQueryClient::new(&who)?;
-    let (told, seen) = watch::channel(PeersView::default());
+    let (view_sender, seen) = watch::channel(PeersView::default());
     let _serving = match args.page {
         Some(address) => Some(serve::start(address, args.insecure, seen).await?),
         None => None,
@@ -85,7 +85,7 @@ pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
                 return if answered { Ok(()) } else { Err(why.unwrap_or_else(no_peer_failure)) };
             }
             let finished = peers.finished();
-            let _ = told.send(peers);
+            let _ = view_sender.send(peers);
             // With a status page, keep running so that the page stays available.
             if finished && args.page.is_none() {
                 return Ok(());

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_learned_has_its_shade_and_oneself_none() {
+    fn cells_are_shaded_by_privacy_loss_and_the_diagonal_is_grey() {
         let rows = vec![vec![None, Some(2.0)], vec![Some(0.5), None]];
         let text = svg(&[("a < b".to_owned(), &rows), ("b".to_owned(), &rows)], 2.0);
         assert!(text.contains("a &lt; b") && text.contains(&shade(1.0)) && text.contains(&shade(0.25)));

@@ -145,8 +145,8 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     let linear = (0..nodes).map(|v| view.linear(v)).collect::<Result<Vec<_>, _>>().ok();
     let linear =
         linear.filter(|_| in_step).map(|squares| EpsilonMatrix::new(squares, ratio, delta)).transpose()?;
-    let everybody = Mu::new(ratio * all.sqrt()).map_err(|error| wrong(&error))?.epsilon(delta);
-    let learned = PlannedRunReport { spec, z, delta, in_step, everybody, proved, linear };
+    let global_mu = Mu::new(ratio * all.sqrt()).map_err(|error| wrong(&error))?.epsilon(delta);
+    let learned = PlannedRunReport { spec, z, delta, in_step, everybody: global_mu, proved, linear };
     if let Some(file) = &args.svg {
         output::write_file(file, args.force, &[learned.svg().as_bytes()])?;
     }
@@ -189,7 +189,7 @@ impl PlannedRunReport {
     }
 
     fn print(&self) -> Result<(), CommandError> {
-        let told = |matrix: &EpsilonMatrix| {
+        let summarise = |matrix: &EpsilonMatrix| {
             format!("at most {}, {} on average", format_epsilon(matrix.most()), format_epsilon(matrix.mean()))
         };
         if self.proved.0.len() <= SHOWN {
@@ -199,16 +199,16 @@ impl PlannedRunReport {
             "epsilon at delta {:e}: {} against an adversary who sees all messages\n  between two peers: {}",
             self.delta,
             format_epsilon(self.everybody),
-            told(&self.proved)
+            summarise(&self.proved)
         ))?;
         match &self.linear {
             Some(linear) if self.spec.rounds == 1 => {
-                output::line(format!("  counting the noise of intermediate peers: {}", told(linear)))
+                output::line(format!("  counting the noise of intermediate peers: {}", summarise(linear)))
             }
             Some(linear) => output::line(format!(
                 "  counting the noise of intermediate peers, if updates did not depend on received models: \
                  {}",
-                told(linear)
+                summarise(linear)
             )),
             None if self.in_step => {
                 output::note("too many rounds or peers to count the noise of intermediate peers");

@@ -53,7 +53,7 @@ fn the_file_is_what_the_library_reads() {
 }
 
 #[test]
-fn a_header_that_lies_is_refused() {
+fn an_inconsistent_header_is_refused() {
     let good = header(&[0.0; 8]);
     open(good.clone()).unwrap();
     let mut long = good.clone();
@@ -107,7 +107,7 @@ fn target(address: impl std::fmt::Display) -> CoordinatorTarget {
 }
 
 #[tokio::test]
-async fn a_broken_transfer_goes_on_where_it_stopped() {
+async fn an_interrupted_transfer_resumes_where_it_stopped() {
     const LENGTH: u64 = 3_000_000;
     let folder = tempfile::tempdir().unwrap();
     let config =

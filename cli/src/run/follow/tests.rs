@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 #[test]
-fn events_keep_what_a_newer_coordinator_says() {
+fn events_keep_unknown_fields_from_a_newer_coordinator() {
     let event = |body: &str| LoggedEvent::new(&v1::Event { sequence: 4, time_ms: 9, body: body.into() });
     let known = event(r#"{"event":"paused"}"#);
     assert_eq!(known.event, Some(RunEvent::Paused {}));
@@ -25,23 +25,23 @@ fn the_end_decides_the_exit_code() {
     let failed = run_outcome("a", &RunEvent::Failed { reason: "disk".into() }).unwrap_err();
     assert!(failed.message.contains("disk; if the run file is at fault, change it"), "{failed}");
     let reason = "its state is lost; `starling run submit FILE --from a`".to_owned();
-    let told = run_outcome("a", &RunEvent::Failed { reason: reason.clone() }).unwrap_err();
-    assert_eq!(told.message, format!("run a failed: {reason}"), "one way out is enough");
+    let outcome = run_outcome("a", &RunEvent::Failed { reason: reason.clone() }).unwrap_err();
+    assert_eq!(outcome.message, format!("run a failed: {reason}"), "one way out is enough");
     let model_digest = proto::digest::Digest::hash(b"");
     run_outcome("a", &RunEvent::Finished { rounds: 1, model_digest, reason: None, best: None }).unwrap();
 }
 
 #[test]
-fn what_is_noted_after_the_end_does_not_undo_it() {
+fn a_late_event_does_not_clear_the_run_outcome() {
     let late = || RunEvent::UpdateRejected {
         round: 3,
         worker: "w".into(),
         reason: "stale".into(),
         detail: "the run is over".into(),
     };
-    let told = |events: Vec<RunEvent>| events.into_iter().map(Some).fold(None, end_after);
-    assert_eq!(told(vec![late(), RunEvent::Cancelled {}, late()]), Some(RunEvent::Cancelled {}));
-    assert_eq!(told(vec![RunEvent::Cancelled {}, RunEvent::Resumed { round: 3 }, late()]), None);
+    let outcome = |events: Vec<RunEvent>| events.into_iter().map(Some).fold(None, end_after);
+    assert_eq!(outcome(vec![late(), RunEvent::Cancelled {}, late()]), Some(RunEvent::Cancelled {}));
+    assert_eq!(outcome(vec![RunEvent::Cancelled {}, RunEvent::Resumed { round: 3 }, late()]), None);
 }
 
 type Serving = tokio::task::JoinHandle<Result<(), ::coordinator::ServeError>>;

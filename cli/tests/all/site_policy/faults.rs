@@ -102,8 +102,8 @@ fn every_command_names_the_line_of_a_run_file_error() {
         fs::write(fleet.path("run.toml"), run).unwrap();
         let mut command = starling(&line.split(' ').collect::<Vec<_>>());
         command.current_dir(fleet.folder.path()).env("STARLING_COORDINATOR", fleet.url());
-        let (code, said) = exit_code_and_diagnostics(&mut command);
-        assert!(code != 0 && said.contains("run.toml: line 10: "), "{line}: {said}");
+        let (code, diagnostics) = exit_code_and_diagnostics(&mut command);
+        assert!(code != 0 && diagnostics.contains("run.toml: line 10: "), "{line}: {diagnostics}");
     };
     fs::write(fleet.path("peer.toml"), "name = 'p'\nrun = 'run.toml'\nidentity = 'p.pem'").unwrap();
     for line in [

@@ -83,9 +83,9 @@ fn a_site_exports_and_uses_its_personalised_model() {
     let rounds = run(&fleet, "worker results r --config worker-1.toml").1;
     assert!(rounds.len() == 6 && rounds.iter().all(|round| round["train_loss"].is_f64()), "{rounds:?}");
     let accuracy = |data: &str| {
-        let (_, found, said) =
+        let (_, found, diagnostics) =
             run(&fleet, &format!("evaluate --model own.safetensors --held-out --data {data}"));
-        found.first().unwrap_or_else(|| panic!("{said}"))["accuracy"].as_f64().unwrap()
+        found.first().unwrap_or_else(|| panic!("{diagnostics}"))["accuracy"].as_f64().unwrap()
     };
     assert_eq!(Some(accuracy("worker-1.csv")), rounds[5]["personal"]["accuracy"].as_f64());
     assert!(accuracy("worker-1.csv") > 0.9 && accuracy("worker-2.csv") < 0.1);

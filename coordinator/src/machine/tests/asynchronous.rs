@@ -30,9 +30,9 @@ struct Scenario {
 impl Scenario {
     fn new(rules: MachineSettings) -> Self {
         let machine = RoundMachine::new(rules.clone(), RestoredState::default());
-        let mut story = Self { machine, rules, disk: RestoredState::default(), log: Vec::new() };
-        story.at(0, Event::Start);
-        story
+        let mut scenario = Self { machine, rules, disk: RestoredState::default(), log: Vec::new() };
+        scenario.at(0, Event::Start);
+        scenario
     }
 
     fn at(&mut self, now: Millis, event: Event) -> Vec<Action> {
@@ -58,9 +58,9 @@ impl Scenario {
     }
 
     fn stored(&mut self, now: Millis, worker: &str, round: u64) -> Vec<Action> {
-        let facts = UpdateStats { examples: 5, train_loss: Some(1.0), seconds: 0.1 };
+        let stats = UpdateStats { examples: 5, train_loss: Some(1.0), seconds: 0.1 };
         let kept = StoredUpdate { digest: Digest([round as u8; 32]), steps: 3, lr: 0.1 };
-        self.at(now, Event::Stored { worker: worker.to_owned(), round, facts, kept })
+        self.at(now, Event::Stored { worker: worker.to_owned(), round, facts: stats, kept })
     }
 
     fn update(&mut self, now: Millis, worker: &str, round: u64) -> UploadDecision {
@@ -110,108 +110,108 @@ fn reason(decision: &UploadDecision) -> Option<RejectReason> {
 }
 
 #[test]
-fn a_full_buffer_makes_a_version_and_nobody_waits_for_the_slow() {
-    let mut story = Scenario::new(fedbuff(2, None));
-    assert!(assigned(&story.join(1, &["a"])).is_empty(), "one of two workers");
-    let opened = story.join(2, &["b", "c"]);
+fn a_full_buffer_commits_a_version_without_waiting_for_slow_workers() {
+    let mut scenario = Scenario::new(fedbuff(2, None));
+    assert!(assigned(&scenario.join(1, &["a"])).is_empty(), "one of two workers");
+    let opened = scenario.join(2, &["b", "c"]);
     assert_eq!(assigned(&opened), ["a", "b", "c"]);
     let persist = opened.iter().position(|action| *action == Action::Persist).unwrap();
     let assign = opened.iter().position(|action| matches!(action, Action::Assign { .. })).unwrap();
     assert!(persist < assign, "a task is durable before its worker hears of it");
-    assert_eq!(story.update(3, "a", 0), UploadDecision::Accept);
-    assert_eq!(story.buffer(), [("a", 0, 0)]);
-    assert_eq!(story.tasks(), [("b", 0), ("c", 0)], "nobody trains a version twice");
-    assert_eq!(story.update(4, "b", 0), UploadDecision::Accept);
-    assert!(story.is_committing());
-    let next = story.confirm(5);
+    assert_eq!(scenario.update(3, "a", 0), UploadDecision::Accept);
+    assert_eq!(scenario.buffer(), [("a", 0, 0)]);
+    assert_eq!(scenario.tasks(), [("b", 0), ("c", 0)], "nobody trains a version twice");
+    assert_eq!(scenario.update(4, "b", 0), UploadDecision::Accept);
+    assert!(scenario.is_committing());
+    let next = scenario.confirm(5);
     assert_eq!(assigned(&next), ["a", "b"]);
-    assert_eq!(story.tasks(), [("a", 1), ("b", 1), ("c", 0)]);
+    assert_eq!(scenario.tasks(), [("a", 1), ("b", 1), ("c", 0)]);
     // The slow worker is one version behind, so its update has a lower weight.
-    assert_eq!(story.update(6, "c", 0), UploadDecision::Accept);
-    assert_eq!(story.buffer(), [("c", 0, 1)]);
-    let weight = story.log.iter().find_map(|action| match action {
+    assert_eq!(scenario.update(6, "c", 0), UploadDecision::Accept);
+    assert_eq!(scenario.buffer(), [("c", 0, 1)]);
+    let weight = scenario.log.iter().find_map(|action| match action {
         Action::Publish(RunEvent::UpdateBuffered { staleness: 1, weight, .. }) => Some(*weight),
         _ => None,
     });
     assert!((weight.unwrap() - 0.5_f64.sqrt()).abs() < 1e-12);
-    assert_eq!(story.tasks(), [("a", 1), ("b", 1), ("c", 1)], "and is asked again at once");
+    assert_eq!(scenario.tasks(), [("a", 1), ("b", 1), ("c", 1)], "and is asked again at once");
 }
 
 #[test]
-fn as_many_train_as_may_and_free_places_are_taken() {
-    let mut story = Scenario::new(fedbuff(3, Some(2)));
-    story.join(1, &["a", "b", "c", "d"]);
-    assert_eq!(story.tasks(), [("a", 0), ("b", 0)]);
-    story.update(2, "a", 0);
-    assert_eq!(story.tasks().len(), 2);
-    assert!(!story.tasks().contains(&("a", 0)));
+fn concurrency_is_limited_and_free_slots_are_refilled() {
+    let mut scenario = Scenario::new(fedbuff(3, Some(2)));
+    scenario.join(1, &["a", "b", "c", "d"]);
+    assert_eq!(scenario.tasks(), [("a", 0), ("b", 0)]);
+    scenario.update(2, "a", 0);
+    assert_eq!(scenario.tasks().len(), 2);
+    assert!(!scenario.tasks().contains(&("a", 0)));
     // A disconnected worker loses its slot once the rejoin timeout has passed.
-    let lost = story.tasks()[0].0.to_owned();
-    story.at(3, Event::Left { worker: lost.clone() });
-    assert_eq!(story.tasks().len(), 2);
-    story.at(3_003, Event::Timer(MachineTimer::Rejoin { worker: lost.clone(), since: 3 }));
-    assert_eq!(story.tasks().len(), 3, "its own task stays open until its deadline");
-    assert_eq!(story.update(3_004, &lost, 0), UploadDecision::Accept);
+    let lost = scenario.tasks()[0].0.to_owned();
+    scenario.at(3, Event::Left { worker: lost.clone() });
+    assert_eq!(scenario.tasks().len(), 2);
+    scenario.at(3_003, Event::Timer(MachineTimer::Rejoin { worker: lost.clone(), since: 3 }));
+    assert_eq!(scenario.tasks().len(), 3, "its own task stays open until its deadline");
+    assert_eq!(scenario.update(3_004, &lost, 0), UploadDecision::Accept);
 }
 
 #[test]
 fn an_update_counts_once_and_only_if_it_was_asked_for() {
-    let mut story = Scenario::new(fedbuff(3, None));
-    story.join(1, &["a", "b", "c"]);
-    assert_eq!(story.update(2, "a", 0), UploadDecision::Accept);
-    assert_eq!(story.update(2, "a", 0), UploadDecision::Duplicate);
-    assert_eq!(reason(&story.update(2, "stranger", 0)), Some(RejectReason::StaleRound));
-    assert_eq!(reason(&story.update(2, "b", 1)), Some(RejectReason::StaleRound));
-    story.update(2, "b", 0);
-    story.update(2, "c", 0);
-    assert_eq!(story.update(2, "a", 0), UploadDecision::Duplicate, "also while it is committed");
-    story.confirm(3);
-    assert_eq!(story.update(4, "a", 0), UploadDecision::Duplicate, "and after that");
-    assert_eq!(story.update(5, "a", 1), UploadDecision::Accept);
-    assert_eq!(reason(&story.update(6, "a", 0)), Some(RejectReason::StaleRound), "an old one never again");
-    assert_eq!(story.buffer(), [("a", 1, 0)]);
+    let mut scenario = Scenario::new(fedbuff(3, None));
+    scenario.join(1, &["a", "b", "c"]);
+    assert_eq!(scenario.update(2, "a", 0), UploadDecision::Accept);
+    assert_eq!(scenario.update(2, "a", 0), UploadDecision::Duplicate);
+    assert_eq!(reason(&scenario.update(2, "stranger", 0)), Some(RejectReason::StaleRound));
+    assert_eq!(reason(&scenario.update(2, "b", 1)), Some(RejectReason::StaleRound));
+    scenario.update(2, "b", 0);
+    scenario.update(2, "c", 0);
+    assert_eq!(scenario.update(2, "a", 0), UploadDecision::Duplicate, "also while it is committed");
+    scenario.confirm(3);
+    assert_eq!(scenario.update(4, "a", 0), UploadDecision::Duplicate, "and after that");
+    assert_eq!(scenario.update(5, "a", 1), UploadDecision::Accept);
+    assert_eq!(reason(&scenario.update(6, "a", 0)), Some(RejectReason::StaleRound), "an old one never again");
+    assert_eq!(scenario.buffer(), [("a", 1, 0)]);
 }
 
 #[test]
 fn a_crash_loses_and_doubles_nothing() {
-    let mut story = Scenario::new(fedbuff(3, None));
-    story.join(1, &["a", "b", "c", "d"]);
-    story.update(2, "a", 0);
-    story.update(3, "c", 0);
-    story.crash(10);
-    assert_eq!(story.buffer(), [("a", 0, 0), ("c", 0, 0)]);
-    assert!(!story.is_committing(), "those that were connected may come back");
-    let back = story.join(11, &["a", "b", "c"]);
+    let mut scenario = Scenario::new(fedbuff(3, None));
+    scenario.join(1, &["a", "b", "c", "d"]);
+    scenario.update(2, "a", 0);
+    scenario.update(3, "c", 0);
+    scenario.crash(10);
+    assert_eq!(scenario.buffer(), [("a", 0, 0), ("c", 0, 0)]);
+    assert!(!scenario.is_committing(), "those that were connected may come back");
+    let back = scenario.join(11, &["a", "b", "c"]);
     assert_eq!(assigned(&back), ["b"], "a and c are in the buffer");
-    assert_eq!(story.update(12, "a", 0), UploadDecision::Duplicate);
-    assert_eq!(story.update(12, "b", 0), UploadDecision::Accept);
+    assert_eq!(scenario.update(12, "a", 0), UploadDecision::Duplicate);
+    assert_eq!(scenario.update(12, "b", 0), UploadDecision::Accept);
     // The last update was not persisted, because the commit would have done that. The worker sends it again.
-    story.crash(20);
-    assert_eq!(story.buffer().len(), 2);
-    assert_eq!(story.update(21, "b", 0), UploadDecision::Accept, "the same bytes, offered again");
-    assert!(story.is_committing());
-    story.confirm(22);
-    story.crash(30);
-    assert_eq!((story.machine.round(), story.buffer().len()), (1, 0));
-    assert_eq!(story.update(31, "b", 0), UploadDecision::Duplicate);
+    scenario.crash(20);
+    assert_eq!(scenario.buffer().len(), 2);
+    assert_eq!(scenario.update(21, "b", 0), UploadDecision::Accept, "the same bytes, offered again");
+    assert!(scenario.is_committing());
+    scenario.confirm(22);
+    scenario.crash(30);
+    assert_eq!((scenario.machine.round(), scenario.buffer().len()), (1, 0));
+    assert_eq!(scenario.update(31, "b", 0), UploadDecision::Duplicate);
     assert_eq!(
-        story.update(31, "d", 0),
+        scenario.update(31, "d", 0),
         UploadDecision::Accept,
         "d has trained the version before all the time"
     );
-    assert_eq!(story.buffer(), [("d", 0, 1)]);
+    assert_eq!(scenario.buffer(), [("d", 0, 1)]);
 }
 
 #[test]
-fn what_is_too_old_is_given_up_by_name() {
-    let mut story = Scenario::new(fedbuff(1, None));
-    story.join(1, &["a", "b"]);
+fn a_task_that_is_too_stale_is_abandoned_and_reported() {
+    let mut scenario = Scenario::new(fedbuff(1, None));
+    scenario.join(1, &["a", "b"]);
     for version in 0..=STALE {
-        assert_eq!(story.update(2 + version, "a", version), UploadDecision::Accept);
-        assert!(story.tasks().contains(&("b", 0)));
-        story.confirm(2 + version);
+        assert_eq!(scenario.update(2 + version, "a", version), UploadDecision::Accept);
+        assert!(scenario.tasks().contains(&("b", 0)));
+        scenario.confirm(2 + version);
     }
-    let last = &story.log[story.log.len() - 12..];
+    let last = &scenario.log[scenario.log.len() - 12..];
     assert!(
         last.iter()
             .any(|action| matches!(action, Action::Publish(RunEvent::UpdateRejected { worker, reason, .. })
@@ -221,10 +221,10 @@ fn what_is_too_old_is_given_up_by_name() {
     assert!(
         last.iter().any(|action| matches!(action, Action::Abandon { worker, round: 0, .. } if worker == "b"))
     );
-    assert_eq!(story.tasks(), [("a", STALE + 1), ("b", STALE + 1)]);
-    assert_eq!(reason(&story.update(9, "b", 0)), Some(RejectReason::TooStale));
-    assert_eq!(story.update(9, "b", STALE + 1), UploadDecision::Accept);
-    let rejected = story.log.iter().rev().find_map(|action| match action {
+    assert_eq!(scenario.tasks(), [("a", STALE + 1), ("b", STALE + 1)]);
+    assert_eq!(reason(&scenario.update(9, "b", 0)), Some(RejectReason::TooStale));
+    assert_eq!(scenario.update(9, "b", STALE + 1), UploadDecision::Accept);
+    let rejected = scenario.log.iter().rev().find_map(|action| match action {
         Action::Commit { rejected, .. } => Some(*rejected),
         _ => None,
     });
@@ -233,79 +233,79 @@ fn what_is_too_old_is_given_up_by_name() {
 
 #[test]
 fn a_task_ends_at_its_deadline_and_is_not_waited_for_again() {
-    let mut story = Scenario::new(fedbuff(3, None));
-    story.join(1, &["a", "b"]);
-    story.update(2, "a", 0);
-    assert!(!story.is_committing());
-    let actions = story.at(10_001, Event::Timer(MachineTimer::Task { worker: "b".into(), version: 0 }));
+    let mut scenario = Scenario::new(fedbuff(3, None));
+    scenario.join(1, &["a", "b"]);
+    scenario.update(2, "a", 0);
+    assert!(!scenario.is_committing());
+    let actions = scenario.at(10_001, Event::Timer(MachineTimer::Task { worker: "b".into(), version: 0 }));
     assert!(
         actions
             .iter()
             .any(|a| matches!(a, Action::Publish(RunEvent::Late { workers, .. }) if workers == &["b"]))
     );
     // Two workers cannot fill a buffer of three, so the partial buffer is committed.
-    assert!(story.is_committing());
-    story.confirm(10_002);
-    assert_eq!(story.tasks(), [("a", 1), ("b", 1)], "late is asked again, since a place is free");
-    story.update(10_003, "a", 1);
-    assert!(story.is_committing(), "but not waited for");
-    story.confirm(10_004);
-    assert_eq!(story.update(10_005, "b", 1), UploadDecision::Accept, "and counts when it comes");
-    assert_eq!(story.buffer(), [("b", 1, 1)]);
+    assert!(scenario.is_committing());
+    scenario.confirm(10_002);
+    assert_eq!(scenario.tasks(), [("a", 1), ("b", 1)], "late is asked again, since a place is free");
+    scenario.update(10_003, "a", 1);
+    assert!(scenario.is_committing(), "but not waited for");
+    scenario.confirm(10_004);
+    assert_eq!(scenario.update(10_005, "b", 1), UploadDecision::Accept, "and counts when it comes");
+    assert_eq!(scenario.buffer(), [("b", 1, 1)]);
 }
 
 #[test]
-fn fewer_workers_than_places_in_the_buffer_do_not_hang() {
-    let mut story = Scenario::new(MachineSettings { min_updates: 2, ..fedbuff(10, None) });
-    story.join(1, &["a", "b"]);
-    story.update(2, "a", 0);
-    assert!(!story.is_committing());
-    story.update(3, "b", 0);
-    assert!(story.is_committing());
-    story.confirm(4);
-    story.update(5, "a", 1);
-    story.at(6, Event::Left { worker: "b".into() });
-    story.at(3_006, Event::Timer(MachineTimer::Rejoin { worker: "b".into(), since: 6 }));
+fn fewer_workers_than_buffer_slots_do_not_hang_the_run() {
+    let mut scenario = Scenario::new(MachineSettings { min_updates: 2, ..fedbuff(10, None) });
+    scenario.join(1, &["a", "b"]);
+    scenario.update(2, "a", 0);
+    assert!(!scenario.is_committing());
+    scenario.update(3, "b", 0);
+    assert!(scenario.is_committing());
+    scenario.confirm(4);
+    scenario.update(5, "a", 1);
+    scenario.at(6, Event::Left { worker: "b".into() });
+    scenario.at(3_006, Event::Timer(MachineTimer::Rejoin { worker: "b".into(), since: 6 }));
     // With one of two updates and no worker training, the run reports that it is waiting until a worker
     // joins.
-    assert_eq!(story.log.last(), Some(&Action::Publish(RunEvent::Waiting { eligible: 1, needed: 2 })));
-    assert_eq!(assigned(&story.join(4_000, &["c"])), ["c"]);
-    story.update(4_001, "c", 1);
-    assert!(story.is_committing());
+    assert_eq!(scenario.log.last(), Some(&Action::Publish(RunEvent::Waiting { eligible: 1, needed: 2 })));
+    assert_eq!(assigned(&scenario.join(4_000, &["c"])), ["c"]);
+    scenario.update(4_001, "c", 1);
+    assert!(scenario.is_committing());
 }
 
 #[test]
-fn pause_keeps_the_buffer_and_resume_goes_on() {
-    let mut story = Scenario::new(fedbuff(2, None));
-    story.join(1, &["a", "b", "c"]);
-    story.update(2, "a", 0);
-    let paused = story.at(3, Event::Command(OperatorCommand::Pause));
+fn the_buffer_survives_pause_and_resume() {
+    let mut scenario = Scenario::new(fedbuff(2, None));
+    scenario.join(1, &["a", "b", "c"]);
+    scenario.update(2, "a", 0);
+    let paused = scenario.at(3, Event::Command(OperatorCommand::Pause));
     assert_eq!(paused.iter().filter(|action| matches!(action, Action::Abandon { .. })).count(), 2);
-    assert_eq!(reason(&story.update(4, "b", 0)), Some(RejectReason::StaleRound));
-    story.crash(5);
-    assert_eq!((story.machine.phase(), story.buffer().len()), (&RunPhase::Paused, 1));
-    story.join(6, &["a", "b", "c"]);
-    let resumed = story.at(7, Event::Command(OperatorCommand::Resume));
+    assert_eq!(reason(&scenario.update(4, "b", 0)), Some(RejectReason::StaleRound));
+    scenario.crash(5);
+    assert_eq!((scenario.machine.phase(), scenario.buffer().len()), (&RunPhase::Paused, 1));
+    scenario.join(6, &["a", "b", "c"]);
+    let resumed = scenario.at(7, Event::Command(OperatorCommand::Resume));
     assert_eq!(assigned(&resumed), ["b", "c"]);
-    story.update(8, "b", 0);
-    assert!(story.is_committing());
-    story.at(9, Event::Command(OperatorCommand::Pause));
-    let after = story.confirm(10);
+    scenario.update(8, "b", 0);
+    assert!(scenario.is_committing());
+    scenario.at(9, Event::Command(OperatorCommand::Pause));
+    let after = scenario.confirm(10);
     assert!(
         after
             .iter()
             .any(|action| matches!(action, Action::Abandon { worker, round: 0, .. } if worker == "c"))
     );
-    assert_eq!((story.machine.phase(), story.tasks().len()), (&RunPhase::Paused, 0));
-    story.at(11, Event::Command(OperatorCommand::Cancel));
-    assert_eq!(story.log.last(), Some(&Action::End(RunOutcome::Cancelled)));
-    assert_eq!(story.machine.async_state(), Some(&AsyncState::default()));
+    assert_eq!((scenario.machine.phase(), scenario.tasks().len()), (&RunPhase::Paused, 0));
+    scenario.at(11, Event::Command(OperatorCommand::Cancel));
+    assert_eq!(scenario.log.last(), Some(&Action::End(RunOutcome::Cancelled)));
+    assert_eq!(scenario.machine.async_state(), Some(&AsyncState::default()));
 }
 
 #[test]
-fn refusals_are_asked_again_and_end_a_run_that_nobody_serves() {
-    let mut story = Scenario::new(fedbuff(2, None));
-    story.join(0, &["a", "b"]);
+fn declining_workers_are_retried_and_the_run_fails_if_all_decline() {
+    let mut scenario = Scenario::new(fedbuff(2, None));
+    scenario.join(0, &["a", "b"]);
     let decline = |worker: &str| Event::Declined {
         worker: worker.into(),
         round: 0,
@@ -314,38 +314,38 @@ fn refusals_are_asked_again_and_end_a_run_that_nobody_serves() {
     };
     let mut now = 1;
     for attempt in 1..=3 {
-        story.at(now, decline("a"));
-        story.at(now, decline("b"));
-        assert!(story.tasks().is_empty());
+        scenario.at(now, decline("a"));
+        scenario.at(now, decline("b"));
+        assert!(scenario.tasks().is_empty());
         now += 10_000;
-        story.at(now, Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
+        scenario.at(now, Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
     }
     assert!(
-        matches!(story.log.last(), Some(Action::End(RunOutcome::Failed(why))) if why.contains("version 0"))
+        matches!(scenario.log.last(), Some(Action::End(RunOutcome::Failed(why))) if why.contains("version 0"))
     );
 }
 
 #[test]
-fn a_quarantined_worker_loses_its_task_and_not_what_it_gave() {
-    let mut story = Scenario::new(MachineSettings { quarantine_after: 1, ..fedbuff(3, None) });
-    story.join(1, &["a", "b", "c"]);
-    story.update(2, "a", 0);
+fn a_quarantined_worker_loses_its_task_but_its_buffered_update_stays() {
+    let mut scenario = Scenario::new(MachineSettings { quarantine_after: 1, ..fedbuff(3, None) });
+    scenario.join(1, &["a", "b", "c"]);
+    scenario.update(2, "a", 0);
     let (worker, detail) = ("b".to_owned(), "NaN".to_owned());
-    story.at(3, Event::Rejected { worker, round: 0, reason: RejectReason::NotFinite, detail });
-    assert_eq!((story.tasks(), story.buffer().len()), (vec![("c", 0)], 1));
-    story.at(4, Event::Quarantine { worker: "c".into(), on: true });
-    assert!(story.is_committing(), "nobody else is left");
+    scenario.at(3, Event::Rejected { worker, round: 0, reason: RejectReason::NotFinite, detail });
+    assert_eq!((scenario.tasks(), scenario.buffer().len()), (vec![("c", 0)], 1));
+    scenario.at(4, Event::Quarantine { worker: "c".into(), on: true });
+    assert!(scenario.is_committing(), "nobody else is left");
 }
 
 #[test]
 fn the_last_version_ends_the_run() {
-    let mut story = Scenario::new(MachineSettings { rounds: 2, ..fedbuff(1, None) });
-    story.join(1, &["a", "b"]);
-    story.update(2, "a", 0);
-    story.confirm(3);
-    story.update(4, "b", 0);
-    let end = story.confirm(5);
+    let mut scenario = Scenario::new(MachineSettings { rounds: 2, ..fedbuff(1, None) });
+    scenario.join(1, &["a", "b"]);
+    scenario.update(2, "a", 0);
+    scenario.confirm(3);
+    scenario.update(4, "b", 0);
+    let end = scenario.confirm(5);
     assert_eq!(end.last(), Some(&Action::End(RunOutcome::Finished)));
-    assert_eq!(reason(&story.update(6, "a", 1)), Some(RejectReason::StaleRound));
-    assert_eq!(story.update(6, "b", 0), UploadDecision::Duplicate);
+    assert_eq!(reason(&scenario.update(6, "a", 1)), Some(RejectReason::StaleRound));
+    assert_eq!(scenario.update(6, "b", 0), UploadDecision::Duplicate);
 }

@@ -25,14 +25,14 @@ fn decline(machine: &mut RoundMachine, worker: &str, round: u64, reason: Decline
 
 /// Completes the round with an update from `a`, and returns the workers assigned to the next round.
 fn next(machine: &mut RoundMachine, round: u64) -> Vec<String> {
-    let facts = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
-    machine.handle(Event::Update { worker: "a".into(), round, facts }, 3);
+    let stats = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
+    machine.handle(Event::Update { worker: "a".into(), round, facts: stats }, 3);
     let opened = machine.handle(Event::Committed { round, digest: DIGEST }, 4);
     assigned(&opened).into_iter().map(str::to_owned).collect()
 }
 
 #[test]
-fn a_worker_with_another_model_declines_once_until_it_connects_anew() {
+fn a_worker_with_another_model_declines_once_until_it_reconnects() {
     let (mut machine, opened) = open(&["a", "b", "c"]);
     assert_eq!(assigned(&opened), ["a", "b", "c"]);
     decline(&mut machine, "b", 0, DeclineReason::Spec);
@@ -46,11 +46,11 @@ fn a_worker_with_another_model_declines_once_until_it_connects_anew() {
 }
 
 #[test]
-fn a_run_that_nobody_can_train_ends_with_the_reason() {
+fn a_run_that_no_worker_can_train_fails_with_the_reason() {
     let (mut machine, _) = open(&["a", "b"]);
     decline(&mut machine, "b", 0, DeclineReason::Spec);
-    let facts = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
-    machine.handle(Event::Update { worker: "a".into(), round: 0, facts }, 3);
+    let stats = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
+    machine.handle(Event::Update { worker: "a".into(), round: 0, facts: stats }, 3);
     machine.handle(Event::Left { worker: "a".into() }, 4);
     machine.handle(Event::Timer(MachineTimer::Rejoin { worker: "a".into(), since: 4 }), 3_004);
     let opened = machine.handle(Event::Committed { round: 0, digest: DIGEST }, 3_005);

@@ -25,10 +25,10 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Self {
-        let mut story = Self::restored(RestoredState::default());
-        story.at(Event::Start);
-        story.join(&NAMES);
-        story
+        let mut scenario = Self::restored(RestoredState::default());
+        scenario.at(Event::Start);
+        scenario.join(&NAMES);
+        scenario
     }
 
     fn restored(restored: RestoredState) -> Self {
@@ -171,123 +171,123 @@ impl Scenario {
 }
 
 #[test]
-fn a_round_is_committed_when_its_masks_are_off() {
-    let mut story = Scenario::new();
-    story.upload(&NAMES);
-    assert_eq!(story.commits(), [NAMES.to_vec()]);
-    let place = |which: fn(&Action) -> bool| story.log.iter().position(which).unwrap();
+fn a_round_is_committed_after_unmasking() {
+    let mut scenario = Scenario::new();
+    scenario.upload(&NAMES);
+    assert_eq!(scenario.commits(), [NAMES.to_vec()]);
+    let place = |which: fn(&Action) -> bool| scenario.log.iter().position(which).unwrap();
     let sealed = place(|action| matches!(action, Action::Seal { .. }));
     let asked = place(|action| matches!(action, Action::AskVote { .. }));
     let opened = place(|action| matches!(action, Action::AskShares { .. }));
     let unmasked = place(|action| matches!(action, Action::Unmask { .. }));
     assert!(sealed < asked && asked < opened && opened < unmasked);
-    assert_eq!((story.machine.round(), story.machine.phase()), (1, &RunPhase::Training));
+    assert_eq!((scenario.machine.round(), scenario.machine.phase()), (1, &RunPhase::Training));
 }
 
 #[test]
 fn a_round_without_one_of_four_is_closed_at_its_deadline() {
-    let mut story = Scenario::new();
-    story.upload(&["w0", "w1", "w3"]);
-    assert!(story.commits().is_empty());
-    story.silent.push("w2");
-    story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 }));
-    assert_eq!(story.commits(), [["w0", "w1", "w3"]]);
+    let mut scenario = Scenario::new();
+    scenario.upload(&["w0", "w1", "w3"]);
+    assert!(scenario.commits().is_empty());
+    scenario.silent.push("w2");
+    scenario.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 }));
+    assert_eq!(scenario.commits(), [["w0", "w1", "w3"]]);
 }
 
 #[test]
-fn a_round_whose_updates_leave_somebody_without_neighbours_waits_for_more() {
-    let mut story = Scenario::new();
-    story.gaps = 1;
-    story.upload(&["w0", "w1", "w3"]);
-    story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 }));
-    assert_eq!((story.commits().len(), story.machine.phase()), (0, &RunPhase::Training));
-    story.upload(&["w2"]);
-    assert_eq!(story.commits(), [NAMES]);
+fn a_round_waits_for_more_updates_if_a_member_lacks_neighbours() {
+    let mut scenario = Scenario::new();
+    scenario.gaps = 1;
+    scenario.upload(&["w0", "w1", "w3"]);
+    scenario.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt: 0 }));
+    assert_eq!((scenario.commits().len(), scenario.machine.phase()), (0, &RunPhase::Training));
+    scenario.upload(&["w2"]);
+    assert_eq!(scenario.commits(), [NAMES]);
 }
 
 #[test]
 fn a_round_whose_helpers_stay_away_is_void_after_three_deadlines() {
-    let mut story = Scenario::new();
-    story.silent = vec!["w1", "w2"];
-    story.upload(&NAMES);
-    let (missing, needed) = story.machine.awaited_helpers().unwrap();
+    let mut scenario = Scenario::new();
+    scenario.silent = vec!["w1", "w2"];
+    scenario.upload(&NAMES);
+    let (missing, needed) = scenario.machine.awaited_helpers().unwrap();
     assert_eq!((missing.as_slice(), needed), (&["w1".to_owned(), "w2".to_owned()][..], 1));
     let late = UploadDecision::Duplicate;
-    assert_eq!(story.machine.offer("w0", 0), late, "nothing is uploaded a second time");
+    assert_eq!(scenario.machine.offer("w0", 0), late, "nothing is uploaded a second time");
     for _ in 0..3 {
-        assert!(story.commits().is_empty());
-        story.at(Event::Timer(MachineTimer::Closing { round: 0 }));
+        assert!(scenario.commits().is_empty());
+        scenario.at(Event::Timer(MachineTimer::Closing { round: 0 }));
     }
-    assert_eq!(story.commits(), [Vec::<&str>::new()]);
-    assert_eq!(story.count(|action| matches!(action, Action::Closed { included: true, .. })), 0);
-    assert_eq!((story.machine.round(), story.machine.phase()), (1, &RunPhase::Training));
+    assert_eq!(scenario.commits(), [Vec::<&str>::new()]);
+    assert_eq!(scenario.count(|action| matches!(action, Action::Closed { included: true, .. })), 0);
+    assert_eq!((scenario.machine.round(), scenario.machine.phase()), (1, &RunPhase::Training));
 }
 
 #[test]
-fn a_helper_that_comes_back_takes_the_masks_off() {
-    let mut story = Scenario::new();
-    story.silent = vec!["w1", "w2"];
-    story.upload(&NAMES);
-    story.at(Event::Left { worker: "w2".to_owned() });
-    story.silent.clear();
-    story.join(&["w2"]);
-    assert_eq!(story.commits(), [NAMES.to_vec()]);
+fn a_reconnecting_helper_completes_the_unmasking() {
+    let mut scenario = Scenario::new();
+    scenario.silent = vec!["w1", "w2"];
+    scenario.upload(&NAMES);
+    scenario.at(Event::Left { worker: "w2".to_owned() });
+    scenario.silent.clear();
+    scenario.join(&["w2"]);
+    assert_eq!(scenario.commits(), [NAMES.to_vec()]);
 }
 
 #[test]
-fn a_restart_goes_on_with_the_same_set() {
+fn a_restart_resumes_with_the_same_update_set() {
     let mut before = Scenario::new();
     before.silent = NAMES.to_vec();
     before.upload(&NAMES);
     let restored = RestoredState { opening: before.machine.opening(), ..RestoredState::default() };
-    let mut story = Scenario::restored(restored);
-    (story.workers, story.sealed) = (before.workers, before.sealed);
-    story.lend();
-    story.at(Event::Start);
-    assert_eq!(*story.machine.phase(), RunPhase::Closing);
-    story.join(&NAMES);
-    assert_eq!(story.commits(), [NAMES.to_vec()]);
-    assert_eq!(story.count(|action| matches!(action, Action::Seal { .. })), 0);
+    let mut scenario = Scenario::restored(restored);
+    (scenario.workers, scenario.sealed) = (before.workers, before.sealed);
+    scenario.lend();
+    scenario.at(Event::Start);
+    assert_eq!(*scenario.machine.phase(), RunPhase::Closing);
+    scenario.join(&NAMES);
+    assert_eq!(scenario.commits(), [NAMES.to_vec()]);
+    assert_eq!(scenario.count(|action| matches!(action, Action::Seal { .. })), 0);
 }
 
 #[test]
-fn a_pause_changes_no_circle() {
-    let mut story = Scenario::new();
-    story.at(Event::Command(OperatorCommand::Pause));
-    let kept = story.machine.opening().expect("the circle stays open");
+fn a_pause_does_not_change_the_masking_group() {
+    let mut scenario = Scenario::new();
+    scenario.at(Event::Command(OperatorCommand::Pause));
+    let kept = scenario.machine.opening().expect("the circle stays open");
     assert_eq!(kept.cohort, NAMES);
-    story.join(&["w4"]);
-    story.at(Event::Command(OperatorCommand::Resume));
-    assert_eq!(story.machine.opening(), Some(kept));
-    story.upload(&NAMES);
-    assert_eq!(story.commits(), [NAMES.to_vec()]);
+    scenario.join(&["w4"]);
+    scenario.at(Event::Command(OperatorCommand::Resume));
+    assert_eq!(scenario.machine.opening(), Some(kept));
+    scenario.upload(&NAMES);
+    assert_eq!(scenario.commits(), [NAMES.to_vec()]);
 }
 
 #[test]
 fn a_run_whose_rounds_are_void_one_after_the_other_fails() {
-    let mut story = Scenario::new();
+    let mut scenario = Scenario::new();
     for round in 0..3 {
         for attempt in 0..3 {
-            story.at(Event::Timer(MachineTimer::Deadline { round, attempt }));
+            scenario.at(Event::Timer(MachineTimer::Deadline { round, attempt }));
         }
     }
-    let RunPhase::Ended(RunOutcome::Failed(reason)) = story.machine.phase() else {
-        panic!("{:?}", story.machine.phase())
+    let RunPhase::Ended(RunOutcome::Failed(reason)) = scenario.machine.phase() else {
+        panic!("{:?}", scenario.machine.phase())
     };
     assert_eq!(reason, "3 rounds in a row are void; the last one: 0 of at least 3 updates after 3 tries");
 }
 
 #[test]
 fn newcomers_of_a_void_round_are_new_in_the_next_one() {
-    let mut story = Scenario::new();
-    story.join(&["w4"]);
-    story.upload(&NAMES);
+    let mut scenario = Scenario::new();
+    scenario.join(&["w4"]);
+    scenario.upload(&NAMES);
     for round in 1..3 {
         for attempt in 0..3 {
-            story.at(Event::Timer(MachineTimer::Deadline { round, attempt }));
+            scenario.at(Event::Timer(MachineTimer::Deadline { round, attempt }));
         }
     }
-    let populations = story.log.iter().filter_map(|action| match action {
+    let populations = scenario.log.iter().filter_map(|action| match action {
         Action::Commit { population, population_before, .. } => Some((*population_before, *population)),
         _ => None,
     });
@@ -295,139 +295,140 @@ fn newcomers_of_a_void_round_are_new_in_the_next_one() {
 }
 
 #[test]
-fn a_run_that_has_failed_keeps_no_circle() {
-    let mut story = Scenario::new();
-    story.upload(&["w0"]);
-    story.at(Event::Failed { reason: "the disk is damaged".to_owned() });
-    assert_eq!(story.machine.opening(), None);
+fn a_failed_run_keeps_no_masking_group() {
+    let mut scenario = Scenario::new();
+    scenario.upload(&["w0"]);
+    scenario.at(Event::Failed { reason: "the disk is damaged".to_owned() });
+    assert_eq!(scenario.machine.opening(), None);
 }
 
 #[test]
-fn a_round_whose_run_ended_while_it_was_summed_up_has_no_second_sum() {
-    let mut story = Scenario::restored(RestoredState { spent: Some(0), ..RestoredState::default() });
-    story.at(Event::Start);
-    assert_eq!(story.commits(), [Vec::<&str>::new()]);
-    story.join(&NAMES);
-    assert_eq!((story.machine.round(), story.machine.phase()), (1, &RunPhase::Training));
+fn a_round_interrupted_during_unmasking_is_not_summed_again() {
+    let mut scenario = Scenario::restored(RestoredState { spent: Some(0), ..RestoredState::default() });
+    scenario.at(Event::Start);
+    assert_eq!(scenario.commits(), [Vec::<&str>::new()]);
+    scenario.join(&NAMES);
+    assert_eq!((scenario.machine.round(), scenario.machine.phase()), (1, &RunPhase::Training));
 }
 
 #[test]
-fn a_run_that_goes_on_after_its_end_draws_nobody_who_has_not_shown_new_keys() {
+fn a_resumed_run_samples_only_workers_that_sent_new_keys() {
     let members = BTreeSet::from(NAMES.map(str::to_owned));
-    let mut story =
+    let mut scenario =
         Scenario::restored(RestoredState { keyless: members.clone(), members, ..RestoredState::default() });
-    story.at(Event::Start);
-    story.join(&NAMES[..2]);
-    assert_eq!(story.machine.phase(), &RunPhase::Waiting);
-    story.join(&NAMES[2..3]);
-    assert_eq!(story.machine.open.names(), NAMES[..3]);
+    scenario.at(Event::Start);
+    scenario.join(&NAMES[..2]);
+    assert_eq!(scenario.machine.phase(), &RunPhase::Waiting);
+    scenario.join(&NAMES[2..3]);
+    assert_eq!(scenario.machine.open.names(), NAMES[..3]);
 }
 
 #[test]
-fn rounds_that_workers_have_behind_them_are_passed_over() {
-    let mut story = Scenario::new();
-    let ahead = |story: &mut Scenario, worker: &str, last| {
-        story.at(Event::Ahead { worker: worker.to_owned(), last });
+fn rounds_that_workers_already_completed_are_skipped() {
+    let mut scenario = Scenario::new();
+    let ahead = |scenario: &mut Scenario, worker: &str, last| {
+        scenario.at(Event::Ahead { worker: worker.to_owned(), last });
     };
-    ahead(&mut story, "w0", u64::MAX);
-    ahead(&mut story, "w0", u64::MAX);
-    assert!(story.commits().is_empty(), "one of four may lie");
-    ahead(&mut story, "w1", 3);
-    assert_eq!(story.commits(), vec![Vec::<&str>::new(); 4]);
-    assert_eq!((story.machine.round(), story.machine.phase()), (4, &RunPhase::Training));
-    story.upload(&["w2"]);
-    ahead(&mut story, "w2", 4);
-    ahead(&mut story, "w3", 4);
-    assert_eq!(story.machine.round(), 4, "the update of `w2` is in this very round");
+    ahead(&mut scenario, "w0", u64::MAX);
+    ahead(&mut scenario, "w0", u64::MAX);
+    assert!(scenario.commits().is_empty(), "one of four may lie");
+    ahead(&mut scenario, "w1", 3);
+    assert_eq!(scenario.commits(), vec![Vec::<&str>::new(); 4]);
+    assert_eq!((scenario.machine.round(), scenario.machine.phase()), (4, &RunPhase::Training));
+    scenario.upload(&["w2"]);
+    ahead(&mut scenario, "w2", 4);
+    ahead(&mut scenario, "w3", 4);
+    assert_eq!(scenario.machine.round(), 4, "the update of `w2` is in this very round");
 }
 
 #[test]
 fn an_update_of_a_lost_round_does_not_keep_its_worker_out() {
-    let mut story = Scenario::new();
+    let mut scenario = Scenario::new();
     let (reason, detail) = (RejectReason::Masks, "it masks differently".to_owned());
-    story.at(Event::Rejected { worker: "w3".to_owned(), round: 0, reason, detail });
+    scenario.at(Event::Rejected { worker: "w3".to_owned(), round: 0, reason, detail });
     for worker in ["w2", "w3"] {
-        story.at(Event::Ahead { worker: worker.to_owned(), last: 0 });
+        scenario.at(Event::Ahead { worker: worker.to_owned(), last: 0 });
     }
-    assert_eq!((story.machine.round(), story.machine.cohort().len()), (1, 4));
+    assert_eq!((scenario.machine.round(), scenario.machine.cohort().len()), (1, 4));
 }
 
 #[test]
-fn a_run_that_workers_have_behind_them_fails() {
-    let mut story = Scenario::new();
+fn a_run_fails_if_workers_already_completed_all_its_rounds() {
+    let mut scenario = Scenario::new();
     for worker in ["w0", "w1"] {
-        story.at(Event::Ahead { worker: worker.to_owned(), last: 8 });
+        scenario.at(Event::Ahead { worker: worker.to_owned(), last: 8 });
     }
-    let RunPhase::Ended(RunOutcome::Failed(reason)) = story.machine.phase() else {
-        panic!("{:?}", story.machine.phase())
+    let RunPhase::Ended(RunOutcome::Failed(reason)) = scenario.machine.phase() else {
+        panic!("{:?}", scenario.machine.phase())
     };
     assert!(reason.contains("all of its 9 rounds, and this data directory is an older copy"), "{reason}");
 }
 
-fn object(story: &mut Scenario, names: &[&str]) {
+fn object(scenario: &mut Scenario, names: &[&str]) {
     for name in names {
-        let (worker, round, detail) = ((*name).to_owned(), story.machine.round(), "another key".to_owned());
-        story.at(Event::Objects { worker, round, detail });
+        let (worker, round, detail) =
+            ((*name).to_owned(), scenario.machine.round(), "another key".to_owned());
+        scenario.at(Event::Objects { worker, round, detail });
     }
 }
 
 #[test]
-fn a_round_waits_until_owners_have_settled_what_their_workers_object_to() {
-    let mut story = Scenario::new();
+fn a_round_waits_until_owners_resolve_their_workers_objections() {
+    let mut scenario = Scenario::new();
     let others = ["w0", "w1", "w2"];
-    story.upload(&["w3"]);
-    object(&mut story, &others);
+    scenario.upload(&["w3"]);
+    object(&mut scenario, &others);
     for attempt in 0..5 {
-        story.at(Event::Timer(MachineTimer::Objections { round: 0 }));
-        object(&mut story, &others);
-        story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
-        object(&mut story, &others);
+        scenario.at(Event::Timer(MachineTimer::Objections { round: 0 }));
+        object(&mut scenario, &others);
+        scenario.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
+        object(&mut scenario, &others);
     }
-    let named: Vec<(&str, &str)> = story.machine.objections().collect();
+    let named: Vec<(&str, &str)> = scenario.machine.objections().collect();
     assert_eq!(named, others.map(|worker| (worker, "another key")));
     assert_eq!(
-        story.count(|action| matches!(action, Action::Publish(RunEvent::WorkerDeclined { .. }))),
+        scenario.count(|action| matches!(action, Action::Publish(RunEvent::WorkerDeclined { .. }))),
         3,
         "each is said once"
     );
-    assert!(story.commits().is_empty());
-    story.at(Event::Timer(MachineTimer::Objections { round: 0 }));
-    story.upload(&others);
-    assert_eq!(story.commits(), [NAMES.to_vec()]);
+    assert!(scenario.commits().is_empty());
+    scenario.at(Event::Timer(MachineTimer::Objections { round: 0 }));
+    scenario.upload(&others);
+    assert_eq!(scenario.commits(), [NAMES.to_vec()]);
 }
 
 #[test]
-fn a_round_with_objections_gets_another_circle_when_a_member_is_gone() {
-    let mut story = Scenario::new();
-    story.upload(&["w3"]);
-    object(&mut story, &["w0", "w1", "w2"]);
-    let since = story.machine.now;
-    story.at(Event::Left { worker: "w3".to_owned() });
-    story.at(Event::Timer(MachineTimer::Rejoin { worker: "w3".to_owned(), since }));
+fn a_round_with_objections_gets_a_new_masking_group_when_a_member_leaves() {
+    let mut scenario = Scenario::new();
+    scenario.upload(&["w3"]);
+    object(&mut scenario, &["w0", "w1", "w2"]);
+    let since = scenario.machine.now;
+    scenario.at(Event::Left { worker: "w3".to_owned() });
+    scenario.at(Event::Timer(MachineTimer::Rejoin { worker: "w3".to_owned(), since }));
     for attempt in 0..3 {
-        story.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
+        scenario.at(Event::Timer(MachineTimer::Deadline { round: 0, attempt }));
     }
-    assert_eq!(story.commits(), [Vec::<&str>::new()]);
-    let circle: Vec<&String> = story.machine.cohort().keys().collect();
-    assert_eq!(circle, ["w0", "w1", "w2"]);
+    assert_eq!(scenario.commits(), [Vec::<&str>::new()]);
+    let group: Vec<&String> = scenario.machine.cohort().keys().collect();
+    assert_eq!(group, ["w0", "w1", "w2"]);
 }
 
 #[test]
-fn a_worker_that_masks_differently_is_out_until_it_connects_anew() {
-    let mut story = Scenario::new();
+fn a_worker_with_mismatched_masks_is_excluded_until_it_reconnects() {
+    let mut scenario = Scenario::new();
     let (worker, others) = ("w3".to_owned(), ["w0", "w1", "w2"]);
     let (reason, detail) = (RejectReason::Masks, "it masks differently".to_owned());
-    story.at(Event::Rejected { worker: worker.clone(), round: 0, reason, detail });
-    let mut circles = Vec::new();
+    scenario.at(Event::Rejected { worker: worker.clone(), round: 0, reason, detail });
+    let mut groups = Vec::new();
     for _ in 0..2 {
-        story.upload(&others);
-        circles.push(story.machine.cohort().len());
+        scenario.upload(&others);
+        groups.push(scenario.machine.cohort().len());
     }
-    story.at(Event::Joined { worker });
-    story.upload(&others);
-    circles.push(story.machine.cohort().len());
-    assert_eq!(circles, [3, 3, 4]);
-    assert_eq!(story.commits(), vec![others.to_vec(); 3]);
+    scenario.at(Event::Joined { worker });
+    scenario.upload(&others);
+    groups.push(scenario.machine.cohort().len());
+    assert_eq!(groups, [3, 3, 4]);
+    assert_eq!(scenario.commits(), vec![others.to_vec(); 3]);
 }
 
 /// Restarts the machine from the state that the coordinator would have persisted.
@@ -442,62 +443,67 @@ fn restart(before: Scenario) -> Scenario {
         ..RestoredState::default()
     };
     let is_closing = *machine.phase() == RunPhase::Closing;
-    let mut story = Scenario { log: before.log, silent: before.silent, ..Scenario::restored(restored) };
-    story.workers = before.workers;
+    let mut scenario = Scenario { log: before.log, silent: before.silent, ..Scenario::restored(restored) };
+    scenario.workers = before.workers;
     if is_closing {
-        story.sealed = before.sealed;
-        story.lend();
+        scenario.sealed = before.sealed;
+        scenario.lend();
     }
-    story.at(Event::Start);
-    story
+    scenario.at(Event::Start);
+    scenario
 }
 
 /// Applies one random step, chosen by `dice`.
-fn disturb(mut story: Scenario, dice: u64) -> Scenario {
+fn disturb(mut scenario: Scenario, dice: u64) -> Scenario {
     let name = NAMES[(dice >> 8) as usize % 4];
     let worker = name.to_owned();
     match dice % 16 {
-        0..8 => story.offer(name),
-        8 => story.at(Event::Left { worker }),
-        9 | 10 => story.at(Event::Joined { worker }),
-        11 => story.silent = vec![name],
-        12 => story.silent = Vec::new(),
+        0..8 => scenario.offer(name),
+        8 => scenario.at(Event::Left { worker }),
+        9 | 10 => scenario.at(Event::Joined { worker }),
+        11 => scenario.silent = vec![name],
+        12 => scenario.silent = Vec::new(),
         13 => {
-            let paused = story.machine.is_paused();
-            story.at(Event::Command(if paused { OperatorCommand::Resume } else { OperatorCommand::Pause }));
+            let paused = scenario.machine.is_paused();
+            scenario.at(Event::Command(if paused {
+                OperatorCommand::Resume
+            } else {
+                OperatorCommand::Pause
+            }));
         }
-        14 => return restart(story),
+        14 => return restart(scenario),
         _ => {
-            let armed = story.log.iter().rev().find_map(|action| match action {
+            let armed = scenario.log.iter().rev().find_map(|action| match action {
                 Action::Arm {
                     token: token @ (MachineTimer::Deadline { .. } | MachineTimer::Closing { .. }),
                     ..
                 } => Some(token.clone()),
                 _ => None,
             });
-            story.at(Event::Timer(armed.expect("every phase has armed its timer")));
+            scenario.at(Event::Timer(armed.expect("every phase has armed its timer")));
         }
     }
-    story
+    scenario
 }
 
 #[test]
 #[ignore = "slow: long computation"]
-fn whatever_happens_no_worker_is_asked_for_a_second_set() {
+fn no_worker_is_ever_asked_for_a_second_set() {
     // Workers decline a second set, and the test driver panics when a worker declines.
     for seed in 0..40_u64 {
-        let mut story = Scenario::new();
+        let mut scenario = Scenario::new();
         let mut dice = algorithms::seed::mix(seed);
         for _ in 0..120 {
             dice = algorithms::seed::mix(dice);
-            story = disturb(story, dice);
+            scenario = disturb(scenario, dice);
         }
         // Pauses and restarts may have interrupted every attempt so far.
-        let round = story.machine.round();
-        story.calm();
-        let goes_on = story.machine.round() > round || matches!(story.machine.phase(), RunPhase::Ended(_));
-        assert!(goes_on, "seed {seed}: round {round} has no end although everybody is there");
-        let commits: Vec<(u64, usize)> = story
+        let round = scenario.machine.round();
+        scenario.calm();
+        let continues =
+            scenario.machine.round() > round || matches!(scenario.machine.phase(), RunPhase::Ended(_));
+        assert!(continues, "seed {seed}: round {round} has no end although everybody is there");
+        let commits: Vec<(u64, usize)> = scenario
             .log
             .iter()
             .filter_map(|action| match action {

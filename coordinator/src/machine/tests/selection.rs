@@ -15,8 +15,8 @@ fn patient() -> MachineSettings {
 }
 
 fn committed(machine: &mut RoundMachine, round: u64) -> Vec<Action> {
-    let facts = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
-    machine.handle(Event::Update { worker: "a".into(), round, facts }, round);
+    let stats = UpdateStats { examples: 5, train_loss: None, seconds: 0.1 };
+    machine.handle(Event::Update { worker: "a".into(), round, facts: stats }, round);
     machine.handle(Event::Committed { round, digest: DIGEST }, round)
 }
 
@@ -49,7 +49,7 @@ fn a_round_waits_for_an_evaluation_only_where_that_may_end_the_run() {
 }
 
 #[test]
-fn a_restart_waits_for_what_was_not_judged() {
+fn a_restart_waits_for_pending_evaluations() {
     let mut machine = started(patient(), RestoredState::default());
     committed(&mut machine, 0);
     judged(&mut machine, 0, 0.5);
@@ -69,7 +69,7 @@ fn a_restart_waits_for_what_was_not_judged() {
 }
 
 #[test]
-fn an_interrupted_evaluation_is_done_again_by_those_who_come_back() {
+fn an_interrupted_evaluation_is_repeated_by_reconnecting_workers() {
     let rules = MachineSettings { federated_every: 1, rounds: 1, ..patient() };
     let members = ["a".to_owned(), "b".to_owned()].into();
     let mut machine =
@@ -80,8 +80,8 @@ fn an_interrupted_evaluation_is_done_again_by_those_who_come_back() {
     let asked = machine.handle(Event::Joined { worker: "a".into() }, 10);
     assert_eq!(asked, [Action::Evaluate { worker: "a".into(), round: 0 }]);
     let report = PredictionTotals { predictions: 4, correct: 3, loss_sum: 1.0 };
-    let told = Event::Evaluated { worker: "a".into(), round: 0, report: report.into() };
-    assert!(machine.handle(told, 20).is_empty(), "`b` may come back");
+    let evaluated = Event::Evaluated { worker: "a".into(), round: 0, report: report.into() };
+    assert!(machine.handle(evaluated, 20).is_empty(), "`b` may come back");
     let given_up = Event::Timer(MachineTimer::Rejoin { worker: "b".into(), since: 0 });
     let done = machine.handle(given_up, 3_000);
     assert!(
@@ -95,7 +95,7 @@ fn an_interrupted_evaluation_is_done_again_by_those_who_come_back() {
 
 /// Interrupted simulations keep their machine as JSON.
 #[test]
-fn a_machine_from_before_there_was_a_best_round_is_read() {
+fn a_snapshot_without_model_selection_fields_is_read() {
     let machine = started(MachineSettings { criteria: None, ..patient() }, RestoredState::default());
     let mut kept = serde_json::to_value(&machine).unwrap();
     let fields = kept.as_object_mut().unwrap();

@@ -61,15 +61,18 @@ fn a_snapshot_of_a_released_version_is_read_and_written_alike() {
 }
 
 #[test]
-fn a_run_goes_on_from_a_snapshot() {
+fn a_run_resumes_from_a_snapshot() {
     let mut machine: RoundMachine = serde_json::from_str(SNAPSHOT).unwrap();
-    let facts = UpdateStats { examples: 5, train_loss: Some(1.0), seconds: 0.1 };
+    let stats = UpdateStats { examples: 5, train_loss: Some(1.0), seconds: 0.1 };
     let kept = StoredUpdate { digest: Digest([1; 32]), steps: 3, lr: 0.1 };
     let mut stored = |worker: &str, round| {
-        machine.handle(Event::Stored { worker: worker.to_owned(), round, facts, kept }, 70)
+        machine.handle(Event::Stored { worker: worker.to_owned(), round, facts: stats, kept }, 70)
     };
-    let told = stored("c", 0);
-    assert!(told.contains(&Action::Closed { worker: "a".into(), round: 1, included: true }), "{told:?}");
+    let actions = stored("c", 0);
+    assert!(
+        actions.contains(&Action::Closed { worker: "a".into(), round: 1, included: true }),
+        "{actions:?}"
+    );
     let Some(Action::Commit { round: 1, counted, .. }) = stored("b", 1).pop() else {
         panic!("a full buffer is committed")
     };

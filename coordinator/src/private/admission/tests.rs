@@ -32,7 +32,7 @@ fn pay(
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_what_would() {
+fn a_run_over_budget_is_refused_with_what_would_fit() {
     let aggregator = aggregator("epsilon=2.0");
     let mut journal = empty(&aggregator);
     aggregator.admit(&journal, 10, &[]).unwrap();
@@ -45,7 +45,7 @@ fn what_does_not_fit_is_refused_with_what_would() {
 }
 
 #[test]
-fn what_runs_under_way_have_still_to_release_is_reserved() {
+fn the_remaining_releases_of_active_runs_are_reserved() {
     let aggregator = aggregator("epsilon=2.0");
     let mut journal = empty(&aggregator);
     let active = [ActiveRun { run: "a-1", aggregator: &aggregator, rounds: 7 }];
@@ -65,7 +65,7 @@ fn what_runs_under_way_have_still_to_release_is_reserved() {
 }
 
 #[test]
-fn a_run_may_not_take_what_another_was_promised() {
+fn a_run_cannot_use_budget_reserved_for_another() {
     let (strict, generous, open) =
         (aggregator("epsilon=2.0"), aggregator("epsilon=8.0"), aggregator("noise_multiplier=1.0"));
     let journal = empty(&strict);

@@ -185,12 +185,12 @@ impl PrivateAggregator {
     ) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = &spec.privacy else { return Ok(None) };
         let shapes = algorithm.upload(length);
-        let facts = spec.privacy_facts(algorithm, length);
-        let plan = privacy.plan(facts).map_err(|error| SpecError::new("privacy", error.to_string()))?;
+        let dimensions = spec.privacy_facts(algorithm, length);
+        let plan = privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
         Ok(Some(Self {
             spec: privacy.clone(),
             plan,
-            facts,
+            facts: dimensions,
             folds: algorithm.folds(),
             shapes,
             expected: spec.expected_clients(),

@@ -35,7 +35,7 @@ fn an_update_off_the_grid_or_too_long_is_not_added() {
 }
 
 #[test]
-fn a_retry_has_the_same_noise_and_another_sum_has_its_own() {
+fn a_retry_reuses_the_noise_and_a_different_sum_gets_new_noise() {
     let aggregator = aggregator(DRAWN);
     let state = aggregator.start().unwrap();
     let secret = RoundSecret::new([3; 32]);
@@ -56,7 +56,7 @@ fn a_retry_has_the_same_noise_and_another_sum_has_its_own() {
 }
 
 #[test]
-fn the_noise_has_the_deviation_that_is_paid_for() {
+fn the_noise_has_the_standard_deviation_that_is_accounted_for() {
     let aggregator = aggregator(&DRAWN.replace("1.0", "2.0"));
     let state = aggregator.start().unwrap();
     let draw = |round: u64| {
@@ -71,7 +71,7 @@ fn the_noise_has_the_deviation_that_is_paid_for() {
 }
 
 #[test]
-fn dp_ftrl_goes_on_after_a_restart_as_it_would_have() {
+fn dp_ftrl_resumes_identically_after_a_restart() {
     for strategy in [
         "most=1}\nstrategy={kind='tree'}",
         "most=3,separation=2}\nstrategy={kind='toeplitz',factor={kind='square_root'}}",

@@ -39,8 +39,8 @@ impl MaskedSum {
     /// Adds a masked update, or rejects it if its masks do not match those of its neighbours.
     pub(super) fn add(&mut self, update: MaskedUpdate, run: &SharedRun) -> AddOutcome {
         // The upload service checked the update's length against this masking group.
-        let Some(circle) = run.circle.for_round(update.round) else { return AddOutcome::Dropped };
-        match self.uploads.add(&circle, update) {
+        let Some(group) = run.circle.for_round(update.round) else { return AddOutcome::Dropped };
+        match self.uploads.add(&group, update) {
             Ok(()) => AddOutcome::Added,
             Err(error) => AddOutcome::Rejected(UpdateRejection {
                 reason: RejectReason::Masks,
@@ -58,14 +58,14 @@ impl MaskedSum {
         state: Option<&PrivacyState>,
         integers: RingVector,
         updates: usize,
-        circle: &MaskingGroup,
+        group: &MaskingGroup,
     ) -> Result<Self, String> {
         let unmasked = if let Some(mechanism) = run.privacy.summing_mechanism() {
             let sum = mechanism.masked_sum(state.ok_or(NO_STATE)?, integers.widened(), updates);
             let sum = sum.map_err(|error| error.to_string())?;
             UnmaskedSum::Private(Box::new(PrivateSum::new(mechanism, Some(sum))))
         } else {
-            decode(run, integers, updates, circle)?
+            decode(run, integers, updates, group)?
         };
         Ok(Self { uploads: MaskedUploads::default(), unmasked: Some(unmasked) })
     }
@@ -98,16 +98,16 @@ fn decode(
     run: &SharedRun,
     integers: RingVector,
     updates: usize,
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
 ) -> Result<UnmaskedSum, String> {
     let spec = &run.spec;
     let algorithm = run.algorithm.as_ref();
     let summed = spec.summed_vectors(algorithm, run.length);
-    let decoded = spec.ring(circle.members().len()).decode(&run.folds, &summed, integers, updates);
+    let decoded = spec.ring(group.members().len()).decode(&run.folds, &summed, integers, updates);
     let (mut means, totals) = decoded.map_err(|error| error.to_string())?;
     if let Some(packing) = spec.common_packing(algorithm, run.length) {
         for fold in &run.folds {
-            if let Some((places, length)) = spec.common_indices(&packing, circle.terms().round, fold.from) {
+            if let Some((places, length)) = spec.common_indices(&packing, group.terms().round, fold.from) {
                 let mut whole = vec![0.0; length];
                 places.iter().zip(means[fold.into].iter()).for_each(|(at, mean)| whole[*at] = *mean);
                 means.insert(fold.into.to_owned(), Arc::new(whole));

@@ -29,10 +29,10 @@ impl RunningMean {
         draws: usize,
         run: &SharedRun,
     ) -> Result<AddOutcome, String> {
-        let ValidatedUpdate { payload, fold_facts, .. } = update;
+        let ValidatedUpdate { payload, fold_facts: metadata, .. } = update;
         let accumulators = self.accumulators(run);
         for _ in 0..draws {
-            let added = payload.accumulate(run.spec.combiner, accumulators, &run.upload, &fold_facts);
+            let added = payload.accumulate(run.spec.combiner, accumulators, &run.upload, &metadata);
             added.map_err(|error| format!("cannot aggregate an update: {error}"))?;
         }
         payload.recycle(&run.buffers);

@@ -102,14 +102,20 @@ impl Aggregator {
     /// until the caller fills it in from [`AddOutcome::Stored`].
     pub(super) fn event_for(&self, contribution: &Contribution, run: &SharedRun) -> Event {
         match contribution {
-            Contribution::Update(ValidatedUpdate { worker, round, facts, fold_facts, .. }) => {
-                let (worker, round, facts) = (worker.clone(), *round, run.privacy.redact_metadata(*facts));
+            Contribution::Update(ValidatedUpdate {
+                worker,
+                round,
+                facts: stats,
+                fold_facts: metadata,
+                ..
+            }) => {
+                let (worker, round, stats) = (worker.clone(), *round, run.privacy.redact_metadata(*stats));
                 if let Self::Buffered(_) = self {
                     let kept =
-                        StoredUpdate { digest: Digest([0; 32]), steps: fold_facts.steps, lr: fold_facts.lr };
-                    Event::Stored { worker, round, facts, kept }
+                        StoredUpdate { digest: Digest([0; 32]), steps: metadata.steps, lr: metadata.lr };
+                    Event::Stored { worker, round, facts: stats, kept }
                 } else {
-                    Event::Update { worker, round, facts }
+                    Event::Update { worker, round, facts: stats }
                 }
             }
             Contribution::RelaySum(sum) => Event::Summed { round: sum.round, updates: sum.updates.clone() },

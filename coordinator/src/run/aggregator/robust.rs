@@ -33,7 +33,7 @@ impl SpooledUpdates {
         draws: usize,
         context: &BlockingContext,
     ) -> Result<AddOutcome, String> {
-        let ValidatedUpdate { worker, payload, fold_facts, .. } = update;
+        let ValidatedUpdate { worker, payload, fold_facts: metadata, .. } = update;
         let values = payload.into_values().map_err(|error| format!("cannot store an update: {error}"))?;
         let written = context.retry_write(|| {
             let spool = match &mut self.spool {
@@ -42,7 +42,7 @@ impl SpooledUpdates {
                     empty.insert(UpdateSpool::create(&context.spool_folder, context.shared.upload.clone())?)
                 }
             };
-            spool.add(&worker, fold_facts, draws, &[&values])
+            spool.add(&worker, metadata, draws, &[&values])
         });
         if written.is_none() {
             // The coordinator is shutting down. Without a spool the round cannot commit, so it is repeated.

@@ -84,11 +84,17 @@ impl Round {
 
     /// Adds an update, and records it as the state machine would.
     fn add(&mut self, values: [f32; 2], examples: u64, draws: usize) -> AddOutcome {
-        let (facts, fold_facts) = metadata(examples);
+        let (stats, upload_metadata) = metadata(examples);
         let worker = format!("w{}", self.accepted.len());
         let payload = values.to_vec().into();
-        let update =
-            ValidatedUpdate { worker: worker.clone(), round: 0, facts, fold_facts, is_empty: false, payload };
+        let update = ValidatedUpdate {
+            worker: worker.clone(),
+            round: 0,
+            facts: stats,
+            fold_facts: upload_metadata,
+            is_empty: false,
+            payload,
+        };
         let outcome = self.contribute(Contribution::Update(update), draws).unwrap();
         if let AddOutcome::Stored(digest) = outcome {
             let kept = StoredUpdate { digest, steps: 1, lr: 0.1 };
@@ -96,11 +102,11 @@ impl Round {
                 worker: worker.clone(),
                 version: 0,
                 staleness: 0,
-                facts,
+                facts: stats,
                 kept,
             });
         }
-        self.accepted.push(AcceptedUpdate { worker, facts });
+        self.accepted.push(AcceptedUpdate { worker, facts: stats });
         outcome
     }
 
@@ -184,12 +190,12 @@ fn a_recycled_aggregator_starts_from_zero() {
 fn a_relay_sum_counts_like_its_updates_and_only_in_a_mean() {
     let mut round = Round::new("");
     let run = &round.context.shared;
-    let facts = metadata(3).1;
+    let stats = metadata(3).1;
     let mut partial = accumulators_of(run.folds.clone(), &run.upload).remove(0);
-    partial.accumulate(&[3.0, 0.0], &facts);
+    partial.accumulate(&[3.0, 0.0], &stats);
     let sum = || {
         let elements = partial.sum().to_vec();
-        Contribution::RelaySum(RelaySum { round: 0, updates: Vec::new(), facts: vec![facts], elements })
+        Contribution::RelaySum(RelaySum { round: 0, updates: Vec::new(), facts: vec![stats], elements })
     };
     round.add([1.0, -4.0], 1, 1);
     assert_eq!(round.contribute(sum(), 1), Ok(AddOutcome::Added));

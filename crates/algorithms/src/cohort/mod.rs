@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn one_leaver_changes_one_place() {
+    fn removing_one_worker_changes_at_most_one_cohort_slot() {
         let without: Vec<&str> = NAMES.into_iter().filter(|name| *name != "c").collect();
         for round in 0..50 {
             let before = sample(3, round, 0, &NAMES, 3);

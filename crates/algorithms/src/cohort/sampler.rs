@@ -322,9 +322,9 @@ mod tests {
 
     #[test]
     fn power_of_choice_takes_the_highest_losses() {
-        let everybody = CohortSampler::PowerOfChoice { candidates: 6 };
+        let all_candidates = CohortSampler::PowerOfChoice { candidates: 6 };
         // `a` has no loss yet and is tried first.
-        assert_eq!(everybody.draw(1, 0, &workers(), 3), ["a", "e", "f"]);
+        assert_eq!(all_candidates.draw(1, 0, &workers(), 3), ["a", "e", "f"]);
         let some = shares(CohortSampler::PowerOfChoice { candidates: 3 }, 2);
         let heavy = shares(CohortSampler::SizeWeighted {}, 2);
         assert!(some["f"] > heavy["f"] && some["b"] < heavy["b"], "{some:?} {heavy:?}");
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn quotas_share_the_places_out() {
+    fn slots_are_allocated_across_groups_by_quota() {
         let groups = ["0", "0", "0", "0", "1", "2", "2"];
         let places = |places, first| allocate_slots(&groups, places, first).into_values().collect::<Vec<_>>();
         assert_eq!(places(3, 0), [1, 1, 1]);
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_eligible_is_nobody_drawn() {
+    fn no_eligible_workers_gives_an_empty_cohort() {
         for sampler in all() {
             assert!(sampler.draw(1, 0, &[], 3).is_empty());
         }

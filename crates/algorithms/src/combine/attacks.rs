@@ -34,13 +34,13 @@ pub enum ByzantineAttack {
 }
 
 impl ByzantineAttack {
-    /// Returns the update that each of the `liars` Byzantine clients sends. `own` is the attacker's honest
+    /// Returns the update that each of the `attackers` Byzantine clients sends. `own` is the attacker's honest
     /// update. Colluding attacks use `honest`, the updates of the other clients, or only `own` if `honest` is
     /// empty.
     ///
     /// # Panics
     /// If the lengths differ.
-    pub fn forge(&self, own: &[f32], honest: &[&[f32]], liars: usize) -> Vec<f32> {
+    pub fn forge(&self, own: &[f32], honest: &[&[f32]], attackers: usize) -> Vec<f32> {
         let honest = if honest.is_empty() { &[own][..] } else { honest };
         assert!(honest.iter().all(|update| update.len() == own.len()), "attack: lengths differ");
         let moments = |at: usize| {
@@ -50,7 +50,7 @@ impl ByzantineAttack {
             (mean, (honest.iter().map(square).sum::<f64>() / count).sqrt())
         };
         let z = match *self {
-            Self::Alie { z } => z.unwrap_or_else(|| alie_z_score(honest.len() + liars, liars)),
+            Self::Alie { z } => z.unwrap_or_else(|| alie_z_score(honest.len() + attackers, attackers)),
             _ => 0.0,
         };
         let forged = |at: usize| match *self {
@@ -66,11 +66,11 @@ impl ByzantineAttack {
     }
 }
 
-/// Returns the largest z at which m = `liars` of n = `workers` clients still look like part of the majority.
+/// Returns the largest z at which m = `attackers` of n = `workers` clients still look like part of the majority.
 /// They need `s = ⌊n/2 + 1⌋ − m` honest supporters, so `Φ(z) = (n − m − s)/(n − m)`.
-pub fn alie_z_score(workers: usize, liars: usize) -> f64 {
+pub fn alie_z_score(workers: usize, attackers: usize) -> f64 {
     let n = workers as f64;
-    let m = liars as f64;
+    let m = attackers as f64;
     let supporters = ((n / 2.0 + 1.0).floor() - m).max(0.0);
     quantile(((n - m - supporters) / (n - m).max(1.0)).clamp(0.0, 1.0 - 1e-9))
 }
@@ -99,6 +99,6 @@ pub use self::ByzantineAttack as Attack;
 
 #[doc(hidden)]
 #[deprecated(note = "use `alie_z_score`")]
-pub fn little_enough(workers: usize, liars: usize) -> f64 {
-    alie_z_score(workers, liars)
+pub fn little_enough(workers: usize, attackers: usize) -> f64 {
+    alie_z_score(workers, attackers)
 }

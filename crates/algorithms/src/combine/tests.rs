@@ -71,7 +71,7 @@ fn the_clipping_centre_is_the_last_aggregate() {
 }
 
 #[test]
-fn what_is_needed_is_said() {
+fn each_combiner_declares_the_input_it_needs() {
     use CombinerInput::{All, Distances, Each};
     let needs: Vec<CombinerInput> = all().iter().map(Combiner::needs).collect();
     let rest = vec![Distances; 5];
@@ -102,13 +102,13 @@ fn keys_are_those_of_a_file() {
     assert!(serde_json::from_str::<Combiner>(r#"{"kind":"median","trim":1}"#).is_err());
 }
 
-/// Returns 20 updates near (1, …, 1), of which the last `liars` are forged.
-fn attacked(attack: ByzantineAttack, liars: usize) -> Vec<Vec<f32>> {
+/// Returns 20 updates near (1, …, 1), of which the last `attackers` are forged.
+fn attacked(attack: ByzantineAttack, attackers: usize) -> Vec<Vec<f32>> {
     let noise = |i: u64, k: u64| seed::unit_interval(seed::derive(3, "noise", &[i, k])) as f32 - 0.5;
     let own = |i: u64| (0..40).map(|k| 1.0 + noise(i, k)).collect::<Vec<f32>>();
-    let honest: Vec<Vec<f32>> = (0..20 - liars as u64).map(own).collect();
+    let honest: Vec<Vec<f32>> = (0..20 - attackers as u64).map(own).collect();
     let seen: Vec<&[f32]> = honest.iter().map(Vec::as_slice).collect();
-    let forged = (0..liars as u64).map(|i| attack.forge(&own(100 + i), &seen, liars));
+    let forged = (0..attackers as u64).map(|i| attack.forge(&own(100 + i), &seen, attackers));
     honest.iter().cloned().chain(forged.collect::<Vec<_>>()).collect()
 }
 
@@ -120,13 +120,13 @@ fn error(combiner: Combiner, updates: &[Vec<f32>]) -> f64 {
 
 #[test]
 fn robust_combiners_survive_what_the_mean_does_not() {
-    let robust = |liars: usize| {
+    let robust = |attackers: usize| {
         vec![
             Combiner::Median {},
             Combiner::TrimmedMean { trim: 0.25 },
-            Combiner::Krum { byzantine: liars },
-            Combiner::MultiKrum { byzantine: liars, keep: None },
-            Combiner::Bulyan { byzantine: liars },
+            Combiner::Krum { byzantine: attackers },
+            Combiner::MultiKrum { byzantine: attackers, keep: None },
+            Combiner::Bulyan { byzantine: attackers },
             Combiner::GeometricMedian { iterations: 8, smoothing: 1e-6 },
             Combiner::CentredClipping { radius: 2.0, iterations: 8 },
         ]
@@ -146,7 +146,7 @@ fn robust_combiners_survive_what_the_mean_does_not() {
 }
 
 #[test]
-fn a_little_is_enough_hides_in_the_spread() {
+fn the_alie_attack_stays_in_the_honest_range_and_shifts_the_median() {
     let updates = attacked(ByzantineAttack::Alie { z: Some(1.0) }, 4);
     // Every coordinate of the forged update is within the honest range, yet it shifts the median.
     for k in 0..40 {

@@ -41,8 +41,8 @@ fn energy(x: &[f32]) -> f64 {
 }
 
 fn loss(x: &[f32], y: &[f32]) -> f64 {
-    let gap: Vec<f32> = x.iter().zip(y).map(|(x, y)| x - y).collect();
-    energy(&gap) / energy(x)
+    let difference: Vec<f32> = x.iter().zip(y).map(|(x, y)| x - y).collect();
+    energy(&difference) / energy(x)
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn losses_are_bounded() {
 }
 
 #[test]
-fn what_is_kept_is_what_matters_most() {
+fn compressors_keep_the_largest_values() {
     let x = [0.1_f32, -5.0, 3.0, 0.2, 3.0, -0.3, 0.0, 0.4];
     let of =
         |compressor: Compressor| compressor.decode(&compressor.encode(&x, &[], 1).unwrap(), &[], 8).unwrap();
@@ -182,7 +182,7 @@ fn left(compressor: Compressor, feedback: bool) -> f64 {
 }
 
 #[test]
-fn feedback_gives_back_what_was_lost() {
+fn error_feedback_recovers_the_compression_error() {
     for compressor in [
         Compressor::TopK { ratio: 0.1 },
         Compressor::NOfM { keep: 1, group: 4 },
@@ -199,7 +199,7 @@ fn feedback_gives_back_what_was_lost() {
 
 proptest! {
     #[test]
-    fn any_vector_goes_there_and_back(
+    fn any_vector_round_trips(
         x in prop::collection::vec(-1e3_f32..1e3, 0..200),
         seed in any::<u64>(),
     ) {
@@ -214,7 +214,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..120), d in 0_usize..64) {
+    fn arbitrary_bytes_never_panic_the_decoder(bytes in prop::collection::vec(any::<u8>(), 0..120), d in 0_usize..64) {
         let matrices = [MatrixShape { rows: d, columns: 1 }];
         for compressor in all() {
             let _ = compressor.decode(&bytes, &matrices, d);

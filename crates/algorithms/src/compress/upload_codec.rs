@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_travels_in_the_announced_words() {
+    fn an_encoded_upload_has_the_declared_lengths() {
         for compressor in all() {
             let packing = packing(compressor);
             let delta = packing.pack(&some(3), Some(&some(4)), 7).unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_a_workers_own_does_not_travel() {
+    fn personal_layers_are_not_uploaded() {
         let tensors = [("a", 90), ("b", 7), ("c", 1)].map(|(name, length)| (name.to_owned(), length));
         let own = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
@@ -334,24 +334,24 @@ mod tests {
     }
 
     #[test]
-    fn buffers_travel_as_they_are_even_if_they_are_as_many_as_weights() {
+    fn buffers_are_sent_uncompressed_even_if_as_long_as_the_weights() {
         for compressor in all() {
             let alone = packing(compressor);
             let shapes = vec![(BUFFERS, D), ("delta", D), ("steps", 1)];
-            let beside = UploadCodec { shapes, ..alone.clone() };
-            let delta = beside.pack(&some(3), None, 7).unwrap();
+            let with_buffers = UploadCodec { shapes, ..alone.clone() };
+            let delta = with_buffers.pack(&some(3), None, 7).unwrap();
             assert_eq!(
-                beside.wire_lengths(),
+                with_buffers.wire_lengths(),
                 [&[(BUFFERS, D)], &alone.wire_lengths()[..]].concat(),
                 "{compressor:?}"
             );
-            let values = beside.unpack(&[some(5), delta.words, vec![5.0]].concat()).unwrap();
+            let values = with_buffers.unpack(&[some(5), delta.words, vec![5.0]].concat()).unwrap();
             assert_eq!(values, [some(5), delta.decoded, vec![5.0]].concat(), "{compressor:?}");
         }
     }
 
     #[test]
-    fn what_is_left_at_common_places_is_the_upload_that_others_read() {
+    fn values_at_shared_positions_reconstruct_the_decoded_upload() {
         for unbiased in [false, true] {
             let packing = packing(Compressor::RandomK { ratio: 0.2, unbiased });
             assert_eq!(packing.kept_lengths(), [("delta", 20), ("steps", 1)]);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_packed_so_is_refused() {
+    fn malformed_encoded_uploads_are_refused() {
         let packing = packing(Compressor::Sign { block: 64 });
         let mut words = packing.pack(&some(1), None, 1).unwrap().words;
         words.extend(packing.pack(&[5.0], None, 1).unwrap().words);

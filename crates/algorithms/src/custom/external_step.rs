@@ -61,7 +61,7 @@ impl AlgorithmProgram {
         step: Option<&dyn ServerStep>,
         server: &Vectors,
         means: &mut Vectors,
-        facts: &RoundFacts,
+        metadata: &RoundFacts,
         waits: &dyn Fn() -> bool,
     ) -> Result<(), ServerStepError> {
         if !self.has_external_step() {
@@ -71,11 +71,11 @@ impl AlgorithmProgram {
         let step = step.ok_or_else(|| ServerStepError::Nobody(name.clone()))?;
         let mut server = server.clone();
         // New workers start with zero state, which shrinks the means over all workers.
-        let growth = facts.growth::<f32>();
+        let growth = metadata.growth::<f32>();
         for name in self.mirrored().into_iter().filter(|_| growth != 1.0) {
             scale(server_vector(&mut server, name), growth);
         }
-        let question = ServerStepInput { program: self, server: &server, means, facts };
+        let question = ServerStepInput { program: self, server: &server, means, facts: metadata };
         let mut tried = 1;
         let moved = loop {
             match step.compute(&question, waits) {
@@ -121,10 +121,10 @@ impl AlgorithmProgram {
         step: Option<&dyn ServerStep>,
         server: &Vectors,
         means: &mut Vectors,
-        facts: &RoundFacts,
+        metadata: &RoundFacts,
         waits: &dyn Fn() -> bool,
     ) -> Result<(), ServerStepError> {
-        Self::run_external_step(self, step, server, means, facts, waits)
+        Self::run_external_step(self, step, server, means, metadata, waits)
     }
 }
 
@@ -153,10 +153,10 @@ mod tests {
         });
         let program = AlgorithmProgram::read(&program).unwrap();
         let server = Vectors::from([(MODEL.to_owned(), Arc::new(vec![1.0; 2]))]);
-        let facts = RoundFacts { included: 1, population: 1, population_before: 1 };
+        let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
         let step = |answer: &[f32]| {
             let (step, mut means) = (Always(answer.to_vec()), Vectors::new());
-            program.run_external_step(Some(&step), &server, &mut means, &facts, &|| true).map(|()| means)
+            program.run_external_step(Some(&step), &server, &mut means, &metadata, &|| true).map(|()| means)
         };
         assert_eq!(*step(&[3.0, 4.0]).unwrap()["next.w"], [3.0, 4.0]);
         for wrong in [&[3.0][..], &[3.0, f32::NAN], &[3.0, 4.0, 5.0], &[f32::INFINITY, 4.0]] {

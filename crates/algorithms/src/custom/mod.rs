@@ -159,7 +159,13 @@ impl<S: Scalar> CustomStep<S> {
     }
 
     /// Takes one step. `carried` holds the weights, followed by the state vectors in name order.
-    pub(crate) fn advance(&self, carried: &mut [&mut [S]], grad: &[S], start: &[S], facts: StepMetadata<S>) {
+    pub(crate) fn advance(
+        &self,
+        carried: &mut [&mut [S]],
+        grad: &[S],
+        start: &[S],
+        metadata: StepMetadata<S>,
+    ) {
         let names: Vec<&str> = std::iter::once(MODEL).chain(self.carried().map(String::as_str)).collect();
         let outs: Vec<usize> = names.iter().map(|name| self.formulas.out[*name]).collect();
         let vector = |name: &str| match name {
@@ -176,8 +182,8 @@ impl<S: Scalar> CustomStep<S> {
             },
         };
         let number = |name: &str| match name {
-            "run.lr" => facts.lr.wide(),
-            "run.step" => f64::from(facts.number),
+            "run.lr" => metadata.lr.wide(),
+            "run.step" => f64::from(metadata.number),
             _ => key(&self.keys, name),
         };
         let inputs = FormulaInputs { vector: &vector, number: &number, instead: BTreeMap::new() };
@@ -367,9 +373,9 @@ impl<S: Scalar> Algorithm<S> for CustomAlgorithm {
         Some(self.finished(&self.program.finish.keep, run, read, down, state))
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
         // New workers start with zero state, which shrinks the means over all workers.
-        let growth = facts.growth::<S>();
+        let growth = metadata.growth::<S>();
         for name in self.mirrored.iter().filter(|_| growth != S::ONE) {
             scale(server_vector(server, name), growth);
         }
@@ -392,9 +398,9 @@ impl<S: Scalar> Algorithm<S> for CustomAlgorithm {
             _ => VectorSource::Zeros,
         };
         let number = |name: &str| match name {
-            "round.share" => facts.included as f64 / facts.population.max(1) as f64,
-            "round.included" => facts.included as f64,
-            "round.population" => facts.population as f64,
+            "round.share" => metadata.included as f64 / metadata.population.max(1) as f64,
+            "round.included" => metadata.included as f64,
+            "round.population" => metadata.population as f64,
             _ => key(&self.program.keys, name),
         };
         let inputs = FormulaInputs { vector: &vector, number: &number, instead: BTreeMap::new() };

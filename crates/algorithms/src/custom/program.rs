@@ -246,9 +246,9 @@ impl AlgorithmProgram {
         let kinds = self.finish.check(&[received, ends].concat(), &with(&["run.steps", "run.lr"]))?;
         require_vector_outputs("finish", &self.finish, &kinds)?;
         let means = named("mean", self.folds.iter().map(|mean| mean.into.as_str()));
-        let facts = with(&["round.share", "round.included", "round.population"]);
+        let round_variables = with(&["round.share", "round.included", "round.population"]);
         let next = server.iter().map(|name| format!("{NEXT}{name}")).collect();
-        let kinds = self.apply.check(&[named("server", server), means, next].concat(), &facts)?;
+        let kinds = self.apply.check(&[named("server", server), means, next].concat(), &round_variables)?;
         require_vector_outputs("apply", &self.apply, &kinds)?;
         require_model_output("apply", &self.apply)
     }

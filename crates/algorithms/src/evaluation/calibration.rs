@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn intervals_hold_what_they_promise() {
+    fn confidence_intervals_have_their_nominal_coverage() {
         const RUNS: u64 = 400;
         let n = 2_000;
         let cover = |truth: &dyn Fn(f64) -> f64, ece: f64| {

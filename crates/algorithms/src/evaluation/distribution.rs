@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_judged_by_their_own_examples() {
+    fn clients_are_evaluated_on_their_own_examples() {
         let (hits, clients) = ([true, true, false, false, true, false], [vec![0], vec![], vec![1, 2]]);
         let accuracies = local_accuracies(&hits, 3, clients.iter().map(Vec::as_slice));
         assert_eq!(accuracies, [1.0, 0.25], "two predictions for each example");

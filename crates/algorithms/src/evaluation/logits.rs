@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_are_none_are_no_hits() {
+    fn nan_logits_do_not_count_as_correct() {
         let seen = assess_logits(&[f32::NAN, 1.0], &[1], 2, 1);
         assert_eq!((seen.predictions, seen.correct), (1, 0));
         assert!(seen.loss_sum.is_nan());

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_divided_once_and_functions_come_last() {
+    fn metrics_are_summed_then_divided_then_transformed() {
         let squares = |sum, weight| Metric::new(sum, weight).with(MetricTransform::Sqrt);
         let mut all = of(&[("f1", Metric::new(8.0, 10.0)), ("rmse", squares(10.0, 1.0))]);
         all.add(&of(&[("f1", Metric::new(2.0, 30.0)), ("rmse", squares(6.0, 3.0))]));
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_fall_and_scores_grow() {
+    fn errors_are_minimised_and_scores_are_maximised() {
         for (name, goal) in [
             ("loss", MetricGoal::Min),
             ("rmse", MetricGoal::Min),

@@ -66,12 +66,12 @@ impl ScoreHistograms {
     }
 
     /// Adds a bin that a client reported. The bin must already be validated.
-    pub(super) fn add_bin(&mut self, told: &ScoreBin) {
-        let at = told.class as usize * SCORES + told.part as usize;
-        self.grow((told.class as usize + 1) * SCORES);
+    pub(super) fn add_bin(&mut self, bin: &ScoreBin) {
+        let at = bin.class as usize * SCORES + bin.part as usize;
+        self.grow((bin.class as usize + 1) * SCORES);
         let counts = &mut self.parts[at];
-        counts[0] = counts[0].saturating_add(told.positive);
-        counts[1] = counts[1].saturating_add(told.negative);
+        counts[0] = counts[0].saturating_add(bin.positive);
+        counts[1] = counts[1].saturating_add(bin.negative);
     }
 
     fn grow(&mut self, length: usize) {
@@ -128,7 +128,7 @@ mod tests {
     };
 
     #[test]
-    fn the_axis_rises_and_has_room_for_certain_predictions() {
+    fn score_bins_are_monotonic_and_resolve_extreme_predictions() {
         let places = [f64::NEG_INFINITY, -40.0, -8.0, -0.1, 0.0, 0.1, 8.0, 30.0, 40.0, f64::INFINITY];
         let parts = places.map(bin_index);
         assert!(parts.windows(2).all(|two| two[0] < two[1]), "{parts:?}");

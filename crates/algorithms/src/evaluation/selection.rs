@@ -108,7 +108,7 @@ impl ModelSelection {
         if self.best.is_none_or(|best| goal.gain(value, best.value) > 0.0) {
             self.best = Some(RoundScore { round, value });
         }
-        let least = criteria.stop.map_or(0.0, |patience| patience.by);
+        let least = criteria.stop.map_or(0.0, |early_stopping| early_stopping.by);
         let improves = |mark| goal.gain(value, mark) > 0.0 && goal.gain(value, mark) >= least;
         if self.mark.is_none_or(improves) {
             (self.mark, self.idle) = (Some(value), 0);
@@ -119,7 +119,7 @@ impl ModelSelection {
 
     /// Returns whether the run should stop early.
     pub fn should_stop(&self, criteria: &SelectionCriteria) -> bool {
-        criteria.stop.is_some_and(|patience| self.idle >= patience.after)
+        criteria.stop.is_some_and(|early_stopping| self.idle >= early_stopping.after)
     }
 
     /// Returns whether the run would stop early if none of the pending rounds before `committed` improved the
@@ -127,7 +127,7 @@ impl ModelSelection {
     pub fn may_stop(&self, criteria: &SelectionCriteria, committed: u64, rounds: u64) -> bool {
         let awaited =
             (self.next..committed).filter(|round| is_due(criteria.every, *round, rounds)).count() as u64;
-        awaited > 0 && criteria.stop.is_some_and(|patience| self.idle + awaited >= patience.after)
+        awaited > 0 && criteria.stop.is_some_and(|early_stopping| self.idle + awaited >= early_stopping.after)
     }
 
     /// Resets the patience counter when the run ends, so that a resumed run gets its full patience.
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_judged_once_and_its_model_kept_while_it_may_be_the_best() {
+    fn a_round_is_evaluated_once_and_its_model_kept_while_it_may_be_the_best() {
         let mut criteria = criteria("loss", 3, 0.0);
         criteria.best.goal = Some(MetricGoal::Max);
         let mut selection = ModelSelection::default();

@@ -76,8 +76,8 @@ impl EvaluationDetails {
             let prediction = place(at % classes)?;
             (*count > 0).then_some(ConfusionCell { label, prediction, count: *count })
         };
-        let told = classes <= CLASSES as usize;
-        let cells = seen.confusion.counts.iter().enumerate().filter(|_| told).filter_map(cell);
+        let reported = classes <= CLASSES as usize;
+        let cells = seen.confusion.counts.iter().enumerate().filter(|_| reported).filter_map(cell);
         let mut parts = vec![ConfidenceBin::default(); PARTS];
         for (z, right) in seen.sample.first() {
             let at = bin_index(z, PARTS);
@@ -106,9 +106,12 @@ impl EvaluationDetails {
         let parts = self.parts.iter().all(ConfidenceBin::is_valid);
         let counted = sum(self.parts.iter().map(|part| part.count));
         let fits = |count: Option<u64>, most: u64| count.is_some_and(|count| count <= most);
-        let places = self.scores.iter().all(|told| told.class < RANKED as u32 && told.part < SCORES as u32);
+        let places = self
+            .scores
+            .iter()
+            .all(|reported| reported.class < RANKED as u32 && reported.part < SCORES as u32);
         // Each prediction has a score for each class.
-        let scored = sum(self.scores.iter().flat_map(|told| [told.positive, told.negative]));
+        let scored = sum(self.scores.iter().flat_map(|reported| [reported.positive, reported.negative]));
         // The totals are only upper bounds, because non-finite predictions are left out of the counts.
         predictions <= PREDICTIONS
             && cells
@@ -150,18 +153,18 @@ pub struct PooledEvaluation {
 
 impl PooledEvaluation {
     /// Adds a client's statistics, which must already be validated.
-    pub fn add(&mut self, told: &EvaluationDetails) {
-        for ConfusionCell { label, prediction, count } in &told.confusion {
+    pub fn add(&mut self, reported: &EvaluationDetails) {
+        for ConfusionCell { label, prediction, count } in &reported.confusion {
             let sum = self.cells.entry((*label, *prediction)).or_default();
             *sum = sum.saturating_add(*count);
         }
-        for part in &told.parts {
+        for part in &reported.parts {
             let (count, sums) = self.parts.entry(part.part).or_default();
             *count = count.saturating_add(part.count);
             let more = [part.residual, part.squares, part.spread, part.spread_squares];
             sums.iter_mut().zip(more).for_each(|(sum, more)| *sum += i128::from(more));
         }
-        told.scores.iter().for_each(|part| self.scores.add_bin(part));
+        reported.scores.iter().for_each(|part| self.scores.add_bin(part));
     }
 
     /// Returns each class's AUC over all clients. The result is empty if any client sent no scores, as older
@@ -249,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn sums_of_clients_tell_what_their_predictions_tell() {
+    fn pooled_client_summaries_match_the_pooled_predictions() {
         let (mut whole, mut tally) = (PredictionSummary::new(3, 1), PooledEvaluation::default());
         let clients: Vec<PredictionSummary> = (0..5).map(|client| seen(client, 100 + client)).collect();
         for client in &clients {
             whole.add(client);
-            let told = EvaluationDetails::from_summary(client);
-            assert!(told.is_consistent(client.predictions, client.correct));
-            tally.add(&told);
+            let reported = EvaluationDetails::from_summary(client);
+            assert!(reported.is_consistent(client.predictions, client.correct));
+            tally.add(&reported);
         }
         assert_eq!(tally.confusion().unwrap(), whole.confusion);
         assert_eq!(tally.areas(), whole.ranking.areas());
@@ -282,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_found() {
+    fn inconsistent_evaluation_details_are_detected() {
         let good = EvaluationDetails::from_summary(&seen(1, 50));
         let (all, right) = (50, seen(1, 50).correct);
         assert!(good.is_consistent(all, right));

@@ -79,7 +79,7 @@ mod tests {
     use std::{convert::Infallible, sync::Arc};
 
     #[test]
-    fn a_constant_gradient_moves_the_weights_as_far_as_the_reach_says() {
+    fn a_constant_gradient_moves_the_weights_by_the_effective_step_count() {
         let updates = [
             LocalUpdateRule::Sgd,
             LocalUpdateRule::HeavyBall { momentum: 0.9 },

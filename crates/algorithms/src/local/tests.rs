@@ -83,7 +83,7 @@ fn probing(probe: Probe) -> LocalPlan {
 }
 
 #[test]
-fn a_plain_step_asks_at_the_weights() {
+fn a_plain_step_takes_the_gradient_at_the_current_weights() {
     let (points, run) = asked(&LocalPlan::default(), 1);
     assert_eq!(points, [vec![0.6, -0.8]]);
     near(&run.end, [0.48, -0.64]);

@@ -49,11 +49,11 @@ pub(crate) fn realign<S: Scalar>(next: &mut Vectors<S>, error: &Vectors<S>, step
 pub(crate) fn apply<S: Scalar>(
     server: &mut Vectors<S>,
     mean: &Vectors<S>,
-    facts: &RoundFacts,
+    metadata: &RoundFacts,
     server_lr: f64,
 ) {
     move_model(server, S::of(server_lr), &mean[DELTA]);
     let control = server_vector(server, CONTROL);
-    crate::scale(control, facts.growth::<S>() - facts.share());
-    axpy(control, -facts.share::<S>(), &mean[DIRECTION]);
+    crate::scale(control, metadata.growth::<S>() - metadata.share());
+    axpy(control, -metadata.share::<S>(), &mean[DIRECTION]);
 }

@@ -42,10 +42,10 @@ pub(crate) fn realign<S: Scalar>(next: &mut Vectors<S>, error: &Vectors<S>) {
 }
 
 /// Updates H, then sets `w ← w + Δ̄ + H`.
-pub(crate) fn apply<S: Scalar>(server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
+pub(crate) fn apply<S: Scalar>(server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
     let memory = server_vector(server, MEMORY);
-    crate::scale(memory, facts.growth());
-    axpy(memory, facts.share(), &mean[DELTA]);
+    crate::scale(memory, metadata.growth());
+    axpy(memory, metadata.share(), &mean[DELTA]);
     let memory = server[MEMORY].clone();
     move_model(server, S::ONE, &mean[DELTA]);
     move_model(server, S::ONE, &memory);

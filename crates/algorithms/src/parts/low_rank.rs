@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_model_is_refused() {
+    fn malformed_factors_are_refused() {
         let shapes = [vec![4, 5], vec![3]];
         let mut w = some(2, 23);
         let packed = threshold(&mut w, &shapes, 0.4);

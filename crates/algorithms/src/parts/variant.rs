@@ -86,7 +86,7 @@ impl<S: Scalar, V: Variant> Algorithm<S> for V {
         self.underlying::<S>().realign(next, error, run);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        self.underlying::<S>().apply(server, mean, facts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+        self.underlying::<S>().apply(server, mean, metadata);
     }
 }

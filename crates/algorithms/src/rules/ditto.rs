@@ -161,7 +161,7 @@ impl<S: Scalar> Algorithm<S> for Ditto<S> {
         finished
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        self.base.apply(server, mean, facts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+        self.base.apply(server, mean, metadata);
     }
 }

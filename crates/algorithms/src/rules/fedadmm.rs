@@ -26,14 +26,14 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Wang, Marella and Anderson, CDC 2022, arXiv:2203.15104", ..Rule::of::<FedAdmm>() };
+    Rule { citation: "Wang, Marella and Anderson, CDC 2022, arXiv:2203.15104", ..Rule::new::<FedAdmm>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAdmm {
     /// Server update: `mean` averages the dual-corrected models, and `tracking` adds their mean change.
-    pub form: Form,
+    pub form: FedAdmmVariant,
     /// Penalty coefficient ρ of the augmented Lagrangian, above 0.
     pub prox: f64,
     /// Server learning rate η_g.
@@ -42,7 +42,7 @@ pub struct FedAdmm {
 
 impl Default for FedAdmm {
     fn default() -> Self {
-        Self { form: Form::Mean, prox: 0.1, server_lr: 1.0 }
+        Self { form: FedAdmmVariant::Mean, prox: 0.1, server_lr: 1.0 }
     }
 }
 
@@ -71,21 +71,21 @@ impl<S: Scalar> Algorithm<S> for FedAdmm {
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         match self.form {
-            Form::Mean => primal_dual::finish(run, state),
-            Form::Tracking => dynamic_regulariser::finish(run, state),
+            FedAdmmVariant::Mean => primal_dual::finish(run, state),
+            FedAdmmVariant::Tracking => dynamic_regulariser::finish(run, state),
         }
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        if self.form == Form::Tracking {
+        if self.form == FedAdmmVariant::Tracking {
             dynamic_regulariser::realign(next, error);
         }
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
         let times = match self.form {
-            Form::Mean => S::ONE,
-            Form::Tracking => S::of(2.0),
+            FedAdmmVariant::Mean => S::ONE,
+            FedAdmmVariant::Tracking => S::of(2.0),
         };
         move_model(server, times * S::of(self.server_lr), &mean[DELTA]);
     }
@@ -94,10 +94,16 @@ impl<S: Scalar> Algorithm<S> for FedAdmm {
 /// How the server uses the dual-corrected models.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Form {
+pub enum FedAdmmVariant {
     /// Averages the corrected models.
     #[default]
     Mean,
     /// Adds the mean change of the corrected models.
     Tracking,
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `FedAdmmVariant`")]
+pub use self::FedAdmmVariant as Form;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "McMahan et al., AISTATS 2017, arXiv:1602.05629", ..Rule::of::<FedAvg>() };
+    Rule { citation: "McMahan et al., AISTATS 2017, arXiv:1602.05629", ..Rule::new::<FedAvg>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Hsu, Qi and Brown, 2019, arXiv:1909.06335", ..Rule::of::<FedAvgM>() };
+    Rule { citation: "Hsu, Qi and Brown, 2019, arXiv:1909.06335", ..Rule::new::<FedAvgM>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

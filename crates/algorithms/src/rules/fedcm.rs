@@ -15,7 +15,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Xu et al., 2021, arXiv:2106.10874", ..Rule::of::<FedCm>() };
+pub const RULE: Rule = Rule { citation: "Xu et al., 2021, arXiv:2106.10874", ..Rule::new::<FedCm>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Acar et al., ICLR 2021, arXiv:2111.04263", ..Rule::of::<FedDyn>() };
+pub const RULE: Rule = Rule { citation: "Acar et al., ICLR 2021, arXiv:2111.04263", ..Rule::new::<FedDyn>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ impl<S: Scalar> Algorithm<S> for FedDyn {
         dynamic_regulariser::realign(next, error);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        dynamic_regulariser::apply(server, mean, facts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+        dynamic_regulariser::apply(server, mean, metadata);
     }
 }

@@ -155,8 +155,8 @@ impl<S: Scalar> Algorithm<S> for FedInit<S> {
         finished
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        self.base.apply(server, mean, facts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+        self.base.apply(server, mean, metadata);
         if self.server == Server::Model {
             move_model(server, S::ONE, &mean[OFFSET]);
         }

@@ -20,7 +20,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Sun et al., 2023, arXiv:2308.00522", ..Rule::of::<FedLada>() };
+pub const RULE: Rule = Rule { citation: "Sun et al., 2023, arXiv:2308.00522", ..Rule::new::<FedLada>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::of::<FedLesamD>() };
+    Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::new::<FedLesamD>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Wang et al., NeurIPS 2020, arXiv:2007.07481", ..Rule::of::<FedNova>() };
+    Rule { citation: "Wang et al., NeurIPS 2020, arXiv:2007.07481", ..Rule::new::<FedNova>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Li et al., MLSys 2020, arXiv:1812.06127", ..Rule::of::<FedProx>() };
+pub const RULE: Rule = Rule { citation: "Li et al., MLSys 2020, arXiv:1812.06127", ..Rule::new::<FedProx>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Huang, Shen, Sun, Lin and Tao, TMLR 2023, arXiv:2302.11051", ..Rule::of::<FedSlr>() };
+    Rule { citation: "Huang, Shen, Sun, Lin and Tao, TMLR 2023, arXiv:2302.11051", ..Rule::new::<FedSlr>() };
 
 /// Name of the server vector that holds the encoded factors.
 const FACTORS: &str = "w.factors";
@@ -137,8 +137,8 @@ impl<S: Scalar> Algorithm<S> for FedSlr {
         dynamic_regulariser::realign(next, error);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        dynamic_regulariser::apply(server, mean, facts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+        dynamic_regulariser::apply(server, mean, metadata);
         if self.shapes.is_empty() || self.rank_threshold == 0.0 {
             return;
         }

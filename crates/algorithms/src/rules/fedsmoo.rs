@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Sun et al., ICML 2023, arXiv:2305.11584", ..Rule::of::<FedSmoo>() };
+pub const RULE: Rule = Rule { citation: "Sun et al., ICML 2023, arXiv:2305.11584", ..Rule::new::<FedSmoo>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -99,8 +99,8 @@ impl<S: Scalar> Algorithm<S> for FedSmoo {
         add_error(next, DUAL, S::ONE, error, DUAL);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        dynamic_regulariser::apply(server, mean, facts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+        dynamic_regulariser::apply(server, mean, metadata);
         let reach = self.rho / (norm(&mean[DUAL]) + 1e-7);
         let anchor = server_vector(server, ANCHOR);
         anchor.copy_from_slice(&mean[DUAL]);

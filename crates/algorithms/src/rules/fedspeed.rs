@@ -26,14 +26,15 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Sun et al., ICLR 2023, arXiv:2302.10429", ..Rule::of::<FedSpeed>() };
+pub const RULE: Rule =
+    Rule { citation: "Sun et al., ICLR 2023, arXiv:2302.10429", ..Rule::new::<FedSpeed>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSpeed {
     /// Which version to run: `code` (the official code) or `paper`.
-    pub form: Form,
+    pub form: FedSpeedVariant,
     /// Regularisation coefficient, above 0. It is the inverse of the paper's λ.
     pub prox: f64,
     /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
@@ -44,7 +45,7 @@ pub struct FedSpeed {
 
 impl Default for FedSpeed {
     fn default() -> Self {
-        Self { form: Form::Code, prox: 0.1, rho: 0.1, alpha: 1.0 }
+        Self { form: FedSpeedVariant::Code, prox: 0.1, rho: 0.1, alpha: 1.0 }
     }
 }
 
@@ -69,8 +70,8 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
 
     fn mirrored(&self) -> &'static [&'static str] {
         match self.form {
-            Form::Code => &[MEMORY],
-            Form::Paper => &[],
+            FedSpeedVariant::Code => &[MEMORY],
+            FedSpeedVariant::Paper => &[],
         }
     }
 
@@ -81,8 +82,8 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
     fn plan(&self, _down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
         let rho = S::of(self.rho);
         let probe = match self.form {
-            Form::Code => Probe::ascent(rho),
-            Form::Paper => Probe::merged(rho, S::of(self.alpha)),
+            FedSpeedVariant::Code => Probe::ascent(rho),
+            FedSpeedVariant::Paper => Probe::merged(rho, S::of(self.alpha)),
         };
         let shift = dynamic_regulariser::shift(state, self.prox);
         LocalPlan { shift, prox: S::of(self.prox), probe, ..LocalPlan::default() }
@@ -90,21 +91,21 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         match self.form {
-            Form::Code => dynamic_regulariser::finish(run, state),
-            Form::Paper => primal_dual::finish(run, state),
+            FedSpeedVariant::Code => dynamic_regulariser::finish(run, state),
+            FedSpeedVariant::Paper => primal_dual::finish(run, state),
         }
     }
 
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        if self.form == Form::Code {
+        if self.form == FedSpeedVariant::Code {
             dynamic_regulariser::realign(next, error);
         }
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
         match self.form {
-            Form::Code => dynamic_regulariser::apply(server, mean, facts),
-            Form::Paper => move_model(server, S::ONE, &mean[DELTA]),
+            FedSpeedVariant::Code => dynamic_regulariser::apply(server, mean, metadata),
+            FedSpeedVariant::Paper => move_model(server, S::ONE, &mean[DELTA]),
         }
     }
 }
@@ -112,10 +113,16 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
 /// The version of FedSpeed to run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Form {
+pub enum FedSpeedVariant {
     /// The algorithm in the official code.
     #[default]
     Code,
     /// The algorithm in the paper.
     Paper,
 }
+
+// Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `FedSpeedVariant`")]
+pub use self::FedSpeedVariant as Form;

@@ -20,7 +20,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Qu et al., ICML 2022, arXiv:2206.02618", ..Rule::of::<MoFedSam>() };
+pub const RULE: Rule = Rule { citation: "Qu et al., ICML 2022, arXiv:2206.02618", ..Rule::new::<MoFedSam>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ use libm::pow;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
-pub const RULE: Rule = Rule { citation: "Li et al., ICLR 2020, arXiv:1905.10497", ..Rule::of::<QFedAvg>() };
+pub const RULE: Rule = Rule { citation: "Li et al., ICLR 2020, arXiv:1905.10497", ..Rule::new::<QFedAvg>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

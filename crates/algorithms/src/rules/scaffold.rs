@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule =
-    Rule { citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378", ..Rule::of::<Scaffold>() };
+    Rule { citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378", ..Rule::new::<Scaffold>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ impl<S: Scalar> Algorithm<S> for Scaffold {
         control_variates::realign(next, error, steps, lr);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        control_variates::apply(server, mean, facts, self.server_lr);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+        control_variates::apply(server, mean, metadata, self.server_lr);
     }
 }

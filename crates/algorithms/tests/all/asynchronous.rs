@@ -24,8 +24,8 @@ fn server() -> Vectors<f64> {
 fn step(rule: &str, keys: &Params, server: &mut Vectors<f64>, mean: f64) {
     let rule = make_as::<f64>(rule, keys).expect("a rule");
     let mean = Vectors::from([("delta".to_owned(), Arc::new(vec![mean]))]);
-    let facts = RoundFacts { included: 1, population: 1, population_before: 1 };
-    rule.apply(server, &mean, &facts);
+    let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
+    rule.apply(server, &mean, &metadata);
 }
 
 fn near(got: f64, want: f64) {

@@ -47,9 +47,9 @@ fn round(algorithm: &dyn Algorithm, server: &mut Vectors, workers: &[Worker]) {
             upload.values().all(|vector| vector.iter().all(fits)),
             "an update would be refused: {upload:?}"
         );
-        let facts = UploadMetadata { examples: worker.examples, steps: 2, lr: 0.1 };
+        let metadata = UploadMetadata { examples: worker.examples, steps: 2, lr: 0.1 };
         for sum in &mut sums {
-            sum.accumulate(&upload[sum.fold().from], &facts);
+            sum.accumulate(&upload[sum.fold().from], &metadata);
         }
     }
     let mean = |sum: algorithms::fold::Accumulator| {
@@ -73,7 +73,7 @@ fn the_mean_is_by_examples_whatever_the_scale() {
 }
 
 #[test]
-fn what_is_too_large_for_a_round_comes_with_the_next_ones() {
+fn a_buffer_change_too_large_for_one_round_is_spread_over_the_next() {
     let algorithm = buffered("fedavg", vec![1]);
     let mut server = server(&algorithm, &[1.0]);
     let mut seen = Vec::new();
@@ -112,20 +112,20 @@ fn variances_of_raw_pixels_stay_positive_under_a_server_optimiser() {
 }
 
 #[test]
-fn no_rule_notices_buffers() {
+fn buffers_do_not_affect_any_algorithm() {
     for rule in RULES {
         let (with, without) = (buffered(rule.name, vec![1, 1]), make(rule.name, &Params::new()).unwrap());
-        let mut beside = server(&with, &[0.0, 300.0]);
+        let mut with_buffers = server(&with, &[0.0, 300.0]);
         let mut alone = initial_server_state(without.as_ref(), Arc::new(vec![0.5; D]));
         for step in 1..4 {
             let end = 64.0 * step as f32;
             let workers = [1.0, 3.0].map(|k| Worker { examples: 2, buffers: vec![end, 300.0 + k * end] });
-            round(&with, &mut beside, &workers);
+            round(&with, &mut with_buffers, &workers);
             round(without.as_ref(), &mut alone, &workers);
-            let buffers = beside.remove(BUFFERS).unwrap();
-            assert_eq!(beside, alone, "{}", rule.name);
+            let buffers = with_buffers.remove(BUFFERS).unwrap();
+            assert_eq!(with_buffers, alone, "{}", rule.name);
             assert_eq!(buffers.as_slice(), [end, 300.0 + 2.0 * end], "{}", rule.name);
-            beside.insert(BUFFERS.to_owned(), buffers);
+            with_buffers.insert(BUFFERS.to_owned(), buffers);
         }
         assert!(with.down().contains(&BUFFERS) && with.down().len() == without.down().len() + 1);
     }

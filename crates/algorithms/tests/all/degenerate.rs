@@ -72,7 +72,7 @@ fn equal(a: Configured, b: Configured, schedule: &[Vec<usize>], adjust: fn(&mut 
 }
 
 #[test]
-fn what_is_switched_off_leaves_no_bit() {
+fn disabled_options_give_bit_identical_results() {
     let uniform = json!({"weighting": "uniform"});
     identical(Configured("fedprox", json!({"prox": 0.0})), Configured("fedavg", json!({})));
     identical(Configured("fedavgm", json!({"momentum": 0.0})), Configured("fedavg", json!({})));
@@ -115,7 +115,7 @@ fn equal_steps_make_fednova_fedavg() {
 }
 
 #[test]
-fn primal_dual_methods_agree_when_everybody_takes_part() {
+fn primal_dual_methods_agree_under_full_participation() {
     let full = full();
     equal(Configured("afedpd", json!({})), Configured("feddyn", json!({})), &full, |_| {});
     equal(Configured("fedpd", json!({})), Configured("feddyn", json!({})), &full, |_| {});
@@ -222,7 +222,7 @@ fn the_cheap_afedpd_is_the_naive_one() {
 }
 
 #[test]
-fn one_worker_a_round_teaches_afedpd_nothing() {
+fn with_one_worker_per_round_afedpd_duals_equal_the_server_dual() {
     let problem = golden().problem;
     let mut federation = Federation::<f64>::new(&problem, "afedpd", &json!({"prox": 0.5}));
     let server = federation.run(&[vec![0], vec![1], vec![2], vec![3]], 8);
@@ -278,8 +278,8 @@ fn limit(kind: &str, params: &Value, schedule: &[Vec<usize>]) -> f64 {
     let golden = golden();
     let mut federation = Federation::<f64>::plain(&golden.problem, kind, params);
     let last = federation.run(schedule, 4_000).pop().unwrap();
-    let gap: Vec<f64> = last.iter().zip(&golden.wstar_wd0).map(|(w, best)| w - best).collect();
-    norm(&gap)
+    let difference: Vec<f64> = last.iter().zip(&golden.wstar_wd0).map(|(w, best)| w - best).collect();
+    norm(&difference)
 }
 
 #[test]

@@ -86,10 +86,10 @@ fn every_trajectory_is_followed() {
 
 #[test]
 fn every_trajectory_is_in_the_table() {
-    let told: BTreeSet<&str> = table().iter().map(|row| row.0).collect();
+    let listed: BTreeSet<&str> = table().iter().map(|row| row.0).collect();
     let golden = golden();
     let known: BTreeSet<&str> = golden.trajectories.keys().map(String::as_str).collect();
-    assert_eq!(told, known);
+    assert_eq!(listed, known);
 }
 
 #[test]
@@ -113,8 +113,8 @@ fn another_key_gives_another_trajectory() {
         let row = table().into_iter().find(|row| row.0 == name && row.1 == kind).unwrap();
         let mut params = row.2;
         params.as_object_mut().unwrap().insert(key.to_owned(), value);
-        let gap = follow::<f64>(&golden, name, kind, &params);
-        assert!(gap > 1e-4, "{name} with another `{key}`: {gap:e}");
+        let error = follow::<f64>(&golden, name, kind, &params);
+        assert!(error > 1e-4, "{name} with another `{key}`: {error:e}");
     }
 }
 
@@ -136,8 +136,8 @@ fn a_newcomer_keeps_mirrored_vectors_in_balance() {
         let rounds = [(vec![0, 1], 2, 2), (vec![0, 2], 3, 2), (vec![1], 3, 3), (vec![3, 2], 4, 3)];
         for (t, (cohort, population, before)) in rounds.into_iter().enumerate() {
             federation.round_of(t, &cohort, population, before);
-            let gap = federation.imbalance(population);
-            assert!(gap < 1e-12, "{}, round {t}: {gap:e}", rule.name);
+            let error = federation.imbalance(population);
+            assert!(error < 1e-12, "{}, round {t}: {error:e}", rule.name);
         }
     }
 }
@@ -181,7 +181,7 @@ fn bad_parameters_are_named() {
 }
 
 #[test]
-fn what_a_run_carries_is_optional() {
+fn algorithms_work_without_carried_optimiser_state() {
     // A trainer without gradients returns only the weights and no optimiser state.
     for rule in RULES {
         let problem = golden().problem;

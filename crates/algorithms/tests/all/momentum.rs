@@ -40,8 +40,8 @@ impl Algorithm<f64> for Heavy {
         self.base.finish(LocalRun { reach, ..run }, down, state)
     }
 
-    fn apply(&self, server: &mut Vectors<f64>, mean: &Vectors<f64>, facts: &RoundFacts) {
-        self.base.apply(server, mean, facts);
+    fn apply(&self, server: &mut Vectors<f64>, mean: &Vectors<f64>, metadata: &RoundFacts) {
+        self.base.apply(server, mean, metadata);
     }
 }
 
@@ -83,7 +83,7 @@ fn scaffold_finds_the_optimum_with_momentum() {
 }
 
 #[test]
-fn scaffold_by_formulas_finds_it_too_since_they_read_the_reach_of_steps() {
+fn custom_scaffold_finds_the_optimum_with_momentum_using_effective_steps() {
     let programs: Value = serde_json::from_str(include_str!("../fixtures/own.json")).unwrap();
     let own = json!({ "program": programs["Scaffold"] });
     let off = limit_with("own", &own, 0.02, &[2, 5, 9, 14], false);

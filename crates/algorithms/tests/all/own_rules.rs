@@ -55,20 +55,20 @@ fn scaffold_is_the_reference_and_the_rule_in_rust() {
 }
 
 #[test]
-fn formulas_compute_what_their_methods_do_with_arrays() {
+fn compiled_formulas_match_the_python_array_implementation() {
     let golden = golden();
     let recorded: BTreeMap<String, Vec<Vec<f64>>> =
         serde_json::from_str(include_str!("../fixtures/own_arrays.json")).unwrap();
     assert_eq!(recorded.len(), 3);
-    for (name, due) in recorded {
+    for (name, expected) in recorded {
         let path = Federation::<f64>::plain(&golden.problem, "own", &own(&name))
-            .run(&golden.problem.schedule, due.len());
-        assert!(distance(&path, &due) < 1e-12, "{name}: {:e}", distance(&path, &due));
+            .run(&golden.problem.schedule, expected.len());
+        assert!(distance(&path, &expected) < 1e-12, "{name}: {:e}", distance(&path, &expected));
     }
 }
 
 #[test]
-fn files_that_are_written_from_formulas_calculate_as_these_to_the_bit() {
+fn generated_rust_matches_the_formulas_bit_for_bit() {
     let golden = golden();
     for (name, rule) in written::RULES {
         for read in [1.0, 0.7] {
@@ -88,7 +88,7 @@ fn files_that_are_written_from_formulas_calculate_as_these_to_the_bit() {
 }
 
 #[test]
-fn what_is_lost_on_the_way_is_lost_on_both_sides() {
+fn lossy_uploads_keep_client_and_server_state_in_balance() {
     let golden = golden();
     let imbalance = |name: &str| {
         let mut federation = Federation::<f64>::new(&golden.problem, "own", &own(name));
@@ -101,7 +101,7 @@ fn what_is_lost_on_the_way_is_lost_on_both_sides() {
 }
 
 #[test]
-fn newcomers_bring_nothing_and_the_balance_holds() {
+fn new_clients_start_with_zero_state_and_keep_the_balance() {
     let golden = golden();
     let mut federation = Federation::<f64>::new(&golden.problem, "own", &own("Scaffold"));
     for round in 0..10 {
@@ -112,7 +112,7 @@ fn newcomers_bring_nothing_and_the_balance_holds() {
 }
 
 #[test]
-fn steps_and_state_of_ones_own_change_the_path() {
+fn custom_steps_and_state_change_the_trajectory() {
     let plain = follow::<f64>("fedavg", &json!({}));
     for name in ["Leash", "SparseMoves", "LocalAdam", "Everything"] {
         let (double, single) = (follow::<f64>("own", &own(name)), follow::<f32>("own", &own(name)));
@@ -215,7 +215,7 @@ fn keys_that_a_rule_lacks_and_programs_that_are_too_long_are_refused() {
 }
 
 #[test]
-fn what_scalar_products_repeat_is_counted() {
+fn operations_repeated_by_dot_products_count_towards_the_limit() {
     let refused = |products: usize| {
         let mut nodes = vec![json!(["vector", "server.w"])];
         nodes.extend((0..1_000).map(|at| json!(["neg", at])));
@@ -229,7 +229,7 @@ fn what_scalar_products_repeat_is_counted() {
 }
 
 #[test]
-fn no_algorithm_of_the_program_hides_one_that_owners_are_asked_for() {
+fn a_built_in_algorithm_cannot_wrap_a_custom_one() {
     for kind in ["ditto", "fedinit"] {
         let params = json!({"base": "own", "program": program("Momentum")});
         let error = algorithms::make(kind, params.as_object().unwrap()).unwrap_err().to_string();
@@ -238,7 +238,7 @@ fn no_algorithm_of_the_program_hides_one_that_owners_are_asked_for() {
 }
 
 #[test]
-fn an_owner_reads_the_formulas_in_lines() {
+fn a_program_is_displayed_as_readable_formulas() {
     let text = AlgorithmProgram::read(&program("Leash")).unwrap().to_string();
     for line in [
         "Leash: clients are weighted equally",
@@ -296,7 +296,7 @@ fn the_digest_of_a_program_covers_all_but_the_values_of_keys() {
 }
 
 #[test]
-fn results_may_change_places_and_blocks_do_not_show() {
+fn outputs_can_swap_and_results_do_not_depend_on_block_size() {
     let formulas = Formulas {
         nodes: vec![FormulaNode::Vector("a".into()), FormulaNode::Vector("b".into()), FormulaNode::Dot(0, 1)],
         ..Formulas::default()

@@ -64,12 +64,18 @@ fn ditto_comes_to_the_optimum_of_its_objective() {
         assert!(rest < 1e-9, "client {client}: {rest:e}");
     }
     // A larger λ keeps the personal model closer to the shared model.
-    let gap = |lambda: f64| {
+    let difference = |lambda: f64| {
         let mut federation = ditto(&json!({"lambda": lambda}));
         federation.run(&[vec![0, 1, 2, 3]], 40);
         distance(&[federation.w()], &[federation.states[0][PERSONAL].as_ref().clone()])
     };
-    assert!(gap(0.0) > gap(0.5) && gap(0.5) > gap(4.0), "{} {} {}", gap(0.0), gap(0.5), gap(4.0));
+    assert!(
+        difference(0.0) > difference(0.5) && difference(0.5) > difference(4.0),
+        "{} {} {}",
+        difference(0.0),
+        difference(0.5),
+        difference(4.0)
+    );
 }
 
 fn steps(from: &[f64], plan: &LocalPlan<f64>, gradient: &[f64], count: usize) -> LocalRun<f64> {
@@ -119,7 +125,7 @@ fn the_sparse_step_is_the_soft_threshold() {
 }
 
 #[test]
-fn every_base_stands_still_where_parts_are_personal() {
+fn no_base_algorithm_changes_personal_layers() {
     let tensors = [("body".to_owned(), 3), ("head".to_owned(), 2)];
     let own = PersonalLayers::new(&["head".to_owned()], &tensors).unwrap().unwrap();
     for rule in algorithms::rules::RULES.iter().filter(|rule| rule.name != "fedlada") {
@@ -145,8 +151,8 @@ fn every_base_stands_still_where_parts_are_personal() {
 /// Returns the singular values of a 2 × 2 matrix, largest first.
 fn singular(m: &[f64]) -> [f64; 2] {
     let (square, det) = (m.iter().map(|x| x * x).sum::<f64>(), (m[0] * m[3] - m[1] * m[2]).abs());
-    let (sum, gap) = ((square + 2.0 * det).sqrt(), (square - 2.0 * det).max(0.0).sqrt());
-    [f64::midpoint(sum, gap), (sum - gap) / 2.0]
+    let (sum, difference) = ((square + 2.0 * det).sqrt(), (square - 2.0 * det).max(0.0).sqrt());
+    [f64::midpoint(sum, difference), (sum - difference) / 2.0]
 }
 
 fn fedslr(threshold: f64) -> Federation<f64> {
@@ -157,7 +163,7 @@ fn fedslr(threshold: f64) -> Federation<f64> {
 }
 
 #[test]
-fn fedslr_shrinks_what_feddyn_comes_to() {
+fn fedslr_shrinks_the_singular_values_of_the_feddyn_result() {
     let mut plain = Federation::<f64>::new(&golden().problem, "feddyn", &json!({"prox": 0.1}));
     let z = plain.round(0, &[0, 1]);
     for threshold in [0.001, 0.01, 0.05] {

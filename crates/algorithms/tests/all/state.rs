@@ -143,14 +143,14 @@ fn mirrored_vectors_are_in_balance_through_a_run() {
             let cohort = &problem.schedule[t % problem.schedule.len()];
             double.round(t, cohort);
             single.round(t, cohort);
-            let gaps = (double.imbalance(4), single.imbalance(4));
-            assert!(gaps.0 < 1e-12 && gaps.1 < 3e-5, "{}, round {t}: {gaps:?}", rule.name);
+            let imbalances = (double.imbalance(4), single.imbalance(4));
+            assert!(imbalances.0 < 1e-12 && imbalances.1 < 3e-5, "{}, round {t}: {imbalances:?}", rule.name);
         }
     }
 }
 
 #[test]
-fn a_lossy_way_leaves_both_sides_in_balance() {
+fn lossy_uploads_keep_mirrored_vectors_in_balance() {
     let mut seen = 0;
     for rule in RULES.iter().filter(|rule| mirrors(rule)) {
         let problem = golden().problem;
@@ -158,8 +158,8 @@ fn a_lossy_way_leaves_both_sides_in_balance() {
         federation.read = 0.75;
         for t in 0..60 {
             federation.round(t, &problem.schedule[t % problem.schedule.len()]);
-            let gap = federation.imbalance(4);
-            assert!(gap < 1e-12, "{}, round {t}: {gap:e}", rule.name);
+            let residual = federation.imbalance(4);
+            assert!(residual < 1e-12, "{}, round {t}: {residual:e}", rule.name);
         }
         seen += 1;
     }

@@ -190,9 +190,12 @@ fn on_gpu(
 
 /// Returns the largest element-wise difference, which is relative for values above 1. Returns infinity if the
 /// lengths differ or a value is NaN.
-fn difference(found: &[f64], due: &[f64]) -> f64 {
-    let each = found.iter().zip(due).map(|(found, due)| (found - due).abs() / due.abs().max(1.0));
-    let least = if found.len() == due.len() { 0.0 } else { f64::INFINITY };
+fn difference(found: &[f64], expected: &[f64]) -> f64 {
+    let each = found
+        .iter()
+        .zip(expected)
+        .map(|(found, expected)| (found - expected).abs() / expected.abs().max(1.0));
+    let least = if found.len() == expected.len() { 0.0 } else { f64::INFINITY };
     each.fold(least, |most, one| if one.is_nan() { f64::INFINITY } else { most.max(one) })
 }
 
@@ -205,10 +208,10 @@ fn time_alternately(
     mut copy: impl FnMut() -> Result<(), BenchmarkError>,
 ) -> Result<(CallTime, CallTime), BenchmarkError> {
     let timed = |work: &mut dyn FnMut() -> Result<(), BenchmarkError>| {
-        let began = Instant::now();
+        let started = Instant::now();
         let used = cpu_seconds();
         work()?;
-        let wall = began.elapsed().as_secs_f64();
+        let wall = started.elapsed().as_secs_f64();
         let processor = cpu_seconds() - used;
         Ok::<_, BenchmarkError>(CallTime {
             wall: wall / f64::from(calls),

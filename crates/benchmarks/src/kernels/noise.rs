@@ -47,9 +47,9 @@ pub fn measure(
         let name = format!("{kind:?}, variance 2^{exponent}").to_lowercase();
         let equal = pool.install(|| matches_single_thread(&sampler, &key));
         let timed = |_| {
-            let began = Instant::now();
+            let started = Instant::now();
             pool.install(|| add(&sampler, &key, &mut sums));
-            began.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         };
         let seconds = median(&mut (0..=options.repeats).map(timed).skip(1).collect::<Vec<_>>());
         let rate = parameters as f64 / seconds;

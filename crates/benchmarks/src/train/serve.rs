@@ -46,13 +46,13 @@ pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkErro
         let mut loss = 0.0;
         let used = processor_ms();
         for _ in 0..steps {
-            let began = Instant::now();
+            let started = Instant::now();
             loss = local_steps
                 .step_on(&model, |w, gradient| {
                     model.gradient(w, &batch, gradient).map(|outcome| outcome.loss)
                 })
                 .map_err(|error| BenchmarkError::internal(error.to_string()))?;
-            walls.push(began.elapsed().as_secs_f64() * 1e3);
+            walls.push(started.elapsed().as_secs_f64() * 1e3);
         }
         reply(json!({
             "wall_ms": walls,

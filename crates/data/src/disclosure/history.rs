@@ -65,9 +65,9 @@ impl DescriptionHistory {
         Ok(sites)
     }
 
-    fn filter_column(&mut self, name: &str, histogram: Histogram, facts: &mut ColumnSummary) {
+    fn filter_column(&mut self, name: &str, histogram: Histogram, summary: &mut ColumnSummary) {
         // Each kind has its own history, because a run's `predicts` can switch a label between two of them.
-        let (kind, distance, is_withheld): (_, Distance, _) = match facts {
+        let (kind, distance, is_withheld): (_, Distance, _) = match summary {
             ColumnSummary::Number { moments, .. } => {
                 ("number", Histogram::changed_values, moments.count == 0)
             }
@@ -76,14 +76,14 @@ impl DescriptionHistory {
             ColumnSummary::Empty {} => return,
         };
         let versions = self.columns.entry(format!("{name}/{kind}")).or_default();
-        match (find_close(versions, &histogram, distance), facts) {
+        match (find_close(versions, &histogram, distance), summary) {
             // The unit is not derived from the values, and its owner may have corrected it.
             (Some(ColumnSummary::Number { moments: earlier, .. }), ColumnSummary::Number { moments, .. }) => {
                 moments.clone_from(earlier);
             }
-            (Some(earlier), facts) => facts.clone_from(earlier),
+            (Some(earlier), summary) => summary.clone_from(earlier),
             (None, _) if is_withheld => {}
-            (None, facts) => remember(versions, histogram, facts.clone()),
+            (None, summary) => remember(versions, histogram, summary.clone()),
         }
     }
 

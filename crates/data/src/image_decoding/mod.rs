@@ -94,11 +94,11 @@ struct ImageHeader {
 }
 
 impl ImageHeader {
-    /// Returns whether this image can be decoded to the same format as `due`. A height of 0 in `due` matches
+    /// Returns whether this image can be decoded to the same format as `required`. A height of 0 in `required` matches
     /// any size.
-    fn is_like(self, due: Self) -> bool {
-        let has_size = due.height == 0 || (self.height, self.width) == (due.height, due.width);
-        has_size && self.coloured == due.coloured && !self.deep
+    fn is_like(self, required: Self) -> bool {
+        let has_size = required.height == 0 || (self.height, self.width) == (required.height, required.width);
+        has_size && self.coloured == required.coloured && !self.deep
     }
 }
 
@@ -417,15 +417,15 @@ pub(crate) fn decode_if_uniform(
         return Ok(None);
     }
     let frame = DecodeFormat { shape, fit, bits: 8 };
-    let due = if size.is_some() { ImageHeader { height: 0, width: 0, ..first } } else { first };
-    Ok(decode_like(images, frame, Some(due))?.map(|decoded| (frame, decoded)))
+    let required = if size.is_some() { ImageHeader { height: 0, width: 0, ..first } } else { first };
+    Ok(decode_like(images, frame, Some(required))?.map(|decoded| (frame, decoded)))
 }
 
-/// Decodes the images. Returns `None` if one does not match `due`, in which a height of 0 matches any size.
+/// Decodes the images. Returns `None` if one does not match `required`, in which a height of 0 matches any size.
 fn decode_like(
     images: &dyn EncodedImages,
     frame: DecodeFormat,
-    due: Option<ImageHeader>,
+    required: Option<ImageHeader>,
 ) -> Result<Option<DecodedImages>, DataError> {
     let length = frame.shape.len().max(1);
     let mut pixels = allocate(images, frame)?;
@@ -433,9 +433,9 @@ fn decode_like(
     let has_other = AtomicBool::new(false);
     let several = AtomicUsize::new(0);
     let is_like = |bytes: &[u8]| {
-        let Some(due) = due else { return true };
+        let Some(required) = required else { return true };
         // Treat a corrupt header as a match, so that decoding reports the error.
-        let is_other = header(bytes).is_ok_and(|found| !found.is_like(due));
+        let is_other = header(bytes).is_ok_and(|found| !found.is_like(required));
         has_other.fetch_or(is_other, Ordering::Relaxed);
         !is_other
     };

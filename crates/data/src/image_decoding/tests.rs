@@ -46,10 +46,10 @@ fn planes_are_separated_in_every_format() {
 #[test]
 fn a_grey_picture_is_grey_in_formats_that_save_colours() {
     let grey = image::GrayImage::from_fn(9, 7, |x, y| image::Luma([(x * 20 + y) as u8]));
-    let due = decoded(&vec![written(grey.clone(), ImageFormat::Png)], None).unwrap();
+    let expected = decoded(&vec![written(grey.clone(), ImageFormat::Png)], None).unwrap();
     for format in [ImageFormat::Bmp, ImageFormat::Gif, ImageFormat::WebP] {
         let saved = written(DynamicImage::from(grey.clone()).into_rgb8(), format);
-        assert_eq!(decoded(&vec![saved], None).unwrap(), due, "{format:?}");
+        assert_eq!(decoded(&vec![saved], None).unwrap(), expected, "{format:?}");
     }
 }
 

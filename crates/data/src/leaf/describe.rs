@@ -94,16 +94,16 @@ impl LeafDataset {
                 let numbers = inputs.numbers();
                 let column = |at: usize| {
                     let values = numbers.iter().skip(at).step_by(self.length).map(|x| f64::from(*x));
-                    let told = ColumnSummary::Number { unit: None, moments: Moments::from_values(values) };
-                    ReportedColumn { name: format!("x{at}"), told }
+                    let summary = ColumnSummary::Number { unit: None, moments: Moments::from_values(values) };
+                    ReportedColumn { name: format!("x{at}"), told: summary }
                 };
-                let told = if let Some(values) = classes {
+                let summary = if let Some(values) = classes {
                     ColumnSummary::Category { values }
                 } else {
                     let moments = Moments::from_values(self.train.answers.iter().copied());
                     ColumnSummary::Number { unit: None, moments }
                 };
-                let label = ReportedColumn { name: ANSWER.to_owned(), told };
+                let label = ReportedColumn { name: ANSWER.to_owned(), told: summary };
                 let columns = (0..self.length).into_par_iter().map(column).collect();
                 SiteDescription::Table(TableDescription { site, label, columns, is_ordered: true })
             }

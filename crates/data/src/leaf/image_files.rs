@@ -81,16 +81,16 @@ impl ReferencedImages {
         }
     }
 
-    /// Decodes the images to the format `due`. Without it, the format comes from the run's settings and the
+    /// Decodes the images to the format `expected`. Without it, the format comes from the run's settings and the
     /// images.
     fn decode(
         &self,
         json: &Path,
         run: &DataSpec,
-        due: Option<DecodeFormat>,
+        expected: Option<DecodeFormat>,
     ) -> Result<(DecodeFormat, DecodedImages), DataError> {
         let files = self.files(json)?;
-        if let Some(frame) = due {
+        if let Some(frame) = expected {
             return Ok((frame, image_decoding::decode_all(&files, frame)?));
         }
         let fit = run.fit.unwrap_or_default();
@@ -121,9 +121,9 @@ impl ReferencedImages {
         schema: &ImageSchema,
     ) -> Result<(ImageShape, DecodedImages), DataError> {
         let ImageSchema { channels, height, width, fit, bits, .. } = *schema;
-        let due = DecodeFormat { shape: ImageShape { channels, height, width }, fit, bits };
-        let known = self.decoded.take().filter(|(frame, _)| *frame == due);
-        let (frame, decoded) = known.map_or_else(|| self.decode(json, run, Some(due)), Ok)?;
+        let expected = DecodeFormat { shape: ImageShape { channels, height, width }, fit, bits };
+        let known = self.decoded.take().filter(|(frame, _)| *frame == expected);
+        let (frame, decoded) = known.map_or_else(|| self.decode(json, run, Some(expected)), Ok)?;
         Ok((frame.shape, decoded))
     }
 }

@@ -109,17 +109,18 @@ impl<'de> Visitor<'de> for FileVisitor<'_> {
         }
         let found = found.ok_or_else(|| A::Error::custom("no `user_data`; expected LEAF's form"))?;
         for (at, user) in users.iter().flatten().enumerate() {
-            let due = samples.as_ref().map(|samples| samples.get(at).copied().unwrap_or(0));
-            match (found.get(user), due) {
+            let expected = samples.as_ref().map(|samples| samples.get(at).copied().unwrap_or(0));
+            match (found.get(user), expected) {
                 (None, _) => {
                     return Err(A::Error::custom(format!("`users` names {user}, `user_data` does not")));
                 }
                 // LEAF removes test texts that overlap training texts, but still counts them in
                 // `num_samples`.
-                (Some(there), Some(due)) if there.has_characters && there.examples < due => {}
-                (Some(ExampleCount { examples, .. }), Some(due)) if *examples != due => {
-                    let said = format!("client {user} has {examples} examples, `num_samples` says {due}");
-                    return Err(A::Error::custom(said));
+                (Some(there), Some(expected)) if there.has_characters && there.examples < expected => {}
+                (Some(ExampleCount { examples, .. }), Some(expected)) if *examples != expected => {
+                    let message =
+                        format!("client {user} has {examples} examples, `num_samples` says {expected}");
+                    return Err(A::Error::custom(message));
                 }
                 _ => {}
             }
@@ -285,14 +286,14 @@ struct InputVisitor<'a> {
 seed!(InputVisitor, (), deserialize_any);
 
 impl InputVisitor<'_> {
-    /// Counts an example and checks that its `length` equals `due`, the length of the earlier examples.
-    fn count<E: Error>(self, length: usize, due: usize) -> Result<(), E> {
+    /// Counts an example and checks that its `length` equals `expected`, the length of the earlier examples.
+    fn count<E: Error>(self, length: usize, expected: usize) -> Result<(), E> {
         self.client.examples += 1;
-        if length == due {
+        if length == expected {
             return Ok(());
         }
         let example = self.client.examples;
-        Err(E::custom(format!("example {example} has length {length}, those before it {due}")))
+        Err(E::custom(format!("example {example} has length {length}, those before it {expected}")))
     }
 
     /// Reads the rest of a tweet after its first attribute, and appends its word features.
@@ -355,8 +356,8 @@ impl<'de> Visitor<'de> for InputVisitor<'_> {
         if before == 0 {
             *length = found;
         }
-        let due = *length;
-        self.count(found, due)
+        let expected = *length;
+        self.count(found, expected)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
@@ -368,8 +369,8 @@ impl<'de> Visitor<'de> for InputVisitor<'_> {
             return Err(E::custom("a text among numbers"));
         };
         texts.push_str(text);
-        let due = *length;
-        self.count(found, due)
+        let expected = *length;
+        self.count(found, expected)
     }
 }
 

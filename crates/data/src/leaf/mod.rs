@@ -349,7 +349,7 @@ impl LeafDataset {
         if examples.of.is_empty() {
             return Err(DataError::malformed(path, format!("no example for {split:?}"), "at least one"));
         }
-        let due = examples.of.len();
+        let expected = examples.of.len();
         let fitter = SchemaEncoder { path, run, leaf: self };
         let parts = match schema.content() {
             SchemaContent::Images(images) => fitter.images(images, examples),
@@ -371,8 +371,8 @@ impl LeafDataset {
         };
         let read = parts.keys.as_ref().map_or(0, |keys| keys.of.len());
         let mut line = format!("{read} {what}, of {}", crate::error::plural(self.clients.len(), "client"));
-        if read < due {
-            let _ = write!(line, "; warning: {} cannot be read", due - read);
+        if read < expected {
+            let _ = write!(line, "; warning: {} cannot be read", expected - read);
         }
         let blank = parts.labels.iter().filter(|label| **label == BLANK).count();
         if blank > 0 {
@@ -430,13 +430,15 @@ impl SchemaEncoder<'_> {
                 of: kept.iter().map(|at| examples.of[*at]).collect(),
             };
         }
-        let due = ImageShape { channels: schema.channels, height: schema.height, width: schema.width };
+        let expected = ImageShape { channels: schema.channels, height: schema.height, width: schema.width };
         let is_other = |size: ImageSize| size.rows_and_columns() != (shape.height, shape.width);
         let (StoredInputs::Pixels(bytes), false) =
-            (examples.inputs, shape != due || self.run.size.is_some_and(is_other))
+            (examples.inputs, shape != expected || self.run.size.is_some_and(is_other))
         else {
-            return self
-                .mismatch(format!("lists of {} numbers", self.leaf.length), format!("grey images of {due}"));
+            return self.mismatch(
+                format!("lists of {} numbers", self.leaf.length),
+                format!("grey images of {expected}"),
+            );
         };
         let narrow = |numbers: &[f64]| numbers.iter().map(|x| *x as f32).collect();
         Ok(DatasetParts {

@@ -54,7 +54,11 @@ pub(super) fn fields(bytes: &mut &[u8], known: &[u8], read: ReadField<'_>) -> Op
             0 => i64::from(signed(bytes)? as i16),
             step => field + i64::from(step),
         };
-        if usize::try_from(field - 1).ok().and_then(|at| known.get(at)).is_some_and(|due| *due != kind) {
+        if usize::try_from(field - 1)
+            .ok()
+            .and_then(|at| known.get(at))
+            .is_some_and(|expected| *expected != kind)
+        {
             return None;
         }
         read(bytes, field, kind)?;

@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_the_data_are_judged_by_their_own_examples() {
+    fn natural_clients_are_evaluated_on_their_own_examples() {
         let train = set(vec![0, 0, 0, 2, 2, 1]);
         let parts = |held_out: Dataset, division| {
             partition_held_out(&train, &held_out, &division, 3, 7)

@@ -33,9 +33,9 @@ pub fn sample_matching_labels(
     let mut rng = stream("matched", key);
     let mut found = Vec::new();
     for (class, mut pool) in pools.into_iter().enumerate() {
-        let due = (size * histogram[class] / total).max(usize::from(Some(class) == most));
+        let quota = (size * histogram[class] / total).max(usize::from(Some(class) == most));
         shuffle(&mut pool, &mut rng);
-        found.extend(pool.into_iter().take(due));
+        found.extend(pool.into_iter().take(quota));
     }
     found.sort_unstable();
     found

@@ -287,15 +287,15 @@ mod tests {
     }
 
     #[test]
-    fn marks_and_numbers() {
-        for (text, decimal, due) in [
+    fn numbers_parse_with_decimal_and_grouping_separators() {
+        for (text, decimal, expected) in [
             ("1.234,5", ',', 1234.5),
             ("1'234.5", '.', 1234.5),
             ("12,5", ',', 12.5),
             ("1e3", '.', 1000.0),
             ("-.5", '.', -0.5),
         ] {
-            assert_eq!(parse_number(text, decimal), Some(due), "{text}");
+            assert_eq!(parse_number(text, decimal), Some(expected), "{text}");
         }
         assert_eq!(
             (

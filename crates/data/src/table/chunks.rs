@@ -88,11 +88,11 @@ impl<'a> TextChunker<'a> {
             }
             if bytes.len() - REST - end > self.longest {
                 let line = line + memchr::memchr_iter(b'\n', &bytes[..end]).count();
-                let said = format!(
+                let message = format!(
                     "the row in line {line} has more than {} MB: is this a table, and is every quote closed?",
                     LONGEST >> 20
                 );
-                return Err(TableReadError::new("size", said.clone()).with_public_message(said));
+                return Err(TableReadError::new("size", message.clone()).with_public_message(message));
             }
             aim *= 2;
         }

@@ -98,10 +98,11 @@ pub(super) fn parse_column(
     if raw.numbers() > 0 {
         return Err(refuse("gaps", None, no_date));
     }
-    let is_gap = |word: &str| cell::is_missing(word) || keys.gaps.iter().any(|gap| gap == word);
+    let is_missing_value =
+        |word: &str| cell::is_missing(word) || keys.gaps.iter().any(|missing_marker| missing_marker == word);
     let dates: Vec<(usize, [Option<i32>; 2])> = raw
         .used_words()
-        .filter(|(_, word)| !is_gap(word))
+        .filter(|(_, word)| !is_missing_value(word))
         .map(|(number, word)| (number, readings(word)))
         .collect();
     let misfits = |order: usize| dates.iter().filter(|(_, days)| days[order].is_none()).count();
@@ -132,7 +133,7 @@ mod tests {
 
     #[test]
     fn days_are_those_of_the_calendar() {
-        for (cell, due) in [
+        for (cell, expected) in [
             ("1970-01-01", [Some(0); 2]),
             ("1900-03-01T10:00:00", [Some(-25_508); 2]),
             ("2024/02/29 23:59", [Some(19_782); 2]),
@@ -150,7 +151,7 @@ mod tests {
             ("2024-00-10", [None; 2]),
             ("12:30", [None; 2]),
         ] {
-            assert_eq!(readings(cell), due, "{cell}");
+            assert_eq!(readings(cell), expected, "{cell}");
         }
     }
 }

@@ -58,12 +58,12 @@ pub(super) fn decompress(bytes: Vec<u8>) -> Result<Vec<u8>, TableReadError> {
 }
 
 fn too_large() -> TableReadError {
-    let said = format!(
+    let message = format!(
         "is larger than {} GiB, the limit except for UTF-8 training data without `encoding`: save it as UTF-8 text, or \
          split it",
         LARGEST >> 30
     );
-    TableReadError::new("size", said)
+    TableReadError::new("size", message)
 }
 
 /// Reads a whole file, unless it exceeds `LARGEST`.
@@ -191,12 +191,12 @@ fn guess(bytes: &[u8]) -> Result<(String, Option<String>), TableReadError> {
     }
     let (text, _) = WINDOWS_1252.decode_without_bom_handling(bytes);
     let word = check_western_european(&text).map_err(|word| {
-        let said = format!(
+        let message = format!(
             "is not UTF-8, and `{word}` shows that it is not Windows-1252 either; save it as UTF-8, or set \
              `encoding`, e.g. \"{}\"",
             suggest_encoding(bytes)
         );
-        TableReadError::new("encoding", said)
+        TableReadError::new("encoding", message)
     })?;
     Ok((text.into_owned(), Some(format!("not UTF-8, read as Windows-1252 (`{word}`)"))))
 }
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_proposed_encoding_is_one_that_gives_words() {
+    fn the_suggested_encoding_decodes_to_readable_text() {
         for (text, encoding, want) in [
             ("город;диагноз\nПермь;здоров\nТверь;болен\n", WINDOWS_1251, "\"windows-1251\""),
             ("город;диагноз\nПермь;здоров\nТверь;болен\n", KOI8_R, "\"koi8-r\""),

@@ -120,7 +120,8 @@ impl<'a> CellReader<'a> {
     /// Converts a cell to its standardised number, 0 or 1 for a boolean, or its category index. Returns
     /// `None` for a missing value.
     fn value(&self, column: &BoundColumn<'_>, cell: &str) -> Result<Option<f32>, &'static str> {
-        let is_missing = || cell::is_missing(cell) || self.keys.gaps.iter().any(|gap| gap == cell);
+        let is_missing =
+            || cell::is_missing(cell) || self.keys.gaps.iter().any(|missing_marker| missing_marker == cell);
         match column.kind {
             ColumnKind::Category { .. } => {
                 Ok(column.values.get(&normalise_value(&self.category_text(cell))).map(|index| *index as f32))

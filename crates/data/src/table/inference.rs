@@ -96,18 +96,19 @@ impl ParsedTable {
             |names: &[String]| names.iter().filter_map(|name| self.find(name)).collect::<BTreeSet<_>>();
         let only = places(&keys.only);
         let client = keys.key.as_deref().map(|key| self.require("key", key)).transpose()?;
-        let is_judged = |index: usize| {
+        let is_inferred = |index: usize| {
             let is_left_out =
                 keys.leaves_out(&self.names()[index]) || !only.is_empty() && !only.contains(&index);
             Some(index) != client && (index == at || !is_left_out)
         };
-        let judge = |index: usize| {
+        let infer_column = |index: usize| {
             let label = index == at;
             let wanted = only.contains(&index);
-            is_judged(index).then(|| ColumnInference { sheet: self, at: index, keys, label, wanted }.infer())
+            is_inferred(index)
+                .then(|| ColumnInference { sheet: self, at: index, keys, label, wanted }.infer())
         };
         let found: Vec<Option<Result<InferenceResult, TableReadError>>> =
-            (0..self.names().len()).into_par_iter().map(judge).collect();
+            (0..self.names().len()).into_par_iter().map(infer_column).collect();
         let mut columns = Vec::new();
         let mut label = None;
         let mut left_out = Vec::new();
@@ -179,7 +180,7 @@ impl TypedTable<'_> {
             let moments = Moments::from_values(values());
             if moments.count < MIN_REPORTED_ROWS { Moments::default() } else { moments }
         };
-        let told = match &column.kind {
+        let summary = match &column.kind {
             InferredType::Number { unit } => ColumnSummary::Number { unit: unit.clone(), moments: moments() },
             InferredType::YesNo { words } => {
                 // The sum of a boolean column is its number of true values.
@@ -194,11 +195,12 @@ impl TypedTable<'_> {
             InferredType::Category { words } => {
                 let mut counts = vec![0; words.len()];
                 values().filter(|x| !x.is_nan()).for_each(|x| counts[x as usize] += 1);
-                let told = words.iter().zip(counts).filter(|(_, count)| label || *count >= MIN_REPORTED_ROWS);
-                ColumnSummary::Category { values: told.map(|(word, _)| word.clone()).collect() }
+                let summary =
+                    words.iter().zip(counts).filter(|(_, count)| label || *count >= MIN_REPORTED_ROWS);
+                ColumnSummary::Category { values: summary.map(|(word, _)| word.clone()).collect() }
             }
         };
-        ReportedColumn { name: self.sheet.names()[column.at].clone(), told }
+        ReportedColumn { name: self.sheet.names()[column.at].clone(), told: summary }
     }
 
     /// Describes a table for other machines. Also returns a histogram of each input column, and then of the label.
@@ -217,7 +219,7 @@ impl TypedTable<'_> {
             values().filter(|x| !x.is_nan()).for_each(|x| counts[x as usize] += 1);
             counts
         };
-        let (told, histogram) = match &column.kind {
+        let (summary, histogram) = match &column.kind {
             InferredType::Number { unit } => {
                 let unit = unit.clone().filter(|unit| self.is_common_unit(column.at, unit));
                 (
@@ -231,8 +233,8 @@ impl TypedTable<'_> {
                     counts[usize::from(cell::parse_bool(word) == Some(true))] >= MIN_REPORTED_ROWS
                 };
                 let common = words.iter().filter(is_common).cloned().collect();
-                let told = ColumnSummary::YesNo { values: common, moments: disclosable_moments(values) };
-                (told, Histogram::from_numbers(values()))
+                let summary = ColumnSummary::YesNo { values: common, moments: disclosable_moments(values) };
+                (summary, Histogram::from_numbers(values()))
             }
             InferredType::Category { words } => {
                 let counted = words.iter().zip(count(words.len()));
@@ -244,7 +246,7 @@ impl TypedTable<'_> {
             }
             InferredType::Empty => (ColumnSummary::Empty {}, Histogram::default()),
         };
-        (ReportedColumn { name: self.sheet.names()[column.at].clone(), told }, histogram)
+        (ReportedColumn { name: self.sheet.names()[column.at].clone(), told: summary }, histogram)
     }
 
     /// Whether a unit belongs to the column as a whole, and is not just text from a few cells.
@@ -280,8 +282,9 @@ impl<'a> ColumnInference<'a> {
 
     fn infer(&self) -> Result<InferenceResult, TableReadError> {
         let words = WordCounts::count(self.raw());
-        let gap = |word: &str| cell::is_missing(word) || self.keys.gaps.iter().any(|gap| gap == word);
-        let values = words.without(&gap);
+        let missing =
+            |word: &str| cell::is_missing(word) || self.keys.gaps.iter().any(|missing| missing == word);
+        let values = words.without(&missing);
         if words.numbers == 0 && values.is_empty() {
             return Ok(InferenceResult::Kept(
                 InferredType::Empty,
@@ -324,8 +327,8 @@ impl<'a> ColumnInference<'a> {
         if good > 0 && bad.is_empty() {
             units.remove("");
             if units.len() > 1 {
-                let said = format!("column {name} holds several units: {units:?}");
-                return Err(TableReadError::new("units", said)
+                let message = format!("column {name} holds several units: {units:?}");
+                return Err(TableReadError::new("units", message)
                     .with_public_message(format!("column {name} holds several units")));
             }
             let unit = units.pop_first().or_else(|| self.sheet.unit(self.at));
@@ -337,12 +340,12 @@ impl<'a> ColumnInference<'a> {
             let place = self.sheet.cell_location(self.at, |cell| {
                 word_id(cell).is_some_and(|word| word > 0 && raw.words[word - 1] == bad[0].0)
             });
-            let said = format!(
+            let message = format!(
                 "{place}: `{}` among numbers ({bad_cells} such cells): correct them or name them in `gaps`",
                 bad[0].0
             );
             return Err(
-                TableReadError::new("gaps", said).with_public_message(format!("{place}: not a number"))
+                TableReadError::new("gaps", message).with_public_message(format!("{place}: not a number"))
             );
         }
         Ok(None)
@@ -445,9 +448,9 @@ impl<'a> WordCounts<'a> {
         Self { raw, numbers: raw.numbers() }
     }
 
-    fn without(&self, gap: &dyn Fn(&str) -> bool) -> Vec<(&'a str, usize)> {
+    fn without(&self, missing: &dyn Fn(&str) -> bool) -> Vec<(&'a str, usize)> {
         let words = self.raw.words.iter().zip(self.raw.counts.iter().skip(1));
-        let kept = words.filter(|(word, times)| **times > 0 && !gap(word));
+        let kept = words.filter(|(word, times)| **times > 0 && !missing(word));
         kept.map(|(word, times)| (word.as_str(), *times)).collect()
     }
 }
@@ -460,7 +463,7 @@ pub(super) struct NumberReader<'a> {
 
 impl NumberReader<'_> {
     pub(super) fn is_gap(&self, word: &str) -> bool {
-        cell::is_missing_number(word) || self.gaps.iter().any(|gap| gap == word)
+        cell::is_missing_number(word) || self.gaps.iter().any(|missing| missing == word)
     }
 
     /// Returns the number in `word` and its unit.
@@ -505,14 +508,16 @@ fn uninformative_reason<I: Iterator<Item = f64>>(values: &dyn Fn() -> I, name: &
             && (1.0..=12.0).contains(&((x / 100.0).floor() % 100.0))
     };
     let lower = name.to_lowercase();
-    let says = |words: &[&str]| lower.split(|c: char| !c.is_alphanumeric()).any(|part| words.contains(&part));
+    let contains_any =
+        |words: &[&str]| lower.split(|c: char| !c.is_alphanumeric()).any(|part| words.contains(&part));
     let serial = |x: f64| (20_000.0..60_000.0).contains(&x);
-    if values().all(day) || says(&["date", "datum", "fecha", "data"]) && values().all(serial) {
+    if values().all(day) || contains_any(&["date", "datum", "fecha", "data"]) && values().all(serial) {
         return Some("dates");
     }
-    let named = says(&["id", "nr", "no", "number", "key", "mrn", "index", "rownames", "obs", "patient"])
-        || name.ends_with("Id")
-        || name.ends_with("ID");
+    let named =
+        contains_any(&["id", "nr", "no", "number", "key", "mrn", "index", "rownames", "obs", "patient"])
+            || name.ends_with("Id")
+            || name.ends_with("ID");
     let alike = || values().map(f64::to_bits).collect::<BTreeSet<u64>>().len() < count;
     (named && !alike()).then_some("an identifier: all values unique")
 }

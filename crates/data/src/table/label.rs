@@ -13,8 +13,8 @@ const MOST: usize = 1_000;
 
 /// Returns the index of the label column, as configured or guessed.
 pub(super) fn find(sheet: &ParsedTable, keys: &TableOptions) -> Result<usize, TableReadError> {
-    if let Some(told) = &keys.label {
-        return sheet.require("label", told);
+    if let Some(configured) = &keys.label {
+        return sheet.require("label", configured);
     }
     let values = |at: &usize| {
         let cells = sheet.column(*at).cells.iter().filter(|cell| word_id(*cell) != Some(0));
@@ -61,8 +61,8 @@ fn guess(
         [only] => *only,
         _ => {
             let names: Vec<&str> = named.iter().map(|at| names[**at].as_str()).collect();
-            let said = format!("several columns could be the label: {}; set `label`", names.join(", "));
-            return Err(TableReadError::new("label", said));
+            let message = format!("several columns could be the label: {}; set `label`", names.join(", "));
+            return Err(TableReadError::new("label", message));
         }
     };
     if keys.leaves_out(&names[label]) {
@@ -77,7 +77,7 @@ fn guess(
 pub(super) fn classes(
     values: impl Iterator<Item = f64>,
     name: &str,
-    told: Option<PredictionTarget>,
+    configured: Option<PredictionTarget>,
 ) -> Result<Option<BTreeSet<i64>>, TableReadError> {
     let mut distinct: BTreeSet<i64> = BTreeSet::new();
     for x in values.filter(|x| !x.is_nan()) {
@@ -87,7 +87,7 @@ pub(super) fn classes(
         distinct.insert(x as i64);
     }
     let counted = distinct.iter().copied().eq(0..distinct.len() as i64);
-    match (told, distinct.len()) {
+    match (configured, distinct.len()) {
         (Some(PredictionTarget::Number), _) => Ok(None),
         (Some(PredictionTarget::Classes), _) | (None, 0..=2) => Ok(Some(distinct)),
         (None, 3..=10) if counted => Ok(Some(distinct)),
@@ -95,11 +95,11 @@ pub(super) fn classes(
         (None, many) => {
             let least = distinct.first().unwrap_or(&0);
             let most = distinct.last().unwrap_or(&0);
-            let said = format!(
+            let message = format!(
                 "column {name} holds {many} different whole numbers from {least} to {most}: set `predicts` to \
                  \"classes\" or \"number\""
             );
-            Err(TableReadError::new("predicts", said).with_public_message(format!(
+            Err(TableReadError::new("predicts", message).with_public_message(format!(
                 "column {name}: classes or a number? Set `predicts` under `[data]` of the run file"
             )))
         }

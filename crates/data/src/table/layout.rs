@@ -95,9 +95,10 @@ pub(super) fn find(
 ) -> Result<TableLayout, TableReadError> {
     let head = head(text);
     let quoted: BTreeSet<&str> = head.split('"').collect();
-    let told = head.strip_prefix("sep=").and_then(|rest| rest.bytes().next());
-    let separator = separator.or(told);
-    let candidates = SEPARATORS.iter().filter(|(mark, _)| separator.is_none_or(|told| told == *mark));
+    let specified = head.strip_prefix("sep=").and_then(|rest| rest.bytes().next());
+    let separator = separator.or(specified);
+    let candidates =
+        SEPARATORS.iter().filter(|(mark, _)| separator.is_none_or(|specified| specified == *mark));
     let mut partings: Vec<SeparatorCandidate> =
         candidates.filter_map(|&(mark, name)| try_separator(head, &quoted, mark, name)).collect();
     partings.sort_by(|a, b| a.badness.total_cmp(&b.badness).then(b.width.cmp(&a.width)));
@@ -114,12 +115,13 @@ pub(super) fn find(
         && next.badness - best.badness < 0.02
         && best.separator != b'\t'
     {
-        let said = format!("can be read as separated by {} or by {}: set `separator`", best.name, next.name);
-        return Err(TableReadError::new("separator", said));
+        let message =
+            format!("can be read as separated by {} or by {}: set `separator`", best.name, next.name);
+        return Err(TableReadError::new("separator", message));
     }
     if best.badness > 0.35 {
-        let said = format!("rows have different numbers of cells, read as separated by {}", best.name);
-        return Err(TableReadError::new("separator", said));
+        let message = format!("rows have different numbers of cells, read as separated by {}", best.name);
+        return Err(TableReadError::new("separator", message));
     }
     let (typical, _) = most_common(best.rows.iter().map(|row| filled(row)));
     let above = best.rows.iter().position(|row| 2 * filled(row) > typical).unwrap_or(0);
@@ -184,13 +186,13 @@ impl SampleRows<'_> {
         if first.len() + 1 == self.width {
             let is_name = |cell: &String| !is_number(cell) || self.quoted.contains(cell.as_str());
             if !self.rows[1..].iter().filter_map(|row| row.first()).all(is_name) {
-                let said = format!(
+                let message = format!(
                     "the header names {} columns, the rows have {} cells: are decimal commas being read as \
                      separators?",
                     first.len(),
                     self.width
                 );
-                return Err(TableReadError::new("separator", said));
+                return Err(TableReadError::new("separator", message));
             }
             first.insert(0, String::new());
         }
@@ -199,10 +201,10 @@ impl SampleRows<'_> {
 
     /// Returns whether the first row is a header, and the column names. Without a header, the names are the
     /// column indices.
-    fn header(&self, told: Option<bool>) -> Result<(bool, Vec<String>), TableReadError> {
+    fn header(&self, specified: Option<bool>) -> Result<(bool, Vec<String>), TableReadError> {
         let first = self.first()?;
-        let header = match told {
-            Some(told) => told,
+        let header = match specified {
+            Some(specified) => specified,
             None => self.is_header(&first)?,
         };
         let mut names = if header { first } else { (0..self.width).map(|at| at.to_string()).collect() };
@@ -210,9 +212,9 @@ impl SampleRows<'_> {
             names.pop();
         }
         if names.len() > self.width {
-            let said =
+            let message =
                 format!("the header names {} columns, the rows have {} cells", names.len(), self.width);
-            return Err(TableReadError::new("header", said));
+            return Err(TableReadError::new("header", message));
         }
         names.resize(self.width, String::new());
         let names: Vec<String> = names.iter().map(|name| cell::unescape_formula(name).to_owned()).collect();
@@ -239,7 +241,7 @@ impl SampleRows<'_> {
         }
         let whole: Vec<Option<i64>> =
             first.iter().filter(|cell| !cell.is_empty()).map(|cell| cell.parse().ok()).collect();
-        let counts = |from: i64| whole.iter().zip(from..).all(|(found, due)| *found == Some(due));
+        let counts = |from: i64| whole.iter().zip(from..).all(|(found, expected)| *found == Some(expected));
         let numbers: BTreeSet<i64> = whole.iter().flatten().copied().collect();
         let years = whole.iter().flatten().count() == against
             && numbers.len() == against
@@ -264,8 +266,8 @@ impl SampleRows<'_> {
         };
         let above_numbers = (0..self.width).filter(|&at| numeric(at)).filter_map(|at| second.get(at));
         let words = above_numbers.filter(|cell| !cell::is_missing(cell)).count();
-        let gaps = second.iter().all(|cell| cell::is_missing(cell));
-        (words > 0 || gaps) && !second.iter().any(|cell| is_number(cell))
+        let all_missing = second.iter().all(|cell| cell::is_missing(cell));
+        (words > 0 || all_missing) && !second.iter().any(|cell| is_number(cell))
     }
 }
 

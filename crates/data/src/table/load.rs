@@ -118,9 +118,9 @@ impl<'a> SourceTables<'a> {
     /// Describes the tables for other machines.
     pub(crate) fn disclose(&self) -> Result<Vec<Disclosure>, DataError> {
         let disclose = |table: &NamedTable| {
-            let (judged, mut notes) = self.infer_types(table)?;
-            let exact = judged.describe(&table.name);
-            let (description, histograms) = judged.disclose(&table.name);
+            let (typed, mut notes) = self.infer_types(table)?;
+            let exact = typed.describe(&table.name);
+            let (description, histograms) = typed.disclose(&table.name);
             notes.extend(withheld(&exact, &description).map(|note| self.prefix(table) + &note));
             Ok(Disclosure {
                 site: SiteDescription::Table(self.keys().with_schema_names(description)),
@@ -133,14 +133,14 @@ impl<'a> SourceTables<'a> {
 
     /// Infers a table's column types. Also returns notes for the data owner.
     fn infer_types<'t>(&self, table: &'t NamedTable) -> Result<(TypedTable<'t>, Vec<String>), DataError> {
-        let judged = table.sheet.infer_types(self.keys()).map_err(DataError::table(&table.path))?;
+        let typed = table.sheet.infer_types(self.keys()).map_err(DataError::table(&table.path))?;
         let mut notes = Vec::new();
-        if !judged.left_out.is_empty() {
+        if !typed.left_out.is_empty() {
             let each: Vec<String> =
-                judged.left_out.iter().map(|(name, why)| format!("{name} ({why})")).collect();
+                typed.left_out.iter().map(|(name, why)| format!("{name} ({why})")).collect();
             notes.push(format!("{}left out: {}", self.prefix(table), each.join(", ")));
         }
-        let dates = judged.possible_dates();
+        let dates = typed.possible_dates();
         if !dates.is_empty() {
             notes.push(format!(
                 "{}warning: {} may be a spreadsheet's dates: exclude them with `leave_out`",
@@ -148,7 +148,7 @@ impl<'a> SourceTables<'a> {
                 dates.join(", ")
             ));
         }
-        Ok((judged, notes))
+        Ok((typed, notes))
     }
 
     /// Derives a schema from these tables alone, for local use, with notes for the data owner.
@@ -156,8 +156,8 @@ impl<'a> SourceTables<'a> {
         let mut sites = Vec::new();
         let mut notes = Vec::new();
         for table in &self.all {
-            let (judged, remarks) = self.infer_types(table)?;
-            sites.push(self.keys().with_schema_names(judged.describe(&table.name)));
+            let (typed, remarks) = self.infer_types(table)?;
+            sites.push(self.keys().with_schema_names(typed.describe(&table.name)));
             notes.extend(remarks);
         }
         let agreed = negotiate_table_schema(sites).map_err(|faults| {
@@ -205,23 +205,25 @@ impl<'a> SourceTables<'a> {
         let natural = self.source.keys.key.is_some() || self.all.len() > 1;
         let mut all =
             rows.map(|rows| SelectedRows::new(if self.held_out { RowSelection::All } else { rows }));
-        let mut told = LoadReport::default();
+        let mut load_report = LoadReport::default();
         for part in &self.all {
             self.check_access(&part.sheet, table).map_err(DataError::table(&part.path))?;
-            told.notes.extend(part.sheet.notes.iter().map(|note| format!("{}{note}", self.prefix(part))));
+            load_report
+                .notes
+                .extend(part.sheet.notes.iter().map(|note| format!("{}{note}", self.prefix(part))));
         }
         for part in self.all {
             let path = part.path.clone();
-            add(part, table, &self.source.keys, natural, &mut all, &mut told)
+            add(part, table, &self.source.keys, natural, &mut all, &mut load_report)
                 .map_err(DataError::table(&path))?;
         }
         if all.iter().any(|all| all.labels.is_empty()) {
-            let said = "has no row with a known label (every tenth row is held out)";
+            let message = "has no row with a known label (every tenth row is held out)";
             return Err(DataError::table(&self.source.path)(
-                TableReadError::new("label", said).with_public_message(said),
+                TableReadError::new("label", message).with_public_message(message),
             ));
         }
-        let line = told.summary(table);
+        let line = load_report.summary(table);
         Ok(all.map(|all| all.into_dataset(schema, natural).with_summary(line.clone())))
     }
 }
@@ -256,7 +258,7 @@ fn add<const N: usize>(
     keys: &TableOptions,
     natural: bool,
     all: &mut [SelectedRows; N],
-    told: &mut LoadReport,
+    load_report: &mut LoadReport,
 ) -> Result<(), TableReadError> {
     let NamedTable { mut sheet, name, .. } = part;
     let fitted = map_to_schema(&sheet, schema, keys, true)?;
@@ -284,13 +286,13 @@ fn add<const N: usize>(
         }
     }
     for (class, count) in (0..).zip(classes).filter(|(_, count)| *count > 0) {
-        *told.classes.entry(class).or_default() += count;
+        *load_report.classes.entry(class).or_default() += count;
     }
-    told.rows += sheet.len();
-    told.without_label += sheet.len() - labelled;
-    told.gaps += fitted.gaps;
+    load_report.rows += sheet.len();
+    load_report.without_label += sheet.len() - labelled;
+    load_report.gaps += fitted.gaps;
     for (column, cells) in &fitted.unknown {
-        *told.unknown.entry(column.clone()).or_default() += cells;
+        *load_report.unknown.entry(column.clone()).or_default() += cells;
     }
     let values = fitted.into_values(&mut sheet, chosen.each_ref().map(Vec::as_slice));
     for (all, values) in all.iter_mut().zip(values) {

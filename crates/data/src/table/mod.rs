@@ -134,15 +134,15 @@ impl TableOptions {
     }
 
     /// Replaces local column and class names in a description with their configured schema names.
-    fn with_schema_names(&self, mut told: TableDescription) -> TableDescription {
-        for column in told.columns.iter_mut().chain([&mut told.label]) {
+    fn with_schema_names(&self, mut description: TableDescription) -> TableDescription {
+        for column in description.columns.iter_mut().chain([&mut description.label]) {
             let known =
                 self.columns.iter().find(|(_, own)| normalise_name(own) == normalise_name(&column.name));
             if let Some((name, _)) = known {
                 column.name.clone_from(name);
             }
         }
-        if let ColumnSummary::Category { values } = &mut told.label.told {
+        if let ColumnSummary::Category { values } = &mut description.label.told {
             for value in values {
                 if let Some((class, _)) =
                     self.classes.iter().find(|(_, own)| normalise_value(own) == normalise_value(value))
@@ -151,7 +151,7 @@ impl TableOptions {
                 }
             }
         }
-        told
+        description
     }
 }
 

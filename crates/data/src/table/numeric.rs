@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_find_their_place() {
+    fn columns_are_split_into_features_labels_and_client_keys() {
         let rows = parse_text("a,y,who,b\n1.5,2,eve,-3\n0,0.0,bob,4e1\n").unwrap();
         assert_eq!(rows.features, ["a", "b"]);
         assert_eq!(rows.values, [1.5, -3.0, 0.0, 40.0]);

@@ -81,11 +81,11 @@ mod tests {
         let row = |repeats: u64, cells: &str| {
             format!("<table:table-row table:number-rows-repeated=\"{repeats}\">{cells}</table:table-row>")
         };
-        let gap = "<table:table-cell table:number-columns-repeated=\"16380\"/>";
-        let rest = row(1_048_000, gap);
+        let empty_cells = "<table:table-cell table:number-columns-repeated=\"16380\"/>";
+        let rest = row(1_048_000, empty_cells);
         for (rows, count) in [
             (row(5, &value.repeat(3)), 15),
-            (row(5, &format!("{value}{gap}")) + &rest, 5),
+            (row(5, &format!("{value}{empty_cells}")) + &rest, 5),
             (rest.clone() + &row(1, value), 1_048_001),
             (
                 row(
@@ -95,7 +95,7 @@ mod tests {
                 90_000_000,
             ),
             (
-                row(2, value) + "<table:table table:name=\"b\">" + &row(3, &format!("{gap}{value}")),
+                row(2, value) + "<table:table table:name=\"b\">" + &row(3, &format!("{empty_cells}{value}")),
                 2 + 3 * 16_381,
             ),
             (rest, 0),

@@ -288,7 +288,7 @@ mod tests {
                 1..5,
             ),
         ) {
-            let (mut cells, mut due) = (PackedCells::default(), Vec::new());
+            let (mut cells, mut expected) = (PackedCells::default(), Vec::new());
             for (block, small) in blocks {
                 let decimals = block.iter().map(|(_, decimals, _)| *decimals).max().unwrap_or(0);
                 let cell = |(digits, decimals, word): &(i64, u8, u32)| match word % 7 {
@@ -296,20 +296,20 @@ mod tests {
                     _ => (digits >> small) as f64 / TENS[usize::from(*decimals)],
                 };
                 let block: Vec<f64> = block.iter().map(cell).collect();
-                due.extend_from_slice(&block);
+                expected.extend_from_slice(&block);
                 cells.push(block, decimals);
             }
             let bits = |cells: &[f64]| cells.iter().map(|cell| cell.to_bits()).collect::<Vec<_>>();
             let all: Vec<f64> = cells.iter().collect();
-            prop_assert_eq!(bits(&all), bits(&due));
-            let keep = due.len() / 2;
+            prop_assert_eq!(bits(&all), bits(&expected));
+            let keep = expected.len() / 2;
             if keep > 0 {
-                prop_assert_eq!(cells.at(keep - 1).to_bits(), due[keep - 1].to_bits());
+                prop_assert_eq!(cells.at(keep - 1).to_bits(), expected[keep - 1].to_bits());
             }
             cells.truncate(keep);
             let mut rest = Vec::new();
             cells.append_to(&mut rest, keep / 3..keep);
-            prop_assert_eq!((cells.len(), bits(&rest)), (keep, bits(&due[keep / 3..keep])));
+            prop_assert_eq!((cells.len(), bits(&rest)), (keep, bits(&expected[keep / 3..keep])));
         }
     }
 }

@@ -83,8 +83,8 @@ impl TableShards {
             None => label::NAMES.contains(&name.to_lowercase().as_str()),
         };
         if let Some(name) = self.unread().find(is_asked_for) {
-            let said = format!("column {name} cannot be predicted, since it holds {UNREAD}: set `label`");
-            return Err(TableReadError::new("label", said));
+            let message = format!("column {name} cannot be predicted, since it holds {UNREAD}: set `label`");
+            return Err(TableReadError::new("label", message));
         }
         let read = |lines| {
             catch_decoder_panic(|| self.rows(lines, tolerance))

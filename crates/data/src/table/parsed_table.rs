@@ -101,17 +101,17 @@ impl ParsedTable {
         is_book: bool,
     ) -> Result<Option<Self>, TableReadError> {
         let separator = decoding::validate_character("separator", keys.separator, decoding::SEPARATORS)?;
-        let told = decoding::validate_character("decimal", keys.decimal, decoding::DECIMALS)?;
+        let configured = decoding::validate_character("decimal", keys.decimal, decoding::DECIMALS)?;
         let first = TextChunker::new(text.open()?, None).next_chunks(1)?.pop().unwrap_or_default();
         let Ok(head) = std::str::from_utf8(&first.bytes) else { return Ok(None) };
         if first.is_last && head.trim().is_empty() {
             return Err(TableReadError::new("damaged", "is empty"));
         }
         let layout = layout::find(head, if is_book { Some(b'\t') } else { separator }, keys)?;
-        let mut decimal = match told {
+        let mut decimal = match configured {
             // Workbook numbers were converted to text with a decimal point.
             _ if is_book => b'.',
-            Some(told) => told,
+            Some(configured) => configured,
             None if first.is_last => b'.',
             // Guess the decimal mark from the first chunk, which usually avoids parsing a long file twice.
             None => {
@@ -125,7 +125,7 @@ impl ParsedTable {
         let read =
             |decimal| rows::read(TextChunker::new(text.open()?, Some(layout.separator)), &layout, decimal);
         let Some(mut rows) = read(decimal)? else { return Ok(None) };
-        if told.is_none() && !is_book {
+        if configured.is_none() && !is_book {
             let found = detect_decimal_mark(&rows.evidence, &layout)?;
             if found != decimal {
                 decimal = found;
@@ -246,8 +246,8 @@ fn detect_decimal_mark(evidence: &DecimalMarkEvidence, layout: &TableLayout) -> 
     let shown = |clue: &DecimalMarkClue| format!("`{}` ({})", clue.cell, place(clue));
     let unclear = |clue: &DecimalMarkClue| {
         let digits: String = clue.cell.chars().filter(char::is_ascii_digit).collect();
-        let said = format!("{} can be {digits} or a fraction: set `decimal`", shown(clue));
-        TableReadError::new("decimal", said)
+        let message = format!("{} can be {digits} or a fraction: set `decimal`", shown(clue));
+        TableReadError::new("decimal", message)
             .with_public_message(format!("{}: the decimal mark is not clear", place(clue)))
     };
     let comma = evidence.first_clue(DecimalMarkHint::Comma);
@@ -256,8 +256,8 @@ fn detect_decimal_mark(evidence: &DecimalMarkEvidence, layout: &TableLayout) -> 
     let maybe_point = evidence.first_clue(DecimalMarkHint::EitherPoint);
     match (comma, point, maybe_comma, maybe_point) {
         (Some(a), Some(b), ..) => {
-            let said = format!("decimal comma in {}, decimal point in {}", shown(a), shown(b));
-            Err(TableReadError::new("decimal", said).with_public_message(format!(
+            let message = format!("decimal comma in {}, decimal point in {}", shown(a), shown(b));
+            Err(TableReadError::new("decimal", message).with_public_message(format!(
                 "{} and {}: two decimal marks",
                 place(a),
                 place(b)

@@ -49,15 +49,15 @@ impl InferenceTable {
     pub fn read(path: &Path, keys: &TableOptions, schema: &Schema) -> Result<Self, DataError> {
         let sheet = ParsedTable::read(decoding::read_whole(path)?, keys).map_err(DataError::table(path))?;
         let table = table_schema(schema)?;
-        let (values, gaps, unknown) = {
+        let (values, missing_count, unknown) = {
             let fitted = map_to_schema(&sheet, table, keys, false).map_err(DataError::table(path))?;
             let all: Vec<u32> = (0..sheet.len() as u32).collect();
             (fitted.values(&sheet, &all), fitted.gaps, fitted.unknown)
         };
         let dimension = table.dimension();
-        let told = LoadReport {
+        let load_report = LoadReport {
             rows: sheet.len(),
-            gaps,
+            gaps: missing_count,
             unknown,
             notes: sheet.notes.clone(),
             ..LoadReport::default()
@@ -70,7 +70,7 @@ impl InferenceTable {
             normalisation: Normalisation { mean: vec![0.0; dimension], std: vec![1.0; dimension] },
             augment: Augmentation::NONE,
         });
-        Ok(Self { inputs: inputs.with_summary(told.summary(table)), sheet })
+        Ok(Self { inputs: inputs.with_summary(load_report.summary(table)), sheet })
     }
 
     /// Returns the rows as model inputs. Their labels are placeholders.

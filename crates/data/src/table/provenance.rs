@@ -25,12 +25,13 @@ impl SourceTables<'_> {
             sums.iter_mut().zip(&here).for_each(|(sum, more)| sum.merge(more));
         }
         // A schema has no measured statistics for a column with fewer than `MIN_REPORTED_ROWS` values.
-        let mut told = sums.iter().zip(scales).filter(|(sum, _)| sum.count >= MIN_REPORTED_ROWS).peekable();
+        let mut reported =
+            sums.iter().zip(scales).filter(|(sum, _)| sum.count >= MIN_REPORTED_ROWS).peekable();
         let is_own = |(sum, scale): (&Moments, (f64, f64))| {
             let own = sum.mean_and_deviation();
             own.is_some_and(|own| is_same(own.0, scale.0) && is_same(own.1, scale.1))
         };
-        Ok(told.peek().is_some() && told.all(is_own))
+        Ok(reported.peek().is_some() && reported.all(is_own))
     }
 }
 

@@ -430,8 +430,8 @@ impl<'a> ChunkRows<'a> {
     fn row(&mut self, record: &csv::ByteRecord, line: usize) -> Result<(), TableReadError> {
         let width = self.layout.width;
         if record.iter().skip(width).any(|cell| !cell.trim_ascii().is_empty()) {
-            let said = format!("line {line} has {} cells, expected {width}", record.len());
-            return Err(TableReadError::new("separator", said));
+            let message = format!("line {line} has {} cells, expected {width}", record.len());
+            return Err(TableReadError::new("separator", message));
         }
         (0..width).for_each(|at| self.cell(at, record.get(at).unwrap_or(b""), line));
         self.close(record.len(), line);

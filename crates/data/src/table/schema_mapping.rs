@@ -53,12 +53,12 @@ pub(super) fn map_to_schema<'a>(
     let places = sheet.header().locate(&schema.columns, keys)?;
     let mut columns = Vec::new();
     let mut first = 0;
-    let mut gaps = 0;
+    let mut missing_count = 0;
     let mut unknown = BTreeMap::new();
     for (column, at) in schema.columns.iter().zip(places) {
         let source = ColumnSource { first, ..fitter.source(column, at, false)? };
         let (empty, strange) = source.count_missing_and_unknown(sheet);
-        gaps += empty;
+        missing_count += empty;
         if strange > 0 {
             unknown.insert(column.name.clone(), strange);
         }
@@ -71,7 +71,14 @@ pub(super) fn map_to_schema<'a>(
     } else {
         None
     };
-    Ok(SchemaMapping { columns, label, scale: schema.quantity(), dimension: first, gaps, unknown })
+    Ok(SchemaMapping {
+        columns,
+        label,
+        scale: schema.quantity(),
+        dimension: first,
+        gaps: missing_count,
+        unknown,
+    })
 }
 
 impl SchemaMapping<'_> {
@@ -228,7 +235,7 @@ impl SchemaMapper<'_> {
     }
 
     fn is_gap(&self, word: &str) -> bool {
-        cell::is_missing(word) || self.keys.gaps.iter().any(|gap| gap == word)
+        cell::is_missing(word) || self.keys.gaps.iter().any(|missing_marker| missing_marker == word)
     }
 
     /// Returns an error for `word` that gives the position of its first occurrence.
@@ -237,8 +244,8 @@ impl SchemaMapper<'_> {
         let place = self.sheet.cell_location(at, |cell| {
             word_id(cell).map_or_else(|| cell.to_string() == word, |n| n > 0 && words[n - 1] == word)
         });
-        let said = format!("{place}: `{word}` is not {expected}; correct it or name it in `gaps`");
-        Err(TableReadError::new("gaps", said).with_public_message(format!("{place}: not {expected}")))
+        let message = format!("{place}: `{word}` is not {expected}; correct it or name it in `gaps`");
+        Err(TableReadError::new("gaps", message).with_public_message(format!("{place}: not {expected}")))
     }
 
     fn numbers(&self, at: usize, unit: Option<&str>) -> Result<CellMapping, TableReadError> {
@@ -266,8 +273,8 @@ impl SchemaMapper<'_> {
             && own != unit
         {
             let name = &self.sheet.names()[at];
-            let said = format!("column {name} is in {own}, in the run's schema it is in {unit}");
-            return Err(TableReadError::new("units", said.clone()).with_public_message(said));
+            let message = format!("column {name} is in {own}, in the run's schema it is in {unit}");
+            return Err(TableReadError::new("units", message.clone()).with_public_message(message));
         }
         Ok(CellMapping { words: meaning, codes: None })
     }

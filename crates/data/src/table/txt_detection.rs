@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_are_told_from_texts_with_tabs() {
+    fn tables_are_distinguished_from_texts_with_tabs() {
         let row = |at: usize| format!("{at}\t{},5\t\"{}\"\r\n", at * 7 % 50, ["böse", "gut"][at % 2]);
         let table = |rows: usize| format!("Nr\tCRP\tBefund\r\n{}", (0..rows).map(row).collect::<String>());
         let wide = |text: &str, number: fn(u16) -> [u8; 2]| -> Vec<u8> {
@@ -57,7 +57,7 @@ mod tests {
         let pairs = "1\tGo.\tVa !\n2\tHi.\tSalut !\n3\tRun!\tCours !\n";
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.txt");
-        for (bytes, due) in [
+        for (bytes, expected) in [
             (table(20).into_bytes(), true),
             (wide(&table(20), u16::to_le_bytes), true),
             (wide(&table(20), u16::to_be_bytes), true),
@@ -71,7 +71,7 @@ mod tests {
         ] {
             std::fs::write(&path, &bytes).unwrap();
             let start = String::from_utf8_lossy(&bytes[..bytes.len().min(40)]).into_owned();
-            assert_eq!(is_table(&path).unwrap(), due, "{start}");
+            assert_eq!(is_table(&path).unwrap(), expected, "{start}");
         }
     }
 }

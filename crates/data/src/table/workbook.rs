@@ -61,8 +61,10 @@ pub(super) fn text(
     }
     let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(|error| broken(&error))?;
     let names = book.sheet_names();
-    let wanted: Vec<&String> =
-        names.iter().filter(|name| keys.sheet.as_ref().is_none_or(|told| *name == told)).collect();
+    let wanted: Vec<&String> = names
+        .iter()
+        .filter(|name| keys.sheet.as_ref().is_none_or(|configured| *name == configured))
+        .collect();
     if wanted.is_empty() {
         return Err(TableReadError::new("sheet", format!("there is no such sheet; there are {names:?}")));
     }

@@ -50,7 +50,7 @@ fn a_folder_of_tables_is_a_client() {
 }
 
 #[test]
-fn train_and_test_are_no_clients() {
+fn train_and_test_files_are_not_treated_as_clients() {
     for names in [["train.csv", "test.csv"], ["train/a.csv", "val/a.csv"]] {
         let files = folder(&[(names[0], table(30)), (names[1], table(12))]);
         let TrainTestSplit { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
@@ -205,9 +205,9 @@ fn tweet(text: &str) -> Value {
 
 #[test]
 fn leafs_tweets_are_columns_of_their_words() {
-    let said = |i: usize| tweet(["Lyx is cool!", "I MISS you", "i miss lyx"][i % 3]);
+    let tweet_at = |i: usize| tweet(["Lyx is cool!", "I MISS you", "i miss lyx"][i % 3]);
     let of = |name, count: usize| {
-        (name, (0..count).map(said).collect(), (0..count).map(|i| u8::from(i % 3 == 0).into()).collect())
+        (name, (0..count).map(tweet_at).collect(), (0..count).map(|i| u8::from(i % 3 == 0).into()).collect())
     };
     let files = folder(&[
         ("data/train/all_data_niid_1_keep_5_train_9.json", leaf(&[of("ann", 12), of("bob", 6)])),
@@ -253,7 +253,7 @@ fn leafs_celebrities_are_the_images_that_their_files_name() {
 
 /// LEAF removes test texts that overlap training texts, but still counts them in `num_samples`.
 #[test]
-fn leafs_held_out_texts_are_fewer_than_it_says() {
+fn leaf_test_sets_may_have_fewer_texts_than_declared() {
     let texts = |count: usize| leaf(&[("HAMLET", vec!["to be or".into(); count], vec![" ".into(); count])]);
     let test = texts(3).replace("\"num_samples\":[3]", "\"num_samples\":[82]");
     let files = folder(&[("train/a.json", texts(9)), ("test/a.json", test)]);
@@ -282,11 +282,11 @@ fn a_damaged_file_of_leafs_is_named_with_the_place() {
 }
 
 #[test]
-fn a_site_tells_of_leafs_files_what_it_tells_of_others() {
+fn leaf_files_are_described_for_schema_negotiation() {
     let files = folder(&[("all_data/a.json", leaf(&[writer("a", 24)]))]);
     let source = DataSource::Leaf { path: files.path().to_owned() };
-    let told = source.describe_for_schema(&DataSpec::default(), "site").unwrap();
-    let agreed = spec::schema::negotiate_schema(told).unwrap().schema;
+    let descriptions = source.describe_for_schema(&DataSpec::default(), "site").unwrap();
+    let agreed = spec::schema::negotiate_schema(descriptions).unwrap().schema;
     let run = DataSpec { schema: Some(agreed.clone()), ..DataSpec::default() };
     assert_eq!(source.load_for(&run, Split::Train).unwrap().schema(), Some(&agreed));
 }

@@ -59,8 +59,8 @@ fn table(site: SiteDescription) -> TableDescription {
     table
 }
 
-fn count(facts: &ColumnSummary) -> u64 {
-    let (ColumnSummary::Number { moments, .. } | ColumnSummary::YesNo { moments, .. }) = facts else {
+fn count(summary: &ColumnSummary) -> u64 {
+    let (ColumnSummary::Number { moments, .. } | ColumnSummary::YesNo { moments, .. }) = summary else {
         panic!("no sums")
     };
     moments.count

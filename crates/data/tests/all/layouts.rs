@@ -63,7 +63,7 @@ fn fixture(name: &str) -> PathBuf {
 
 #[test]
 fn splits_are_found_by_all_their_names() {
-    let due = digests(&read(pictures("SPLIT/CLASS/N", ["train", "test"]).path()));
+    let expected = digests(&read(pictures("SPLIT/CLASS/N", ["train", "test"]).path()));
     for (pattern, splits) in [
         ("SPLIT/CLASS/N", ["Training", "Testing"]),
         ("SPLIT/CLASS/N", ["seg_train", "seg_test"]),
@@ -73,13 +73,13 @@ fn splits_are_found_by_all_their_names() {
         ("SPLIT/CLASS/N", ["train_val", "test"]),
         ("Train_Test/SPLIT/CLASS/N", ["train", "test"]),
     ] {
-        assert_eq!(digests(&read(pictures(pattern, splits).path())), due, "{pattern} {splits:?}");
+        assert_eq!(digests(&read(pictures(pattern, splits).path())), expected, "{pattern} {splits:?}");
     }
 }
 
 #[test]
 fn metadata_name_the_classes() {
-    let due = digests(&read(pictures("SPLIT/CLASS/N", ["train", "test"]).path()));
+    let expected = digests(&read(pictures("SPLIT/CLASS/N", ["train", "test"]).path()));
     let folder = pictures("SPLIT/CLASS-N", ["train", "test"]);
     let (mut table, mut lines) = ("\u{feff}file_name;label\r\n".to_owned(), String::new());
     for class in ["good", "bad"] {
@@ -92,17 +92,17 @@ fn metadata_name_the_classes() {
     assert!(error.contains("train and test hold images without classes"), "{error}");
     put(&folder.path().join("train/metadata.csv"), table);
     put(&folder.path().join("test/metadata.jsonl"), lines);
-    assert_eq!(digests(&read(folder.path())), due);
+    assert_eq!(digests(&read(folder.path())), expected);
 }
 
 #[test]
-fn without_labelled_images_to_judge_by_every_tenth_is_held_out() {
-    let due = digests(&read(pictures("CLASS/N", [""; 2]).path()));
+fn without_labelled_test_images_every_tenth_is_held_out() {
+    let expected = digests(&read(pictures("CLASS/N", [""; 2]).path()));
     let folder = pictures("train/CLASS/N", [""; 2]);
-    assert_eq!(digests(&read(folder.path())), due);
+    assert_eq!(digests(&read(folder.path())), expected);
     put(&folder.path().join("test/1.png"), fs::read(folder.path().join("train/bad/00.png")).unwrap());
     let both = read(folder.path());
-    assert_eq!(digests(&both), due);
+    assert_eq!(digests(&both), expected);
     assert!(line(&both).ends_with("left out: test; every tenth image is held out"), "{}", line(&both));
     let (_, source) = detect(folder.path()).unwrap();
     assert_eq!(source.load(Split::Train, 0).unwrap().len(), 2 * IMAGES, "a worker trains on all of `train`");
@@ -110,11 +110,11 @@ fn without_labelled_images_to_judge_by_every_tenth_is_held_out() {
 
 #[test]
 fn images_deeper_in_a_class_belong_to_it() {
-    let due = digests(&read(pictures("CLASS/N", [""; 2]).path()));
-    assert_eq!(digests(&read(pictures("CLASS/SPLIT/N", ["", "more"]).path())), due);
+    let expected = digests(&read(pictures("CLASS/N", [""; 2]).path()));
+    assert_eq!(digests(&read(pictures("CLASS/SPLIT/N", ["", "more"]).path())), expected);
     let batches = pictures("CLASS/batch-PART/N", [""; 2]);
     let keys = TableOptions { key: Some("none".into()), ..TableOptions::default() };
-    assert_eq!(digests(&read_with(batches.path(), &keys).unwrap()), due);
+    assert_eq!(digests(&read_with(batches.path(), &keys).unwrap()), expected);
     let (_, source) = detect(batches.path()).unwrap();
     let as_clients = source.load(Split::Train, 0).unwrap();
     assert!(
@@ -143,13 +143,13 @@ fn a_client_that_is_called_like_a_split_is_not_held_out_as_a_whole() {
 }
 
 #[test]
-fn files_that_tell_of_images_in_folders_change_nothing() {
+fn metadata_files_do_not_change_an_image_folder_data_set() {
     let folder = pictures("CLASS/N", [""; 2]);
-    let due = digests(&read(folder.path()));
+    let expected = digests(&read(folder.path()));
     put(&folder.path().join("embeddings.parquet"), fs::read(fixture("tables/polars.parquet")).unwrap());
     for table in ["file_name,label\nbad/00.png,0\ngood/00.png,1\n", "file_name,label\n00.png,0\n01.png,1\n"] {
         put(&folder.path().join("metadata.csv"), table);
-        assert_eq!(digests(&read(folder.path())), due, "{table}");
+        assert_eq!(digests(&read(folder.path())), expected, "{table}");
     }
 }
 
@@ -190,9 +190,9 @@ fn one_of_the_sets_of_emnist_is_chosen_by_its_file() {
 #[test]
 fn sites_that_number_the_classes_of_parquet_files_in_another_order_agree() {
     let sources: [DataSource; 2] = ["cat-dog", "dog-cat"].map(|name| detect(&fixture(name)).unwrap().1);
-    let tell =
+    let describe =
         |(source, name): (&DataSource, &str)| source.describe_for_schema(&DataSpec::default(), name).unwrap();
-    let sites: Vec<SiteDescription> = sources.iter().zip(["a", "b"]).flat_map(tell).collect();
+    let sites: Vec<SiteDescription> = sources.iter().zip(["a", "b"]).flat_map(describe).collect();
     let run = DataSpec { schema: Some(negotiate_schema(sites).unwrap().schema), ..DataSpec::default() };
     let [one, other] = sources.map(|source| source.load_as(&run, Split::Train).unwrap());
     assert_eq!(one.digest(), other.digest());
@@ -202,7 +202,7 @@ fn sites_that_number_the_classes_of_parquet_files_in_another_order_agree() {
 #[test]
 fn parquet_files_are_found_where_hugging_face_puts_them() {
     let bytes = fs::read(fixture("cat-dog/train-00000-of-00001.parquet")).unwrap();
-    for (files, due) in [
+    for (files, expected) in [
         (&["data/train-00000-of-00001.parquet", "data/validation-00000-of-00001.parquet"][..], (21, 21)),
         (&["default/train/0000.parquet", "default/test/0000.parquet"], (21, 21)),
         (&["train.parquet"], (19, 2)),
@@ -212,7 +212,7 @@ fn parquet_files_are_found_where_hugging_face_puts_them() {
             put(&folder.path().join(file), &bytes);
         }
         let both = read(folder.path());
-        assert_eq!((both.train.len(), both.test.len()), due, "{files:?}");
+        assert_eq!((both.train.len(), both.test.len()), expected, "{files:?}");
         assert_eq!(both.train.schema().unwrap().classes(), ["cat", "dog"]);
     }
 }
@@ -221,12 +221,12 @@ fn parquet_files_are_found_where_hugging_face_puts_them() {
 fn a_table_in_parquet_is_the_same_as_in_text() {
     let with_dates = TableOptions { only: vec!["crp".into(), "seen".into()], ..TableOptions::default() };
     for keys in [TableOptions::default(), with_dates] {
-        let due = read_with(&fixture("tables/ward.csv"), &keys).unwrap();
+        let expected = read_with(&fixture("tables/ward.csv"), &keys).unwrap();
         for writer in ["pandas", "gzip", "polars", "fastparquet", "duckdb", "kinds", "delta-1", "delta-2"] {
             let both = read_with(&fixture(&format!("tables/{writer}.parquet")), &keys).unwrap();
             assert_eq!(
                 (digests(&both), both.train.schema()),
-                (digests(&due), due.train.schema()),
+                (digests(&expected), expected.train.schema()),
                 "{writer}"
             );
         }
@@ -235,9 +235,9 @@ fn a_table_in_parquet_is_the_same_as_in_text() {
 
 #[test]
 fn a_last_column_that_is_mostly_empty_is_read_as_in_text() {
-    let due = digests(&read(&fixture("tables/notes.csv")));
+    let expected = digests(&read(&fixture("tables/notes.csv")));
     for ending in ["parquet", "xlsx"] {
-        assert_eq!(digests(&read(&fixture(&format!("tables/notes.{ending}")))), due, "{ending}");
+        assert_eq!(digests(&read(&fixture(&format!("tables/notes.{ending}")))), expected, "{ending}");
     }
 }
 
@@ -295,7 +295,7 @@ fn shards_are_one_table() {
 
 #[test]
 fn of_three_splits_one_is_held_out_and_one_is_named() {
-    let due = read(tables(&[("train.csv", "ward.csv"), ("test.csv", "ward.csv")]).path());
+    let expected = read(tables(&[("train.csv", "ward.csv"), ("test.csv", "ward.csv")]).path());
     let others = [
         ("data/test-00000-of-00001.parquet", "gzip.parquet"),
         ("data/validation-00000-of-00001.parquet", "shard-0.parquet"),
@@ -303,7 +303,7 @@ fn of_three_splits_one_is_held_out_and_one_is_named() {
     let texts = ["train.csv", "test.csv", "validation.csv"].map(|name| (name, "ward.csv"));
     for files in [&[SHARDS, others].concat()[..], &texts] {
         let both = read(tables(files).path());
-        assert_eq!(digests(&both), digests(&due), "{files:?}");
+        assert_eq!(digests(&both), digests(&expected), "{files:?}");
         assert!(both.train.summary().unwrap().contains("the split validation is not read"), "{files:?}");
     }
 }
@@ -334,7 +334,7 @@ fn shards_beside_another_version_of_their_split_are_refused() {
 }
 
 #[test]
-fn training_rows_are_not_held_out_for_want_of_others() {
+fn training_rows_are_not_used_as_a_missing_test_split() {
     let folder = tables(&SHARDS);
     let path = folder.path().join("data");
     let source =
@@ -389,7 +389,7 @@ fn images_beside_those_in_parquet_are_named_as_not_scored() {
 }
 
 #[test]
-fn dates_are_inputs_where_their_order_is_clear_or_told() {
+fn dates_are_inputs_if_their_order_is_unambiguous_or_configured() {
     let folder = TempDir::new().unwrap();
     let read = |date: &dyn Fn(usize, usize) -> String, dates| {
         let mut text = "seen,diagnosis\n".to_owned();
@@ -401,10 +401,10 @@ fn dates_are_inputs_where_their_order_is_clear_or_told() {
         let keys = TableOptions { only: vec!["seen".into()], dates, ..TableOptions::default() };
         read_with(&file, &keys).map(|both| (digests(&both), both.train.schema().cloned()))
     };
-    let due = read(&|day, month| format!("2024-{month:02}-{day:02}"), None).unwrap();
+    let expected = read(&|day, month| format!("2024-{month:02}-{day:02}"), None).unwrap();
     let american = |day, month| format!("{month}/{day}/2024");
-    assert_eq!(read(&|day, month| format!("{day:02}.{month:02}.2024"), None).unwrap(), due);
-    assert_eq!(read(&american, Some(DateOrder::MonthFirst)).unwrap(), due);
+    assert_eq!(read(&|day, month| format!("{day:02}.{month:02}.2024"), None).unwrap(), expected);
+    assert_eq!(read(&american, Some(DateOrder::MonthFirst)).unwrap(), expected);
     let error = read(&american, None).unwrap_err();
     assert!(error.contains("`2/6/2024` can begin with the day or the month: set `dates`"), "{error}");
     let later = read(&|day, month| american(day + 10, month), None).unwrap();

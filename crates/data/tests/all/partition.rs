@@ -100,7 +100,7 @@ fn dirichlet_without_replacement_divides_everything() {
 }
 
 #[test]
-fn the_reported_setting_is_drawn_at_once() {
+fn a_dirichlet_partition_with_alpha_0_1_and_100_clients_succeeds() {
     let data = even(50_000);
     let parts =
         partition(&data, &PartitionSpec::Dirichlet { alpha: 0.1, replacement: false }, 100, 20).unwrap();
@@ -163,7 +163,7 @@ fn quantity_skew_leaves_labels_alone() {
 }
 
 #[test]
-fn the_data_say_how_many_clients_there_are_and_who_they_are() {
+fn a_natural_partition_takes_client_count_and_names_from_the_data() {
     let data = labelled(&[400, 300, 55], 40);
     let natural = PartitionSpec::Natural {};
     let keys = named_clients(&data, &natural).unwrap().unwrap();
@@ -197,7 +197,7 @@ fn natural_clients_hold_whole_keys() {
 }
 
 #[test]
-fn a_published_division_is_kept() {
+fn a_published_partition_is_kept() {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("clients");
     let data = even(10);
@@ -226,7 +226,7 @@ fn a_published_division_is_kept() {
 }
 
 #[test]
-fn what_cannot_be_divided_is_refused() {
+fn impossible_partitions_are_refused() {
     let data = even(100);
     let cases = [
         (PartitionSpec::Iid {}, 101, "100 examples among 101 clients (iid)"),
@@ -285,7 +285,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(100) })]
 
     #[test]
-    fn every_division_is_sound_or_refused(
+    fn every_partition_is_valid_or_refused(
         counts in proptest::collection::vec(0usize..60, 1..6),
         spec in any_spec(),
         clients in 0usize..15,

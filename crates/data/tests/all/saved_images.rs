@@ -28,18 +28,19 @@ fn folder(files: &[&Path]) -> TempDir {
 fn every_file_shows_the_same_picture() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/saved_images");
     let plain = fixtures.join("plain.png");
-    let (due, _) = read(folder(&[&plain]).path()).unwrap();
+    let (expected, _) = read(folder(&[&plain]).path()).unwrap();
     let mut files: Vec<_> = fs::read_dir(&fixtures).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     assert!(files.len() > 15, "{files:?}");
     for file in files {
         let (pixels, line) = read(folder(&[&file]).path()).unwrap_or_else(|error| panic!("{error}"));
         let differs = |(a, b): (&u8, &u8)| u64::from(a.abs_diff(*b));
-        let difference = pixels.iter().zip(&due).map(differs).sum::<u64>() as f64 / due.len() as f64;
+        let difference =
+            pixels.iter().zip(&expected).map(differs).sum::<u64>() as f64 / expected.len() as f64;
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
         // JPEG is lossy, so allow small differences.
         let most = if name.to_lowercase().contains("jp") { 3.0 } else { 0.0 };
-        assert!(pixels.len() == due.len() && difference <= most, "{name}: {difference}, {line}");
+        assert!(pixels.len() == expected.len() && difference <= most, "{name}: {difference}, {line}");
         let has_several = name.starts_with("pages") || name.starts_with("animated");
         assert_eq!(line.contains("files with several images: 1"), has_several, "{name}: {line}");
     }
@@ -49,7 +50,7 @@ fn every_file_shows_the_same_picture() {
 fn files_beside_the_pictures_are_left_out() {
     let plain = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/saved_images/plain.png");
     let folder = folder(&[&plain, &plain]);
-    let (due, _) = read(folder.path()).unwrap();
+    let (expected, _) = read(folder.path()).unwrap();
     let litter =
         ["README.txt", "labels.csv", ".DS_Store", "Thumbs.db", "class-0/Thumbs.db", "class-1/._plain.png"];
     let unread = ["class-0/a.HEIC", "class-0/b.heic", "class-1/c.dcm"];
@@ -57,6 +58,6 @@ fn files_beside_the_pictures_are_left_out() {
         fs::write(folder.path().join(name), "no picture").unwrap();
     }
     let (pixels, line) = read(folder.path()).unwrap();
-    assert_eq!(pixels, due);
+    assert_eq!(pixels, expected);
     assert!(line.ends_with("; warning: skipped 1 .dcm, 2 .heic: save them as PNG or JPEG"), "{line}");
 }

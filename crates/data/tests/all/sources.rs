@@ -286,7 +286,7 @@ fn a_german_text_keeps_its_umlauts() {
 fn encodings_of_one_text_give_one_digest() {
     let folder = TempDir::new().unwrap();
     let german = GERMAN.repeat(9);
-    let due = alone(&folder, "utf-8.txt", &german).train;
+    let expected = alone(&folder, "utf-8.txt", &german).train;
     let sixteen = |bytes: fn(u16) -> [u8; 2]| {
         std::iter::once(0xfeff).chain(german.encode_utf16()).flat_map(bytes).collect::<Vec<u8>>()
     };
@@ -304,12 +304,12 @@ fn encodings_of_one_text_give_one_digest() {
     ];
     for (name, bytes) in encodings {
         let read = alone(&folder, name, bytes).train;
-        assert_eq!((read.digest(), read.schema()), (due.digest(), due.schema()), "{name}");
+        assert_eq!((read.digest(), read.schema()), (expected.digest(), expected.schema()), "{name}");
     }
 }
 
 #[test]
-fn an_encoding_that_cannot_be_told_is_named() {
+fn an_undetectable_encoding_is_reported() {
     let folder = TempDir::new().unwrap();
     // "Щука, окунь, лещ." in windows-1251.
     let line = b"\xd9\xf3\xea\xe0, \xee\xea\xf3\xed\xfc, \xeb\xe5\xf9.\n".repeat(20);
@@ -334,9 +334,10 @@ fn sites_with_different_letters_agree_on_one_alphabet() {
     assert!(german.needs_schema() && greek.needs_schema() && !english.needs_schema());
     let run = DataSpec { sequence: 10, ..DataSpec::default() };
     let all = [("a", &german), ("b", &greek), ("c", &english)];
-    let told = || all.iter().flat_map(|(site, source)| source.describe_for_schema(&run, site).unwrap());
-    let schema = negotiate_schema(told().collect()).unwrap().schema;
-    assert_eq!(schema, negotiate_schema(told().rev().collect()).unwrap().schema);
+    let descriptions =
+        || all.iter().flat_map(|(site, source)| source.describe_for_schema(&run, site).unwrap());
+    let schema = negotiate_schema(descriptions().collect()).unwrap().schema;
+    assert_eq!(schema, negotiate_schema(descriptions().rev().collect()).unwrap().schema);
     let SchemaContent::Text(alphabet) = schema.content() else { panic!("text") };
     assert!("\n AGfßüάβ".chars().all(|letter| alphabet.alphabet.contains(letter)), "{}", alphabet.alphabet);
     let info = DataInfo::Text { vocabulary: alphabet.vocabulary(), sequence: 10 };
@@ -349,7 +350,7 @@ fn sites_with_different_letters_agree_on_one_alphabet() {
 }
 
 #[test]
-fn random_russian_letters_are_told_apart() {
+fn random_russian_letters_get_distinct_tokens() {
     let folder = TempDir::new().unwrap();
     let letters: Vec<char> = ('а'..='я').collect();
     let drawn = epoch_order(6400, &[7]).into_iter().map(|i| letters[i % letters.len()]);

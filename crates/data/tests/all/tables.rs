@@ -160,11 +160,15 @@ fn gzip(text: &str) -> Vec<u8> {
 #[test]
 fn every_program_writes_the_same_table() {
     let plain = PLAIN.text();
-    let due = of_text(&plain).unwrap();
+    let expected = of_text(&plain).unwrap();
     for name in ["age", "crp", "cost", "sex", "smoker", "town"] {
-        assert!(due.schema.contains(&format!("{{\"name\":\"{name}\"")), "{name}: {}", due.schema);
+        assert!(expected.schema.contains(&format!("{{\"name\":\"{name}\"")), "{name}: {}", expected.schema);
     }
-    assert!(!due.schema.contains("patient_id") && !due.schema.contains("admitted"), "{}", due.schema);
+    assert!(
+        !expected.schema.contains("patient_id") && !expected.schema.contains("admitted"),
+        "{}",
+        expected.schema
+    );
     let lines: Vec<&str> = plain.lines().collect();
     let numbered = |name: &str, from: usize| {
         let rows = lines[1..].iter().zip(from..).map(|(line, at)| format!("{at},{line}\n"));
@@ -214,8 +218,8 @@ fn every_program_writes_the_same_table() {
     ];
     for (program, content) in dialects {
         let found = of_text(content).unwrap_or_else(|refusal| panic!("{program}: {refusal}"));
-        assert_eq!(found.schema, due.schema, "{program}");
-        assert!(found == due, "{program}: other inputs");
+        assert_eq!(found.schema, expected.schema, "{program}");
+        assert!(found == expected, "{program}: other inputs");
     }
 }
 
@@ -254,7 +258,7 @@ fn what_is_ambiguous_is_refused_with_the_key_that_decides() {
 }
 
 #[test]
-fn a_run_that_predicts_a_number_needs_no_word_of_its_sites() {
+fn a_regression_run_needs_no_prediction_setting_at_its_sites() {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("ward.csv");
     let rows = (0..20).map(|i| format!("{},{}\n", 85 - i, 3 + i % 7));
@@ -263,9 +267,9 @@ fn a_run_that_predicts_a_number_needs_no_word_of_its_sites() {
     let run = |predicts| DataSpec { predicts, ..DataSpec::default() };
     let undecided = source.describe_for_schema(&run(None), "site").unwrap_err().to_string();
     assert!(undecided.contains("set `predicts`"), "{undecided}");
-    let said = run(Some(PredictionTarget::Number));
-    assert_eq!(source.describe_for_schema(&said, "site").unwrap().len(), 1);
-    let read = source.load_both(&said).unwrap().train;
+    let regression = run(Some(PredictionTarget::Number));
+    assert_eq!(source.describe_for_schema(&regression, "site").unwrap().len(), 1);
+    let read = source.load_both(&regression).unwrap().train;
     assert!(read.schema().unwrap().quantity().is_some());
 }
 
@@ -325,8 +329,8 @@ fn long(writing: TableDialect) -> String {
 fn a_long_table_is_read_in_parts_like_a_short_one() {
     let plain = long(PLAIN);
     assert!(plain.len() > 5 << 20);
-    let due = of_text(&plain).unwrap();
-    assert_eq!(due.labels.len(), 120 * 1_000);
+    let expected = of_text(&plain).unwrap();
+    assert_eq!(expected.labels.len(), 120 * 1_000);
     for (how, content) in [
         ("in quotes", quoted(&plain).into()),
         ("German", long(GERMAN).into()),
@@ -335,7 +339,7 @@ fn a_long_table_is_read_in_parts_like_a_short_one() {
         ("with a note", format!("{plain}\nSource: own records\n").into_bytes()),
     ] {
         let found = of_text(&content).unwrap_or_else(|refusal| panic!("{how}: {refusal}"));
-        assert!(found == due, "{how}: other inputs");
+        assert!(found == expected, "{how}: other inputs");
     }
 }
 
@@ -355,7 +359,7 @@ fn a_cell_is_named_wherever_it_stands() {
 }
 
 #[test]
-fn days_that_a_spreadsheet_counted_are_pointed_out() {
+fn spreadsheet_date_serials_cause_a_warning() {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("ward.csv");
     let rows = (0..20).map(|i| format!("{},{},{}\n", 45_000 + i * 7 % 50, i * 3 % 11, ["a", "b"][i % 2]));
@@ -365,10 +369,10 @@ fn days_that_a_spreadsheet_counted_are_pointed_out() {
 }
 
 #[test]
-fn errors_of_a_spreadsheet_are_gaps_and_a_dash_is_no_unit() {
+fn spreadsheet_errors_are_missing_values_and_a_dash_is_not_a_unit() {
     let text = PLAIN.text();
-    let gap = text.replacen("9.26", "", 1);
-    assert_eq!(of_text(text.replacen("9.26", "#DIV/0!", 1)), of_text(&gap));
+    let with_missing = text.replacen("9.26", "", 1);
+    assert_eq!(of_text(text.replacen("9.26", "#DIV/0!", 1)), of_text(&with_missing));
     let (names, rows) = text.split_once('\n').unwrap();
     let with_units = format!("{names}\n-,years,-,-,-,-,-,-,-\n{rows}");
     assert!(!of_text(with_units).unwrap().schema.contains("\"unit\":\"-\""));

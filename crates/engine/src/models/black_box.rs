@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_had_is_said() {
+    fn unavailable_providers_and_unsupported_operations_are_reported() {
         let model = asked(PromptSpec::Grid { size: 2 });
         let error = model.evaluate(&[0.0; 4], &batch()).unwrap_err().to_string();
         assert!(error.contains("no provider is configured for `ward`"), "{error}");

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_take_a_prompt_says_so() {
+    fn a_model_that_cannot_take_a_prompt_is_rejected() {
         let fit = |padding, base: ModelSpec, info: &DataInfo| {
             Model::new(&ModelSpec::Prompted { padding, base: Box::new(base) }, info).unwrap_err().to_string()
         };

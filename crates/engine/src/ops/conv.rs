@@ -446,7 +446,7 @@ mod tests {
 
     /// If an example's terms cancel, summing them in a different order gives a different result.
     #[test]
-    fn what_is_added_has_the_norm_that_was_measured() {
+    fn a_clipped_gradient_has_the_norm_that_was_measured() {
         let (examples, side) = (6, 14);
         let mut images = numbers(examples * side * side, 3);
         images.iter_mut().enumerate().for_each(|(i, x)| *x += if i % 2 == 0 { 1e5 } else { -1e5 });

@@ -256,7 +256,7 @@ fn bad_batches_are_errors() {
 }
 
 #[test]
-fn the_bare_vector_never_changes() {
+fn the_flat_model_has_zero_loss_and_gradient() {
     let model = Model::new(&ModelSpec::Flat { parameters: 9 }, &TEXT).unwrap().with_threads(2);
     assert_eq!((model.tensors()[0].name.as_str(), &model.tensors()[0].shape[..]), ("flat", &[9][..]));
     let w = model.initial_weights(4);

@@ -200,8 +200,9 @@ fn audit_one_run(options: &AuditOptions) -> Result<AuditReport, ExperimentError>
     let epsilon = found.guesses.epsilon(options.delta, sure).map_err(ExperimentError::usage)?;
     let mu = claim.mu.map_or(Ok(0.0), |_| found.guesses.mu(sure)).map_err(ExperimentError::usage)?;
     let from = format!("{right} right of {made} guesses about {canaries} canaries");
-    let told = json!({ "canaries": canaries, "included": found.included, "guesses": made, "right": right });
-    Ok(AuditReport { evidence: from, claim, proved: LowerBounds { epsilon, mu }, counts: told })
+    let details =
+        json!({ "canaries": canaries, "included": found.included, "guesses": made, "right": right });
+    Ok(AuditReport { evidence: from, claim, proved: LowerBounds { epsilon, mu }, counts: details })
 }
 
 /// Privacy cost that a mechanism claims.

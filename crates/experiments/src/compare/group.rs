@@ -174,8 +174,8 @@ impl Comparison {
         };
         let settings: Vec<BTreeMap<String, String>> = groups.iter().map(of_group).collect();
         let names: Option<Vec<String>> = groups.iter().map(|group| name_of(&group.runs)).collect();
-        let told = |names: &Vec<String>| names.iter().collect::<BTreeSet<_>>().len() == groups.len();
-        let labels = names.filter(told).unwrap_or_else(|| labels(&settings));
+        let are_unique = |names: &Vec<String>| names.iter().collect::<BTreeSet<_>>().len() == groups.len();
+        let labels = names.filter(are_unique).unwrap_or_else(|| labels(&settings));
         let rows = groups.into_iter().zip(labels).zip(settings);
         let rows = rows.map(|((group, label), settings)| ComparisonRow { label, settings, runs: group.runs });
         Self { rows: rows.collect() }
@@ -391,7 +391,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn settings_that_a_sweep_names_go_by_it() {
+    fn groups_are_labelled_by_their_sweep_names_if_unique() {
         let called = |kind: &str, name: &str| FinishedRun {
             name: Some(name.into()),
             ..run(kind, 0.1, 1.0, 0, &[0.1])

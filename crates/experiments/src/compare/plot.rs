@@ -102,8 +102,8 @@ pub fn svg(
 ) -> Result<String, ExperimentError> {
     let lines = || compared.rows.iter().flat_map(|row| &row.runs).flat_map(|run| &run.lines);
     let names: BTreeSet<&String> = lines().flat_map(|line| line.named.keys()).collect();
-    let is_judged = what != AccuracyCurve::HeldOut || lines().any(|line| line.eval_accuracy.is_some());
-    let named = names.first().filter(|_| !is_judged);
+    let is_evaluated = what != AccuracyCurve::HeldOut || lines().any(|line| line.eval_accuracy.is_some());
+    let named = names.first().filter(|_| !is_evaluated);
     let axis = named.map_or(PlotMetric::Accuracy(what), |name| PlotMetric::Named(name));
     let all = compared.rows.iter().map(|row| (row.label.as_str(), curve(row, axis)));
     // Skip rows without data, such as runs without personalised models.

@@ -265,8 +265,8 @@ fn classes(folder: &Path, lines: &[training::SimulatedRoundMetrics], names: &[St
     let kept: Option<ConfusionMatrix> =
         serde_json::from_value(summary["evaluation"]["confusion"].clone()).ok();
     let mut clients = lines.iter().rev().filter_map(|line| line.metrics.clients.as_ref());
-    let told = clients.find_map(|clients| Some((clients.confusion.clone()?, clients.auc.clone())));
-    let found = kept.map(|confusion| (confusion, Vec::new())).or(told);
+    let reported = clients.find_map(|clients| Some((clients.confusion.clone()?, clients.auc.clone())));
+    let found = kept.map(|confusion| (confusion, Vec::new())).or(reported);
     let few = found.filter(|(confusion, _)| confusion.classes <= CLASSES);
     few.map(|(confusion, areas)| by_class(&confusion, names, &areas)).unwrap_or_default()
 }
@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_is_called_by_its_label() {
+    fn a_trial_is_named_by_its_label() {
         assert_eq!(named("fedavg,alpha=0.1,seed=3", None).as_deref(), Some("fedavg alpha=0.1"));
         assert_eq!(named("ring-16", None).as_deref(), Some("ring-16"));
         assert_eq!(

@@ -131,8 +131,9 @@ fn find(rows: &[ComparisonRow], name: &str) -> Result<usize, ExperimentError> {
         return Ok(at);
     }
     // Labels separate their parts with spaces, and trial names with commas.
-    let words =
-        |row: &ComparisonRow| [' ', ','].iter().any(|gap| name.split(*gap).all(|word| describes(word, row)));
+    let words = |row: &ComparisonRow| {
+        [' ', ','].iter().any(|separator| name.split(*separator).all(|word| describes(word, row)))
+    };
     let holds = |row: &ComparisonRow| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
     let found: Vec<usize> = (0..rows.len()).filter(|at| holds(&rows[*at]) || words(&rows[*at])).collect();
     let labels = |found: &[usize]| {
@@ -235,16 +236,16 @@ impl ComparisonReport<'_> {
         let BaselineDifferences { base, differences } = self.against.as_ref()?;
         let pairs = differences.iter().flatten().map(|found| found.pairs.len()).min();
         let comparisons = differences.iter().flatten().count();
-        let due = min_pairs(comparisons);
+        let required = min_pairs(comparisons);
         let note = |pairs: usize| {
             format!(
-                "with {pairs} common seeds p is at least {:.3}: {due} seeds are needed to detect a difference from \
+                "with {pairs} common seeds p is at least {:.3}: {required} seeds are needed to detect a difference from \
                  `{}` at 0.05",
                 min_p_value(pairs, comparisons),
                 self.rows[*base].label
             )
         };
-        pairs.filter(|pairs| *pairs < due).map(note)
+        pairs.filter(|pairs| *pairs < required).map(note)
     }
 
     /// Returns CSV records, one for each seed of each row, with the settings that differ and all metrics.

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn chances_are_those_of_all_signs() {
+    fn p_values_enumerate_all_sign_assignments() {
         assert_eq!(p_value(&[]), None);
         assert_eq!(p_value(&[0.3]), Some(1.0));
         // Only the all-positive and all-negative assignments are this far from 0.

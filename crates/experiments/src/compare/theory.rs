@@ -28,12 +28,19 @@ impl TheoreticalBound {
     /// Computes the quantities, or returns `None` for a run with a coordinator.
     pub(super) fn from_spec(spec: &RunSpec) -> Option<Self> {
         let mixing = spec.mixing().ok()?;
-        let TopologyReport { topology, gap, topology_factor, doubling, analysis, plan, .. } =
+        let TopologyReport { topology, gap: spectral_gap, topology_factor, doubling, analysis, plan, .. } =
             mixing.report(spec.rounds);
-        let imbalance = analysis.delta.inf_w * gap;
+        let imbalance = analysis.delta.inf_w * spectral_gap;
         let stability =
             (plan.mode == MixingMode::Push && imbalance > 0.0).then(|| f64::from(spec.local.lr) / imbalance);
-        Some(Self { topology, nodes: mixing.nodes, gap, factor: topology_factor, doubling, stability })
+        Some(Self {
+            topology,
+            nodes: mixing.nodes,
+            gap: spectral_gap,
+            factor: topology_factor,
+            doubling,
+            stability,
+        })
     }
 
     pub(super) fn json(&self) -> Value {

@@ -101,9 +101,10 @@ impl CustomAlgorithmLoader {
 /// Runs the first Python interpreter that has the `starling` package. Tries the one next to this binary, then
 /// the one on `PATH`.
 fn run_python(rule: &str) -> Result<(String, Output), ExperimentError> {
-    let beside = std::env::current_exe().ok().and_then(|program| Some(program.parent()?.join("python3")));
+    let sibling_python =
+        std::env::current_exe().ok().and_then(|program| Some(program.parent()?.join("python3")));
     let mut found = false;
-    for python in beside.into_iter().filter(|path| path.is_file()).chain([PathBuf::from("python3")]) {
+    for python in sibling_python.into_iter().filter(|path| path.is_file()).chain([PathBuf::from("python3")]) {
         let Ok(output) = Command::new(&python).args(["-m", MODULE, "json", rule]).output() else { continue };
         found = true;
         let text = String::from_utf8_lossy(&output.stderr);

@@ -62,7 +62,7 @@ use serde::{{Deserialize, Serialize}};
 use std::sync::Arc;
 
 /// The registry's row.
-pub const RULE: Rule = Rule {{ citation: \"\", ..Rule::of::<{name}>() }};
+pub const RULE: Rule = Rule {{ citation: \"\", ..Rule::new::<{name}>() }};
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -291,16 +291,16 @@ struct MethodBuilder<'a> {
 
 impl<'a> MethodBuilder<'a> {
     fn new(formulas: &'a Formulas, read: BTreeMap<usize, &'a str>) -> Self {
-        let said = BTreeMap::new();
+        let rendered = BTreeMap::new();
         let given = BTreeSet::new();
         let are_vectors = formulas.are_vectors();
-        Self { formulas, are_vectors, read, said, given, numbers: Vec::new(), vectors: Vec::new() }
+        Self { formulas, are_vectors, read, said: rendered, given, numbers: Vec::new(), vectors: Vec::new() }
     }
 
     /// Returns the expression for a node, after emitting the statements that it depends on.
     fn emit(&mut self, at: usize) -> String {
-        if let Some(said) = self.said.get(&at) {
-            return said.clone();
+        if let Some(rendered) = self.said.get(&at) {
+            return rendered.clone();
         }
         let formulas = self.formulas;
         let text = match (self.read.get(&at).copied(), &formulas.nodes[at]) {
@@ -353,7 +353,7 @@ impl<'a> MethodBuilder<'a> {
 
     fn each(&mut self, at: usize, op: ElementwiseOp, operands: &[usize]) -> String {
         let is_vector = self.are_vectors[at];
-        let said: Vec<String> = operands
+        let rendered: Vec<String> = operands
             .iter()
             .map(|operand| {
                 let text = self.emit(*operand);
@@ -361,7 +361,7 @@ impl<'a> MethodBuilder<'a> {
             })
             .collect();
         let [one, zero] = if is_vector { ["S::ONE", "S::ZERO"] } else { ["1.0", "0.0"] };
-        let text = match (op, said.as_slice()) {
+        let text = match (op, rendered.as_slice()) {
             (ElementwiseOp::Add, [a, b]) => format!("{a} + {b}"),
             (ElementwiseOp::Sub, [a, b]) => format!("{a} - {b}"),
             (ElementwiseOp::Mul, [a, b]) => format!("{a} * {b}"),
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_be_written_by_hand_is_said() {
+    fn generation_reports_what_must_be_written_by_hand() {
         let refused = |name: &str| generate(&program(name)).unwrap_err();
         assert_eq!(refused("LocalAdam"), "`LocalAdam` has a `step`, which must be written by hand");
     }

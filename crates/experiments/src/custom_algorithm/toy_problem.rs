@@ -155,8 +155,8 @@ impl ToyFederation {
         };
         let mean: Vectors<f64> = self.algorithm.folds().into_iter().map(mean).collect();
         let population = EXAMPLES.len();
-        let facts = RoundFacts { included: cohort.len(), population, population_before: population };
-        self.algorithm.apply(&mut self.server, &mean, &facts);
+        let metadata = RoundFacts { included: cohort.len(), population, population_before: population };
+        self.algorithm.apply(&mut self.server, &mean, &metadata);
     }
 
     /// Trains one client for a round. Returns its upload as the server receives it.
@@ -207,15 +207,15 @@ impl ToyFederation {
     fn follows(&self, server: &str, client: &str) -> bool {
         let count = self.clients.len() as f64;
         let server = &self.server[server];
-        let mut gap = 0.0_f64;
+        let mut max_imbalance = 0.0_f64;
         let mut size = 0.0_f64;
         for (at, value) in server.iter().enumerate() {
             let own = |state: &Vectors<f64>| state.get(client).map_or(0.0, |vector| vector[at]);
             let mean = self.clients.iter().map(own).sum::<f64>() / count;
-            gap = gap.max((mean - value).abs());
+            max_imbalance = max_imbalance.max((mean - value).abs());
             size = size.max(mean.abs());
         }
-        size > 0.0 && gap <= SMALL * size.max(1.0)
+        size > 0.0 && max_imbalance <= SMALL * size.max(1.0)
     }
 }
 

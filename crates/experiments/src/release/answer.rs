@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_where_the_counts_say_and_noise_cannot_turn_them_round() {
+    fn quantiles_follow_the_counts_and_stay_ordered_under_noise() {
         let p = |p: f64| Probability::new(p).unwrap();
         let at = |counts: &[i64], of: f64| estimate_quantiles(counts, &[p(of)], 4.0)[0];
         assert_eq!(at(&[10, 10, 10, 10], 0.5), Some(2.0));

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_record_gives_is_bounded_whatever_it_is() {
+    fn the_contribution_of_any_record_is_bounded() {
         let bound = Positive::new(2.0).unwrap();
         assert_eq!(histogram(&[0.0, 0.99, 1.0, 2.0, 9.0, f64::NAN], bound, 4), [1, 1, 1, 3]);
         let sums = sums(&[(1.0, 1.0), (0.0, f64::INFINITY), (0.5, -1.0)], bound);

@@ -115,7 +115,7 @@ mod tests {
     use crate::release::query::SCALE;
 
     #[test]
-    fn noise_has_its_deviation_and_a_draw_is_kept_as_it_was() {
+    fn noise_has_the_requested_deviation_and_is_stored_unchanged() {
         let deviation = Positive::new(20.0).unwrap();
         let metrics = ReleaseQuery::Metrics { model: "m".into(), up_to: deviation };
         for (question, scale) in [(ReleaseQuery::Records, 1), (metrics, SCALE)] {

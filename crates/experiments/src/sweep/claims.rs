@@ -179,7 +179,7 @@ fn inspect_claim(folder: &Path, path: &Path) -> ClaimState {
     if matches!(locked, Err(TryLockError::WouldBlock)) {
         return ClaimState::Taken(holder.unwrap_or_default());
     }
-    let touched = file.metadata().and_then(|facts| facts.modified());
+    let touched = file.metadata().and_then(|metadata| metadata.modified());
     match holder.as_ref().and_then(|holder| holder.left.as_deref()) {
         Some("") => return ClaimState::Free,
         Some(why) => {
@@ -204,8 +204,9 @@ impl Claimant {
     /// Creates a claimant. `shared` is the sweep folder that other processes may also be working in.
     pub(super) fn new(shared: Option<&Path>, stop: StopSignal, notify: Notify) -> Self {
         // Ignore errors: no trial can be claimed in an unwritable folder anyway.
-        let began = shared.and_then(|folder| fs::create_dir_all(folder).and_then(|()| time_in(folder)).ok());
-        Self { stop, began, watch: WATCH, notify, watched: Mutex::default() }
+        let started =
+            shared.and_then(|folder| fs::create_dir_all(folder).and_then(|()| time_in(folder)).ok());
+        Self { stop, began: started, watch: WATCH, notify, watched: Mutex::default() }
     }
 
     /// Claims a trial, or returns the state that prevents the claim.
@@ -248,7 +249,7 @@ impl Claimant {
     fn blocking_state(&self, folder: &Path, path: &Path) -> Option<ClaimState> {
         match inspect_claim(folder, path) {
             ClaimState::Free => None,
-            ClaimState::Failed { when, .. } if self.began.is_none_or(|began| when <= began) => None,
+            ClaimState::Failed { when, .. } if self.began.is_none_or(|started| when <= started) => None,
             ClaimState::Silent(holder) => {
                 let known = self.watched().get(path).copied();
                 let Some(first) = known else {
@@ -416,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_has_one_holder_and_comes_back() {
+    fn a_trial_has_one_claimant_and_can_be_reclaimed() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let first = taken(folder).unwrap();
@@ -454,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_whose_clock_goes_slow_keeps_its_point() {
+    fn a_process_with_a_slow_clock_keeps_its_trial() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let (path, other) = elsewhere(folder, SILENCE * 2);
@@ -466,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sign_of_life_has_the_time_of_the_file_system_and_changes_nothing_else() {
+    fn renewing_a_claim_changes_only_its_modification_time() {
         let folder = tempfile::tempdir().unwrap();
         let (path, other) = elsewhere(folder.path(), SILENCE * 2);
         renew(&File::options().read(true).write(true).open(&path).unwrap()).unwrap();
@@ -474,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_is_tried_by_processes_that_begin_later() {
+    fn a_failed_trial_is_retried_by_processes_that_start_later() {
         let parent = tempfile::tempdir().unwrap();
         let point = parent.path().join("lr=9");
         let early = Claimant::new(Some(parent.path()), StopSignal::default(), drop);
@@ -494,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_that_want_a_point_one_gets_it() {
+    fn exactly_one_of_many_processes_claims_a_trial() {
         let folder = tempfile::tempdir().unwrap();
         for _ in 0..20 {
             let claims: Vec<Option<TrialClaim>> = thread::scope(|scope| {

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_place_is_asked_for() {
+    fn a_data_set_without_a_path_asks_for_the_data_flag() {
         let spec =
             RunSpec::from_toml("name='x'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='mnist'").unwrap();
         let failure = DatasetCache::new(&[], 100, TableOptions::default(), drop).load(&spec).unwrap_err();

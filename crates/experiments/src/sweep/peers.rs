@@ -20,7 +20,7 @@ pub(super) fn run(
     setup: &SimulationSetup,
     how: &TrialOptions,
 ) -> Result<Value, ExperimentError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut board = (how.progress)(setup.spec.rounds, how.quiet);
     let mut resumed = 0;
     let mut watch = |notice: PeerSimulationEvent<'_>| match notice {
@@ -35,7 +35,7 @@ pub(super) fn run(
     let done = peers::run_keeping_state(setup, &mut watch);
     board.finish();
     let outcome = done.map_err(|error| failure(&error))?;
-    results(point, setup, &outcome, began.elapsed().as_secs_f64(), resumed)
+    results(point, setup, &outcome, started.elapsed().as_secs_f64(), resumed)
 }
 
 fn results(
@@ -57,8 +57,8 @@ fn results(
         storage::write_file(&path("plot.svg"), plot.as_bytes())?;
     }
     let last = outcome.lines.last();
-    let judged = outcome.lines.iter().rev().find(|line| line.metrics.eval_accuracy.is_some());
-    let of = |value: fn(&PeerRoundMetrics) -> Option<f64>| judged.and_then(value);
+    let last_evaluated = outcome.lines.iter().rev().find(|line| line.metrics.eval_accuracy.is_some());
+    let of = |value: fn(&PeerRoundMetrics) -> Option<f64>| last_evaluated.and_then(value);
     let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
     Ok(json!({
         "point": point.name, "name": point.spec.name, "algorithm": point.spec.algorithm.label(),

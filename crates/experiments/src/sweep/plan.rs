@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn one_point_is_the_file_with_its_settings() {
+    fn a_single_trial_is_the_file_with_its_settings() {
         let points = read("", &["local.lr=0.5", "model.hidden=[8, 4]", "cohort.size=3"], None).unwrap();
         assert_eq!((points.len(), points[0].name.as_str(), points[0].clients), (1, "", Some(20)));
         assert_eq!((points[0].spec.local.lr, points[0].spec.cohort.size), (0.5, Some(3)));
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn points_are_chosen_by_number_or_name() {
+    fn trials_are_selected_by_number_or_name() {
         let points = read("", &["algorithm.kind=fedavg,scaffold"], Some("0..2")).unwrap();
         let sweep = Sweep { points };
         let chosen =

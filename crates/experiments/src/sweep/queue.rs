@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_run_is_tried_after_each_point_of_ones_own() {
+    fn claimed_trials_are_retried_after_each_completed_trial() {
         let mut turns = TrialQueue::new(0..3);
         assert_eq!(turns.next(), Some(0));
         turns.mark_claimed(0);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn points_of_silent_processes_come_last() {
+    fn trials_of_unresponsive_processes_come_last() {
         let mut turns = TrialQueue::new(0..2);
         assert_eq!(turns.next(), Some(0));
         turns.mark_stale(0);

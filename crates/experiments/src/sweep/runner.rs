@@ -103,11 +103,11 @@ pub fn run(
     };
     let interrupted = Arc::new(OnceLock::new());
     let stop = work.stop.clone();
-    let told = Arc::clone(&interrupted);
+    let interrupt_flag = Arc::clone(&interrupted);
     let notify = options.notify;
     host.on_signal(Box::new(move |why| {
         notify(format!("{why}: stopping after the current round; repeat the signal to stop immediately"));
-        let _ = told.set(why);
+        let _ = interrupt_flag.set(why);
         stop.request();
     }))?;
     let lanes = work.concurrency();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_ends_with_what_is_true_of_its_points() {
+    fn the_sweep_result_reflects_failed_and_unfinished_trials() {
         let (one, other) =
             (("lr=9", FailureKind::Failed, "it diverged"), ("lr=x", FailureKind::Usage, "no number"));
         for (left, failed, code) in [
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn points_that_failed_alike_share_a_reason() {
+    fn trials_with_the_same_failure_share_one_reason() {
         let failed = [
             ("a", FailureKind::Failed, "why"),
             ("b", FailureKind::Usage, "else"),

@@ -175,10 +175,10 @@ fn with_coordinator(
     names: &[String],
     how: &TrialOptions,
 ) -> Result<Value, ExperimentError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let (outcome, resumed) =
         train_with_progress(setup, point, how).inspect_err(|_| release(&setup.folder))?;
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let mut summary = results(point, &setup.folder, &outcome, seconds, resumed)?;
     summary["clients"] = json!(setup.clients);
     summary["by_class"] = json!(classes(&outcome, names));
@@ -271,7 +271,7 @@ fn train_with_progress(
         }
         SimulationEvent::Event(event) => {
             board.event(event);
-            let telling = matches!(
+            let is_notable = matches!(
                 event,
                 RunEvent::UpdateRejected { .. }
                     | RunEvent::WorkerDeclined { .. }
@@ -279,7 +279,7 @@ fn train_with_progress(
                     | RunEvent::MetricMissing { .. }
                     | RunEvent::Quarantined { .. }
             );
-            if telling && !how.quiet {
+            if is_notable && !how.quiet {
                 board.note(&describe_event(event));
             }
         }
@@ -287,8 +287,8 @@ fn train_with_progress(
             board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() });
         }
     };
-    let beside = point.beside.clone().map(ServerProcess::new);
-    let server_step = beside.as_ref().map(|process| process as &dyn ServerStep);
+    let server_process = point.beside.clone().map(ServerProcess::new);
+    let server_step = server_process.as_ref().map(|process| process as &dyn ServerStep);
     let start = StartOverrides { absent: point.absent, weights: point.weights.as_ref(), server_step };
     let done = training::run_from(setup, start, &mut watch);
     board.finish();
@@ -351,9 +351,9 @@ fn results(
     }
     let sum = |part: fn(&RoundMetrics) -> u64| metrics.iter().map(part).sum::<u64>();
     let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
-    let judged =
+    let is_evaluated =
         |line: &&SimulatedRoundMetrics| line.metrics.eval_accuracy.or(line.metrics.eval_loss).is_some();
-    let last = outcome.lines.iter().rev().find(judged);
+    let last = outcome.lines.iter().rev().find(is_evaluated);
     let of = |value: fn(&SimulatedRoundMetrics) -> Option<f64>| last.and_then(value);
     let mut summary = json!({
         "point": point.name, "name": point.spec.name, "algorithm": point.spec.algorithm.label(),
@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_sent_away_from_an_unfinished_simulation() {
+    fn a_write_failure_in_an_unfinished_simulation_advises_resuming() {
         let folder = tempfile::tempdir().unwrap();
         let advice = || unwritable(folder.path(), &std::io::ErrorKind::StorageFull.into()).message;
         assert!(advice().ends_with("choose another --out"), "{}", advice());
@@ -395,9 +395,9 @@ mod tests {
         claim(folder.path(), &json!({"spec": 1})).unwrap();
         let place = folder.path().display().to_string();
         for failure in ["vector ada2: no space".to_owned(), format!("{place}/metrics.jsonl: no space")] {
-            let said =
+            let message =
                 with_resume_advice(ExperimentError::new(FailureKind::Create, failure), folder.path()).message;
-            assert_eq!(said.matches(&place).count(), 1, "{said}");
+            assert_eq!(message.matches(&place).count(), 1, "{message}");
         }
     }
 

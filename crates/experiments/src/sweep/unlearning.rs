@@ -110,11 +110,11 @@ pub fn run_experiment(
         models = pairs.flat_map(|(before, w)| [before, (name.clone(), w)]).collect();
     }
     models.push((format!("trained again without {client}"), trained[1].clone()));
-    let judged = |(name, w): (String, Vec<f32>)| {
+    let evaluate_model = |(name, w): (String, Vec<f32>)| {
         let known = leaving.evaluate(&w, &data.test).map_err(|error| super::trial::failure(&error))?;
         Ok(UnlearningResult { name, known })
     };
-    models.into_iter().map(judged).collect()
+    models.into_iter().map(evaluate_model).collect()
 }
 
 /// Runs or resumes the trials and returns their final weights.

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_name_another_authority_and_a_proxy_are_told_apart() {
+    async fn wrong_host_wrong_ca_and_proxy_failures_are_distinguished() {
         let validity = ValidityPeriod::lasting(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs(), 3_600);
         let [ours, other] =
             ["ours", "other"].map(|name| CertificateAuthority::create(name, validity).unwrap());

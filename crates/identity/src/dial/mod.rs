@@ -212,7 +212,7 @@ mod tests {
         time::{Instant, timeout},
     };
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// Returns an address that neither accepts nor refuses connections, because its backlog is full.
     async fn silent() -> (SocketAddr, Vec<TcpStream>, TcpListener) {
@@ -232,24 +232,24 @@ mod tests {
         let (first, _queue, _listener) = silent().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let second = listener.local_addr().unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         let stream =
-            timeout(PATIENCE, connect_to_first(vec![first, second])).await.expect("the second answers");
+            timeout(TIMEOUT, connect_to_first(vec![first, second])).await.expect("the second answers");
         assert_eq!(stream.unwrap().peer_addr().unwrap(), second);
-        assert!(began.elapsed() >= ATTEMPT_DELAY, "the first has its time");
+        assert!(started.elapsed() >= ATTEMPT_DELAY, "the first has its time");
     }
 
     #[tokio::test]
     async fn an_address_that_refuses_is_not_waited_for() {
         let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let refused = timeout(PATIENCE, connect_to_first(vec![gone, gone])).await.expect("both refuse");
+        let refused = timeout(TIMEOUT, connect_to_first(vec![gone, gone])).await.expect("both refuse");
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         let nowhere = connect_to_first(Vec::new()).await.unwrap_err();
         assert_eq!(nowhere.to_string(), "the host has no address");
     }
 
     #[test]
-    fn families_take_turns() {
+    fn ipv6_and_ipv4_addresses_are_interleaved() {
         let addresses = ["[::1]:1", "[::1]:2", "[::1]:3", "192.0.2.1:4"].map(|text| text.parse().unwrap());
         let ports: Vec<u16> =
             interleave_families(addresses.into_iter()).iter().map(SocketAddr::port).collect();

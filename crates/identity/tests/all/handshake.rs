@@ -71,8 +71,8 @@ async fn handshake(
         // In TLS 1.3 the client learns of a rejected certificate only on its first read.
         stream.read_u8().await.map_err(|e| format!("client: {e}"))
     };
-    let (seen, heard) = tokio::join!(serve, ask);
-    match (seen, heard) {
+    let (seen, client_result) = tokio::join!(serve, ask);
+    match (seen, client_result) {
         (Ok(seen), Ok(_)) => Ok(seen),
         (Err(a), Err(b)) => Err(format!("{a}; {b}")),
         (Err(a), _) | (_, Err(a)) => Err(a),
@@ -80,7 +80,7 @@ async fn handshake(
 }
 
 #[tokio::test]
-async fn a_holder_is_known_by_role_and_name() {
+async fn the_handshake_yields_the_role_and_name_of_the_client() {
     let root = authority();
     let worker = issue(&root, Role::Worker, "hospital-3", ValidityPeriod::lasting(now(), 60));
     for host in ["coordinator.test", "127.0.0.1"] {
@@ -93,7 +93,7 @@ async fn a_holder_is_known_by_role_and_name() {
 }
 
 #[tokio::test]
-async fn strangers_are_told_apart() {
+async fn invalid_certificates_fail_with_distinct_errors() {
     let (root, other) = (authority(), authority());
     let long = ValidityPeriod::lasting(now(), YEAR);
     let foreign = issue(&other, Role::Operator, "mallory", long);
@@ -153,7 +153,7 @@ async fn a_renewed_certificate_is_shown_without_a_restart() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_a_clock_that_ran_ahead_counts_at_once() {
+async fn a_certificate_issued_by_a_fast_clock_is_valid_immediately() {
     let root = authority();
     let ahead = ValidityPeriod { from: now() + YEAR / 2, until: now() + YEAR };
     let (worker, coordinator) =
@@ -234,7 +234,7 @@ fn files_of_keys_are_checked() {
 }
 
 #[test]
-fn an_authority_does_not_vouch_beyond_its_end() {
+fn a_certificate_does_not_outlive_its_authority() {
     let root = CertificateAuthority::create("short", ValidityPeriod::lasting(now(), 30)).unwrap();
     let long = issue(&root, Role::Worker, "w", ValidityPeriod::lasting(now(), YEAR));
     assert!(long.identity().not_after <= now() + 30);

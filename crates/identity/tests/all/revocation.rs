@@ -7,7 +7,7 @@ use identity::{
 };
 
 #[test]
-fn a_list_is_believed_only_as_it_was_signed() {
+fn a_revocation_list_needs_a_valid_signature() {
     let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(1_000, 9_000)).unwrap();
     let list = authority.revoke(&RevocationList::default(), Role::Peer, "p", 1_500).unwrap();
     let list = authority.revoke(&list, Role::Worker, "p", 1_700).unwrap();
@@ -32,7 +32,7 @@ fn a_list_is_believed_only_as_it_was_signed() {
 }
 
 #[test]
-fn what_was_issued_up_to_the_moment_is_refused_and_a_newer_list_counts() {
+fn certificates_issued_before_revocation_are_refused_and_the_newest_list_wins() {
     let authority = CertificateAuthority::create("test", ValidityPeriod::lasting(1_000, 9_000)).unwrap();
     let issue = |at| {
         let validity = ValidityPeriod::lasting(at, 1_000);

@@ -62,18 +62,18 @@ pub(crate) fn objection(actions: &[ParticipantAction]) -> Option<&ProtocolRefusa
     }
 }
 
-pub(crate) fn trained(circle: &MaskingGroup, secret: &str) -> ParticipantEvent {
-    let terms = circle.terms();
+pub(crate) fn trained(group: &MaskingGroup, secret: &str) -> ParticipantEvent {
+    let terms = group.terms();
     ParticipantEvent::Trained { round: terms.round, task: terms.task, secret: UploadSecret(digest(secret)) }
 }
 
 /// Makes `worker` upload for the group, with an upload secret derived from `secret`.
 pub(crate) fn upload(
     worker: &mut Participant,
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     secret: &str,
 ) -> Result<UploadMasking, ProtocolRefusal> {
-    for event in [ParticipantEvent::Members(Box::new(circle.clone())), trained(circle, secret)] {
+    for event in [ParticipantEvent::Members(Box::new(group.clone())), trained(group, secret)] {
         let actions = worker.handle(event);
         if let Some(objection) = objection(&actions) {
             return Err(objection.clone());
@@ -85,8 +85,8 @@ pub(crate) fn upload(
     unreachable!("a worker uploads or declines")
 }
 
-pub(crate) fn receipt(circle: &MaskingGroup, masked: &UploadMasking) -> UploadReceipt {
-    UploadTrailer::read(circle, &masked.sealed).unwrap().receipt()
+pub(crate) fn receipt(group: &MaskingGroup, masked: &UploadMasking) -> UploadReceipt {
+    UploadTrailer::read(group, &masked.sealed).unwrap().receipt()
 }
 
 pub(crate) fn vote(

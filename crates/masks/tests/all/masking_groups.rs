@@ -23,7 +23,7 @@ fn members_ascend_by_name_and_come_once() {
 }
 
 #[test]
-fn nobody_takes_part_twice_by_one_key() {
+fn a_key_cannot_appear_twice_in_a_group() {
     let (bob, eve) = (identity("bob"), identity("eve"));
     let twins = [
         KeyAnnouncement::new(RUN, "eve", &eve.mask_key, &bob.vouching_key),
@@ -49,7 +49,7 @@ fn a_mask_key_is_signed_for_its_run_and_its_name() {
 }
 
 #[test]
-fn a_key_that_has_the_same_in_common_with_everybody_is_refused() {
+fn a_low_order_public_key_is_refused() {
     // With a low-order point, the shared secret does not depend on the other key.
     for point in [[0; 32], std::array::from_fn(|at| u8::from(at == 0))] {
         let bob = identity("bob");
@@ -65,14 +65,14 @@ fn the_coordinator_cannot_take_part_under_a_workers_name() {
         &MaskKey::new(digest("the coordinator's")),
         &WorkerSigningKey::new(&digest("its other one")),
     );
-    let circle =
+    let group =
         MaskingGroup::new(terms(0), vec![introduce(&identity("ann")), forged, introduce(&identity("cat"))]);
-    let actions = worker("bob").handle(ParticipantEvent::Members(Box::new(circle.unwrap())));
+    let actions = worker("bob").handle(ParticipantEvent::Members(Box::new(group.unwrap())));
     assert_eq!(objection(&actions), Some(&ProtocolRefusal::NotMyKeys { worker: "bob".into() }));
 }
 
 #[test]
-fn a_worker_that_knows_its_co_workers_masks_with_nobody_else() {
+fn a_worker_with_known_workers_refuses_unknown_members() {
     let key = |name: &str| (name.to_owned(), identity(name).vouching_key.public());
     let known = GroupPolicy { keys: BTreeMap::from(["ann", "cat"].map(key)), is_closed: true, ..owner() };
     let mut bob = Participant::new(identity("bob"), known, ParticipantRecord::default());
@@ -82,7 +82,7 @@ fn a_worker_that_knows_its_co_workers_masks_with_nobody_else() {
 }
 
 #[test]
-fn a_worker_remembers_whom_it_has_met() {
+fn a_worker_remembers_the_members_it_has_seen() {
     let mut bob = worker("bob");
     let met = bob.handle(ParticipantEvent::Members(Box::new(circle(0, &["ann", "bob", "cat"]))));
     let key = |name: &str| (name.to_owned(), identity(name).vouching_key.public());
@@ -97,14 +97,14 @@ fn a_worker_remembers_whom_it_has_met() {
 }
 
 #[test]
-fn an_owner_decides_among_how_many_its_worker_hides() {
+fn the_owner_sets_the_minimum_group_size() {
     let accepts = |count: usize, min_updates: usize, least: usize| {
         let names: Vec<String> = (0..count).map(|at| format!("w{at:03}")).collect();
         let members = members(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        let circle = MaskingGroup::new(RoundParameters { min_updates, ..terms(0) }, members).unwrap();
+        let group = MaskingGroup::new(RoundParameters { min_updates, ..terms(0) }, members).unwrap();
         let owner = GroupPolicy { least, ..owner() };
         let mut worker = Participant::new(identity("w000"), owner, ParticipantRecord::default());
-        objection(&worker.handle(ParticipantEvent::Members(Box::new(circle)))).is_none()
+        objection(&worker.handle(ParticipantEvent::Members(Box::new(group)))).is_none()
     };
     // Each case is (members, the run's `min_updates`, the site owner's `least`).
     let accepted = [(2, 2, 2), (3, 2, 3), (4, 2, 3), (7, 2, 4), (66, 2, 8)];
@@ -119,17 +119,17 @@ fn an_owner_decides_among_how_many_its_worker_hides() {
 }
 
 #[test]
-fn whoever_was_told_something_else_masks_otherwise() {
-    let told = terms(5);
+fn different_round_parameters_give_different_masks() {
+    let parameters = terms(5);
     let others = [
-        RoundParameters { run: "heart-2".into(), ..told.clone() },
-        RoundParameters { round: 6, ..told.clone() },
-        RoundParameters { task: [8; 32], ..told.clone() },
-        RoundParameters { width: WordWidth::Bits32, ..told.clone() },
-        RoundParameters { length: 4, ..told.clone() },
-        RoundParameters { min_updates: 4, ..told.clone() },
+        RoundParameters { run: "heart-2".into(), ..parameters.clone() },
+        RoundParameters { round: 6, ..parameters.clone() },
+        RoundParameters { task: [8; 32], ..parameters.clone() },
+        RoundParameters { width: WordWidth::Bits32, ..parameters.clone() },
+        RoundParameters { length: 4, ..parameters.clone() },
+        RoundParameters { min_updates: 4, ..parameters.clone() },
     ];
-    let circles = others.map(|terms| {
+    let groups = others.map(|terms| {
         let introduce = |name: &&str| {
             let identity = identity(name);
             KeyAnnouncement::new(&terms.run, name, &identity.mask_key, &identity.vouching_key)
@@ -138,7 +138,7 @@ fn whoever_was_told_something_else_masks_otherwise() {
     });
     let circle = circle(5, &FOUR);
     let honest = receipt(&circle, &upload(&mut worker("ann"), &circle, "a").unwrap());
-    for other in circles {
+    for other in groups {
         let misled = receipt(&other, &upload(&mut worker("bob"), &other, "b").unwrap());
         assert_eq!(mismatched_neighbours(&circle, 1, &misled, &BTreeMap::from([(0, honest.clone())])), [0]);
     }
@@ -165,7 +165,7 @@ fn masks_of_a_worker_without_the_federation_secret_do_not_cancel() {
 }
 
 #[test]
-fn a_worker_uploads_for_one_circle_a_round_even_after_a_lie_and_a_restart() {
+fn a_worker_uploads_for_one_group_per_round_even_after_a_restart() {
     let mut bob = worker("bob");
     upload(&mut bob, &circle(5, &FOUR), "b").unwrap();
     bob.handle(ParticipantEvent::RoundClosed { round: 5 });
@@ -179,7 +179,7 @@ fn a_worker_uploads_for_one_circle_a_round_even_after_a_lie_and_a_restart() {
 }
 
 #[test]
-fn a_later_circle_does_not_slip_under_an_update_that_was_trained_for_another_model() {
+fn an_update_is_not_masked_for_a_group_with_a_different_task() {
     let mut bob = worker("bob");
     let misled = MaskingGroup::new(RoundParameters { task: [8; 32], ..terms(0) }, members(&FOUR)).unwrap();
     bob.handle(ParticipantEvent::Members(Box::new(misled)));
@@ -207,7 +207,7 @@ fn an_upload_is_remembered_before_its_first_byte_leaves_and_is_the_same_after_a_
 }
 
 #[test]
-fn two_updates_of_one_worker_have_nothing_in_common_that_could_be_taken_off() {
+fn two_uploads_of_one_worker_have_independent_masks() {
     let circle = circle(0, &FOUR);
     let [mut first, mut second] = [[0_i64; 3]; 2];
     for (secret, words) in [("first", &mut first), ("second", &mut second)] {
@@ -218,23 +218,23 @@ fn two_updates_of_one_worker_have_nothing_in_common_that_could_be_taken_off() {
 }
 
 #[test]
-fn what_binds_a_worker_outlives_its_mask_key() {
+fn commitments_outlive_the_mask_key() {
     let mut bob = worker("bob");
-    upload(&mut bob, &circle(3, &FOUR), "b").unwrap();
+    upload(&mut bob, &group(3, &FOUR), "b").unwrap();
     let kept = bob.record().clone().without_secret();
     assert_eq!(
         bob.handle(ParticipantEvent::RunOver),
         [ParticipantAction::Persist(kept.clone()), ParticipantAction::EraseKey]
     );
-    assert!(bob.handle(ParticipantEvent::Members(Box::new(circle(4, &FOUR)))).is_empty(), "it is over");
+    assert!(bob.handle(ParticipantEvent::Members(Box::new(group(4, &FOUR)))).is_empty(), "it is over");
 
     let mask_key = MaskKey::new(digest("another one, for the run that has come back"));
     let identity = WorkerKeys { mask_key, ..identity("bob") };
     let mut members = members(&FOUR);
     members[1] = introduce(&identity);
     let mut bob = Participant::new(identity, owner(), kept);
-    let circle = |round| MaskingGroup::new(terms(round), members.clone()).unwrap();
-    let refused = upload(&mut bob, &circle(3), "again");
+    let group = |round| MaskingGroup::new(terms(round), members.clone()).unwrap();
+    let refused = upload(&mut bob, &group(3), "again");
     assert_eq!(refused, Err(ProtocolRefusal::AnotherCircle { round: 3 }));
-    upload(&mut bob, &circle(4), "next").unwrap();
+    upload(&mut bob, &group(4), "next").unwrap();
 }

@@ -13,7 +13,7 @@ const ALL: [usize; 5] = [0, 1, 2, 3, 4];
 const FOUR: [usize; 4] = [0, 1, 2, 3];
 
 #[test]
-fn nobody_votes_for_fewer_updates_than_hide_a_worker() {
+fn helpers_do_not_vote_for_a_set_below_the_minimum_size() {
     let mut round = Round::new(0, &FIVE);
     let salts = round.salts(&[0, 1]);
     assert_eq!(
@@ -31,18 +31,15 @@ fn a_set_is_not_filled_up_with_members_who_do_not_exist() {
 }
 
 #[test]
-fn nobody_is_cut_off_from_the_neighbours_that_hide_them() {
+fn a_set_that_isolates_a_member_from_its_neighbours_is_refused() {
     let names: Vec<String> = (0..20).map(|at| format!("w{at:02}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let sizes = GroupSizes { degree: 8, helpers: 7, colluding: 2 };
-    let circle = MaskingGroup::with_sizes(terms(0), members(&names), sizes).unwrap();
-    let around = circle.neighbours(5);
+    let group = MaskingGroup::with_sizes(terms(0), members(&names), sizes).unwrap();
+    let around = group.neighbours(5);
     let without = |count: usize| (0..20).filter(|at| !around[..count].contains(at)).collect::<BTreeSet<_>>();
-    assert_eq!(circle.check_set(&without(2)), Ok(()));
-    assert!(matches!(
-        circle.check_set(&without(3)),
-        Err(ProtocolRefusal::CutOff { there: 5, degree: 8, .. })
-    ));
+    assert_eq!(group.check_set(&without(2)), Ok(()));
+    assert!(matches!(group.check_set(&without(3)), Err(ProtocolRefusal::CutOff { there: 5, degree: 8, .. })));
 }
 
 #[test]
@@ -51,8 +48,8 @@ fn one_colluder_disconnects_no_accepted_set_of_a_small_ring() {
     let names: Vec<String> = (0..MEMBERS).map(|at| format!("w{at:02}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let sizes = GroupSizes { degree: 4, helpers: 5, colluding: 1 };
-    let circle = MaskingGroup::with_sizes(terms(0), members(&names), sizes).unwrap();
-    let neighbours: Vec<Vec<usize>> = (0..MEMBERS).map(|index| circle.neighbours(index)).collect();
+    let group = MaskingGroup::with_sizes(terms(0), members(&names), sizes).unwrap();
+    let neighbours: Vec<Vec<usize>> = (0..MEMBERS).map(|index| group.neighbours(index)).collect();
     let is_connected = |set: &BTreeSet<usize>| {
         let mut unreached = set.clone();
         let mut frontier = Vec::from_iter(unreached.pop_first());
@@ -64,7 +61,7 @@ fn one_colluder_disconnects_no_accepted_set_of_a_small_ring() {
     let mut accepted = 0;
     for bits in 0..1_u32 << MEMBERS {
         let set: BTreeSet<usize> = (0..MEMBERS).filter(|index| bits >> index & 1 == 1).collect();
-        if circle.check_set(&set).is_err() {
+        if group.check_set(&set).is_err() {
             continue;
         }
         accepted += 1;
@@ -153,8 +150,8 @@ fn as_many_different_helpers_as_the_threshold_must_have_signed() {
         Err(ProtocolRefusal::BadVote { worker: "dan".into() })
     );
 
-    let nobody = round.opening(0, &ALL, counted_as(5));
-    assert_eq!(reveal(&mut round.workers[0], 0, nobody), Err(ProtocolRefusal::NoMember { index: 5 }));
+    let unknown_member = round.opening(0, &ALL, counted_as(5));
+    assert_eq!(reveal(&mut round.workers[0], 0, unknown_member), Err(ProtocolRefusal::NoMember { index: 5 }));
 }
 
 #[test]
@@ -170,7 +167,7 @@ fn a_vote_for_another_set_does_not_count() {
 }
 
 #[test]
-fn an_update_is_never_freed_of_its_own_mask_and_of_one_that_it_shares_within_the_set() {
+fn self_masks_and_pairwise_masks_within_the_set_are_never_both_revealed() {
     let circle = circle(0, &FIVE);
     let set = BTreeSet::from(FOUR);
     for secret in circle.required_seeds(&set) {
@@ -199,7 +196,7 @@ fn seals_of_a_wrong_length_are_refused() {
 }
 
 #[test]
-fn whoever_was_not_told_the_members_does_not_vote() {
+fn a_helper_without_the_member_list_does_not_vote() {
     let salts = Round::new(0, &FIVE).salts(&ALL);
     assert_eq!(vote(&mut worker("ann"), 0, &salts), Err(ProtocolRefusal::NoCircle { round: 0 }));
 }

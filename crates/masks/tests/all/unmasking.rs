@@ -25,7 +25,7 @@ fn play(
     let mut rest = Vec::new();
     let helping = round.circle.helper_indices().to_vec();
     while let Some(action) = todo.pop_front() {
-        let heard = match action {
+        let event = match action {
             UnmaskingAction::AskVote(helper) => {
                 let signature = vote(&mut round.workers[helping[helper]], number, &salts).unwrap();
                 UnmaskingEvent::Voted { helper, signature }
@@ -41,7 +41,7 @@ fn play(
                 continue;
             }
         };
-        todo.extend(closing.handle(heard));
+        todo.extend(closing.handle(event));
     }
     rest
 }
@@ -59,7 +59,7 @@ fn sum(round: &Round, set: &[usize], masks: &Masks) -> [i64; 3] {
 }
 
 #[test]
-fn a_sum_comes_out_without_its_masks_whoever_is_missing() {
+fn the_sum_is_unmasked_whichever_member_drops_out() {
     // Each case is (the survivor set, the helpers that are online).
     let cases: [(&[usize], &[usize]); 4] =
         [(&ALL, &ALL), (&ALL, &[0, 2, 3, 4]), (&[0, 1, 2], &[1, 2, 3, 4]), (&[1, 2, 4], &ALL)];
@@ -72,7 +72,7 @@ fn a_sum_comes_out_without_its_masks_whoever_is_missing() {
 }
 
 #[test]
-fn a_sparse_circle_has_the_sum_of_those_that_are_there() {
+fn a_sparse_group_yields_the_sum_of_the_surviving_members() {
     let names: Vec<String> = (0..80).map(|at| format!("w{at:02}")).collect();
     let mut round = Round::new(0, &names.iter().map(String::as_str).collect::<Vec<_>>());
     let set: Vec<usize> = (0..80).filter(|index| index % 10 != 3).collect();
@@ -85,7 +85,7 @@ fn a_sparse_circle_has_the_sum_of_those_that_are_there() {
 }
 
 #[test]
-fn a_set_that_nobody_would_vote_for_is_not_begun() {
+fn unmasking_does_not_start_with_too_few_updates() {
     let round = Round::new(0, &FIVE);
     let refused = UnmaskingPhase::new(round.circle.clone(), round.receipts(&[0, 1]));
     assert_eq!(refused.unwrap_err(), ProtocolRefusal::FewUpdates { there: 2, least: 3 });
@@ -144,7 +144,7 @@ fn a_wrong_vote_is_not_passed_on() {
 }
 
 #[test]
-fn a_restarted_coordinator_goes_on_with_the_same_set() {
+fn a_restarted_coordinator_resumes_with_the_same_set() {
     let mut round = Round::new(0, &FIVE);
     play(&mut round, &ALL, &[0, 1, 2], |_, _| {});
     let actions = play(&mut round, &ALL, &ALL, |_, _| {});

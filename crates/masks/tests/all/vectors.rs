@@ -5,7 +5,7 @@ use masks::{
     Digest, GroupSizes, KeyAnnouncement, MaskSeedId, MaskingGroup, Masks, Participant, ProtocolRefusal,
     RoundParameters, ShareRequest, UnmaskingPhase, UploadMasking, UploadSecret, UploadTrailer, Word,
     WordWidth, WorkerKeys, bundle,
-    closing::{self, UnmaskingEvent as Heard},
+    closing::{self, UnmaskingEvent},
     participant::{GroupPolicy, ParticipantAction, ParticipantEvent, ParticipantRecord},
 };
 use serde_json::Value;
@@ -40,13 +40,14 @@ fn texts(value: &Value) -> Vec<&str> {
 fn the_task_has_its_digest() {
     let task = &vectors()["task"];
     let vector = &task["vectors"][0];
-    let told = BTreeMap::from([("w", (vector["length"].as_u64().unwrap(), bytes(&vector["digest"])))]);
-    let found = masks::task_digest(task["spec"].as_str().unwrap(), 0.5, None, &told);
+    let task_vectors =
+        BTreeMap::from([("w", (vector["length"].as_u64().unwrap(), bytes(&vector["digest"])))]);
+    let found = masks::task_digest(task["spec"].as_str().unwrap(), 0.5, None, &task_vectors);
     assert_eq!(hex(found), task["task"]);
 }
 
 #[test]
-fn sparse_circles_have_the_shipped_sizes() {
+fn sparse_groups_have_the_shipped_sizes() {
     for row in list(&vectors()["standard"]) {
         let sizes = GroupSizes::for_members(count(&row["members"])).unwrap();
         let expected = ["degree", "helpers", "threshold"].map(|name| count(&row[name]));
@@ -55,7 +56,7 @@ fn sparse_circles_have_the_shipped_sizes() {
 }
 
 #[test]
-fn a_sparse_circle_has_its_order_and_its_helpers() {
+fn a_sparse_group_has_the_expected_order_and_helpers() {
     let graph = &vectors()["graph"];
     let names: Vec<String> = (0..120).map(|at| format!("w{at:03}")).collect();
     let introduce = |name: &String| {
@@ -73,14 +74,14 @@ fn a_sparse_circle_has_its_order_and_its_helpers() {
         min_updates: 60,
     };
     let sizes = GroupSizes { degree: 24, helpers: 13, colluding: 4 };
-    let circle = MaskingGroup::with_sizes(terms, names.iter().map(introduce).collect(), sizes).unwrap();
+    let group = MaskingGroup::with_sizes(terms, names.iter().map(introduce).collect(), sizes).unwrap();
     let numbers = |name: &str| list(&graph[name]).iter().map(count).collect::<Vec<_>>();
-    assert_eq!(hex(circle.id()), graph["circle"]);
-    assert_eq!(circle.helper_indices(), numbers("helping"));
-    assert_eq!(circle.neighbours(5), numbers("neighbours_of_5"));
+    assert_eq!(hex(group.id()), graph["circle"]);
+    assert_eq!(group.helper_indices(), numbers("helping"));
+    assert_eq!(group.neighbours(5), numbers("neighbours_of_5"));
     // Simulate a coordinator that drops all neighbours of one member.
-    let others = (0..120).filter(|index| !circle.neighbours(5).contains(index)).collect::<BTreeSet<_>>();
-    assert!(matches!(circle.check_set(&others), Err(ProtocolRefusal::CutOff { .. })));
+    let others = (0..120).filter(|index| !group.neighbours(5).contains(index)).collect::<BTreeSet<_>>();
+    assert!(matches!(group.check_set(&others), Err(ProtocolRefusal::CutOff { .. })));
 }
 
 /// One round of the golden vectors, run through the worker and coordinator state machines.
@@ -116,11 +117,11 @@ impl<'a> ReplayedRound<'a> {
             length: round["length"].as_u64().unwrap(),
             min_updates: count(&round["least"]),
         };
-        let circle = MaskingGroup::new(terms, members).unwrap();
+        let group = MaskingGroup::new(terms, members).unwrap();
         let owner = GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false };
         let worker = |identity| Participant::new(identity, owner.clone(), ParticipantRecord::default());
         let workers = people.into_iter().map(worker).collect();
-        Self { round, circle, workers, sealed: BTreeMap::new() }
+        Self { round, circle: group, workers, sealed: BTreeMap::new() }
     }
 
     /// Uploads the updates of all members except the dropouts, and returns the masked sum.
@@ -180,16 +181,16 @@ impl<'a> ReplayedRound<'a> {
         let away = texts(&self.round["away"]);
         let there = (0..self.workers.len()).filter(|at| !away.contains(&self.circle.name(*at)));
         let mut todo: Vec<closing::UnmaskingAction> =
-            there.flat_map(|at| closing.handle(Heard::Joined(at))).collect();
+            there.flat_map(|at| closing.handle(UnmaskingEvent::Joined(at))).collect();
         while let Some(action) = todo.pop() {
             let round = self.circle.terms().round;
-            let heard = match action {
+            let event = match action {
                 closing::UnmaskingAction::AskVote(helper) => {
                     let signature = vote(&mut self.workers[helper], round, &salts).unwrap();
                     if helper == 4 {
                         assert_eq!(hex(&signature), self.round["vote_of_elisabeth"]);
                     }
-                    Heard::Voted { helper, signature }
+                    UnmaskingEvent::Voted { helper, signature }
                 }
                 closing::UnmaskingAction::AskShares { helper, votes } => {
                     let opening = ShareRequest {
@@ -201,12 +202,12 @@ impl<'a> ReplayedRound<'a> {
                     if helper == 4 {
                         self.compare(&set, &shares);
                     }
-                    Heard::Revealed { helper, shares }
+                    UnmaskingEvent::Revealed { helper, shares }
                 }
                 closing::UnmaskingAction::Unmask(masks) => return masks,
                 other => panic!("{other:?}"),
             };
-            todo.extend(closing.handle(heard));
+            todo.extend(closing.handle(event));
         }
         panic!("nobody has anything to do, and the round is not open");
     }
@@ -223,10 +224,10 @@ impl<'a> ReplayedRound<'a> {
 /// Runs a round from the first upload to the unmasked sum.
 fn play<W: Integer>(round: &Value) {
     let mut played = ReplayedRound::new(round);
-    let circle = &played.circle;
-    let numbers = [circle.sizes().degree, circle.sizes().helpers, circle.sizes().threshold()];
+    let group = &played.circle;
+    let numbers = [group.sizes().degree, group.sizes().helpers, group.sizes().threshold()];
     assert_eq!(numbers, ["degree", "helpers", "threshold"].map(|name| count(&round[name])));
-    assert_eq!(hex(circle.id()), round["circle"]);
+    assert_eq!(hex(group.id()), round["circle"]);
     let mut sum = played.upload::<W>();
     assert_eq!(printed(&sum), texts(&round["masked_sum"]));
     // Unmask in two parts, as separate threads would.

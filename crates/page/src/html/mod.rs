@@ -88,10 +88,10 @@ pub(crate) fn error_page_at(path: &str, title: &str, why: &str) -> String {
     document(title, false, &body)
 }
 
-/// Renders a progress bar for `done` out of `due`.
-pub(crate) fn progress_bar(done: u64, due: u64) -> Markup {
-    let percent = (done as f64 / due.max(1) as f64 * 100.0).clamp(0.0, 100.0);
-    html! { div class="bar" title=(format!("{done} of {due}")) { i style=(format!("width:{percent:.0}%")) {} } }
+/// Renders a progress bar for `done` out of `total`.
+pub(crate) fn progress_bar(done: u64, total: u64) -> Markup {
+    let percent = (done as f64 / total.max(1) as f64 * 100.0).clamp(0.0, 100.0);
+    html! { div class="bar" title=(format!("{done} of {total}")) { i style=(format!("width:{percent:.0}%")) {} } }
 }
 
 /// Renders pagination links for the list at `path`.

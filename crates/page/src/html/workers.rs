@@ -10,12 +10,12 @@ use maud::html;
 
 /// Renders one page of the worker list.
 pub fn workers(workers: &WorkerListView) -> String {
-    let census = workers.census;
+    let counts = workers.census;
     let part = &workers.part;
     let body = html! {
         (navigation("./", &html! { a href="./workers.json" { "JSON" } }))
         h1 { "Workers" }
-        p { (census.connected) " online of " (census.known) " known, " (census.quarantined) " quarantined" }
+        p { (counts.connected) " online of " (counts.known) " known, " (counts.quarantined) " quarantined" }
         div class="scroll" { table {
             tr {
                 @for name in ["worker", "state", "address", "data", "models", "program"] { th { (name) } }

@@ -8,19 +8,19 @@ use axum::{
 };
 use std::{future::ready, net::SocketAddr};
 
-/// Adds `/metrics` to a router that is served without TLS on `address`. `told` produces the response body for
+/// Adds `/metrics` to a router that is served without TLS on `address`. `render_metrics` produces the response body for
 /// each request.
 pub fn with_metrics(
     router: Router,
     address: SocketAddr,
-    told: impl Fn() -> String + Clone + Send + Sync + 'static,
+    render_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
 ) -> Router {
     let only_here = address.ip().is_loopback();
     let answer = move |headers: HeaderMap| {
         ready(if only_here && !is_local(&headers) {
             failure(StatusCode::MISDIRECTED_REQUEST, ONLY_HERE)
         } else {
-            metrics(told())
+            metrics(render_metrics())
         })
     };
     router.route("/metrics", get(answer))

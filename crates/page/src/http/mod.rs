@@ -168,15 +168,20 @@ impl Responder {
 struct FailureReason(String);
 
 /// Serves requests until `stop` is cancelled.
-pub async fn serve(listener: TcpListener, router: Router, door: impl AccessPolicy, stop: CancellationToken) {
+pub async fn serve(
+    listener: TcpListener,
+    router: Router,
+    policy: impl AccessPolicy,
+    stop: CancellationToken,
+) {
     // On loopback without TLS, reject other host names to prevent DNS rebinding attacks.
-    let checks_host = door.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
-    let patience = door.patience();
+    let checks_host = policy.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
+    let time_limit = policy.patience();
     let responder =
-        Arc::new(Responder { router, checks_host, public_url: door.public_url(), timeout: patience });
-    let door = Arc::new(door);
+        Arc::new(Responder { router, checks_host, public_url: policy.public_url(), timeout: time_limit });
+    let policy = Arc::new(policy);
     let (sender, mut ready) = mpsc::channel(1);
-    let open = move |io, _: SocketAddr| open(Arc::clone(&door), io);
+    let open = move |io, _: SocketAddr| open(Arc::clone(&policy), io);
     let handshakes = HandshakeLimits { at_once: CONNECTIONS, within: REQUEST };
     let complain = |why: &str| tracing::debug!("the page: {why}");
     let accepting = tokio::spawn(identity::accept(listener, handshakes, open, complain, sender));
@@ -197,19 +202,19 @@ pub async fn serve(listener: TcpListener, router: Router, door: impl AccessPolic
         visits.spawn(async move {
             let _place = place;
             // A timeout only affects this client, so it needs no handling.
-            let _ = timeout(patience + TRANSFER, serve_connection(visitor, &responder)).await;
+            let _ = timeout(time_limit + TRANSFER, serve_connection(visitor, &responder)).await;
         });
     }
     accepting.abort();
     let _ = timeout(DRAIN, async { while visits.join_next().await.is_some() {} }).await;
 }
 
-async fn open<D: AccessPolicy>(door: Arc<D>, io: impl Socket) -> Result<ClientConnection, IdentityError> {
-    let (io, who): (Pin<Box<dyn Socket>>, _) = match door.tls() {
+async fn open<D: AccessPolicy>(policy: Arc<D>, io: impl Socket) -> Result<ClientConnection, IdentityError> {
+    let (io, who): (Pin<Box<dyn Socket>>, _) = match policy.tls() {
         None => (Box::pin(io), None),
         Some(tls) => identity::accept_tls(io, tls).await?,
     };
-    Ok(ClientConnection { io, refused: door.admit(who.as_ref()).err() })
+    Ok(ClientConnection { io, refused: policy.admit(who.as_ref()).err() })
 }
 
 async fn serve_connection(visitor: ClientConnection, responder: &Responder) {
@@ -250,13 +255,13 @@ fn is_local(headers: &HeaderMap) -> bool {
 
 /// Adds security and caching headers to a response.
 fn with_security_headers(mut answer: Response<Body>) -> Response<Body> {
-    let said: [(HeaderName, &'static str); 4] = [
+    let security_headers: [(HeaderName, &'static str); 4] = [
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
         (CACHE_CONTROL, "no-store"),
     ];
-    for (name, value) in said {
+    for (name, value) in security_headers {
         answer.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     answer

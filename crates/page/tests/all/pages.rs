@@ -115,7 +115,7 @@ fn pages() -> Vec<String> {
 }
 
 #[test]
-fn what_strangers_write_is_never_markup() {
+fn untrusted_text_is_escaped_in_html() {
     for page in pages() {
         assert!(!page.contains("<script") && !page.contains("alert(\"1\")"), "{page}");
         assert!(page.contains("&lt;script&gt;"), "{page}");
@@ -142,9 +142,9 @@ fn a_run_under_way_says_how_far_it_is() {
 #[test]
 fn metrics_are_in_order_and_escaped() {
     let site = CoordinatorView { serving: true, ..CoordinatorView::default() };
-    let told = || metrics::encode_coordinator(&site, &operation(), &[run(), RunView::default()]);
-    let text = told();
-    assert_eq!(text, told());
+    let exposed = || metrics::encode_coordinator(&site, &operation(), &[run(), RunView::default()]);
+    let text = exposed();
+    assert_eq!(text, exposed());
     assert!(text.contains("starling_epsilon{run=\"<script>alert(\\\"1\\\")</script>&'\"} 1.25"), "{text}");
     for want in
         ["# TYPE starling_bytes_up counter", "starling_bytes_up_total{", "starling_serving 1.0", "# EOF\n"]
@@ -239,7 +239,7 @@ fn everything() -> String {
         ..WorkerView::default()
     };
     let one = Some(1.0);
-    let said = PeerReport {
+    let report = PeerReport {
         phase: None,
         round: Some(1),
         rounds: Some(2),
@@ -264,7 +264,7 @@ fn everything() -> String {
         suspected_by: Vec::new(),
         last_heard_s: one,
         trouble: None,
-        said,
+        said: report,
     };
     let peers = PeersView { peers: vec![peer], ..PeersView::default() };
     metrics::encode_coordinator(&site, &operation(), &[run])
@@ -276,14 +276,14 @@ fn everything() -> String {
 fn the_manual_lists_every_metric_and_no_other() {
     let text = everything();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-    let told: BTreeSet<String> = types
+    let exposed: BTreeSet<String> = types
         .map(|(name, kind)| if kind == "counter" { format!("{name}_total") } else { name.to_owned() })
         .collect();
     let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
     let manual = std::fs::read_to_string(manual).unwrap();
     let words = manual.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let listed = words.filter(|word| word.starts_with("starling_") || word.starts_with("process_"));
-    assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), told);
+    assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), exposed);
 }
 
 #[test]
@@ -346,8 +346,8 @@ fn a_run_that_predicts_a_number_shows_its_error_among_the_runs() {
     let mut history = MetricsHistory::default();
     for (round, error) in [(0, 4.5), (1, 2.25)] {
         let named = BTreeMap::from([("mae".to_owned(), error), ("r2".to_owned(), 0.5)]);
-        let judged = RoundMetrics { eval_accuracy: None, eval_metrics: named, ..line(round, 0.5) };
-        history.push(&RoundMetrics { federated_accuracy: None, ..judged });
+        let evaluated = RoundMetrics { eval_accuracy: None, eval_metrics: named, ..line(round, 0.5) };
+        history.push(&RoundMetrics { federated_accuracy: None, ..evaluated });
     }
     let mut run =
         RunView { summary: RunSummary { id: "r-1".into(), ..RunSummary::default() }, ..RunView::default() };

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test]
-async fn an_answer_may_take_as_long_as_its_door_says() {
+async fn a_response_times_out_as_the_access_policy_specifies() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let routes = Router::new().route("/", get(pending::<&str>));

@@ -233,8 +233,9 @@ impl PeerEventLoop<'_, '_> {
         }
         for (round, peers) in ended {
             let test = self.setup.test.as_ref();
-            let told = self.clock.book.record_finished(self.fleet, round, &peers, test, self.clock.now)?;
-            if let Some((line, consensus)) = told {
+            let finished_round =
+                self.clock.book.record_finished(self.fleet, round, &peers, test, self.clock.now)?;
+            if let Some((line, consensus)) = finished_round {
                 self.clock.consensus = consensus;
                 (self.watch)(PeerSimulationEvent::Round(&line));
                 self.metrics.append(line)?;

@@ -91,11 +91,11 @@ impl RoundLog {
         if open.told.len() < fleet.len() {
             return Ok(None);
         }
-        let Some(OpenRound { told, sum }) = self.open.remove(&round) else { return Ok(None) };
-        let told: Vec<PeerReport> = told.into_values().collect();
-        let mass: f64 = told.iter().map(|told| told.w).sum();
+        let Some(OpenRound { told: reports, sum }) = self.open.remove(&round) else { return Ok(None) };
+        let reports: Vec<PeerReport> = reports.into_values().collect();
+        let mass: f64 = reports.iter().map(|reports| reports.w).sum();
         let model: Vec<f32> = sum.iter().map(|sum| (sum / mass) as f32).collect();
-        let mut line = self.line(fleet, round, now, &told);
+        let mut line = self.line(fleet, round, now, &reports);
         line.metrics.model_digest = Digest::hash_vector(&model);
         if let Some(test) = test {
             if fleet.model.predicts_numbers() {
@@ -114,26 +114,27 @@ impl RoundLog {
         fleet: &SimulatedPeers,
         round: u64,
         now: u64,
-        told: &[PeerReport],
+        reports: &[PeerReport],
     ) -> PeerRoundMetrics {
-        let n = told.len() as f64;
-        let sketches: Vec<Vec<f32>> = told.iter().map(|told| told.model.clone()).collect();
+        let n = reports.len() as f64;
+        let sketches: Vec<Vec<f32>> = reports.iter().map(|reports| reports.model.clone()).collect();
         let measured = fleet.is_measured(round);
-        let changes = measured.then(|| told.iter().map(|told| told.change.clone()).collect());
+        let changes = measured.then(|| reports.iter().map(|reports| reports.change.clone()).collect());
         let predicted = self.predicted(fleet, round, changes).filter(|_| measured);
-        let judged: Vec<EvaluationScores> = told.iter().filter_map(|told| told.scores).collect();
+        let evaluations: Vec<EvaluationScores> =
+            reports.iter().filter_map(|reports| reports.scores).collect();
         let mean =
             |values: Vec<f64>| (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64);
-        let accuracies = || judged.iter().filter_map(|scores| share(fleet, *scores));
-        let losses = judged.iter().map(mean_loss);
-        let masses = || told.iter().map(|told| told.w);
+        let accuracies = || evaluations.iter().filter_map(|scores| share(fleet, *scores));
+        let losses = evaluations.iter().map(mean_loss);
+        let masses = || reports.iter().map(|reports| reports.w);
         let before = std::mem::replace(&mut self.closed, now);
         let bytes = std::mem::take(&mut self.bytes);
         PeerRoundMetrics {
             metrics: RoundMetrics {
                 seconds: (now - before) as f64 / 1e3,
-                participants: told.len(),
-                train_loss: Some(told.iter().map(|told| told.loss).sum::<f64>() / n),
+                participants: reports.len(),
+                train_loss: Some(reports.iter().map(|reports| reports.loss).sum::<f64>() / n),
                 eval_loss: mean(losses.collect()),
                 eval_accuracy: mean(accuracies().collect()),
                 bytes_up: bytes,

@@ -59,12 +59,12 @@ impl<'a> Aggregation<'a> {
         &mut self,
         worker: &str,
         upload: &Vectors,
-        facts: &UploadMetadata,
+        metadata: &UploadMetadata,
         draws: usize,
     ) -> Result<(), SimulationError> {
         let shapes = self.algorithm.upload(self.length);
         if self.spec.spooled_combiner().is_some() {
-            let kept = self.keep(worker, shapes, upload, facts, draws);
+            let kept = self.keep(worker, shapes, upload, metadata, draws);
             return kept.map_err(|error| SimulationError::file(&self.folder, error));
         }
         if self.accumulators.is_empty() {
@@ -74,7 +74,7 @@ impl<'a> Aggregation<'a> {
             let x = &upload[accumulator.fold().from];
             let factor = self.spec.combiner.map_or(1.0, |combiner| combiner.factor_of(x));
             for _ in 0..draws {
-                let (sum, scale) = accumulator.begin_parallel_add(facts);
+                let (sum, scale) = accumulator.begin_parallel_add(metadata);
                 accumulate_vector(sum, x, scale * factor);
             }
         }
@@ -86,7 +86,7 @@ impl<'a> Aggregation<'a> {
         worker: &str,
         shapes: Vec<(&'static str, usize)>,
         upload: &Vectors,
-        facts: &UploadMetadata,
+        metadata: &UploadMetadata,
         draws: usize,
     ) -> std::io::Result<()> {
         let spool = match &mut self.spool {
@@ -94,7 +94,7 @@ impl<'a> Aggregation<'a> {
             None => self.spool.insert(UpdateSpool::create(&self.folder, shapes)?),
         };
         let parts: Vec<&[f32]> = upload.values().map(|vector| vector.as_slice()).collect();
-        spool.add(worker, *facts, draws, &parts)
+        spool.add(worker, *metadata, draws, &parts)
     }
 
     /// Returns the means of the round or version, and resets the accumulators. `server` holds the server's

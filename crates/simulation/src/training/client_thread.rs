@@ -160,8 +160,8 @@ impl SimulationContext<'_> {
             }
         };
         let done = client_round.run(received, state, &mut engine, &mut |_| ())?;
-        let ClientUpdate { vectors: PreparedUpload { payload, read, next }, told, own_loss } = done;
-        let ReportedMetadata { examples, steps, train_loss } = told;
+        let ClientUpdate { vectors: PreparedUpload { payload, read, next }, told: reported, own_loss } = done;
+        let ReportedMetadata { examples, steps, train_loss } = reported;
         // A simulation can show the loss that clients withhold from the coordinator under central DP.
         let loss = own_loss.filter(|_| private.is_none() && self.maker.is_none()).unwrap_or(train_loss);
         let bytes = payload.values().map(|vector| vector.len() as u64 * 4).sum();

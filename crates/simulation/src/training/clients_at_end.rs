@@ -53,7 +53,7 @@ impl Evaluator<'_> {
             return Vec::new();
         };
         let parts = held_out_parts(self, test);
-        let judge = |client: usize| {
+        let evaluate_client = |client: usize| {
             let examples = self.shares.with_client_noise(client, test.subset(&parts[client]));
             let tuned = (spec.evaluation.tuned > 0).then(|| self.tuned(client, w)).flatten();
             FinalClientMetrics {
@@ -66,7 +66,7 @@ impl Evaluator<'_> {
                 tuned: tuned.map(|w| self.metrics_on(&examples, &w)).unwrap_or_default(),
             }
         };
-        parallel_map(self.threads, clients, judge)
+        parallel_map(self.threads, clients, evaluate_client)
     }
 
     /// Fine-tunes the model on a client's data. Returns `None` if training diverged.

@@ -28,23 +28,26 @@ impl SimulatedCoordinator<'_> {
         else {
             return Ok(None);
         };
-        let facts = RoundFacts { included: counted.len(), population, population_before };
+        let metadata = RoundFacts { included: counted.len(), population, population_before };
         let released = match (&mut self.private, &mut self.record.privacy) {
             (Some(private), Some(state)) => private.release(&self.spec, state, round, secret)?,
             _ => RoundRelease::Open,
         };
-        let (mut mean, facts, epsilon, told) = match released {
-            RoundRelease::Noised { means, facts, epsilon, told } => (means, facts, Some(epsilon), told),
-            RoundRelease::Paid(epsilon) => {
-                (self.aggregation.means(&self.vectors)?, facts, Some(epsilon), None)
+        let (mut mean, metadata, epsilon, noisy_metrics) = match released {
+            RoundRelease::Noised { means, facts: metadata, epsilon, told: noisy_metrics } => {
+                (means, metadata, Some(epsilon), noisy_metrics)
             }
-            RoundRelease::Open => (self.aggregation.means(&self.vectors)?, facts, None, None),
+            RoundRelease::Paid(epsilon) => {
+                (self.aggregation.means(&self.vectors)?, metadata, Some(epsilon), None)
+            }
+            RoundRelease::Open => (self.aggregation.means(&self.vectors)?, metadata, None, None),
         };
         if let Some(program) = self.spec.algorithm.program() {
-            let moved = program.run_external_step(self.beside, &self.vectors, &mut mean, &facts, &|| true);
+            let moved = program.run_external_step(self.beside, &self.vectors, &mut mean, &metadata, &|| true);
             moved.map_err(|error| SimulationError::Failed(error.to_string()))?;
         }
-        let closing = ClosingRound { algorithm: self.algorithm, round, facts, population, counted: &counted };
+        let closing =
+            ClosingRound { algorithm: self.algorithm, round, facts: metadata, population, counted: &counted };
         let name = |server: &Vectors| Ok::<_, Infallible>(digests(server));
         let Ok(()) = close_round(&mut self.record, &mut self.vectors, &mean, &closing, name);
         if self.spec.has_client_state(self.algorithm) {
@@ -55,8 +58,8 @@ impl SimulatedCoordinator<'_> {
         let effort = RoundStats { seconds, rejected, bytes_down, bytes_up };
         let mut metrics = round_metrics(round, self.record.vectors[MODEL], &counted, effort);
         metrics.epsilon = epsilon;
-        if let Some(told) = told {
-            apply_noisy_metrics(&mut metrics, told);
+        if let Some(noisy_metrics) = noisy_metrics {
+            apply_noisy_metrics(&mut metrics, noisy_metrics);
         }
         Ok(Some(SimulatedRoundMetrics::new(metrics)))
     }

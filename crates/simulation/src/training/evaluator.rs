@@ -107,7 +107,7 @@ impl Evaluator<'_> {
 
     /// Computes the named metrics of a custom or regression model. Returns `None` for other models.
     fn evaluate_named(&self, server: &Vectors) -> Result<Option<evaluation::Metrics>, SimulationError> {
-        let judged = match (self.trained_by, self.test.filter(|test| !test.is_empty())) {
+        let evaluation = match (self.trained_by, self.test.filter(|test| !test.is_empty())) {
             (Some((_, own)), _) if own.test.is_empty() => return Ok(None),
             (Some((processes, own)), _) => processes.evaluate(own, &self.committed_model(server), None),
             (None, Some(test)) if matches!(test.info(), DataInfo::Quantity { .. }) => {
@@ -115,8 +115,8 @@ impl Evaluator<'_> {
             }
             (None, _) => return Ok(None),
         };
-        judged
-            .map(|judged| Some(judged.metrics))
+        evaluation
+            .map(|evaluation| Some(evaluation.metrics))
             .map_err(|error| SimulationError::Failed(format!("evaluation: {error}")))
     }
 
@@ -162,7 +162,7 @@ impl Evaluator<'_> {
         let clients = self.shares.clients();
         let seed = self.spec.partition_seed();
         let Some(test) = self.test else { return vec![WorkerReport::default(); asked.len()] };
-        let judge = |at: usize| {
+        let run_evaluation = |at: usize| {
             let (Some(divided), Some(client)) = (self.held_out, client_index(&asked[at].0)) else {
                 return WorkerReport::default();
             };
@@ -174,26 +174,27 @@ impl Evaluator<'_> {
             };
             self.evaluate_client(server, client, &self.shares.with_client_noise(client, examples))
         };
-        parallel_map(self.threads, asked.len(), judge)
+        parallel_map(self.threads, asked.len(), run_evaluation)
     }
 
     fn evaluate_client(&self, server: &Vectors, client: usize, examples: &Dataset) -> WorkerReport {
         let go = &mut |_| ControlFlow::Continue(());
-        let mut judge = |job: &EvaluateJob| match self.trained_by {
+        let mut run_evaluation = |job: &EvaluateJob| match self.trained_by {
             None => measure(self.model, examples, &job.model, go),
             Some((processes, own)) if own.has_own_data() => processes.evaluate_client(job, client),
             Some((processes, own)) => processes.evaluate(own, job, Some(&examples.rows())),
         };
         let w = &server[MODEL];
         let EvaluationResult { scores: shared, metrics } =
-            judge(&self.committed_model(server)).unwrap_or_default();
-        let personal = self.personal(server, client).and_then(|own| judge(&own).ok());
-        let told = self.spec.evaluation.details.then(|| details(self.model, examples, w, go).ok());
+            run_evaluation(&self.committed_model(server)).unwrap_or_default();
+        let personal = self.personal(server, client).and_then(|own| run_evaluation(&own).ok());
+        let reported_details =
+            self.spec.evaluation.details.then(|| details(self.model, examples, w, go).ok());
         WorkerReport {
             shared: sums(shared),
             metrics,
             personal: personal.map(|own| sums(own.scores)),
-            details: told.flatten().map(Box::new),
+            details: reported_details.flatten().map(Box::new),
             ..WorkerReport::default()
         }
     }

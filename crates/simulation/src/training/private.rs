@@ -154,13 +154,13 @@ impl<'a> PrivateRun<'a> {
             return Ok(RoundRelease::Paid(epsilon));
         }
         let sum = self.sum.take().map_or_else(|| aggregator.sum(state), Ok)?;
-        let told =
+        let noisy_metrics =
             secret.map(|secret| aggregator.release_metrics(&sum, round, secret)).transpose()?.flatten();
         let means = match secret {
             Some(secret) => aggregator.release(state, sum, round, lr, secret),
             None => aggregator.release_shares(&sum, lr, rotation),
         }?;
-        Ok(RoundRelease::Noised { means, facts: aggregator.round_facts(), epsilon, told })
+        Ok(RoundRelease::Noised { means, facts: aggregator.round_facts(), epsilon, told: noisy_metrics })
     }
 }
 

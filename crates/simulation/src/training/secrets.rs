@@ -23,7 +23,7 @@ impl Secrets {
     pub(super) fn open(
         setup: &SimulationSetup,
         folder: &Path,
-        goes_on: bool,
+        is_resumed: bool,
     ) -> Result<Self, SimulationError> {
         if setup.reproducible_noise {
             return Ok(Self::of_seed(setup.spec.seed));
@@ -31,7 +31,7 @@ impl Secrets {
         let path = folder.join(FILE);
         let fail = |error: std::io::Error| SimulationError::file(&path, error);
         let mut bits = [0; 32];
-        if goes_on {
+        if is_resumed {
             let known = fs::read(&path).map_err(fail)?;
             bits = known.try_into().map_err(|_| fail(std::io::ErrorKind::InvalidData.into()))?;
         } else {

@@ -127,8 +127,8 @@ impl SimulationResources {
         let tensors: Vec<Vec<usize>> = model.tensors().iter().map(|tensor| tensor.shape.clone()).collect();
         algorithm.lay_out(&tensors);
         let mut shares = ClientShards::from_spec(spec, train, *clients)?;
-        if let Some(liars) = ByzantineClients::from_spec(spec, *clients, train)? {
-            shares.flip(liars.flipped());
+        if let Some(attackers) = ByzantineClients::from_spec(spec, *clients, train)? {
+            shares.flip(attackers.flipped());
         }
         let aggregator = private::aggregator(spec, algorithm.as_ref(), *clients, model.parameters())?;
         let made =
@@ -304,7 +304,7 @@ impl SimulatedCoordinator<'_> {
             ((steps * STEP_MS) as f64 * self.slowness[client]).ceil() as u64
         };
         let own = time(client);
-        if !self.liars.as_mut().is_some_and(|liars| liars.record_assignment(client, round)) {
+        if !self.liars.as_mut().is_some_and(|attackers| attackers.record_assignment(client, round)) {
             return own;
         }
         (0..self.shares.clients()).map(time).max().unwrap_or(STEP_MS) + 1

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_counts_when_its_round_does() {
+    fn client_state_takes_effect_only_when_its_round_is_committed() {
         for budget in [0, 16, 1_000] {
             let folder = tempfile::tempdir().unwrap();
             let open = |counted: &[(usize, u64)]| {

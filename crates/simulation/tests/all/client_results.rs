@@ -70,7 +70,7 @@ fn a_round_that_needs_clients_who_never_take_part_is_refused() {
 }
 
 #[test]
-fn a_division_of_its_own_seed_stays_when_the_run_has_another() {
+fn a_partition_with_its_own_seed_ignores_the_run_seed() {
     let examples = |keys: &str| -> Vec<usize> {
         let text = format!("{keys}partition={{kind='quantity',alpha=0.5}}\n[evaluation]\ntuned=1");
         go(spec(&text), digits(), 1).clients.iter().map(|client| client.examples).collect()
@@ -91,7 +91,7 @@ fn noise_on_the_inputs_makes_the_task_harder() {
 }
 
 #[test]
-fn each_client_is_judged_with_the_noise_that_it_has() {
+fn each_client_is_evaluated_with_its_own_input_noise() {
     let clients = go(spec("partition={kind='iid'}\nnoise=2.0\n[evaluation]\ntuned=1"), digits(), 1).clients;
     let sum = |some: &[FinalClientMetrics]| some.iter().map(|client| client.metrics["accuracy"]).sum::<f64>();
     let (first, last) = (sum(&clients[..3]), sum(&clients[7..]));

@@ -111,7 +111,7 @@ fn threads_and_interruptions_change_nothing() {
 }
 
 #[test]
-fn a_simulation_that_is_stopped_goes_on() {
+fn a_stopped_simulation_resumes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut setup = setup(spec("'sgp'", "kind='one-peer-exponential'"), folder.path());
     let stop = StopSignal::default();
@@ -186,7 +186,7 @@ fn bytes_are_those_of_the_design() {
 }
 
 #[test]
-fn what_cannot_be_simulated_is_said() {
+fn unsupported_peer_simulations_are_rejected() {
     let refused = |change: &dyn Fn(&mut SimulationSetup)| {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let mut setup = setup(spec("'sgp'", "kind='ring'"), folder.path());

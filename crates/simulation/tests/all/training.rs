@@ -123,7 +123,7 @@ fn random_russian_letters_cannot_be_predicted() {
 }
 
 #[test]
-fn averages_of_the_model_are_evaluated_and_exported_beside_it() {
+fn averaged_models_are_evaluated_and_exported_with_the_model() {
     let plain = go(|_| (), spec("fedavg", ""));
     let averaged = go(|_| (), spec("fedavg", AVERAGED));
     assert_eq!(averaged.model, plain.model, "training does not see them");
@@ -186,7 +186,7 @@ fn dies_after(setup: &SimulationSetup, notices: usize) -> Option<SimulationOutco
 
 #[test]
 #[ignore = "slow: long computation"]
-fn an_interrupted_simulation_goes_on_with_the_same_bytes() {
+fn an_interrupted_simulation_resumes_with_identical_results() {
     for (algorithm, rest) in CASES {
         let rest = &[HALF, rest].concat();
         let undisturbed = go(|_| (), spec(algorithm, rest));
@@ -216,7 +216,7 @@ fn an_interrupted_simulation_goes_on_with_the_same_bytes() {
 }
 
 #[test]
-fn what_was_done_is_not_done_again() {
+fn completed_rounds_are_not_repeated() {
     let folder = tempfile::tempdir().unwrap();
     let mut setup = setup(spec("scaffold", HALF), folder.path());
     setup.checkpoint = Duration::ZERO;
@@ -274,8 +274,8 @@ fn a_round_is_evaluated_in_every_way() {
     let line = outcome.lines.last().unwrap();
     // The clients' held-out shards together make up the whole held-out set.
     assert_eq!(line.metrics.federated_accuracy, line.metrics.eval_accuracy);
-    let told = line.metrics.clients.as_deref().unwrap();
-    assert_eq!(told.accuracy.clients, CLIENTS);
+    let reported = line.metrics.clients.as_deref().unwrap();
+    assert_eq!(reported.accuracy.clients, CLIENTS);
     let worst = line.client_accuracy_worst_decile.unwrap();
     assert!(
         worst <= line.client_accuracy.unwrap() && line.client_accuracy_variance.unwrap() > 0.0,
@@ -290,13 +290,13 @@ fn a_round_is_evaluated_in_every_way() {
     assert!(calibration.low <= calibration.ece && calibration.ece <= calibration.high, "{calibration:?}");
     assert_eq!(Some(calibration.ece), line.ece);
     // The clients' counts sum to those of a central evaluation.
-    assert_eq!(told.confusion.as_ref().unwrap().counts.iter().sum::<u64>(), 60);
-    let (all, own) = (told.calibration.unwrap(), calibration);
+    assert_eq!(reported.confusion.as_ref().unwrap().counts.iter().sum::<u64>(), 60);
+    let (all, own) = (reported.calibration.unwrap(), calibration);
     assert_eq!((all.predictions, all.top), (own.predictions, 1));
 }
 
 #[test]
-fn personal_parts_are_nothing_or_everything() {
+fn personalising_no_tensors_or_all_tensors_gives_the_limiting_cases() {
     let evaluation = "epochs=2\n[evaluation]\nfederated=true\nmatched=true\n";
     let with = |rest: &str| go(|setup| setup.threads = 2, spec("scaffold", &format!("{evaluation}{rest}")));
     let plain = with("");
@@ -334,7 +334,7 @@ fn the_deadline_is_one_of_virtual_time() {
 }
 
 #[test]
-fn what_cannot_work_is_said() {
+fn invalid_simulations_are_rejected() {
     let failed = |change: &dyn Fn(&mut SimulationSetup)| {
         let folder = tempfile::tempdir().unwrap();
         let mut setup = setup(spec("fedavg", ""), folder.path());
@@ -350,16 +350,16 @@ fn what_cannot_work_is_said() {
 }
 
 #[test]
-fn a_private_simulation_pays_for_every_round_and_is_the_same_again() {
+fn a_private_simulation_charges_every_round_and_is_reproducible() {
     let drawn = "mechanism='central_gaussian'\nepsilon=6.0\nsampling={kind='poisson',rate=0.5}\n";
     let capped = "mechanism='dp_ftrl'\nepsilon=6.0\nparticipation={most=4}\nstrategy={kind='toeplitz',factor={kind='square_root'}}\n";
     let shared = "mechanism='distributed_discrete_gaussian'\nepsilon=6.0\nleast_shares=5\nsampling={kind='everyone'}\n";
-    for (promise, releases) in [(drawn, 4), (capped, 1), (shared, 4)] {
+    for (guarantee, releases) in [(drawn, 4), (capped, 1), (shared, 4)] {
         let spec = |population: usize| {
-            let least = if promise == shared { "min_updates=5\n" } else { "" };
+            let least = if guarantee == shared { "min_updates=5\n" } else { "" };
             let rest = format!(
                 "[cohort]\npopulation={population}\n{least}[privacy]\nunit='client'\nadjacency='zero_out'\nclip_norm=0.5\n\
-                 delta=1e-5\n{promise}"
+                 delta=1e-5\n{guarantee}"
             );
             spec("fedavg", &rest)
         };
@@ -396,12 +396,12 @@ fn clients_that_add_noise_are_the_same_on_any_threads_and_after_an_interruption(
     let local = "unit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\nepsilon=6.0\n\
                  participation={most=4}\n";
     let mut digests = std::collections::BTreeSet::new();
-    for (promise, releases, rule) in
+    for (guarantee, releases, rule) in
         [(steps, 4, "fedavg"), (&layers, 4, "fedavg"), (steps, 4, "scaffold"), (local, 1, "fedavg")]
     {
         let once = |threads: usize, dies: Option<usize>, secret: bool| {
             let folder = tempfile::tempdir().expect("a temporary folder");
-            let text = format!("steps=2\n[privacy]\nclip_norm=0.5\ndelta=1e-5\n{promise}");
+            let text = format!("steps=2\n[privacy]\nclip_norm=0.5\ndelta=1e-5\n{guarantee}");
             let mut setup = setup(spec(rule, &text), folder.path());
             (setup.threads, setup.checkpoint, setup.reproducible_noise) = (threads, Duration::ZERO, !secret);
             if let Some(notices) = dies {
@@ -438,14 +438,15 @@ fn digests(outcome: &SimulationOutcome) -> Vec<Digest> {
 }
 
 #[test]
-fn without_rounds_threads_change_nothing_and_the_slow_are_behind() {
+fn asynchronous_runs_ignore_thread_count_and_slow_clients_are_stale() {
     for (algorithm, section) in [("fedavg", FEDBUFF), ("fedadam", FEDBUFF), ("fedprox", FEDASYNC)] {
         let spec = || many_versions(algorithm, &[section, SLOW].concat());
         let one = go(|_| (), spec());
         assert_eq!(one, go(|setup| setup.threads = 3, spec()), "{algorithm}: threads");
-        let told: Vec<_> = one.lines.iter().filter_map(|line| line.metrics.asynchronous.as_ref()).collect();
-        assert_eq!(told.len(), 20);
-        assert!(told.iter().any(|told| told.max_staleness > 1), "{algorithm}: somebody is slow");
+        let reported: Vec<_> =
+            one.lines.iter().filter_map(|line| line.metrics.asynchronous.as_ref()).collect();
+        assert_eq!(reported.len(), 20);
+        assert!(reported.iter().any(|reported| reported.max_staleness > 1), "{algorithm}: somebody is slow");
         let fast = go(|_| (), many_versions(algorithm, section));
         let time =
             |outcome: &SimulationOutcome| outcome.lines.iter().map(|line| line.metrics.seconds).sum::<f64>();
@@ -454,13 +455,13 @@ fn without_rounds_threads_change_nothing_and_the_slow_are_behind() {
 }
 
 #[test]
-fn where_nobody_is_behind_the_definitions_agree() {
+fn without_staleness_asynchronous_runs_match_synchronous_ones() {
     // FedBuff with all clients in the buffer equals FedAvg. FedAsync with mixing weight 1 adopts the sender's
     // model.
-    let everybody = format!("[async]\nkind='fedbuff'\nbuffer_size={CLIENTS}\nconcurrency={CLIENTS}\n");
+    let full_buffer = format!("[async]\nkind='fedbuff'\nbuffer_size={CLIENTS}\nconcurrency={CLIENTS}\n");
     for algorithm in ["fedavg", "fedyogi", "fedsam"] {
         let rounds = go(|_| (), spec(algorithm, ""));
-        assert_eq!(digests(&go(|_| (), spec(algorithm, &everybody))), digests(&rounds), "{algorithm}");
+        assert_eq!(digests(&go(|_| (), spec(algorithm, &full_buffer))), digests(&rounds), "{algorithm}");
         assert_ne!(digests(&go(|_| (), spec(algorithm, FEDBUFF))), digests(&rounds), "{algorithm}");
     }
     let alone = |rest: &str| digests(&go(|setup| setup.clients = 1, spec("fedavg", rest)));
@@ -478,7 +479,7 @@ fn where_nobody_is_behind_the_definitions_agree() {
 }
 
 #[test]
-fn without_rounds_an_interruption_changes_nothing() {
+fn an_interruption_does_not_change_an_asynchronous_run() {
     for (algorithm, section) in [("fedavg", FEDBUFF), ("fedadam", FEDBUFF), ("fedprox", FEDASYNC)] {
         let spec = || many_versions(algorithm, &[section, SLOW, AVERAGED].concat());
         let undisturbed = go(|_| (), spec());
@@ -514,25 +515,25 @@ fn without_rounds_an_interruption_changes_nothing() {
 }
 
 #[test]
-fn an_update_that_is_too_old_is_given_up_and_said() {
+fn an_update_that_is_too_stale_is_dropped_and_reported() {
     let section = FEDASYNC.replace("alpha=0.5", "alpha=0.5\nmax_staleness=2");
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let mut said = Vec::new();
+    let mut messages = Vec::new();
     let mut watch = |notice: SimulationEvent<'_>| {
         if let SimulationEvent::Event(RunEvent::UpdateRejected { reason, detail, .. }) = notice {
-            said.push((reason.clone(), detail.clone()));
+            messages.push((reason.clone(), detail.clone()));
         }
     };
     let setup = setup(many_versions("fedavg", &[&section, SLOW].concat()), folder.path());
     let outcome = run(&setup, &mut watch).expect("it comes to its end");
     assert!(
-        said.iter().any(|(reason, detail)| reason == "too stale" && detail.contains("at most 2")),
-        "{said:?}"
+        messages.iter().any(|(reason, detail)| reason == "too stale" && detail.contains("at most 2")),
+        "{messages:?}"
     );
     let counted: usize = outcome.lines.iter().map(|line| line.metrics.rejected).sum();
-    assert!(counted > 0 && counted <= said.len());
+    assert!(counted > 0 && counted <= messages.len());
     let old = |line: &SimulatedRoundMetrics| {
-        line.metrics.asynchronous.as_ref().is_some_and(|told| told.max_staleness > 2)
+        line.metrics.asynchronous.as_ref().is_some_and(|reported| reported.max_staleness > 2)
     };
     assert!(!outcome.lines.iter().any(old));
 }

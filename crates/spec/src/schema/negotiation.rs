@@ -145,7 +145,7 @@ pub fn negotiate_table_schema(mut all: Vec<TableDescription>) -> Result<Negotiat
     // If the label names differ, that conflict is already recorded, so do not compare their contents.
     let labels = if faults.is_empty() { labels } else { labels.into_iter().take(1).collect() };
     let label = join(&labels, &mut notes)
-        .and_then(|told| kind(told).ok_or_else(|| SchemaConflict::NoValue(label.clone())));
+        .and_then(|summary| kind(summary).ok_or_else(|| SchemaConflict::NoValue(label.clone())));
     notes.extend(label.iter().flat_map(|kind| single_site_class_warnings(kind, &labels)));
     if matches!(&label, Ok(ColumnKind::Category { values }) if values.len() == 1) {
         notes.push(format!(
@@ -163,16 +163,16 @@ pub fn negotiate_table_schema(mut all: Vec<TableDescription>) -> Result<Negotiat
         }
     }
     let mut agreed = Vec::new();
-    for told in columns.values() {
-        let name = &told[0].column.name;
-        if told.len() < all.len() {
-            let has = |site: &str| told.iter().any(|at| at.site == site);
+    for summary in columns.values() {
+        let name = &summary[0].column.name;
+        if summary.len() < all.len() {
+            let has = |site: &str| summary.iter().any(|at| at.site == site);
             let lacks: Vec<&str> =
                 all.iter().map(|site| site.site.as_str()).filter(|site| !has(site)).collect();
             notes.push(format!("column {name} is left out: {} has none", lacks.join(", ")));
             continue;
         }
-        match join(told, &mut notes) {
+        match join(summary, &mut notes) {
             Ok(ColumnSummary::Number { moments, .. }) if moments.count == 0 => notes.push(format!(
                 "column {name} is left out: at every site it is nearly constant, nearly empty or dominated by one \
                  outlier; to use it, give it a `range` in `[data.schema]`"
@@ -187,7 +187,7 @@ pub fn negotiate_table_schema(mut all: Vec<TableDescription>) -> Result<Negotiat
     if all.iter().all(|site| site.is_ordered) {
         let place = |site: &TableDescription, column: &Column| {
             let name = normalise_name(&column.name);
-            site.columns.iter().position(|told| normalise_name(&told.name) == name)
+            site.columns.iter().position(|summary| normalise_name(&summary.name) == name)
         };
         let order = |site: &TableDescription| {
             let mut columns = agreed.clone();
@@ -235,11 +235,11 @@ fn single_site_class_warnings(label: &ColumnKind, sites: &[SiteColumn<'_>]) -> V
     values.iter().filter_map(note).collect()
 }
 
-/// Merges all sites' summaries of one column. `told` is sorted by site name.
-fn join(told: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSummary, SchemaConflict> {
-    let first = &told[0];
+/// Merges all sites' summaries of one column. `summary` is sorted by site name.
+fn join(summary: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSummary, SchemaConflict> {
+    let first = &summary[0];
     let mut joined = first.column.told.clone();
-    for next in &told[1..] {
+    for next in &summary[1..] {
         let name = &first.column.name;
         if let (ColumnSummary::Number { moments, .. }, ColumnSummary::Number { moments: other, .. }) =
             (&first.column.told, &next.column.told)
@@ -297,7 +297,7 @@ fn merge(one: ColumnSummary, other: ColumnSummary) -> Result<ColumnSummary, (&'s
         a
     };
     Ok(match (one, other) {
-        (told, Empty {}) | (Empty {}, told) => told,
+        (summary, Empty {}) | (Empty {}, summary) => summary,
         (Number { unit, moments }, Number { unit: other, moments: more }) => {
             Number { unit: unit.or(other), moments: sum(moments, &more) }
         }
@@ -325,8 +325,8 @@ fn merge(one: ColumnSummary, other: ColumnSummary) -> Result<ColumnSummary, (&'s
     })
 }
 
-fn describe(told: &ColumnSummary) -> &'static str {
-    match told {
+fn describe(summary: &ColumnSummary) -> &'static str {
+    match summary {
         ColumnSummary::Number { .. } => "a number",
         ColumnSummary::YesNo { .. } => "yes or no",
         ColumnSummary::Category { values } if are_codes(values) => {
@@ -357,8 +357,8 @@ fn is_binary(values: &[String]) -> bool {
 }
 
 /// Returns whether the merged column is constant or empty.
-fn is_constant(told: &ColumnSummary) -> bool {
-    match told {
+fn is_constant(summary: &ColumnSummary) -> bool {
+    match summary {
         ColumnSummary::Empty {} => true,
         ColumnSummary::Number { moments, .. } => {
             moments.mean_and_deviation().is_none_or(|(_, std)| std == 0.0)
@@ -370,8 +370,8 @@ fn is_constant(told: &ColumnSummary) -> bool {
     }
 }
 
-fn kind(told: ColumnSummary) -> Option<ColumnKind> {
-    match told {
+fn kind(summary: ColumnSummary) -> Option<ColumnKind> {
+    match summary {
         ColumnSummary::Number { unit, moments } => {
             let (mean, std) = moments.mean_and_deviation().unwrap_or((0.0, 1.0));
             Some(ColumnKind::Number { mean, std, unit })
@@ -415,8 +415,8 @@ mod tests {
     use super::*;
     use crate::schema::SchemaContent;
 
-    fn column(name: &str, told: ColumnSummary) -> ReportedColumn {
-        ReportedColumn { name: name.to_owned(), told }
+    fn column(name: &str, summary: ColumnSummary) -> ReportedColumn {
+        ReportedColumn { name: name.to_owned(), told: summary }
     }
 
     fn number(name: &str, unit: Option<&str>, values: &[f64]) -> ReportedColumn {
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_together_is_told_all_at_once() {
+    fn all_schema_conflicts_are_reported_together() {
         let one = site(
             "a",
             words("ill", &["0", "1"]),
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn another_unit_without_a_name_is_asked_about() {
+    fn very_different_scales_cause_a_warning_about_units() {
         let table = |site_: &str, values: &[f64]| {
             site(site_, words("ill", &["0", "1"]), vec![number("crp", None, values)])
         };

@@ -77,17 +77,17 @@ impl TextDescription {
 /// If no site has characters outside [`TextSchema::plain`], that alphabet is used, so the model matches one
 /// trained without a schema. If there are too many characters, those reported by the most sites are kept.
 pub fn negotiate_text_schema(sites: &[TextDescription]) -> NegotiatedSchema {
-    let mut told: BTreeMap<char, usize> = BTreeMap::new();
+    let mut site_counts: BTreeMap<char, usize> = BTreeMap::new();
     for site in sites {
         let characters: BTreeSet<char> = site.characters.chars().collect();
         for character in characters {
-            *told.entry(character).or_default() += 1;
+            *site_counts.entry(character).or_default() += 1;
         }
     }
-    if told.keys().all(|character| is_plain(*character)) {
+    if site_counts.keys().all(|character| is_plain(*character)) {
         return NegotiatedSchema { schema: TextSchema::plain().into(), notes: Vec::new() };
     }
-    let mut characters: Vec<(char, usize)> = told.into_iter().collect();
+    let mut characters: Vec<(char, usize)> = site_counts.into_iter().collect();
     let mut notes = Vec::new();
     if characters.len() > ALPHABET_MAX {
         notes.push(format!(

@@ -70,12 +70,12 @@ pub(crate) fn query_with_retries<T>(
 }
 
 fn wait(after: Duration, at: StepProgress, report: ProgressCallback<'_>) -> Result<(), TrainError> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         if report(at).is_break() {
             return Err(TrainError::Cancelled);
         }
-        let left = after.saturating_sub(began.elapsed());
+        let left = after.saturating_sub(started.elapsed());
         if left.is_zero() {
             return Ok(());
         }

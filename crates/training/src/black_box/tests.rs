@@ -58,8 +58,8 @@ fn estimates_come_near_the_true_gradient() {
     assert_ne!(true_end, start);
     let estimated = step("[local.estimate]\ndraws=5000\nreach=0.01\n");
     let length = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| (a - b).powi(2)).sum::<f32>().sqrt();
-    let began: Vec<f32> = (0..12).map(|at| (at as f32 - 6.0) / 5.0).collect();
-    let share = length(&estimated, &true_end) / length(&began, &true_end);
+    let initial: Vec<f32> = (0..12).map(|at| (at as f32 - 6.0) / 5.0).collect();
+    let share = length(&estimated, &true_end) / length(&initial, &true_end);
     // The expected relative error, √((d − 1) / draws), is 0.047.
     assert!(share < 0.12, "{share} of the gradient's length");
 }
@@ -174,7 +174,7 @@ fn a_model_that_was_asked_about_one_data_set_is_not_asked_about_another() {
 }
 
 #[test]
-fn a_question_that_is_under_way_when_the_round_ends_is_given_up() {
+fn a_query_in_flight_is_abandoned_when_the_round_ends() {
     let provider = flaky_provider(vec![QueryError::Wait { after: Duration::from_hours(1) }], 1_000);
     let over = trainer(&provider).train(&job(ASKED, vec![0.0; 16]), &mut |_| ControlFlow::Break(()));
     assert_eq!((over, provider.given_up.load(Ordering::Relaxed)), (Err(TrainError::Cancelled), 1));
@@ -194,7 +194,7 @@ fn a_pass_for_the_first_loss_is_in_the_budget_before_anything_is_asked() {
 }
 
 #[test]
-fn a_prompt_is_trained_by_answers_alone_at_the_price_that_the_run_file_has() {
+fn a_prompt_is_trained_by_queries_alone_at_the_predicted_cost() {
     let job = job(ASKED, vec![0.0; 16]);
     let provider = flaky_provider(Vec::new(), 240);
     let first = train(&provider, &job).unwrap();
@@ -212,7 +212,7 @@ fn a_prompt_is_trained_by_answers_alone_at_the_price_that_the_run_file_has() {
 }
 
 #[test]
-fn one_mini_batch_is_asked_twice_in_a_run_and_paid_for() {
+fn one_mini_batch_per_run_is_queried_twice_and_charged() {
     let job = job(ASKED, vec![0.0; 16]);
     let usual = train(&flaky_provider(Vec::new(), 1_000), &job).unwrap();
     let new = |left| {
@@ -228,7 +228,7 @@ fn one_mini_batch_is_asked_twice_in_a_run_and_paid_for() {
 }
 
 #[test]
-fn answers_that_drown_a_step_are_doubted() {
+fn provider_noise_larger_than_a_step_causes_a_warning() {
     for (losses, again, want) in [
         ([1.0, 1.1], 1.0, None),
         ([1.0, 1.1], 1.05, None),
@@ -242,7 +242,7 @@ fn answers_that_drown_a_step_are_doubted() {
 }
 
 #[test]
-fn whoever_answers_later_or_changes_costs_time_and_not_the_result() {
+fn provider_delays_and_version_changes_do_not_affect_the_result() {
     let job = job(ASKED, vec![0.0; 16]);
     let calm = train(&flaky_provider(Vec::new(), 1_000), &job).unwrap();
     let later = || QueryError::Later { after: Duration::from_millis(1), why: "busy".into() };

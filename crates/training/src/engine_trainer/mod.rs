@@ -432,20 +432,24 @@ impl TrainingLoop<'_> {
             return run_dp_sgd(self.job, private, records, report);
         }
         let TrainJob { spec, round, .. } = self.job;
-        let due = steps_due(spec, *round, self.examples.len());
+        let total_steps = steps_due(spec, *round, self.examples.len());
         let estimator = spec.local.estimate.map(SpsaEstimator::from);
         // A custom step has no GPU kernel, so the GPU computes only its gradients.
         let has_kernel = estimator.is_none() && !matches!(self.job.plan.update, LocalUpdateRule::Own(_));
         if self.model.device().is_some() && has_kernel {
-            return self.run_on_device(due, report);
+            return self.run_on_device(total_steps, report);
         }
         check_query_budget(self.model, self.job, self.examples.len())?;
         let estimated =
             estimator.map(|by| EstimatedSteps { model: self.model, job: self.job, worker: self.worker, by });
         let mut local_steps = self.new_local_steps();
         let mut part = Vec::new();
-        let start_loss =
-            self.job.plan.start_loss.then(|| self.loss_at(local_steps.weights(), due, report)).transpose()?;
+        let start_loss = self
+            .job
+            .plan
+            .start_loss
+            .then(|| self.loss_at(local_steps.weights(), total_steps, report))
+            .transpose()?;
         let mut done = 0;
         let mut loss = 0.0;
         for epoch in 0.. {
@@ -460,15 +464,15 @@ impl TrainingLoop<'_> {
                         let loss = self.gradient(w, &parts, grad, &mut part)?;
                         if loss.is_finite() { Ok(loss) } else { Err(self.diverged("the loss", done + 1)) }
                     })?,
-                    Some(estimated) => estimated.step(&mut local_steps, &parts, due, report)?,
+                    Some(estimated) => estimated.step(&mut local_steps, &parts, total_steps, report)?,
                 };
                 done += 1;
-                if report(StepProgress { done: done.into(), due: due.into() }).is_break() {
+                if report(StepProgress { done: done.into(), due: total_steps.into() }).is_break() {
                     return Err(TrainError::Cancelled);
                 }
-                if done == due {
+                if done == total_steps {
                     let run = LocalRun { start_loss, ..local_steps.finish() };
-                    return self.finished(run, loss / f64::from(due));
+                    return self.finished(run, loss / f64::from(total_steps));
                 }
             }
         }
@@ -513,14 +517,14 @@ impl TrainingLoop<'_> {
         self.job.spec.data.augment.then(|| stream("augment", &parts))
     }
 
-    /// Returns the mean loss over the unaugmented examples, before the first of the `due` steps.
-    fn loss_at(&self, w: &[f32], due: u32, report: ProgressCallback<'_>) -> Result<f64, TrainError> {
+    /// Returns the mean loss over the unaugmented examples, before the first of the `total_steps` steps.
+    fn loss_at(&self, w: &[f32], total_steps: u32, report: ProgressCallback<'_>) -> Result<f64, TrainError> {
         let mut sum = 0.0;
         let mut predictions = 0;
         let indices: Vec<usize> = (0..self.examples.len()).collect();
         for batch in indices.chunks(EVALUATION_BATCH) {
             let part = self.examples.batch(batch, None);
-            let at = StepProgress { done: 0, due: due.into() };
+            let at = StepProgress { done: 0, due: total_steps.into() };
             let outcome = query_with_retries(self.model, at, report, || self.model.evaluate(w, &part))?;
             sum += outcome.loss * outcome.predictions as f64;
             predictions += outcome.predictions;

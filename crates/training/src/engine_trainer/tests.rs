@@ -88,7 +88,7 @@ fn a_cancelled_run_stops_at_the_next_step() {
 }
 
 #[test]
-fn shares_divide_the_data_and_need_a_share() {
+fn shards_partition_the_data_and_must_be_configured() {
     let mut sum = 0;
     for index in 0..3 {
         let mut trainer = trainer(Some(DataShard { index, of: 3 }));
@@ -104,7 +104,7 @@ fn shares_divide_the_data_and_need_a_share() {
 }
 
 #[test]
-fn what_is_not_here_is_named() {
+fn unknown_data_and_unsuitable_models_are_reported() {
     let mut unknown = spec(LINEAR);
     unknown.data.name = "digit".into();
     let error = trainer(None).prepare(&unknown).unwrap_err().to_string();

@@ -112,12 +112,12 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
     /// Takes the algorithm's local steps with the model's gradients.
     pub(super) fn run(mut self, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
         let job = self.job;
-        let due = steps_due(&job.spec, job.round, self.epoch_length);
-        let is_short = due as usize * job.spec.batch(job.round) <= MAX_INDICES_PER_REQUEST;
+        let total_steps = steps_due(&job.spec, job.round, self.epoch_length);
+        let is_short = total_steps as usize * job.spec.batch(job.round) <= MAX_INDICES_PER_REQUEST;
         // The process cannot run a custom algorithm's steps, so it is only asked for gradients.
         let is_known = !matches!(job.plan.update, LocalUpdateRule::Own(_));
         if is_short && is_known && job.spec.local.accumulate <= 1 && self.objective.can_walk() {
-            return self.run_planned_steps(due, report);
+            return self.run_planned_steps(total_steps, report);
         }
         let memory = self.memory()?;
         let mut local_steps = LocalSteps::with_memory(&job.model, &job.plan, step_size(job), memory);
@@ -134,7 +134,7 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         let mut loss = 0.0;
         for epoch in 0.. {
             let mut batches = self.epoch(epoch)?;
-            batches.truncate((due - done) as usize);
+            batches.truncate((total_steps - done) as usize);
             let parts = MicroBatches::new(&batches, job.spec.local.accumulate);
             self.begin(epoch, &parts.examples)?;
             for number in 0..parts.of_batch.len() {
@@ -148,16 +148,16 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
                 if !loss.is_finite() {
                     return Err(diverged(job, "the loss", done).into());
                 }
-                if report(StepProgress { done: done.into(), due: due.into() }).is_break() {
+                if report(StepProgress { done: done.into(), due: total_steps.into() }).is_break() {
                     return Err(TrainError::Cancelled.into());
                 }
             }
-            if done == due {
+            if done == total_steps {
                 break;
             }
         }
         let run = LocalRun { start_loss, ..local_steps.finish() };
-        Ok(finished(job, run, self.examples, loss / f64::from(due))?)
+        Ok(finished(job, run, self.examples, loss / f64::from(total_steps))?)
     }
 
     /// Returns the weights before the first step.
@@ -169,21 +169,21 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         start
     }
 
-    /// Returns the first `due` mini-batches, across epochs.
-    fn batches(&mut self, due: u32) -> Result<Vec<Vec<usize>>, ObjectiveError> {
+    /// Returns the first `total_steps` mini-batches, across epochs.
+    fn batches(&mut self, total_steps: u32) -> Result<Vec<Vec<usize>>, ObjectiveError> {
         let (mut batches, mut epoch) = (Vec::new(), 0);
-        while batches.len() < due as usize {
+        while batches.len() < total_steps as usize {
             batches.extend(self.epoch(epoch)?);
             epoch += 1;
         }
-        batches.truncate(due as usize);
+        batches.truncate(total_steps as usize);
         Ok(batches)
     }
 
     /// Has the model execute all steps in one request.
     fn run_planned_steps(
         mut self,
-        due: u32,
+        total_steps: u32,
         report: ProgressCallback<'_>,
     ) -> Result<LocalResult, AttemptError> {
         let job = self.job;
@@ -193,7 +193,7 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         if job.plan.start_loss {
             start_loss = Some(mean_loss(&self.objective.evaluate(&start, self.client, Split::Train)?)?);
         }
-        let batches = self.batches(due)?;
+        let batches = self.batches(total_steps)?;
         let size = step_size(job);
         let planned = PlannedSteps {
             client: self.client.number,
@@ -207,7 +207,7 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         if !loss.is_finite() {
             return Err(diverged(job, "the loss", steps).into());
         }
-        if report(StepProgress { done: due.into(), due: due.into() }).is_break() {
+        if report(StepProgress { done: total_steps.into(), due: total_steps.into() }).is_break() {
             return Err(TrainError::Cancelled.into());
         }
         let reach = job.plan.update.effective_steps(steps);
@@ -221,14 +221,14 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         let job = self.job;
         job.spec.check_custom_loop().map_err(|error| TrainError::Model(error.to_string()))?;
         let start = self.start();
-        let due = steps_due(&job.spec, job.round, self.epoch_length);
-        let batches = self.batches(due)?;
+        let total_steps = steps_due(&job.spec, job.round, self.epoch_length);
+        let batches = self.batches(total_steps)?;
         self.begin(0, &batches)?;
         self.objective.set_lr_scale(job.spec.lr_scale(job.lr));
         let mut end = start.clone();
         let FitResult { steps, loss } =
             self.objective.fit(&mut end, FitRequest { round: job.round, lr: job.lr })?;
-        let run = LocalRun::new(Arc::new(start), end, steps.unwrap_or(due).max(1), job.lr);
+        let run = LocalRun::new(Arc::new(start), end, steps.unwrap_or(total_steps).max(1), job.lr);
         if loss.is_some_and(|loss| !loss.is_finite()) {
             return Err(diverged(job, "the loss", run.steps).into());
         }

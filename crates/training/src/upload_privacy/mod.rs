@@ -47,12 +47,13 @@ impl PrivacyPlan {
         let Some(privacy) = spec.privacy.as_ref().filter(|_| spec.charges_workers()) else {
             return Ok(None);
         };
-        let facts = spec.privacy_facts(algorithm, length);
-        let numbers = privacy.plan(facts).map_err(|error| SpecError::new("privacy", error.to_string()))?;
+        let dimensions = spec.privacy_facts(algorithm, length);
+        let numbers =
+            privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
         Ok(Some(Self {
             spec: privacy.clone(),
             numbers,
-            facts,
+            facts: dimensions,
             samplers: Mutex::default(),
             shorts: Mutex::default(),
         }))
@@ -145,8 +146,8 @@ impl LocalNoise {
 
     /// Clips an upload and adds noise to every element. An upload with non-finite values is treated as zero.
     fn clip_and_add_noise(&self, upload: &mut Vectors, layers: &[usize]) -> Result<(), TrainError> {
-        let PrivacyPlan { spec, numbers, facts, .. } = self.plan();
-        let grid = QuantisationGrid::new(spec.clip_norm(), facts.parameters).map_err(privacy_error)?;
+        let PrivacyPlan { spec, numbers, facts: dimensions, .. } = self.plan();
+        let grid = QuantisationGrid::new(spec.clip_norm(), dimensions.parameters).map_err(privacy_error)?;
         let finite = upload.values().all(|vector| algorithms::is_finite(vector));
         if !finite {
             for vector in upload.values_mut() {

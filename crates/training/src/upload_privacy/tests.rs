@@ -111,7 +111,7 @@ fn an_audit_passes_the_mechanisms_and_catches_broken_ones() {
 }
 
 #[test]
-fn the_noise_on_a_step_has_the_deviation_that_is_paid_for() {
+fn the_noise_on_a_step_has_the_deviation_that_is_accounted_for() {
     // The first multiplier uses the 32-bit sampler. The second is too large for it.
     for multiplier in [3.0, 300.0] {
         let data = records(f32::NAN);
@@ -228,7 +228,7 @@ fn job(spec: &RunSpec, private: Option<LocalNoise>, w: Vec<f32>) -> TrainJob {
 }
 
 #[test]
-fn a_local_run_is_a_function_of_its_secret_and_tells_no_loss() {
+fn a_local_run_is_determined_by_its_secret_and_reports_no_loss() {
     let data = DataSource::Digits { train: 40, test: 10, seed: 1 }.load(Split::Train, 80).unwrap();
     let spec = spec("dp_sgd", 1.0, 1.0, "sampling={kind='poisson',rate=0.25}\n");
     let model = model(&data);
@@ -275,7 +275,7 @@ fn a_failed_run_under_local_privacy_looks_like_any_other() {
 }
 
 #[test]
-fn all_vectors_are_shortened_as_one() {
+fn all_vectors_are_clipped_jointly() {
     let upload = |scale: f32| {
         Vectors::from([
             ("a".to_owned(), Arc::new(vec![3.0 * scale, 0.0])),
@@ -296,7 +296,7 @@ fn all_vectors_are_shortened_as_one() {
 }
 
 #[test]
-fn layers_are_shortened_apart_and_keep_to_the_norm_together() {
+fn layers_are_clipped_separately_within_the_total_norm() {
     let norm = ClipNorm::new(1.0).unwrap();
     let two = || Vectors::from([("delta".to_owned(), Arc::new(vec![30.0, 40.0, 0.1, 0.0, 5.0]))]);
     let mut apart = two();

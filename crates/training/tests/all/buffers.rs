@@ -65,7 +65,7 @@ fn values(vector: &Vector) -> &[f32] {
 }
 
 #[test]
-fn buffers_go_up_as_changes_beside_what_is_trained() {
+fn buffers_are_uploaded_as_deltas_with_the_trained_weights() {
     for sections in ["", "[compression]\nkind='int8'\n", "[algorithm]\nkind='scaffold'\n"] {
         let (algorithm, sent) = round(sections, &Vectors::new());
         assert_eq!(values(&sent.payload[BUFFERS]), [2.0, 2.0], "{sections}");

@@ -141,12 +141,13 @@ fn federation(spec: &Arc<RunSpec>, bed: &TestBed, train: &mut Engine<'_>) -> (Ve
                 privacy: UploadPrivacy::none(&key, round),
             };
             let sent = client_round.run(down, state, &mut |job| train(worker, job), &mut |_| ());
-            let ClientUpdate { vectors: PreparedUpload { payload, next, .. }, told, .. } =
+            let ClientUpdate { vectors: PreparedUpload { payload, next, .. }, told: reported, .. } =
                 sent.expect("an update");
-            let facts = UploadMetadata { examples: told.examples, steps: told.steps, lr: client_round.lr };
+            let metadata =
+                UploadMetadata { examples: reported.examples, steps: reported.steps, lr: client_round.lr };
             for fold in &mut folds {
                 let from = fold.fold().from;
-                fold.accumulate(&payload[from], &facts);
+                fold.accumulate(&payload[from], &metadata);
             }
             *state = next;
         }
@@ -154,12 +155,12 @@ fn federation(spec: &Arc<RunSpec>, bed: &TestBed, train: &mut Engine<'_>) -> (Ve
             folds.into_iter().map(|fold| (fold.fold().into.to_owned(), fold.mean().expect("updates")));
         let means: Vectors = named.map(|(name, mean)| (name, Arc::new(mean))).collect();
         let count = WORKERS.len();
-        let facts = RoundFacts {
+        let metadata = RoundFacts {
             included: count,
             population: count,
             population_before: if round == 0 { 0 } else { count },
         };
-        algorithm.apply(&mut server, &means, &facts);
+        algorithm.apply(&mut server, &means, &metadata);
     }
     (Arc::clone(&server[MODEL]), states)
 }
@@ -343,7 +344,7 @@ fn a_process_that_dies_in_a_step_costs_no_bit() {
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn held_out_examples_are_judged_alike() {
+fn held_out_evaluation_matches_the_built_in_model() {
     let python = python();
     let bed = TestBed::new();
     let model: Vector = Arc::new(bed.engine.initial_weights(5));
@@ -360,7 +361,7 @@ fn held_out_examples_are_judged_alike() {
 
 #[test]
 #[ignore = "needs Python with PyTorch"]
-fn statistics_go_in_and_out_by_name_and_stay_with_nobody() {
+fn buffers_are_exchanged_by_name_and_not_kept_in_the_process() {
     const KEYS: [&str; 2] = ["norm.running_mean", "norm.running_var"];
     let python = python();
     let bed = TestBed::new();
@@ -376,9 +377,9 @@ fn statistics_go_in_and_out_by_name_and_stay_with_nobody() {
     let (mean, variance) = ([0.25_f32; 6], [4.0_f32; 6]);
     let mut trained = |keys: [&str; 2], buffers: Vec<f32>| {
         let (spec, model, buffers) = (listed(keys), Arc::clone(&model), Some(Arc::new(buffers)));
-        let judged = EvaluateJob { spec, model, buffers };
-        let loss = trainer.evaluate(&judged, &mut go).expect("scores").loss_sum;
-        let EvaluateJob { spec, model, buffers } = judged;
+        let evaluate_job = EvaluateJob { spec, model, buffers };
+        let loss = trainer.evaluate(&evaluate_job, &mut go).expect("scores").loss_sum;
+        let EvaluateJob { spec, model, buffers } = evaluate_job;
         let plan = algorithms::local::LocalPlan::default();
         let job = TrainJob { spec, round: 0, lr: 0.05, model, plan, buffers, private: None };
         let run = trainer.train(&job, &mut go).expect("a local run").run;

@@ -63,7 +63,7 @@ fn every(w: &[f32], until: usize) -> Vec<f32> {
 }
 
 #[test]
-fn prompts_follow_the_reference_and_stay_at_home() {
+fn prompts_follow_the_reference_and_are_not_uploaded() {
     let reference: Reference =
         serde_json::from_str(include_str!("../fixtures/pfedpt.json")).expect("the fixture");
     let spec = Arc::new(RunSpec::from_toml(RUN).expect("a run file"));

@@ -323,13 +323,15 @@ impl Net {
         }
     }
 
-    /// Tells the live peer `tell` that `id` is evicted. The other peers learn it by gossip.
-    pub fn evict(&mut self, id: u64, tell: u64) {
-        let Some(teller) = self.peers.get(&tell).filter(|peer| !peer.down && !peer.left) else { return };
-        let mut membership = teller.node.membership().clone();
+    /// Tells the live peer `notified` that `id` is evicted. The other peers learn it by gossip.
+    pub fn evict(&mut self, id: u64, notified: u64) {
+        let Some(notified_peer) = self.peers.get(&notified).filter(|peer| !peer.down && !peer.left) else {
+            return;
+        };
+        let mut membership = notified_peer.node.membership().clone();
         let Some(member) = membership.live().into_iter().find(|member| member.id == id) else { return };
         membership.evict(member);
-        self.event(tell, PeerEvent::Membership(membership));
+        self.event(notified, PeerEvent::Membership(membership));
     }
 
     pub fn leave(&mut self, id: u64) {
@@ -515,9 +517,13 @@ impl Net {
             _ => accounts,
         };
         assert_eq!((physical, accounts), (published, published), "at {} ms", self.now);
-        let gap = Self::tracked_gap(&nodes);
-        if let Some((gap, size)) = gap {
-            assert!(gap <= 1e-11 * size, "Σ y is {gap} from Σ g, of {size}, at {} ms", self.now);
+        let tracking_error = Self::tracked_gap(&nodes);
+        if let Some((tracking_error, size)) = tracking_error {
+            assert!(
+                tracking_error <= 1e-11 * size,
+                "Σ y is {tracking_error} from Σ g, of {size}, at {} ms",
+                self.now
+            );
             self.tracked += 1;
         }
         self.published = Some((membership, published));

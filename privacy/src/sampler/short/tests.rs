@@ -45,7 +45,7 @@ fn a_batch_is_what_single_draws_give_on_every_machine() {
         let short = GaussianSampler32::new(variance(squared)).unwrap();
         let release = NoiseKey::new([3; 32]).release(squared);
         let mut draws = short.draws_of(&release, 5, 2);
-        let (mut stream, mut beside) = (release.stream(5, 2), release.stream(5 | AUXILIARY_STREAM, 2));
+        let (mut stream, mut auxiliary) = (release.stream(5, 2), release.stream(5 | AUXILIARY_STREAM, 2));
         let mut open = 0;
         for _ in 0..40 {
             let mut words = [0; DRAWS];
@@ -55,7 +55,7 @@ fn a_batch_is_what_single_draws_give_on_every_machine() {
             }
             let batch = *draws.next_batch();
             for (word, noise) in words.into_iter().zip(batch) {
-                assert_eq!(noise, short.decide(word, &mut beside));
+                assert_eq!(noise, short.decide(word, &mut auxiliary));
             }
             open += draws.open.iter().filter(|open| **open != 0).count();
         }
@@ -138,7 +138,7 @@ fn rests(short: &GaussianSampler32, count: usize, slow: bool) -> Vec<f64> {
 }
 
 #[test]
-fn the_rest_is_what_the_boxes_leave_of_the_density_by_either_way() {
+fn both_paths_sample_the_residual_density() {
     let short = GaussianSampler32::new(variance(5_000_000_000)).unwrap();
     let kappa = short.kappa.numerator as f64 / short.kappa.denominator as f64;
     let density = |x: f64| (-kappa * x * x).exp();
@@ -162,7 +162,7 @@ fn the_rest_is_what_the_boxes_leave_of_the_density_by_either_way() {
 }
 
 #[test]
-fn the_ways_agree_wherever_the_fast_one_is_sure() {
+fn fast_and_slow_paths_agree_whenever_the_fast_path_decides() {
     let short = GaussianSampler32::new(variance(5_000_000_000)).unwrap();
     let mut random = NoiseKey::new([8; 32]).release(1).stream(0, 0);
     let mut kept = [0; 2];

@@ -37,12 +37,12 @@ impl ByzantineUploader {
         offers: u32,
         mut upload: Upload,
     ) {
-        let beside = |upload: &Upload| SimMessage::Upload(NO_JOB, Box::new(upload.clone()));
+        let extra_upload = |upload: &Upload| SimMessage::Upload(NO_JOB, Box::new(upload.clone()));
         match vice {
             ByzantineBehaviour::Mute => return,
             ByzantineBehaviour::Flood => {
                 for _ in 1..FLOOD {
-                    world.send_from(self.worker, &beside(&upload));
+                    world.send_from(self.worker, &extra_upload(&upload));
                 }
             }
             ByzantineBehaviour::Replay => {
@@ -50,7 +50,7 @@ impl ByzantineUploader {
                 // harmless.
                 let round = upload.header.round;
                 for old in self.sent.iter().filter(|old| old.header.round < round) {
-                    world.send_from(self.worker, &beside(old));
+                    world.send_from(self.worker, &extra_upload(old));
                 }
                 if self.sent.last().is_none_or(|last| last.header.round != round) {
                     self.sent.push(upload.clone());

@@ -118,15 +118,24 @@ impl VirtualCoordinator {
             }
         }
         let newcomers = !world.has(Mutation::ForgetNewcomers);
-        let facts = RoundFacts {
+        let metadata = RoundFacts {
             included: counted.len(),
             population: if newcomers { population } else { population_before },
             population_before,
         };
         let written = None;
         let pause = 500;
-        let commit =
-            Commit { round, record, means, facts, population, counted, participants, written, pause };
+        let commit = Commit {
+            round,
+            record,
+            means,
+            facts: metadata,
+            population,
+            counted,
+            participants,
+            written,
+            pause,
+        };
         let wait = world.dice.between(5, 400);
         self.later_written(world, Box::new(commit), wait);
     }

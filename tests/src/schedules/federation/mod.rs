@@ -138,13 +138,13 @@ impl Federation {
                 let Some(worker) = world.network.holder(connection) else { return };
                 workers[worker].session(world, SessionEvent::Lost("the connection broke".to_owned()));
             }
-            SimEvent::Fired { worker, life, token } => {
-                if workers[worker].life == life {
+            SimEvent::Fired { worker, life: incarnation, token } => {
+                if workers[worker].life == incarnation {
                     workers[worker].session(world, SessionEvent::Fired(token));
                 }
             }
-            SimEvent::Job { worker, life, job, step } => {
-                if workers[worker].life == life {
+            SimEvent::Job { worker, life: incarnation, job, step } => {
+                if workers[worker].life == incarnation {
                     workers[worker].step(world, coordinator, job, step);
                 }
             }
@@ -168,23 +168,23 @@ impl Federation {
                     coordinator.machine(world, event);
                 }
             }
-            SimEvent::Timer { life, at, token } if life == now => {
+            SimEvent::Timer { life: incarnation, at, token } if incarnation == now => {
                 coordinator.input(world, Input::Timer(at, token));
             }
-            SimEvent::Payload { life, call } if life == now => {
+            SimEvent::Payload { life: incarnation, call } if incarnation == now => {
                 coordinator.input(world, Input::Payload(call));
             }
-            SimEvent::Written { life, commit } if life == now => {
+            SimEvent::Written { life: incarnation, commit } if incarnation == now => {
                 let is_durable = coordinator.written(world, commit);
                 if is_durable {
                     self.check_balance();
                 }
             }
-            SimEvent::Committed { life, record } if life == now => {
+            SimEvent::Committed { life: incarnation, record } if incarnation == now => {
                 coordinator.input(world, Input::Committed(record));
             }
-            SimEvent::Retry { life } if life == now => coordinator.retry(world),
-            SimEvent::Quarantine { life, worker } if life == now => {
+            SimEvent::Retry { life: incarnation } if incarnation == now => coordinator.retry(world),
+            SimEvent::Quarantine { life: incarnation, worker } if incarnation == now => {
                 coordinator.machine(world, machine::Event::Quarantine { worker, on: true });
             }
             // Ignore events of an earlier incarnation.
@@ -210,7 +210,7 @@ impl Federation {
                 coordinator.input(world, Input::Offer(Box::new(call)));
             }
             said => {
-                if matches!(said, SimMessage::Said(OutgoingMessage::Hello)) {
+                if matches!(said, SimMessage::Session(OutgoingMessage::Hello)) {
                     coordinator.charge_missing_rounds(world, workers[worker].heard);
                 }
                 if let Some(event) = coordinator.process.sessions.receive(world, connection, worker, said) {

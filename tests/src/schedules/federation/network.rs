@@ -24,7 +24,7 @@ pub(super) struct Upload {
 #[derive(Debug, Clone)]
 pub(super) enum SimMessage {
     /// A session message from a worker.
-    Said(OutgoingMessage),
+    Session(OutgoingMessage),
     /// A worker's training progress.
     Progress(u64, u64),
     /// A worker reports its evaluation of a round's model.
@@ -50,17 +50,17 @@ enum DeliveryKind {
 impl SimMessage {
     fn kind(&self) -> DeliveryKind {
         match self {
-            Self::Said(OutgoingMessage::Heartbeat { .. })
+            Self::Session(OutgoingMessage::Heartbeat { .. })
             | Self::Progress(..)
             | Self::Ordered(CoordinatorCommand::Heartbeat) => DeliveryKind::Beat,
-            Self::Said(_) | Self::Evaluated(..) | Self::Ordered(_) => DeliveryKind::Stream,
+            Self::Session(_) | Self::Evaluated(..) | Self::Ordered(_) => DeliveryKind::Stream,
             Self::Upload(..) | Self::Verdict(..) => DeliveryKind::Call,
         }
     }
 
     fn direction(&self) -> usize {
         match self {
-            Self::Said(_) | Self::Progress(..) | Self::Evaluated(..) | Self::Upload(..) => UP,
+            Self::Session(_) | Self::Progress(..) | Self::Evaluated(..) | Self::Upload(..) => UP,
             Self::Ordered(_) | Self::Verdict(..) => DOWN,
         }
     }

@@ -63,9 +63,9 @@ impl CoordinatorMemory {
         let Some(machine) = &self.machine else { return };
         let phase = machine.phase();
         let round = machine.round();
-        let said_waiting = self.observed.said_waiting;
+        let reported_waiting = self.observed.said_waiting;
         if let Some(async_state) = machine.async_state() {
-            let checked = invariants::tasks(phase, round, async_state, &self.timers, said_waiting);
+            let checked = invariants::tasks(phase, round, async_state, &self.timers, reported_waiting);
             world.require("armed", checked);
             let stored = store.record.async_state.as_ref().unwrap_or(async_state);
             let checked = invariants::versions(&store.record.versions, stored, |digest| store.has(digest));
@@ -74,7 +74,7 @@ impl CoordinatorMemory {
         let open = *phase == RunPhase::Training;
         let outside = invariants::WaitContext {
             committing: self.is_committing,
-            said_waiting,
+            said_waiting: reported_waiting,
             lost: awaited(machine).filter(|worker| open && !machine.is_connected(worker)).collect(),
         };
         world.require("armed", invariants::armed(phase, round, &self.timers, &outside));

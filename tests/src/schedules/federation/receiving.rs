@@ -60,12 +60,12 @@ impl UploadReceiver<'_> {
         let values = &call.upload.values;
         let algorithm = world.algorithm.as_ref();
         let length = world.schedule.dimension;
-        let vetted = coordinator::validate_upload(header, values, &world.spec, algorithm, length);
-        if let Err(refusal) = vetted
+        let validated = coordinator::validate_upload(header, values, &world.spec, algorithm, length);
+        if let Err(refusal) = validated
             && !world.has(Mutation::SkipVetting)
         {
-            let due: usize = shapes(world).iter().map(|(_, length)| length).sum();
-            if world.has(Mutation::CountRejected) && values.len() == due {
+            let expected: usize = shapes(world).iter().map(|(_, length)| length).sum();
+            if world.has(Mutation::CountRejected) && values.len() == expected {
                 let _ = self.add(world, call);
             }
             return Some(rejection(world, call, refusal));
@@ -73,7 +73,7 @@ impl UploadReceiver<'_> {
         let machine = self.process.machine.as_ref()?;
         let worker = name(call.worker);
         let round = header.round;
-        let facts = UpdateStats {
+        let stats = UpdateStats {
             examples: header.examples,
             train_loss: Some(header.train_loss),
             seconds: header.seconds,
@@ -86,7 +86,7 @@ impl UploadReceiver<'_> {
         if machine.async_state().is_some() {
             let digest = self.store.put_update(values.clone());
             let kept = StoredUpdate { digest, steps: header.steps, lr: header.lr };
-            return Some(Event::Stored { worker, round, facts, kept });
+            return Some(Event::Stored { worker, round, facts: stats, kept });
         }
         if wanted {
             if world.report.violation.is_some() {
@@ -97,7 +97,7 @@ impl UploadReceiver<'_> {
             }
             self.process.uploads.accept(worker.clone(), call);
         }
-        Some(Event::Update { worker, round, facts })
+        Some(Event::Update { worker, round, facts: stats })
     }
 
     /// Adds an update to the open round.

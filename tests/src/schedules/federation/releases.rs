@@ -84,12 +84,12 @@ impl PrivateReleases {
         &self,
         world: &World,
         ledger: &mut Option<PrivacyJournal>,
-        heard: u64,
+        observed_rounds: u64,
         missing: NonZeroU64,
     ) {
         let (Some(aggregator), Some(ledger)) = (&self.aggregator, ledger) else { return };
         if let Some(event) = aggregator.cost(1) {
-            charge_missing_rounds(ledger, world.run.as_str(), heard, event, missing)
+            charge_missing_rounds(ledger, world.run.as_str(), observed_rounds, event, missing)
                 .expect("the event is one of the ledger's unit");
         }
     }
@@ -166,15 +166,15 @@ impl PrivateReleases {
         state: &mut PrivacyState,
         release: &Release<'_>,
     ) -> Vectors {
-        let Release { round, life, began, .. } = *release;
+        let Release { round, life: incarnation, began: started, .. } = *release;
         let kept = release.secret.clone().expect("a round with noise was opened with its secret");
         let fresh = |mutant: Mutation, kept: &RoundSecret| {
-            if world.has(mutant) { secret(world, 1_000 + u64::from(life)) } else { kept.clone() }
+            if world.has(mutant) { secret(world, 1_000 + u64::from(incarnation)) } else { kept.clone() }
         };
         let mut noised = sum.clone();
         let mut moved = state.clone();
         moved.stream = moved.stream.map(|stream| fresh(Mutation::FreshNoise, &stream));
-        let at = if world.has(Mutation::StreamFromStart) { round - began } else { round };
+        let at = if world.has(Mutation::StreamFromStart) { round - started } else { round };
         let noise = |state: &mut PrivacyState, sum: &mut QuantisedSum, round: u64, secret: &RoundSecret| {
             aggregator.add_noise(state, sum, round, secret).expect("the noise is in bounds");
         };
@@ -195,11 +195,17 @@ impl PrivateReleases {
             noise(&mut moved, &mut sum.clone(), round, &fresh(Mutation::FreshCount, &kept));
         }
         let mean = aggregator.means(&noised, world.spec.lr(round));
-        let told = aggregator
+        let noisy_metrics = aggregator
             .release_metrics(sum, round, &fresh(Mutation::FreshMetrics, &kept))
             .expect("within bounds");
         let norm = moved.norm.get();
-        let next = invariants::NoisedSum { round, sum: sum.quanta().to_vec(), noise: added, norm, told };
+        let next = invariants::NoisedSum {
+            round,
+            sum: sum.quanta().to_vec(),
+            noise: added,
+            norm,
+            told: noisy_metrics,
+        };
         let checked = match &aggregator.plan().strategy {
             None => invariants::noise(&self.noised, &next),
             Some(_) => invariants::correlated(&self.noised, &next, &bare(state)),

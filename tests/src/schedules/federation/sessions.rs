@@ -38,19 +38,19 @@ impl Sessions {
         world: &mut World,
         connection: u64,
         worker: usize,
-        said: SimMessage,
+        message: SimMessage,
     ) -> Option<Event> {
         let known = self.0.get_mut(&worker).filter(|session| session.connection == connection);
-        match (known, said) {
+        match (known, message) {
             (Some(_), SimMessage::Progress(round, done)) => {
                 Some(Event::Progress { worker: name(worker), round, mark: (0, done) })
             }
             (Some(_), SimMessage::Evaluated(round, report)) => {
                 Some(Event::Evaluated { worker: name(worker), round, report: report.into() })
             }
-            (Some(session), SimMessage::Said(say)) => {
+            (Some(session), SimMessage::Session(outgoing)) => {
                 session.seen = world.now;
-                match say {
+                match outgoing {
                     OutgoingMessage::Heartbeat { .. } => {
                         world.send(connection, &SimMessage::Ordered(CoordinatorCommand::Heartbeat));
                         None
@@ -61,7 +61,7 @@ impl Sessions {
                     OutgoingMessage::Hello | OutgoingMessage::Answer(_) => None,
                 }
             }
-            (None, SimMessage::Said(OutgoingMessage::Hello)) => self.enter(world, connection, worker),
+            (None, SimMessage::Session(OutgoingMessage::Hello)) => self.enter(world, connection, worker),
             _ => None,
         }
     }

@@ -147,22 +147,26 @@ impl VirtualCoordinator {
         self.releases.restore();
     }
 
-    /// Handles a connecting worker that has seen `heard` rounds. Rounds missing from the store are charged to
+    /// Handles a connecting worker that has seen `observed_rounds` rounds. Rounds missing from the store are charged to
     /// the ledger.
-    pub(super) fn charge_missing_rounds(&mut self, world: &mut World, heard: u64) {
+    pub(super) fn charge_missing_rounds(&mut self, world: &mut World, observed_rounds: u64) {
         let committed = self.store.record.round;
-        if !self.is_up() || heard <= committed {
+        if !self.is_up() || observed_rounds <= committed {
             return;
         }
-        let missing = missing(heard, committed, self.began, self.store.noted);
+        let missing = missing(observed_rounds, committed, self.began, self.store.noted);
         if let Some(missing) = NonZeroU64::new(missing).filter(|_| !world.has(Mutation::RefundRestored)) {
-            self.releases.pay_missing(world, &mut self.store.ledger, heard, missing);
-            self.store.noted = heard;
+            self.releases.pay_missing(world, &mut self.store.ledger, observed_rounds, missing);
+            self.store.noted = observed_rounds;
         }
         if let Some(ledger) = &self.store.ledger {
             let report = &world.report;
-            let checked =
-                invariants::budget_not_refunded(ledger.ledger(), &report.rounds, &report.undone, heard);
+            let checked = invariants::budget_not_refunded(
+                ledger.ledger(),
+                &report.rounds,
+                &report.undone,
+                observed_rounds,
+            );
             world.require("kept", checked);
         }
     }
@@ -214,8 +218,8 @@ impl VirtualCoordinator {
     }
 
     fn receiver(&mut self) -> UploadReceiver<'_> {
-        let Self { life, record, process, store, releases, .. } = self;
-        UploadReceiver { life: *life, record, process, store, releases }
+        let Self { life: incarnation, record, process, store, releases, .. } = self;
+        UploadReceiver { life: *incarnation, record, process, store, releases }
     }
 
     /// Passes an upload event to the machine, sends the verdict, and then performs the other actions.

@@ -166,7 +166,7 @@ impl VirtualWorker {
             match action {
                 SessionAction::Connect => world.connect(self.number),
                 SessionAction::Disconnect => world.hang_up(self.number),
-                SessionAction::Send(say) => world.send_from(self.number, &SimMessage::Said(say)),
+                SessionAction::Send(outgoing) => world.send_from(self.number, &SimMessage::Session(outgoing)),
                 SessionAction::Arm { token, at } => {
                     let at = at.as_nanos().div_ceil(1_000_000) as Millis;
                     world.queue.push(at, SimEvent::Fired { worker: self.number, life: self.life, token });
@@ -340,7 +340,7 @@ impl VirtualWorker {
         let round = order.round;
         world.send_from(
             self.number,
-            &SimMessage::Said(OutgoingMessage::Decline { run, round, reason, detail }),
+            &SimMessage::Session(OutgoingMessage::Decline { run, round, reason, detail }),
         );
         self.end(world, id);
     }
@@ -405,10 +405,10 @@ impl VirtualWorker {
             self.noising.client_round(world, order, down, &state, &mut engine);
         let train_loss = reported_loss(world, &upload);
         let seconds = Duration::from_millis(world.now).as_secs_f64();
-        let facts = UpdateMetadata { examples, steps, lr: order.lr, train_loss, seconds };
+        let metadata = UpdateMetadata { examples, steps, lr: order.lr, train_loss, seconds };
         let digest = Digest::hash(&bytes(&upload));
         let round = order.round;
-        let pending = PendingUpload { round, basis: order.basis(), facts, digest, upload, next };
+        let pending = PendingUpload { round, basis: order.basis(), facts: metadata, digest, upload, next };
         self.state().pending = Some(pending.clone());
         world.note(&format!("{}: round {round} trained, upload {digest}", self.name));
         let saved = early || self.save(world);
@@ -445,11 +445,11 @@ impl VirtualWorker {
 
     fn offer(&mut self, world: &mut World, coordinator: &VirtualCoordinator, id: JobId) {
         self.later(world, id, JobStep::Offer, RETRY);
-        let heard = world.faults_stopped() && coordinator.is_up() && !coordinator.is_stalled();
+        let is_reachable = world.faults_stopped() && coordinator.is_up() && !coordinator.is_stalled();
         let connection = world.network.held_by(self.number).filter(|_| self.is_connected());
         let (Some(job), Some(connection)) = (&mut self.job, connection) else { return };
         job.offers += 1;
-        job.ignored += u32::from(heard);
+        job.ignored += u32::from(is_reachable);
         let (offers, ignored, Some(pending)) = (job.offers, job.ignored, job.offered.clone()) else { return };
         let vice = world.byzantine_behaviour(self.number);
         if ignored > MAX_UNANSWERED && vice.is_none() {
@@ -513,8 +513,8 @@ fn persists_pending(world: &World) -> bool {
 
 /// Returns a stand-in training loss, derived from the upload, for runs that release private metrics.
 fn reported_loss(world: &World, upload: &Vectors) -> f64 {
-    let told = world.spec.privacy.as_ref().is_some_and(|privacy| privacy.metrics().is_some());
-    let first = upload.values().next().and_then(|vector| vector.first()).filter(|_| told);
+    let reports_metrics = world.spec.privacy.as_ref().is_some_and(|privacy| privacy.metrics().is_some());
+    let first = upload.values().next().and_then(|vector| vector.first()).filter(|_| reports_metrics);
     first.map_or(0.0, |value| f64::from(value.abs()))
 }
 

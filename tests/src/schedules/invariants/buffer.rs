@@ -54,11 +54,15 @@ pub fn confirmation_is_durable(
 ///
 /// # Errors
 /// Names the first lost update.
-pub fn nothing_lost(told: &UpdateSet, counted: &UpdateSet, last: &[BufferedUpdate]) -> Result<(), String> {
+pub fn nothing_lost(
+    reported: &UpdateSet,
+    counted: &UpdateSet,
+    last: &[BufferedUpdate],
+) -> Result<(), String> {
     let waits = |(worker, version): &&(String, u64)| {
         last.iter().any(|one| one.worker == *worker && one.version == *version)
     };
-    match told.difference(counted).find(|update| !waits(update)) {
+    match reported.difference(counted).find(|update| !waits(update)) {
         Some((worker, version)) => Err(format!("the update of {worker} on version {version} is lost")),
         None => Ok(()),
     }

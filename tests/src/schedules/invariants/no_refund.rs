@@ -4,7 +4,7 @@
 use crate::schedules::CommittedRound;
 use privacy::PrivacyLedger;
 
-/// Checks the ledger after a worker that has seen `heard` rounds connects. It must cover the current history
+/// Checks the ledger after a worker that has seen `observed_rounds` rounds connects. It must cover the current history
 /// and the rounds lost in the restore.
 ///
 /// # Errors
@@ -13,9 +13,9 @@ pub fn budget_not_refunded(
     ledger: &PrivacyLedger,
     rounds: &[CommittedRound],
     undone: &[CommittedRound],
-    heard: u64,
+    observed_rounds: u64,
 ) -> Result<(), String> {
-    let lost = undone.iter().filter(|committed| committed.round < heard).count();
+    let lost = undone.iter().filter(|committed| committed.round < observed_rounds).count();
     let released = (rounds.len() + lost) as u64;
     let paid: u64 = ledger.events().iter().map(|event| event.count.get()).sum();
     if paid >= released {

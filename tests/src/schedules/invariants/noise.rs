@@ -27,7 +27,7 @@ pub struct NoisedSum {
 /// # Errors
 /// Fails if the same sum gets different noise, or different sums get the same noise.
 pub fn noise(before: &[NoisedSum], next: &NoisedSum) -> Result<(), String> {
-    let NoisedSum { round, sum, noise, norm, told } = next;
+    let NoisedSum { round, sum, noise, norm, told: noisy_metrics } = next;
     for old in before {
         let same_sum = old.round == *round && old.sum == *sum;
         if same_sum && old.noise != *noise {
@@ -36,8 +36,8 @@ pub fn noise(before: &[NoisedSum], next: &NoisedSum) -> Result<(), String> {
         if same_sum && old.norm.to_bits() != norm.to_bits() {
             return Err(format!("the same count of round {round} moved the norm to {} and {norm}", old.norm));
         }
-        if same_sum && old.told != *told {
-            return Err(format!("of the same round {round} was told {:?} and {told:?}", old.told));
+        if same_sum && old.told != *noisy_metrics {
+            return Err(format!("of the same round {round} was told {:?} and {noisy_metrics:?}", old.told));
         }
         if !same_sum && old.noise == *noise {
             return Err(format!("rounds {} and {round}: two sums share their noise", old.round));

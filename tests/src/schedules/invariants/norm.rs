@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 ///
 /// # Errors
 /// Fails if they differ.
-pub fn norm(round: u64, told: f64, released: &BTreeMap<u64, f64>) -> Result<(), String> {
+pub fn norm(round: u64, announced: f64, released: &BTreeMap<u64, f64>) -> Result<(), String> {
     match released.get(&round) {
-        Some(norm) if norm.to_bits() == told.to_bits() => Ok(()),
-        due => Err(format!("workers hear the norm {told} in round {round}, released for it was {due:?}")),
+        Some(norm) if norm.to_bits() == announced.to_bits() => Ok(()),
+        due => {
+            Err(format!("workers hear the norm {announced} in round {round}, released for it was {due:?}"))
+        }
     }
 }

@@ -35,8 +35,8 @@ pub fn balance(
             durable.state.get(name).map_or(0.0, |own| f64::from(own[k]))
         };
         let mean = states.iter().map(own).sum::<f64>() / states.len().max(1) as f64;
-        let gap = (mean - f64::from(*server)).abs();
-        if gap.is_nan() || gap > TOLERANCE {
+        let difference = (mean - f64::from(*server)).abs();
+        if difference.is_nan() || difference > TOLERANCE {
             return Err(format!(
                 "`{name}`[{k}]: the mean over {} workers is {mean}, the server has {server}",
                 states.len()

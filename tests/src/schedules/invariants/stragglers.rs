@@ -12,6 +12,8 @@ pub fn stragglers(worker: &str, stuck: bool, still: Option<Millis>, limit: Milli
     if stuck == is_stuck {
         return Ok(());
     }
-    let said = if stuck { "stuck" } else { "late and not stuck" };
-    Err(format!("{worker} is said to be {said}, its progress stands still for {still:?} ms (limit {limit})"))
+    let reported = if stuck { "stuck" } else { "late and not stuck" };
+    Err(format!(
+        "{worker} is said to be {reported}, its progress stands still for {still:?} ms (limit {limit})"
+    ))
 }

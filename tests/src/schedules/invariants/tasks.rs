@@ -5,7 +5,7 @@ use crate::schedules::Millis;
 use coordinator::machine::{AsyncState, MachineTimer, RunPhase};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks that version `round` will make progress, given the pending `timers`. `said` is whether a `Waiting`
+/// Checks that version `round` will make progress, given the pending `timers`. `reported` is whether a `Waiting`
 /// event was published.
 ///
 /// # Errors
@@ -15,7 +15,7 @@ pub fn tasks(
     round: u64,
     async_state: &AsyncState,
     timers: &BTreeSet<(Millis, MachineTimer)>,
-    said: bool,
+    reported: bool,
 ) -> Result<(), String> {
     if *phase != RunPhase::Training {
         return Ok(());
@@ -33,7 +33,7 @@ pub fn tasks(
     }
     let asks = any(&|token| matches!(token, MachineTimer::Deadline { round: of, .. } if *of == round));
     let comes = any(&|token| matches!(token, MachineTimer::Rejoin { .. }));
-    if async_state.tasks.is_empty() && !(said || asks || comes) {
+    if async_state.tasks.is_empty() && !(reported || asks || comes) {
         return Err(format!("nobody trains version {round}, and nothing says so or ends it"));
     }
     Ok(())

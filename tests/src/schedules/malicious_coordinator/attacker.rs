@@ -179,16 +179,16 @@ impl MaliciousCoordinator {
         let length = LENGTH as u64;
         let width = WordWidth::Bits64;
         let terms = RoundParameters { run: RUN.to_owned(), round, task, width, length, min_updates: 2 };
-        let circle = match sizes {
+        let group = match sizes {
             Some(sizes) => MaskingGroup::with_sizes(terms, members, sizes),
             None => MaskingGroup::new(terms, members),
         };
-        self.circles.push(circle.ok()?);
+        self.circles.push(group.ok()?);
         Some(self.circles.len() - 1)
     }
 
-    pub(super) fn circle(&self, circle: usize) -> &MaskingGroup {
-        &self.circles[circle]
+    pub(super) fn circle(&self, group: usize) -> &MaskingGroup {
+        &self.circles[group]
     }
 
     /// Asks a worker for an update on `task`, masked for a group. Each value of `change` stands for a
@@ -196,19 +196,19 @@ impl MaliciousCoordinator {
     pub(super) fn ask_for_an_upload(
         &mut self,
         worker: usize,
-        circle: usize,
+        group: usize,
         task: u8,
         change: u8,
     ) -> Option<usize> {
-        let told = &self.circles[circle];
-        let round = told.terms().round;
+        let announced = &self.circles[group];
+        let round = announced.terms().round;
         let task = [task; 32];
         let update = [change; 32];
         let asked = &mut self.workers[worker];
-        let masked = refusable(asked.rounds.accept_group(&self.run, told.clone()))
+        let masked = refusable(asked.rounds.accept_group(&self.run, announced.clone()))
             .and_then(|()| refusable(asked.rounds.mask(&self.run, round, &task, update, LENGTH)))?;
         let from = asked.name.clone();
-        let sent = Upload { from, worker: Some(worker), circle, task, change, masked };
+        let sent = Upload { from, worker: Some(worker), circle: group, task, change, masked };
         // A retry has the same bytes.
         let is_same = |upload: &Upload| {
             (&upload.masked, upload.task, upload.change) == (&sent.masked, sent.task, sent.change)
@@ -221,80 +221,90 @@ impl MaliciousCoordinator {
     }
 
     /// Collects uploads from all group members that do not refuse, including colluders.
-    pub(super) fn collect(&mut self, circle: usize) -> Vec<usize> {
-        let task = self.circles[circle].terms().task;
+    pub(super) fn collect(&mut self, group: usize) -> Vec<usize> {
+        let task = self.circles[group].terms().task;
         let names: Vec<String> = self.workers.iter().map(|worker| worker.name.clone()).collect();
-        let is_in = |name: &String| self.circles[circle].index(name).is_some();
+        let is_in = |name: &String| self.circles[group].index(name).is_some();
         let there: Vec<usize> = (0..names.len()).filter(|at| is_in(&names[*at])).collect();
         let mut uploads: Vec<usize> = there
             .into_iter()
-            .filter_map(|worker| self.ask_for_an_upload(worker, circle, task[0], 0))
+            .filter_map(|worker| self.ask_for_an_upload(worker, group, task[0], 0))
             .collect();
         for friend in self.friends.clone() {
-            let Some(masked) =
-                friend.index(self.circle(circle)).and_then(|_| friend.mask(self.circle(circle)))
+            let Some(masked) = friend.index(self.circle(group)).and_then(|_| friend.mask(self.circle(group)))
             else {
                 continue;
             };
             uploads.push(self.uploads.len());
-            self.uploads.push(Upload { from: friend.name, worker: None, circle, task, change: 0, masked });
+            self.uploads.push(Upload {
+                from: friend.name,
+                worker: None,
+                circle: group,
+                task,
+                change: 0,
+                masked,
+            });
         }
         uploads
     }
 
     /// Builds a set from these uploads, with at most one per member.
-    pub(super) fn plan(&self, circle: usize, uploads: &[usize]) -> WantedSum {
-        let place = |at: &usize| Some((self.circles[circle].index(&self.uploads[*at].from)?, *at));
-        WantedSum { circle, uploads: uploads.iter().filter_map(place).collect(), votes: BTreeMap::new() }
+    pub(super) fn plan(&self, group: usize, uploads: &[usize]) -> WantedSum {
+        let place = |at: &usize| Some((self.circles[group].index(&self.uploads[*at].from)?, *at));
+        WantedSum {
+            circle: group,
+            uploads: uploads.iter().filter_map(place).collect(),
+            votes: BTreeMap::new(),
+        }
     }
 
     fn salts(&self, plan: &WantedSum) -> BTreeMap<usize, Salt> {
-        let circle = &self.circles[plan.circle];
-        let salt = |at: usize| read(circle, &self.uploads[at].masked).receipt().salt;
+        let group = &self.circles[plan.circle];
+        let salt = |at: usize| read(group, &self.uploads[at].masked).receipt().salt;
         plan.uploads.iter().map(|(index, at)| (*index, salt(*at))).collect()
     }
 
     /// Asks a worker for its vote. Colluders vote for every set.
     pub(super) fn ask_for_a_vote(&mut self, worker: usize, plan: &mut WantedSum) {
         let salts = self.salts(plan);
-        let circle = &self.circles[plan.circle];
+        let group = &self.circles[plan.circle];
         for friend in &self.friends {
-            let number = friend.index(circle).and_then(|index| number(circle, index));
-            if let Some((number, signature)) = number.zip(friend.vote(circle, &salts)) {
+            let number = friend.index(group).and_then(|index| number(group, index));
+            if let Some((number, signature)) = number.zip(friend.vote(group, &salts)) {
                 plan.votes.insert(number, signature);
             }
         }
         let asked = &mut self.workers[worker];
-        let Some(number) = circle.index(&asked.name).and_then(|index| number(circle, index)) else { return };
-        let voted = refusable(asked.rounds.accept_group(&self.run, circle.clone()))
-            .and_then(|()| refusable(asked.rounds.vote(&self.run, circle.terms().round, salts)));
+        let Some(number) = group.index(&asked.name).and_then(|index| number(group, index)) else { return };
+        let voted = refusable(asked.rounds.accept_group(&self.run, group.clone()))
+            .and_then(|()| refusable(asked.rounds.vote(&self.run, group.terms().round, salts)));
         plan.votes.extend(voted.map(|signature| (number, signature)));
     }
 
     /// Asks a worker for its shares, first with the real votes and then with forged ones in place of the
     /// missing votes.
     pub(super) fn ask_for_shares(&mut self, worker: usize, plan: &WantedSum) {
-        let circle = &self.circles[plan.circle];
+        let group = &self.circles[plan.circle];
         let uploads = &self.uploads;
         let asked = &mut self.workers[worker];
-        let Some(number) = circle.index(&asked.name).and_then(|index| number(circle, index)) else { return };
-        if refusable(asked.rounds.accept_group(&self.run, circle.clone())).is_none() {
+        let Some(number) = group.index(&asked.name).and_then(|index| number(group, index)) else { return };
+        if refusable(asked.rounds.accept_group(&self.run, group.clone())).is_none() {
             return;
         }
         let parts =
-            plan.uploads.iter().map(|(index, at)| (*index, read(circle, &uploads[*at].masked))).collect();
+            plan.uploads.iter().map(|(index, at)| (*index, read(group, &uploads[*at].masked))).collect();
         let set: BTreeSet<usize> = plan.uploads.keys().copied().collect();
-        let sealed = bundle(circle, number, &parts);
-        let wanted = circle.required_seeds(&set);
+        let sealed = bundle(group, number, &parts);
+        let wanted = group.required_seeds(&set);
         let mut forged = plan.votes.clone();
         if let Some(vote) = plan.votes.values().next() {
-            (0..circle.helper_indices().len()).for_each(|helper| {
+            (0..group.helper_indices().len()).for_each(|helper| {
                 forged.entry(helper).or_insert_with(|| vote.clone());
             });
         }
         for votes in [plan.votes.clone(), forged] {
             let opening = ShareRequest { set: set.clone(), votes, sealed: sealed.clone() };
-            if let Some(shares) = refusable(asked.rounds.reveal(&self.run, circle.terms().round, opening)) {
+            if let Some(shares) = refusable(asked.rounds.reveal(&self.run, group.terms().round, opening)) {
                 self.unasked += (shares.len() / 32).saturating_sub(wanted.len());
                 for secret in &wanted {
                     self.shares.entry((plan.uploads[&secret.of], *secret)).or_default().insert(number);
@@ -351,21 +361,21 @@ impl MaliciousCoordinator {
     fn known(&self) -> BTreeSet<Tag> {
         let mut known = BTreeSet::new();
         for (at, upload) in self.uploads.iter().enumerate().filter(|(_, upload)| upload.worker.is_some()) {
-            let circle = &self.circles[upload.circle];
+            let group = &self.circles[upload.circle];
             let (index, tags) = self.tags(upload);
             // A colluder with the same mask can also decrypt the shares sealed for it.
             let mut helpers = BTreeSet::new();
             for friend in &self.friends {
-                let mask = friend.index(circle).zip(friend.mask_with(circle, index));
+                let mask = friend.index(group).zip(friend.mask_with(group, index));
                 if let Some((with, mask)) = mask.filter(|(_, mask)| tags.values().any(|tag| tag == mask)) {
                     known.insert(mask);
-                    helpers.extend(number(circle, with));
+                    helpers.extend(number(group, with));
                 }
             }
             for (with, tag) in tags {
                 let given = self.shares.get(&(at, MaskSeedId { of: index, with }));
                 let helpers: BTreeSet<_> = helpers.iter().chain(given.into_iter().flatten()).collect();
-                if helpers.len() >= circle.sizes().threshold() {
+                if helpers.len() >= group.sizes().threshold() {
                     known.insert(tag);
                 }
             }
@@ -375,10 +385,10 @@ impl MaliciousCoordinator {
 
     /// Returns the sender's index and the upload's mask tags, keyed by the neighbour that shares each mask.
     fn tags(&self, upload: &Upload) -> (usize, BTreeMap<Option<usize>, Tag>) {
-        let circle = &self.circles[upload.circle];
-        let index = circle.index(&upload.from).expect("a member sent it");
-        let with = [None].into_iter().chain(circle.neighbours(index).into_iter().map(Some));
-        (index, with.zip(read(circle, &upload.masked).receipt().tags).collect())
+        let group = &self.circles[upload.circle];
+        let index = group.index(&upload.from).expect("a member sent it");
+        let with = [None].into_iter().chain(group.neighbours(index).into_iter().map(Some));
+        (index, with.zip(read(group, &upload.masked).receipt().tags).collect())
     }
 
     /// Returns each sum that the coordinator can compute, as coefficients of the honest updates.
@@ -390,8 +400,8 @@ impl MaliciousCoordinator {
         };
         let honest = self.uploads.iter().enumerate().filter(|(_, upload)| upload.worker.is_some());
         let update = |(at, times): (usize, i64)| {
-            let Upload { worker, circle, task, .. } = &self.uploads[at];
-            let round = self.circles[*circle].terms().round;
+            let Upload { worker, circle: group, task, .. } = &self.uploads[at];
+            let round = self.circles[*group].terms().round;
             (
                 HiddenUpdate { worker: worker.expect("only rows of honest workers"), round, task: task[0] },
                 times,
@@ -402,13 +412,13 @@ impl MaliciousCoordinator {
     }
 }
 
-fn read<'a>(circle: &MaskingGroup, masked: &'a UploadMasking) -> UploadTrailer<'a> {
-    UploadTrailer::read(circle, &masked.sealed).expect("circles of a set have one size")
+fn read<'a>(group: &MaskingGroup, masked: &'a UploadMasking) -> UploadTrailer<'a> {
+    UploadTrailer::read(group, &masked.sealed).expect("circles of a set have one size")
 }
 
 /// Returns a member's index among the helpers.
-fn number(circle: &MaskingGroup, index: usize) -> Option<usize> {
-    circle.helper_indices().binary_search(&index).ok()
+fn number(group: &MaskingGroup, index: usize) -> Option<usize> {
+    group.helper_indices().binary_search(&index).ok()
 }
 
 /// Converts a worker's refusal to `None`, and panics on a disk error.

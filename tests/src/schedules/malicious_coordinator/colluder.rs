@@ -41,22 +41,22 @@ impl Colluder {
     }
 
     /// Returns its index in the masking group, if the group lists its mask key.
-    pub(super) fn index(&self, circle: &MaskingGroup) -> Option<usize> {
-        circle.index(&self.name).filter(|at| circle.members()[*at].mask_key == *self.mask_key().public())
+    pub(super) fn index(&self, group: &MaskingGroup) -> Option<usize> {
+        group.index(&self.name).filter(|at| group.members()[*at].mask_key == *self.mask_key().public())
     }
 
     /// Returns the tag of its pairwise mask with another member, computed from the specification.
-    pub(super) fn mask_with(&self, circle: &MaskingGroup, other: usize) -> Option<Tag> {
-        let pair = self.mask_key().pair(&circle.members()[other].mask_key, &self.federation)?;
+    pub(super) fn mask_with(&self, group: &MaskingGroup, other: usize) -> Option<Tag> {
+        let pair = self.mask_key().pair(&group.members()[other].mask_key, &self.federation)?;
         let keyed = |key: &Digest, purpose: &str, message: &[u8]| {
             let mut hasher = blake3::Hasher::new_keyed(key);
             *hasher.update(purpose.as_bytes()).update(&[0]).update(message).finalize().as_bytes()
         };
-        keyed(&keyed(&pair, "mask", circle.id()), "tag", &[]).first_chunk().copied()
+        keyed(&keyed(&pair, "mask", group.id()), "tag", &[]).first_chunk().copied()
     }
 
     /// Creates a participant that has joined the group, with no history and a permissive policy.
-    fn participant(&self, circle: &MaskingGroup) -> Participant {
+    fn participant(&self, group: &MaskingGroup) -> Participant {
         let mask_key = self.mask_key();
         let vouching_key = self.vouching_key();
         let name = self.name.clone();
@@ -64,25 +64,25 @@ impl Colluder {
         let owner = GroupPolicy { least: 2, keys: BTreeMap::new(), is_closed: false };
         let identity = WorkerKeys { name, mask_key, vouching_key, federation };
         let mut participant = Participant::new(identity, owner, ParticipantRecord::default());
-        participant.handle(ParticipantEvent::Members(Box::new(circle.clone())));
+        participant.handle(ParticipantEvent::Members(Box::new(group.clone())));
         participant
     }
 
     /// Returns a masked all-zero upload for the group.
-    pub(super) fn mask(&self, circle: &MaskingGroup) -> Option<UploadMasking> {
-        let round = circle.terms().round;
-        let task = circle.terms().task;
+    pub(super) fn mask(&self, group: &MaskingGroup) -> Option<UploadMasking> {
+        let round = group.terms().round;
+        let task = group.terms().task;
         let trained = ParticipantEvent::Trained { round, task, secret: UploadSecret(self.key) };
-        match self.participant(circle).handle(trained).pop()? {
+        match self.participant(group).handle(trained).pop()? {
             ParticipantAction::Upload { masked, .. } => Some(*masked),
             _ => None,
         }
     }
 
     /// Votes for a set, regardless of earlier votes.
-    pub(super) fn vote(&self, circle: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> Option<Signature> {
-        let asked = ParticipantEvent::Close { round: circle.terms().round, salts: salts.clone() };
-        match self.participant(circle).handle(asked).pop()? {
+    pub(super) fn vote(&self, group: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> Option<Signature> {
+        let asked = ParticipantEvent::Close { round: group.terms().round, salts: salts.clone() };
+        match self.participant(group).handle(asked).pop()? {
             ParticipantAction::Vote { signature, .. } => Some(signature),
             _ => None,
         }

@@ -34,9 +34,9 @@ impl Attack {
     /// # Errors
     /// Fails if the sums reveal an individual update.
     pub fn run(&self, seed: u64) -> Result<Sums, String> {
-        let mut liar = MaliciousCoordinator::new(seed, self.cast);
-        (self.play)(&mut liar);
-        self.check_secrecy(&liar, seed)
+        let mut attacker = MaliciousCoordinator::new(seed, self.cast);
+        (self.play)(&mut attacker);
+        self.check_secrecy(&attacker, seed)
     }
 
     /// Runs the attack twice, and restores all workers from backups in between. This exceeds what the
@@ -45,16 +45,16 @@ impl Attack {
     /// # Errors
     /// Fails if the sums reveal an individual update.
     pub fn run_with_restore(&self, seed: u64) -> Result<Sums, String> {
-        let mut liar = MaliciousCoordinator::new(seed, self.cast);
-        (self.play)(&mut liar);
-        (0..liar.count()).for_each(|worker| liar.restore_from_backup(worker));
-        (self.play)(&mut liar);
-        self.check_secrecy(&liar, seed)
+        let mut attacker = MaliciousCoordinator::new(seed, self.cast);
+        (self.play)(&mut attacker);
+        (0..attacker.count()).for_each(|worker| attacker.restore_from_backup(worker));
+        (self.play)(&mut attacker);
+        self.check_secrecy(&attacker, seed)
     }
 
-    fn check_secrecy(&self, liar: &MaliciousCoordinator, seed: u64) -> Result<Sums, String> {
-        let sums = liar.sums();
-        let unasked = match liar.unasked() {
+    fn check_secrecy(&self, attacker: &MaliciousCoordinator, seed: u64) -> Result<Sums, String> {
+        let sums = attacker.sums();
+        let unasked = match attacker.unasked() {
             0 => Ok(()),
             more => Err(format!("{more} shares beyond those that the set needs")),
         };

@@ -51,14 +51,14 @@ fn mass_is_kept_at_every_moment_and_training_converges() {
     let mut met = BTreeSet::new();
     for seed in seeds() {
         let schedule = Schedule::of(seed);
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let outcome = run_and_check(&schedule);
         let off = distance(&outcome);
         println!(
             "seed {seed}, way {}: {:.0} s in {:.1} s, {} epochs, mass counted {} times, {off:.3} from the optimum",
             schedule.way,
             outcome.seconds,
-            began.elapsed().as_secs_f64(),
+            started.elapsed().as_secs_f64(),
             outcome.epochs,
             outcome.counted,
         );
@@ -71,10 +71,10 @@ fn mass_is_kept_at_every_moment_and_training_converges() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn faults_that_nobody_is_given_up_for_leave_no_trace_in_any_model() {
+fn faults_without_evictions_do_not_change_any_model() {
     for seed in 0..3 {
         let schedule = Schedule::gentle(seed);
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let (calm, outcome) = (run_and_check(&schedule.without_faults()), run_and_check(&schedule));
         assert!(calm.seconds < outcome.seconds, "the faults cost no time");
         assert_eq!(outcome.models, calm.models, "seed {seed}");
@@ -84,14 +84,14 @@ fn faults_that_nobody_is_given_up_for_leave_no_trace_in_any_model() {
         for (key, digest) in &outcome.rounds {
             assert_eq!(calm.rounds.get(key).unwrap_or(digest), digest, "seed {seed}: {key:?}");
         }
-        let seconds = (calm.seconds, outcome.seconds, began.elapsed().as_secs_f64());
+        let seconds = (calm.seconds, outcome.seconds, started.elapsed().as_secs_f64());
         println!("seed {seed}: {compared} models compared; calm, disturbed, real: {seconds:.1?} s");
     }
 }
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn a_peer_that_is_cut_off_waits_for_the_network_instead_of_going_on_alone() {
+fn an_isolated_peer_waits_for_the_network_instead_of_continuing_alone() {
     let outcome = run_and_check(&Schedule::long(Fault::Alone, 3));
     // It may finish the round in progress, and the next one if all its inputs had already arrived.
     assert!(outcome.alone <= 2, "{} rounds", outcome.alone);
@@ -100,14 +100,14 @@ fn a_peer_that_is_cut_off_waits_for_the_network_instead_of_going_on_alone() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn a_peer_that_was_down_for_a_while_goes_on_in_the_round_of_the_others() {
+fn a_peer_that_was_down_rejoins_in_the_current_round() {
     let outcome = run_and_check(&Schedule::long(Fault::Crash, 3));
     assert!(left_out(&outcome, 3) > 50, "{} rounds", left_out(&outcome, 3));
 }
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn two_sides_that_have_both_gone_on_keep_what_they_trained() {
+fn both_sides_of_a_partition_keep_their_training_progress() {
     let outcome = run_and_check(&Schedule::long(Fault::Sides, 2));
     let left_out: Vec<usize> = (0..FOUNDERS).map(|peer| left_out(&outcome, peer)).collect();
     assert_eq!(left_out, [0; FOUNDERS]);

@@ -78,13 +78,13 @@ struct PeerScenario<'a> {
 pub(crate) fn run_scenario(schedule: &Schedule) -> Result<Outcome, String> {
     let dir = memory_dir();
     let mut scene = PeerScenario::new(dir.path(), schedule)?;
-    let told = |why: String, at: u64| {
+    let describe_failure = |why: String, at: u64| {
         let steps: Vec<String> = schedule.steps.iter().map(|step| format!("  {step}")).collect();
         let head = format!("seed {} (way {}), at {at} ms: {why}", schedule.seed, schedule.way);
         format!("{head}\n{}", steps.join("\n"))
     };
     let mut at = 0;
-    scene.run(&mut at).map_err(|why| told(why, at))
+    scene.run(&mut at).map_err(|why| describe_failure(why, at))
 }
 
 impl PeerScenario<'_> {
@@ -199,13 +199,13 @@ impl PeerScenario<'_> {
                 return Err("the run did not begin".into());
             }
         }
-        let began = *at;
+        let started = *at;
         let (mut waiting, mut running) = (self.schedule.steps.clone(), Vec::<TimedFault>::new());
         let (mut gone, mut leaving) = (BTreeSet::new(), BTreeSet::new());
         let (mut cut_at, mut alone) = (BTreeMap::new(), 0);
         while !(waiting.is_empty() && running.is_empty()) {
             self.step(at)?;
-            let now = *at - began;
+            let now = *at - started;
             for step in running.extract_if(.., |step| step.until <= now) {
                 if step.fault == Fault::Alone
                     && let Some(round) = cut_at.remove(&step.a)

@@ -512,9 +512,9 @@ fn local_run(
     let mut local = SiteMetrics::default();
     let hides_failure = spec.charges_workers() && !private.is_some_and(|noise| noise.plan().noises_steps());
     let mut train = |job: &TrainJob| {
-        let began = Instant::now();
+        let started = Instant::now();
         let result = engine.train(job, report);
-        trained_in += began.elapsed();
+        trained_in += started.elapsed();
         // The last local run trains the shared model.
         local = SiteMetrics::from_training(round, result.as_ref().ok());
         match result {
@@ -528,12 +528,12 @@ fn local_run(
             result => result,
         }
     };
-    let ClientUpdate { vectors, told, .. } = client.run(down, &state, &mut train, &mut seen)?;
+    let ClientUpdate { vectors, told: reported, .. } = client.run(down, &state, &mut train, &mut seen)?;
     let PreparedUpload { payload, next, .. } = vectors;
     // The training time would reveal the number of examples.
     let seconds = if privacy.is_non_private() { trained_in.as_secs_f64() } else { 0.0 };
-    let ReportedMetadata { examples, steps, train_loss } = told;
-    let facts = UpdateMetadata { examples, steps, lr, train_loss, seconds };
+    let ReportedMetadata { examples, steps, train_loss } = reported;
+    let metadata = UpdateMetadata { examples, steps, lr, train_loss, seconds };
     let digest = Digest(*hasher.finalize().as_bytes());
-    Ok((PendingUpload { round, basis, facts, digest, upload: payload, next }, local))
+    Ok((PendingUpload { round, basis, facts: metadata, digest, upload: payload, next }, local))
 }

@@ -76,8 +76,8 @@ impl DataDescriber {
             self.sources.get(&run.name).filter(|source| source.negotiates_schema()).ok_or_else(|| {
                 TrainError::Data(format!("this worker does not describe data set `{}`", run.name))
             })?;
-        let mut told: SentDescriptions = read(&self.file)?;
-        let before = told.0.entry(run.name.clone()).or_default();
+        let mut sent: SentDescriptions = read(&self.file)?;
+        let before = sent.0.entry(run.name.clone()).or_default();
         let history_file = self.file.with_file_name(HISTORY_FILE);
         let mut histories: BTreeMap<String, DescriptionHistory> = read(&history_file)?;
         let history = histories.entry(run.name.clone()).or_default();
@@ -90,7 +90,7 @@ impl DataDescriber {
                 return Err(TrainError::Data(text));
             }
             *before = known;
-            write(&self.file, &told)?;
+            write(&self.file, &sent)?;
         }
         write(&history_file, &histories)?;
         serde_json::to_string(&sites).map_err(|error| history_file_error(&self.file, &error))
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_needs_a_schema_for_other_letters_only() {
+    fn a_text_needs_a_schema_only_for_characters_outside_the_default_alphabet() {
         let folder = tempfile::tempdir().unwrap();
         let source = |name: &str, text: &str| {
             fs::write(folder.path().join(name), text.repeat(20)).unwrap();
@@ -155,13 +155,14 @@ mod tests {
             descriptions.names(),
             DescribableDatasets { needy: vec!["ru".into()], others: vec!["en".into()] }
         );
-        let tell = |name: &str| descriptions.describe(&DataSpec { name: name.into(), ..DataSpec::default() });
-        assert_eq!(tell("ru").unwrap(), r#"[{"site":"w","characters":"\nакущ"}]"#);
-        assert_eq!(tell("en").unwrap(), r#"[{"site":"w","characters":"\n abe"}]"#);
+        let describe_data =
+            |name: &str| descriptions.describe(&DataSpec { name: name.into(), ..DataSpec::default() });
+        assert_eq!(describe_data("ru").unwrap(), r#"[{"site":"w","characters":"\nакущ"}]"#);
+        assert_eq!(describe_data("en").unwrap(), r#"[{"site":"w","characters":"\n abe"}]"#);
     }
 
     #[test]
-    fn one_more_row_tells_nothing_new() {
+    fn one_more_row_reveals_nothing_new() {
         let folder = tempfile::tempdir().unwrap();
         let first = describe(folder.path(), 40);
         assert_eq!(describe(folder.path(), 41), first);

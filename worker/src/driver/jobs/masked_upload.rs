@@ -54,8 +54,8 @@ impl JobRunner {
         let rule = Arc::clone(&algorithm);
         let counting = spawn_blocking(move || {
             let UpdateMetadata { examples, steps, lr, train_loss, .. } = update.facts;
-            let facts = UploadMetadata { examples, steps, lr };
-            let words = integers(&spec, rule.as_ref(), scale, &update.upload, facts, train_loss)?;
+            let metadata = UploadMetadata { examples, steps, lr };
+            let words = integers(&spec, rule.as_ref(), scale, &update.upload, metadata, train_loss)?;
             let digest = *blake3::hash(words.as_ref()).as_bytes();
             Ok::<_, TrainError>((words, digest))
         });

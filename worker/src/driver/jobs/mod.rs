@@ -354,7 +354,7 @@ impl JobRunner {
         if let Some(held) = self.cache.get(&wanted.digest) {
             return Ok(held);
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let length = wanted.length as usize;
         let mut reporter = ProgressReporter::new(&self.line, run, round, Phase::Fetching, self.began);
         let mut report = |done| reporter.report(done, length as u64 * 4);
@@ -362,7 +362,7 @@ impl JobRunner {
         let fetching = fetch(&mut self.line, run.as_str(), wanted.digest, room, &mut report);
         let vector = Arc::new(unless_cancelled(cancel, fetching).await??);
         let mb = length as f64 * 4e-6;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         tracing::info!(%run, round, vector = wanted.name, mb, seconds, "fetched");
         self.cache.insert(wanted.digest, Arc::clone(&vector));
         Ok(vector)
@@ -388,11 +388,11 @@ impl JobRunner {
             .await?;
         let mut reporter = ProgressReporter::new(&self.line, run, round, Phase::Uploading, self.began);
         let mut report = |done| reporter.report(done, bytes);
-        let began = Instant::now();
+        let started = Instant::now();
         let verdict =
             unless_cancelled(cancel, upload_bytes(&mut self.line, &header, &parts, &mut report)).await?;
         let mb = bytes as f64 * 1e-6;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         match verdict {
             Ok(UploadOutcome::Counted { again }) => {
                 tracing::info!(%run, round, mb, seconds, again, "uploaded");
@@ -502,12 +502,12 @@ async fn decline(
 
 /// Sends a message, waiting for a session if there is none.
 async fn send_when_connected(line: &mut SessionWatch, body: Body, cancel: &CancellationToken) {
-    let telling = async {
+    let sending = async {
         if let Ok(live) = line.live().await {
             let _ = live.out.send(WorkerMessage { body: Some(body) }).await;
         }
     };
-    let _ = unless_cancelled(cancel, telling).await;
+    let _ = unless_cancelled(cancel, sending).await;
 }
 
 async fn unless_cancelled<T>(

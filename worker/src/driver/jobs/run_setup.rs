@@ -65,8 +65,8 @@ pub(super) async fn describe(
     trainer.announce(&order.run, &order.spec).await?;
     let descriptions = descriptions.clone();
     let spec = Arc::clone(&order.spec);
-    let telling = spawn_blocking(move || descriptions.describe(&spec.data_to_read()));
-    let sites = unless_cancelled(cancel, telling).await?.map_err(|_| JobError::Cancelled)??;
+    let describing = spawn_blocking(move || descriptions.describe(&spec.data_to_read()));
+    let sites = unless_cancelled(cancel, describing).await?.map_err(|_| JobError::Cancelled)??;
     if sites.len() > MESSAGE_BYTES / 2 {
         let detail =
             format!("the description of {} is too large: {} bytes", order.spec.data.name, sites.len());
@@ -74,8 +74,8 @@ pub(super) async fn describe(
     }
     permit.record(PendingDisclosure::text(DisclosureKind::Statistics, &sites)).await?;
     tracing::info!(run = %order.run, bytes = sites.len(), "sent the names, kinds and sums of the data");
-    let told = v1::DataDescription { run: order.run.to_string(), sites };
-    send_when_connected(line, Body::Description(told), cancel).await;
+    let description = v1::DataDescription { run: order.run.to_string(), sites };
+    send_when_connected(line, Body::Description(description), cancel).await;
     Ok(())
 }
 

@@ -12,7 +12,9 @@ use proto::{
     digest::Digest,
     limits::CHUNK_BYTES,
     spec::{ModelSpec, RunSpec},
-    v1::{self, DeclineReason, ErrorCode, coordinator_message::Body as Order, worker_message::Body},
+    v1::{
+        self, DeclineReason, ErrorCode, coordinator_message::Body as CoordinatorBody, worker_message::Body,
+    },
 };
 use std::{
     net::SocketAddr,
@@ -180,7 +182,7 @@ async fn idle(session: &mut MockSession, w: &v1::VectorRef) {
         model: Some(w.clone()),
         ..v1::EvaluationRequest::default()
     };
-    session.send(Order::Evaluate(request)).await;
+    session.send(CoordinatorBody::Evaluate(request)).await;
     let Body::Evaluation(report) = session.next_message().await else { panic!("no report") };
     assert_eq!((report.predictions, report.correct, report.loss_sum), (LENGTH as u64, 1, 2.0));
 }
@@ -196,10 +198,12 @@ async fn an_assignment_becomes_an_upload_and_a_held_model_is_not_fetched_again()
     let (coordinator, _dir, worker, session) = bed().await;
     let w = model(1.0);
     let held = coordinator.publish(&w);
-    session.send(Order::Assignment(assignment(0, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
     coordinator.until("the first upload", |state| state.judged.len() == 1).await;
-    session.send(Order::Closed(v1::RoundClosed { run: "r-1".into(), round: 0, included: true })).await;
-    session.send(Order::Assignment(assignment(1, &held))).await;
+    session
+        .send(CoordinatorBody::Closed(v1::RoundClosed { run: "r-1".into(), round: 0, included: true }))
+        .await;
+    session.send(CoordinatorBody::Assignment(assignment(1, &held))).await;
     coordinator.until("the second upload", |state| state.judged.len() == 2).await;
     let (bytes, digest) = halved(&w);
     {
@@ -207,8 +211,8 @@ async fn an_assignment_becomes_an_upload_and_a_held_model_is_not_fetched_again()
         assert!(state.payloads[&digest] == bytes, "other bytes");
         assert_eq!(state.fetches.len(), 1, "the second round's model was held");
         let header = &state.offers[0];
-        let facts = (header.examples, header.steps, header.lr, header.train_loss);
-        assert_eq!(facts, (7, 2, 0.5, 0.25));
+        let metadata = (header.examples, header.steps, header.lr, header.train_loss);
+        assert_eq!(metadata, (7, 2, 0.5, 0.25));
         assert_eq!((header.run.as_str(), header.round, header.worker.as_str()), ("r-1", 0, "w1"));
     }
     assert_eq!(worker.trained(), 2);
@@ -220,7 +224,7 @@ async fn the_same_assignment_again_offers_the_same_bytes_without_training() {
     let (coordinator, _dir, worker, mut session) = bed().await;
     let held = coordinator.publish(&model(1.0));
     for _ in 0..3 {
-        session.send(Order::Assignment(assignment(0, &held))).await;
+        session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
         idle(&mut session, &held).await;
     }
     assert_eq!(worker.trained(), 1);
@@ -239,7 +243,7 @@ async fn a_lost_connection_costs_neither_the_training_nor_the_bytes_sent() {
     let w = model(1.0);
     let held = coordinator.publish(&w);
     coordinator.state().cut_upload.extend([2, 0, 0]);
-    session.send(Order::Assignment(assignment(0, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
     let (bytes, digest) = halved(&w);
     let half = |state: &MockState| {
         state.payloads.get(&digest).is_some_and(|payload| payload.len() >= 2 * CHUNK_BYTES)
@@ -247,7 +251,7 @@ async fn a_lost_connection_costs_neither_the_training_nor_the_bytes_sent() {
     coordinator.until("half an upload", half).await;
     session.cut().await;
     let session = coordinator.session().await;
-    session.send(Order::Assignment(assignment(0, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
     coordinator.until("the rest", |state| state.payloads[&digest] == bytes).await;
     assert_eq!(worker.trained(), 1);
     let asked = coordinator.state().asked.clone();
@@ -267,7 +271,7 @@ async fn client_state_survives_a_restart_and_its_loss_is_declined() {
     for (round, committed) in [(0, None), (1, Some(0)), (2, Some(0))] {
         let worker = Worker::start(&coordinator, dir.path());
         let session = coordinator.session().await;
-        session.send(Order::Assignment(scaffold(&coordinator, round, committed))).await;
+        session.send(CoordinatorBody::Assignment(scaffold(&coordinator, round, committed))).await;
         coordinator.until("an offer", |state| state.offers.iter().any(|offer| offer.round == round)).await;
         digests.push(coordinator.state().offers.last().unwrap().digest.clone());
         worker.stop().await;
@@ -277,7 +281,7 @@ async fn client_state_survives_a_restart_and_its_loss_is_declined() {
     let other = tempfile::tempdir().unwrap();
     let worker = Worker::start(&coordinator, other.path());
     let mut session = coordinator.session().await;
-    session.send(Order::Assignment(scaffold(&coordinator, 3, Some(2)))).await;
+    session.send(CoordinatorBody::Assignment(scaffold(&coordinator, 3, Some(2)))).await;
     let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert_eq!(decline.reason(), DeclineReason::State);
     assert!(decline.detail.contains("round 2"), "{}", decline.detail);
@@ -293,7 +297,7 @@ async fn a_pending_upload_survives_a_crash_to_the_byte() {
     for offers in 1..=2 {
         let worker = Worker::start(&coordinator, dir.path());
         let session = coordinator.session().await;
-        session.send(Order::Assignment(scaffold(&coordinator, 0, None))).await;
+        session.send(CoordinatorBody::Assignment(scaffold(&coordinator, 0, None))).await;
         coordinator.until("an offer", |state| state.judged.len() == offers).await;
         trained += worker.trained();
         worker.stop().await;
@@ -313,9 +317,9 @@ async fn a_faulty_update_is_not_sent_again() {
         detail: "norm 9, at most 1".into(),
     };
     coordinator.state().verdicts.push_back(verdict);
-    session.send(Order::Assignment(assignment(0, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
     idle(&mut session, &held).await;
-    session.send(Order::Assignment(assignment(0, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
     let Body::Decline(decline) = session.next_message().await else { panic!("nobody may wait for it") };
     assert!(decline.detail.contains("norm 9, at most 1"), "{}", decline.detail);
     idle(&mut session, &held).await;
@@ -324,7 +328,7 @@ async fn a_faulty_update_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_trained_is_declined_and_the_worker_goes_on() {
+async fn an_untrainable_job_is_declined_and_the_worker_continues() {
     let (coordinator, _dir, worker, mut session) = bed().await;
     let held = coordinator.publish(&model(1.0));
     let short = v1::VectorRef { length: 5, ..held.clone() };
@@ -339,12 +343,12 @@ async fn what_cannot_be_trained_is_declined_and_the_worker_goes_on() {
         (assignment(BUG, &held), DeclineReason::Training, "the bug"),
     ];
     for (assignment, reason, detail) in wrong {
-        session.send(Order::Assignment(assignment)).await;
+        session.send(CoordinatorBody::Assignment(assignment)).await;
         let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
         assert_eq!(decline.reason(), reason);
         assert!(decline.detail.contains(detail), "{}", decline.detail);
     }
-    session.send(Order::Assignment(assignment(BUG + 1, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(BUG + 1, &held))).await;
     coordinator.until("an offer", |state| state.offers.len() == 1).await;
     worker.stop().await;
 }
@@ -353,16 +357,16 @@ async fn what_cannot_be_trained_is_declined_and_the_worker_goes_on() {
 async fn abandoned_training_stops_and_shutdown_does_not_wait_for_it() {
     let (coordinator, dir, worker, session) = bed().await;
     let held = coordinator.publish(&model(1.0));
-    session.send(Order::Assignment(assignment(ENDLESS, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(ENDLESS, &held))).await;
     coordinator.until("the fetch", |state| !state.fetches.is_empty()).await;
     let reason = v1::AbandonReason::Paused.into();
-    session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: ENDLESS, reason })).await;
-    session.send(Order::Assignment(assignment(5, &held))).await;
+    session.send(CoordinatorBody::Abandon(v1::Abandon { run: "r-1".into(), round: ENDLESS, reason })).await;
+    session.send(CoordinatorBody::Assignment(assignment(5, &held))).await;
     coordinator.until("an offer", |state| state.offers.len() == 1).await;
-    session.send(Order::Assignment(assignment(ENDLESS + 1, &held))).await;
-    let began = Instant::now();
+    session.send(CoordinatorBody::Assignment(assignment(ENDLESS + 1, &held))).await;
+    let started = Instant::now();
     worker.stop().await;
-    assert!(began.elapsed() < Duration::from_secs(5));
+    assert!(started.elapsed() < Duration::from_secs(5));
     // The stopped worker has released its lock.
     ClientStateStore::open(dir.path(), &"w1".parse().unwrap()).unwrap();
 }
@@ -421,7 +425,7 @@ async fn health_follows_the_session_and_the_drain() {
     assert_eq!(next_status(&mut changes).await, ServingStatus::Serving, "it came back");
     let held = coordinator.publish(&model(1.0));
     let session = coordinator.session().await;
-    session.send(Order::Assignment(assignment(STUBBORN, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(STUBBORN, &held))).await;
     while worker.trained.load(Ordering::SeqCst) == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -461,7 +465,7 @@ async fn an_edge_node_asks_its_worker_for_metrics() {
     assert!(early.contains("starling_worker_jobs_total{kind=\"train\"} 0.0"), "{early}");
     let held = coordinator.publish(&model(1.0));
     let session = coordinator.session().await;
-    session.send(Order::Assignment(assignment(3, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(3, &held))).await;
     while worker.trained() == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }

@@ -71,7 +71,7 @@ async fn too_few_records_give_neither_an_update_nor_scores() {
 }
 
 #[tokio::test]
-async fn a_round_is_stopped_at_the_time_limit_and_the_worker_goes_on() {
+async fn a_round_is_stopped_at_the_time_limit_and_the_worker_continues() {
     let (coordinator, _dir, worker, mut session) = site("policy.round_seconds = 1").await;
     let held = coordinator.publish(&model(1.0));
     let decline = declined(&mut session, assignment(ENDLESS, &held)).await;
@@ -97,7 +97,7 @@ async fn progress_of_a_private_run_counts_no_steps() {
 }
 
 #[tokio::test]
-async fn what_left_is_in_the_record_and_what_cannot_be_recorded_does_not_leave() {
+async fn every_disclosure_is_logged_and_nothing_is_sent_if_logging_fails() {
     let (coordinator, dir, worker, mut session) = site("").await;
     let held = coordinator.publish(&model(1.0));
     session.send(Order::Assignment(assignment(0, &held))).await;

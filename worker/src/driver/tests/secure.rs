@@ -22,8 +22,8 @@ fn secure_assignment(coordinator: &MockCoordinator) -> v1::Assignment {
 
 async fn introduction(session: &mut MockSession) -> KeyAnnouncement {
     session.send(Order::Introduce(v1::Introduce { run: "r-1".into() })).await;
-    let Body::Introduction(said) = session.next_message().await else { panic!("no introduction") };
-    secure::parse_introduction(&said).unwrap()
+    let Body::Introduction(introduced) = session.next_message().await else { panic!("no introduction") };
+    secure::parse_introduction(&introduced).unwrap()
 }
 
 /// Builds a masking group of the worker and two others.
@@ -43,7 +43,7 @@ fn members(worker: KeyAnnouncement, assignment: &v1::Assignment) -> v1::Mask {
 }
 
 #[tokio::test]
-async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_restart() {
+async fn a_masked_upload_has_constant_metadata_and_the_same_bytes_after_a_restart() {
     let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let assignment = secure_assignment(&coordinator);
@@ -62,14 +62,14 @@ async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_
     let state = coordinator.state();
     let header = &state.judged[0];
     assert_eq!(*header, state.judged[1]);
-    let facts = (header.examples, header.steps, header.lr, header.train_loss, header.seconds);
-    assert_eq!(facts, (1, 1, 0.5, 0.0, 0.0));
+    let metadata = (header.examples, header.steps, header.lr, header.train_loss, header.seconds);
+    assert_eq!(metadata, (1, 1, 0.5, 0.0, 0.0));
     let names: Vec<&str> = header.vectors.iter().map(|vector| vector.name.as_str()).collect();
     assert_eq!(names, ["ring", "sealed"]);
 }
 
 #[tokio::test]
-async fn an_update_of_another_model_stays_where_it_is() {
+async fn an_update_for_a_different_task_is_not_uploaded() {
     let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
@@ -113,7 +113,7 @@ async fn a_run_that_would_show_updates_is_declined_by_an_owner_with_a_secret() {
 }
 
 #[tokio::test]
-async fn keys_go_with_a_run_that_has_failed() {
+async fn keys_of_a_failed_run_are_erased() {
     let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());

@@ -306,6 +306,6 @@ impl RoundLog {
 
 /// Computes [`PeerRoundMetrics::tracking_error`] if all members reported their corrections.
 fn tracking_error(live: &[&ReceivedReport], members: usize) -> Option<f64> {
-    let told: Vec<&[f32]> = live.iter().filter_map(|report| report.correction.as_deref()).collect();
-    (told.len() == members).then(|| relative_sum_norm(&told))
+    let corrections: Vec<&[f32]> = live.iter().filter_map(|report| report.correction.as_deref()).collect();
+    (corrections.len() == members).then(|| relative_sum_norm(&corrections))
 }

@@ -69,11 +69,11 @@ impl Provider for ScriptedProvider {
             }
             MockBehaviour::Ponder => std::future::pending().await,
             MockBehaviour::Fail(code, wait) => {
-                let mut told = MetadataMap::new();
+                let mut outgoing = MetadataMap::new();
                 if let Some(wait) = wait {
-                    told.insert("grpc-retry-pushback-ms", wait.parse().unwrap());
+                    outgoing.insert("grpc-retry-pushback-ms", wait.parse().unwrap());
                 }
-                return Err(Status::with_metadata(code, "go away", told));
+                return Err(Status::with_metadata(code, "go away", outgoing));
             }
         };
         Ok(Response::new(ScoreReply { scores, version: Some(version.into()), billed: 0 }))
@@ -84,12 +84,12 @@ impl Provider for ScriptedProvider {
 fn provider(does: &[MockBehaviour]) -> (SocketAddr, Seen, Arc<Mutex<Vec<String>>>) {
     let moody = ScriptedProvider { does: does.to_vec(), seen: Seen::default(), keys: Arc::default() };
     let (seen, keys) = (Arc::clone(&moody.seen), Arc::clone(&moody.keys));
-    let (told, address) = mpsc::channel();
+    let (outgoing, address) = mpsc::channel();
     thread::spawn(move || {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            told.send(listener.local_addr().unwrap()).unwrap();
+            outgoing.send(listener.local_addr().unwrap()).unwrap();
             let routes = Server::builder().add_service(ProviderServer::new(moody));
             routes.serve_with_incoming(TcpIncoming::from(listener)).await.unwrap();
         });
@@ -111,7 +111,7 @@ const FOUR: ScoreQuery<'static> =
 const SCORES: [f32; 8] = [0.0, 3.0, 0.0, 7.0, 0.0, 11.0, 0.0, 15.0];
 
 #[test]
-fn questions_are_answered_over_one_connection_or_another() {
+fn queries_are_answered_over_grpc_and_charged() {
     let folder = tempfile::tempdir().unwrap();
     let (address, seen, keys) = provider(&[MockBehaviour::Answer("1")]);
     let client = client(folder.path(), address);
@@ -124,7 +124,7 @@ fn questions_are_answered_over_one_connection_or_another() {
 }
 
 #[test]
-fn what_may_pass_is_asked_again_and_counted_unless_it_was_turned_away() {
+fn transient_errors_are_retried_and_charged_unless_the_query_was_rejected() {
     for (does, wait, counted) in [
         (MockBehaviour::Fail(Code::ResourceExhausted, Some("7000")), Some(7), 4),
         (MockBehaviour::Fail(Code::ResourceExhausted, Some("-1")), None, 4),
@@ -150,7 +150,7 @@ fn what_may_pass_is_asked_again_and_counted_unless_it_was_turned_away() {
 }
 
 #[test]
-fn what_will_not_pass_is_refused() {
+fn permanent_errors_are_not_retried() {
     for (does, want) in [
         (MockBehaviour::Fail(Code::Unauthenticated, None), "ward answers Unauthenticated"),
         (MockBehaviour::Fail(Code::InvalidArgument, None), "ward answers InvalidArgument"),
@@ -164,7 +164,7 @@ fn what_will_not_pass_is_refused() {
 }
 
 #[test]
-fn an_answer_that_is_given_up_leaves_a_client_that_asks_again() {
+fn the_client_still_works_after_an_abandoned_query() {
     let folder = tempfile::tempdir().unwrap();
     let (address, seen, _) =
         provider(&[MockBehaviour::Answer("1"), MockBehaviour::Ponder, MockBehaviour::Answer("2")]);

@@ -45,15 +45,15 @@ fn provider(does: &[MockBehaviour]) -> (String, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/score", listener.local_addr().unwrap());
     let (seen, does) = (Seen::default(), does.to_vec());
-    let told = Arc::clone(&seen);
+    let recorded = Arc::clone(&seen);
     thread::spawn(move || {
         for stream in listener.incoming() {
-            let (stream, told, does) = (stream.unwrap(), Arc::clone(&told), does.clone());
+            let (stream, recorded, does) = (stream.unwrap(), Arc::clone(&recorded), does.clone());
             // Use one thread per connection, because a killed worker's connection stays open forever.
             thread::spawn(move || {
                 while let Some(request) = read(&stream) {
-                    let at = told.lock().unwrap().len();
-                    told.lock().unwrap().push(request.clone());
+                    let at = recorded.lock().unwrap().len();
+                    recorded.lock().unwrap().push(request.clone());
                     if !answer(&stream, &request, does[at.min(does.len() - 1)]) {
                         break;
                     }
@@ -134,7 +134,7 @@ pub(super) const UNDER_WAY: QueryError = QueryError::Wait { after: Duration::ZER
 const FOUR: [f32; 8] = [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0];
 
 #[test]
-fn questions_are_cut_into_requests_and_answered_in_order() {
+fn queries_are_split_into_requests_and_answered_in_order() {
     let folder = tempfile::tempdir().unwrap();
     let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let client = client(folder.path(), &url, 100);
@@ -151,7 +151,7 @@ fn questions_are_cut_into_requests_and_answered_in_order() {
 }
 
 #[test]
-fn what_may_pass_is_asked_again_under_the_same_id() {
+fn transient_errors_are_retried_with_the_same_request_id() {
     for (does, wait, counted) in [
         (MockBehaviour::Say("429 Too Many Requests", "Retry-After: 7\r\n"), Some(7), 3),
         (MockBehaviour::Say("503 Service Unavailable", "Retry-After: 2\r\n"), Some(2), 6),
@@ -177,7 +177,7 @@ fn what_may_pass_is_asked_again_under_the_same_id() {
 }
 
 #[test]
-fn an_answer_that_is_there_is_not_paid_for_twice() {
+fn a_cached_answer_is_not_charged_twice() {
     let folder = tempfile::tempdir().unwrap();
     let (url, seen) = provider(&[
         MockBehaviour::Answer("1"),
@@ -209,7 +209,7 @@ fn losses_are_compared_within_one_version_of_the_model() {
 }
 
 #[test]
-fn what_will_not_pass_is_refused_without_the_providers_words() {
+fn permanent_errors_are_reported_without_the_providers_text() {
     let long: &'static str = "x".repeat(1 << 17).leak();
     for (does, want) in [
         (MockBehaviour::Say("401 Unauthorized", ""), "ward answers 401 Unauthorized"),
@@ -294,7 +294,7 @@ fn a_budget_that_is_damaged_or_too_small_asks_nothing() {
 }
 
 #[test]
-fn an_answer_that_takes_long_is_waited_for_in_moments_and_can_be_given_up() {
+fn a_slow_answer_is_polled_and_can_be_abandoned() {
     let folder = tempfile::tempdir().unwrap();
     let (url, seen) = provider(&[MockBehaviour::Ponder, MockBehaviour::Answer("1")]);
     let client = client(folder.path(), &url, 100);
@@ -340,7 +340,7 @@ fn the_same_question_can_be_asked_twice_in_a_run() {
 }
 
 #[test]
-fn whoever_judges_a_prompt_waits_for_the_answers_and_pays_once() {
+fn evaluating_a_prompt_waits_for_answers_and_charges_once() {
     let folder = tempfile::tempdir().unwrap();
     let (url, seen) = provider(&[
         MockBehaviour::Say("503 Busy", "Retry-After: 1\r\n"),
@@ -365,7 +365,7 @@ fn whoever_judges_a_prompt_waits_for_the_answers_and_pays_once() {
 }
 
 #[test]
-fn whoever_judges_many_examples_pays_once_for_each() {
+fn evaluating_many_examples_charges_once_for_each() {
     let folder = tempfile::tempdir().unwrap();
     let (url, seen) = provider(&[MockBehaviour::Answer("1")]);
     let (provider, config) = config(folder.path(), &url, 100);
@@ -382,7 +382,7 @@ fn whoever_judges_many_examples_pays_once_for_each() {
 }
 
 #[test]
-fn whoever_judges_a_prompt_is_told_that_the_model_has_changed() {
+fn evaluating_a_prompt_reports_a_changed_model_version() {
     static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let folder = tempfile::tempdir().unwrap();
     let (url, _) =
@@ -394,19 +394,19 @@ fn whoever_judges_a_prompt_is_told_that_the_model_has_changed() {
     for inputs in FOUR.chunks(2) {
         patient.scores(ScoreQuery { inputs, shape: [1, 1, 2], classes: 2 }).unwrap();
     }
-    let told = TOLD.lock().unwrap();
-    assert!(told.len() == 1 && told[0].contains("from version `1` to `2`"), "{told:?}");
+    let recorded = TOLD.lock().unwrap();
+    assert!(recorded.len() == 1 && recorded[0].contains("from version `1` to `2`"), "{recorded:?}");
 }
 
 #[test]
 fn no_log_has_the_key_that_a_provider_repeats() {
-    let said = "No such key:\n  sk-1234. Ask\u{a0}ann for another";
+    let provider_text = "No such key:\n  sk-1234. Ask\u{a0}ann for another";
     assert_eq!(
-        redact_and_truncate(said, Some("Bearer sk-1234")),
+        redact_and_truncate(provider_text, Some("Bearer sk-1234")),
         "No such key: (the key). Ask ann for another"
     );
     for key in [None, Some("Bearer "), Some("Bearer sk-9")] {
-        assert_eq!(redact_and_truncate(said, key), "No such key: sk-1234. Ask ann for another");
+        assert_eq!(redact_and_truncate(provider_text, key), "No such key: sk-1234. Ask ann for another");
     }
 }
 
@@ -425,21 +425,21 @@ fn examples_go_only_where_their_owner_lets_them() {
 }
 
 #[test]
-fn metrics_tell_the_same_whatever_private_runs_have_asked() {
-    let told = |private: u64| {
+fn metrics_do_not_reveal_the_query_counts_of_private_runs() {
+    let recorded = |private: u64| {
         let folder = tempfile::tempdir().unwrap();
         let mut budget = QueryBudget::open(folder.path(), "ward", 10_000).unwrap();
-        let mut told = Vec::new();
+        let mut recorded = Vec::new();
         for _ in 0..30 {
             for (queries, is_private) in [(private, true), (90, false)] {
                 budget.take(queries, is_private).unwrap();
-                told.push(public_query_count(folder.path(), "ward").unwrap());
+                recorded.push(public_query_count(folder.path(), "ward").unwrap());
             }
         }
-        told
+        recorded
     };
-    assert_eq!(told(0), told(130));
-    assert_eq!(told(0).last(), Some(&3_000), "2,700 in whole blocks");
+    assert_eq!(recorded(0), recorded(130));
+    assert_eq!(recorded(0).last(), Some(&3_000), "2,700 in whole blocks");
 }
 
 #[test]

@@ -165,8 +165,9 @@ impl PeerView {
     /// Returns a snapshot of the run's peers.
     pub(super) fn peers(&self) -> PeersView {
         let peer = |(name, known): (&String, &KnownPeer)| {
-            let misses =
-                |other: &KnownPeer| other.misses.get(name).is_some_and(|life| *life >= known.incarnation);
+            let misses = |other: &KnownPeer| {
+                other.misses.get(name).is_some_and(|incarnation| *incarnation >= known.incarnation)
+            };
             let accusers =
                 self.peers.iter().filter(|(_, other)| other.answers && !known.gone && misses(other));
             let suspected_by: Vec<String> = accusers.map(|(other, _)| other.clone()).collect();

@@ -67,7 +67,7 @@ fn state(view: &PeerView, name: &str) -> PeerLiveness {
 }
 
 #[test]
-fn who_answers_is_shown_as_it_says() {
+fn a_responding_peer_is_shown_with_its_reported_status() {
     let view = three();
     let peers = view.peers();
     assert_eq!((peers.run.as_deref(), peers.count(PeerLiveness::Alive), peers.ignored), (Some("ring"), 3, 0));
@@ -83,7 +83,7 @@ fn who_answers_is_shown_as_it_says() {
 }
 
 #[test]
-fn who_dies_is_suspect_then_gone_and_may_come_back() {
+fn a_dead_peer_becomes_suspect_then_gone_and_can_return() {
     let mut view = three();
     assert_eq!(view.start_poll(3_500), [], "the first address is not needed any more");
     view.record_reply(&at("a"), &reply("a", vec![member("a", 1), unreachable("c", 1)]));
@@ -111,7 +111,7 @@ fn who_dies_is_suspect_then_gone_and_may_come_back() {
 }
 
 #[test]
-fn who_answers_here_but_not_there_is_suspect() {
+fn a_peer_that_another_peer_cannot_reach_is_suspect() {
     let mut view = three();
     view.record_reply(&at("a"), &reply("a", vec![member("a", 1), unreachable("b", 1)]));
     assert_eq!(state(&view, "b"), PeerLiveness::Suspect);
@@ -121,7 +121,7 @@ fn who_answers_here_but_not_there_is_suspect() {
 }
 
 #[test]
-fn a_peer_is_believed_about_itself_alone() {
+fn a_peers_report_about_itself_overrides_reports_from_others() {
     let mut view = three();
     // A peer's own incarnation overrides reports from others.
     view.record_reply(&at("a"), &reply("a", vec![member("a", 1), dead("b", 99)]));
@@ -149,7 +149,7 @@ fn a_peer_is_believed_about_itself_alone() {
 }
 
 #[test]
-fn babble_is_bounded_and_harmless() {
+fn oversized_and_malformed_replies_are_bounded_and_sanitised() {
     let mut view = three();
     let mut members: Vec<PeerSummary> = (0..5_000).map(|at| member(&format!("x{at}"), 1)).collect();
     members.extend(["", "<script>", "a/b", "\u{1b}[2J"].map(|name| member(name, 1)));

@@ -69,8 +69,11 @@ pub fn wide<S: Scalar>(w: &[S]) -> Vec<f64> {
 /// Returns the largest absolute difference between corresponding elements.
 pub fn distance<A: Scalar, B: Scalar>(a: &[Vec<A>], b: &[Vec<B>]) -> f64 {
     assert_eq!(a.len(), b.len());
-    let gaps = a.iter().flatten().zip(b.iter().flatten()).map(|(a, b)| (a.wide() - b.wide()).abs());
-    gaps.fold(0.0, |largest, gap| if gap > largest || gap.is_nan() { gap } else { largest })
+    let differences = a.iter().flatten().zip(b.iter().flatten()).map(|(a, b)| (a.wide() - b.wide()).abs());
+    differences.fold(
+        0.0,
+        |largest, difference| if difference > largest || difference.is_nan() { difference } else { largest },
+    )
 }
 
 /// The upload of a client.
@@ -91,8 +94,8 @@ impl Mean for f32 {
         let mut folds = accumulators(algorithm, d);
         for Sent { vectors, examples, steps, lr } in sent {
             for fold in &mut folds {
-                let facts = UploadMetadata { examples: *examples, steps: *steps, lr: *lr };
-                fold.accumulate(&vectors[fold.fold().from], &facts);
+                let metadata = UploadMetadata { examples: *examples, steps: *steps, lr: *lr };
+                fold.accumulate(&vectors[fold.fold().from], &metadata);
             }
         }
         folds.into_iter().map(|f| (f.fold().into.to_owned(), Arc::new(f.mean().unwrap()))).collect()
@@ -252,8 +255,8 @@ impl<S: Mean> Federation<S> {
         }
         self.forgetful.clear();
         let mean = S::means(self.algorithm.as_ref(), &sent, self.problem.w0.len());
-        let facts = RoundFacts { included: cohort.len(), population, population_before: before };
-        self.algorithm.apply(&mut self.server, &mean, &facts);
+        let metadata = RoundFacts { included: cohort.len(), population, population_before: before };
+        self.algorithm.apply(&mut self.server, &mean, &metadata);
         for &client in cohort {
             self.recalled[client] = Some(self.server.clone());
         }
@@ -278,8 +281,8 @@ impl<S: Mean> Federation<S> {
         }
         let mean = S::means(self.algorithm.as_ref(), &sent, self.problem.w0.len());
         let population = self.states.len();
-        let facts = RoundFacts { included: population, population, population_before: population };
-        self.algorithm.apply(&mut self.server, &mean, &facts);
+        let metadata = RoundFacts { included: population, population, population_before: population };
+        self.algorithm.apply(&mut self.server, &mean, &metadata);
         self.recalled.fill(Some(self.server.clone()));
     }
 

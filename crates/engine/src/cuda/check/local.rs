@@ -150,7 +150,7 @@ impl LocalRunFixture {
 }
 
 /// Checks every plan on images, and the first two plans on features and text.
-pub(super) fn check(device: &Arc<CudaDevice>, tell: &mut dyn FnMut(CheckResult)) {
+pub(super) fn check(device: &Arc<CudaDevice>, on_check: &mut dyn FnMut(CheckResult)) {
     let colours = DataInfo::Images { channels: 3, height: 9, width: 8, classes: 4 };
     let settings = [
         ("cnn", ModelSpec::Cnn {}, colours),
@@ -165,7 +165,7 @@ pub(super) fn check(device: &Arc<CudaDevice>, tell: &mut dyn FnMut(CheckResult))
         let setting = match LocalRunFixture::new(device, &spec, Dataset::random(&info, 40)) {
             Ok(setting) => setting,
             Err(failure) => {
-                tell(finding(format!("local runs of {name}"), 0.0, Err(failure)));
+                on_check(finding(format!("local runs of {name}"), 0.0, Err(failure)));
                 continue;
             }
         };
@@ -173,8 +173,8 @@ pub(super) fn check(device: &Arc<CudaDevice>, tell: &mut dyn FnMut(CheckResult))
         let some = if name == "cnn" { every.len() } else { 2 };
         for (plan_name, plan, size) in every.into_iter().take(some) {
             let what = format!("local run of {name}, {plan_name}");
-            tell(finding(what.clone(), 1e-4, setting.compare(&plan, size)));
-            tell(finding(format!("{what}: same bytes"), 0.0, setting.repeat(&plan, size)));
+            on_check(finding(what.clone(), 1e-4, setting.compare(&plan, size)));
+            on_check(finding(format!("{what}: same bytes"), 0.0, setting.repeat(&plan, size)));
         }
     }
 }

@@ -35,13 +35,13 @@ impl CheckResult {
     }
 }
 
-/// Runs all checks on `device`, calling `tell` with each result as it completes.
-pub fn check(device: &Arc<CudaDevice>, tell: &mut dyn FnMut(CheckResult)) {
+/// Runs all checks on `device`, calling `on_check` with each result as it completes.
+pub fn check(device: &Arc<CudaDevice>, on_check: &mut dyn FnMut(CheckResult)) {
     for precision in [Precision::F32, Precision::Tf32, Precision::Bf16] {
-        ops::check(device, precision, tell);
-        models::check(device, precision, tell);
+        ops::check(device, precision, on_check);
+        models::check(device, precision, on_check);
     }
-    local::check(device, tell);
+    local::check(device, on_check);
 }
 
 fn limit(precision: Precision, f32: f64) -> f64 {

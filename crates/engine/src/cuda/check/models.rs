@@ -68,7 +68,7 @@ fn worst(cpu: &Model, gpu: &Model, batch: &Batch) -> Result<f64, EngineError> {
 }
 
 /// Checks all models.
-pub(super) fn check(device: &Arc<CudaDevice>, precision: Precision, tell: &mut dyn FnMut(CheckResult)) {
+pub(super) fn check(device: &Arc<CudaDevice>, precision: Precision, on_check: &mut dyn FnMut(CheckResult)) {
     let placement = Placement::on(device, precision);
     for (name, spec, info) in cases() {
         for size in [1, 7] {
@@ -78,7 +78,7 @@ pub(super) fn check(device: &Arc<CudaDevice>, precision: Precision, tell: &mut d
             });
             // Rounding errors from reduced precision accumulate through the layers.
             let limit = limit(precision, 2e-5) * if precision == Precision::F32 { 1.0 } else { 3.0 };
-            tell(finding(format!("{name}, batch {size}, {precision}"), limit, compared));
+            on_check(finding(format!("{name}, batch {size}, {precision}"), limit, compared));
         }
     }
 }

@@ -263,15 +263,15 @@ fn rows(lane: &Arc<StreamLane>) -> Result<Vec<OperationCase<'static>>> {
 }
 
 /// Checks all operations.
-pub(super) fn check(device: &Arc<CudaDevice>, precision: Precision, tell: &mut dyn FnMut(CheckResult)) {
+pub(super) fn check(device: &Arc<CudaDevice>, precision: Precision, on_check: &mut dyn FnMut(CheckResult)) {
     let lane = StreamLane::new(device, precision).map_err(EngineError::from);
     let lane = match lane.and_then(|lane| rows(&lane).map(|rows| (lane, rows))) {
         Ok((lane, rows)) => (lane, images().into_iter().chain(rows)),
-        Err(failure) => return tell(finding(format!("a lane, {precision}"), 0.0, Err(failure))),
+        Err(failure) => return on_check(finding(format!("a lane, {precision}"), 0.0, Err(failure))),
     };
     for case in lane.1 {
         let what = format!("{}, {precision}", case.what);
         let turned = if case.turns && precision != Precision::F32 { 2.5 } else { 1.0 };
-        tell(finding(what, turned * limit(precision, 1e-5), case.error(&lane.0)));
+        on_check(finding(what, turned * limit(precision, 1e-5), case.error(&lane.0)));
     }
 }

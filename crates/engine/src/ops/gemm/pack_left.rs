@@ -132,7 +132,7 @@ mod tests {
     use crate::ops::testing::numbers;
 
     #[test]
-    fn a_factor_that_is_brought_near_gives_the_same_bytes() {
+    fn packing_the_left_matrix_gives_identical_results() {
         for (m, n, k) in [(1, 1, 1), (5, 33, 17), (13, 130, 40), (30, 20, 700), (250, 9, 1_100)] {
             let (a, b) = (numbers(m * k, 1), numbers(k * n, 2));
             for (kernel, a) in available()

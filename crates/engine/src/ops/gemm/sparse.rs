@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dense_product_keeps_what_is_narrow_deep_dense_or_not_finite() {
+    fn narrow_deep_dense_or_non_finite_inputs_use_the_dense_product() {
         for (case, left, right, columns) in [
             ("narrow", rectified(5 * 20), numbers(5 * 127, 2), 127),
             ("deep", rectified(65 * 20), numbers(65 * 128, 2), 128),

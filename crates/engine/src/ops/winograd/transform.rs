@@ -176,7 +176,7 @@ mod tests {
 
     /// ⟨Aᵀm, y⟩ = ⟨m, Ay⟩ and ⟨Gg, d⟩ = ⟨g, Gᵀd⟩.
     #[test]
-    fn the_way_back_is_the_transpose() {
+    fn the_backward_transform_is_the_transpose() {
         for seed in 0..20 {
             let (m, y, g) = (row(seed), row::<4>(seed + 100), row::<5>(seed + 200));
             close(dot(results(m), y), dot(m, slopes(y)));

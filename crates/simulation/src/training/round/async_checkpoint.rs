@@ -97,22 +97,23 @@ impl AsyncCheckpoint {
             return Ok(None);
         }
         let path = file(setup);
-        let Some(CheckpointFile { facts, vectors }) = snapshot::read::<CheckpointFile>(&path)? else {
+        let Some(CheckpointFile { facts: metadata, vectors }) = snapshot::read::<CheckpointFile>(&path)?
+        else {
             return Ok(None);
         };
         let read = || {
-            let facts: CheckpointMetadata = serde_json::from_str(&facts)?;
+            let metadata: CheckpointMetadata = serde_json::from_str(&metadata)?;
             Ok::<_, serde_json::Error>((
-                json::read_machine(&facts.machine)?,
-                json::read_record(&facts.record)?,
-                facts,
+                json::read_machine(&metadata.machine)?,
+                json::read_record(&metadata.record)?,
+                metadata,
             ))
         };
-        let (machine, record, facts) = read().map_err(|error| SimulationError::file(path, error))?;
+        let (machine, record, metadata) = read().map_err(|error| SimulationError::file(path, error))?;
         let present = setup.clients - absent.len();
         let same = record.spec == setup.spec.for_workers() && record.members.len() == present;
         let vectors = vectors.into_iter().map(Arc::new).collect();
-        Ok(same.then_some(Self { machine, record, facts, vectors }))
+        Ok(same.then_some(Self { machine, record, facts: metadata, vectors }))
     }
 
     /// Returns the run record and the server's vectors.
@@ -204,7 +205,7 @@ pub(super) fn write(
     let buffer = server.aggregation.buffer.updates().iter().map(buffered).collect();
     let path = server.folder.join("flow");
     let failed = |error| SimulationError::file(&path, error);
-    let facts = CheckpointMetadata {
+    let metadata = CheckpointMetadata {
         machine: json::write_machine(machine).map_err(failed)?,
         record: json::write_record(&server.record).map_err(failed)?,
         now: agenda.now,
@@ -217,7 +218,7 @@ pub(super) fn write(
         quarantined: server.quarantined.clone(),
         best: server.best.as_ref().map(|best| shelf.place(best)),
     };
-    let facts = serde_json::to_string(&facts).map_err(failed)?;
+    let metadata = serde_json::to_string(&metadata).map_err(failed)?;
     let vectors: Vec<&[f32]> = shelf.vectors.iter().map(|vector| vector.as_slice()).collect();
-    pace.run_timed(|| snapshot::write(&path, &CheckpointFile { facts, vectors }))
+    pace.run_timed(|| snapshot::write(&path, &CheckpointFile { facts: metadata, vectors }))
 }

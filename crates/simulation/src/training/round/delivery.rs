@@ -24,7 +24,7 @@ pub(super) fn deliver(
     let PendingUpdate { worker, round, since, base } = awaited;
     let TrainedUpdate { examples, steps, loss, upload, bytes, next } = update;
     let upload = match (&mut server.liars, client_index(&worker)) {
-        (Some(liars), Some(client)) => liars.forge(client, round, upload),
+        (Some(attackers), Some(client)) => attackers.forge(client, round, upload),
         _ => upload,
     };
     let seconds = (now - since) as f64 / 1_000.0;
@@ -45,21 +45,24 @@ pub(super) fn deliver(
     server.bytes.1 += bytes;
     let length = server.record.length as usize;
     let algorithm = server.algorithm;
-    let fold_facts = match validate_local_upload(&header, &upload, &server.spec, algorithm, length) {
-        Ok(facts) => facts,
+    let metadata = match validate_local_upload(&header, &upload, &server.spec, algorithm, length) {
+        Ok(stats) => stats,
         Err(UpdateRejection { reason, detail }) => {
             return Ok(Event::Rejected { worker, round, reason, detail });
         }
     };
-    let told = !(server.spec.has_local_noise() || server.spec.has_noise_shares());
-    let facts =
-        UpdateStats { examples, train_loss: Some(loss).filter(|loss| told && loss.is_finite()), seconds };
+    let reports_loss = !(server.spec.has_local_noise() || server.spec.has_noise_shares());
+    let stats = UpdateStats {
+        examples,
+        train_loss: Some(loss).filter(|loss| reports_loss && loss.is_finite()),
+        seconds,
+    };
     if let Some(base) = base {
-        let kept = stored_update_metadata(&upload, steps, fold_facts.lr);
+        let kept = stored_update_metadata(&upload, steps, metadata.lr);
         if machine.offer(&worker, round) == UploadDecision::Accept {
             server.aggregation.buffer.push(upload, base);
         }
-        return Ok(Event::Stored { worker, round, facts, kept });
+        return Ok(Event::Stored { worker, round, facts: stats, kept });
     }
     // The state machine's acceptance is final. Check that it would accept, and accumulate the update before
     // reporting it.
@@ -72,7 +75,7 @@ pub(super) fn deliver(
             Some(Ok(())) => {}
             None => {
                 let draws = machine.draws(&worker);
-                server.aggregation.fold(&worker, &upload, &fold_facts, draws)?;
+                server.aggregation.fold(&worker, &upload, &metadata, draws)?;
             }
         }
         if server.spec.has_client_state(algorithm)
@@ -81,5 +84,5 @@ pub(super) fn deliver(
             server.states().stage(client, round, next)?;
         }
     }
-    Ok(Event::Update { worker, round, facts })
+    Ok(Event::Update { worker, round, facts: stats })
 }

@@ -359,10 +359,10 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         let asynchronous = self.server.spec.asynchronous.zip(self.machine.async_state());
         let opened =
             if let Action::Commit { opened_at, .. } = &action { *opened_at } else { self.agenda.now };
-        let mut told = None;
+        let mut async_metrics = None;
         if let Some((rules, AsyncState { tasks, buffer })) = &asynchronous {
             self.server.aggregation.close_buffer(rules, buffer, &self.server.vectors[MODEL]);
-            told = Some(asynchrony(
+            async_metrics = Some(asynchrony(
                 buffer,
                 tasks.len(),
                 self.agenda.now.saturating_sub(opened) as f64 / 1_000.0,
@@ -370,7 +370,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         }
         self.line = self.server.commit(action, self.agenda.now, self.machine.secret())?;
         let Some(line) = &mut self.line else { return Ok(()) };
-        line.metrics.asynchronous = told;
+        line.metrics.asynchronous = async_metrics;
         let round = line.metrics.round;
         let digest = line.metrics.model_digest;
         if asynchronous.is_some() {

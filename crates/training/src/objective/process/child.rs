@@ -51,11 +51,11 @@ impl ChildProcess {
         Ok((Self(child), ours))
     }
 
-    /// Waits briefly for the process to exit and describes the outcome. `where_told` names the place with
+    /// Waits briefly for the process to exit and describes the outcome. `log_hint` names the place with
     /// more details.
-    pub(super) fn describe_exit(&mut self, where_told: &str) -> String {
+    pub(super) fn describe_exit(&mut self, log_hint: &str) -> String {
         match self.wait(Duration::from_secs(2)) {
-            Some(status) => describe(status, where_told),
+            Some(status) => describe(status, log_hint),
             None => "closed its connection".to_owned(),
         }
     }
@@ -65,13 +65,13 @@ impl ChildProcess {
         let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
     }
 
-    fn wait(&mut self, patience: Duration) -> Option<ExitStatus> {
-        let began = Instant::now();
+    fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let started = Instant::now();
         loop {
             if let Ok(Some(status)) = self.0.try_wait() {
                 return Some(status);
             }
-            if began.elapsed() >= patience {
+            if started.elapsed() >= timeout {
                 return None;
             }
             sleep(Duration::from_millis(10));
@@ -83,8 +83,8 @@ impl Drop for ChildProcess {
     /// Stops the process and its descendants. The socket is already closed.
     fn drop(&mut self) {
         let group = Pid::from_child(&self.0);
-        for (patience, signal) in [(CLOSE_TIMEOUT, Signal::TERM), (TERMINATE_TIMEOUT, Signal::KILL)] {
-            if self.wait(patience).is_some() {
+        for (timeout, signal) in [(CLOSE_TIMEOUT, Signal::TERM), (TERMINATE_TIMEOUT, Signal::KILL)] {
+            if self.wait(timeout).is_some() {
                 break;
             }
             let _ = kill_process_group(group, signal);
@@ -95,11 +95,11 @@ impl Drop for ChildProcess {
     }
 }
 
-fn describe(status: ExitStatus, where_told: &str) -> String {
+fn describe(status: ExitStatus, log_hint: &str) -> String {
     match (status.signal(), status.code()) {
         (Some(9), _) => "was ended by signal 9; out of memory?".to_owned(),
         (Some(signal), _) => format!("was ended by signal {signal}"),
-        (_, Some(code)) => format!("ended with exit code {code}; {where_told} has the details"),
+        (_, Some(code)) => format!("ended with exit code {code}; {log_hint} has the details"),
         _ => "ended".to_owned(),
     }
 }

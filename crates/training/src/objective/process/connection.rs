@@ -93,11 +93,11 @@ impl ProcessConnection {
     fn send_with(&mut self, frame: &[u8], file: &dyn AsFd) -> io::Result<()> {
         let files = [file.as_fd()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut beside = SendAncillaryBuffer::new(&mut space);
-        if !beside.push(SendAncillaryMessage::ScmRights(&files)) {
+        let mut ancillary = SendAncillaryBuffer::new(&mut space);
+        if !ancillary.push(SendAncillaryMessage::ScmRights(&files)) {
             return Err(invalid("no room for a descriptor"));
         }
-        let sent = sendmsg(&self.0, &[IoSlice::new(frame)], &mut beside, SendFlags::empty())?;
+        let sent = sendmsg(&self.0, &[IoSlice::new(frame)], &mut ancillary, SendFlags::empty())?;
         self.0.write_all(&frame[sent..])
     }
 

@@ -7,9 +7,9 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Parses the reported metrics. Those that cannot be aggregated are skipped with a warning.
-pub(super) fn parse_metrics(model: &str, told: &BTreeMap<String, Vec<Value>>) -> Metrics {
+pub(super) fn parse_metrics(model: &str, reported: &BTreeMap<String, Vec<Value>>) -> Metrics {
     let mut metrics = Metrics::default();
-    for (name, parts) in told {
+    for (name, parts) in reported {
         let function = match parts.get(2).map(MetricTransform::deserialize) {
             None => MetricTransform::None,
             Some(Ok(function)) => function,
@@ -38,11 +38,11 @@ mod tests {
 
     #[test]
     fn what_has_no_value_is_left_out() {
-        let told = json!({
+        let reported = json!({
             "loss": [3.0, 4], "rmse": [9, 1, "sqrt"], "perplexity": [0, 2, "exp"], "none": [1, 0],
             "infinite": [null, 4], "odd": [1, 1, "cube"], "short": [1], "a b": [1, 1],
         });
-        let metrics = parse_metrics("cnn", &serde_json::from_value(told).unwrap());
+        let metrics = parse_metrics("cnn", &serde_json::from_value(reported).unwrap());
         let values: Vec<_> = metrics.iter().map(|(name, metric)| (name, metric.value().unwrap())).collect();
         assert_eq!(values, [("loss", 0.75), ("perplexity", 1.0), ("rmse", 3.0)]);
     }

@@ -270,13 +270,13 @@ impl ModelProcess {
         while let Some(done) = answer["step"].as_u64() {
             let progress = StepProgress { done, due };
             let Some(live) = &mut self.live else { break };
-            let heard = if !is_cancelled && report(progress).is_break() {
+            let response = if !is_cancelled && report(progress).is_break() {
                 is_cancelled = true;
                 live.line.cancel().and_then(|()| live.line.read_response())
             } else {
                 live.line.read_response()
             };
-            answer = self.check_response(heard)?;
+            answer = self.check_response(response)?;
         }
         if is_cancelled { Err(ObjectiveError::Cancelled) } else { Ok(answer) }
     }
@@ -578,8 +578,8 @@ impl Objective for ModelProcess {
         let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
         copy_out(arrangement, &memory.weights()[..*trained], w);
         let steps = answer["steps"].as_u64().map(|steps| u32::try_from(steps).unwrap_or(u32::MAX));
-        let told = answer.get("loss").map(|loss| loss.as_f64().unwrap_or(f64::NAN));
-        Ok(FitResult { steps, loss: told })
+        let reported_loss = answer.get("loss").map(|loss| loss.as_f64().unwrap_or(f64::NAN));
+        Ok(FitResult { steps, loss: reported_loss })
     }
 
     fn put_buffers(&mut self, values: &[f32]) -> Result<(), ObjectiveError> {

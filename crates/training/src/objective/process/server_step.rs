@@ -91,7 +91,7 @@ impl RunningProcess {
         if !self.is_shared {
             self.share_memory(pause)?;
         }
-        let ServerStepInput { program, server, means, facts } = *question;
+        let ServerStepInput { program, server, means, facts: metadata } = *question;
         self.memory.weights().copy_from_slice(&server[MODEL]);
         for name in self.names {
             let of = |prefix: &str, vectors: &Vectors| vectors.get(name.strip_prefix(prefix)?).cloned();
@@ -99,8 +99,8 @@ impl RunningProcess {
                 self.memory.named_vector(name).copy_from_slice(&vector);
             }
         }
-        let share = facts.included as f64 / facts.population.max(1) as f64;
-        let round = json!({"share": share, "included": facts.included, "population": facts.population});
+        let share = metadata.included as f64 / metadata.population.max(1) as f64;
+        let round = json!({"share": share, "included": metadata.included, "population": metadata.population});
         let apply = json!({"ask": "apply", "round": round, "keys": program.keys, "code": program.code});
         let answer = self.line.request_with_poll(&apply, None, pause)?;
         if let Some(error) = answer.get("error") {
@@ -135,9 +135,9 @@ impl ServerStep for ServerProcess {
             let program = self.command.command.first().map_or("", String::as_str);
             ServerStepError::Failed(format!("its process `{program}` cannot be started: {error}"))
         })?;
-        let began = Instant::now();
+        let started = Instant::now();
         let mut pause = || -> io::Result<()> {
-            let is_over = !waits() || began.elapsed() >= self.limit;
+            let is_over = !waits() || started.elapsed() >= self.limit;
             if is_over { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
         };
         let error = match open.compute(question, &mut pause) {
@@ -149,7 +149,7 @@ impl ServerStep for ServerProcess {
         };
         let why = if error.kind() == io::ErrorKind::TimedOut {
             open.child.kill();
-            format!("its process has not answered for {} s", began.elapsed().as_secs())
+            format!("its process has not answered for {} s", started.elapsed().as_secs())
         } else {
             format!("its process {}", open.child.describe_exit("its output"))
         };
@@ -183,9 +183,9 @@ mod tests {
     fn step(process: &ServerProcess, waits: &dyn Fn() -> bool) -> Result<(), ServerStepError> {
         let vector = |value| Arc::new(vec![value; 3]);
         let server = Vectors::from([(MODEL.to_owned(), vector(1.0))]);
-        let facts = RoundFacts { included: 1, population: 1, population_before: 1 };
+        let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
         let mut means = Vectors::from([("delta".to_owned(), vector(0.5))]);
-        let done = program().run_external_step(Some(process), &server, &mut means, &facts, waits);
+        let done = program().run_external_step(Some(process), &server, &mut means, &metadata, waits);
         assert_eq!(means.len(), 1);
         done
     }
@@ -204,10 +204,10 @@ mod tests {
             let error = step(&process, &|| true).unwrap_err().to_string();
             assert!(error.contains("`Solved` failed 3 times") && error.contains(want), "{error}");
         }
-        let facts = RoundFacts { included: 1, population: 1, population_before: 1 };
-        let nobody =
-            program().run_external_step(None, &Vectors::new(), &mut Vectors::new(), &facts, &|| true);
-        assert_eq!(nobody, Err(ServerStepError::Nobody("Solved".into())));
+        let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
+        let without_process =
+            program().run_external_step(None, &Vectors::new(), &mut Vectors::new(), &metadata, &|| true);
+        assert_eq!(without_process, Err(ServerStepError::Nobody("Solved".into())));
     }
 
     #[test]

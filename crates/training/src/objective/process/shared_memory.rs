@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lent_vector_is_the_shared_one_and_its_address_is_nobody_elses() {
+    fn a_borrowed_vector_aliases_shared_memory_at_a_unique_address() {
         let mut memory = SharedMemory::new(5, vec![]).unwrap();
         let [mut w, gradient] = memory.lend(3).unwrap();
         w.copy_from_slice(&[1.0, 2.0, 3.0]);
