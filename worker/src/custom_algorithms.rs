@@ -87,9 +87,9 @@ pub enum AlgorithmRefusal {
     },
     /// The owner allows all algorithms, but secure aggregation requires each one to be listed explicitly.
     #[error(
-        "with [secure] this worker runs only algorithms that its owner has listed, since formulas can leave one \
-         update alone in a sum; `starling rule show --run {run}` prints this one, `own = [\"{digest}\"]` under \
-         [rules] allows it, from the worker's next start"
+        "with [secure] this worker runs only algorithms that its owner has listed, since a custom algorithm \
+         could isolate one update in a sum; `starling rule show --run {run}` prints this one, `own = \
+         [\"{digest}\"]` under [rules] allows it, from the worker's next start"
     )]
     Unlisted {
         /// The algorithm's digest.
@@ -104,7 +104,7 @@ impl AllowedCustomAlgorithms {
     fn allowed(&self) -> &'static str {
         match self {
             Self::Any(BlanketDecision::Allowed) => "every algorithm",
-            Self::Any(BlanketDecision::Refused) => "no algorithms of others",
+            Self::Any(BlanketDecision::Refused) => "no custom algorithms",
             Self::Listed(_) => "only algorithms that its owner has allowed",
         }
     }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_refuses_allows_or_lists_what_others_wrote() {
+    fn an_owner_can_refuse_allow_or_list_custom_algorithms() {
         let run = "slow-1".parse().unwrap();
         let check =
             |own: &str, beta| rules(own).unwrap().check(&spec(beta), &run).map_err(|error| error.to_string());
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_the_program_need_nobodys_leave() {
+    fn built_in_algorithms_need_no_approval() {
         let spec =
             RunSpec::from_toml("name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='d'}\n").unwrap();
         AlgorithmPolicy::default().check(&spec, &"r-1".parse().unwrap()).unwrap();

@@ -8,7 +8,7 @@ use proto::{
     digest::Digest,
     v1::{
         self, Chunk, CoordinatorMessage, FetchRequest, UploadReply, UploadRequest, WorkerMessage,
-        coordinator_message::Body as Order,
+        coordinator_message::Body as CoordinatorBody,
         fleet_server::{Fleet, FleetServer},
         upload_reply::Body as Reply,
         upload_request::Body as Part,
@@ -45,7 +45,7 @@ pub(crate) struct MockState {
     /// Every header that was offered.
     pub(crate) offers: Vec<v1::UploadHeader>,
     /// Headers of the uploads that received a verdict.
-    pub(crate) judged: Vec<v1::UploadHeader>,
+    pub(crate) headers: Vec<v1::UploadHeader>,
     /// Bytes received so far for each payload, by digest.
     pub(crate) payloads: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Offsets from which payloads were requested.
@@ -124,7 +124,7 @@ impl Drop for MockCoordinator {
 }
 
 impl MockSession {
-    pub(crate) async fn send(&self, body: Order) {
+    pub(crate) async fn send(&self, body: CoordinatorBody) {
         self.orders.send(Ok(CoordinatorMessage { body: Some(body) })).await.unwrap();
     }
 
@@ -165,7 +165,7 @@ impl Fleet for Service {
     async fn session(&self, request: Request<Streaming<WorkerMessage>>) -> Replies<CoordinatorMessage> {
         let mut messages = request.into_inner();
         let (orders, out) = mpsc::channel(64);
-        let (saying, heard) = mpsc::unbounded_channel();
+        let (message_sender, received) = mpsc::unbounded_channel();
         let state = Arc::clone(&self.state);
         let sessions = self.sessions.clone();
         tokio::spawn(async move {
@@ -174,15 +174,15 @@ impl Fleet for Service {
             };
             let refusal = state.lock().unwrap().refusals.pop_front();
             let answer = refusal.map_or_else(welcome, |code| {
-                Order::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() })
+                CoordinatorBody::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() })
             });
             let _ = orders.send(Ok(CoordinatorMessage { body: Some(answer) })).await;
             if refusal.is_some() {
                 return;
             }
-            let _ = sessions.send(MockSession { orders, heard });
+            let _ = sessions.send(MockSession { orders, heard: received });
             while let Some(Ok(message)) = messages.next().await {
-                let _ = saying.send(message.body.unwrap());
+                let _ = message_sender.send(message.body.unwrap());
             }
         });
         Ok(Response::new(ReceiverStream::new(out)))
@@ -266,7 +266,7 @@ async fn receive(
     let verdict = {
         let state = &mut *state.lock().unwrap();
         assert_eq!(header.digest, Digest::hash(&state.payloads[&header.digest]).0);
-        state.judged.push(header);
+        state.headers.push(header);
         state.verdicts.pop_front()
     };
     let plain = v1::UploadVerdict { outcome: outcome.into(), reason: 0, detail: String::new() };
@@ -278,8 +278,8 @@ async fn say(reply: &mpsc::Sender<RpcResult<UploadReply>>, body: Reply) {
     let _ = reply.send(Ok(UploadReply { body: Some(body) })).await;
 }
 
-fn welcome() -> Order {
-    Order::Welcome(v1::Welcome {
+fn welcome() -> CoordinatorBody {
+    CoordinatorBody::Welcome(v1::Welcome {
         protocol_version: PROTOCOL_VERSION,
         capabilities: Vec::new(),
         heartbeat_ms: 200,

@@ -82,7 +82,9 @@ impl CheckResult {
             CheckOutcome::Fail => "fail",
         };
         let advice = if self.advice.is_empty() { String::new() } else { format!(" → {}", self.advice) };
-        format!("{result}  {}: {}{advice}", self.check, self.detail)
+        // The JSON values of `check` are released, so only the text output uses the clearer label.
+        let label = self.check.replace("'s life", " validity");
+        format!("{result}  {label}: {}{advice}", self.detail)
     }
 }
 
@@ -276,8 +278,8 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
         }
         (None, None) => (Err("there is neither a certificate nor a token".to_owned()), None),
     };
-    let told = connectivity::check(&mut report, url, route, role).await;
-    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), told);
+    let clock_reading = connectivity::check(&mut report, url, route, role).await;
+    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), clock_reading);
     report.findings
 }
 
@@ -309,7 +311,7 @@ async fn client(url: &str, identity: Option<&Path>) -> Vec<CheckResult> {
         }
         None => (Err("there is no certificate".to_owned()), None),
     };
-    let told = connectivity::check(&mut report, url, route, role).await;
-    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), told);
+    let clock_reading = connectivity::check(&mut report, url, route, role).await;
+    clock::check(&mut report, now, bundle.map(|bundle| bundle.identity().issued), clock_reading);
     report.findings
 }

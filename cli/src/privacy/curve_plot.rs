@@ -42,7 +42,7 @@ fn draw(text: &mut String, title: &str, left: Points<'_>, right: Points<'_>, del
     let root = root.titled(title, ("sans-serif", 16).into_font().color(&INK))?;
     let areas = root.split_evenly((1, 2));
     let chance = [(0.0, 1.0), (1.0, 0.0)];
-    panel(&areas[0], "errors of the first kind", "errors of the second kind", left, Some(&chance))?;
+    panel(&areas[0], "type I error", "type II error", left, Some(&chance))?;
     panel(&areas[1], "rounds", &format!("epsilon at delta {delta:e}"), right, None)?;
     root.present()?;
     Ok(())
@@ -53,9 +53,9 @@ fn panel(
     x_label: &str,
     y_label: &str,
     points: Points<'_>,
-    beside: Option<Points<'_>>,
+    comparison: Option<Points<'_>>,
 ) -> Drawn {
-    let all = || points.iter().chain(beside.unwrap_or_default());
+    let all = || points.iter().chain(comparison.unwrap_or_default());
     let right = all().map(|point| point.0).fold(1e-9, f64::max);
     let top = all().map(|point| point.1).fold(1e-9, f64::max);
     let mut chart = ChartBuilder::on(area)
@@ -74,8 +74,8 @@ fn panel(
         .x_labels(6)
         .y_labels(6)
         .draw()?;
-    if let Some(beside) = beside {
-        chart.draw_series(LineSeries::new(beside.iter().copied(), GRID.stroke_width(2)))?;
+    if let Some(comparison) = comparison {
+        chart.draw_series(LineSeries::new(comparison.iter().copied(), GRID.stroke_width(2)))?;
     }
     chart.draw_series(LineSeries::new(points.iter().copied(), BLUE.stroke_width(2)))?;
     Ok(())
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn both_curves_and_their_axes_are_there() {
         let text = svg("run", &[(0.0, 1.0), (0.5, 0.2), (1.0, 0.0)], &[(1, 0.5), (2, 0.8)], 1e-5).unwrap();
-        for want in ["run", "first kind", "second kind", "epsilon at delta 1e-5", "rounds", "</svg>"] {
+        for want in ["run", "type I error", "type II error", "epsilon at delta 1e-5", "rounds", "</svg>"] {
             assert!(text.contains(want), "{want}");
         }
         // Besides the axes, there are three lines: the trade-off curve, the random-guessing diagonal and ε.
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_finite_is_said() {
+    fn a_curve_without_finite_values_is_an_error() {
         let failure = svg("run", &[(0.0, 1.0)], &[(1, f64::INFINITY)], 0.0).unwrap_err();
         assert!(failure.message.contains("nothing to draw"), "{failure}");
     }

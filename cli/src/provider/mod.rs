@@ -138,7 +138,8 @@ async fn score(State(served): State<Arc<ServedModel>>, request: Request) -> Resp
     let answered = match to_bytes(request.into_body(), QUESTION_BYTES).await {
         Ok(body) => spawn_blocking(move || answer(&served, &body)).await,
         Err(error) => Ok(Err(format!(
-            "the question cannot be read: {error}; it has at most {} MiB: ask for fewer inputs at a time (`batch`)",
+            "the request cannot be read: {error}; the limit is {} MiB, so send fewer inputs at a time \
+             (`batch`)",
             QUESTION_BYTES >> 20
         ))),
     };
@@ -184,7 +185,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn questions_that_make_no_sense_are_refused_with_what_was_expected() {
+    fn invalid_queries_are_refused_with_the_expected_form() {
         let info = DataInfo::Images { channels: 1, height: 2, width: 2, classes: 3 };
         let model = Model::new(&ModelSpec::Linear {}, &info).unwrap();
         let file = save_safetensors(&model, &model.initial_weights(0), &BTreeMap::new()).unwrap();

@@ -64,7 +64,7 @@ fn epsilon_noise_and_rounds_are_each_others_inverse() {
 }
 
 #[test]
-fn what_cannot_be_answered_says_why() {
+fn unanswerable_privacy_queries_fail_with_the_reason() {
     let run = "--noise-multiplier 0.3 --delta 1e-5";
     assert_fails(&format!("rounds --epsilon 0.1 {run}"), 1, &["one round alone costs", "more noise"]);
     assert_fails(
@@ -90,7 +90,7 @@ fn long_runs_are_bounded_under_their_assumptions_only() {
     close(&found["published"]["mu"], 0.258_557_679_301, 1e-9);
     assert!(found["published"]["verdict"].as_str().unwrap().contains("false as stated"), "{found}");
     assert_eq!(found["bounds"].as_array().unwrap().len(), 1);
-    let refused = assert_fails(&format!("{run} --diameter 0.01"), 64, &["nobody sees", "last-model-only"]);
+    let refused = assert_fails(&format!("{run} --diameter 0.01"), 64, &["intermediate", "last-model-only"]);
     assert!(refused.stdout.is_empty());
     let hidden = json(
         &format!("{run} --diameter 0.01 --threat last-model-only").replace("--rounds 2", "--rounds 500"),
@@ -200,7 +200,7 @@ fn pictures(folder: &std::path::Path) {
 }
 
 #[test]
-fn a_count_is_drawn_once_kept_paid_for_and_then_told() {
+fn a_count_is_noised_once_stored_charged_and_then_released() {
     let folder = tempfile::tempdir().unwrap();
     let (data, state) = (folder.path().join("data"), folder.path().join("state"));
     std::fs::create_dir(&data).unwrap();
@@ -242,7 +242,7 @@ fn a_count_is_drawn_once_kept_paid_for_and_then_told() {
 }
 
 #[test]
-fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
+fn quantiles_and_metrics_are_charged_once_and_repeated_like_counts() {
     let folder = tempfile::tempdir().unwrap();
     let (data, state) = (folder.path().join("data"), folder.path().join("state"));
     std::fs::create_dir(&data).unwrap();
@@ -255,9 +255,9 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
     };
     // Ten records and almost no noise.
     let metrics = json(&ask("--name m --what metrics --up-to 10"));
-    let told = &metrics["told"];
-    assert!(metrics["paid"] == true && told["examples"] == 10, "{metrics}");
-    let (accuracy, loss) = (told["accuracy"].as_f64().unwrap(), told["loss"].as_f64().unwrap());
+    let reported = &metrics["told"];
+    assert!(metrics["paid"] == true && reported["examples"] == 10, "{metrics}");
+    let (accuracy, loss) = (reported["accuracy"].as_f64().unwrap(), reported["loss"].as_f64().unwrap());
     assert!((0.0..=1.0).contains(&accuracy) && (1.5..4.0).contains(&loss), "{metrics}");
     let again = json(&ask("--name m --what metrics --up-to 10"));
     assert!(again["paid"] == false && again["values"] == metrics["values"], "{again}");
@@ -280,7 +280,7 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
     assert!(after["paid"] == true && after["values"] == norms["values"], "{after}");
     assert_eq!(std::fs::read_to_string(&ledger).unwrap(), lines);
     assert_fails(&ask("--name q --what quantiles"), 64, &["--up-to"]);
-    assert_fails(&ask("--name q --what quantiles --up-to 1 --quantiles 0.9,0.1"), 64, &["rising"]);
+    assert_fails(&ask("--name q --what quantiles --up-to 1 --quantiles 0.9,0.1"), 64, &["increasing"]);
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn the_curves_are_drawn_once() {
     );
     let found = json(&run);
     let svg = std::fs::read_to_string(&file).unwrap();
-    assert!(svg.contains("epsilon at delta") && svg.contains("errors of the second kind"));
+    assert!(svg.contains("epsilon at delta") && svg.contains("type II error"));
     let trade_off = found["trade_off"].as_array().unwrap();
     assert!(trade_off.windows(2).all(|pair| pair[0][1].as_f64() >= pair[1][1].as_f64()), "{found}");
     assert!(trade_off[100][1].as_f64() < Some(0.5) && trade_off[100][1].as_f64() > Some(0.0), "{found}");
@@ -334,7 +334,7 @@ fn the_curves_are_drawn_once() {
 }
 
 #[test]
-fn peers_far_away_learn_less_and_runs_without_a_promise_are_refused() {
+fn distant_peers_learn_less_and_runs_without_a_guarantee_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("run.toml");
     let write = |rounds: u64, rest: &str| {
@@ -368,10 +368,10 @@ fn peers_far_away_learn_less_and_runs_without_a_promise_are_refused() {
     assert_eq!(json(&drawn)["drawing"], drawing.to_str().unwrap());
     let svg = std::fs::read_to_string(&drawing).unwrap();
     // Two 8 × 8 matrices: the proven bound, and the estimate that credits intermediate noise.
-    assert!(svg.matches("<rect x=").count() == 128 && svg.contains("if changes did not react"), "{svg}");
+    assert!(svg.matches("<rect x=").count() == 128 && svg.contains("non-adaptive updates"), "{svg}");
     assert_fails(&drawn, 73, &["--force"]);
     let text = starling(&write(6, ""));
-    assert!(String::from_utf8_lossy(&text.stdout).contains("against everybody who sees all messages"));
+    assert!(String::from_utf8_lossy(&text.stdout).contains("an adversary who sees all messages"));
     std::fs::write(&file, "name='p'\nrounds=3\nmodel={kind='linear'}\ndata={name='d'}\n").unwrap();
     assert_fails(&format!("pairwise {}", file.to_str().unwrap()), 65, &["this run has a coordinator"]);
 }

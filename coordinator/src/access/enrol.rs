@@ -200,7 +200,7 @@ impl AccessControl {
         };
         if !token.admits(&key, &name) {
             let many = if token.uses > 1 { format!("{} machines", token.uses) } else { "one machine".into() };
-            return Err(refused(format!("the token was used already; it lets {many} join, once")));
+            return Err(refused(format!("the token was used already; it enrols only {many}")));
         }
         let holder = CertificateSubject { role: token.role, name };
         if token.name.as_ref() != Some(&holder.name) && closed.revoked_until(&holder).is_some() {
@@ -214,7 +214,8 @@ impl AccessControl {
             && !closed.is_revoked(&holder, known.issued, now)
         {
             let text = format!(
-                "{} `{}` has a certificate already; choose another name, or let an operator revoke that one",
+                "{} `{}` has a certificate already; choose another name, or ask an operator to revoke that \
+                 one",
                 holder.role, holder.name
             );
             return Err(ErrorCode::Name.status(text));
@@ -411,7 +412,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_revocation_by_a_clock_that_runs_behind_counts_once_it_is_set() {
+    fn a_revocation_takes_effect_even_if_the_clock_is_behind() {
         let folder = tempfile::tempdir().unwrap();
         let (now, file) = (Clock::wall_s(), folder.path().join("authority.pem"));
         CertificateAuthority::create("test", ValidityPeriod::lasting(now, 9_000))

@@ -16,7 +16,7 @@ const SCHEMA_TIMEOUT_MS: Millis = 60_000;
 pub struct SchemaNegotiation {
     asked: BTreeSet<String>,
     /// The data descriptions received, by worker.
-    told: BTreeMap<String, String>,
+    descriptions: BTreeMap<String, String>,
     /// Workers that declined, each with its reason.
     refused: BTreeMap<String, String>,
     /// The start of the current timeout: the first request, or the last expiry.
@@ -37,7 +37,9 @@ impl SchemaNegotiation {
     }
 
     fn knows(&self, worker: &str) -> bool {
-        self.asked.contains(worker) || self.told.contains_key(worker) || self.refused.contains_key(worker)
+        self.asked.contains(worker)
+            || self.descriptions.contains_key(worker)
+            || self.refused.contains_key(worker)
     }
 
     /// Sends the schema request to every connected worker that has not received it.
@@ -64,7 +66,7 @@ impl SchemaNegotiation {
     pub(super) fn record_description(&mut self, worker: String, text: String) -> bool {
         let was_asked = self.asked.remove(&worker);
         if was_asked {
-            self.told.insert(worker, text);
+            self.descriptions.insert(worker, text);
         }
         was_asked
     }
@@ -102,7 +104,7 @@ impl SchemaNegotiation {
         self.since = None;
         let mut workers = std::mem::take(&mut self.asked);
         if reason != AbandonReason::Paused {
-            workers.extend(self.told.keys().cloned());
+            workers.extend(self.descriptions.keys().cloned());
         }
         for worker in workers.into_iter().filter(|worker| roster.is_connected(worker)) {
             out.push(Action::Abandon { worker, round: 0, reason });
@@ -120,7 +122,7 @@ impl SchemaNegotiation {
         if self.since != Some(since) || self.is_over {
             return false;
         }
-        if self.told.len() < needed {
+        if self.descriptions.len() < needed {
             self.arm(now, out);
             return false;
         }
@@ -134,9 +136,9 @@ impl SchemaNegotiation {
 
     /// Ends the negotiation if enough workers have answered and no answer is pending.
     pub(super) fn close(&mut self, needed: usize, out: &mut Vec<Action>) {
-        if !self.is_over && self.asked.is_empty() && self.told.len() >= needed.max(1) {
+        if !self.is_over && self.asked.is_empty() && self.descriptions.len() >= needed.max(1) {
             self.is_over = true;
-            out.push(Action::Agree { told: self.told.clone() });
+            out.push(Action::Agree { told: self.descriptions.clone() });
         }
     }
 }
@@ -173,19 +175,19 @@ mod tests {
     }
 
     fn tell(machine: &mut RoundMachine, worker: &str) -> Option<Vec<String>> {
-        let told = Event::Described { worker: worker.to_owned(), text: worker.to_uppercase() };
-        agreed(machine.handle(told, 2))
+        let described = Event::Described { worker: worker.to_owned(), text: worker.to_uppercase() };
+        agreed(machine.handle(described, 2))
     }
 
     fn agreed(actions: Vec<Action>) -> Option<Vec<String>> {
         actions.into_iter().find_map(|action| match action {
-            Action::Agree { told } => Some(told.into_values().collect()),
+            Action::Agree { told: described } => Some(described.into_values().collect()),
             _ => None,
         })
     }
 
     #[test]
-    fn all_who_are_there_tell_before_the_first_round() {
+    fn all_connected_workers_describe_their_data_before_the_first_round() {
         let mut machine = machine();
         assert!(join(&mut machine, &["a", "b"]).is_empty());
         assert_eq!(join(&mut machine, &["c", "d"]), ["a", "b", "c", "d"]);
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn who_refuses_or_is_late_is_left_out_if_enough_others_told() {
+    fn declining_or_late_workers_are_left_out_if_enough_others_answered() {
         let mut machine = machine();
         join(&mut machine, &["a", "b", "c", "d", "e"]);
         let (reason, detail) = (DeclineReason::Data, "no column `x`".to_owned());
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_is_asked_again() {
+    fn a_reconnecting_worker_is_asked_for_its_description_again() {
         let mut machine = machine();
         join(&mut machine, &["a", "b", "c"]);
         machine.handle(Event::Left { worker: "b".into() }, 2);

@@ -110,7 +110,7 @@ pub(crate) enum ActorCommand {
     /// Asks whether a relay may upload the sum of these workers' updates.
     OfferSum { workers: Vec<String>, round: u64, reply: oneshot::Sender<UploadDecision> },
     /// Keys of a worker in a run with secure aggregation.
-    Introduced { worker: String, said: Box<Introduction> },
+    Introduced { worker: String, introduction: Box<Introduction> },
     /// A worker's answer to the offer of the run.
     OfferAnswered { worker: String, answer: OfferAnswer },
     /// A new signature and the run file that it signs. The reply is `None` if that is not this run's file.
@@ -185,8 +185,8 @@ pub(crate) struct ReplacementRun {
 pub(crate) struct ValidatedUpdate {
     pub(crate) worker: String,
     pub(crate) round: u64,
-    pub(crate) facts: UpdateStats,
-    pub(crate) fold_facts: UploadMetadata,
+    pub(crate) stats: UpdateStats,
+    pub(crate) metadata: UploadMetadata,
     /// Whether the update changes no weight.
     pub(crate) is_empty: bool,
     pub(crate) payload: ReceivedPayload,
@@ -287,9 +287,9 @@ pub(crate) struct SharedRun {
     waiting: AtomicUsize,
     parked: Mutex<BTreeMap<String, InterruptedUpload>>,
     pub(crate) privacy: PrivacyPolicy,
-    pub(crate) circle: CurrentMaskingGroup,
+    pub(crate) masking_group: CurrentMaskingGroup,
     /// The number of rounds whose metrics are final.
-    pub(crate) told: AtomicU64,
+    pub(crate) settled_rounds: AtomicU64,
 }
 
 impl SharedRun {
@@ -338,9 +338,9 @@ impl SharedRun {
             waiting: 0.into(),
             parked: Mutex::default(),
             privacy,
-            circle: CurrentMaskingGroup::default(),
+            masking_group: CurrentMaskingGroup::default(),
             // The newest round's metrics may still wait for an evaluation.
-            told: record.round.saturating_sub(1).into(),
+            settled_rounds: record.round.saturating_sub(1).into(),
         })
     }
 
@@ -493,12 +493,12 @@ impl RunHandle {
     /// Sends a request on a best-effort basis. Returns `None` if the queue is full or the reply times out.
     pub(crate) async fn ask_if_idle<T>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         command: impl FnOnce(oneshot::Sender<T>) -> ActorCommand,
     ) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.commands.try_send(command(reply)).ok()?;
-        tokio::time::timeout(patience, answer).await.ok()?.ok()
+        tokio::time::timeout(timeout, answer).await.ok()?.ok()
     }
 
     /// Sends a request and waits for the reply.

@@ -22,7 +22,7 @@ pub(crate) struct RelaySum {
     pub(crate) round: u64,
     pub(crate) updates: Vec<AcceptedUpdate>,
     /// The aggregation metadata of each update.
-    pub(crate) facts: Vec<UploadMetadata>,
+    pub(crate) metadata: Vec<UploadMetadata>,
     /// The concatenated sums of the run's accumulators.
     pub(crate) elements: Vec<i64>,
 }

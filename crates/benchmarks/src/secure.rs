@@ -77,7 +77,7 @@ fn measure_round(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkEr
     let (masked, found) = measured(|| round.masked())?;
     if found != expected {
         return Err(BenchmarkError::internal(
-            "the mean of masked updates differs from that of the same updates",
+            "the mean of masked updates differs from the mean of the same updates without masks",
         ));
     }
     Ok(json!({
@@ -119,15 +119,15 @@ fn timed<T>(spent: &mut f64, work: impl FnOnce() -> T) -> T {
         let time = clock_gettime(ClockId::ProcessCPUTime);
         time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9
     };
-    let began = now();
+    let started = now();
     let done = work();
-    *spent += now() - began;
+    *spent += now() - started;
     done
 }
 
 /// A simulated round in which some workers drop out before uploading.
 struct SimulatedRound {
-    circle: MaskingGroup,
+    group: MaskingGroup,
     /// CPU seconds that a worker needs to verify the members of the masking group.
     checking: f64,
     present: Vec<usize>,
@@ -162,12 +162,12 @@ impl SimulatedRound {
         };
         let members = (0..workers).map(introduce).collect();
         let mut checking = 0.0;
-        let circle =
+        let group =
             timed(&mut checking, || MaskingGroup::new(terms, members)).map_err(BenchmarkError::internal)?;
         let silent: BTreeSet<usize> = (0..lost).map(|at| at * workers / lost).collect();
         let present = (0..workers).filter(|index| !silent.contains(index)).collect();
         let update = (0..size).map(|at| (at % 1_013) as f32 * 1e-4 - 0.05).collect();
-        Ok(Self { circle, checking, present, shapes, ring, update })
+        Ok(Self { group, checking, present, shapes, ring, update })
     }
 
     /// Aggregates the updates without masks.
@@ -208,10 +208,10 @@ impl SimulatedRound {
             let integers: &[u8] = words.as_ref();
             cost.client_bytes = integers.len() + sealed.len();
             records.insert(*index, record);
-            let name = self.circle.name(*index);
+            let name = self.group.name(*index);
             let added = timed(&mut cost.coordinator, || match words {
-                RingVector::Narrow(words) => uploads.add_parts(&self.circle, name, words, &sealed),
-                RingVector::Wide(words) => uploads.add_parts(&self.circle, name, words, &sealed),
+                RingVector::Narrow(words) => uploads.add_parts(&self.group, name, words, &sealed),
+                RingVector::Wide(words) => uploads.add_parts(&self.group, name, words, &sealed),
             });
             added.map_err(BenchmarkError::internal)?;
         }
@@ -256,7 +256,7 @@ impl SimulatedRound {
     fn participant(&self, index: usize, record: ParticipantRecord) -> Participant {
         let owner = GroupPolicy { least: 3, keys: BTreeMap::new(), is_closed: false };
         let mut worker = Participant::new(identity(index), owner, record);
-        worker.handle(ParticipantEvent::Members(Box::new(self.circle.clone())));
+        worker.handle(ParticipantEvent::Members(Box::new(self.group.clone())));
         worker
     }
 
@@ -269,14 +269,14 @@ impl SimulatedRound {
         cost: &mut RoundCost,
     ) -> Result<Masks, BenchmarkError> {
         let salts = uploads.salts();
-        let parts = uploads.parts(&self.circle);
-        let begin = || UnmaskingPhase::new(self.circle.clone(), uploads.receipts().clone()).map_err(too_few);
+        let parts = uploads.parts(&self.group);
+        let begin = || UnmaskingPhase::new(self.group.clone(), uploads.receipts().clone()).map_err(too_few);
         let closing = timed(&mut cost.coordinator, || {
-            let misfit = uploads.find_mask_mismatch(&self.circle);
+            let misfit = uploads.find_mask_mismatch(&self.group);
             misfit.map_or_else(begin, |misfit| Err(BenchmarkError::internal(misfit.reason)))
         });
         let mut closing = closing?;
-        let helping = self.circle.helper_indices();
+        let helping = self.group.helper_indices();
         let there = (0..helping.len()).filter(|helper| records.contains_key(&helping[*helper]));
         let mut steps: VecDeque<Step> =
             there.clone().flat_map(|helper| closing.handle(News::Joined(helper))).collect();
@@ -286,7 +286,7 @@ impl SimulatedRound {
             let (helper, event) = match step {
                 Step::AskVote(helper) => (helper, ParticipantEvent::Close { round: 0, salts: salts.clone() }),
                 Step::AskShares { helper, votes } => {
-                    let sealed = timed(&mut cost.coordinator, || bundle(&self.circle, helper, &parts));
+                    let sealed = timed(&mut cost.coordinator, || bundle(&self.group, helper, &parts));
                     cost.helper_bytes = sealed.len();
                     let set = salts.keys().copied().collect();
                     (

@@ -138,10 +138,10 @@ impl Proxy {
             self.request_tunnel(&mut stream, host, port).await?;
             Ok(stream)
         };
-        let told = |error: io::Error| {
+        let with_context = |error: io::Error| {
             io::Error::new(error.kind(), format!("the proxy {}:{}: {error}", self.host, self.port))
         };
-        opened.await.map_err(told)
+        opened.await.map_err(with_context)
     }
 
     async fn request_tunnel(&self, stream: &mut TcpStream, host: &str, port: u16) -> io::Result<()> {
@@ -161,9 +161,10 @@ impl Proxy {
         let line = answer.lines().next().unwrap_or_default();
         match line.split(' ').nth(1).unwrap_or_default() {
             status if status.len() == 3 && status.starts_with('2') => Ok(()),
-            "407" => {
-                Err(io::Error::other(format!("it wants another user or password in https_proxy; {EXPECTED}")))
-            }
+            "407" => Err(io::Error::other(format!(
+                "it requires a valid user and password in https_proxy; \
+                    {EXPECTED}"
+            ))),
             _ => Err(io::Error::other(format!("it refuses a connection to {to} with `{line}`"))),
         }
     }

@@ -98,7 +98,7 @@ pub enum VoidReason {
 /// The coordinator's state machine for unmasking the sum of one survivor set.
 #[derive(Debug, Clone)]
 pub struct UnmaskingPhase {
-    circle: MaskingGroup,
+    group: MaskingGroup,
     receipts: BTreeMap<usize, UploadReceipt>,
     name: Digest,
     /// Number of shares expected from each helper.
@@ -117,17 +117,17 @@ impl UnmaskingPhase {
     /// Starts or resumes unmasking a survivor set, which the caller must already have persisted. Fails if the
     /// set is not admissible.
     pub fn new(
-        circle: MaskingGroup,
+        group: MaskingGroup,
         receipts: BTreeMap<usize, UploadReceipt>,
     ) -> Result<Self, ProtocolRefusal> {
         let set = receipts.keys().copied().collect();
-        circle.check_set(&set)?;
-        let wanted = circle.required_seeds(&set).len();
+        group.check_set(&set)?;
+        let wanted = group.required_seeds(&set).len();
         let name =
-            circle.survivor_set_id(&receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect());
+            group.survivor_set_id(&receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect());
         let (votes, shares, refused) = Default::default();
         Ok(Self {
-            circle,
+            group,
             receipts,
             name,
             wanted,
@@ -142,7 +142,7 @@ impl UnmaskingPhase {
 
     /// Returns the round's masking group.
     pub fn circle(&self) -> &MaskingGroup {
-        &self.circle
+        &self.group
     }
 
     /// Processes an event and returns the actions to perform.
@@ -165,7 +165,7 @@ impl UnmaskingPhase {
     }
 
     fn threshold(&self) -> usize {
-        self.circle.sizes().threshold()
+        self.group.sizes().threshold()
     }
 
     fn is_revealing(&self) -> bool {
@@ -184,8 +184,8 @@ impl UnmaskingPhase {
     }
 
     fn voted(&mut self, helper: usize, signature: Signature, out: &mut Vec<UnmaskingAction>) {
-        let Some(index) = self.circle.helper_indices().get(helper) else { return };
-        if !is_valid_vote(&self.circle.members()[*index].vouching_key, &self.name, &signature) {
+        let Some(index) = self.group.helper_indices().get(helper) else { return };
+        if !is_valid_vote(&self.group.members()[*index].vouching_key, &self.name, &signature) {
             // Forwarding an invalid vote would make every other helper refuse.
             out.push(UnmaskingAction::Blame(helper));
             return self.objected(helper, out);
@@ -201,11 +201,11 @@ impl UnmaskingPhase {
     }
 
     fn objected(&mut self, helper: usize, out: &mut Vec<UnmaskingAction>) {
-        if helper >= self.circle.helper_indices().len() || self.shares.contains_key(&helper) {
+        if helper >= self.group.helper_indices().len() || self.shares.contains_key(&helper) {
             return;
         }
         self.refused.insert(helper);
-        let there = self.circle.helper_indices().len() - self.refused.len();
+        let there = self.group.helper_indices().len() - self.refused.len();
         if there < self.threshold() {
             self.void(VoidReason::Helpers { there, needed: self.threshold() }, out);
         }
@@ -225,7 +225,7 @@ impl UnmaskingPhase {
         if self.shares.len() < self.threshold() {
             return;
         }
-        match unmask(&self.circle, &self.receipts, &self.shares) {
+        match unmask(&self.group, &self.receipts, &self.shares) {
             Ok(unmasked) => {
                 out.extend(unmasked.liar.map(UnmaskingAction::Blame));
                 out.push(UnmaskingAction::Unmask(unmasked.masks));
@@ -241,7 +241,7 @@ impl UnmaskingPhase {
     /// Voids a round whose shares are inconsistent, unless another helper's reply could still identify the
     /// faulty one.
     fn void_if_unrecoverable(&mut self, out: &mut Vec<UnmaskingAction>) {
-        let is_last = self.shares.len() + self.refused.len() == self.circle.helper_indices().len();
+        let is_last = self.shares.len() + self.refused.len() == self.group.helper_indices().len();
         if let Some(member) = self.misfit.filter(|_| is_last && !self.is_over) {
             self.void(VoidReason::Shares { member }, out);
         }
@@ -264,7 +264,7 @@ impl UnmaskingPhase {
         let answered = |helper: &usize| {
             self.shares.contains_key(helper) || (!self.is_revealing() && self.votes.contains_key(helper))
         };
-        let missing = (0..self.circle.helper_indices().len()).filter(|helper| !answered(helper)).collect();
+        let missing = (0..self.group.helper_indices().len()).filter(|helper| !answered(helper)).collect();
         (missing, self.threshold().saturating_sub(there).max(1))
     }
 

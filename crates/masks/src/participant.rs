@@ -281,15 +281,15 @@ impl Participant {
         secret: UploadSecret,
     ) -> Result<Vec<ParticipantAction>, ProtocolRefusal> {
         let seat = self.membership(round)?;
-        if seat.circle.terms().task != *task {
+        if seat.group.terms().task != *task {
             return Err(ProtocolRefusal::AnotherTask { round });
         }
         let masked = Box::new(seat.mask(&secret)?);
-        let commitment = Commitment { round, to: *seat.circle.id() };
+        let commitment = Commitment { round, to: *seat.group.id() };
         if self.record.uploaded.is_some_and(|uploaded| uploaded.excludes(&commitment)) {
             return Err(ProtocolRefusal::AnotherCircle { round });
         }
-        if self.has_used_only_upload(seat.circle) {
+        if self.has_used_only_upload(seat.group) {
             return Err(ProtocolRefusal::SecondUpload { round });
         }
         (self.record.uploaded, self.record.secret) = (Some(commitment), Some(secret));
@@ -311,7 +311,7 @@ impl Participant {
         round: u64,
         salts: &BTreeMap<usize, Salt>,
     ) -> Result<Vec<ParticipantAction>, ProtocolRefusal> {
-        let circle = self.membership(round)?.circle;
+        let circle = self.membership(round)?.group;
         circle.check_set(&salts.keys().copied().collect())?;
         let commitment = Commitment { round, to: circle.survivor_set_id(salts) };
         if self.record.voted.is_some_and(|voted| voted.excludes(&commitment)) {

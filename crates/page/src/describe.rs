@@ -48,7 +48,7 @@ pub fn worker_models(worker: &WorkerSummary) -> String {
         let answers = |question: &str| offer.can.iter().any(|can| can == question);
         let own_loop = answers("fit") && !answers("gradient");
         let name = if offer.name == "*" { "any" } else { &offer.name };
-        if own_loop { format!("{name} (own loop)") } else { name.to_owned() }
+        if own_loop { format!("{name} (custom loop)") } else { name.to_owned() }
     };
     worker.models.iter().map(offer).collect::<Vec<_>>().join(", ")
 }
@@ -167,7 +167,7 @@ pub fn detail_text(detail: &RunDetail) -> String {
     let run = detail.summary.clone().unwrap_or_default();
     let digest = if run.model_digest.is_empty() { "–".into() } else { run.model_digest.clone() };
     let metrics = parse_metrics(&detail.metrics);
-    let mut facts = vec![
+    let mut fields = vec![
         ("run", run.id),
         ("state", state(run.state).into()),
         ("reason", if run.reason.is_empty() { "–".into() } else { run.reason }),
@@ -178,9 +178,9 @@ pub fn detail_text(detail: &RunDetail) -> String {
         ("digest", digest),
         ("best", or_dash(run.best, |best| table::best(best.round, &best.metric, best.value))),
     ];
-    facts.extend(queries(&detail.spec, &metrics).map(|text| ("queries", text)));
-    facts.extend(secure(&detail.spec).map(|text| ("secure", text)));
-    let mut text = table::pairs(&facts);
+    fields.extend(queries(&detail.spec, &metrics).map(|text| ("queries", text)));
+    fields.extend(secure(&detail.spec).map(|text| ("secure", text)));
+    let mut text = table::pairs(&fields);
     let mut section = |body: String| {
         text.push_str("\n\n");
         text.push_str(&body);
@@ -228,17 +228,17 @@ fn queries(spec: &str, metrics: &[RoundMetrics]) -> Option<String> {
         Some(sum.saturating_add(update(line.round)?.saturating_mul(line.participants as u64)))
     })?;
     let whole = price.run.map_or_else(String::new, |run| format!(" of {}", table::count(run)));
-    Some(format!("{}{whole} by {updates} counted updates", table::count(asked)))
+    Some(format!("{}{whole} by {updates} accepted updates", table::count(asked)))
 }
 
 /// Describes how many rounds were void, which only happens with secure aggregation. Returns an empty string
 /// if a private run hides its participant counts.
 fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
     let empty = metrics.iter().filter(|line| line.participants == 0).count();
-    let is_told = RunSpec::from_json(spec).is_ok_and(|spec| {
+    let shows_void_rounds = RunSpec::from_json(spec).is_ok_and(|spec| {
         empty > 0 && spec.secure.is_some() && (spec.privacy.is_none() || empty < metrics.len())
     });
-    if is_told { format!(", {empty} of them void: without a change") } else { String::new() }
+    if shows_void_rounds { format!(", {empty} of them void (model unchanged)") } else { String::new() }
 }
 
 /// Returns a short explanation of secure aggregation, if the run uses it.
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn void_rounds_of_a_secure_run_are_told() {
+    fn void_rounds_of_a_secure_run_are_reported() {
         let run = "name='s'\nrounds=9\n[model]\nkind='linear'\n[data]\nname='d'\n[cohort]\nmin_workers=3\n";
         let spec = |rest| RunSpec::from_toml(&format!("{run}{rest}")).unwrap().to_json();
         let metrics = |participants: [usize; 3]| {
@@ -313,13 +313,13 @@ mod tests {
             };
             participants.map(line).to_vec()
         };
-        assert_eq!(void(&spec("[secure]"), &metrics([3, 0, 3])), ", 1 of them void: without a change");
-        assert_eq!(void(&spec("[secure]"), &metrics([0; 3])), ", 3 of them void: without a change");
+        assert_eq!(void(&spec("[secure]"), &metrics([3, 0, 3])), ", 1 of them void (model unchanged)");
+        assert_eq!(void(&spec("[secure]"), &metrics([0; 3])), ", 3 of them void (model unchanged)");
         assert_eq!(void(&spec(""), &metrics([3, 0, 3])), "");
     }
 
     #[test]
-    fn a_run_that_asks_a_provider_tells_how_much_it_has_asked() {
+    fn a_black_box_run_reports_its_query_count() {
         let run = "name='p'\nrounds=33\n[model]\nkind='black-box'\nprovider='w'\nclasses=9\nprompt={kind='frame'}\n\
             [data]\nname='d'\n[cohort]\nsize=3\n[local]\nsteps=10\nbatch=20\n[local.estimate]\n";
         let line = |round| {
@@ -329,8 +329,8 @@ mod tests {
         };
         let growth = "batch=20\ngrowth={kind='step',every=1,factor=2.0,max=40}";
         for (run, want) in [
-            (run.to_owned(), "2,400 of 39,600 by 6 counted updates"),
-            (run.replace("batch=20", growth), "3,600 of 78,000 by 6 counted updates"),
+            (run.to_owned(), "2,400 of 39,600 by 6 accepted updates"),
+            (run.replace("batch=20", growth), "3,600 of 78,000 by 6 accepted updates"),
         ] {
             let spec = RunSpec::from_toml(&run).unwrap().to_json();
             let detail = RunDetail { spec, metrics: vec![line(0), line(1)], ..RunDetail::default() };

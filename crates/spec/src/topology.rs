@@ -139,7 +139,7 @@ impl MixingSpec {
 
     /// Returns the number of values sent to each neighbour before compression, for a model of `d` parameters.
     pub fn scalars(&self, d: usize) -> usize {
-        self.extra_vectors().map_or_else(|| self.config.method.scalars(d), |beside| (1 + beside) * d)
+        self.extra_vectors().map_or_else(|| self.config.method.scalars(d), |extra| (1 + extra) * d)
     }
 
     /// Returns the topology report of the run.
@@ -202,7 +202,8 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<MixingSpec, SpecError> {
         return wrong(
             "topology.kind",
             format!(
-                "`{kind}` has matrices that are not symmetric, which `{algorithm}` needs; take an undirected graph, or `sgp`"
+                "`{kind}` has mixing matrices that are not symmetric, but `{algorithm}` needs symmetric \
+                 ones; use an undirected graph, or `sgp`"
             ),
         );
     }

@@ -57,8 +57,9 @@ impl<T: Scalar> PeerMachine<T> {
         }
         let round = self.state.round;
         for (peer, _) in self.graph.row(round) {
-            let heard = |link: &LinkLedger<T>| link.closed || link.heard.is_some_and(|heard| heard >= round);
-            if !self.state.links.get(&peer.id).is_some_and(heard) {
+            let latest =
+                |link: &LinkLedger<T>| link.closed || link.heard.is_some_and(|latest| latest >= round);
+            if !self.state.links.get(&peer.id).is_some_and(latest) {
                 self.state.expected.insert((round, peer.id));
             }
         }

@@ -152,7 +152,7 @@ fn a_section_that_makes_no_sense_says_what_would() {
         ("modulus_bits = 8", "modulus_bits = 25", "from 8 to 24"),
         ("zero_out", "add_remove", "an absent client adds no noise"),
         (everyone, poisson, "would leak the secret sample"),
-        (everyone, "participation = { most = 2 }", "a cap is covered for Gaussian noise only"),
+        (everyone, "participation = { most = 2 }", "cap is supported with Gaussian noise only"),
         ("mechanism = \"skellam\"\nleast_shares = 40", "mechanism = \"central_gaussian\"", "leave it out"),
     ] {
         let error = shares(&[(from, to)]).unwrap_err();
@@ -212,7 +212,7 @@ fn no_number_that_makes_no_sense_gets_in() {
 }
 
 #[test]
-fn a_cap_costs_by_rounds_of_one_unit_and_not_by_rounds_of_the_run() {
+fn a_participation_cap_is_charged_per_participation_and_not_per_round() {
     let cap = |most: u64| {
         let cap = format!("participation = {{ most = {most} }}");
         let text = changed(&[

@@ -31,7 +31,7 @@ pub(super) struct RevocationLists {
     identity: Identity,
     /// The configured list file. `said` is its content when it was last read.
     file: Option<PathBuf>,
-    said: String,
+    last_warning: String,
     looked: Instant,
     kept: PathBuf,
     /// Number of the last list that this peer applied.
@@ -46,17 +46,25 @@ impl RevocationLists {
         identity: Identity,
         shared: Arc<SharedPeerState>,
     ) -> Result<Self, WorkerError> {
-        let mut said = String::new();
+        let mut last_message = String::new();
         for (path, must) in [(Some(&kept), false), (file.as_ref(), true)] {
             let Some(path) = path else { continue };
             let wrong = |detail| WorkerError::Identity { file: path.clone(), detail };
-            said = match fs::read_to_string(path) {
+            last_message = match fs::read_to_string(path) {
                 Err(error) if !must && error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.map_err(|error| wrong(error.to_string()))?,
             };
-            shared.apply_revocations(&said).map_err(|error| wrong(error.to_string()))?;
+            shared.apply_revocations(&last_message).map_err(|error| wrong(error.to_string()))?;
         }
-        Ok(Self { shared, identity, file, said, looked: Instant::now(), kept, heeded: 0 })
+        Ok(Self {
+            shared,
+            identity,
+            file,
+            last_warning: last_message,
+            looked: Instant::now(),
+            kept,
+            heeded: 0,
+        })
     }
 
     /// Returns the current list if it is newer than the last one applied, and stores it.
@@ -81,7 +89,7 @@ impl RevocationLists {
         let shown = file.display().to_string();
         let read = spawn_blocking(move || fs::read_to_string(file)).await;
         let text = match read.map_err(io::Error::other).flatten() {
-            Ok(text) if text == self.said => return,
+            Ok(text) if text == self.last_warning => return,
             Ok(text) => text,
             Err(error) => {
                 tracing::warn!(file = shown, %error, "the list of revocations cannot be read; keeping the previous list");
@@ -91,7 +99,7 @@ impl RevocationLists {
         if let Err(why) = self.shared.apply_revocations(&text) {
             tracing::warn!(file = shown, why = why.to_string(), "a list of revocations is ignored");
         }
-        self.said = text;
+        self.last_warning = text;
     }
 
     async fn persist(&mut self, text: &str) -> Result<(), WorkerError> {

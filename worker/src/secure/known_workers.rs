@@ -104,8 +104,9 @@ impl KnownWorkers {
         let folder = self.path.parent().unwrap_or(Path::new("."));
         let folder = path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         Ok(format!(
-            "\"{name}\" shows another key than {since}. If its owner confirms by telephone that its new key is \
-             {shown}: `starling worker trust {name} --state-dir {}`. Until then this worker sends no update",
+            "\"{name}\" presents a different key than {since}. If its owner confirms by telephone that its \
+             new key is {shown}, run `starling worker trust {name} --state-dir {}`. Until then this worker \
+             sends no update",
             folder.display()
         ))
     }
@@ -118,12 +119,12 @@ impl KnownWorkers {
         let trusted = self.change(|known| {
             let Some(coworker) = known.get_mut(name) else {
                 let names: Vec<&str> = known.keys().map(String::as_str).collect();
-                let met = if names.is_empty() { "nobody yet".to_owned() } else { names.join(", ") };
-                return Err(format!("no worker `{name}` is remembered here; this one has met {met}"));
+                let met = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+                return Err(format!("no worker `{name}` is known here; known workers: {met}"));
             };
             let Some(key) = coworker.refused.take() else {
                 return Err(format!(
-                    "`{name}` has shown no other key than {}, which is trusted since {}",
+                    "`{name}` has presented no key other than {}, which has been trusted since {}",
                     coworker.key,
                     instant(coworker.since)
                 ));
@@ -177,10 +178,11 @@ mod tests {
     fn another_key_counts_once_its_owner_has_confirmed_it() {
         let dir = tempfile::tempdir().unwrap();
         let coworkers = met(dir.path());
-        let told = coworkers.refuse("bethesda", Fingerprint(NEW)).unwrap();
+        let message = coworkers.refuse("bethesda", Fingerprint(NEW)).unwrap();
         assert!(
-            told.contains(&Fingerprint(NEW).to_string()) && told.contains("starling worker trust bethesda"),
-            "{told}"
+            message.contains(&Fingerprint(NEW).to_string())
+                && message.contains("starling worker trust bethesda"),
+            "{message}"
         );
         assert_eq!(key(&coworkers), Fingerprint(OLD));
         assert_eq!(KnownWorkers::new(dir.path()).trust("bethesda").unwrap(), Fingerprint(NEW));
@@ -191,8 +193,8 @@ mod tests {
     fn there_is_nothing_to_trust_unless_another_key_was_shown() {
         let dir = tempfile::tempdir().unwrap();
         let coworkers = met(dir.path());
-        assert!(coworkers.trust("bethesda").unwrap_err().to_string().contains("no other key"));
-        assert!(coworkers.trust("dulwich").unwrap_err().to_string().contains("has met bethesda"));
+        assert!(coworkers.trust("bethesda").unwrap_err().to_string().contains("no key other"));
+        assert!(coworkers.trust("dulwich").unwrap_err().to_string().contains("workers: bethesda"));
         assert_eq!(key(&coworkers), Fingerprint(OLD));
     }
 }

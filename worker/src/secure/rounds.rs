@@ -30,7 +30,7 @@ pub enum SecureAggregationError {
     Message(#[from] proto::secure::SecureError),
     /// A member's name is invalid. It is rejected because names appear in logs and in commands suggested to
     /// the owner.
-    #[error("the members' list has a name that no worker can have: {0}")]
+    #[error("the members' list has an invalid worker name: {0}")]
     Name(#[from] proto::names::NameError),
     /// A worker presented a key that differs from the remembered one.
     #[error("{0}")]
@@ -81,11 +81,11 @@ pub struct SecureRounds {
     folder: KeyFolder,
     coworkers: KnownWorkers,
     models: TrainedModels,
-    circles: BTreeMap<RunId, MaskingGroup>,
+    groups: BTreeMap<RunId, MaskingGroup>,
     /// History id of the current coordinator.
     history: u64,
     /// The last objection that was logged for the owner.
-    told: String,
+    last_warning: String,
 }
 
 impl SecureRounds {
@@ -107,9 +107,9 @@ impl SecureRounds {
             folder,
             coworkers: KnownWorkers::new(state_dir),
             models: TrainedModels::new(state_dir),
-            circles: BTreeMap::new(),
+            groups: BTreeMap::new(),
             history: 0,
-            told: String::new(),
+            last_warning: String::new(),
         })
     }
 
@@ -133,26 +133,26 @@ impl SecureRounds {
     ///
     /// # Errors
     /// Fails if the worker declines to take part with this group.
-    pub fn accept_group(&mut self, run: &RunId, circle: MaskingGroup) -> Result<(), SecureAggregationError> {
-        for member in circle.members() {
+    pub fn accept_group(&mut self, run: &RunId, group: MaskingGroup) -> Result<(), SecureAggregationError> {
+        for member in group.members() {
             member.worker.parse::<WorkerName>()?;
         }
-        self.step(run, &circle, None, None)?;
-        self.circles.insert(run.clone(), circle);
-        self.told.clear();
+        self.step(run, &group, None, None)?;
+        self.groups.insert(run.clone(), group);
+        self.last_warning.clear();
         Ok(())
     }
 
     /// Returns whether this objection differs from the last one logged, and remembers it.
     pub fn is_new_objection(&mut self, objection: &str) -> bool {
-        let is_news = self.told != objection;
-        objection.clone_into(&mut self.told);
+        let is_news = self.last_warning != objection;
+        objection.clone_into(&mut self.last_warning);
         is_news
     }
 
     /// Returns the last round whose masking group was accepted.
     pub fn last_accepted_round(&self, run: &RunId) -> Option<u64> {
-        self.circles.get(run).map(|circle| circle.terms().round)
+        self.groups.get(run).map(|group| group.terms().round)
     }
 
     /// Checks that the group's minimum number of updates is at least `needed`, and returns the group's size.
@@ -166,12 +166,12 @@ impl SecureRounds {
         round: u64,
         needed: usize,
     ) -> Result<usize, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
-        let least = circle.min_set_size();
+        let group = self.masking_group(run, round)?;
+        let least = group.min_set_size();
         if least < needed {
             Err(SecureAggregationError::Least { least, needed })
         } else {
-            Ok(circle.members().len())
+            Ok(group.members().len())
         }
     }
 
@@ -205,20 +205,20 @@ impl SecureRounds {
         update: Digest,
         length: usize,
     ) -> Result<UploadMasking, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
+        let group = self.masking_group(run, round)?;
         let found = length;
-        let expected = circle.terms().length as usize;
+        let expected = group.terms().length as usize;
         if found != expected {
             return Err(ProtocolRefusal::Length { found, expected }.into());
         }
         if self.folder.stored(run)?.update == Some(update)
-            && let Some(ParticipantAction::Upload { masked, .. }) = self.step(run, &circle, None, None)?
+            && let Some(ParticipantAction::Upload { masked, .. }) = self.step(run, &group, None, None)?
         {
             return Ok(*masked);
         }
         let trained =
             ParticipantEvent::Trained { round, task: *task, secret: UploadSecret(identity::random()) };
-        match self.step(run, &circle, Some(trained), Some(update))? {
+        match self.step(run, &group, Some(trained), Some(update))? {
             Some(ParticipantAction::Upload { masked, .. }) => Ok(*masked),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
@@ -255,8 +255,8 @@ impl SecureRounds {
         round: u64,
         salts: BTreeMap<usize, Salt>,
     ) -> Result<Signature, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
-        match self.step(run, &circle, Some(ParticipantEvent::Close { round, salts }), None)? {
+        let group = self.masking_group(run, round)?;
+        match self.step(run, &group, Some(ParticipantEvent::Close { round, salts }), None)? {
             Some(ParticipantAction::Vote { signature, .. }) => Ok(signature),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
@@ -272,8 +272,8 @@ impl SecureRounds {
         round: u64,
         opening: ShareRequest,
     ) -> Result<Vec<u8>, SecureAggregationError> {
-        let circle = self.masking_group(run, round)?;
-        match self.step(run, &circle, Some(ParticipantEvent::Open { round, opening }), None)? {
+        let group = self.masking_group(run, round)?;
+        match self.step(run, &group, Some(ParticipantEvent::Open { round, opening }), None)? {
             Some(ParticipantAction::Reveal { shares, .. }) => Ok(shares),
             _ => Err(ProtocolRefusal::NoCircle { round }.into()),
         }
@@ -294,7 +294,7 @@ impl SecureRounds {
     /// # Errors
     /// Fails if the files cannot be erased.
     pub fn on_run_ended(&mut self, run: &RunId) -> Result<(), SecureAggregationError> {
-        self.circles.remove(run);
+        self.groups.remove(run);
         let Some(mut participant) = self.participant(run)? else { return Ok(()) };
         self.perform(run, participant.handle(ParticipantEvent::RunOver), None)?;
         Ok(())
@@ -306,8 +306,8 @@ impl SecureRounds {
     }
 
     fn masking_group(&self, run: &RunId, round: u64) -> Result<MaskingGroup, SecureAggregationError> {
-        let circle = self.circles.get(run).filter(|circle| circle.terms().round == round);
-        Ok(circle.cloned().ok_or(ProtocolRefusal::NoCircle { round })?)
+        let group = self.groups.get(run).filter(|group| group.terms().round == round);
+        Ok(group.cloned().ok_or(ProtocolRefusal::NoCircle { round })?)
     }
 
     /// Loads a run's protocol participant from disk. Returns `None` if there is no mask key.
@@ -334,13 +334,13 @@ impl SecureRounds {
     fn step(
         &self,
         run: &RunId,
-        circle: &MaskingGroup,
+        group: &MaskingGroup,
         event: Option<ParticipantEvent>,
         update: Option<Digest>,
     ) -> Result<Option<ParticipantAction>, SecureAggregationError> {
         let mut participant = self.participant(run)?.ok_or(SecureAggregationError::NoKey)?;
-        let met = participant.handle(ParticipantEvent::Members(Box::new(circle.clone())));
-        let again = self.perform(run, met, None).map_err(|fault| self.explain(circle, fault))?;
+        let met = participant.handle(ParticipantEvent::Members(Box::new(group.clone())));
+        let again = self.perform(run, met, None).map_err(|fault| self.explain(group, fault))?;
         let Some(event) = event else { return Ok(again) };
         self.perform(run, participant.handle(event), update)
     }
@@ -358,7 +358,8 @@ impl SecureRounds {
                 ParticipantAction::Remember(newcomers) => {
                     self.coworkers.remember(&newcomers)?;
                     for (worker, key) in newcomers {
-                        tracing::info!(%run, worker, key = %Fingerprint(key), "a worker that was not known before");
+                        tracing::info!(%run, worker, key = %Fingerprint(key), "trusting the key of a new \
+                            worker on first use");
                     }
                 }
                 ParticipantAction::Persist(record) => {
@@ -381,16 +382,17 @@ impl SecureRounds {
     }
 
     /// Adds instructions for the owner to an error about a changed key.
-    fn explain(&self, circle: &MaskingGroup, fault: SecureAggregationError) -> SecureAggregationError {
+    fn explain(&self, group: &MaskingGroup, fault: SecureAggregationError) -> SecureAggregationError {
         let SecureAggregationError::Objection(ProtocolRefusal::OtherKey { worker }) = &fault else {
             return fault;
         };
-        let member = circle.index(worker).map(|index| &circle.members()[index]);
+        let member = group.index(worker).map(|index| &group.members()[index]);
         let Some(shown) = member.map(|member| Fingerprint(member.vouching_key)) else { return fault };
         if let Some(file) = &self.settings.known {
             return SecureAggregationError::OtherKey(format!(
-                "\"{worker}\" shows another key than {} has. If its owner confirms by telephone that its new key \
-                 is {shown}, correct its line there. Until then this worker sends no update",
+                "\"{worker}\" presents a different key from the one in {}. If its owner confirms by \
+                 telephone that its new key is {shown}, correct its line there. Until then this worker sends \
+                 no update",
                 file.display()
             ));
         }
@@ -415,8 +417,8 @@ impl SecureRounds {
 
     #[doc(hidden)]
     #[deprecated(note = "use `accept_group`")]
-    pub fn meet(&mut self, run: &RunId, circle: MaskingGroup) -> Result<(), SecureAggregationError> {
-        Self::accept_group(self, run, circle)
+    pub fn meet(&mut self, run: &RunId, group: MaskingGroup) -> Result<(), SecureAggregationError> {
+        Self::accept_group(self, run, group)
     }
 
     #[doc(hidden)]

@@ -115,7 +115,7 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     })?;
     let is_known = matches!(mixing.config.method, MixingMethod::Average | MixingMethod::Momentum { .. });
     if mixing.own.is_some() || !is_known {
-        let why = "what its peers exchange is no average of models, and only model averaging can be analysed";
+        let why = "its peers do not average models, and only model averaging can be analysed";
         return Err(wrong(&format!("`{}`: {why}", spec.algorithm.label())));
     }
     let privacy = spec.privacy.as_ref().ok_or_else(|| wrong(&"it has no [privacy] section"))?;
@@ -145,8 +145,8 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     let linear = (0..nodes).map(|v| view.linear(v)).collect::<Result<Vec<_>, _>>().ok();
     let linear =
         linear.filter(|_| in_step).map(|squares| EpsilonMatrix::new(squares, ratio, delta)).transpose()?;
-    let everybody = Mu::new(ratio * all.sqrt()).map_err(|error| wrong(&error))?.epsilon(delta);
-    let learned = PlannedRunReport { spec, z, delta, in_step, everybody, proved, linear };
+    let global_mu = Mu::new(ratio * all.sqrt()).map_err(|error| wrong(&error))?.epsilon(delta);
+    let learned = PlannedRunReport { spec, z, delta, in_step, everybody: global_mu, proved, linear };
     if let Some(file) = &args.svg {
         output::write_file(file, args.force, &[learned.svg().as_bytes()])?;
     }
@@ -182,39 +182,43 @@ impl PlannedRunReport {
     fn svg(&self) -> String {
         let name = &self.spec.name;
         let proved = (format!("{name}: epsilon at delta {:e}", self.delta), &self.proved.0[..]);
-        let condition = if self.spec.rounds == 1 { "" } else { ", if changes did not react" };
+        let condition = if self.spec.rounds == 1 { "" } else { ", non-adaptive updates" };
         let linear = self.linear.as_ref();
-        let linear = linear.map(|linear| (format!("with the noise between{condition}"), &linear.0[..]));
+        let linear = linear.map(|linear| (format!("with intermediate noise{condition}"), &linear.0[..]));
         heat_map::svg(&std::iter::once(proved).chain(linear).collect::<Vec<_>>(), self.everybody)
     }
 
     fn print(&self) -> Result<(), CommandError> {
-        let told = |matrix: &EpsilonMatrix| {
+        let summarise = |matrix: &EpsilonMatrix| {
             format!("at most {}, {} on average", format_epsilon(matrix.most()), format_epsilon(matrix.mean()))
         };
         if self.proved.0.len() <= SHOWN {
             output::line(self.proved.text())?;
         }
         output::line(format!(
-            "epsilon at delta {:e}: {} against everybody who sees all messages\n  a peer about another: {}",
+            "epsilon at delta {:e}: {} against an adversary who sees all messages\n  between two peers: {}",
             self.delta,
             format_epsilon(self.everybody),
-            told(&self.proved)
+            summarise(&self.proved)
         ))?;
         match &self.linear {
             Some(linear) if self.spec.rounds == 1 => {
-                output::line(format!("  with the noise between them: {}", told(linear)))
+                output::line(format!("  counting the noise of intermediate peers: {}", summarise(linear)))
             }
             Some(linear) => output::line(format!(
-                "  if changes did not depend on what was received, with the noise between them: {}",
-                told(linear)
+                "  counting the noise of intermediate peers, if updates did not depend on received models: \
+                 {}",
+                summarise(linear)
             )),
             None if self.in_step => {
-                output::note("too many rounds or peers to count the noise between them");
+                output::note("too many rounds or peers to count the noise of intermediate peers");
                 Ok(())
             }
             None => {
-                output::note("not synchronous, or with deadlines: arrival times are not known beforehand");
+                output::note(
+                    "the run is asynchronous or has deadlines, so arrival times are not known in \
+                    advance",
+                );
                 Ok(())
             }
         }

@@ -40,7 +40,7 @@ const LOSS: u32 = 3;
 pub struct PrivateAggregator {
     spec: PrivacySpec,
     plan: NoisePlan,
-    facts: RunDimensions,
+    dimensions: RunDimensions,
     folds: Vec<Fold>,
     shapes: Vec<(&'static str, usize)>,
     expected: f64,
@@ -185,12 +185,12 @@ impl PrivateAggregator {
     ) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = &spec.privacy else { return Ok(None) };
         let shapes = algorithm.upload(length);
-        let facts = spec.privacy_facts(algorithm, length);
-        let plan = privacy.plan(facts).map_err(|error| SpecError::new("privacy", error.to_string()))?;
+        let dimensions = spec.privacy_facts(algorithm, length);
+        let plan = privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
         Ok(Some(Self {
             spec: privacy.clone(),
             plan,
-            facts,
+            dimensions,
             folds: algorithm.folds(),
             shapes,
             expected: spec.expected_clients(),
@@ -263,7 +263,7 @@ impl PrivateAggregator {
     /// # Errors
     /// Fails if the operating system provides no randomness.
     pub fn start(&self) -> Result<PrivacyState, AggregationError> {
-        let adaptive = self.spec.adaptive_clip(self.facts)?;
+        let adaptive = self.spec.adaptive_clip(self.dimensions)?;
         let stream = self.plan.strategy.as_ref().map(|_| RoundSecret::draw()).transpose()?;
         Ok(PrivacyState {
             norm: self.spec.clip_norm(),
@@ -278,7 +278,7 @@ impl PrivateAggregator {
     /// # Errors
     /// Fails if no grid suits the clipping norm.
     pub fn sum(&self, state: &PrivacyState) -> Result<QuantisedSum, AggregationError> {
-        let grid = QuantisationGrid::new(state.norm, self.facts.parameters)?;
+        let grid = QuantisationGrid::new(state.norm, self.dimensions.parameters)?;
         let shares = self.plan.shares;
         let length = self.shapes.iter().map(|(_, length)| length).sum();
         let length = shares.map_or(length, |shares| shares.length());
@@ -450,7 +450,7 @@ impl PrivateAggregator {
             noise
         } else {
             let grid = sum.grid;
-            let parameters = self.facts.parameters;
+            let parameters = self.dimensions.parameters;
             let made = CorrelatedNoise::new(strategy, self.plan.noise_multiplier, grid, parameters)?;
             self.correlated.get_or_init(|| made)
         };

@@ -42,7 +42,7 @@ impl PrivateSum {
         let values = values.map_err(|error| format!("cannot aggregate an update: {error}"))?;
         let added = sum.add(&values);
         if added.is_ok() {
-            self.mechanism.count(sum, update.facts.train_loss);
+            self.mechanism.count(sum, update.stats.train_loss);
         }
         run.buffers.give(values);
         Ok(added.map_or_else(AddOutcome::Rejected, |()| AddOutcome::Added))

@@ -14,7 +14,7 @@ pub struct ClientSpread {
     pub clients: usize,
     /// Unweighted mean over the clients.
     pub mean: f64,
-    /// Mean over the worst tenth of the clients, rounded up to a whole number of clients.
+    /// Mean over the worst 10 % of the clients, rounded up to a whole number of clients.
     pub worst_decile: f64,
     /// Population variance over the clients.
     pub variance: f64,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_judged_by_their_own_examples() {
+    fn clients_are_evaluated_on_their_own_examples() {
         let (hits, clients) = ([true, true, false, false, true, false], [vec![0], vec![], vec![1, 2]]);
         let accuracies = local_accuracies(&hits, 3, clients.iter().map(Vec::as_slice));
         assert_eq!(accuracies, [1.0, 0.25], "two predictions for each example");

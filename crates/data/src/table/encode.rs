@@ -120,7 +120,8 @@ impl<'a> CellReader<'a> {
     /// Converts a cell to its standardised number, 0 or 1 for a boolean, or its category index. Returns
     /// `None` for a missing value.
     fn value(&self, column: &BoundColumn<'_>, cell: &str) -> Result<Option<f32>, &'static str> {
-        let is_missing = || cell::is_missing(cell) || self.keys.gaps.iter().any(|gap| gap == cell);
+        let is_missing =
+            || cell::is_missing(cell) || self.keys.gaps.iter().any(|missing_marker| missing_marker == cell);
         match column.kind {
             ColumnKind::Category { .. } => {
                 Ok(column.values.get(&normalise_value(&self.category_text(cell))).map(|index| *index as f32))
@@ -152,7 +153,7 @@ impl<'a> CellReader<'a> {
         let mark =
             cell::split_unit(cell).map_or(DecimalMarkHint::None, |bare| cell::decimal_mark_hint(&bare.text));
         let decimal = self.decimal_for(mark).ok_or("an ambiguous decimal mark: set `decimal`")?;
-        let reader = NumberReader { decimal, gaps: &self.keys.gaps };
+        let reader = NumberReader { decimal, missing_markers: &self.keys.gaps };
         match reader.read(cell) {
             Some((_, found)) if !found.is_empty() && unit.is_some_and(|unit| unit != found) => {
                 Err("another unit")

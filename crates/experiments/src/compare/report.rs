@@ -131,8 +131,9 @@ fn find(rows: &[ComparisonRow], name: &str) -> Result<usize, ExperimentError> {
         return Ok(at);
     }
     // Labels separate their parts with spaces, and trial names with commas.
-    let words =
-        |row: &ComparisonRow| [' ', ','].iter().any(|gap| name.split(*gap).all(|word| describes(word, row)));
+    let words = |row: &ComparisonRow| {
+        [' ', ','].iter().any(|separator| name.split(*separator).all(|word| describes(word, row)))
+    };
     let holds = |row: &ComparisonRow| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
     let found: Vec<usize> = (0..rows.len()).filter(|at| holds(&rows[*at]) || words(&rows[*at])).collect();
     let labels = |found: &[usize]| {
@@ -235,16 +236,16 @@ impl ComparisonReport<'_> {
         let BaselineDifferences { base, differences } = self.against.as_ref()?;
         let pairs = differences.iter().flatten().map(|found| found.pairs.len()).min();
         let comparisons = differences.iter().flatten().count();
-        let due = min_pairs(comparisons);
+        let required = min_pairs(comparisons);
         let note = |pairs: usize| {
             format!(
-                "with {pairs} common seeds p is at least {:.3}: {due} seeds are needed to detect a difference from \
+                "with {pairs} common seeds p is at least {:.3}: {required} seeds are needed to detect a difference from \
                  `{}` at 0.05",
                 min_p_value(pairs, comparisons),
                 self.rows[*base].label
             )
         };
-        pairs.filter(|pairs| *pairs < due).map(note)
+        pairs.filter(|pairs| *pairs < required).map(note)
     }
 
     /// Returns CSV records, one for each seed of each row, with the settings that differ and all metrics.
@@ -420,7 +421,7 @@ mod tests {
         );
         let worst = ComparisonOptions { worst: true, ..ComparisonOptions::default() };
         let heading = compared.report(&worst).unwrap().table().heading;
-        assert_eq!(heading[4..], ["MAE, worst tenth of clients"]);
+        assert_eq!(heading[4..], ["MAE, worst 10 % of clients"]);
         assert_eq!((report.notes(), &report.json()[0]["against"]), (Vec::new(), &Value::Null));
         assert_eq!(report.json()[1]["against"]["metric"], "mae");
         assert!(svg(&compared, AccuracyCurve::HeldOut, None).unwrap().contains("mae"));
@@ -438,7 +439,7 @@ mod tests {
         let cells: Vec<&str> = sheet.rows[0].iter().map(|cell| cell.text.as_str()).collect();
         assert_eq!(
             sheet.heading[4..],
-            ["worst tenth of clients, %", "F1, %", "AUC", "sensitivity healthy, %", "sensitivity sick, %"]
+            ["worst 10 % of clients, %", "F1, %", "AUC", "sensitivity healthy, %", "sensitivity sick, %"]
         );
         assert_eq!(cells, ["a", "1", "50.00", "50.00", "25.00", "81.68", "0.9000", "95.65", "75.00"]);
         let chosen =

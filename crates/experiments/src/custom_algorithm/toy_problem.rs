@@ -55,7 +55,8 @@ impl fmt::Display for ToyProblemReport {
         )?;
         if findings.is_empty() {
             f.write_str(
-                "\nno fault found; the distances are those of a toy problem, and rank no algorithms",
+                "\nno fault found; the distances come from a toy problem and should not be used to rank \
+                 algorithms",
             )?;
         }
         findings.iter().try_for_each(|finding| write!(f, "\n{finding}"))
@@ -97,9 +98,9 @@ fn balance(program: &AlgorithmProgram, plain: &ToyFederation, lossy: &ToyFederat
             let follows = plain.follows(server, client);
             if server == client && !follows {
                 findings.push(format!(
-                    "`{server}` is the name of a vector of the server and of one that clients keep, so the first must \
-                     be the mean of the second, and it is not: give one of them another name, or multiply what `apply` \
-                     adds by `round.share`"
+                    "`{server}` names both a server vector and a client vector, so the first must be the \
+                     mean of the second, but it is not: rename one of them, or multiply what `apply` adds by \
+                     `round.share`"
                 ));
             } else if server == client && !lossy.follows(server, client) {
                 findings.push(format!(
@@ -108,8 +109,8 @@ fn balance(program: &AlgorithmProgram, plain: &ToyFederation, lossy: &ToyFederat
                 ));
             } else if server != client && follows {
                 findings.push(format!(
-                    "the server's `{server}` is the mean of the clients' `{client}`: give both one name, and it stays \
-                     so when clients join"
+                    "the server's `{server}` is the mean of the clients' `{client}`: give both the same \
+                     name, so that this still holds when clients join"
                 ));
             }
         }
@@ -154,8 +155,8 @@ impl ToyFederation {
         };
         let mean: Vectors<f64> = self.algorithm.folds().into_iter().map(mean).collect();
         let population = EXAMPLES.len();
-        let facts = RoundFacts { included: cohort.len(), population, population_before: population };
-        self.algorithm.apply(&mut self.server, &mean, &facts);
+        let metadata = RoundFacts { included: cohort.len(), population, population_before: population };
+        self.algorithm.apply(&mut self.server, &mean, &metadata);
     }
 
     /// Trains one client for a round. Returns its upload as the server receives it.
@@ -206,15 +207,15 @@ impl ToyFederation {
     fn follows(&self, server: &str, client: &str) -> bool {
         let count = self.clients.len() as f64;
         let server = &self.server[server];
-        let mut gap = 0.0_f64;
+        let mut max_imbalance = 0.0_f64;
         let mut size = 0.0_f64;
         for (at, value) in server.iter().enumerate() {
             let own = |state: &Vectors<f64>| state.get(client).map_or(0.0, |vector| vector[at]);
             let mean = self.clients.iter().map(own).sum::<f64>() / count;
-            gap = gap.max((mean - value).abs());
+            max_imbalance = max_imbalance.max((mean - value).abs());
             size = size.max(mean.abs());
         }
-        size > 0.0 && gap <= SMALL * size.max(1.0)
+        size > 0.0 && max_imbalance <= SMALL * size.max(1.0)
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) fn terms(round: u64) -> RoundParameters {
     RoundParameters { run: RUN.into(), round, task: TASK, width: WordWidth::Bits64, length, min_updates: 2 }
 }
 
-pub(crate) fn circle(round: u64, names: &[&str]) -> MaskingGroup {
+pub(crate) fn masking_group(round: u64, names: &[&str]) -> MaskingGroup {
     MaskingGroup::new(terms(round), members(names)).unwrap()
 }
 
@@ -62,18 +62,18 @@ pub(crate) fn objection(actions: &[ParticipantAction]) -> Option<&ProtocolRefusa
     }
 }
 
-pub(crate) fn trained(circle: &MaskingGroup, secret: &str) -> ParticipantEvent {
-    let terms = circle.terms();
+pub(crate) fn trained(group: &MaskingGroup, secret: &str) -> ParticipantEvent {
+    let terms = group.terms();
     ParticipantEvent::Trained { round: terms.round, task: terms.task, secret: UploadSecret(digest(secret)) }
 }
 
 /// Makes `worker` upload for the group, with an upload secret derived from `secret`.
 pub(crate) fn upload(
     worker: &mut Participant,
-    circle: &MaskingGroup,
+    group: &MaskingGroup,
     secret: &str,
 ) -> Result<UploadMasking, ProtocolRefusal> {
-    for event in [ParticipantEvent::Members(Box::new(circle.clone())), trained(circle, secret)] {
+    for event in [ParticipantEvent::Members(Box::new(group.clone())), trained(group, secret)] {
         let actions = worker.handle(event);
         if let Some(objection) = objection(&actions) {
             return Err(objection.clone());
@@ -85,8 +85,8 @@ pub(crate) fn upload(
     unreachable!("a worker uploads or declines")
 }
 
-pub(crate) fn receipt(circle: &MaskingGroup, masked: &UploadMasking) -> UploadReceipt {
-    UploadTrailer::read(circle, &masked.sealed).unwrap().receipt()
+pub(crate) fn receipt(group: &MaskingGroup, masked: &UploadMasking) -> UploadReceipt {
+    UploadTrailer::read(group, &masked.sealed).unwrap().receipt()
 }
 
 pub(crate) fn vote(
@@ -115,22 +115,22 @@ pub(crate) fn reveal(
 
 /// A round in which all workers have uploaded.
 pub(crate) struct Round {
-    pub(crate) circle: MaskingGroup,
+    pub(crate) group: MaskingGroup,
     pub(crate) workers: Vec<Participant>,
     pub(crate) uploads: BTreeMap<usize, UploadMasking>,
 }
 
 impl Round {
     pub(crate) fn new(number: u64, names: &[&str]) -> Self {
-        let circle = circle(number, names);
+        let circle = masking_group(number, names);
         let mut workers: Vec<Participant> = names.iter().map(|name| worker(name)).collect();
         let sent = workers.iter_mut().zip(names).map(|(worker, name)| upload(worker, &circle, name).unwrap());
         let uploads = sent.enumerate().collect();
-        Self { circle, workers, uploads }
+        Self { group: circle, workers, uploads }
     }
 
     pub(crate) fn receipts(&self, set: &[usize]) -> BTreeMap<usize, UploadReceipt> {
-        set.iter().map(|index| (*index, receipt(&self.circle, &self.uploads[index]))).collect()
+        set.iter().map(|index| (*index, receipt(&self.group, &self.uploads[index]))).collect()
     }
 
     pub(crate) fn salts(&self, set: &[usize]) -> BTreeMap<usize, Salt> {
@@ -139,7 +139,7 @@ impl Round {
 
     /// Collects the votes of `helpers` for `set`.
     pub(crate) fn votes(&mut self, helpers: &[usize], set: &[usize]) -> BTreeMap<usize, Signature> {
-        let (round, salts) = (self.circle.terms().round, self.salts(set));
+        let (round, salts) = (self.group.terms().round, self.salts(set));
         helpers
             .iter()
             .map(|helper| (*helper, vote(&mut self.workers[*helper], round, &salts).unwrap()))
@@ -154,9 +154,9 @@ impl Round {
         votes: BTreeMap<usize, Signature>,
     ) -> ShareRequest {
         let sealed =
-            |index: &usize| (*index, UploadTrailer::read(&self.circle, &self.uploads[index].sealed).unwrap());
+            |index: &usize| (*index, UploadTrailer::read(&self.group, &self.uploads[index].sealed).unwrap());
         let parts = set.iter().map(sealed).collect();
         let set = set.iter().copied().collect::<BTreeSet<usize>>();
-        ShareRequest { set, votes, sealed: bundle(&self.circle, helper, &parts) }
+        ShareRequest { set, votes, sealed: bundle(&self.group, helper, &parts) }
     }
 }

@@ -18,14 +18,14 @@ fn play(
     there: &[usize],
     change: fn(usize, &mut Vec<u8>),
 ) -> Vec<UnmaskingAction> {
-    let mut closing = UnmaskingPhase::new(round.circle.clone(), round.receipts(set)).unwrap();
-    let (number, salts) = (round.circle.terms().round, round.salts(set));
+    let mut closing = UnmaskingPhase::new(round.group.clone(), round.receipts(set)).unwrap();
+    let (number, salts) = (round.group.terms().round, round.salts(set));
     let mut todo: VecDeque<UnmaskingAction> =
         there.iter().flat_map(|helper| closing.handle(UnmaskingEvent::Joined(*helper))).collect();
     let mut rest = Vec::new();
-    let helping = round.circle.helper_indices().to_vec();
+    let helping = round.group.helper_indices().to_vec();
     while let Some(action) = todo.pop_front() {
-        let heard = match action {
+        let event = match action {
             UnmaskingAction::AskVote(helper) => {
                 let signature = vote(&mut round.workers[helping[helper]], number, &salts).unwrap();
                 UnmaskingEvent::Voted { helper, signature }
@@ -41,7 +41,7 @@ fn play(
                 continue;
             }
         };
-        todo.extend(closing.handle(heard));
+        todo.extend(closing.handle(event));
     }
     rest
 }
@@ -59,7 +59,7 @@ fn sum(round: &Round, set: &[usize], masks: &Masks) -> [i64; 3] {
 }
 
 #[test]
-fn a_sum_comes_out_without_its_masks_whoever_is_missing() {
+fn the_sum_is_unmasked_whichever_member_drops_out() {
     // Each case is (the survivor set, the helpers that are online).
     let cases: [(&[usize], &[usize]); 4] =
         [(&ALL, &ALL), (&ALL, &[0, 2, 3, 4]), (&[0, 1, 2], &[1, 2, 3, 4]), (&[1, 2, 4], &ALL)];
@@ -72,7 +72,7 @@ fn a_sum_comes_out_without_its_masks_whoever_is_missing() {
 }
 
 #[test]
-fn a_sparse_circle_has_the_sum_of_those_that_are_there() {
+fn a_sparse_group_yields_the_sum_of_the_surviving_members() {
     let names: Vec<String> = (0..80).map(|at| format!("w{at:02}")).collect();
     let mut round = Round::new(0, &names.iter().map(String::as_str).collect::<Vec<_>>());
     let set: Vec<usize> = (0..80).filter(|index| index % 10 != 3).collect();
@@ -80,14 +80,14 @@ fn a_sparse_circle_has_the_sum_of_those_that_are_there() {
     let actions = play(&mut round, &set, &(5..23).collect::<Vec<_>>(), |_, _| {});
     let [UnmaskingAction::Unmask(masks)] = &actions[..] else { panic!("{actions:?}") };
     assert_eq!(sum(&round, &set, masks), [72; 3]);
-    let pairs = round.circle.required_seeds(&set.iter().copied().collect()).len();
+    let pairs = round.group.required_seeds(&set.iter().copied().collect()).len();
     assert_eq!(masks.count(), pairs, "its own mask of each, and those with absent neighbours");
 }
 
 #[test]
-fn a_set_that_nobody_would_vote_for_is_not_begun() {
+fn unmasking_does_not_start_with_too_few_updates() {
     let round = Round::new(0, &FIVE);
-    let refused = UnmaskingPhase::new(round.circle.clone(), round.receipts(&[0, 1]));
+    let refused = UnmaskingPhase::new(round.group.clone(), round.receipts(&[0, 1]));
     assert_eq!(refused.unwrap_err(), ProtocolRefusal::FewUpdates { there: 2, least: 3 });
 }
 
@@ -114,7 +114,7 @@ fn a_member_whose_shares_do_not_fit_its_mask_is_named() {
 #[test]
 fn a_round_waits_for_its_helpers_through_two_deadlines() {
     let round = Round::new(0, &FIVE);
-    let mut closing = UnmaskingPhase::new(round.circle.clone(), round.receipts(&ALL)).unwrap();
+    let mut closing = UnmaskingPhase::new(round.group.clone(), round.receipts(&ALL)).unwrap();
     let waits = UnmaskingAction::Wait { missing: BTreeSet::from(ALL), needed: 4 };
     assert_eq!(closing.handle(UnmaskingEvent::Deadline), std::slice::from_ref(&waits));
     assert_eq!(closing.handle(UnmaskingEvent::Deadline), [waits]);
@@ -126,7 +126,7 @@ fn a_round_waits_for_its_helpers_through_two_deadlines() {
 #[test]
 fn a_round_is_void_when_too_many_helpers_object() {
     let round = Round::new(0, &FIVE);
-    let mut closing = UnmaskingPhase::new(round.circle.clone(), round.receipts(&ALL)).unwrap();
+    let mut closing = UnmaskingPhase::new(round.group.clone(), round.receipts(&ALL)).unwrap();
     assert!(closing.handle(UnmaskingEvent::Objected { helper: 0 }).is_empty());
     // A helper that reconnects is asked again.
     assert_eq!(closing.handle(UnmaskingEvent::Joined(0)), [UnmaskingAction::AskVote(0)]);
@@ -138,13 +138,13 @@ fn a_round_is_void_when_too_many_helpers_object() {
 #[test]
 fn a_wrong_vote_is_not_passed_on() {
     let round = Round::new(0, &FIVE);
-    let mut closing = UnmaskingPhase::new(round.circle.clone(), round.receipts(&ALL)).unwrap();
+    let mut closing = UnmaskingPhase::new(round.group.clone(), round.receipts(&ALL)).unwrap();
     let signature = vec![7; 64];
     assert_eq!(closing.handle(UnmaskingEvent::Voted { helper: 0, signature }), [UnmaskingAction::Blame(0)]);
 }
 
 #[test]
-fn a_restarted_coordinator_goes_on_with_the_same_set() {
+fn a_restarted_coordinator_resumes_with_the_same_set() {
     let mut round = Round::new(0, &FIVE);
     play(&mut round, &ALL, &[0, 1, 2], |_, _| {});
     let actions = play(&mut round, &ALL, &ALL, |_, _| {});
@@ -154,7 +154,7 @@ fn a_restarted_coordinator_goes_on_with_the_same_set() {
 #[test]
 fn a_worker_that_comes_too_late_stays_masked() {
     let mut round = Round::new(0, &FIVE);
-    let late = upload(&mut worker("eve"), &round.circle, "late").unwrap();
+    let late = upload(&mut worker("eve"), &round.group, "late").unwrap();
     let actions = play(&mut round, &[0, 1, 2, 3], &ALL, |_, _| {});
     let [UnmaskingAction::Unmask(masks)] = &actions[..] else { panic!("{actions:?}") };
     round.uploads.insert(4, late);

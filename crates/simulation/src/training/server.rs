@@ -62,7 +62,7 @@ pub(super) struct SimulatedCoordinator<'a> {
     /// The model of the best round so far, if the run tracks it.
     pub(super) best: Option<Vector>,
     pub(super) aggregation: Aggregation<'a>,
-    pub(super) liars: Option<ByzantineClients>,
+    pub(super) attackers: Option<ByzantineClients>,
     /// Each client's step time, as a multiple of the standard step time.
     slowness: Vec<f64>,
     /// The checkpoint folder.
@@ -127,8 +127,8 @@ impl SimulationResources {
         let tensors: Vec<Vec<usize>> = model.tensors().iter().map(|tensor| tensor.shape.clone()).collect();
         algorithm.lay_out(&tensors);
         let mut shares = ClientShards::from_spec(spec, train, *clients)?;
-        if let Some(liars) = ByzantineClients::from_spec(spec, *clients, train)? {
-            shares.flip(liars.flipped());
+        if let Some(attackers) = ByzantineClients::from_spec(spec, *clients, train)? {
+            shares.flip(attackers.flipped());
         }
         let aggregator = private::aggregator(spec, algorithm.as_ref(), *clients, model.parameters())?;
         let made =
@@ -227,7 +227,7 @@ impl SimulationResources {
             vectors: self.vectors.clone(),
             best: self.best.clone(),
             aggregation: Aggregation::new(&setup.spec, algorithm, record.length as usize, folder.clone()),
-            liars: ByzantineClients::from_spec(&setup.spec, setup.clients, &setup.train)?,
+            attackers: ByzantineClients::from_spec(&setup.spec, setup.clients, &setup.train)?,
             slowness: slowness(&setup.spec, setup.clients),
             folder,
             private: self
@@ -304,7 +304,7 @@ impl SimulatedCoordinator<'_> {
             ((steps * STEP_MS) as f64 * self.slowness[client]).ceil() as u64
         };
         let own = time(client);
-        if !self.liars.as_mut().is_some_and(|liars| liars.record_assignment(client, round)) {
+        if !self.attackers.as_mut().is_some_and(|attackers| attackers.record_assignment(client, round)) {
             return own;
         }
         (0..self.shares.clients()).map(time).max().unwrap_or(STEP_MS) + 1

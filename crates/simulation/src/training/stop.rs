@@ -13,23 +13,23 @@ use std::{
 #[derive(Debug, Clone, Default)]
 pub struct StopSignal {
     at: Option<Instant>,
-    said: Arc<AtomicBool>,
+    is_reported: Arc<AtomicBool>,
 }
 
 impl StopSignal {
     /// Creates a signal that becomes due at `instant`, if given.
     pub fn at(instant: Option<Instant>) -> Self {
-        Self { at: instant, said: Arc::default() }
+        Self { at: instant, is_reported: Arc::default() }
     }
 
     /// Requests a stop.
     pub fn request(&self) {
-        self.said.store(true, Ordering::Relaxed);
+        self.is_reported.store(true, Ordering::Relaxed);
     }
 
     /// Returns true if a stop was requested or the deadline has passed.
     pub fn is_due(&self) -> bool {
-        self.said.load(Ordering::Relaxed) || self.at.is_some_and(|at| Instant::now() >= at)
+        self.is_reported.load(Ordering::Relaxed) || self.at.is_some_and(|at| Instant::now() >= at)
     }
 }
 

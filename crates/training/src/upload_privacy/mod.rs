@@ -27,7 +27,7 @@ use std::{
 pub struct PrivacyPlan {
     spec: PrivacySpec,
     numbers: NoisePlan,
-    facts: RunDimensions,
+    dimensions: RunDimensions,
     /// Cached samplers by variance. Building a sampler's table can take longer than a round.
     samplers: Mutex<BTreeMap<NonZeroU64, Arc<GaussianSampler>>>,
     shorts: Mutex<BTreeMap<NonZeroU64, Arc<GaussianSampler32>>>,
@@ -47,12 +47,13 @@ impl PrivacyPlan {
         let Some(privacy) = spec.privacy.as_ref().filter(|_| spec.charges_workers()) else {
             return Ok(None);
         };
-        let facts = spec.privacy_facts(algorithm, length);
-        let numbers = privacy.plan(facts).map_err(|error| SpecError::new("privacy", error.to_string()))?;
+        let dimensions = spec.privacy_facts(algorithm, length);
+        let numbers =
+            privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
         Ok(Some(Self {
             spec: privacy.clone(),
             numbers,
-            facts,
+            dimensions,
             samplers: Mutex::default(),
             shorts: Mutex::default(),
         }))
@@ -81,7 +82,7 @@ impl PrivacyPlan {
 
     /// Returns the number of elements that are clipped jointly.
     pub(super) fn dimensions(&self) -> NonZeroU64 {
-        self.facts.parameters
+        self.dimensions.parameters
     }
 
     /// Returns whether a worker's noise is sufficient without the noise shares of other workers.
@@ -145,8 +146,8 @@ impl LocalNoise {
 
     /// Clips an upload and adds noise to every element. An upload with non-finite values is treated as zero.
     fn clip_and_add_noise(&self, upload: &mut Vectors, layers: &[usize]) -> Result<(), TrainError> {
-        let PrivacyPlan { spec, numbers, facts, .. } = self.plan();
-        let grid = QuantisationGrid::new(spec.clip_norm(), facts.parameters).map_err(privacy_error)?;
+        let PrivacyPlan { spec, numbers, dimensions, .. } = self.plan();
+        let grid = QuantisationGrid::new(spec.clip_norm(), dimensions.parameters).map_err(privacy_error)?;
         let finite = upload.values().all(|vector| algorithms::is_finite(vector));
         if !finite {
             for vector in upload.values_mut() {

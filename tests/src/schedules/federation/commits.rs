@@ -27,7 +27,7 @@ pub(super) struct Commit {
     /// The run's record. It is advanced to the next round when the vectors are written.
     record: RunRecord,
     means: Vectors,
-    facts: RoundFacts,
+    metadata: RoundFacts,
     population: usize,
     counted: Vec<AcceptedUpdate>,
     participants: Vec<String>,
@@ -118,7 +118,7 @@ impl VirtualCoordinator {
             }
         }
         let newcomers = !world.has(Mutation::ForgetNewcomers);
-        let facts = RoundFacts {
+        let metadata = RoundFacts {
             included: counted.len(),
             population: if newcomers { population } else { population_before },
             population_before,
@@ -126,7 +126,7 @@ impl VirtualCoordinator {
         let written = None;
         let pause = 500;
         let commit =
-            Commit { round, record, means, facts, population, counted, participants, written, pause };
+            Commit { round, record, means, metadata, population, counted, participants, written, pause };
         let wait = world.dice.between(5, 400);
         self.later_written(world, Box::new(commit), wait);
     }
@@ -207,7 +207,7 @@ impl VirtualCoordinator {
         let closing = ClosingRound {
             algorithm: world.algorithm.as_ref(),
             round: commit.round,
-            facts: commit.facts,
+            facts: commit.metadata,
             population: commit.population,
             counted,
         };

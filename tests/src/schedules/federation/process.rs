@@ -48,7 +48,7 @@ pub(super) struct InvariantState {
     /// Deadline that was armed last.
     pub(super) deadline: Millis,
     /// Whether a `Waiting` event was published since the last round opened.
-    said_waiting: bool,
+    reported_waiting: bool,
 }
 
 /// Workers that the open round waits for.
@@ -63,9 +63,9 @@ impl CoordinatorMemory {
         let Some(machine) = &self.machine else { return };
         let phase = machine.phase();
         let round = machine.round();
-        let said_waiting = self.observed.said_waiting;
+        let reported_waiting = self.observed.reported_waiting;
         if let Some(async_state) = machine.async_state() {
-            let checked = invariants::tasks(phase, round, async_state, &self.timers, said_waiting);
+            let checked = invariants::tasks(phase, round, async_state, &self.timers, reported_waiting);
             world.require("armed", checked);
             let stored = store.record.async_state.as_ref().unwrap_or(async_state);
             let checked = invariants::versions(&store.record.versions, stored, |digest| store.has(digest));
@@ -74,7 +74,7 @@ impl CoordinatorMemory {
         let open = *phase == RunPhase::Training;
         let outside = invariants::WaitContext {
             committing: self.is_committing,
-            said_waiting,
+            said_waiting: reported_waiting,
             lost: awaited(machine).filter(|worker| open && !machine.is_connected(worker)).collect(),
         };
         world.require("armed", invariants::armed(phase, round, &self.timers, &outside));
@@ -133,8 +133,8 @@ impl CoordinatorMemory {
     /// Checks an event as it is published.
     pub(super) fn check_event(&mut self, world: &mut World, event: &RunEvent) {
         match event {
-            RunEvent::Waiting { .. } => self.observed.said_waiting = true,
-            RunEvent::RoundOpened { .. } => self.observed.said_waiting = false,
+            RunEvent::Waiting { .. } => self.observed.reported_waiting = true,
+            RunEvent::RoundOpened { .. } => self.observed.reported_waiting = false,
             RunEvent::UpdateRejected { .. } => world.report.incidents.rejected += 1,
             RunEvent::WorkerDeclined { worker, .. } => {
                 let may_refuse = |worker: usize| {

@@ -23,7 +23,7 @@ fn noised(multiplier: f64) -> String {
 }
 
 async fn declined(session: &mut MockSession, assignment: v1::Assignment) -> v1::Decline {
-    session.send(Order::Assignment(assignment)).await;
+    session.send(CoordinatorBody::Assignment(assignment)).await;
     let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     decline
 }
@@ -58,26 +58,30 @@ async fn too_few_records_give_neither_an_update_nor_scores() {
     let mut evaluated = spec("fedavg");
     evaluated.evaluation.federated = true;
     let (run, spec, model) = ("r-1".into(), evaluated.to_json(), Some(held.clone()));
-    session.send(Order::Evaluate(v1::EvaluationRequest { run, spec, model, ..Default::default() })).await;
+    session
+        .send(CoordinatorBody::Evaluate(v1::EvaluationRequest { run, spec, model, ..Default::default() }))
+        .await;
     let Body::Evaluation(report) = session.next_message().await else { panic!("no report") };
     let withheld = "its site's policy withholds them (`policy.min_records`)".to_owned();
     assert_eq!(report, v1::EvaluationReport { run: "r-1".into(), withheld, ..Default::default() });
     let token_noise = v1::Assignment { spec: noised(0.001), ..assignment(1, &held) };
     assert!(declined(&mut session, token_noise).await.detail.contains("hides no record"));
     assert!(coordinator.state().offers.is_empty());
-    session.send(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(2, &held) })).await;
-    coordinator.until("the noised update", |state| state.judged.len() == 1).await;
+    session
+        .send(CoordinatorBody::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(2, &held) }))
+        .await;
+    coordinator.until("the noised update", |state| state.headers.len() == 1).await;
     worker.stop().await;
 }
 
 #[tokio::test]
-async fn a_round_is_stopped_at_the_time_limit_and_the_worker_goes_on() {
+async fn a_round_is_stopped_at_the_time_limit_and_the_worker_continues() {
     let (coordinator, _dir, worker, mut session) = site("policy.round_seconds = 1").await;
     let held = coordinator.publish(&model(1.0));
     let decline = declined(&mut session, assignment(ENDLESS, &held)).await;
     assert!(decline.detail.contains("after 1 s") && decline.detail.contains("round_seconds"), "{decline:?}");
-    session.send(Order::Assignment(assignment(0, &held))).await;
-    coordinator.until("the next update", |state| state.judged.len() == 1).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
+    coordinator.until("the next update", |state| state.headers.len() == 1).await;
     worker.stop().await;
 }
 
@@ -85,7 +89,9 @@ async fn a_round_is_stopped_at_the_time_limit_and_the_worker_goes_on() {
 async fn progress_of_a_private_run_counts_no_steps() {
     let (coordinator, _dir, worker, mut session) = site("").await;
     let held = coordinator.publish(&model(1.0));
-    session.send(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(ENDLESS, &held) })).await;
+    session
+        .send(CoordinatorBody::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(ENDLESS, &held) }))
+        .await;
     // A step-driven report would arrive before the first timer-driven one.
     let mut progress = v1::Progress::default();
     while progress.phase() != v1::Phase::Training {
@@ -97,20 +103,22 @@ async fn progress_of_a_private_run_counts_no_steps() {
 }
 
 #[tokio::test]
-async fn what_left_is_in_the_record_and_what_cannot_be_recorded_does_not_leave() {
+async fn every_disclosure_is_logged_and_nothing_is_sent_if_logging_fails() {
     let (coordinator, dir, worker, mut session) = site("").await;
     let held = coordinator.publish(&model(1.0));
-    session.send(Order::Assignment(assignment(0, &held))).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &held))).await;
     idle(&mut session, &held).await;
-    session.send(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(1, &held) })).await;
-    coordinator.until("both updates", |state| state.judged.len() == 2).await;
+    session
+        .send(CoordinatorBody::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(1, &held) }))
+        .await;
+    coordinator.until("both updates", |state| state.headers.len() == 2).await;
     let lines = record(&dir);
     let kinds: Vec<_> =
         lines.iter().map(|line| (line.kind, line.round.unwrap(), line.epsilon.is_some())).collect();
     let [steps, update, scores] =
         [DisclosureKind::StepCounts, DisclosureKind::Update, DisclosureKind::Scores];
     assert_eq!(kinds, [(steps, 0, false), (update, 0, false), (scores, 0, false), (update, 1, true)]);
-    assert_eq!(lines[3].digest.0.to_vec(), coordinator.state().judged[1].digest);
+    assert_eq!(lines[3].digest.0.to_vec(), coordinator.state().headers[1].digest);
     assert_eq!(lines[3].bytes, 4 * LENGTH as u64);
     let log = DisclosureLog::new(dir.path());
     assert_eq!(std::fs::read_to_string(log.document(&lines[3].run_file)).unwrap(), noised(1.0));
@@ -129,11 +137,11 @@ async fn a_failed_run_frees_the_budget_that_it_has_reserved() {
     let held = coordinator.publish(&model(1.0));
     let first = v1::Assignment { spec: noised(11.0), ..assignment(0, &held) };
     let second = v1::Assignment { run: "r-2".into(), ..first.clone() };
-    session.send(Order::Assignment(first)).await;
+    session.send(CoordinatorBody::Assignment(first)).await;
     assert!(declined(&mut session, second.clone()).await.detail.contains("reserved for r-1"));
     let reason = v1::AbandonReason::Failed.into();
-    session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
-    session.send(Order::Assignment(second)).await;
-    coordinator.until("the second run's update", |state| state.judged.len() == 2).await;
+    session.send(CoordinatorBody::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
+    session.send(CoordinatorBody::Assignment(second)).await;
+    coordinator.until("the second run's update", |state| state.headers.len() == 2).await;
     worker.stop().await;
 }

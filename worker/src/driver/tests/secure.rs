@@ -21,9 +21,9 @@ fn secure_assignment(coordinator: &MockCoordinator) -> v1::Assignment {
 }
 
 async fn introduction(session: &mut MockSession) -> KeyAnnouncement {
-    session.send(Order::Introduce(v1::Introduce { run: "r-1".into() })).await;
-    let Body::Introduction(said) = session.next_message().await else { panic!("no introduction") };
-    secure::parse_introduction(&said).unwrap()
+    session.send(CoordinatorBody::Introduce(v1::Introduce { run: "r-1".into() })).await;
+    let Body::Introduction(introduced) = session.next_message().await else { panic!("no introduction") };
+    secure::parse_introduction(&introduced).unwrap()
 }
 
 /// Builds a masking group of the worker and two others.
@@ -43,7 +43,7 @@ fn members(worker: KeyAnnouncement, assignment: &v1::Assignment) -> v1::Mask {
 }
 
 #[tokio::test]
-async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_restart() {
+async fn a_masked_upload_has_constant_metadata_and_the_same_bytes_after_a_restart() {
     let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let assignment = secure_assignment(&coordinator);
@@ -52,24 +52,24 @@ async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_
         let worker = masking(&coordinator, dir.path());
         let mut session = coordinator.session().await;
         let members = members(introduction(&mut session).await, &assignment);
-        session.send(Order::Assignment(assignment.clone())).await;
-        session.send(Order::Mask(members)).await;
-        coordinator.until("a masked update", |state| state.judged.len() == offers).await;
+        session.send(CoordinatorBody::Assignment(assignment.clone())).await;
+        session.send(CoordinatorBody::Mask(members)).await;
+        coordinator.until("a masked update", |state| state.headers.len() == offers).await;
         trained += worker.trained();
         worker.stop().await;
     }
     assert_eq!(trained, 1);
     let state = coordinator.state();
-    let header = &state.judged[0];
-    assert_eq!(*header, state.judged[1]);
-    let facts = (header.examples, header.steps, header.lr, header.train_loss, header.seconds);
-    assert_eq!(facts, (1, 1, 0.5, 0.0, 0.0));
+    let header = &state.headers[0];
+    assert_eq!(*header, state.headers[1]);
+    let metadata = (header.examples, header.steps, header.lr, header.train_loss, header.seconds);
+    assert_eq!(metadata, (1, 1, 0.5, 0.0, 0.0));
     let names: Vec<&str> = header.vectors.iter().map(|vector| vector.name.as_str()).collect();
     assert_eq!(names, ["ring", "sealed"]);
 }
 
 #[tokio::test]
-async fn an_update_of_another_model_stays_where_it_is() {
+async fn an_update_for_a_different_task_is_not_uploaded() {
     let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
@@ -77,8 +77,8 @@ async fn an_update_of_another_model_stays_where_it_is() {
     let assignment = secure_assignment(&coordinator);
     let others = v1::Assignment { lr: 0.25, ..assignment.clone() };
     let members = members(introduction(&mut session).await, &others);
-    session.send(Order::Assignment(assignment)).await;
-    session.send(Order::Mask(members)).await;
+    session.send(CoordinatorBody::Assignment(assignment)).await;
+    session.send(CoordinatorBody::Mask(members)).await;
     let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert!(decline.detail.contains("names a different task"), "{}", decline.detail);
     assert!(coordinator.state().offers.is_empty());
@@ -89,8 +89,8 @@ async fn an_update_of_another_model_stays_where_it_is() {
 async fn without_the_secret_a_secure_run_is_declined_with_advice() {
     let (coordinator, _dir, worker, mut session) = bed().await;
     for order in [
-        Order::Introduce(v1::Introduce { run: "r-1".into() }),
-        Order::Assignment(secure_assignment(&coordinator)),
+        CoordinatorBody::Introduce(v1::Introduce { run: "r-1".into() }),
+        CoordinatorBody::Assignment(secure_assignment(&coordinator)),
     ] {
         session.send(order).await;
         let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
@@ -106,14 +106,14 @@ async fn a_run_that_would_show_updates_is_declined_by_an_owner_with_a_secret() {
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
     let mut session = coordinator.session().await;
-    session.send(Order::Assignment(assignment(0, &coordinator.publish(&model(1.0))))).await;
+    session.send(CoordinatorBody::Assignment(assignment(0, &coordinator.publish(&model(1.0))))).await;
     let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert_eq!((decline.reason(), worker.trained()), (DeclineReason::Secure, 0));
     worker.stop().await;
 }
 
 #[tokio::test]
-async fn keys_go_with_a_run_that_has_failed() {
+async fn keys_of_a_failed_run_are_erased() {
     let mut coordinator = MockCoordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let worker = masking(&coordinator, dir.path());
@@ -122,7 +122,7 @@ async fn keys_go_with_a_run_that_has_failed() {
     let key = dir.path().join("secure/r-1.key");
     assert!(key.exists());
     let reason = v1::AbandonReason::Failed.into();
-    session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
+    session.send(CoordinatorBody::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
     coordinator.until("the end of the key", |_| !key.exists()).await;
     worker.stop().await;
 }
@@ -142,21 +142,21 @@ async fn a_noise_share_is_not_uploaded_again_under_another_history() {
     let length = spec.ring_length(spec.make_algorithm().unwrap().as_ref(), LENGTH) as u64;
     let assignment = v1::Assignment { spec: spec.to_json(), ..secure_assignment(&coordinator) };
     for history in [1, 2] {
-        session.send(Order::Welcome(v1::Welcome { history, ..v1::Welcome::default() })).await;
+        session.send(CoordinatorBody::Welcome(v1::Welcome { history, ..v1::Welcome::default() })).await;
         let members = v1::Mask { length, ..members(introduction(&mut session).await, &assignment) };
-        session.send(Order::Mask(members)).await;
+        session.send(CoordinatorBody::Mask(members)).await;
         // Steps are answered in order, so the worker has accepted the members by now.
         introduction(&mut session).await;
-        session.send(Order::Assignment(assignment.clone())).await;
-        coordinator.until("the first upload", |state| !state.judged.is_empty()).await;
+        session.send(CoordinatorBody::Assignment(assignment.clone())).await;
+        coordinator.until("the first upload", |state| !state.headers.is_empty()).await;
         if history == 1 {
             // Ends the job and keeps its update, as a pause does.
             let reason = v1::AbandonReason::Paused.into();
-            session.send(Order::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
+            session.send(CoordinatorBody::Abandon(v1::Abandon { run: "r-1".into(), round: 0, reason })).await;
         }
     }
     let Body::Decline(decline) = session.next_message().await else { panic!("not declined") };
     assert_eq!(decline.reason(), DeclineReason::Secure, "{}", decline.detail);
-    assert_eq!((worker.trained(), coordinator.state().judged.len()), (1, 1));
+    assert_eq!((worker.trained(), coordinator.state().headers.len()), (1, 1));
     worker.stop().await;
 }

@@ -187,7 +187,11 @@ impl Site {
         };
         let scores =
             v1::EvaluationRequest { run: run.clone(), spec: json, model: Some(model), ..Default::default() };
-        for order in [Order::Model(first), Order::Assignment(training), Order::Evaluate(scores)] {
+        for order in [
+            CoordinatorBody::Model(first),
+            CoordinatorBody::Assignment(training),
+            CoordinatorBody::Evaluate(scores),
+        ] {
             self.session.send(order).await;
         }
         // Jobs are done in order, and an evaluation always has an answer.
@@ -200,7 +204,7 @@ impl Site {
             }
         }
         let reason = v1::AbandonReason::Cancelled.into();
-        self.session.send(Order::Abandon(v1::Abandon { run, round: 0, reason })).await;
+        self.session.send(CoordinatorBody::Abandon(v1::Abandon { run, round: 0, reason })).await;
         let mut state = self.coordinator.state();
         answers.extend(state.fetches.drain(..).map(|fetch| format!("fetch {fetch:?}")));
         for mut header in state.offers.drain(..) {

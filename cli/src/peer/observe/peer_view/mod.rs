@@ -40,9 +40,9 @@ struct KnownPeer {
     /// permanently.
     incarnation: u64,
     gone: bool,
-    said: PeerReport,
+    report: PeerReport,
     /// Time of the last reply, in Unix milliseconds.
-    heard: Option<u64>,
+    last_received: Option<u64>,
     answers: bool,
     trouble: Option<String>,
     /// The peers that this peer reports as unreachable or gone, with their incarnations.
@@ -116,12 +116,12 @@ impl PeerView {
         let misses = missed.take(MAX_PEERS).map(|of| (of.name.clone(), incarnation_of(of))).collect();
         let Some(known) = self.peers.get_mut(name) else { return };
         known.misses = misses;
-        known.said = reported_status(reply);
+        known.report = reported_status(reply);
         if let Some(member) = reply.member {
             // A peer is the authority on its own incarnation.
             (known.incarnation, known.gone) = (member.incarnation, reply.phase == "over");
         }
-        (known.heard, known.answers, known.trouble) = (Some(self.now), true, None);
+        (known.last_received, known.answers, known.trouble) = (Some(self.now), true, None);
     }
 
     /// Records that a peer did not respond or sent an invalid reply.
@@ -165,8 +165,9 @@ impl PeerView {
     /// Returns a snapshot of the run's peers.
     pub(super) fn peers(&self) -> PeersView {
         let peer = |(name, known): (&String, &KnownPeer)| {
-            let misses =
-                |other: &KnownPeer| other.misses.get(name).is_some_and(|life| *life >= known.incarnation);
+            let misses = |other: &KnownPeer| {
+                other.misses.get(name).is_some_and(|incarnation| *incarnation >= known.incarnation)
+            };
             let accusers =
                 self.peers.iter().filter(|(_, other)| other.answers && !known.gone && misses(other));
             let suspected_by: Vec<String> = accusers.map(|(other, _)| other.clone()).collect();
@@ -181,9 +182,9 @@ impl PeerView {
                 incarnation: known.incarnation,
                 state,
                 suspected_by,
-                last_heard_s: known.heard.map(|at| self.now.saturating_sub(at) as f64 / 1_000.0),
+                last_heard_s: known.last_received.map(|at| self.now.saturating_sub(at) as f64 / 1_000.0),
                 trouble: known.trouble.clone(),
-                said: known.said.clone(),
+                said: known.report.clone(),
             }
         };
         PeersView {

@@ -271,13 +271,13 @@ impl ModelProcess {
         while let Some(done) = answer["step"].as_u64() {
             let progress = StepProgress { done, due: answer["of"].as_u64().unwrap_or(due).max(done) };
             let Some(live) = &mut self.live else { break };
-            let heard = if !is_cancelled && report(progress).is_break() {
+            let response = if !is_cancelled && report(progress).is_break() {
                 is_cancelled = true;
                 live.line.cancel().and_then(|()| live.line.read_response())
             } else {
                 live.line.read_response()
             };
-            answer = self.check_response(heard)?;
+            answer = self.check_response(response)?;
         }
         if is_cancelled { Err(ObjectiveError::Cancelled) } else { Ok(answer) }
     }
