@@ -281,13 +281,14 @@ class Client:
                 raise command_error(code, log.read().decode(errors="replace"))
 
 
-def run_binary(arguments: Sequence[str]) -> bytes:
-    """Runs the binary and returns its output. Its notes and warnings are passed on to standard error."""
+def run_binary(arguments: Sequence[str], *, quiet: bool = False) -> bytes:
+    """Runs the binary and returns its output. Unless `quiet`, its notes are passed on to standard error."""
     ended = subprocess.run([find_binary("starling"), *arguments], stdin=subprocess.DEVNULL, capture_output=True)
     log = ended.stderr.decode(errors="replace")
     if ended.returncode:
         raise command_error(ended.returncode, log)
-    print(log, end="", file=sys.stderr)
+    if not quiet:
+        print(log, end="", file=sys.stderr)
     return ended.stdout
 
 

@@ -58,7 +58,7 @@ class BinaryProcess:
         else:
             ours, theirs = socket.socketpair()
             with theirs:
-                self._child = _Child([*command, *to_arguments(flags)], theirs, quiet)
+                self._child = _Child(_with_name([*command, *to_arguments(flags)]), theirs, quiet)
             self.connection = Connection(ours)
 
     @property
@@ -186,6 +186,13 @@ def simulate(
             raise
         follower.finish()
     return read_rounds(folder)
+
+
+def _with_name(command: list[str]) -> list[str]:
+    """Passes a worker's name from the environment as a flag, without which the binary demands a configuration file."""
+    name = os.getenv("STARLING__NAME")
+    has_flag = any(part.partition("=")[0] == "--name" for part in command)
+    return [*command, f"--name={name}"] if name and command[1:2] == ["worker"] and not has_flag else command
 
 
 def _refuse_sweep(command: Sequence[str]) -> None:

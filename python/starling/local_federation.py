@@ -19,14 +19,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from starling.client import Client, command_error, run_binary
+from starling.client import POLL_INTERVAL, Client, Run, command_error, run_binary
 from starling.errors import StarlingError
 from starling.launcher import EXIT_TIMEOUT, SOCKET, find_binary, to_arguments
 from starling.model import Model
-from starling.settings import to_toml
+from starling.settings import RunSettings, to_toml
 from starling.wire import Connection, Json, Responder
 
-# Seconds that the coordinator gets to start listening.
+# Seconds that the coordinator gets to start listening, and that a submission waits for the workers to connect.
 START_TIMEOUT = 60
 # Runs a command, and terminates its process group when standard input closes. A killed notebook kernel then leaves no
 # process behind.
@@ -114,11 +114,11 @@ class LocalFederation(Client):
             raise ValueError("a script has its own model and settings; leave out `model` and `config`")
         if model is not None:
             self._reserve(model)
-        token = run_binary(["token", "create", f"--name={name}", *to_arguments(self._target)]).decode().strip()
+        token = run_binary(["token", "create", f"--name={name}", *to_arguments(self._target)], quiet=True)
         environment = {
             "STARLING__NAME": name,
             "STARLING__COORDINATOR": self.url,
-            "STARLING__TOKEN": token,
+            "STARLING__TOKEN": token.decode().strip(),
             "STARLING__STATE_DIR": str(self.folder / f"state-{name}"),
         }
         if script is not None:
@@ -135,6 +135,41 @@ class LocalFederation(Client):
         with theirs:
             self._start(name, command, {**environment, SOCKET: "stdin"}, theirs)
         return name
+
+    def submit(
+        self,
+        settings: RunSettings,
+        *,
+        weights: str | os.PathLike[str] | None = None,
+        from_run: Run | str | None = None,
+        signing_key: str | os.PathLike[str] | None = None,
+    ) -> Run:
+        """Waits up to a minute for the workers to connect, so that all take part from the first round, and submits.
+
+        Args:
+            settings: The path of a run file, or a dictionary with the same structure.
+            weights: A safetensors file with the initial weights.
+            from_run: A run whose latest model gives the initial weights.
+            signing_key: A key from `starling run key create`, for sites that accept only signed runs.
+
+        Returns:
+            The new run.
+        """
+        self._wait_for_workers()
+        return super().submit(settings, weights=weights, from_run=from_run, signing_key=signing_key)
+
+    def _wait_for_workers(self) -> None:
+        deadline = time.monotonic() + START_TIMEOUT
+        while True:
+            self._check_processes()
+            running = {name for name, process in self._processes.items() if process.poll() is None} - {"coordinator"}
+            connected = {worker["name"] for worker in self._call(["worker", "list"], {}) if worker["connected"]}
+            if not (missing := running - connected):
+                return
+            if time.monotonic() > deadline:
+                print(f"warning: not connected after {START_TIMEOUT} s: {', '.join(sorted(missing))}", file=sys.stderr)
+                return
+            time.sleep(POLL_INTERVAL)
 
     def _running(self) -> ExitStack:
         if self._cleanup is None:
@@ -159,7 +194,7 @@ class LocalFederation(Client):
 
     def _start_coordinator(self) -> str:
         """Starts the coordinator and returns its address."""
-        run_binary(["ca", "init", f"--dir={self.folder / 'ca'}"])
+        run_binary(["ca", "init", f"--dir={self.folder / 'ca'}"], quiet=True)
         tls = {"authority": self.folder / "ca/authority.pem", **self._config.get("tls", {})}
         settings = {"listen": "127.0.0.1:0", "data_dir": self.folder / "coordinator", **self._config, "tls": tls}
         config, address = self._write_config("coordinator", settings), self.folder / "address"

@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from starling.errors import StarlingError
+
 RunSettings = str | os.PathLike[str] | Mapping[str, Any]
 
 
@@ -30,6 +32,9 @@ def run_file(settings: RunSettings) -> Iterator[str]:
         with open(descriptor, "w", encoding="utf-8") as file:
             file.write(text)
         yield path
+    except StarlingError as error:  # The caller has never seen this file.
+        error.args = (re.sub(rf"{re.escape(path)}(: line \d+)?", "the run settings", str(error)),)
+        raise
     finally:
         with suppress(FileNotFoundError):
             os.unlink(path)

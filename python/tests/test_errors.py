@@ -25,7 +25,7 @@ model = NumPy(per_client=Broken, examples=10)
 
 
 def test_a_failed_simulation_raises_its_reason(on_path):
-    with pytest.raises(Exception, match="rouns") as raised:
+    with pytest.raises(Exception, match=r"^the run settings: rouns") as raised:
         starling.simulate(None, {**SETTINGS, "rouns": 2}, clients=2)
     assert isinstance(raised.value, starling.StarlingError) and raised.value.exit_code == 64
     with pytest.raises(starling.StarlingError, match="--no-such-flag"):
