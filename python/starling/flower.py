@@ -7,6 +7,7 @@ the dependencies with `pip install "starling-fl[flower]"`.
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from numbers import Real
@@ -16,6 +17,7 @@ from starling.extras import needs_extra
 from starling.model import Failure, Metric, Options
 
 with needs_extra("flower"):
+    import numpy as np
     from flwr.app import DEFAULT_TTL, Array, ArrayRecord, ConfigRecord, Context, Message, Metadata, RecordDict
     from flwr.client import Client, NumPyClient
     from flwr.clientapp import ClientApp
@@ -62,6 +64,8 @@ class Flower(NumPy):
         >>> from starling.flower import Flower
         >>> starling.work(Flower(app, node_config={"partition-id": 3}), config="worker.toml")  # doctest: +SKIP
     """
+
+    _STATE_ADVICE = "pass a `ClientApp`, and keep that state in `context.state`"
 
     def __init__(
         self,
@@ -114,6 +118,9 @@ class Flower(NumPy):
             self._arrays = node.get_weights()  # In a later run, the client object holds trained weights.
         return node
 
+    def _reuses_object(self) -> bool:
+        return not isinstance(self._client, ClientApp)
+
     def _spare(self, index: int) -> NumPyModel:
         if isinstance(self._client, ClientApp):
             return super()._spare(index)
@@ -136,6 +143,12 @@ class _Node:
 
     def set_weights(self, weights: Any) -> None:
         self._weights = dict(weights)
+
+    def get_state(self) -> tuple[RecordDict, int]:
+        return self._context.state, self._server_round
+
+    def set_state(self, state: tuple[RecordDict, int]) -> None:
+        self._context.state, self._server_round = state
 
     def fit(self, config: FitConfig) -> Mapping[str, Any]:
         self._server_round = config.round + 1
@@ -225,15 +238,25 @@ class _ClientFnNode(_Node):
 
 
 def _to_dictionary(arrays: Arrays | ArrayRecord) -> dict[str, Any]:
-    if isinstance(arrays, Mapping) and not isinstance(arrays, ArrayRecord):
-        return {name: (value if isinstance(value, Array) else Array(value)).numpy() for name, value in arrays.items()}
-    record = arrays if isinstance(arrays, ArrayRecord) else ArrayRecord(list(arrays))
-    return {name: array.numpy() for name, array in record.items()}
+    if isinstance(arrays, Mapping):
+        return {name: _to_array(value) for name, value in arrays.items()}
+    return {str(index): _to_array(value) for index, value in enumerate(arrays)}
+
+
+def _to_array(value: Any) -> Any:
+    """Copies a Flower array, a PyTorch tensor, or a NumPy array or scalar."""
+    if isinstance(value, Array):
+        return value.numpy()
+    return np.array(value.detach().cpu().numpy() if hasattr(value, "detach") else value)
 
 
 def _rename_metrics(metrics: Mapping[str, Any], stage: str) -> dict[str, float]:
-    """Keeps the numbers, and gives the loss and the accuracy of Flower's templates their Starling names."""
-    numbers = {name: float(value) for name, value in metrics.items() if isinstance(value, Real)}
+    """Keeps the numbers under valid names, and renames the loss and the accuracy of Flower's templates."""
+    numbers = {
+        re.sub(r"[^A-Za-z0-9_./-]", "_", name): float(value)
+        for name, value in metrics.items()
+        if isinstance(value, Real)
+    }
     for usual, name in ((f"{stage}_loss", "loss"), (f"{stage}_acc", "accuracy"), (f"{stage}_accuracy", "accuracy")):
         if usual in numbers and name not in numbers:
             numbers[name] = numbers.pop(usual)

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import copy
 import os
+import pickle
 import random
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from numbers import Integral
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import IO, Any, NamedTuple, Protocol, TypeVar
 
 from starling.extras import needs_extra
+from starling.heartbeat import heartbeat
 from starling.model import Failure, Metric, Model, Options, Report, Tensor, Unsupported
+from starling.threads import TorchThreads
 
 with needs_extra("numpy"):
     import numpy as np
@@ -52,6 +55,9 @@ class FitConfig(NamedTuple):
 
 class NumPyModel(Protocol):
     """The four methods that `NumPy` calls. A model does not have to inherit from this class.
+
+    A model with state besides its weights, such as an optimiser's moments, may also implement `get_state()` and
+    `set_state(state)` with any value that can be pickled. A worker then keeps a separate state for each run.
 
     Example:
         >>> import numpy as np
@@ -125,6 +131,9 @@ class NumPy(Model):
         >>> starling.work(NumPy(Classifier()), config="worker.toml")  # doctest: +SKIP
     """
 
+    # How to keep a separate state for each run.
+    _STATE_ADVICE = "implement `get_state` and `set_state`"
+
     def __init__(
         self,
         model: NumPyModel | Callable[[Options], NumPyModel] | None = None,
@@ -145,6 +154,10 @@ class NumPy(Model):
         self._models: dict[int, NumPyModel] = {}
         self._counts: dict[int, tuple[int, int]] = {}
         self._initial: Arrays | None = None
+        # The pickled state of a model object before its first run.
+        self._initial_state: bytes | None = None
+        self._has_trained = self._has_noted_state = False
+        self._threads = TorchThreads()
         # The client and the seed of the next local run.
         self._next: tuple[int | None, int] = (None, 0)
 
@@ -174,17 +187,48 @@ class NumPy(Model):
         Raises:
             ValueError: If the file's tensors do not match the model.
         """
-        model = self._instance or self._build(self._own_client or 0, options or {})
+        model = self._build(self._own_client or 0, options or {})
         model.set_weights(ArrayLayout(model.get_weights(), self._buffers).read_file(file))
         return model
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[Tensor]:
         self._options, self._models, self._counts = options, {}, {}
-        # A model object still holds the weights of the previous run, which depend on this site's data.
+        model: Any = self._model(self._own_client or 0)
+        self._threads.set(threads)  # Building the model may have imported PyTorch.
+        # A model object still holds the weights and state of the previous run, which depend on this site's data.
         if self._instance is None or self._initial is None:
-            self._initial = copy.deepcopy(self._model(self._own_client or 0).get_weights())
+            self._initial = copy.deepcopy(model.get_weights())
+        if self._instance is not None and _has_state(model):
+            self._initial_state = self._initial_state or pickle.dumps(model.get_state())
+            model.set_state(pickle.loads(self._initial_state))
+        elif self._has_trained and self._reuses_object():
+            self._note_state("this model object has trained in another run")
         self._layout = ArrayLayout(self._initial, self._buffers)
         return self._layout.tensors
+
+    def save_state(self, file: IO[bytes]) -> None:
+        model: Any = self._model(self._index(None))
+        pickle.dump(model.get_state() if _has_state(model) else None, file)
+
+    def load_state(self, file: IO[bytes]) -> None:
+        model: Any = self._model(self._index(None))
+        if _has_state(model):
+            model.set_state(pickle.load(file))  # Only this model has written the file.
+        else:
+            self._note_state("this run continues after another run, an unfinished round or a restart")
+
+    def close(self) -> None:
+        self._threads.restore()
+
+    def _reuses_object(self) -> bool:
+        """Returns whether every run trains the same object."""
+        return self._instance is not None
+
+    def _note_state(self, event: str) -> None:
+        if not self._has_noted_state:
+            self._has_noted_state = True
+            advice = f"if the model has other state, such as an optimiser's, {self._STATE_ADVICE}"
+            print(f"note: {event}, and only its weights are restored; {advice}", file=sys.stderr)
 
     def bind(self, parts: Mapping[str, memoryview]) -> None:
         self._vector = np.frombuffer(parts["weights"], dtype=np.float32)
@@ -206,7 +250,8 @@ class NumPy(Model):
     def fit(self, round: int, lr: float, report: Report) -> Mapping[str, Any]:
         client, seed = self._next
         expected, model = self.examples(client)[0], self._loaded(client)
-        result = model.fit(FitConfig(round, lr, seed, self._options))
+        with heartbeat(report):
+            result = model.fit(FitConfig(round, lr, seed, self._options))
         count = _example_count(result)
         if self._given_examples is None and count != expected:
             raise Failure(
@@ -215,7 +260,7 @@ class NumPy(Model):
                 "data",
             )
         self._layout.write(model.get_weights(), self._vector)
-        report(1)
+        self._has_trained = True
         loss, steps = result.get("loss"), result.get("steps")
         return {"steps": None if steps is None else int(steps), **({} if loss is None else {"loss": float(loss)})}
 
@@ -237,11 +282,13 @@ class NumPy(Model):
         return (self._own_client or 0) if client is None else client
 
     def _build(self, index: int, options: Options) -> NumPyModel:
+        if self._instance is not None:
+            return self._instance
         return _checked(self._factory(options) if self._per_client is None else self._per_client(index, options))
 
     def _model(self, index: int) -> NumPyModel:
         if index not in self._models:
-            self._models[index] = self._instance or self._build(index, self._options)
+            self._models[index] = self._build(index, self._options)
         return self._models[index]
 
     def _loaded(self, client: int | None) -> NumPyModel:
@@ -279,6 +326,10 @@ def _checked(model: Any) -> NumPyModel:
         raise TypeError(f"`{type(model).__name__}` has no method `{missing[0]}`; expected {', '.join(METHODS)}")
     checked: NumPyModel = model
     return checked
+
+
+def _has_state(model: object) -> bool:
+    return hasattr(model, "get_state") and hasattr(model, "set_state")
 
 
 def _example_count(result: object) -> int:

@@ -46,7 +46,7 @@ class Regression(NumPyClient):
 
     def evaluate(self, parameters, config):
         error = self.x @ parameters[0] + parameters[1] - self.y
-        return float((error**2).mean()), len(self.x), {"mae": float(abs(error).mean())}
+        return float((error**2).mean()), len(self.x), {"mae@1": float(abs(error).mean())}
 
 
 app = ClientApp()
@@ -109,7 +109,7 @@ def test_numpy_clients_match_flowers_fedavg(on_path):
     arrays, metrics = federate([Flower(Regression(site)) for site in range(SITES)])
     assert_close(arrays, parameters_to_ndarrays(parameters))
     assert metrics["loss"] == pytest.approx(strategy.aggregate_evaluate(ROUNDS, results, [])[0], abs=1e-5)
-    assert metrics["mae"] > 0
+    assert metrics["mae_1"] > 0
 
 
 def test_a_client_app_matches_flowers_fedavg_in_a_federation_and_a_simulation(on_path, monkeypatch):
@@ -129,6 +129,15 @@ def test_a_client_app_matches_flowers_fedavg_in_a_federation_and_a_simulation(on
     assert_close(model.load("out/model.safetensors").values(), expected)
 
 
+def test_concurrent_runs_keep_their_own_context_state(on_path):
+    settings = {**SETTINGS, "cohort": {"min_workers": 1}}
+    with starling.LocalFederation() as federation:
+        runs = [federation.submit(settings) for _ in range(2)]
+        federation.add_worker(Flower(app, arrays=INITIAL, node_config={"partition-id": 1}))
+        together = [federation.watch(run, timeout=120).model_digest for run in runs]
+        assert together == [federation.watch(federation.submit(settings), timeout=120).model_digest] * 2
+
+
 def test_an_app_with_a_client_fn_runs_its_mods(on_path):
     seen = []
 
@@ -140,6 +149,11 @@ def test_an_app_with_a_client_fn_runs_its_mods(on_path):
     model = Flower(classic, node_config=lambda client: {"site": client}, config=lambda number: {"lr": 0.1 * number})
     rounds = starling.simulate(model, SETTINGS, clients=SITES, quiet=True)
     assert rounds[-1]["loss"] < rounds[0]["loss"] and set(seen) == {"get_parameters", "train", "evaluate"}
+
+
+def test_initial_weights_may_include_a_scalar():
+    model = Flower(app, arrays=[np.zeros(2), np.int64(3)])
+    assert model.open({}, 0, 0) == [("0", (2,), "trained"), ("1", (), "buffer")]
 
 
 def test_an_app_without_initial_weights_is_told_to_pass_them(on_path):

@@ -1,9 +1,15 @@
 """NumPy models in simulations with the real binary."""
 
+import inspect
+import os
+import sys
+import time
+
 import numpy as np
 import pytest
 
 import starling
+from starling import heartbeat
 from starling.array_layout import ArrayLayout
 from starling.numpy import NumPy
 
@@ -47,6 +53,60 @@ def test_clients_are_weighted_by_their_examples_and_counting_leaves_no_trace(on_
     assert rounds[-1] == pytest.approx({"round": 1, "train_loss": 0.75, "loss": 1.25 / 3})
     weights = model.load("out/model.safetensors").weights
     assert (weights["mean"].item(), weights["steps"].item(), weights["calls"].item()) == (0.75, 10, 2)
+
+
+class Stateful(Mean):
+    def get_state(self):
+        return self.calls
+
+    def set_state(self, state):
+        self.calls = state
+
+
+CRASH = """
+class Crashing(Stateful):
+    def fit(self, config):
+        marker = os.path.join(sys.argv[1], "crashed")
+        if config.round == 1 and not os.path.exists(marker):
+            os.mkdir(marker)
+            os._exit(1)
+        return super().fit(config)
+
+starling.work(starling.numpy.NumPy(Crashing(0, {})))
+"""
+
+
+@pytest.mark.parametrize("kind", [Stateful, Mean])
+def test_each_run_has_its_own_state_or_the_worker_prints_a_note(on_path, capsys, kind):
+    model = NumPy(kind(0, {}))
+    with starling.LocalFederation() as federation:
+        runs = [federation.submit({**SETTINGS, "rounds": 4}) for _ in range(2)]
+        federation.add_worker(model)
+        files = [federation.export(federation.watch(run, timeout=120), run.id) for run in runs]
+    assert ([model.load(file).weights["calls"].item() for file in files] == [4, 4]) == (kind is Stateful)
+    assert capsys.readouterr().err.count("implement `get_state` and `set_state`") == (kind is Mean)
+
+
+def test_a_worker_restores_the_state_of_a_run_in_a_new_process(on_path):
+    script = (
+        f"import os, sys, numpy as np, starling.numpy\n{inspect.getsource(Mean)}{inspect.getsource(Stateful)}" + CRASH
+    )
+    with starling.LocalFederation() as federation:
+        federation.add_worker(config={"model": {"mean": {"command": [sys.executable, "-c", script, os.getcwd()]}}})
+        file = federation.export(federation.watch(federation.submit(SETTINGS), timeout=120), "model.safetensors")
+    assert os.path.exists("crashed") and NumPy(Mean(0, {})).load(file).weights["calls"].item() == 2
+
+
+def test_a_computing_model_reports_progress_and_a_blocked_one_does_not(monkeypatch):
+    monkeypatch.setattr(heartbeat, "INTERVAL", 0.05)
+    monkeypatch.setattr(heartbeat, "IDLE_LOAD", 0.1)
+    computing, blocked, deadline = [], [], time.monotonic() + 60
+    with heartbeat.heartbeat(computing.append):
+        while len(computing) < 2:
+            assert time.monotonic() < deadline
+    with heartbeat.heartbeat(blocked.append):
+        time.sleep(0.3)
+    assert computing[:3] == [1, 2, 3] and blocked == [1]
 
 
 def test_given_counts_replace_the_reported_ones(on_path):

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
-import torch
 from torch import nn
 
 from starling.model import Metric, Model, Options, Tensor, Unsupported
+from starling.threads import TorchThreads
 from starling.torch.data import Batches, BatchReader, DataSets, LoaderSettings, seed_generators
 from starling.torch.metrics import evaluate_batches
 from starling.torch.weights import Weights
@@ -47,17 +47,14 @@ class Adapter(Model):
         self._make = None if isinstance(module, nn.Module) else module
         self._options: Options = {}
         self._seed = 0
-        # PyTorch's thread count before a run changed it.
-        self._own_threads: int | None = None
+        self._threads = TorchThreads()
         # Whether a run has been opened since the last `close`. The user may change the module only between them.
         self._is_serving = False
         if isinstance(module, nn.Module):
             self._set_module(module)
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[Tensor]:
-        if threads:
-            self._own_threads = self._own_threads or torch.get_num_threads()
-            torch.set_num_threads(threads)
+        self._threads.set(threads)
         self._data.clear_cache()
         if self._make is not None:
             self._options, self._seed = options, seed
@@ -132,9 +129,7 @@ class Adapter(Model):
     def close(self) -> None:
         self._test_reader.close()
         self._is_serving = False
-        if self._own_threads is not None:
-            torch.set_num_threads(self._own_threads)
-            self._own_threads = None
+        self._threads.restore()
 
     def _evaluate_module(
         self, client: int | None, split: str, examples: Sequence[int] | None = None
