@@ -14,7 +14,7 @@ with needs_extra("peft"):
     from peft import PeftModel, get_peft_model_state_dict
 
 from starling.torch.adapter import Adapter
-from starling.torch.files import load
+from starling.torch.files import load, module_of
 
 __all__ = ["save_adapter"]
 
@@ -37,7 +37,7 @@ def save_adapter(model: PeftModel | Adapter, weights: str | os.PathLike[str], fo
         >>> from starling.peft import save_adapter
         >>> save_adapter(get_peft_model(base, config), "model.safetensors", "adapter")  # doctest: +SKIP
     """
-    module = model.module if isinstance(model, Adapter) else model
+    module = module_of(model)
     if not isinstance(module, PeftModel):
         raise TypeError(f"expected a `PeftModel` from `get_peft_model`, not `{type(module).__name__}`")
     buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}

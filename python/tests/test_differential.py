@@ -84,6 +84,7 @@ class Case:
 
 
 EVEN = (24, 20)
+KEEP = {"keep_optimizer_state": True}
 CASES = {
     "plain": Case(),
     "two epochs": Case(local="lr = 0.1\nepochs = 2"),
@@ -108,6 +109,8 @@ CASES = {
     "float64": Case(lambda: mlp().double(), inputs=torch.Tensor.double),
     "momentum": Case(optimizer=lambda p: SGD(p, lr=0.02, momentum=0.9, nesterov=True), local=""),
     "AdamW keeps its rate": Case(optimizer=lambda p: AdamW(p, lr=2e-3), local=""),
+    "AdamW keeps its state": Case(optimizer=lambda p: AdamW(p, lr=0.02), local="", keywords=KEEP),
+    "momentum keeps its state": Case(optimizer=lambda p: SGD(p, lr=0.1, momentum=0.9), keywords=KEEP),
     "Adagrad": Case(optimizer=lambda p: Adagrad(p, initial_accumulator_value=0.1), local=""),
     "groups keep their rates": Case(optimizer=lambda p: groups(p, 0.2, 0.01), local=""),
     "decay scales the own rate": Case(
@@ -148,7 +151,8 @@ def test_the_exported_model_equals_hand_written_federated_averaging(name, tmp_pa
     model = Recording(build, cross_entropy, data.__getitem__, optimizer=case.optimizer, **case.keywords)
     _, file = simulate(model, tmp_path, case.local)
     optimizer = case.expected or (lambda p, _: case.optimizer(p) if case.optimizer else SGD(p, lr=0.1))
-    expected = federated_average(case.prepare(build()), cross_entropy, data, model.rounds_of, optimizer)
+    start, keep = case.prepare(build()), case.keywords is KEEP
+    expected = federated_average(start, cross_entropy, data, model.rounds_of, optimizer, keep_optimizers=keep)
     assert_same_model(loaded(build(), file), expected, case.tolerance)
     assert [len(rounds) for rounds in model.rounds_of.values()] == [3, 3]
     assert "warning:" not in capfd.readouterr().err

@@ -127,3 +127,8 @@ def test_a_damaged_file_is_refused(text):
     content = bytes(encode({"weight": torch.zeros(2, 3)}, {}))
     with pytest.raises(ValueError, match=text):
         decode(bytearray(DAMAGED[text](content)))
+
+
+def test_a_model_without_a_built_module_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="has none yet; pass a built module"):
+        save(Torch(lambda options: nn.Linear(1, 1), loss, ROWS), tmp_path / "model")

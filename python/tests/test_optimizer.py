@@ -50,6 +50,19 @@ def test_simulated_clients_do_not_share_moments():
     binary.close()
 
 
+@pytest.mark.parametrize(
+    "make, keep, notes", [(adamw, None, 1), (adamw, True, 0), (adamw, False, 0), (torch.optim.SGD, None, 0)]
+)
+def test_a_simulated_client_equals_a_worker_or_causes_a_note(make, keep, notes, capsys):
+    results = []
+    for client in (None, 1):
+        binary = Binary.over(Torch(linear(), loss, ROWS, optimizer=make, keep_optimizer_state=keep)).open()
+        results.append(fit(binary, [0.01, 0.01], client=client).clone())
+        binary.close()
+    assert torch.equal(*results) == (notes == 0)
+    assert capsys.readouterr().err.count("starts each round with a new optimiser") == notes
+
+
 def test_groups_keep_their_ratio_to_the_learning_rate():
     def two_rates(parameters):
         weight, bias = parameters

@@ -16,8 +16,10 @@ import starling
 from federation import Federation
 from reference_fedavg import Recording, assert_same_model, federated_average, loaded, simulate
 from standin import Binary, Refused
+from starling.numpy import NumPy
 from starling.torch import Torch, load, save
 from starling.torch.fingerprints import buffer_fingerprint
+from test_numpy import Mean
 
 pytestmark = pytest.mark.usefixtures("on_path")
 
@@ -183,6 +185,18 @@ def test_the_thread_count_of_a_simulation_reaches_pytorch_and_is_restored(tmp_pa
     assert (seen, torch.get_num_threads()) == ({before + 1}, before)
 
 
+def test_the_thread_count_reaches_pytorch_in_a_numpy_model(tmp_path):
+    seen, before = set(), torch.get_num_threads()
+
+    class Counting(Mean):
+        def evaluate(self):
+            seen.add(torch.get_num_threads())
+            return {}
+
+    simulate(NumPy(per_client=Counting), tmp_path, rounds=1, threads=before + 1)
+    assert (seen, torch.get_num_threads()) == ({before + 1}, before)
+
+
 def test_training_works_with_more_than_1024_open_files(tmp_path):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
@@ -286,31 +300,32 @@ def test_a_complex_buffer_is_saved(tmp_path):
 
 
 RUN = "name = 'r'\nrounds = 4\nseed = {seed}\nmodel = {{ kind = 'external', name = 'own' }}\n[local]\nbatch = 32\n"
-ADAM_WORKER = """
-import torch, starling, torch.nn.functional as F
-from starling.torch import Torch
-x = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
-data = torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
-loss = lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])
-starling.work(Torch(lambda _: torch.nn.Linear(4, 2), loss, data, optimizer=lambda p: torch.optim.Adam(p, lr=0.2)))
-"""
 
 
-def test_concurrent_runs_keep_their_own_optimiser_state_on_a_worker(tmp_path, program):
-    with Federation(tmp_path, program) as federation:
-        runs = {seed: federation.submit(RUN.format(seed=seed)) for seed in (0, 1)}
-        federation.serve("a", ADAM_WORKER)  # The worker restarts the script when it first meets the second run.
-        for seed, run in runs.items():
-            federation.last_metrics(run)
-            federation.run("starling", "run", "export", run, "--to", f"{run}.safetensors")
-            torch.manual_seed(seed)
-            net, rounds = nn.Linear(4, 2), [[([range(32)], 0)] * 4]
-            expected = federated_average(
-                net, cross_entropy, [DATA], rounds, lambda p, _: torch.optim.Adam(p, lr=0.2), keep_optimizers=True
-            )
-            assert_same_model(loaded(net, tmp_path / f"{run}.safetensors"), expected)
-        trained = [line for line in federation.log("a").splitlines() if " trained " in line]
-        assert any(runs[0] in line for line in trained[4:]) and any(runs[1] in line for line in trained[4:])
+@pytest.mark.parametrize("lr, notes", [(None, 0), (0.05, 2)])
+def test_concurrent_runs_keep_their_own_optimiser_state_and_rates_on_a_worker(lr, notes, capsys):
+    def adam(parameters, scale=1.0):
+        weight, bias = parameters
+        return torch.optim.Adam([{"params": [weight]}, {"params": [bias], "lr": 0.1 * scale}], lr=0.2 * scale)
+
+    model = Torch(lambda _: nn.Linear(4, 2), cross_entropy, DATA, optimizer=adam)
+    local = {"batch": 32, "lr": lr}
+    settings = {"name": "r", "rounds": 4, "model": {"kind": "external", "name": "own"}, "local": local}
+    with starling.LocalFederation() as federation:
+        runs = [federation.submit({**settings, "seed": seed}) for seed in (0, 1)]
+        federation.add_worker(model)
+        files = [federation.export(federation.watch(run, timeout=120), run.id) for run in runs]
+        log = (federation.folder / "worker-1.log").read_text()
+    for seed, file in enumerate(files):
+        torch.manual_seed(seed)
+        net, rounds, scale = nn.Linear(4, 2), [[([range(32)], 0)] * 4], lr / 0.2 if lr else 1.0
+        expected = federated_average(
+            net, cross_entropy, [DATA], rounds, lambda p, _, scale=scale: adam(p, scale), keep_optimizers=True
+        )
+        assert_same_model(loaded(net, file), expected)
+    trained = [line for line in log.splitlines() if " trained " in line]
+    assert all(any(run.id in line for line in trained[4:]) for run in runs), "the runs took turns"
+    assert capsys.readouterr().err.count("the optimiser uses 0.05, 0.025 in place of 0.2, 0.1") == notes
 
 
 def test_a_federation_reports_empty_updates_and_different_buffers_and_passes_threads(tmp_path, program):

@@ -43,7 +43,7 @@ def save(model: nn.Module | Adapter, file: Path) -> None:
         >>> from starling.torch import save
         >>> save(nn.Linear(4, 2), "init.safetensors")
     """
-    module = model if isinstance(model, nn.Module) else model.module
+    module = module_of(model)
     weights, known = Weights(module), _state(module)
     names = [tensor.name for tensor in weights.tensors()]
     federated = {name: part.detach().float() for name, part in zip(names, weights.federated, strict=True)}
@@ -89,7 +89,7 @@ def load(model: nn.Module | Adapter, file: Path) -> None:
         >>> fresh.weight.equal(trained.weight)
         True
     """
-    module = model if isinstance(model, nn.Module) else model.module
+    module = module_of(model)
     with open(file, "rb") as source:
         content = bytearray(source.read())
     try:
@@ -105,6 +105,15 @@ def load(model: nn.Module | Adapter, file: Path) -> None:
     for name, layer in layers_with_extra_state(module).items():
         if name in found or name in extra:
             layer.set_extra_state(found[name].clone() if name in found else extra[name])
+
+
+def module_of(model: nn.Module | Adapter) -> nn.Module:
+    """Returns the module itself, or the one that an adapter wraps."""
+    if not isinstance(model, Adapter):
+        return model
+    if not hasattr(model, "module"):
+        raise ValueError("this model builds its module when a run starts, and has none yet; pass a built module")
+    return model.module
 
 
 def _json_extra_states(module: nn.Module) -> dict[str, Any]:

@@ -58,6 +58,11 @@ class CustomOptimizer:
         """The learning rate of each parameter group that has one."""
         return [float(group["lr"]) for group in self._rated_groups()]
 
+    @property
+    def has_state(self) -> bool:
+        """Whether the steps so far have left state behind, such as a momentum."""
+        return any(value is not None for state in self._optimizer.state.values() for value in state.values())
+
     def factor_for(self, lr: float) -> float:
         """Returns the factor that turns the optimiser's base rate into `lr`, so that groups keep their ratios.
 

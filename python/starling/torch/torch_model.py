@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import math
+import os
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +17,7 @@ from torch import Tensor, nn
 from torch.utils.data import default_collate
 
 from starling import model
+from starling.launcher import SOCKET
 from starling.model import Failure, Metric, Options, Report, Unsupported
 from starling.torch.adapter import Adapter, MakeModule, Measure
 from starling.torch.batch_counters import BatchCounters
@@ -58,7 +61,10 @@ class Torch(Adapter):
             third element, `"sqrt"` or `"exp"`, is applied to the final ratio. The loss is always reported.
         optimizer: A function that builds a PyTorch optimiser from a list of parameters. It only works with algorithms
             that do not modify the local steps, such as FedAvg. It keeps its own rates, unless the run file sets
-            `local.lr`. Its state persists between the rounds of a run on a worker, but not on a simulated client.
+            `local.lr`.
+        keep_optimizer_state: Whether the optimiser keeps its state, such as Adam's moments, between the rounds of a
+            run. By default, a worker keeps it and a simulated client does not. With `True` or `False`, a simulation
+            equals a real federation. With `True`, it holds one state for each client in this process.
         sampler: The sampler of each epoch's training examples, such as a `WeightedRandomSampler`, or a function from a
             client's data set to its sampler. By default, every epoch is a uniform shuffle.
         device: The device to move the module to, such as `"cuda"`. By default the module is not moved.
@@ -96,6 +102,7 @@ class Torch(Adapter):
         measure: Measure | None = None,
         *,
         optimizer: MakeOptimizer | None = None,
+        keep_optimizer_state: bool | None = None,
         sampler: SamplerSource | None = None,
         device: str | None = None,
         collate_fn: Collate = default_collate,
@@ -106,6 +113,9 @@ class Torch(Adapter):
             check_sampler(sampler)
         self._loss, self._sampler = loss, sampler
         self._make_optimizer = None if optimizer is None else OptimizerFactory(optimizer)
+        self._keep_optimizer_state = keep_optimizer_state
+        # Whether the binary started this process, so that it may be one of several that serve a simulation.
+        self._is_subprocess = SOCKET in os.environ
         # The factor for the optimiser's own learning rates, or `None` if the run sets the rate.
         self._lr_scale: float | None = None
         # The notes that have been printed since the last `close`.
@@ -130,10 +140,14 @@ class Torch(Adapter):
 
     @property
     def keeps_state(self) -> bool:
-        return self._make_optimizer is not None or bool(self._counters)
+        has_optimizer_state = self._make_optimizer is not None and self._keep_optimizer_state is not False
+        return has_optimizer_state or bool(self._counters)
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[model.Tensor]:
         self._custom_optimizer = None  # The worker restores the state of a run that continues.
+        # The simulated client that trains, and the optimiser states of the others.
+        self._client: int | None = None
+        self._client_states: dict[int, dict[str, Any]] = {}
         self._is_private = self._has_sampled = False
         # Whether no round of this run has been trained yet.
         self._is_new_run = True
@@ -173,8 +187,7 @@ class Torch(Adapter):
         self._counters.select(client)
         if not self._is_private:
             self._start_training()
-        if client is not None:
-            self._custom_optimizer = None  # The optimiser state may belong to another simulated client.
+        self._client = client
         self._references.begin(is_evaluating=False)
         self._reader.announce(Batches(self.data(client, "train"), batches, seed), read_ahead=not self._is_private)
 
@@ -269,7 +282,7 @@ class Torch(Adapter):
     def fit(self, round: int, lr: float, report: Report) -> Mapping[str, Any]:
         weights, steps = self.weights, len(self._reader.batches)
         weights.load()
-        optimizer = self._optimizer()
+        optimizer = self._optimizer_for_round(round)
         factor = optimizer.factor_for(lr) if self._lr_scale is None else self._lr_scale
         if self._is_new_run and self._lr_scale is None:
             own, used = (", ".join(f"{rate * by:.3g}" for rate in optimizer.own_rates) for by in (1.0, factor))
@@ -284,7 +297,33 @@ class Torch(Adapter):
                 report(step + 1)
         weights.store_buffers()
         weights.check_fixed_state()
+        self._end_optimizer_round(optimizer)
         return {"steps": steps, "loss": total / steps}
+
+    def _optimizer_for_round(self, round: int) -> CustomOptimizer:
+        """Returns the optimiser with the state that this worker or simulated client carries into the round."""
+        if self._client is not None or self._keep_optimizer_state is False:
+            self._custom_optimizer = None
+        optimizer = self._optimizer()
+        if self._client is not None and self._keep_optimizer_state:
+            if self._is_subprocess:
+                self._note_once("each process keeps its own optimiser states for the clients; use `--processes 1`")
+            elif self._is_new_run and round > 0:
+                self._note_once("a checkpoint has no optimiser states, so the clients resume with new optimisers")
+            if (state := self._client_states.get(self._client)) is not None:
+                optimizer.load_state_dict(copy.deepcopy(state))  # The saved state must survive a failed round.
+        return optimizer
+
+    def _end_optimizer_round(self, optimizer: CustomOptimizer) -> None:
+        if self._client is None or not optimizer.has_state:
+            return
+        if self._keep_optimizer_state:
+            self._client_states[self._client] = copy.deepcopy(optimizer.state_dict())
+        elif self._keep_optimizer_state is None:
+            self._note_once(
+                "a simulated client starts each round with a new optimiser, but a real worker keeps its state; "
+                "for equal results, pass `keep_optimizer_state=True` or `False` to `Torch`"
+            )
 
     def _optimizer(self) -> CustomOptimizer:
         if self._make_optimizer is None:
@@ -317,6 +356,7 @@ class Torch(Adapter):
         self._reader.close()
         self._end_private_steps()
         self._notes.clear()
+        self._client_states = {}
         self._first_state = None  # The user may change the module before the next run.
 
     def alone(
