@@ -147,7 +147,7 @@ mutant "secure: what binds a worker is not written down" worker/src/secure/round
 mutant "secure: two updates with the same masks" worker/src/secure/rounds.rs \
     's/update == Some\(update\)/update.is_some()/' 'under twice, .*"hidden"' liar
 mutant "secure: an update of another model" crates/masks/src/participant.rs \
-    's/if seat.circle.terms\(\).task != \*task \{/if false {/' 'under model, .*"hidden"' liar
+    's/if seat.group.terms\(\).task != \*task \{/if false {/' 'under model, .*"hidden"' liar
 mutant "secure: one circle for two models" crates/masks/src/masking_group.rs 's/\.bytes\(&terms.task\)//' \
     'under model, .*"hidden"' liar
 mutant "secure: the same masks in each round" crates/masks/src/membership.rs 's/(pairwise_key\(other\)\?, "mask"), id/$1, &[]/' \
