@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
@@ -156,9 +157,10 @@ class Client:
             TimeoutError: If the run has not ended within `timeout`.
         """
         callbacks, run_id, metrics = RoundCallbacks(on_round), _id(run), []
+        on_event = on_event or partial(_print_warning, printed=set())
         with closing(self._events(run_id, timeout)) as events:
             for event in events:
-                (on_event or _print_warning)(event)
+                on_event(event)
                 if event.get("event") == "round_metrics":
                     metrics.append(flatten_metrics(event["metrics"]))
                     callbacks(metrics[-1])
@@ -304,10 +306,15 @@ def _forward_lines(source: IO[bytes], lines: queue.SimpleQueue[bytes]) -> None:
     lines.put(b"")
 
 
-def _print_warning(event: Event) -> None:
+def _print_warning(event: Event, printed: set[str]) -> None:
+    """Prints an event that needs attention, unless it repeats an earlier one."""
     if event.get("event") in WARNINGS:
-        parts = (event.get(key) for key in ("event", "worker", "detail", "remedy"))
-        print("warning:", ": ".join(str(part) for part in parts if part), file=sys.stderr)
+        # An alert's detail is a whole sentence that names its worker.
+        keys = ("detail", "remedy") if event["event"] == "alert" else ("event", "worker", "detail")
+        parts = (event.get(key) for key in keys)
+        if (text := ": ".join(str(part) for part in parts if part)) not in printed:
+            printed.add(text)
+            print("warning:", text, file=sys.stderr)
 
 
 def _id(run: Run | str) -> str:

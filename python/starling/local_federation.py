@@ -13,15 +13,16 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from starling.client import POLL_INTERVAL, Client, Run, command_error, run_binary
+from starling.client import POLL_INTERVAL, Client, Event, Run, command_error, run_binary
 from starling.errors import StarlingError
 from starling.launcher import EXIT_TIMEOUT, SOCKET, find_binary, to_arguments
+from starling.log_relay import LogRelay
 from starling.model import Model
 from starling.settings import RunSettings, to_toml
 from starling.wire import Connection, Json, Responder
@@ -39,7 +40,8 @@ class LocalFederation(Client):
     """A context manager that starts a coordinator on this machine. It is also the `Client` of that coordinator.
 
     The coordinator listens on a free loopback port and requires certificates. The end of the `with` block stops all
-    processes and deletes their state, so export your results inside the block.
+    processes and deletes their state, so export your results inside the block. The output of the workers' scripts and
+    the workers' warnings about the model go to standard error.
 
     Args:
         config: More settings for the coordinator, with the structure of `coordinator.toml`.
@@ -65,6 +67,7 @@ class LocalFederation(Client):
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._failures: list[BaseException] = []
         self._models: list[object] = []
+        self._relays: list[LogRelay] = []
         # The processes whose failure has been raised.
         self._reported: set[str] = set()
 
@@ -72,7 +75,8 @@ class LocalFederation(Client):
         with ExitStack() as cleanup:
             self._processes, self._failures, self._models, self._reported = {}, [], [], set()
             self.folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="starling-")))
-            self._cleanup = cleanup
+            self._cleanup, self._relays = cleanup, []
+            cleanup.callback(self._relay_logs)
             cleanup.callback(setattr, self, "_cleanup", None)
             self.url = f"https://{self._start_coordinator()}"
             super().__init__(self.url, identity=self.folder / "ca/operator.pem")
@@ -226,6 +230,8 @@ class LocalFederation(Client):
             )
         self._processes[name] = process
         self._running().callback(_stop, process)
+        if name != "coordinator":
+            self._relays.append(LogRelay(name, self.folder / f"{name}.log"))
 
     def _serve(self, model: Model, connection: Connection) -> None:
         with closing(model), closing(connection):
@@ -234,14 +240,31 @@ class LocalFederation(Client):
             except BaseException as error:  # Recorded before the worker notices the closed connection.
                 self._failures.append(error)
 
+    def _events(self, run: str, timeout: float | None) -> Generator[Event, None, None]:
+        with closing(super()._events(run, timeout)) as events:
+            try:
+                for event in events:
+                    self._relay_logs()
+                    yield event
+            finally:
+                self._relay_logs()
+
+    def _relay_logs(self) -> None:
+        for relay in self._relays:
+            relay.relay()
+
     def _check_processes(self) -> None:
+        self._relay_logs()
         if self._failures:
             error = self._failures.pop(0)
             raise StarlingError(f"a worker's model has stopped: {error}") from error.__cause__ or error
         for name, process in self._processes.items():
             if process.poll() and name not in self._reported:
                 self._reported.add(name)
-                error = command_error(process.returncode, (self.folder / f"{name}.log").read_text(errors="replace"))
+                self._relay_logs()
+                log = (self.folder / f"{name}.log").read_text(errors="replace").strip()
+                # A script's traceback has been relayed, and ends with the reason.
+                error = command_error(process.returncode, log if "\nerror: " in f"\n{log}" else log.rpartition("\n")[2])
                 raise StarlingError(f"`{name}` has stopped: {error}", error.exit_code)
 
 

@@ -123,6 +123,7 @@ class Responder:
         self._model, self._connection, self._is_child = model, connection, is_child
         self._errors, self._between_runs = errors or ErrorLog(), between_runs
         self._failures = 0
+        self._last_open: Json | None = None
         # Whether the current run uses DP-SGD. If so, a bad record must never make this process exit.
         self._is_private = False
         # The number of steps completed in the last `run` request, and the time of the last progress report.
@@ -189,7 +190,10 @@ class Responder:
                 return _handshake(model, request["protocol"])
             case "open":
                 self._is_private = False
-                self._errors.reset()
+                # After a failed round, the binary opens the same model again to reset its state.
+                if request != self._last_open or not self._failures:
+                    self._errors.reset()
+                self._last_open = request
                 opened = model.open(request.get("options") or {}, request.get("seed") or 0, request.get("threads", 0))
                 return {
                     "tensors": [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened],

@@ -51,7 +51,7 @@ def test_a_run_is_submitted_watched_exported_and_continued(on_path):
     assert raised.value.exit_code == 69
 
 
-def test_a_local_federation_reports_a_failed_worker_and_a_shared_model(on_path):
+def test_a_local_federation_reports_a_failed_worker_and_a_shared_model(on_path, capsys):
     Path("script.py").write_text("raise KeyError('no such column')")
     with starling.LocalFederation() as federation:
         shared = Mean(0, {})
@@ -61,8 +61,22 @@ def test_a_local_federation_reports_a_failed_worker_and_a_shared_model(on_path):
         federation.add_worker(script="script.py", name="broken")
         with pytest.raises(starling.StarlingError, match=r"(?s)`broken` has stopped.*no such column"):
             federation.watch(federation.submit({**SETTINGS, "cohort": {"min_workers": 2}}), timeout=120)
+    assert capsys.readouterr().err.count("broken: Traceback") == 1
     with pytest.raises(RuntimeError, match="not running"):
         federation.list_runs()
+
+
+def test_a_local_federation_shows_the_warnings_of_a_secure_run_that_trains_nothing(on_path, capsys):
+    secret = subprocess.check_output(["starling", "worker", "secret"], text=True).strip()
+    idle = type("Idle", (Mean,), {"fit": lambda self, config: {"examples": 1}})
+    with starling.LocalFederation() as federation:
+        for site in range(3):
+            federation.add_worker(NumPy(idle(site, {})), config={"secure": {"secret": secret}})
+        settings = {**SETTINGS, "rounds": 1, "evaluation": None, "secure": {}, "cohort": {"min_workers": 3}}
+        federation.watch(federation.submit(settings), timeout=120)
+    printed = capsys.readouterr().err
+    assert "warning: round 0: the sum of the updates is all zeros" in printed
+    assert "worker-3: warning: round 0 of `mean`: local training changed nothing" in printed
 
 
 def test_a_killed_notebook_leaves_no_process(program, tmp_path):

@@ -52,6 +52,16 @@ def test_a_script_keeps_its_exit_code_and_shows_its_error_once_and_last(program,
         assert "Traceback" not in processes.log("usage")
 
 
+def test_a_worker_shows_a_repeated_error_once(on_path, capsys):
+    names = {}
+    exec(BROKEN, names)
+    with starling.LocalFederation() as federation:
+        federation.add_worker(names["model"].as_client(0))
+        with pytest.raises(starling.StarlingError, match="ValueError"):
+            federation.watch(federation.submit(SETTINGS), timeout=120)
+    assert capsys.readouterr().err.count("Traceback") == 1
+
+
 def test_an_error_can_be_passed_between_processes():
     error = pickle.loads(pickle.dumps(starling.ExitError("reason", 75)))
     assert (str(error), error.exit_code, error.code) == ("reason", 75, 75)

@@ -19,8 +19,10 @@ DIGITS = {
 SMALL = {"clients": 2, "examples": 100, "quiet": True}
 
 
-def test_both_loggers_record_every_round(on_path, tmp_path):
-    uri = f"sqlite:///{tmp_path}/mlflow.db"
+def test_both_loggers_record_every_round(on_path, tmp_path, monkeypatch):
+    # The quickstart covers an SQLite store, which takes seconds to create.
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    uri = (tmp_path / "mlruns").as_uri()
     with TensorBoardLogger("logs") as board, MLflowLogger("digits", tracking_uri=uri, params=DIGITS) as tracker:
         rounds = starling.simulate(None, DIGITS, on_round=[board, tracker], **SMALL)
         events = EventAccumulator("logs").Reload()  # Readable before the logger is closed.
