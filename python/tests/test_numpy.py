@@ -109,6 +109,19 @@ def test_a_computing_model_reports_progress_and_a_blocked_one_does_not(monkeypat
     assert computing[:3] == [1, 2, 3] and blocked == [1]
 
 
+def test_a_long_round_is_not_reported_as_stuck(on_path, monkeypatch):
+    monkeypatch.setattr(heartbeat, "INTERVAL", 0.2)
+    monkeypatch.setattr(heartbeat, "IDLE_LOAD", -1.0)  # Sleeping stands in for computing.
+    slow = type("Slow", (Mean,), {"fit": lambda self, config: time.sleep(5) or {"examples": 1}})
+    events = []
+    with starling.LocalFederation() as federation:
+        federation.add_worker(NumPy(slow(0, {}), examples=1))
+        # A worker counts as stuck after half of the deadline.
+        run = federation.submit({**SETTINGS, "rounds": 1, "cohort": {"deadline_s": 8}})
+        federation.watch(run, on_event=events.append, timeout=120)
+    assert {"round_committed", "worker_stuck"} & {event["event"] for event in events} == {"round_committed"}
+
+
 def test_given_counts_replace_the_reported_ones(on_path):
     model = NumPy(per_client=Mean, examples=lambda client: 10)
     starling.simulate(model, SETTINGS, clients=2, out="out", quiet=True)
