@@ -18,6 +18,8 @@ PAGE = ROOT.parent / "docs/reference/python.md"
 PACKAGES = (
     "starling",
     "starling.torch",
+    "starling.huggingface",
+    "starling.lightning",
     "starling.numpy",
     "starling.flower",
     "starling.peft",

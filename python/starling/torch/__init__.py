@@ -10,8 +10,8 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError("PyTorch is not installed: pip install torch", name="torch") from error
 
 from starling.torch.files import load, save
-from starling.torch.loop import Own, rounds
+from starling.torch.loop import Own, rounds, simulated_rounds
 from starling.torch.masks import Masked, mask_loss
 from starling.torch.torch_model import Torch
 
-__all__ = ["Masked", "Own", "Torch", "load", "mask_loss", "rounds", "save"]
+__all__ = ["Masked", "Own", "Torch", "load", "mask_loss", "rounds", "save", "simulated_rounds"]

@@ -2,144 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+import io
+import os
+import sys
+import tempfile
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any
 
-from torch import nn
-from torch.utils.data import default_collate
-
+from starling.errors import ExitError
 from starling.launcher import BinaryProcess
-from starling.model import Metric, Unsupported
-from starling.torch.adapter import Adapter, Measure
-from starling.torch.data import Collate, Data, DataSets, LoaderSettings
-from starling.torch.metrics import format_metrics, means
-from starling.wire import Json, Responder, finite
+from starling.model import Unsupported
+from starling.settings import RunSettings, run_file
+from starling.torch.custom_loop import Own
+from starling.torch.final_model import FinalModelFile
+from starling.torch.ranks import Ranks
+from starling.wire import Json, Responder
+
+__all__ = ["Own", "rounds", "simulated_rounds"]
+
+# The binary and the model of a loop that has not ended. A notebook keeps a generator alive after an exception.
+_unfinished: tuple[BinaryProcess, Own] | None = None
 
 
-class Own(Adapter):
-    """Wraps a module that you train with your own loop. Pass it to `rounds`.
-
-    Args:
-        module: The module that the loop trains.
-        examples: The number of local training examples, which weights this worker in the average.
-        test: The held-out data set for evaluation.
-        measure: A function `measure(model, batch)` that returns metrics, as for `Torch`. Without it, this worker does
-            not evaluate.
-        collate_fn: Combines a list of test examples into a batch.
-        test_batch: The batch size for evaluation.
-        **loader: Keyword arguments for the `DataLoader` of the test data, such as `num_workers`.
-
-    Attributes:
-        steps: The number of steps per round, which some algorithms use to weight workers. The loop may set it.
-        loss: The mean loss of the current round, which is reported as the training loss. The loop may set it in each
-            round.
-
-    Raises:
-        TypeError: If `test` is not an indexable data set, or `loader` sets the batch size or order.
-        ValueError: If the module has no trainable parameters, or has lazy or complex ones.
-
-    Example:
-        >>> import torch
-        >>> from starling.torch import Own
-        >>> net, x = torch.nn.Linear(4, 1), torch.randn(100, 4)
-        >>> optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
-        >>> own = Own(net, examples=len(x))
-        >>> for _ in own.alone(rounds=3):  # In a federation: `for _ in rounds(own, ...)`.
-        ...     optimizer.zero_grad()
-        ...     net(x).square().mean().backward()
-        ...     optimizer.step()
-    """
-
-    def __init__(
-        self,
-        module: nn.Module,
-        examples: int,
-        test: Data | None = None,
-        measure: Measure | None = None,
-        *,
-        collate_fn: Collate = default_collate,
-        test_batch: int = 256,
-        **loader: Any,
-    ) -> None:
-        super().__init__(module, DataSets((), test), LoaderSettings(collate_fn, loader), measure, test_batch=test_batch)
-        self.steps: int | None = None
-        self.loss: float | None = None
-        self._examples = examples
-
-    @property
-    def can(self) -> Sequence[str]:
-        return ["fit", *(["evaluate"] if self._measure is not None else [])]
-
-    def examples(self, client: int | None) -> tuple[int, int]:
-        return self._examples, super().examples(client)[1]
-
-    def data(self, client: int | None, split: str) -> Any:
-        if split == "train":
-            raise Unsupported("the training data is not available, because the model uses a custom training loop")
-        return super().data(client, split)
-
-    def bind(self, parts: Mapping[str, memoryview]) -> None:
-        self.weights.bind(parts, may_share=False)  # The loop may move the module or use it afterwards.
-
-    def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
-        self.weights.refresh()
-        return super().evaluate(client, split, examples)
-
-    def begin(self) -> None:
-        """Loads the global weights into the module. `rounds` calls this at the start of each round."""
-        self.loss = None  # Discards the loss of the previous round.
-        self.weights.refresh()
-        self.weights.load()
-
-    def finish(self) -> Json:
-        """Writes the module's weights to shared memory. `rounds` calls this at the end of each round.
-
-        Returns:
-            The `steps` and `loss` to report to the binary.
-        """
-        self.weights.refresh()
-        self.weights.store()
-        return {"steps": self.steps, **({} if self.loss is None else {"loss": finite(self.loss)})}
-
-    def alone(self, rounds: int = 1) -> Iterator[Json]:
-        """Replaces `rounds` for a local test without a federation, and prints the test metrics after each round.
-
-        Args:
-            rounds: The number of rounds.
-
-        Yields:
-            A dictionary with the key `round`, counted from 0.
-        """
-        for number in range(rounds):
-            yield {"round": number}
-            if self._measure is not None and self.data(None, "held_out") is not None:
-                metrics = means(self._evaluate_module(None, "held_out"))
-                print(f"round {number + 1}: {format_metrics(metrics)}", flush=True)
-
-
-# The binary of the previous loop. A notebook keeps a generator alive after an exception, and so also its binary.
-_last: BinaryProcess | None = None
-
-
-def rounds(own: Own, *, command: Sequence[str] = ("starling", "worker"), **flags: Any) -> Iterator[Json]:
+def rounds(
+    own: Own, *, command: Sequence[str] = ("starling", "worker"), distributed: bool = True, **flags: Any
+) -> Generator[Json, None, None]:
     """Runs this process as a federated worker, and yields once for each round of local training.
 
     At the start of the loop body, the module holds the round's global weights. At the end of the body, its weights are
-    uploaded. Parameters are updated in place, so an optimiser or trainer that was created before the loop keeps its
-    state and its learning rate schedule.
+    uploaded. Parameters are updated in place, so an optimiser that was created before the loop keeps its state and its
+    learning rate schedule. After the loop, the module holds the run's final model. A warning is printed if that model
+    is not available, for example because the run was cancelled.
+
+    Under `torchrun`, call this function on every rank after `init_process_group`. The ranks then count as one worker.
 
     Args:
         own: The wrapped module.
         command: The command to start, as for `starling.work`.
-        **flags: Command-line flags, as for `starling.work`. For example, `name="site-3"` becomes `--name=site-3`.
+        distributed: Pass `False` if the script calls this function on one rank only and distributes the weights itself.
+        **flags: Command-line flags, as for `starling.work`. For example, `name="site-3"` becomes `--name=site-3`. The
+            loop ends with the run if you pass `until_done=True`.
 
     Yields:
-        A dictionary with the keys `round` (the round number) and `lr` (the run's learning rate for that round).
+        A dictionary with the keys `round` (the round number), `rounds` (the number of rounds in the run) and `lr` (the
+        run's learning rate for that round). If the run file sets no `local.lr`, the key `lr_scale` holds the factor of
+        the run's schedule.
 
     Raises:
         FileNotFoundError: If the `starling` binary is not installed.
-        SystemExit: If the binary fails.
+        ExitError: If the binary fails.
+        Failure: If the loop changes or unfreezes a frozen parameter.
 
     Example:
         >>> from starling.torch import Own, rounds
@@ -147,18 +61,121 @@ def rounds(own: Own, *, command: Sequence[str] = ("starling", "worker"), **flags
         >>> for _ in rounds(own, name="site-3", coordinator="https://fl.example.org:7077"):  # doctest: +SKIP
         ...     train_one_epoch(net)
     """
-    global _last
-    if _last is not None:
-        _last.stop()
-    with closing(own), BinaryProcess(command, flags) as binary:
-        _last = binary
-        responder = Responder(own, binary.connection, is_child=binary.is_parent)
-        while True:
-            with binary.interruptible():
-                fit = responder.serve(until="fit")
-            if fit is None:
-                break
-            own.begin()
-            yield {key: value for key, value in fit.items() if key != "ask"}
-            if not responder.reply(own.finish()):
-                break
+    _stop_unfinished_loop()
+    ranks = own._ranks = Ranks.join(flags) if distributed else Ranks()
+    try:
+        with closing(own), tempfile.TemporaryDirectory(prefix="starling-") as folder:
+            final = yield from _run_leader(own, command, flags, folder) if ranks.is_leader else _run_follower(own)
+            if final is not None:
+                own._load_final_model(final)
+    finally:
+        if own._ranks is ranks:  # A later loop may already use the model.
+            own._ranks = Ranks()
+
+
+def simulated_rounds(
+    own: Own, run: RunSettings, *, clients: int | None = None, out: str | os.PathLike[str] | None = None, **flags: Any
+) -> Iterator[Json]:
+    """Replaces `rounds` in a simulation, and yields once for each client in each round.
+
+    The loop body must train on `own.train_data`, which holds the current client's examples. After the loop, the module
+    holds the final model, and `out` holds the metrics.
+
+    Args:
+        own: The wrapped module. Pass the optimiser as its `state`, so that each client has its own.
+        run: The path of the run file, or a dictionary with the same structure.
+        clients: The number of simulated clients. `None` uses the command's default.
+        out: The output directory. The default is `starling-simulation`.
+        **flags: Other flags of `starling simulate`, as for `starling.simulate`.
+
+    Yields:
+        The same dictionary as `rounds`.
+
+    Raises:
+        FileNotFoundError: If the `starling` binary is not installed.
+        ExitError: If the simulation fails.
+
+    Example:
+        >>> from starling.torch import Own, simulated_rounds
+        >>> own = Own(net, train, state=[optimizer])  # doctest: +SKIP
+        >>> for _ in simulated_rounds(own, "run.toml", clients=4, out="baseline"):  # doctest: +SKIP
+        ...     train_one_epoch(net, own.train_data)
+    """
+    with run_file(run) as file:
+        yield from rounds(own, command=["starling", "simulate", file], clients=clients, out=out, **flags)
+
+
+def _stop_unfinished_loop() -> None:
+    global _unfinished
+    if _unfinished is not None:
+        binary, own = _unfinished
+        _unfinished, own._report = None, None  # The loop's optimiser hook must not use the closed connection.
+        binary.stop()
+
+
+def _run_leader(
+    own: Own, command: Sequence[str], flags: Mapping[str, Any], folder: str
+) -> Generator[Json, None, Path | None]:
+    """Serves the binary until it exits. Returns the final model's file, if there is one."""
+    global _unfinished
+    final, has_trained = FinalModelFile(command, flags, folder), False
+    binary = BinaryProcess(command, final.flags)
+    try:
+        with binary:
+            _unfinished = binary, own
+            responder = Responder(own, binary.connection, is_child=binary.is_parent)
+            while True:
+                with binary.interruptible():
+                    request = responder.serve(until="fit")
+                if request is None:
+                    break
+                final.mark_outdated()
+                if request.get("client") is not None and binary.is_parent and own._state and not has_trained:
+                    _warn("simulation processes do not share the clients' optimiser states; use `--processes 1`")
+                has_trained = True
+                with own._local_round(request, responder.report_progress) as settings:
+                    yield settings
+                if not responder.reply(own.finish()):
+                    break
+    except ExitError as error:
+        own._ranks.forward("fail", str(error), error.exit_code)
+        raise
+    finally:
+        if _unfinished is not None and _unfinished[0] is binary:
+            _unfinished = None
+    file = final.current_path()
+    own._ranks.forward("end", file)
+    is_simulation_process = binary.is_parent and own._request.get("client") is not None
+    if file is None and has_trained and not is_simulation_process:
+        _warn(
+            "the module may hold this site's local weights, because the run's final model did not arrive; "
+            "get the model with `starling run export`, and read it with `starling.torch.load`"
+        )
+    return file
+
+
+def _run_follower(own: Own) -> Generator[Json, None, Path | None]:
+    """Takes part in the requests that rank 0 forwards. Returns the same as `_run_leader`."""
+    while True:
+        request, arguments = own._ranks.receive()
+        match request:
+            case "fit":
+                with own._local_round(arguments[0], None) as settings:
+                    yield settings
+                own.finish()
+            case "open" | "evaluate":
+                with suppress(Unsupported):  # Rank 0 reports it.
+                    getattr(own, request)(*arguments)
+            case "save_state":
+                own.save_state(io.BytesIO())
+            case "load_state":
+                own._restore_state(*arguments)
+            case "fail":
+                raise ExitError(*arguments)
+            case _:
+                file: Path | None = arguments[0]
+                return file
+
+
+def _warn(text: str) -> None:
+    print(f"warning: {text}", file=sys.stderr)

@@ -1,0 +1,58 @@
+"""Finds the file in which the binary leaves a run's final model for a custom training loop."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from starling.launcher import DEFAULT_OUT, SOCKET, find_binary
+
+# A worker daemon sets this variable for the scripts that it starts.
+FINAL_MODEL = "STARLING_FINAL_MODEL"
+
+
+class FinalModelFile:
+    """The file for the final model, and the flags that make the binary write it.
+
+    Attributes:
+        flags: The user's flags, with `final_model` added if the command accepts it.
+    """
+
+    def __init__(self, command: Sequence[str], flags: Mapping[str, Any], temporary_folder: str) -> None:
+        self.flags = dict(flags)
+        path: Any = None
+        is_simulation = SOCKET not in os.environ and list(command[1:2]) == ["simulate"]
+        if SOCKET in os.environ:
+            path = os.environ.get(FINAL_MODEL)
+        elif is_simulation:
+            path = Path(flags.get("out") or DEFAULT_OUT, "model.safetensors")
+        elif flags.get("final_model") or _accepts_flag(command):
+            path = self.flags["final_model"] = flags.get("final_model") or Path(temporary_folder, "final.safetensors")
+        self._path = None if path is None else Path(path)
+        # A finished simulation is not repeated, so its existing file is the result.
+        self._outdated = None if is_simulation else self._version()
+
+    def mark_outdated(self) -> None:
+        """Notes that a round starts, so an existing file belongs to an earlier run."""
+        self._outdated = self._version()
+
+    def current_path(self) -> Path | None:
+        """Returns the file's path, if it was written after the last round started."""
+        return None if self._version() in (None, self._outdated) else self._path
+
+    def _version(self) -> tuple[int, int] | None:
+        if self._path is None or not self._path.exists():
+            return None
+        status = self._path.stat()
+        return status.st_ino, status.st_mtime_ns
+
+
+def _accepts_flag(command: Sequence[str]) -> bool:
+    """Returns whether the command has `--final-model`, which older binaries reject."""
+    if not {"worker", "peer"} & set(command[1:]):
+        return False
+    help_command = [find_binary(command[0]), *command[1:], "--help"]
+    return b"--final-model" in subprocess.run(help_command, stdin=subprocess.DEVNULL, capture_output=True).stdout
