@@ -69,7 +69,7 @@ pub(crate) async fn main(args: &HealthArgs) -> Result<(), CommandError> {
         }
         _ if is_timeout(&status) => silent(status.message().to_owned()),
         _ if address.starts_with("https://") => {
-            silent(format!("{}; a peer answers only with --identity", error_chain(&status)))
+            silent(format!("{}; a peer answers only with --identity", status.message()))
         }
         _ => CommandError::new(
             FailureCode::Unavailable,

@@ -225,8 +225,8 @@ mod tests {
     }
 
     fn tell() {
-        let fields = r#"{"event":"waiting","eligible":0}"#;
-        tracing::info!(run = "r-1", rounds = 3, fields, "waiting for {}", "\u{1b}[1mworkers");
+        let facts = r#"{"event":"waiting","eligible":0}"#;
+        tracing::info!(run = "r-1", rounds = 3, facts, "waiting for {}", "\u{1b}[1mworkers");
     }
 
     #[test]

@@ -43,8 +43,12 @@ pub(crate) fn embedded_spec(file: &Path, bytes: &[u8]) -> Result<RunSpec, Comman
 
 /// Warns if a model file holds personal tensors that were never trained.
 pub(crate) fn warn_if_untrained(bytes: &[u8]) {
-    let names = read_safetensors_metadata(bytes).ok().and_then(|mut notes| notes.remove(UNTRAINED));
-    let names: Vec<String> = names.and_then(|names| serde_json::from_str(&names).ok()).unwrap_or_default();
+    warn_about_untrained(read_safetensors_metadata(bytes).unwrap_or_default().get(UNTRAINED));
+}
+
+/// Warns about the tensors in the `UNTRAINED` entry of a model file's metadata.
+pub(crate) fn warn_about_untrained(entry: Option<&String>) {
+    let names: Vec<String> = entry.and_then(|names| serde_json::from_str(names).ok()).unwrap_or_default();
     if let Some(warning) = untrained_warning(&names) {
         output::note(format!("warning: {warning}"));
     }

@@ -251,7 +251,8 @@ fn from_wire(tensors: &[v1::Tensor]) -> Tensors {
 }
 
 impl From<&(String, String)> for v1::FrozenTensor {
-    fn from((name, hash): &(String, String)) -> Self {
+    fn from(entry: &(String, String)) -> Self {
+        let (name, hash) = entry;
         Self { name: name.clone(), mark: hash.clone() }
     }
 }

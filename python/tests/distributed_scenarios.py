@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 
 from loop_fixtures import EXAMPLES, RECORDS, Classifier, X, Y, run_text, weights
 from starling import Failure, huggingface, lightning
-from starling.torch import Own, rounds
+from starling.torch import Own, Torch, rounds
 from trainer_fixtures import hugging_face, lightning_module, lightning_trainer, loader
 
 # `run_rank` sets these in each process of the launcher.
@@ -86,8 +86,15 @@ def edited_frozen_parameter(flags):
         frozen.data += 1
 
 
+def torch_adapter(flags):
+    try:
+        Torch(DistributedDataParallel(Classifier()), lambda module, batch: module(batch), RECORDS)
+    except ValueError as error:
+        raise RuntimeError(error) from error
+
+
 SCENARIOS = [ddp, fsdp, hugging_face_trainer, lightning_fit]
-FAILING = [unsynchronised, edited_frozen_parameter]
+FAILING = [unsynchronised, edited_frozen_parameter, torch_adapter]
 
 
 def train(scenario, coordinator):

@@ -54,6 +54,10 @@ def test_an_error_that_only_rank_0_can_detect_is_raised_on_all_ranks(two_ranks):
     assert all("`layers.0.bias` changed" in result["edited_frozen_parameter"] for result in two_ranks[1])
 
 
+def test_the_single_process_adapter_refuses_a_distributed_module(two_ranks):
+    assert all("rounds(Own(" in result["torch_adapter"] for result in two_ranks[1])
+
+
 def test_the_first_version_of_fsdp_is_refused():
     class FullyShardedDataParallel(nn.Linear):
         """Has the name of the real class, which cannot be created without an accelerator."""

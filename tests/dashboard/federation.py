@@ -79,7 +79,8 @@ class Federation:
     def _start_worker(self, site: str, seed: int) -> None:
         classes = ["healthy", "pneumonia", MARKUP]
         rows = [
-            f"{row % 3 + (row * 37 + seed * 11) % 101 / 60:.2f},{(row * 53 + seed) % 89 / 9:.2f},{classes[row % 3]}"
+            f"{row % 3 + (row * 37 + seed * 11) % 101 / (60 + 30 * seed):.2f},"
+            f"{(row * 53 + seed) % 89 / 9:.2f},{classes[row % 3]}"
             for row in range(400)
         ]
         self._write(f"{site}.csv", "\n".join(["crp,age,diagnosis", *rows]))

@@ -93,6 +93,7 @@ def test_results_by_site_and_class(federation: Federation, page: Page) -> None:
     record = federation.json("runs/fast-1.json")["evaluation"]
     page.goto(f"{federation.url}/runs/fast-1")
     accuracies = {site: percent(record["by_worker"][site]["metrics"]["accuracy"]) for site in ["east", "north"]}
+    assert accuracies["east"] != accuracies["north"], "equal values would hide swapped sites"
     assert {row["site"]: row["accuracy"] for row in table(page, "sites")} == accuracies
     expect(page.get_by_text("1 of 3 workers appear only in the totals")).to_be_visible()
     classes = table(page, "classes")

@@ -342,7 +342,9 @@ pub(crate) fn now_s() -> u64 {
 /// Formats an error with its causes, because the outermost message is often just "transport error".
 pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    let append =
+        |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
+    causes.map(ToString::to_string).fold(error.to_string(), append)
 }
 
 // Deprecated aliases for names of earlier releases.
@@ -381,6 +383,15 @@ impl Membership {
 mod tests {
     use super::*;
     use identity::{Role, SerialNumberHex};
+
+    #[test]
+    fn a_cause_that_the_message_already_contains_is_not_repeated() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("cannot connect: {0}")]
+        struct Outer(#[source] std::io::Error);
+
+        assert_eq!(format_error_chain(&Outer(std::io::Error::other("refused"))), "cannot connect: refused");
+    }
 
     #[test]
     fn a_certificate_from_the_future_is_renewed_once_and_not_for_ever() {

@@ -337,14 +337,18 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, L
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(|error| LedgerError::Io { path: path.to_owned(), error })?,
     };
-    serde_json::from_slice(&bytes).map(Some).map_err(|_| incomplete(path, bytes.len()))
+    let fallback = "check the ledgers with `starling privacy ledger show`, and then remove this file";
+    serde_json::from_slice(&bytes).map(Some).map_err(|_| incomplete_file(path, bytes.len(), fallback))
 }
 
 fn incomplete(path: &Path, bytes: usize) -> LedgerError {
+    incomplete_file(path, bytes, "remove the file and lower the budget by what was lost")
+}
+
+fn incomplete_file(path: &Path, bytes: usize, fallback: &str) -> LedgerError {
     let problem =
         if bytes == 0 { "is empty".to_owned() } else { format!("is truncated or damaged ({bytes} bytes)") };
-    let fallback = "remove the file and lower the budget by what was lost".to_owned();
-    LedgerError::Incomplete { path: path.to_owned(), problem, fallback }
+    LedgerError::Incomplete { path: path.to_owned(), problem, fallback: fallback.to_owned() }
 }
 
 /// Reads a ledger file, which must have its header and at least one entry.

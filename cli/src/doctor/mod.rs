@@ -224,6 +224,9 @@ fn coordinator(file: &Path) -> Vec<CheckResult> {
     }
     clock::check(&mut report, now, None, None);
     disk::folder(&mut report, "data directory", &config.data_dir);
+    if let Err(error) = coordinator::store::check_database_present(&config.data_dir) {
+        report.fail("database", error.to_string(), "restore the directory from a backup");
+    }
     disk::data_sets(&mut report, &settings.data);
     report.findings
 }

@@ -51,6 +51,7 @@ pub(crate) fn read(path: &Path) -> Result<InitialWeightsFile, CommandError> {
         CommandError::new(FailureCode::NotFound, format!("cannot read {}: {error}", path.display()))
     })?;
     let given = |content: SafetensorsHeader| {
+        crate::scoring::warn_about_untrained(content.metadata.get(proto::model_file::UNTRAINED));
         let schema = content.metadata.get("schema").map(|text| Schema::from_json(text)).transpose();
         let schema = schema.map_err(|error| error.to_string())?;
         Ok(InitialWeightsFile { model: model(&file, &content)?, schema })

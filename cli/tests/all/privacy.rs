@@ -222,8 +222,8 @@ fn a_count_is_noised_once_stored_charged_and_then_released() {
     // charged.
     let ledger = state.join("ledger/d.jsonl");
     let lines = std::fs::read_to_string(&ledger).unwrap();
-    let opened = lines.find('\n').unwrap() + 1;
-    std::fs::write(&ledger, &lines[..opened + 9]).unwrap();
+    std::fs::remove_file(&ledger).unwrap();
+    std::fs::remove_file(state.join("ledger-entries.json")).unwrap();
     let after = json(&classes);
     assert!(after["paid"] == true && after["values"] == first["values"], "{after}");
     assert_eq!(std::fs::read_to_string(&ledger).unwrap(), lines);
@@ -275,7 +275,8 @@ fn quantiles_and_metrics_are_charged_once_and_repeated_like_counts() {
     let ledger = state.join("ledger/d.jsonl");
     let lines = std::fs::read_to_string(&ledger).unwrap();
     let last = lines.trim_end().rfind('\n').unwrap() + 1;
-    std::fs::write(&ledger, &lines[..last]).unwrap();
+    std::fs::write(&ledger, &lines[..last + 9]).unwrap();
+    std::fs::write(state.join("ledger-entries.json"), r#"{"d":3}"#).unwrap();
     let after = json(&ask("--name g --what quantiles --up-to 50"));
     assert!(after["paid"] == true && after["values"] == norms["values"], "{after}");
     assert_eq!(std::fs::read_to_string(&ledger).unwrap(), lines);

@@ -90,6 +90,12 @@ fn a_worker_charges_each_round_once_despite_crashes() {
     }
     // Only the noisy updates leave the workers, so there is no training loss.
     assert!(metrics.iter().all(|line| line["train_loss"].is_null()), "{metrics:?}");
+    // DP-SGD measures no loss, so the site's own records have none either.
+    let mut results = std::process::Command::new(env!("CARGO_BIN_EXE_starling"));
+    results.args(["worker", "results", &run, "--json", "--config"]).arg(fleet.path("worker-2.toml"));
+    let results = String::from_utf8(results.output().unwrap().stdout).unwrap();
+    let has_no_loss = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["train_loss"].is_null();
+    assert!(!results.is_empty() && results.lines().all(has_no_loss), "{results}");
 
     // A spent budget stays spent, in both the coordinator's ledger and the workers'.
     let refused = submit(&fleet, "again", ROUNDS, 300, &guarantee).unwrap_err();

@@ -201,7 +201,7 @@ impl RunActor {
                 let _ = reply.send(self.sign(signature, &signed).await);
             }
             ActorCommand::Introduced { worker, introduction } => {
-                self.handle_keys(&worker, &introduction).await
+                self.handle_keys(&worker, &introduction).await;
             }
             ActorCommand::Unfit { worker, why } => {
                 self.display.note_ineligible(&worker, why);

@@ -93,7 +93,7 @@ impl ReceivedPayload {
     ) -> io::Result<()> {
         match self {
             Self::Memory(values, _) => {
-                accumulate_scaled(combiner, 1.0, accumulators, shapes, values, metadata)
+                accumulate_scaled(combiner, 1.0, accumulators, shapes, values, metadata);
             }
             // A combiner's factor can depend on the whole vector, so read it all.
             Self::File(stored) if combiner.is_some() => {

@@ -13,20 +13,39 @@ use std::{fs, io::ErrorKind, path::Path};
 /// The file that names the process that has, or last had, the directory open.
 const HOLDER: &str = "holder";
 
+/// Checks that a data directory that was used before still has its database. Changes and locks nothing.
+///
+/// # Errors
+/// Returns [`StoreError::DatabaseLost`] if the database file is missing or empty.
+pub fn check_database_present(dir: &Path) -> Result<(), StoreError> {
+    let has_other_files = || fs::read_dir(dir).is_ok_and(|entries| entries.count() > 1);
+    let detail = match fs::metadata(dir.join(DATABASE)) {
+        Err(error)
+            if error.kind() == ErrorKind::NotFound
+                && (dir.join(HOLDER).exists() || dir.join(VECTORS).exists()) =>
+        {
+            format!("is not empty and holds no {DATABASE}")
+        }
+        Ok(metadata) if metadata.len() == 0 && has_other_files() => {
+            format!("{DATABASE} is empty (0 bytes), but the directory was used before")
+        }
+        _ => return Ok(()),
+    };
+    Err(StoreError::DatabaseLost { path: dir.to_owned(), detail })
+}
+
 /// Opens and locks the database in `dir`. Creates it only if the directory holds nothing else.
 pub(super) fn open_database(dir: &Path) -> Result<DatabaseHandle, StoreError> {
     let fail = |detail: String| StoreError::Directory { path: dir.to_owned(), detail };
     let lost = |detail: String| StoreError::DatabaseLost { path: dir.to_owned(), detail };
     let unopened = |error: &dyn std::fmt::Display| format!("{DATABASE} cannot be opened: {error}");
     fs::create_dir_all(dir).map_err(|error| fail(format!("cannot be created: {error}")))?;
+    check_database_present(dir)?;
     let file = dir.join(DATABASE);
     let entries = fs::read_dir(dir).map_err(|error| fail(error.to_string()))?.count();
     match fs::metadata(&file) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(fail(unopened(&error))),
         Err(_) if entries == 0 => {}
-        Err(_) if dir.join(HOLDER).exists() || dir.join(VECTORS).exists() => {
-            return Err(lost(format!("is not empty and holds no {DATABASE}")));
-        }
         Err(_) => {
             return Err(fail(format!(
                 "is not empty and holds no {DATABASE}; give an empty or a new directory"
@@ -36,9 +55,6 @@ pub(super) fn open_database(dir: &Path) -> Result<DatabaseHandle, StoreError> {
         // unfinished.
         Ok(_) if entries == 1 => {
             handle::empty_if_unfinished(&file).map_err(|error| fail(unopened(&error)))?;
-        }
-        Ok(metadata) if metadata.len() == 0 => {
-            return Err(lost(format!("{DATABASE} is empty (0 bytes), but the directory was used before")));
         }
         Ok(_) => {}
     }

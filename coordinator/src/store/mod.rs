@@ -32,6 +32,7 @@ pub(crate) use damage::{describe_missing, is_damage, load_verified_runs, verify_
 pub(crate) use deletion::{
     Tombstone, delete_run_rows, finish_sweep, is_sweep_pending, tombstone, tombstones,
 };
+pub use directory::check_database_present;
 pub use history::{ReplacedRun, RunHistory, ServerState};
 pub use initial_model::{InitialModelError, begin_run, newest_model};
 pub use last_seen::{last_seen, set_last_seen};

@@ -3,36 +3,17 @@
 //! They are listed among the frozen tensors, under names with a prefix. Older workers decline a run with a frozen
 //! tensor that they do not list, so messages carry these hashes in a separate field that older versions ignore.
 
-use super::{ModelSpec, RunSpec};
-
 /// Prefix that distinguishes a fixed buffer from a frozen parameter in a list of frozen tensors.
 pub const FIXED_BUFFER_PREFIX: &str = "buffer:";
 
 /// Returns whether an entry of a list of frozen tensors is the hash of a fixed buffer.
-pub fn is_buffer_hash((name, _): &(String, String)) -> bool {
-    name.starts_with(FIXED_BUFFER_PREFIX)
-}
-
-impl RunSpec {
-    /// Returns the names and hashes of the custom model's fixed buffers.
-    pub fn buffer_hashes(&self) -> impl Iterator<Item = &(String, String)> {
-        self.external().into_iter().flat_map(|model| &model.frozen).filter(|entry| is_buffer_hash(entry))
-    }
-
-    /// Replaces the hashes of the custom model's fixed buffers. Entries that are not such hashes are ignored.
-    #[must_use]
-    pub fn with_buffer_hashes(mut self, hashes: impl IntoIterator<Item = (String, String)>) -> Self {
-        if let ModelSpec::External(model) = &mut self.model {
-            model.frozen.retain(|entry| !is_buffer_hash(entry));
-            model.frozen.extend(hashes.into_iter().filter(is_buffer_hash));
-        }
-        self
-    }
+pub fn is_buffer_hash(entry: &(String, String)) -> bool {
+    entry.0.starts_with(FIXED_BUFFER_PREFIX)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::RunSpec;
 
     #[test]
     fn the_specification_for_workers_lists_only_frozen_parameters() {

@@ -4,7 +4,7 @@
 //! The run file only names the model. Its tensor layout is added when the run is opened, so that each worker
 //! can compare its copy of the model before the first round.
 
-use super::{ModelSpec, RunSpec, SpecError, check::require};
+use super::{ModelSpec, RunMode, RunSpec, SpecError, check::require};
 use crate::names::RunId;
 use algorithms::{
     Algorithm, LocalRun, MODEL, Vectors,
@@ -104,6 +104,11 @@ pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), Spec
 
 /// Checks that workers with a custom training loop can take part in the run.
 pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
+    require(spec.mode != RunMode::Decentralised, "mode", || {
+        "peers do not support a custom training loop or optimiser; use a model that provides gradients, such as \
+         `starling.torch.Torch` without `optimizer`"
+            .into()
+    })?;
     require(spec.local.optimizer.is_plain(), "local.optimizer", || {
         "a custom training loop uses its own optimizer; leave the key out".into()
     })?;
@@ -209,6 +214,8 @@ mod tests {
         }
         let clipped = run("[local]\nclip=1.0\n").unwrap().check_custom_loop().unwrap_err().to_string();
         assert!(clipped.contains("local.clip: a custom training loop"), "{clipped}");
+        let peers = RunSpec { mode: RunMode::Decentralised, ..run("").unwrap() }.check_custom_loop();
+        assert!(peers.unwrap_err().to_string().contains("peers do not support a custom training loop"));
         let error = runs("scaffold").unwrap_err().to_string();
         assert!(error.contains("`scaffold` corrects each local step") && error.contains("fedavg"), "{error}");
     }

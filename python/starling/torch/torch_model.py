@@ -27,6 +27,7 @@ from starling.torch.local_steps import LocalSteps
 from starling.torch.metrics import format_metrics, means
 from starling.torch.modes import is_all_evaluating, mode_dependent_layers, start_training, tolerate_single_values
 from starling.torch.optimizer import CustomOptimizer, MakeOptimizer, OptimizerFactory
+from starling.torch.ranks import world_size
 from starling.torch.reachable import Reachable
 from starling.torch.records import PROCESS_SECRET, RecordBatches, RecordReader
 from starling.torch.reference_models import SHOW, ReferenceModels, takes_reference_models
@@ -111,6 +112,11 @@ class Torch(Adapter):
     ) -> None:
         if sampler is not None:
             check_sampler(sampler)
+        if world_size() > 1 and isinstance(module, nn.Module) and _is_distributed(module):
+            raise ValueError(
+                "`Torch` trains in one process, but this module is distributed over several ranks; "
+                "keep your own loop and use `for settings in rounds(Own(module, ...), ...)` on every rank"
+            )
         self._loss, self._sampler = loss, sampler
         self._make_optimizer = None if optimizer is None else OptimizerFactory(optimizer)
         self._keep_optimizer_state = keep_optimizer_state
@@ -479,3 +485,9 @@ class Torch(Adapter):
             return loss
         what = f"has the shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else f"is a {type(loss).__name__}"
         raise Failure(f"the loss {what}; expected a tensor with one number: the mean over the batch")
+
+
+def _is_distributed(module: nn.Module) -> bool:
+    """Returns whether DDP or FSDP wraps any part of the module. Compares names to avoid importing FSDP."""
+    wrappers = {"DistributedDataParallel", "FSDPModule", "FullyShardedDataParallel"}
+    return any(base.__name__ in wrappers for part in module.modules() for base in type(part).__mro__)

@@ -19,6 +19,10 @@ fn an_empty_database_stops_the_start_with_advice() {
     let text = std::io::read_to_string(coordinator.stderr.take().unwrap()).unwrap();
     assert!(text.contains("starling.redb is empty") && text.contains("restore a backup"), "{text}");
     assert_eq!(status.code(), Some(65));
+    let (code, text) = super::outcome(
+        starling().args(["doctor", "--coordinator-config"]).arg(fleet.path("coordinator.toml")),
+    );
+    assert!(code != Some(0) && text.contains("starling.redb is empty"), "{text}");
 }
 
 #[test]

@@ -141,7 +141,7 @@ impl VirtualWorker {
         match command {
             CoordinatorCommand::Assign(order) => self.last_received = self.last_received.max(order.round),
             CoordinatorCommand::Closed { round, .. } => {
-                self.last_received = self.last_received.max(round + 1)
+                self.last_received = self.last_received.max(round + 1);
             }
             _ => {}
         }

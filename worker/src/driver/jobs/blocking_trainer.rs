@@ -510,13 +510,16 @@ fn local_run(
     };
     let mut trained_in = Duration::ZERO;
     let mut local = SiteMetrics::default();
-    let hides_failure = spec.charges_workers() && !private.is_some_and(|noise| noise.plan().noises_steps());
+    let is_dp_sgd = private.is_some_and(|noise| noise.plan().noises_steps());
+    let hides_failure = spec.charges_workers() && !is_dp_sgd;
     let mut train = |job: &TrainJob| {
         let started = Instant::now();
         let result = engine.train(job, report);
         trained_in += started.elapsed();
         // The last local run trains the shared model.
         local = SiteMetrics::from_training(round, result.as_ref().ok());
+        // DP-SGD does not measure the loss.
+        local.train_loss = local.train_loss.filter(|_| !is_dp_sgd);
         match result {
             // Noise on the whole update also covers a failure, which is sent as an update of zero.
             Err(error @ (TrainError::Data(_) | TrainError::Source { .. } | TrainError::Training(_)))
