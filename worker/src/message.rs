@@ -313,7 +313,7 @@ fn parse_vector_ref(vector: &v1::VectorRef) -> Result<RemoteVector, String> {
 
 fn job_spec(json: &str, buffer_hashes: &[v1::FrozenTensor]) -> Result<RunSpec, String> {
     let spec = RunSpec::from_json(json).map_err(|error| error.to_string())?;
-    Ok(spec.with_buffer_hashes(buffer_hashes.iter().map(Into::into)))
+    Ok(proto::spec::with_buffer_hashes(spec, buffer_hashes.iter().map(Into::into)))
 }
 
 fn assignment(m: &v1::Assignment) -> Result<CoordinatorCommand, MessageError> {

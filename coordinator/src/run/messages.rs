@@ -42,7 +42,7 @@ pub(super) fn assignment(
         clip_norm: privacy.map(|state| state.norm.get()),
         begins_anew: record.resets_client_state(committed),
         together: Vec::new(),
-        buffer_hashes: shared.spec.buffer_hashes().map(Into::into).collect(),
+        buffer_hashes: proto::spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: 
         model: Some(vector_ref(record, MODEL, record.vectors[MODEL])),
         packed,
         buffers: buffers.map(|digest| vector_ref(record, BUFFERS, *digest)),
-        buffer_hashes: shared.spec.buffer_hashes().map(Into::into).collect(),
+        buffer_hashes: proto::spec::buffer_hashes(&shared.spec).map(Into::into).collect(),
     }
 }
 

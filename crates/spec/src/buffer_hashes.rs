@@ -3,6 +3,8 @@
 //! They are listed among the frozen tensors, under names with a prefix. Older workers decline a run with a frozen
 //! tensor that they do not list, so messages carry these hashes in a separate field that older versions ignore.
 
+use super::{ModelSpec, RunSpec};
+
 /// Prefix that distinguishes a fixed buffer from a frozen parameter in a list of frozen tensors.
 pub const FIXED_BUFFER_PREFIX: &str = "buffer:";
 
@@ -11,9 +13,24 @@ pub fn is_buffer_hash(entry: &(String, String)) -> bool {
     entry.0.starts_with(FIXED_BUFFER_PREFIX)
 }
 
+/// Returns the names and hashes of the custom model's fixed buffers.
+pub fn buffer_hashes(spec: &RunSpec) -> impl Iterator<Item = &(String, String)> {
+    spec.external().into_iter().flat_map(|model| &model.frozen).filter(|entry| is_buffer_hash(entry))
+}
+
+/// Replaces the hashes of the custom model's fixed buffers. Entries that are not such hashes are ignored.
+#[must_use]
+pub fn with_buffer_hashes(mut spec: RunSpec, hashes: impl IntoIterator<Item = (String, String)>) -> RunSpec {
+    if let ModelSpec::External(model) = &mut spec.model {
+        model.frozen.retain(|entry| !is_buffer_hash(entry));
+        model.frozen.extend(hashes.into_iter().filter(is_buffer_hash));
+    }
+    spec
+}
+
 #[cfg(test)]
 mod tests {
-    use crate::RunSpec;
+    use super::*;
 
     #[test]
     fn the_specification_for_workers_lists_only_frozen_parameters() {
@@ -22,6 +39,6 @@ mod tests {
         let spec = RunSpec::from_toml(text).unwrap();
         let sent = RunSpec::from_json(&spec.to_job_json()).unwrap();
         assert_eq!(sent.external().unwrap().frozen, [("base".to_owned(), "0a".to_owned())]);
-        assert_eq!(sent.with_buffer_hashes(spec.buffer_hashes().cloned()), spec);
+        assert_eq!(with_buffer_hashes(sent, buffer_hashes(&spec).cloned()), spec);
     }
 }

@@ -8,7 +8,7 @@
 use super::{
     CompressionSpec, DataSpec, EvaluationSpec, ExternalModel, HistorySpec, LocalSpec, ModelSpec,
     PersonalSpec, PredictionTarget, QueryCounts, RunSpec, SHARES, SecureSpec, SpecError, TrainingOrder,
-    buffers, check::require, combiner, is_buffer_hash, prediction_target::REGRESSION_METRICS, schema,
+    buffers, check::require, combiner, prediction_target::REGRESSION_METRICS, schema,
     secure::DEFAULT_MIN_MEMBERS,
 };
 use algorithms::{
@@ -34,21 +34,6 @@ use std::collections::BTreeMap;
 use std::{num::NonZeroU64, sync::Arc};
 
 impl RunSpec {
-    /// Returns the names and hashes of the custom model's fixed buffers.
-    pub fn buffer_hashes(&self) -> impl Iterator<Item = &(String, String)> {
-        self.external().into_iter().flat_map(|model| &model.frozen).filter(|entry| is_buffer_hash(entry))
-    }
-
-    /// Replaces the hashes of the custom model's fixed buffers. Entries that are not such hashes are ignored.
-    #[must_use]
-    pub fn with_buffer_hashes(mut self, hashes: impl IntoIterator<Item = (String, String)>) -> Self {
-        if let ModelSpec::External(model) = &mut self.model {
-            model.frozen.retain(|entry| !is_buffer_hash(entry));
-            model.frozen.extend(hashes.into_iter().filter(is_buffer_hash));
-        }
-        self
-    }
-
     // === Model and data ===
 
     /// Returns whether the run negotiates a data schema with its workers, provided that all of them support

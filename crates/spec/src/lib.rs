@@ -49,7 +49,7 @@ mod worker_selection;
 
 pub use algorithm::AlgorithmSpec;
 pub use asynchronous::AsyncSpec;
-pub use buffer_hashes::{FIXED_BUFFER_PREFIX, is_buffer_hash};
+pub use buffer_hashes::{FIXED_BUFFER_PREFIX, buffer_hashes, is_buffer_hash, with_buffer_hashes};
 pub use check::SpecError;
 pub use combiner::{AttackKind, AttackSpec};
 pub use compression::CompressionSpec;
