@@ -4,7 +4,7 @@
 //! in it shows in all three. It is deterministic, so closing a round again after a crash gives the same bits.
 
 use crate::{keep_centres, machine::AcceptedUpdate, store::RunRecord};
-use algorithms::{Algorithm, RoundFacts, Vectors};
+use algorithms::{Algorithm, RoundMetadata, Vectors};
 use privacy::metrics::NoisyMetrics;
 use proto::{digest::Digest, event::RoundMetrics};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub struct ClosingRound<'a> {
     /// Number of the round, from 0.
     pub round: u64,
     /// The round metadata that the algorithm may use. In a run with noise, it does not reveal who took part.
-    pub facts: RoundFacts,
+    pub facts: RoundMetadata,
     /// The number of workers that have ever been candidates for a cohort, including this round.
     pub population: usize,
     /// The accepted updates, in worker name order.
@@ -181,7 +181,7 @@ mod tests {
         let closing = ClosingRound {
             algorithm: algorithm.as_ref(),
             round: 3,
-            facts: RoundFacts { included: 1, population: 2, population_before: 2 },
+            facts: RoundMetadata { included: 1, population: 2, population_before: 2 },
             population: 2,
             counted: &[counted("a", 5, None)],
         };

@@ -3,7 +3,7 @@
 
 use crate::fleet::{ProcessFleet, WORKERS, wait_until};
 use algorithms::{
-    MODEL, RoundFacts, Vector, Vectors,
+    MODEL, RoundMetadata, Vector, Vectors,
     fold::{UploadMetadata, accumulators, fold_into},
     staleness::fedasync_change,
 };
@@ -122,7 +122,7 @@ fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
             mean.insert("delta".into(), Arc::new(accumulators.remove(0).mean().unwrap()));
         }
         let metadata =
-            RoundFacts { included: updates.len(), population: WORKERS, population_before: WORKERS };
+            RoundMetadata { included: updates.len(), population: WORKERS, population_before: WORKERS };
         algorithm.apply(&mut server, &mean, &metadata);
         versions.push(Arc::clone(&server[MODEL]));
         digests.push(Digest::hash_vector(&server[MODEL]).to_string());

@@ -278,7 +278,10 @@ fn each_peer_charges_its_own_updates_and_reports_no_metrics() {
         assert!(releases == 40, "{ledger}");
         let spent = ledger["epsilon"].as_f64().unwrap();
         assert!(spent <= 20.0 && spent > 19.9, "{ledger}");
-        let lines = std::fs::read_to_string(home.join("metrics.jsonl")).unwrap();
+        // A line waits for the reports of all peers, or for a timeout if the kill lost one.
+        let lines = crate::fleet::wait_until("the metrics", || {
+            std::fs::read_to_string(home.join("metrics.jsonl")).ok().filter(|lines| lines.ends_with('\n'))
+        });
         let shown: Vec<f64> = lines
             .lines()
             .map(|line| serde_json::from_str::<Value>(line).unwrap()["epsilon"].as_f64().unwrap())

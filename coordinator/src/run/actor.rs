@@ -520,7 +520,7 @@ impl RunActor {
     async fn resume_failed(&mut self) -> Result<(), ResumeError> {
         let state = self.machine.phase().label();
         let record = resume::resumed_record(&self.parts.store, &self.record, state).await?;
-        let record = self.take_reset(record).await?;
+        let record = self.apply_pending_reset(record).await?;
         self.reload(record).map_err(|error| ResumeError::Damaged(error.to_string()))?;
         self.publish(RunEvent::Resumed { round: self.record.round });
         self.persist().await;
@@ -531,7 +531,7 @@ impl RunActor {
     /// Extends a finished run by `rounds` rounds, keeping all its state.
     async fn extend(&mut self, rounds: u64) -> Result<(), ResumeError> {
         let record = resume::extended_record(&self.record, self.machine.phase().label(), rounds)?;
-        let record = self.take_reset(record).await?;
+        let record = self.apply_pending_reset(record).await?;
         self.reload(record).map_err(|error| ResumeError::Rounds(error.to_string()))?;
         self.publish(RunEvent::Extended { rounds: self.record.spec.rounds });
         self.persist().await;

@@ -16,7 +16,7 @@ use crate::{
     store::{LedgerCharge, ReleaseOutcome, RunRecord, StoreError, StoredEvent},
 };
 use algorithms::{
-    Algorithm, MODEL, RoundFacts, Vector, Vectors,
+    Algorithm, MODEL, RoundMetadata, Vector, Vectors,
     average::AverageKind,
     custom::ServerStep,
     fold::{Accumulator, drain_into},
@@ -32,13 +32,13 @@ pub(crate) struct CommitJob {
     /// The external process that computes the server step of a custom algorithm.
     pub(crate) server_step: Option<Arc<dyn ServerStep>>,
     /// The round metadata that the algorithm may use.
-    pub(crate) metadata: RoundFacts,
+    pub(crate) metadata: RoundMetadata,
     /// The number of workers that have ever been candidates for a cohort, including this round.
     pub(crate) population: usize,
     /// The accepted updates, in name order.
     pub(crate) counted: Vec<AcceptedUpdate>,
     /// The privacy cost of the release, in a private run.
-    pub(crate) payment: Option<LedgerCharge>,
+    pub(crate) privacy_charge: Option<LedgerCharge>,
     /// The run record, which the commit advances to the next round.
     pub(crate) record: RunRecord,
     /// The log events to write together with the record.
@@ -57,14 +57,14 @@ pub(crate) struct CommittedRound {
     /// The finished aggregator, whose memory the next round may reuse.
     pub(crate) aggregator: Aggregator,
     /// Set if the privacy budget does not allow another round, with the reason.
-    pub(crate) last: Option<String>,
+    pub(crate) budget_stop_reason: Option<String>,
 }
 
 /// The reason why a round was not committed. The stored record is unchanged.
 #[derive(Debug)]
 pub(crate) struct CommitFailure {
     /// True if the round would exceed the privacy budget, and false if aggregation or the server step failed.
-    pub(crate) spent: bool,
+    pub(crate) budget_exhausted: bool,
     /// The explanation for the operator.
     pub(crate) reason: String,
     /// The log events that would have been written with the round.
@@ -113,7 +113,7 @@ impl CommitJob {
         };
         self.context.shared.reuse(server.into_values());
         let Self { record, metrics, .. } = self;
-        Some(Ok(CommittedRound { record, metrics, model, averages, aggregator, last }))
+        Some(Ok(CommittedRound { record, metrics, model, averages, aggregator, budget_stop_reason: last }))
     }
 
     /// Runs the external server step of a custom algorithm, if it has one. Returns `None` if the coordinator
@@ -121,12 +121,12 @@ impl CommitJob {
     fn run_external_step(&self, server: &Vectors, means: &mut Vectors) -> Option<Result<(), String>> {
         let Some(program) = self.context.shared.spec.algorithm.program() else { return Some(Ok(())) };
         let step = self.server_step.as_deref();
-        let waits = || !self.context.stop.is_cancelled();
+        let should_continue = || !self.context.stop.is_cancelled();
         if program.has_external_step() && step.is_none() {
             return Some(Err(missing_server_step(&program.name)));
         }
-        let moved = program.run_external_step(step, server, means, &self.metadata, &waits);
-        (moved.is_ok() || waits()).then_some(moved.map_err(|error| error.to_string()))
+        let result = program.run_external_step(step, server, means, &self.metadata, &should_continue);
+        (result.is_ok() || should_continue()).then_some(result.map_err(|error| error.to_string()))
     }
 
     /// Applies `means`, or nothing if the model is already updated, then stores the new vectors and updates
@@ -147,15 +147,15 @@ impl CommitJob {
         }
     }
 
-    fn refused(self, spent: bool, reason: String) -> CommitFailure {
-        CommitFailure { spent, reason, events: self.events }
+    fn refused(self, budget_exhausted: bool, reason: String) -> CommitFailure {
+        CommitFailure { budget_exhausted, reason, events: self.events }
     }
 
     /// Writes the record, and a private run's ledger entry, in one transaction.
     fn save(&self) -> Result<(ReleaseOutcome, RoundMetrics), StoreError> {
         let mut metrics = self.metrics.clone();
-        let release = if let Some(payment) = &self.payment {
-            self.context.store.release(&self.record, &self.events, Some(&mut metrics), payment)?
+        let release = if let Some(charge) = &self.privacy_charge {
+            self.context.store.release(&self.record, &self.events, Some(&mut metrics), charge)?
         } else {
             self.context.store.save(&self.record, &self.events, Some(&metrics))?;
             ReleaseOutcome::Done { epsilon: 0.0, last: None }
@@ -177,7 +177,7 @@ impl CommitJob {
 /// update.
 fn apply_in_slices(
     algorithm: &dyn Algorithm,
-    metadata: &RoundFacts,
+    metadata: &RoundMetadata,
     accumulator: &mut Accumulator,
     model: &mut [f32],
 ) -> Option<()> {
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn a_model_updated_in_chunks_is_bit_identical() {
         let algorithm = make("fedavg", &Params::new()).unwrap();
-        let metadata = RoundFacts { included: 1, population: 1, population_before: 0 };
+        let metadata = RoundMetadata { included: 1, population: 1, population_before: 0 };
         let values =
             |factor: f32| (0..5 * BLOCK + 3).map(|i| (i as f32 * factor).sin()).collect::<Vec<f32>>();
         let mut accumulator = Accumulator::new(algorithm.folds()[0], values(0.1).len());

@@ -6,7 +6,7 @@ use crate::{
     private::{PrivateAggregator, redact, redact_metrics},
     store::{LedgerCharge, RunRecord},
 };
-use algorithms::RoundFacts;
+use algorithms::RoundMetadata;
 use proto::event::{RoundMetrics, RunEvent};
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ impl PrivacyPolicy {
     }
 
     /// Returns the round metadata that the algorithm may use without learning who took part.
-    pub(super) fn round_metadata(&self, metadata: RoundFacts) -> RoundFacts {
+    pub(super) fn round_metadata(&self, metadata: RoundMetadata) -> RoundMetadata {
         self.summing_mechanism().map_or(metadata, |aggregator| aggregator.round_facts())
     }
 

@@ -29,7 +29,7 @@ use crate::{
     status,
     store::{ReplacedRun, RunRecord, StoredEvent, StoredRunState},
 };
-use algorithms::{RoundFacts, evaluation::is_due};
+use algorithms::{RoundMetadata, evaluation::is_due};
 use proto::{
     event::{RoundMetrics, RunEvent},
     spec::RunSpec,
@@ -164,14 +164,18 @@ impl RunActor {
             ..round_metrics(round, self.record.vectors[algorithms::MODEL], &counted, effort)
         };
         privacy.redact_metrics(&mut metrics);
-        let metadata = RoundFacts { included: counted.len(), population, population_before };
+        let metadata = RoundMetadata { included: counted.len(), population, population_before };
         let job = CommitJob {
             context: BlockingContext::new(&self.parts, &self.shared),
             server_step: self.parts.host.server_step(spec),
             metadata: privacy.round_metadata(metadata),
             population,
             counted,
-            payment: privacy.payment(&spec.data.name, round, is_void && !self.record.may_be_unmasked()),
+            privacy_charge: privacy.payment(
+                &spec.data.name,
+                round,
+                is_void && !self.record.may_be_unmasked(),
+            ),
             record,
             events: self.log.take_unwritten(),
             metrics,
@@ -195,15 +199,16 @@ impl RunActor {
         done: Result<CommittedRound, CommitFailure>,
     ) {
         self.commit_lock.is_taken = false;
-        let CommittedRound { record, metrics, model, averages, aggregator, last } = match done {
-            Ok(done) => done,
-            Err(CommitFailure { spent, reason, events }) => {
-                self.log.put_back(events);
-                let event = if spent { Event::Spent { round, reason } } else { Event::Failed { reason } };
-                self.handle(event).await;
-                return self.deliver_held().await;
-            }
-        };
+        let CommittedRound { record, metrics, model, averages, aggregator, budget_stop_reason: last } =
+            match done {
+                Ok(done) => done,
+                Err(CommitFailure { budget_exhausted: spent, reason, events }) => {
+                    self.log.put_back(events);
+                    let event = if spent { Event::Spent { round, reason } } else { Event::Failed { reason } };
+                    self.handle(event).await;
+                    return self.deliver_held().await;
+                }
+            };
         self.display.end_commit(self.parts.clock.now());
         let digest = metrics.model_digest;
         self.timers.retain(|(_, token)| !token.is_over(round) && !self.machine.is_timer_obsolete(token));
@@ -527,7 +532,7 @@ impl RunActor {
         }
         // Scores may have arrived since the record was last written.
         self.record.sync_from_machine(&self.machine, false);
-        let record = match self.take_reset(self.record.clone()).await {
+        let record = match self.apply_pending_reset(self.record.clone()).await {
             Ok(record) => record,
             Err(error) => {
                 return self.handle(Event::Failed { reason: format!("it {error}") }).await;
@@ -548,7 +553,7 @@ impl RunActor {
     }
 
     /// Applies the pending reset, if any, to `record`.
-    pub(super) async fn take_reset(&mut self, record: RunRecord) -> Result<RunRecord, ResumeError> {
+    pub(super) async fn apply_pending_reset(&mut self, record: RunRecord) -> Result<RunRecord, ResumeError> {
         let (record, event) = self.reset.apply(&self.parts.store, record).await?;
         if let Some(event) = event {
             self.publish(event);

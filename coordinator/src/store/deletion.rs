@@ -17,14 +17,15 @@ const DELETED: TableDefinition<&str, &[u8]> = TableDefinition::new("deleted");
 /// The key that is present while the vector files of a deleted run may still exist.
 const SWEEP_PENDING: &str = "sweep";
 
-/// The little that the coordinator must remember about a deleted run.
+/// The metadata that the coordinator retains for a deleted run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tombstone {
     pub(crate) id: String,
     pub(crate) number: u64,
     /// The final state without its reason, for workers that missed the end of the run.
     pub(crate) state: StoredRunState,
-    /// The number of committed rounds. Workers still report them, which must not look like a rollback.
+    /// The number of committed rounds. Workers may still report these rounds after the run is deleted.
+    /// Without this count, the coordinator would mistake such a report for a rollback of its own state.
     pub(crate) rounds: u64,
     pub(crate) is_asynchronous: bool,
     /// The run from whose model this run started.

@@ -32,13 +32,16 @@ pub mod subspace;
 mod vectors;
 
 pub use rule::{
-    Algorithm, Finished, LocalRun, ParamError, Params, RoundFacts, Rule, initial_server_state, make, make_as,
-    params_of,
+    Algorithm, Finished, LocalRun, ParamError, Params, RoundMetadata, Rule, initial_server_state, make,
+    make_as, params_of,
 };
 pub use scalar::Scalar;
 pub use vectors::{MODEL, Vector, Vectors, axpy, concatenate, is_finite, scale, squares_and_largest, zeros};
 
 // Deprecated aliases for names of earlier releases.
+
+#[allow(deprecated, reason = "released names stay available")]
+pub use rule::RoundFacts;
 
 #[doc(hidden)]
 #[deprecated(note = "use `model_buffers`")]

@@ -11,7 +11,7 @@
 //! the remainder.
 
 use crate::{
-    Algorithm, Finished, LocalRun, RoundFacts, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, RoundMetadata, Scalar, Vectors,
     fold::{ELEMENT_MAX, Fold, Scale, Weighting},
 };
 use std::sync::{Arc, Mutex, PoisonError};
@@ -135,7 +135,7 @@ impl<S: Scalar> Algorithm<S> for BufferAggregation<S> {
         self.base.lay_out(shapes);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         let buffers = Arc::make_mut(server.get_mut(BUFFERS).expect("a run starts with every server vector"));
         let units = self.units(buffers);
         for ((value, change), unit) in buffers.iter_mut().zip(mean[BUFFERS].iter()).zip(units) {

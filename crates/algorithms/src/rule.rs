@@ -244,7 +244,7 @@ pub struct Finished<S = f32> {
 
 /// Metadata of a closed round, for use in the server update.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct RoundFacts {
+pub struct RoundMetadata {
     /// Number of aggregated updates, `|S_t|`.
     pub included: usize,
     /// Number of workers that have ever been members of the run, `N`, including this round's new workers.
@@ -254,7 +254,7 @@ pub struct RoundFacts {
     pub population_before: usize,
 }
 
-impl RoundFacts {
+impl RoundMetadata {
     /// Returns the participation rate `q = |S_t| / N`.
     pub fn share<S: Scalar>(&self) -> S {
         S::of(self.included as f64) / S::of(self.population.max(1) as f64)
@@ -381,7 +381,7 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
         self.base()?.unpack(packed, shapes)
     }
     /// Updates the server state from the round's means.
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts);
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata);
     /// Returns whether [`Self::apply`] changes only the model, and computes each parameter from that parameter and the
     /// same element of a single mean. The caller may then apply the algorithm to one slice of the model at a time.
     ///
@@ -402,6 +402,10 @@ pub fn initial_server_state<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vect
 }
 
 // Deprecated aliases for names of earlier releases.
+
+#[doc(hidden)]
+#[deprecated(note = "use `RoundMetadata`")]
+pub type RoundFacts = RoundMetadata;
 
 #[doc(hidden)]
 #[deprecated(note = "use `initial_server_state`")]

@@ -2,7 +2,7 @@
 //! are timed alternately on the same input.
 
 use crate::{BenchmarkError, FailureKind, process};
-use algorithms::{Algorithm, Params, RoundFacts, Vectors, custom, initial_server_state};
+use algorithms::{Algorithm, Params, RoundMetadata, Vectors, custom, initial_server_state};
 use page::table;
 use serde_json::json;
 use std::{sync::Arc, time::Instant};
@@ -59,7 +59,7 @@ impl TimedServer {
     }
 
     fn step(&mut self) {
-        let metadata = RoundFacts { included: 10, population: 100, population_before: 100 };
+        let metadata = RoundMetadata { included: 10, population: 100, population_before: 100 };
         let started = Instant::now();
         self.algorithm.apply(&mut self.vectors, &self.mean, &metadata);
         self.seconds.push(started.elapsed().as_secs_f64());

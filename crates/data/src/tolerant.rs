@@ -1,4 +1,5 @@
-//! Chooses the tolerant reader of a source, for runs in which the worker adds differential privacy noise.
+//! Loads a data source in tolerant mode, where an unreadable record becomes a placeholder instead of an
+//! error. Runs in which the worker adds differential privacy noise use this mode.
 
 use crate::{
     DataError, DataSource, Dataset, Split,

@@ -314,7 +314,7 @@ impl RunSpec {
     /// reject them.
     #[must_use]
     pub fn for_workers(&self) -> Self {
-        let mut spec = Self { history: None, ..self.clone() }.with_buffer_hashes([]);
+        let mut spec = crate::with_buffer_hashes(Self { history: None, ..self.clone() }, []);
         spec.cohort.workers = None;
         spec
     }

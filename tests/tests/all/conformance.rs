@@ -3,7 +3,7 @@
 //! fail only in the middle of a run.
 
 use algorithms::{
-    Algorithm, LocalRun, MODEL, Params, RoundFacts, Rule, Vector, Vectors,
+    Algorithm, LocalRun, MODEL, Params, RoundMetadata, Rule, Vector, Vectors,
     fold::{Accumulator, UploadMetadata, accumulators},
     initial_server_state,
     local::{LocalSteps, StepSettings},
@@ -16,7 +16,8 @@ const D: usize = 6;
 const CLIENTS: usize = 4;
 const STEPS: u32 = 4;
 const LR: f32 = 0.1;
-const FACTS: RoundFacts = RoundFacts { included: CLIENTS, population: CLIENTS, population_before: CLIENTS };
+const FACTS: RoundMetadata =
+    RoundMetadata { included: CLIENTS, population: CLIENTS, population_before: CLIENTS };
 
 fn each(check: impl Fn(&Rule, &dyn Algorithm)) {
     for rule in RULES {

@@ -79,7 +79,7 @@ struct BudgetRule {
     only: Option<PrivacyEvent>,
 }
 
-/// Rounds that an admitted run may still release.
+/// Privacy budget reserved for the remaining rounds of a run that the worker has admitted.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Reservation {
     event: PrivacyEvent,

@@ -218,7 +218,7 @@ struct SessionDriver {
     config: Arc<Config>,
     /// Custom models that each hello message offers.
     models: Vec<v1::ModelOffer>,
-    /// Data sets that the worker can describe.
+    /// Data sets for which the worker can send a description during schema negotiation.
     described: DescribableDatasets,
     credentials: Credentials,
     session: Session,

@@ -3,7 +3,7 @@
 
 use super::{RandomnessError, RoundSecret};
 use crate::machine::UpdateRejection;
-use algorithms::{Algorithm, RoundFacts, Vectors, fold::Fold};
+use algorithms::{Algorithm, RoundMetadata, Vectors, fold::Fold};
 use privacy::{
     Adjacency, ClipNorm, NoisePlan, OffGridError, ParameterError, PrivacyEvent, PrivacyJournal, PrivacySpec,
     QuantisationGrid, RunDimensions,
@@ -239,9 +239,9 @@ impl PrivateAggregator {
     }
 
     /// Returns round metadata for the algorithm that does not depend on who took part.
-    pub fn round_facts(&self) -> RoundFacts {
+    pub fn round_facts(&self) -> RoundMetadata {
         let included = (self.expected.round() as usize).max(1);
-        RoundFacts { included, population: self.population, population_before: self.population }
+        RoundMetadata { included, population: self.population, population_before: self.population }
     }
 
     /// Returns the ledger's ε, as it is displayed and checked against the budget.

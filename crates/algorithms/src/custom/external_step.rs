@@ -9,7 +9,7 @@ use super::{
     error::ServerStepError,
     program::{AlgorithmProgram, NEXT},
 };
-use crate::{MODEL, RoundFacts, Vector, Vectors, parts::mean::server_vector, scale};
+use crate::{MODEL, RoundMetadata, Vector, Vectors, parts::mean::server_vector, scale};
 use std::fmt::Debug;
 
 /// Number of attempts at a server step before the round fails.
@@ -25,7 +25,7 @@ pub struct ServerStepInput<'a> {
     /// The means that the algorithm reads.
     pub means: &'a Vectors,
     /// Metadata of the round.
-    pub facts: &'a RoundFacts,
+    pub facts: &'a RoundMetadata,
 }
 
 /// An external implementation of server steps. Equal inputs must give equal results, regardless of earlier
@@ -61,7 +61,7 @@ impl AlgorithmProgram {
         step: Option<&dyn ServerStep>,
         server: &Vectors,
         means: &mut Vectors,
-        metadata: &RoundFacts,
+        metadata: &RoundMetadata,
         waits: &dyn Fn() -> bool,
     ) -> Result<(), ServerStepError> {
         if !self.has_external_step() {
@@ -121,7 +121,7 @@ impl AlgorithmProgram {
         step: Option<&dyn ServerStep>,
         server: &Vectors,
         means: &mut Vectors,
-        metadata: &RoundFacts,
+        metadata: &RoundMetadata,
         waits: &dyn Fn() -> bool,
     ) -> Result<(), ServerStepError> {
         Self::run_external_step(self, step, server, means, metadata, waits)
@@ -153,7 +153,7 @@ mod tests {
         });
         let program = AlgorithmProgram::read(&program).unwrap();
         let server = Vectors::from([(MODEL.to_owned(), Arc::new(vec![1.0; 2]))]);
-        let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
+        let metadata = RoundMetadata { included: 1, population: 1, population_before: 1 };
         let step = |answer: &[f32]| {
             let (step, mut means) = (Always(answer.to_vec()), Vectors::new());
             program.run_external_step(Some(&step), &server, &mut means, &metadata, &|| true).map(|()| means)

@@ -24,7 +24,7 @@ pub use peer::{PeerProgram, PeerResult, PeerStep, PeerVectors, TrainingOutput, i
 pub use program::{AlgorithmProgram, MeanDivisor, MeanSpec, ProbeKind};
 
 use crate::{
-    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundMetadata, Scalar, Vectors,
     fold::Fold,
     local::{LocalPlan, LocalUpdateRule, Probe},
     parts::mean::server_vector,
@@ -373,7 +373,7 @@ impl<S: Scalar> Algorithm<S> for CustomAlgorithm {
         Some(self.finished(&self.program.finish.keep, run, read, down, state))
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         // New workers start with zero state, which shrinks the means over all workers.
         let growth = metadata.growth::<S>();
         for name in self.mirrored.iter().filter(|_| growth != S::ONE) {

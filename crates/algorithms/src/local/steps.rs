@@ -205,7 +205,7 @@ impl<S: Scalar> LocalOptimizer<S> {
         }
     }
 
-    /// Updates the weights with the step's last gradient.
+    /// Applies one optimiser step to `w`. If the step computes several gradients, `grad` is the last one.
     #[inline(never)]
     fn update(&mut self, w: &mut [S], grad: &mut [S], threads: &dyn StepExecutor) {
         if let Probe::Merged { merge, .. } = self.plan.probe {

@@ -5,7 +5,7 @@
 
 use super::mean::{DELTA, add_error, delta_fold, direction_fold, move_model, named_vectors, server_vector};
 use crate::{
-    Finished, LocalRun, RoundFacts, Scalar, Vector, Vectors, axpy,
+    Finished, LocalRun, RoundMetadata, Scalar, Vector, Vectors, axpy,
     fold::{Fold, Weighting},
     zeros,
 };
@@ -49,7 +49,7 @@ pub(crate) fn realign<S: Scalar>(next: &mut Vectors<S>, error: &Vectors<S>, step
 pub(crate) fn apply<S: Scalar>(
     server: &mut Vectors<S>,
     mean: &Vectors<S>,
-    metadata: &RoundFacts,
+    metadata: &RoundMetadata,
     server_lr: f64,
 ) {
     move_model(server, S::of(server_lr), &mean[DELTA]);

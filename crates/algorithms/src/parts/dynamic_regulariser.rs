@@ -6,7 +6,7 @@
 
 use super::mean::{DELTA, add_error, move_model, named_vectors, server_vector};
 use crate::{
-    Finished, LocalRun, ParamError, RoundFacts, Scalar, Vector, Vectors, axpy, rule::in_range, zeros,
+    Finished, LocalRun, ParamError, RoundMetadata, Scalar, Vector, Vectors, axpy, rule::in_range, zeros,
 };
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ pub(crate) fn realign<S: Scalar>(next: &mut Vectors<S>, error: &Vectors<S>) {
 }
 
 /// Updates H, then sets `w ← w + Δ̄ + H`.
-pub(crate) fn apply<S: Scalar>(server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+pub(crate) fn apply<S: Scalar>(server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
     let memory = server_vector(server, MEMORY);
     crate::scale(memory, metadata.growth());
     axpy(memory, metadata.share(), &mean[DELTA]);

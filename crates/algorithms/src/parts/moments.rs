@@ -6,7 +6,7 @@
 
 use super::mean::{DELTA, delta_fold, server_vector};
 use crate::{
-    Algorithm, MODEL, ParamError, RoundFacts, Scalar, Vectors,
+    Algorithm, MODEL, ParamError, RoundMetadata, Scalar, Vectors,
     fold::{Fold, Weighting},
     rule,
 };
@@ -103,7 +103,7 @@ impl<S: Scalar, F: Fn(S, S) -> S + Send + Sync> Algorithm<S> for AdaptiveServer<
         vec![delta_fold(self.weighting)]
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         apply(server, mean, [self.server_lr, self.beta1, self.tau], &self.second_moment);
     }
 }

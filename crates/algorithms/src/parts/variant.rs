@@ -2,7 +2,7 @@
 
 use super::estimated_perturbation;
 use crate::{
-    Algorithm, Finished, LocalRun, RoundFacts, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, RoundMetadata, Scalar, Vectors,
     fold::Fold,
     local::{LocalPlan, Probe},
 };
@@ -86,7 +86,7 @@ impl<S: Scalar, V: Variant> Algorithm<S> for V {
         self.underlying::<S>().realign(next, error, run);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         self.underlying::<S>().apply(server, mean, metadata);
     }
 }

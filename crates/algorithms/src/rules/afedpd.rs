@@ -10,7 +10,7 @@
 //! duals stay identical and capture nothing about the workers.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
@@ -82,7 +82,7 @@ impl<S: Scalar> Algorithm<S> for AFedPd {
         aligned_duals::realign(next, error, self.prox);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         aligned_duals::apply(server, mean, self.prox);
     }
 }

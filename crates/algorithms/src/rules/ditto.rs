@@ -16,7 +16,7 @@
 //! gradient.
 
 use crate::{
-    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Rule, Scalar, Vector, Vectors,
+    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundMetadata, Rule, Scalar, Vector, Vectors,
     axpy,
     fold::Fold,
     local::LocalPlan,
@@ -161,7 +161,7 @@ impl<S: Scalar> Algorithm<S> for Ditto<S> {
         finished
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         self.base.apply(server, mean, metadata);
     }
 }

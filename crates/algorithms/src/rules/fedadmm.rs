@@ -12,7 +12,7 @@
 //! state depends on it. Server state: w.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
@@ -82,7 +82,7 @@ impl<S: Scalar> Algorithm<S> for FedAdmm {
         }
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         let times = match self.form {
             FedAdmmVariant::Mean => S::ONE,
             FedAdmmVariant::Tracking => S::of(2.0),

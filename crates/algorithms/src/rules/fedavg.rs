@@ -4,7 +4,7 @@
 //! Traffic: d down, d up. Client state: none. Server state: w.
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     parts::mean::{DELTA, delta_fold, move_model},
     rule::{Settings, non_negative},
@@ -44,7 +44,7 @@ impl<S: Scalar> Algorithm<S> for FedAvg {
         vec![delta_fold(self.weighting)]
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         move_model(server, S::of(self.server_lr), &mean[DELTA]);
     }
 

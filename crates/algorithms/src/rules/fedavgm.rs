@@ -7,7 +7,7 @@
 //! large.
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors, axpy,
+    Algorithm, ParamError, RoundMetadata, Rule, Scalar, Vectors, axpy,
     fold::{Fold, Weighting},
     parts::mean::{DELTA, delta_fold, move_model, server_vector},
     rule::{Settings, decay, non_negative},
@@ -55,7 +55,7 @@ impl<S: Scalar> Algorithm<S> for FedAvgM {
         vec![delta_fold(self.weighting)]
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         let velocity = server_vector(server, VELOCITY);
         scale(velocity, S::of(self.momentum));
         axpy(velocity, S::ONE, &mean[DELTA]);

@@ -6,7 +6,7 @@
 //! learning rate of only `α η`, because M is still 0.
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::Fold,
     local::LocalPlan,
     parts::momentum::{self, MOMENTUM},
@@ -63,7 +63,7 @@ impl<S: Scalar> Algorithm<S> for FedCm {
         }
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         momentum::apply(server, mean, self.server_lr);
     }
 }

@@ -5,7 +5,7 @@
 //! = 0` is rejected: it is *not* FedAvg, because the server would still add H.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
@@ -71,7 +71,7 @@ impl<S: Scalar> Algorithm<S> for FedDyn {
         dynamic_regulariser::realign(next, error);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         dynamic_regulariser::apply(server, mean, metadata);
     }
 }

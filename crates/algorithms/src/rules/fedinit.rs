@@ -19,7 +19,7 @@
 //! the base algorithm.
 
 use crate::{
-    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Rule, Scalar, Vectors, axpy,
+    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundMetadata, Rule, Scalar, Vectors, axpy,
     fold::{Fold, Scale, Weighting},
     local::LocalPlan,
     parts::mean::{DELTA, move_model},
@@ -155,7 +155,7 @@ impl<S: Scalar> Algorithm<S> for FedInit<S> {
         finished
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         self.base.apply(server, mean, metadata);
         if self.server == Server::Model {
             move_model(server, S::ONE, &mean[OFFSET]);

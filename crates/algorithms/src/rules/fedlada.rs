@@ -10,7 +10,7 @@
 //! uses 0.003).
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::{LocalPlan, LocalUpdateRule, SECOND},
     parts::mean::{DELTA, delta_fold, direction_fold, move_model, server_vector, uniform_fold, upload_delta},
@@ -103,7 +103,7 @@ impl<S: Scalar> Algorithm<S> for FedLada {
         finished
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         move_model(server, S::of(self.server_lr), &mean[DELTA]);
         let floor = S::of(self.epsilon) * S::of(self.epsilon);
         for (v, mean) in server_vector(server, SECOND).iter_mut().zip(mean[SECOND].iter()) {

@@ -9,7 +9,7 @@
 //! Traffic: d down, d and a scalar up. Client state: none. Server state: w.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Scale, Weighting},
     parts::mean::{DELTA, move_model, named_vectors},
     rule::{Settings, non_negative},
@@ -71,7 +71,7 @@ impl<S: Scalar> Algorithm<S> for FedNova {
         Finished { upload: named_vectors([(DELTA, delta), (STEPS, vec![steps])]), next: Vectors::new() }
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         let steps = mean[STEPS][0] * S::of(UNIT);
         move_model(server, S::of(self.server_lr) * steps, &mean[PER_STEP]);
     }

@@ -9,7 +9,7 @@
 //! λ = ρ.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::{
@@ -69,7 +69,7 @@ impl<S: Scalar> Algorithm<S> for FedPd {
         primal_dual::finish(run, state)
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         move_model(server, S::ONE, &mean[DELTA]);
     }
 }

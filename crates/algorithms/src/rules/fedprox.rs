@@ -4,7 +4,7 @@
 //! Traffic: d down, d up. Client state: none. With `prox = 0` it is exactly FedAvg.
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::LocalPlan,
     parts::mean::{DELTA, delta_fold, move_model},
@@ -51,7 +51,7 @@ impl<S: Scalar> Algorithm<S> for FedProx {
         LocalPlan { prox: S::of(self.prox), ..LocalPlan::default() }
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         move_model(server, S::of(self.server_lr), &mean[DELTA]);
     }
 }

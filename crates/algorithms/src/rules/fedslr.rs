@@ -19,7 +19,7 @@
 //! state: w, H (2d) and the factors. Each step of either stage computes one gradient.
 
 use crate::{
-    Algorithm, Finished, LocalRun, MODEL, ParamError, RoundFacts, Rule, Scalar, Vector, Vectors, axpy,
+    Algorithm, Finished, LocalRun, MODEL, ParamError, RoundMetadata, Rule, Scalar, Vector, Vectors, axpy,
     fold::{Fold, Weighting},
     local::{LocalPlan, LocalUpdateRule, Probe},
     parts::{
@@ -137,7 +137,7 @@ impl<S: Scalar> Algorithm<S> for FedSlr {
         dynamic_regulariser::realign(next, error);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         dynamic_regulariser::apply(server, mean, metadata);
         if self.shapes.is_empty() || self.rank_threshold == 0.0 {
             return;

@@ -11,7 +11,7 @@
 //! is exactly FedDyn.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::{DUAL, LocalPlan, Probe, norm},
     parts::{
@@ -99,7 +99,7 @@ impl<S: Scalar> Algorithm<S> for FedSmoo {
         add_error(next, DUAL, S::ONE, error, DUAL);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         dynamic_regulariser::apply(server, mean, metadata);
         let reach = self.rho / (norm(&mean[DUAL]) + 1e-7);
         let anchor = server_vector(server, ANCHOR);

@@ -13,7 +13,7 @@
 //! the `code` form is exactly FedDyn and the `paper` form is exactly FedADMM.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::{LocalPlan, Probe},
     parts::{
@@ -102,7 +102,7 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
         }
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         match self.form {
             FedSpeedVariant::Code => dynamic_regulariser::apply(server, mean, metadata),
             FedSpeedVariant::Paper => move_model(server, S::ONE, &mean[DELTA]),

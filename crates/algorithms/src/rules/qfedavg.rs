@@ -8,7 +8,7 @@
 //! forward pass over the worker's examples.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::{LocalPlan, norm},
     parts::mean::{DELTA, delta_fold, move_model, named_vectors, uniform_fold},
@@ -70,7 +70,7 @@ impl<S: Scalar> Algorithm<S> for QFedAvg {
         Finished { upload, next: Vectors::new() }
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundMetadata) {
         let normaliser = mean[NORMALISER][0].wide() * UNIT;
         if normaliser > 0.0 {
             move_model(server, S::of(1.0 / normaliser), &mean[DELTA]);

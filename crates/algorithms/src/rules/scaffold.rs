@@ -5,7 +5,7 @@
 //! biases the result. Server state: w, c (2d). The mean of all c_i always equals c.
 
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::Fold,
     local::LocalPlan,
     parts::control_variates::{self, CONTROL},
@@ -73,7 +73,7 @@ impl<S: Scalar> Algorithm<S> for Scaffold {
         control_variates::realign(next, error, steps, lr);
     }
 
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, metadata: &RoundMetadata) {
         control_variates::apply(server, mean, metadata, self.server_lr);
     }
 }

@@ -2,7 +2,7 @@
 //! − b)` with `q = (1 − η a)^K`, so every sequence of model versions follows a linear recurrence.
 
 use algorithms::{
-    MODEL, Params, RoundFacts, Vector, Vectors, make_as,
+    MODEL, Params, RoundMetadata, Vector, Vectors, make_as,
     staleness::{StalenessWeight, fedasync_change},
 };
 use std::sync::Arc;
@@ -24,7 +24,7 @@ fn server() -> Vectors<f64> {
 fn step(rule: &str, keys: &Params, server: &mut Vectors<f64>, mean: f64) {
     let rule = make_as::<f64>(rule, keys).expect("a rule");
     let mean = Vectors::from([("delta".to_owned(), Arc::new(vec![mean]))]);
-    let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
+    let metadata = RoundMetadata { included: 1, population: 1, population_before: 1 };
     rule.apply(server, &mean, &metadata);
 }
 

@@ -1,7 +1,7 @@
 //! Tests model buffers with every algorithm: buffers are simply averaged and do not affect the algorithm.
 
 use algorithms::{
-    Algorithm, LocalRun, MODEL, Params, RoundFacts, Vectors,
+    Algorithm, LocalRun, MODEL, Params, RoundMetadata, Vectors,
     fold::{ELEMENT_MAX, UploadMetadata, accumulators},
     initial_server_state, make,
     model_buffers::{BUFFERS, BufferAggregation},
@@ -57,7 +57,11 @@ fn round(algorithm: &dyn Algorithm, server: &mut Vectors, workers: &[Worker]) {
     };
     let means: Vectors = sums.into_iter().map(mean).collect();
     let all = workers.len();
-    algorithm.apply(server, &means, &RoundFacts { included: all, population: all, population_before: all });
+    algorithm.apply(
+        server,
+        &means,
+        &RoundMetadata { included: all, population: all, population_before: all },
+    );
 }
 
 #[test]

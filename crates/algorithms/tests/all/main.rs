@@ -17,6 +17,6 @@ mod subspace;
 // The generated files in `fixtures/written` import these from the crate root, as files in
 // `crates/algorithms/src/rules` do.
 use algorithms::{
-    Algorithm, Finished, LocalRun, MODEL, ParamError, RoundFacts, Rule, Scalar, Vectors, fold, local, rule,
-    scale, zeros,
+    Algorithm, Finished, LocalRun, MODEL, ParamError, RoundMetadata, Rule, Scalar, Vectors, fold, local,
+    rule, scale, zeros,
 };

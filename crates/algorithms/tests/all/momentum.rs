@@ -3,7 +3,7 @@
 
 use crate::common::{Federation, golden, norm};
 use algorithms::{
-    Algorithm, Finished, LocalRun, RoundFacts, Vectors,
+    Algorithm, Finished, LocalRun, RoundMetadata, Vectors,
     fold::Fold,
     local::{LocalPlan, LocalUpdateRule},
 };
@@ -40,7 +40,7 @@ impl Algorithm<f64> for Heavy {
         self.base.finish(LocalRun { reach, ..run }, down, state)
     }
 
-    fn apply(&self, server: &mut Vectors<f64>, mean: &Vectors<f64>, metadata: &RoundFacts) {
+    fn apply(&self, server: &mut Vectors<f64>, mean: &Vectors<f64>, metadata: &RoundMetadata) {
         self.base.apply(server, mean, metadata);
     }
 }

@@ -274,7 +274,9 @@ impl LeafDataset {
                     let to = usize::from(of(example) == Split::Test);
                     let name: String = characters.by_ref().take(length).collect();
                     if !image_files::is_image_name(&name) {
-                        return Err(format!("{name:?} with a number; {EXPECTED}"));
+                        return Err(format!(
+                            "an example with a numeric label must name an image file, but it is {name:?}; {EXPECTED}"
+                        ));
                     }
                     own[to].push(name);
                     parts[to].2.push(answer);

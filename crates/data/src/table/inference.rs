@@ -144,7 +144,10 @@ impl ParsedTable {
             ));
         };
         if columns.is_empty() {
-            return Err(TableReadError::new("use", "has no column to learn from"));
+            return Err(TableReadError::new(
+                "use",
+                "has no column to learn from; it needs a column of numbers or categories besides the label",
+            ));
         }
         Ok(TypedTable { sheet: self, label, columns, left_out })
     }

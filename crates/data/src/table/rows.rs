@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 const PARTS: usize = 4;
 /// Marker for an unknown number of decimal places.
 const UNKNOWN: u8 = u8::MAX;
-/// Number of slots in the cache of recently seen short words.
+/// Number of slots in the cache that maps short, recently seen non-numeric cell values to their ids.
 const RECENT: usize = 16;
 
 /// The parsed cells of a column, before type inference.

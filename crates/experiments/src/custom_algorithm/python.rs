@@ -54,7 +54,9 @@ impl CustomAlgorithmLoader {
             return Ok(known.clone());
         }
         let wrong = |text: &str| ExperimentError::usage(format!("{rule}: {text}"));
-        let (file, class) = rule.rsplit_once(':').ok_or_else(|| wrong("expected FILE.py:CLASS"))?;
+        let (file, class) = rule.rsplit_once(':').ok_or_else(|| {
+            wrong("expected FILE.py:CLASS; `starling rule list` shows the built-in algorithms")
+        })?;
         let path = self.folder.join(file);
         if !path.is_file() {
             return Err(ExperimentError::new(

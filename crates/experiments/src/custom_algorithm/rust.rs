@@ -53,7 +53,7 @@ fn head(program: &AlgorithmProgram) -> String {
         "//! {name}, from the formulas of a class in Python.
 
 use crate::{{
-    Algorithm, Finished, LocalRun, MODEL, ParamError, RoundFacts, Rule, Scalar, Vectors,
+    Algorithm, Finished, LocalRun, MODEL, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{{Fold, Scale, Weighting}},
     local::{probe},
     rule::Settings,{scale}{zeros}
@@ -263,7 +263,7 @@ fn apply(program: &AlgorithmProgram) -> String {
         .collect::<Vec<_>>()
         .concat();
     format!(
-        "    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, {}: &RoundFacts) {{
+        "    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, {}: &RoundMetadata) {{
 {mirrored}{lines}{moved}    }}
 ",
         parameter("facts", &[mirrored.as_str(), &lines].concat())

@@ -4,7 +4,7 @@
 //! in each round. This reveals mistakes that static checks of the formulas miss.
 
 use algorithms::{
-    Algorithm, MODEL, Params, RoundFacts, Vectors,
+    Algorithm, MODEL, Params, RoundMetadata, Vectors,
     custom::{AlgorithmProgram, NAME},
     fold::{Fold, Weighting},
     initial_server_state,
@@ -155,7 +155,7 @@ impl ToyFederation {
         };
         let mean: Vectors<f64> = self.algorithm.folds().into_iter().map(mean).collect();
         let population = EXAMPLES.len();
-        let metadata = RoundFacts { included: cohort.len(), population, population_before: population };
+        let metadata = RoundMetadata { included: cohort.len(), population, population_before: population };
         self.algorithm.apply(&mut self.server, &mean, &metadata);
     }
 

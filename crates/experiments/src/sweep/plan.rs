@@ -29,7 +29,7 @@ pub struct SweepAxis {
 }
 
 impl SweepAxis {
-    /// Returns the origin of one value.
+    /// Returns the flag or run file entry that supplied the value at index `number`, for error messages.
     fn origin_of(&self, number: usize) -> Origin {
         match &self.origin {
             Origin::Value(list) => Origin::Value([list.clone(), vec![number.to_string()]].concat()),

@@ -5,7 +5,7 @@ use super::{
     SimulatedRoundMetrics, SimulationError, client_index, private::RoundRelease, server::SimulatedCoordinator,
 };
 use algorithms::{
-    MODEL, RoundFacts, Vectors,
+    MODEL, RoundMetadata, Vectors,
     evaluation::{ModelSelection, is_due},
 };
 use coordinator::{
@@ -28,7 +28,7 @@ impl SimulatedCoordinator<'_> {
         else {
             return Ok(None);
         };
-        let metadata = RoundFacts { included: counted.len(), population, population_before };
+        let metadata = RoundMetadata { included: counted.len(), population, population_before };
         let released = match (&mut self.private, &mut self.record.privacy) {
             (Some(private), Some(state)) => private.release(&self.spec, state, round, secret)?,
             _ => RoundRelease::Open,

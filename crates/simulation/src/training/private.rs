@@ -5,7 +5,7 @@
 //! ([`super::secrets`]), so the resulting model has the same guarantee.
 
 use super::{SimulationError, secrets::Secrets};
-use algorithms::{Algorithm, RoundFacts, Vectors};
+use algorithms::{Algorithm, RoundMetadata, Vectors};
 use coordinator::{
     machine::UpdateRejection,
     private::{PrivacyState, PrivateAggregator, QuantisedSum, RoundSecret},
@@ -41,7 +41,7 @@ pub(super) enum RoundRelease {
         /// Means with noise.
         means: Vectors,
         /// Round metadata that the algorithm may use without leaking information.
-        facts: RoundFacts,
+        facts: RoundMetadata,
         /// The ε spent so far.
         epsilon: f64,
         /// Noisy round metrics that the privacy budget covers.

@@ -39,7 +39,8 @@ pub enum SchemaConflict {
     },
     /// The sites' tables have no usable column in common. The text lists each site's columns.
     #[error(
-        "no column is left to learn from: {0}. Give the columns the same names, or list them in `[data.schema]`"
+        "no column is left to learn from: {0}. Each site needs at least one column of numbers or \
+         categories besides the label. Give the columns the same names, or list them in `[data.schema]`"
     )]
     NoColumn(String),
     /// Two sites' images differ in size or bit depth.

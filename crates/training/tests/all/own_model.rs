@@ -4,7 +4,7 @@
 //! Requires Python with PyTorch, from `STARLING_PYTHON` or the environment that `.ci/run` creates.
 
 use algorithms::{
-    Algorithm, MODEL, RoundFacts, Vector, Vectors,
+    Algorithm, MODEL, RoundMetadata, Vector, Vectors,
     fold::{UploadMetadata, accumulators},
     model_buffers::BUFFERS,
     rules::RULES,
@@ -155,7 +155,7 @@ fn federation(spec: &Arc<RunSpec>, bed: &TestBed, train: &mut Engine<'_>) -> (Ve
             folds.into_iter().map(|fold| (fold.fold().into.to_owned(), fold.mean().expect("updates")));
         let means: Vectors = named.map(|(name, mean)| (name, Arc::new(mean))).collect();
         let count = WORKERS.len();
-        let metadata = RoundFacts {
+        let metadata = RoundMetadata {
             included: count,
             population: count,
             population_before: if round == 0 { 0 } else { count },

@@ -10,7 +10,7 @@ use super::{
     world::World,
 };
 use crate::schedules::{CommittedRound, Millis, Mutation, invariants};
-use algorithms::{MODEL, RoundFacts, Vector, Vectors};
+use algorithms::{MODEL, RoundMetadata, Vector, Vectors};
 use coordinator::{
     closing::{ClosingRound, close_round},
     machine::{AcceptedUpdate, Event, RoundMachine},
@@ -27,7 +27,7 @@ pub(super) struct Commit {
     /// The run's record. It is advanced to the next round when the vectors are written.
     record: RunRecord,
     means: Vectors,
-    metadata: RoundFacts,
+    metadata: RoundMetadata,
     population: usize,
     counted: Vec<AcceptedUpdate>,
     participants: Vec<String>,
@@ -118,7 +118,7 @@ impl VirtualCoordinator {
             }
         }
         let newcomers = !world.has(Mutation::ForgetNewcomers);
-        let metadata = RoundFacts {
+        let metadata = RoundMetadata {
             included: counted.len(),
             population: if newcomers { population } else { population_before },
             population_before,

@@ -9,7 +9,7 @@
 )]
 
 use algorithms::{
-    Algorithm, LocalRun, MODEL, Params, RoundFacts, Scalar, Vector, Vectors,
+    Algorithm, LocalRun, MODEL, Params, RoundMetadata, Scalar, Vector, Vectors,
     fold::{UploadMetadata, Weighting, accumulators},
     initial_server_state,
     local::{LocalPlan, LocalSteps, StepSettings},
@@ -255,7 +255,7 @@ impl<S: Mean> Federation<S> {
         }
         self.forgetful.clear();
         let mean = S::means(self.algorithm.as_ref(), &sent, self.problem.w0.len());
-        let metadata = RoundFacts { included: cohort.len(), population, population_before: before };
+        let metadata = RoundMetadata { included: cohort.len(), population, population_before: before };
         self.algorithm.apply(&mut self.server, &mean, &metadata);
         for &client in cohort {
             self.recalled[client] = Some(self.server.clone());
@@ -281,7 +281,7 @@ impl<S: Mean> Federation<S> {
         }
         let mean = S::means(self.algorithm.as_ref(), &sent, self.problem.w0.len());
         let population = self.states.len();
-        let metadata = RoundFacts { included: population, population, population_before: population };
+        let metadata = RoundMetadata { included: population, population, population_before: population };
         self.algorithm.apply(&mut self.server, &mean, &metadata);
         self.recalled.fill(Some(self.server.clone()));
     }

@@ -161,7 +161,7 @@ impl ServerStep for ServerProcess {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use algorithms::{RoundFacts, custom::AlgorithmProgram};
+    use algorithms::{RoundMetadata, custom::AlgorithmProgram};
     use std::sync::atomic::{AtomicBool, Ordering};
 
     fn process(script: &str, limit: Duration) -> ServerProcess {
@@ -183,7 +183,7 @@ mod tests {
     fn step(process: &ServerProcess, waits: &dyn Fn() -> bool) -> Result<(), ServerStepError> {
         let vector = |value| Arc::new(vec![value; 3]);
         let server = Vectors::from([(MODEL.to_owned(), vector(1.0))]);
-        let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
+        let metadata = RoundMetadata { included: 1, population: 1, population_before: 1 };
         let mut means = Vectors::from([("delta".to_owned(), vector(0.5))]);
         let done = program().run_external_step(Some(process), &server, &mut means, &metadata, waits);
         assert_eq!(means.len(), 1);
@@ -204,7 +204,7 @@ mod tests {
             let error = step(&process, &|| true).unwrap_err().to_string();
             assert!(error.contains("`Solved` failed 3 times") && error.contains(want), "{error}");
         }
-        let metadata = RoundFacts { included: 1, population: 1, population_before: 1 };
+        let metadata = RoundMetadata { included: 1, population: 1, population_before: 1 };
         let without_process =
             program().run_external_step(None, &Vectors::new(), &mut Vectors::new(), &metadata, &|| true);
         assert_eq!(without_process, Err(ServerStepError::Nobody("Solved".into())));
