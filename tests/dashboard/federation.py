@@ -81,7 +81,7 @@ class Federation:
         rows = [
             f"{row % 3 + (row * 37 + seed * 11) % 101 / (60 + 30 * seed):.2f},"
             f"{(row * 53 + seed) % 89 / 9:.2f},{classes[row % 3]}"
-            for row in range(400)
+            for row in range(400 - 55 * seed)
         ]
         self._write(f"{site}.csv", "\n".join(["crp,age,diagnosis", *rows]))
         # `south` has fewer digits than its policy requires, so it declines every run on them.
