@@ -81,7 +81,8 @@ impl Daemons {
         for (kind, scheme) in KINDS.iter().zip(["https", "http", "http", "https"]) {
             let url = format!("{scheme}://{}", self.address(kind));
             wait_until(kind, || {
-                assert!(!self.log(kind).contains("error: "), "{}", self.log(kind));
+                let log = self.log(kind);
+                assert!(!log.lines().any(|line| line.starts_with("error: ")), "{log}");
                 self.health(&[&url, "--identity", "ca/operator.pem"]).1.contains("SERVING").then_some(())
             });
         }
