@@ -3,6 +3,7 @@
 //! The coordinator, `starling simulate` and the fault-injection tests all call [`close_round`], so a defect
 //! in it shows in all three. It is deterministic, so closing a round again after a crash gives the same bits.
 
+pub use crate::compat::in_closing::*;
 use crate::{keep_centres, machine::AcceptedUpdate, store::RunRecord};
 use algorithms::{Algorithm, MODEL, RoundMetadata, Vectors};
 use privacy::metrics::NoisyMetrics;
@@ -140,22 +141,6 @@ fn train_loss(counted: &[AcceptedUpdate]) -> Option<f64> {
     let known = counted.iter().filter_map(|c| Some((c.facts.train_loss?, c.facts.examples as f64)));
     let (sum, weight) = known.fold((0.0, 0.0), |(sum, weight), (loss, n)| (sum + loss * n, weight + n));
     (weight > 0.0).then(|| sum / weight)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ClosingRound`")]
-pub type Closing<'a> = ClosingRound<'a>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundStats`")]
-pub type Effort = RoundStats;
-
-#[doc(hidden)]
-#[deprecated(note = "use `apply_noisy_metrics`")]
-pub fn tell_noisy_metrics(line: &mut RoundMetrics, noisy_metrics: NoisyMetrics) {
-    apply_noisy_metrics(line, noisy_metrics);
 }
 
 #[cfg(test)]

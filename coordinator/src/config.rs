@@ -167,17 +167,3 @@ impl Config {
         self.upload_slots(bytes).min(usize::try_from(extra_slots).unwrap_or(usize::MAX).saturating_add(first))
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `DashboardConfig`")]
-pub type Page = DashboardConfig;
-
-#[doc(hidden)]
-#[deprecated(note = "use `DashboardConfigError`")]
-pub use self::DashboardConfigError as PageError;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TlsConfig`")]
-pub type Tls = TlsConfig;

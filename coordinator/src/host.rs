@@ -112,13 +112,3 @@ pub(crate) fn missing_server_step(rule: &str) -> String {
          configuration"
     )
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `EvaluationTotals`")]
-pub type Evaluation = EvaluationTotals;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ModelEvaluation`")]
-pub type Measured = ModelEvaluation;

@@ -16,6 +16,7 @@
 pub mod access;
 mod clock;
 pub mod closing;
+mod compat;
 mod config;
 mod disk;
 mod fleet;
@@ -39,6 +40,7 @@ mod web;
 
 use clock::Clock;
 
+pub use crate::compat::in_root::*;
 pub use config::{Config, DashboardConfig, DashboardConfigError, TlsConfig};
 pub use host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost};
 pub use identity::Listen;
@@ -54,20 +56,3 @@ pub use spool::{SpoolError, UpdateSpool};
 pub use store::StoreError;
 pub use validation::{validate_local_upload, validate_upload};
 pub use web::bind_page;
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use config::{Page, PageError, Tls};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use host::{Evaluation, Measured};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use run::{masked::Misfit, masked::UnfitUpdate, numerics::fold, numerics::fold_vector};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use spool::Spool;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use validation::{vet, vet_local};

@@ -188,12 +188,6 @@ impl UpdateSpool {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UpdateSpool`")]
-pub type Spool = UpdateSpool;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -89,29 +89,3 @@ pub fn validate_local_upload(
     }
     Ok(metadata)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `validate_upload`")]
-pub fn vet(
-    header: &UploadHeader,
-    values: &[f32],
-    spec: &RunSpec,
-    algorithm: &dyn Algorithm,
-    length: usize,
-) -> Result<UploadMetadata, UpdateRejection> {
-    validate_upload(header, values, spec, algorithm, length)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `validate_local_upload`")]
-pub fn vet_local(
-    header: &UploadHeader,
-    upload: &Vectors,
-    spec: &RunSpec,
-    algorithm: &dyn Algorithm,
-    length: usize,
-) -> Result<UploadMetadata, UpdateRejection> {
-    validate_local_upload(header, upload, spec, algorithm, length)
-}

@@ -13,12 +13,12 @@
 //! mass), [`rule`] and one file of [`rules`] (algorithms), and [`kernel`] (vector arithmetic).
 
 pub mod analysis;
+mod compat;
 pub mod kernel;
 pub mod machine;
 pub mod mass;
 pub mod mixing;
 pub mod predict;
-mod renamed;
 pub mod report;
 pub mod rule;
 pub mod rules;
@@ -28,20 +28,10 @@ pub mod sketch;
 pub mod topologies;
 pub mod topology;
 
+pub use crate::compat::in_root::*;
 pub use mass::Mass;
 pub use mixing::{GRID, MixingError, MixingMatrix, MixingShare, WeightScheme, shares};
 pub use schedule::MixingSchedule;
 pub use topology::{
     NoKeys, NodeCountError, ParamError, Params, Topology, TopologyContext, TopologyEntry, make,
 };
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use mixing::{Mixing, Share, Weights};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use schedule::Schedule;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use topology::{Row, SizeError, View};

@@ -10,6 +10,7 @@
 //! keeps the exact remainder. Columns therefore sum to exactly 1, as do the rows of symmetric matrices, and
 //! the total [`crate::Mass`] never drifts.
 
+pub use crate::compat::in_mixing::*;
 use crate::{NodeCountError, Topology, TopologyContext};
 use serde::{Deserialize, Serialize};
 
@@ -198,20 +199,6 @@ fn on_grid(node: usize, mut column: Vec<MixingShare>) -> Vec<MixingShare> {
     column.iter_mut().filter(|share| share.to == node).for_each(|own| own.weight = kept.max(0.0));
     column
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `WeightScheme`")]
-pub use self::WeightScheme as Weights;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MixingShare`")]
-pub type Share = MixingShare;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MixingMatrix`")]
-pub type Mixing = MixingMatrix;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,7 @@
 //! The mixing matrices of a whole run. A periodic schedule is computed once, and other schedules are computed
 //! per round.
 
+pub use crate::compat::in_schedule::*;
 use crate::{MixingError, MixingMatrix, Topology, TopologyContext, WeightScheme};
 use std::{borrow::Cow, sync::Arc};
 
@@ -69,9 +70,3 @@ impl MixingSchedule {
         !self.topology.directed() && self.rounds.iter().all(MixingMatrix::symmetric)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MixingSchedule`")]
-pub type Schedule = MixingSchedule;

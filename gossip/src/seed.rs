@@ -3,6 +3,8 @@
 //!
 //! The generator is SplitMix64 (Steele, Lea and Flood 2014), and the purpose is hashed with FNV-1a.
 
+pub use crate::compat::in_seed::*;
+
 /// A reproducible stream of random numbers.
 #[derive(Debug, Clone)]
 pub struct RandomStream(u64);
@@ -61,20 +63,6 @@ fn finalise(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     z ^ (z >> 31)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RandomStream`")]
-pub use self::RandomStream as Stream;
-
-impl RandomStream {
-    #[doc(hidden)]
-    #[deprecated(note = "use `next_u64`")]
-    pub fn word(&mut self) -> u64 {
-        Self::next_u64(self)
-    }
 }
 
 #[cfg(test)]

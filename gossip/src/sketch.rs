@@ -5,6 +5,7 @@
 //! random bucket with a random sign. Squared norms are unbiased. With k buckets their relative standard
 //! deviation is at most `√(2/k)`, which is 4.4 % here and less for the mean over nodes.
 
+pub use crate::compat::in_sketch::*;
 use crate::{kernel::Scalar, predict::ChangeStatistics, seed::RandomStream};
 
 /// Number of buckets in a sketch, k.
@@ -90,26 +91,6 @@ fn centred(rows: &[Vec<f32>]) -> Vec<Vec<f64>> {
 
 fn dot(a: &[f64], b: &[f64]) -> f64 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `mean_squared_spread`")]
-pub fn spread(sketches: &[Vec<f32>]) -> f64 {
-    mean_squared_spread(sketches)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `relative_sum_norm`")]
-pub fn gap(sketches: &[&[f32]]) -> f64 {
-    relative_sum_norm(sketches)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `change_statistics`")]
-pub fn pilot(rounds: &[Vec<Vec<f32>>]) -> Option<ChangeStatistics> {
-    change_statistics(rounds)
 }
 
 #[cfg(test)]

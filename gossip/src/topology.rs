@@ -1,6 +1,7 @@
 //! The [`Topology`] trait, which defines each node's receivers in each round, and its registry. Each file in
 //! [`crate::topologies`] defines one topology and its parameters.
 
+pub use crate::compat::in_topology::*;
 use crate::{MixingShare, topologies::TOPOLOGIES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
@@ -197,20 +198,6 @@ pub(crate) fn normalise_receivers(node: usize, mut to: Vec<usize>) -> Vec<usize>
 pub(crate) fn log2_ceil(nodes: usize) -> u32 {
     nodes.saturating_sub(1).checked_ilog2().map_or(0, |log| log + 1)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TopologyContext`")]
-pub type View = TopologyContext;
-
-#[doc(hidden)]
-#[deprecated(note = "use `NodeCountError`")]
-pub type SizeError = NodeCountError;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TopologyEntry`")]
-pub type Row = TopologyEntry;
 
 #[cfg(test)]
 mod tests {

@@ -4,6 +4,7 @@
 //! The bounds hold with the requested confidence. A bound above the claimed ε refutes the claim, whereas a
 //! lower one proves nothing.
 
+pub use crate::compat::in_audit::*;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -227,16 +228,6 @@ impl CanaryGuesses {
 pub fn refutes(found: AuditBounds, claimed: Mu) -> bool {
     found.mu > claimed.get()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AuditBounds`")]
-pub type Distinguished = AuditBounds;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CanaryGuesses`")]
-pub type Guesses = CanaryGuesses;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,7 @@
 //! Enforcement of the privacy budget. The gate is checked when a run is submitted and again before every
 //! release.
 
+pub use crate::compat::in_gate::*;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
@@ -143,16 +144,6 @@ impl BudgetGate {
         Ok(low)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CompositionRule`")]
-pub use self::CompositionRule as Rule;
-
-#[doc(hidden)]
-#[deprecated(note = "use `BudgetGate`")]
-pub type Gate = BudgetGate;
 
 #[cfg(test)]
 mod tests {

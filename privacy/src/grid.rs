@@ -5,6 +5,7 @@
 //! contribution is therefore exactly representable in `f32` and needs no special wire format. The receiver
 //! can check that it is on the grid and within the bound.
 
+pub use crate::compat::in_grid::*;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
@@ -386,16 +387,6 @@ pub fn grouped_float_slack(terms: u64, group: u64) -> f64 {
     let gamma = unit * exp2(-24) / (1.0 - (unit * exp2(-24)).min(0.5));
     2.0 * (terms as f64 + 2.0) * gamma
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `QuantisationGrid`")]
-pub type Grid = QuantisationGrid;
-
-#[doc(hidden)]
-#[deprecated(note = "use `OffGridError`")]
-pub use self::OffGridError as OffGrid;
 
 #[cfg(test)]
 mod tests {

@@ -4,6 +4,7 @@
 //! The first line opens the ledger of a dataset. Each later line records a release or a reset by an operator.
 //! A reset does not delete earlier lines, and [`PrivacyJournal::resets`] counts the resets.
 
+pub use crate::compat::in_journal::*;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
@@ -261,42 +262,6 @@ impl PrivacyJournal {
         let mut ledger = self.ledger.clone();
         ledger.record(PrivacyEvent { count: event.count.saturating_mul(rounds), ..event.clone() })?;
         Ok(ledger)
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `JournalEntry`")]
-pub use self::JournalEntry as Entry;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyJournal`")]
-pub type Journal = PrivacyJournal;
-
-impl PrivacyJournal {
-    #[doc(hidden)]
-    #[deprecated(note = "use `charge_once`")]
-    pub fn pay_once(
-        &mut self,
-        run: &str,
-        round: u64,
-        event: PrivacyEvent,
-        digest: &str,
-    ) -> Result<Option<String>, LedgerError> {
-        Self::charge_once(self, run, round, event, digest)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `guarantee_mismatch_message`")]
-    pub fn other_promise(&self) -> String {
-        Self::guarantee_mismatch_message(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_charged`")]
-    pub fn paid(&self, run: &str, round: u64) -> bool {
-        Self::is_charged(self, run, round)
     }
 }
 

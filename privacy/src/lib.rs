@@ -19,6 +19,7 @@ pub mod accountants;
 pub mod adaptive;
 pub mod audit;
 pub mod clip;
+mod compat;
 pub mod correlated;
 pub mod distributed;
 mod fixed_size;
@@ -34,7 +35,6 @@ mod numeric;
 pub mod pairwise;
 pub mod parameters;
 pub mod per_example;
-mod renamed;
 pub mod rotation;
 pub mod sampler;
 pub mod shares;
@@ -43,7 +43,8 @@ pub mod strategy;
 pub mod trade_off;
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::Plan;
+pub use crate::compat::Plan;
+pub use crate::compat::in_root::*;
 pub use accountants::{
     gaussian::Mu,
     report::{Accountant, AccountingError, EpsilonReport},
@@ -57,26 +58,3 @@ pub use ledger::{
 };
 pub use parameters::{ClipNorm, NoiseMultiplier, ParameterError, Positive, PrivacyBudget, Probability};
 pub use spec::{NoisePlan, PlanError, PrivacySpec, PrivacySpecError, RunDimensions};
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use accountants::report::{Refusal, Report};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use gate::{Gate, Rule};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use grid::{Grid, OffGrid};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use journal::{Entry, Journal};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use ledger::{Event, Ledger, Unit};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use parameters::Budget;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use spec::{RunFacts, SpecError};

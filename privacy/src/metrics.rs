@@ -6,8 +6,9 @@
 //! uses the rest.
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::Told;
+pub use crate::compat::Told;
 
+pub use crate::compat::in_metrics::*;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
@@ -120,12 +121,6 @@ impl MetricSums {
         [self.participants, self.loss]
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MetricSums`")]
-pub type Tally = MetricSums;
 
 #[cfg(test)]
 mod tests {

@@ -16,6 +16,7 @@
 //! The noise of all messages is analysed jointly. Summing the leakage of each message separately is not a
 //! valid bound, because messages share noise terms.
 
+pub use crate::compat::in_pairwise::*;
 use crate::{ParameterError, parameters::require};
 
 /// Maximum number of multiplications that [`GossipView::linear`] may need for all nodes together.
@@ -277,24 +278,6 @@ fn extend(basis: &mut Vec<Vec<f64>>, vector: &[f64]) {
         basis.push(rest);
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GossipStep`")]
-pub type Step = GossipStep;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GossipView`")]
-pub type View = GossipView;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ReceivedVector`")]
-pub type Arrival = ReceivedVector;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GossipTrace`")]
-pub type Trace = GossipTrace;
 
 #[cfg(test)]
 mod tests {

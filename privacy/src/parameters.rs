@@ -3,6 +3,7 @@
 //! A NaN or negative value would not crash, but would silently invalidate a bound. Each value is therefore
 //! checked by its constructor, which deserialisation also uses, so other code need not check it again.
 
+pub use crate::compat::in_parameters::*;
 use serde::{Deserialize, Serialize};
 
 /// Displays a number, using scientific notation if it is very large or very small.
@@ -154,12 +155,6 @@ pub(crate) fn require(
 ) -> Result<(), ParameterError> {
     if holds { Ok(()) } else { Err(ParameterError { parameter, value, expected }) }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyBudget`")]
-pub type Budget = PrivacyBudget;
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@
 //! only on the columns of `C` that one unit contributes to, so the whole run is a single Gaussian mechanism
 //! (Denisov, McMahan, Rush, Smith and Thakurta 2022). No sampling is assumed.
 
+pub use crate::compat::in_strategy::*;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
@@ -251,13 +252,3 @@ pub(crate) fn correlated_mu(mechanism: &Mechanism) -> Option<f64> {
         _ => None,
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoiseStrategy`")]
-pub use self::NoiseStrategy as Strategy;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ToeplitzFactor`")]
-pub use self::ToeplitzFactor as Factor;

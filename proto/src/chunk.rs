@@ -4,6 +4,7 @@
 //! any chunk. The whole vector has a BLAKE3 digest. The receiver allocates only the memory that its run
 //! needs, and never trusts a length declared by the sender.
 
+pub use crate::compat::in_chunk::*;
 use crate::{digest::Digest, limits::CHUNK_BYTES, v1::Chunk};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -198,12 +199,6 @@ impl ChunkAssembler {
         Ok(self.values)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ChunkAssembler`")]
-pub type Assembler = ChunkAssembler;
 
 #[cfg(test)]
 mod tests {

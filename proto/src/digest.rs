@@ -66,22 +66,6 @@ impl From<Digest> for String {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-impl Digest {
-    #[doc(hidden)]
-    #[deprecated(note = "use `hash`")]
-    pub fn of(bytes: &[u8]) -> Self {
-        Self::hash(bytes)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `hash_vector`")]
-    pub fn of_vector(vector: &[f32]) -> Self {
-        Self::hash_vector(vector)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,6 +9,7 @@ pub mod analysis;
 pub mod approval;
 pub mod build_info;
 pub mod chunk;
+mod compat;
 pub mod digest;
 pub mod download;
 pub mod event;
@@ -24,6 +25,7 @@ pub mod reason;
 pub mod reflection;
 pub mod secure;
 
+pub use crate::compat::in_root::*;
 pub use spec::{self, names, nearest};
 
 /// Generated code of package `starling.v1`.
@@ -103,15 +105,3 @@ pub const CAPABILITIES: [&str; 9] = [
     NARROW_SUMS,
     COMMON_PLACES,
 ];
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `pacing`")]
-pub use self::pacing as line;
-
-#[doc(hidden)]
-#[deprecated(note = "use `rpc_paths`")]
-pub fn calls() -> Vec<String> {
-    rpc_paths()
-}

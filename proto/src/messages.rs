@@ -4,6 +4,7 @@
 //! payload into the message and the message into a buffer, and a general decoder first gathers frames in a
 //! buffer. This codec writes a chunk's payload to the socket in place, and joins received frames only once.
 
+pub use crate::compat::in_messages::*;
 use crate::v1::{Chunk, FetchRequest, UploadRequest, upload_request};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderMap;
@@ -256,30 +257,6 @@ impl Buf for Rope {
             return joined.freeze();
         }
         front.parts.pop_front().unwrap_or_default()
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `FramedMessage`")]
-pub use self::FramedMessage as Framed;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MessageStream`")]
-pub type Messages<M> = MessageStream<M>;
-
-impl<M: Message + Default> MessageStream<M> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_request`")]
-    pub fn of_request(body: Body, largest: usize) -> Self {
-        Self::from_request(body, largest)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_response`")]
-    pub fn of_response(body: Body, largest: usize) -> Self {
-        Self::from_response(body, largest)
     }
 }
 

@@ -14,6 +14,7 @@ use spec::is_buffer_hash;
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Name of the vector that holds the buffers, which the forward pass updates.
+pub use crate::compat::in_model::*;
 pub use algorithms::model_buffers::BUFFERS;
 /// Name of the vector that holds the constant tensors.
 pub const CONSTANTS: &str = "constants";
@@ -305,22 +306,6 @@ impl From<&v1::ModelParts> for ModelParts {
             },
         }
     }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ConstantTensor`")]
-pub type Constant = ConstantTensor;
-
-#[doc(hidden)]
-#[deprecated(note = "use `InitialModelData`")]
-pub type FirstModel = InitialModelData;
-
-#[doc(hidden)]
-#[deprecated(note = "use `announced_layout`")]
-pub fn announced(header: &v1::UploadHeader) -> Result<(ModelParts, usize), ModelError> {
-    announced_layout(header)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! complete. Frames therefore grow only with measured throughput: the bytes sent in a period, minus the bytes
 //! that may still be in buffers.
 
+pub use crate::compat::in_pacing::*;
 use crate::limits::{FRAME_BYTES, WINDOW_BYTES};
 use bytes::Bytes;
 use http_body::Frame;
@@ -157,12 +158,6 @@ impl Service<http::Request<Body>> for PacedChannel {
         Service::call(&mut self.channel, request.map(|body| self.speed.carry(body)))
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ConnectionSpeed`")]
-pub use self::ConnectionSpeed as LineSpeed;
 
 #[cfg(test)]
 mod tests {

@@ -1,5 +1,6 @@
 //! Converts gossip messages between domain types and protobuf. Incoming messages are validated here, once.
 
+pub use crate::compat::in_peers::*;
 use crate::v1::{self, peer_message::Body as Wire, peer_transfer::Content as WireContent};
 use gossip::{
     Mass,
@@ -157,26 +158,6 @@ fn read_refusal(why: i32) -> Result<RefusalReason, PeerError> {
         Ok(v1::PeerRefusal::Late) => Ok(RefusalReason::Late),
         Ok(v1::PeerRefusal::Unspecified) | Err(_) => Err(PeerError("a refusal without a reason")),
     }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `peer_id`")]
-pub fn id_of(name: &str) -> u64 {
-    peer_id(name)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `mass_units`")]
-pub fn units(mass: Mass) -> u64 {
-    mass_units(mass)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `is_compressed`")]
-pub fn packed(message: &v1::PeerMessage) -> bool {
-    is_compressed(message)
 }
 
 #[cfg(test)]

@@ -131,13 +131,3 @@ impl ErrorCode {
         Status::new(code, detail)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-impl RejectReason {
-    #[doc(hidden)]
-    #[deprecated(note = "use `ends_participation`")]
-    pub fn settles(self) -> bool {
-        Self::ends_participation(self)
-    }
-}

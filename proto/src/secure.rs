@@ -1,6 +1,7 @@
 //! Converts secure aggregation messages between protobuf and the types of the `masks` crate, for coordinators
 //! and workers.
 
+pub use crate::compat::in_secure::*;
 use crate::{
     limits::{MESSAGE_BYTES, OPENING_BYTES},
     spec::RunSpec,
@@ -218,66 +219,6 @@ pub fn parse_opening(wire: v1::Open) -> ShareRequest {
         votes: wire.votes.into_iter().map(|(helper, vote)| (helper as usize, vote)).collect(),
         sealed: wire.sealed,
     }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `assignment_digest`")]
-pub fn task(assignment: &Assignment) -> Result<Digest, SecureError> {
-    assignment_digest(assignment)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `parse_introduction`")]
-pub fn introduction(introduction: &v1::Introduction) -> Result<KeyAnnouncement, SecureError> {
-    parse_introduction(introduction)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `introduction_message`")]
-pub fn introduce(run: &str, introduction: &KeyAnnouncement) -> v1::Introduction {
-    introduction_message(run, introduction)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `mask_message`")]
-pub fn mask(group: &MaskingGroup) -> v1::Mask {
-    mask_message(group)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `parse_masking_group`")]
-pub fn circle(wire: &v1::Mask) -> Result<MaskingGroup, SecureError> {
-    parse_masking_group(wire)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `close_message`")]
-pub fn close(group: &MaskingGroup, salts: &BTreeMap<usize, Salt>) -> v1::Close {
-    close_message(group, salts)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `open_message`")]
-pub fn open(group: &MaskingGroup, opening: &ShareRequest) -> v1::Open {
-    open_message(group, opening)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `split_open`")]
-pub fn pieces(whole: v1::Open) -> Vec<v1::Open> {
-    split_open(whole)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `OpenAssembler`")]
-pub use self::OpenAssembler as Pieces;
-
-#[doc(hidden)]
-#[deprecated(note = "use `parse_opening`")]
-pub fn opening(wire: v1::Open) -> ShareRequest {
-    parse_opening(wire)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! The worker enrols once with a join token and renews its certificate before it expires. The private key is
 //! generated locally and never sent.
 
+pub use crate::compat::in_access::*;
 use crate::{Config, ConfigError, WorkerError, session::backoff};
 use algorithms::seed;
 use identity::{
@@ -345,38 +346,6 @@ pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let append =
         |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
     causes.map(ToString::to_string).fold(error.to_string(), append)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CoordinatorRoute`")]
-pub type Route = CoordinatorRoute;
-
-impl CoordinatorRoute {
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_certificate`")]
-    pub fn known(
-        url: &str,
-        dial: Arc<dyn Dial>,
-        bundle: &IdentityBundle,
-    ) -> Result<(Self, Arc<CurrentCertificate>), RouteError> {
-        Self::with_certificate(url, dial, bundle)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `for_enrolment`")]
-    pub fn newcomer(url: &str, dial: Arc<dyn Dial>, authority: Fingerprint) -> Result<Self, RouteError> {
-        Self::for_enrolment(url, dial, authority)
-    }
-}
-
-impl Membership {
-    #[doc(hidden)]
-    #[deprecated(note = "use `renew_forever`")]
-    pub async fn keep(self) {
-        Self::renew_forever(self).await;
-    }
 }
 
 #[cfg(test)]

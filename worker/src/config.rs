@@ -3,6 +3,7 @@
 //! A run names a data set, never a path. This configuration maps names to local paths, and the mapping never
 //! leaves the machine. The command-line crate reads the file and the environment.
 
+pub use crate::compat::in_config::*;
 use crate::{
     custom_algorithms::AlgorithmPolicy, policy::SitePolicy, pretrained::PretrainedConfig,
     provider::ProviderConfig, secure::SecureConfig,
@@ -320,11 +321,6 @@ fn yes() -> bool {
 fn default_state_dir() -> PathBuf {
     PathBuf::from("starling-worker")
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use training::Share;
 
 #[cfg(test)]
 mod tests {

@@ -3,6 +3,7 @@
 //! A custom algorithm can only do arithmetic, but it determines what is sent, so the data owner must allow
 //! it.
 
+pub use crate::compat::in_custom_algorithms::*;
 use algorithms::custom::{AlgorithmProgram, PeerProgram};
 use proto::{digest::Digest, names::RunId, spec::RunSpec};
 use serde::{Deserialize, Serialize};
@@ -149,24 +150,6 @@ impl AlgorithmPolicy {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AlgorithmPolicy`")]
-pub type Rules = AlgorithmPolicy;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AllowedCustomAlgorithms`")]
-pub use self::AllowedCustomAlgorithms as OwnRules;
-
-#[doc(hidden)]
-#[deprecated(note = "use `BlanketDecision`")]
-pub use self::BlanketDecision as Answer;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AlgorithmRefusal`")]
-pub use self::AlgorithmRefusal as RuleRefusal;
 
 #[cfg(test)]
 mod tests {

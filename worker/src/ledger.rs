@@ -11,6 +11,7 @@
 //! entry, and `ledger-entries.json` records how many entries each ledger has at least. That file is outside the
 //! folder of ledgers, so that it also reveals the loss of the whole folder.
 
+pub use crate::compat::in_ledger::*;
 use privacy::{
     Adjacency, BudgetGate, JournalEntry, JournalError, PrivacyEvent, PrivacyJournal, PrivacyLedger,
     PrivacyUnit, accountants::report,
@@ -361,28 +362,6 @@ fn read(path: &Path) -> Result<LedgerFile, LedgerError> {
         return Err(incomplete(path, text.len()));
     }
     Ok(LedgerFile { journal, length: end as u64 + 1 })
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LedgerError`")]
-pub use self::LedgerError as LedgerFault;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyCharge`")]
-pub type Payment = PrivacyCharge;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyLedgers`")]
-pub type Ledgers = PrivacyLedgers;
-
-impl PrivacyLedgers {
-    #[doc(hidden)]
-    #[deprecated(note = "use `charge`")]
-    pub fn pay(&mut self, payment: &PrivacyCharge, digest: &str) -> Result<(), LedgerError> {
-        Self::charge(self, payment, digest)
-    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub mod access;
 pub mod admission;
 pub mod budget;
 pub mod client_state;
+mod compat;
 pub mod config;
 pub mod consent;
 pub mod custom_algorithms;
@@ -40,6 +41,7 @@ mod site_settings;
 mod trainers;
 pub mod transfer;
 
+pub use crate::compat::in_root::*;
 pub use algorithms::evaluation;
 pub use config::{Config, ConfigError, DataShard};
 pub use driver::{run, run_on, run_with_engine, run_with_model};
@@ -48,15 +50,3 @@ pub use trainers::{ParentProcess, Trainers};
 pub use training::{Train, objective};
 // Re-exported under their former paths, for compatibility.
 pub use {data, engine, training as trainer};
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `custom_algorithms`")]
-pub use self::custom_algorithms as rules;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use config::Share;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use trainers::Parent;

@@ -4,6 +4,7 @@
 //! cannot be parsed is declined with the reason, so that the round does not wait for its deadline.
 
 use crate::client_state::PendingUpload;
+pub use crate::compat::in_message::*;
 use algorithms::{
     Vector, Vectors,
     evaluation::{ConfidenceBin, ConfusionCell, EvaluationDetails, ScoreBin},
@@ -503,28 +504,6 @@ pub enum OutgoingMessage {
         detail: String,
     },
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CoordinatorCommand`")]
-pub use self::CoordinatorCommand as Command;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RemoteVector`")]
-pub type Wanted = RemoteVector;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EvaluationAssignment`")]
-pub type Evaluation = EvaluationAssignment;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunSetupRequest`")]
-pub type Opening = RunSetupRequest;
-
-#[doc(hidden)]
-#[deprecated(note = "use `OutgoingMessage`")]
-pub use self::OutgoingMessage as Say;
 
 #[cfg(test)]
 mod tests {

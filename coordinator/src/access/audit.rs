@@ -1,6 +1,7 @@
 //! The audit log of who did what. An entry is appended in the same transaction as the change that it records.
 //! Each entry contains the digest of the previous one, so later changes or deletions can be detected.
 
+pub use crate::compat::in_access_audit::*;
 use serde::{Deserialize, Serialize};
 
 /// The kinds of action that the audit log records.
@@ -153,28 +154,6 @@ impl AuditNote {
 /// Returns the digest of an entry, which the next entry contains.
 pub fn digest(body: &str) -> String {
     blake3::hash(body.as_bytes()).to_string()
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AuditAction`")]
-pub use self::AuditAction as Action;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AuditRecord`")]
-pub type Entry = AuditRecord;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AuditNote`")]
-pub type Note = AuditNote;
-
-impl AuditNote {
-    #[doc(hidden)]
-    #[deprecated(note = "use `by_coordinator`")]
-    pub fn own(action: AuditAction, subject: impl Into<String>) -> Self {
-        Self::by_coordinator(action, subject)
-    }
 }
 
 #[cfg(test)]

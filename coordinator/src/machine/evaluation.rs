@@ -331,28 +331,6 @@ fn no_improvement(criteria: &SelectionCriteria) -> String {
     format!("`{metric}` did not improve{least} in {after} evaluated rounds")
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PredictionTotals`")]
-pub type Federated = PredictionTotals;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerReport`")]
-pub type Evaluated = WorkerReport;
-
-#[doc(hidden)]
-#[deprecated(note = "use `FederatedEvaluation`")]
-pub type Findings = FederatedEvaluation;
-
-impl FederatedEvaluation {
-    #[doc(hidden)]
-    #[deprecated(note = "use `write_metrics`")]
-    pub fn tell(self, line: &mut event::RoundMetrics) {
-        Self::write_metrics(self, line);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -540,13 +540,3 @@ impl RoundMachine {
         Unmasking { rules, now: *now, pace, roster, phase, open, closing }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-impl RoundMachine {
-    #[doc(hidden)]
-    #[deprecated(note = "use `provide_sealed_set`")]
-    pub fn lend_closing(&mut self, closing: masks::UnmaskingPhase, counted: &[String]) {
-        Self::provide_sealed_set(self, closing, counted);
-    }
-}

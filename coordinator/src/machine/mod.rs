@@ -48,6 +48,7 @@ mod tasks;
 mod tests;
 mod types;
 
+pub use crate::compat::in_machine::*;
 pub use evaluation::{FederatedEvaluation, MissingScores, PredictionTotals, WorkerReport};
 pub use initial_model::ModelSearch;
 pub use sampling::{WorkerProfile, needs_profiles};
@@ -601,73 +602,5 @@ impl RoundMachine {
                 }
             }
         }
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundMachine`")]
-pub type Machine = RoundMachine;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use schema_negotiation::Census;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use evaluation::{Evaluated, Federated, Findings};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use schedule::Buffered;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use settings::Rules;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use sampling::Profile;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use secure::Answer;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use states::{Decision, End, Member, Phase, Refusal};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use types::{Command, Counted, Facts, Kept, Opening, Restored, Token};
-
-impl RoundMachine {
-    #[doc(hidden)]
-    #[deprecated(note = "use `hold_start`")]
-    pub fn gather(&mut self) {
-        Self::hold_start(self);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `set_label_histograms`")]
-    pub fn know_labels(&mut self, histograms: BTreeMap<String, Vec<f64>>) {
-        Self::set_label_histograms(self, histograms);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `provide_secret`")]
-    pub fn lend(&mut self, secret: RoundSecret) {
-        Self::provide_secret(self, secret);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `schema_negotiation`")]
-    pub fn census(&self) -> Option<&SchemaNegotiation> {
-        Self::schema_negotiation(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_timer_obsolete`")]
-    pub fn is_void(&self, token: &MachineTimer) -> bool {
-        Self::is_timer_obsolete(self, token)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `defers_uploads`")]
-    pub fn holds_back(&self) -> bool {
-        Self::defers_uploads(self)
     }
 }

@@ -63,9 +63,3 @@ impl SamplerStatistics {
 pub fn needs_profiles(sampler: CohortSampler) -> bool {
     matches!(sampler, CohortSampler::SizeWeighted {} | CohortSampler::PowerOfChoice { .. })
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerProfile`")]
-pub type Profile = WorkerProfile;

@@ -189,9 +189,3 @@ impl RoundSchedule {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BufferedUpdate`")]
-pub type Buffered = BufferedUpdate;

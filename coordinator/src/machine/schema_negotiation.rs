@@ -143,12 +143,6 @@ impl SchemaNegotiation {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SchemaNegotiation`")]
-pub type Census = SchemaNegotiation;
-
 #[cfg(test)]
 mod tests {
     use super::{

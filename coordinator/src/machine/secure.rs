@@ -271,9 +271,3 @@ fn name_of(closing: &UnmaskingPhase, helper: usize) -> String {
     let group = closing.circle();
     group.name(group.helper_indices()[helper]).to_owned()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `HelperAnswer`")]
-pub use self::HelperAnswer as Answer;

@@ -101,9 +101,3 @@ impl From<&RunSpec> for MachineSettings {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MachineSettings`")]
-pub type Rules = MachineSettings;

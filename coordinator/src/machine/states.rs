@@ -162,25 +162,3 @@ mod reason {
         RejectReason::try_from(i32::deserialize(from)?).map_err(D::Error::custom)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunOutcome`")]
-pub use self::RunOutcome as End;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UploadDecision`")]
-pub use self::UploadDecision as Decision;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UpdateRejection`")]
-pub type Refusal = UpdateRejection;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MemberState`")]
-pub use self::MemberState as Member;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunPhase`")]
-pub use self::RunPhase as Phase;

@@ -518,33 +518,3 @@ pub struct AcceptedUpdate {
     /// The update's metadata.
     pub facts: UpdateStats,
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RestoredState`")]
-pub type Restored = RestoredState;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundOpening`")]
-pub type Opening = RoundOpening;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UpdateStats`")]
-pub type Facts = UpdateStats;
-
-#[doc(hidden)]
-#[deprecated(note = "use `StoredUpdate`")]
-pub type Kept = StoredUpdate;
-
-#[doc(hidden)]
-#[deprecated(note = "use `OperatorCommand`")]
-pub use self::OperatorCommand as Command;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MachineTimer`")]
-pub use self::MachineTimer as Token;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AcceptedUpdate`")]
-pub type Counted = AcceptedUpdate;

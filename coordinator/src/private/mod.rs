@@ -12,18 +12,8 @@ mod aggregator;
 mod redact;
 mod secret;
 
+pub use crate::compat::in_private::*;
 pub use admission::{ActiveRun, AdmissionError, OverBudget, RemainingRounds};
 pub use aggregator::{AggregationError, PrivacyState, PrivateAggregator, QuantisedSum};
 pub use redact::{redact, redact_metrics};
 pub use secret::{RandomnessError, RoundSecret};
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use admission::{Active, Room};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use aggregator::Sum;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use secret::Secret;

@@ -73,12 +73,6 @@ impl RoundSecret {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundSecret`")]
-pub use self::RoundSecret as Secret;
-
 #[cfg(test)]
 mod tests {
     use super::*;

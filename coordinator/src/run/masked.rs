@@ -224,24 +224,6 @@ fn unmask_words<W: Word + Send>(sum: &mut [W], masks: &Masks) {
     parts.for_each(|(at, part)| masks.apply((at * PART) as u64, part));
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MaskMismatch`")]
-pub type Misfit = MaskMismatch;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MaskedUpdateError`")]
-pub use self::MaskedUpdateError as UnfitUpdate;
-
-impl MaskedUploads {
-    #[doc(hidden)]
-    #[deprecated(note = "use `find_mask_mismatch`")]
-    pub fn misfit(&self, group: &MaskingGroup) -> Option<MaskMismatch> {
-        Self::find_mask_mismatch(self, group)
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;

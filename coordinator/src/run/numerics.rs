@@ -243,25 +243,6 @@ pub fn accumulate_vector(sum: &mut [i64], x: &[f32], scale: f64) {
     sum.par_chunks_mut(BLOCK).zip(x.par_chunks(BLOCK)).for_each(|(sum, x)| fold_into(sum, x, scale));
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `accumulate`")]
-pub fn fold(
-    accumulators: &mut [Accumulator],
-    shapes: &[(&str, usize)],
-    values: &[f32],
-    metadata: &UploadMetadata,
-) {
-    accumulate(accumulators, shapes, values, metadata);
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `accumulate_vector`")]
-pub fn fold_vector(sum: &mut [i64], x: &[f32], scale: f64) {
-    accumulate_vector(sum, x, scale);
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -293,16 +293,6 @@ impl AccessStore<'_> {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CertificateSubject`")]
-pub type Holder = CertificateSubject;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SubjectRecord`")]
-pub type HolderRecord = SubjectRecord;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -104,26 +104,6 @@ impl TableCopier<'_> {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `StoreSnapshot`")]
-pub type Snapshot = StoreSnapshot;
-
-#[doc(hidden)]
-#[deprecated(note = "use `take_backup_time`")]
-pub fn take_copied(store: &Store) -> Result<Option<u64>, StoreError> {
-    take_backup_time(store)
-}
-
-impl StoreSnapshot {
-    #[doc(hidden)]
-    #[deprecated(note = "use `new`")]
-    pub fn of(store: &Store) -> Result<Self, StoreError> {
-        Self::new(store)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

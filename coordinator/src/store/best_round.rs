@@ -36,9 +36,3 @@ impl BestRoundModels {
         Some((best, *self.models.get(&best.round)?.get(MODEL)?))
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BestRoundModels`")]
-pub type Selected = BestRoundModels;

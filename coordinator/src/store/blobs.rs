@@ -431,29 +431,3 @@ fn recall<T: Clone>(kept: &Mutex<Vec<(Digest, T)>>, digest: Digest) -> Option<T>
     let kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
     kept.iter().find(|(held, _)| *held == digest).map(|(_, value)| value.clone())
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BlobStore`")]
-pub type Blobs = BlobStore;
-
-#[doc(hidden)]
-#[deprecated(note = "use `BlobReader`")]
-pub type Reader = BlobReader;
-
-impl BlobStore {
-    #[doc(hidden)]
-    #[deprecated(note = "use `mark_referenced`")]
-    pub fn named(&self, digests: &BTreeSet<Digest>) {
-        Self::mark_referenced(self, digests);
-    }
-}
-
-impl BlobReader {
-    #[doc(hidden)]
-    #[deprecated(note = "use `cached_chunk`")]
-    pub fn chunk_at_hand(&self, offset: u64) -> Option<Chunk> {
-        Self::cached_chunk(self, offset)
-    }
-}

@@ -142,13 +142,3 @@ impl RunRecord {
         (self.async_state, self.file, self.opening) = (None, None, None);
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunHistory`")]
-pub type History = RunHistory;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ReplacedRun`")]
-pub type Replaced = ReplacedRun;

@@ -72,9 +72,3 @@ pub fn newest_model(blobs: &BlobStore, record: &RunRecord) -> Result<Option<Init
         constants,
     }))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `InitialModelError`")]
-pub use self::InitialModelError as BeginError;

@@ -194,13 +194,3 @@ fn parse(dataset: &str, text: &str) -> Result<PrivacyJournal, StoreError> {
     };
     PrivacyJournal::parse(text).map_err(damaged)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LedgerCharge`")]
-pub type Payment = LedgerCharge;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ReleaseOutcome`")]
-pub use self::ReleaseOutcome as Release;

@@ -26,6 +26,7 @@ mod secure;
 mod slices;
 mod vector_io;
 
+pub use crate::compat::in_store::*;
 pub use access::{AccessStore, AccessTables, CertificateSubject, SubjectRecord, TokenRecord};
 pub(crate) use analysis::{AnalysisCheckpoint, begin_analysis, note_excluded_sites, read_report};
 pub use analysis::{AnalysisProgress, complete_report};
@@ -432,38 +433,6 @@ fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, StoreError
     serde_json::from_slice(bytes)
         .map_err(|error| StoreError::Record { what: what.to_owned(), detail: error.to_string() })
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use access::{Holder, HolderRecord};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use backup::{Snapshot, take_copied};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use initial_model::BeginError;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use blobs::{Blobs, Reader};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use history::{History, Replaced};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use ledger::{Payment, Release};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use rollback::{Heard, Lost, find_lost, pay_missing};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use record::Stored;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use secure::ClosingState;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use best_round::Selected;
 
 #[cfg(test)]
 mod tests;

@@ -193,34 +193,6 @@ fn pay(
     Some((journal, lines))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundsClaim`")]
-pub type Heard = RoundsClaim;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MissingRounds`")]
-pub type Lost = MissingRounds;
-
-#[doc(hidden)]
-#[deprecated(note = "use `charge_missing_rounds`")]
-pub fn pay_missing(
-    journal: &mut PrivacyJournal,
-    run: &str,
-    round: u64,
-    event: &PrivacyEvent,
-    missing: NonZeroU64,
-) -> Result<String, LedgerError> {
-    charge_missing_rounds(journal, run, round, event, missing)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `detect_rollback`")]
-pub fn find_lost(store: &Store, heard: &RoundsClaim) -> Result<Option<MissingRounds>, StoreError> {
-    detect_rollback(store, heard)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

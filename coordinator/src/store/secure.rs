@@ -51,12 +51,6 @@ impl SecureState {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `StoredMaskedSet`")]
-pub type ClosingState = StoredMaskedSet;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@
 //! model. It therefore costs one vector however many rounds there are, and a restart resumes with identical
 //! bits.
 
+pub use crate::compat::in_average::*;
 use crate::{MODEL, Vector, Vectors};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -164,38 +165,6 @@ fn mix(mut average: Vector, model: &[f32], share: f64) -> Vector {
         *a = (from + share * (to - from)) as f32;
     }
     average
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AveragingConfig`")]
-pub type Averages = AveragingConfig;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EmaConfig`")]
-pub type Ema = EmaConfig;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SwaConfig`")]
-pub type Swa = SwaConfig;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AverageKind`")]
-pub use self::AverageKind as Average;
-
-impl AveragingConfig {
-    #[doc(hidden)]
-    #[deprecated(note = "use `enabled`")]
-    pub fn kept(&self) -> impl Iterator<Item = (AverageKind, u64)> {
-        Self::enabled(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `update`")]
-    pub fn take(&self, server: &mut Vectors, round: u64) {
-        Self::update(self, server, round);
-    }
 }
 
 #[cfg(test)]

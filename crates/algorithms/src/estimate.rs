@@ -11,6 +11,7 @@
 //! worker repeats the same queries. The only bias of ĝ comes from the finite step c. Its variance is `‖g‖² (d
 //! − 1) E[Δ²] E[1/Δ²]`, which grows with the number of parameters and is smallest for random signs.
 
+pub use crate::compat::in_estimate::*;
 use crate::{personal::IndexRanges, scalar::Scalar, seed};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -106,30 +107,4 @@ impl SpsaEstimator {
         }
         Ok(seen / (2.0 * draws))
     }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PerturbationDistribution`")]
-pub use self::PerturbationDistribution as Law;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SpsaEstimator`")]
-pub type Estimator = SpsaEstimator;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PerturbationDirections`")]
-pub type Directions<'a> = PerturbationDirections<'a>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `direction_key`")]
-pub fn key(seed: u64, round: u64, worker: u64, step: u32) -> u64 {
-    direction_key(seed, round, worker, step)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `direction_element`")]
-pub fn element(draw: u64, index: usize, law: PerturbationDistribution) -> f64 {
-    direction_element(draw, index, law)
 }

@@ -8,6 +8,7 @@
 //! contribution stays below 2^50 and 4,096 contributions stay below 2^62.
 
 use crate::Algorithm;
+pub use crate::compat::in_fold::*;
 use simd::vectorised;
 
 /// Largest magnitude of an element after scaling. Validation rejects uploads that exceed it.
@@ -287,26 +288,6 @@ pub fn fold_into(sum: &mut [i64], x: &[f32], scale: f64) {
 pub(crate) fn quantise(x: f32, scale: f64) -> i64 {
     let shifted = f64::from(x) * scale + MAGIC;
     (shifted.to_bits() as i64).wrapping_sub(MAGIC.to_bits() as i64)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UploadMetadata`")]
-pub type UploadFacts = UploadMetadata;
-
-#[doc(hidden)]
-#[deprecated(note = "use `find_out_of_range`")]
-pub fn impossible(sum: &[i64], uploads: usize) -> Option<usize> {
-    find_out_of_range(sum, uploads)
-}
-
-impl Accumulator {
-    #[doc(hidden)]
-    #[deprecated(note = "use `begin_parallel_add`")]
-    pub fn parts(&mut self, metadata: &UploadMetadata) -> (&mut [i64], f64) {
-        Self::begin_parallel_add(self, metadata)
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 pub mod average;
 pub mod cohort;
 pub mod combine;
+mod compat;
 pub mod compress;
 pub mod custom;
 pub mod estimate;
@@ -20,7 +21,6 @@ pub mod local;
 pub mod model_buffers;
 mod parts;
 pub mod personal;
-mod renamed;
 pub mod ring;
 pub mod rule;
 pub mod rules;
@@ -31,28 +31,10 @@ pub mod staleness;
 pub mod subspace;
 mod vectors;
 
+pub use crate::compat::in_root::*;
 pub use rule::{
     Algorithm, Finished, LocalRun, ParamError, Params, RoundMetadata, Rule, initial_server_state, make,
     make_as, params_of,
 };
 pub use scalar::Scalar;
 pub use vectors::{MODEL, Vector, Vectors, axpy, concatenate, is_finite, scale, squares_and_largest, zeros};
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use rule::RoundFacts;
-
-#[doc(hidden)]
-#[deprecated(note = "use `model_buffers`")]
-pub use self::model_buffers as buffered;
-
-#[doc(hidden)]
-#[deprecated(note = "use `custom`")]
-pub use self::custom as own;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use rule::fresh_server;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use vectors::end_to_end;

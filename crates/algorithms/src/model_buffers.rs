@@ -10,6 +10,7 @@
 //! derive from the downloaded buffers. A change that is still too large is clipped, and later rounds make up
 //! the remainder.
 
+pub use crate::compat::in_model_buffers::*;
 use crate::{
     Algorithm, Finished, LocalRun, RoundMetadata, Scalar, Vectors,
     fold::{ELEMENT_MAX, Fold, Scale, Weighting},
@@ -147,9 +148,3 @@ impl<S: Scalar> Algorithm<S> for BufferAggregation<S> {
         self.base.apply(server, mean, metadata);
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BufferAggregation`")]
-pub type Buffered<S = f32> = BufferAggregation<S>;

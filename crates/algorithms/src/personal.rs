@@ -6,6 +6,7 @@
 //! selection: the change in those layers is zero. The same name patterns select personal buffers (see
 //! `buffered`), which are stored separately.
 
+pub use crate::compat::in_personal::*;
 use crate::{LocalRun, Vector, Vectors, local::LocalPlan, model_buffers::BUFFERS, scalar::Scalar};
 use std::{ops::Range, sync::Arc};
 
@@ -235,40 +236,6 @@ fn matches(pattern: &str, name: &str) -> bool {
     let Some((head, tail)) = pattern.split_once('*') else { return pattern == name };
     let Some(rest) = name.strip_prefix(head) else { return false };
     rest.char_indices().map(|(at, _)| at).chain([rest.len()]).any(|at| matches(tail, &rest[at..]))
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PersonalTraining`")]
-pub type Effort = PersonalTraining;
-
-#[doc(hidden)]
-#[deprecated(note = "use `IndexRanges`")]
-pub type Ranges = IndexRanges;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PersonalLayers`")]
-pub type Own = PersonalLayers;
-
-impl PersonalLayers {
-    #[doc(hidden)]
-    #[deprecated(note = "use `personal`")]
-    pub fn own(&self) -> &IndexRanges {
-        Self::personal(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `zero_personal`")]
-    pub fn blank<S: Scalar>(&self, upload: &mut Vectors<S>) {
-        Self::zero_personal::<S>(self, upload);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `expand_shared`")]
-    pub fn spread<S: Scalar>(&self, parts: &[S]) -> Vec<S> {
-        self.expand_shared(parts)
-    }
 }
 
 #[cfg(test)]

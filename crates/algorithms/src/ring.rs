@@ -13,6 +13,7 @@
 //! Large models can use 32-bit sums ([`NarrowBounds`]). This halves the traffic and reduces the precision just
 //! enough that no sum wraps around. An update that does not fit is rejected, not clipped.
 
+pub use crate::compat::in_ring::*;
 use crate::{
     Vectors,
     fold::{ELEMENT_MAX, Fold, UploadMetadata, WEIGHT_MAX, Weighting, find_out_of_range, quantise, unit},
@@ -406,30 +407,6 @@ fn split_by_lengths<W>(mut words: Vec<W>, lengths: impl DoubleEndedIterator<Item
     parts.reverse();
     parts
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RingVector`")]
-pub use self::RingVector as Integers;
-
-#[doc(hidden)]
-#[deprecated(note = "use `encoded_length`")]
-pub fn length(folds: &[Fold], shapes: &[(&'static str, usize)]) -> usize {
-    encoded_length(folds, shapes)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `IntegerEncoding`")]
-pub use self::IntegerEncoding as Ring;
-
-#[doc(hidden)]
-#[deprecated(note = "use `NarrowBounds`")]
-pub type Bounds = NarrowBounds;
-
-#[doc(hidden)]
-#[deprecated(note = "use `DecodedTotals`")]
-pub type Totals = DecodedTotals;
 
 #[cfg(test)]
 mod tests {

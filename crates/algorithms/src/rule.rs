@@ -5,8 +5,9 @@
 //! side and the server side, so that they cannot disagree.
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::within;
+pub use crate::compat::within;
 
+pub use crate::compat::in_rule::*;
 use crate::{
     MODEL, Vector, Vectors, custom,
     fold::Fold,
@@ -409,24 +410,4 @@ pub fn initial_server_state<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vect
     };
     let vectors = algorithm.server_vectors().iter().map(fill);
     vectors.chain([(MODEL.to_owned(), model)]).collect()
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundMetadata`")]
-pub type RoundFacts = RoundMetadata;
-
-#[doc(hidden)]
-#[deprecated(note = "use `initial_server_state`")]
-pub fn fresh_server<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vector<S>) -> Vectors<S> {
-    initial_server_state::<S>(algorithm, model)
-}
-
-impl Rule {
-    #[doc(hidden)]
-    #[deprecated(note = "use `new`")]
-    pub const fn of<A: Settings + Algorithm<f32> + Algorithm<f64> + 'static>() -> Self {
-        Self::new::<A>()
-    }
 }

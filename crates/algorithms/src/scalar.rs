@@ -1,6 +1,7 @@
 //! The element type of vectors. Runs use `f32`. Tests run the same code in `f64` and compare it with the
 //! reference to 1e-9, because `f32` rounding would hide small errors in a formula.
 
+pub use crate::compat::in_scalar::*;
 use crate::local::{LocalPlan, StepSettings, generic_step};
 use crate::rule::{Algorithm, ParamError, Params, Rule};
 use std::{
@@ -119,9 +120,3 @@ impl Scalar for f64 {
         generic_step(w, grad, start, plan, size);
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AlgorithmConstructor`")]
-pub type Maker<S> = AlgorithmConstructor<S>;

@@ -1,6 +1,7 @@
 //! Learning rate and batch size schedules. They are pure functions of the round number, so restarts do not
 //! affect them.
 
+pub use crate::compat::in_schedule::*;
 use serde::{Deserialize, Serialize};
 
 /// An invalid learning rate or batch size schedule.
@@ -208,20 +209,6 @@ impl BatchGrowth {
         grown.min(self.max())
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LearningRateSchedule`")]
-pub use self::LearningRateSchedule as Schedule;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WarmupSchedule`")]
-pub type LearningRate = WarmupSchedule;
-
-#[doc(hidden)]
-#[deprecated(note = "use `BatchGrowth`")]
-pub use self::BatchGrowth as Growth;
 
 #[cfg(test)]
 mod tests {

@@ -4,6 +4,8 @@
 //! Values are mixed with SplitMix64's finaliser (Steele, Lea and Flood 2014), and names are hashed with
 //! FNV-1a.
 
+pub use crate::compat::in_seed::*;
+
 /// Derives a seed for `purpose` that is distinct for each sequence of `parts`.
 pub fn derive(seed: u64, purpose: &str, parts: &[u64]) -> u64 {
     parts.iter().fold(mix(seed ^ hash_name(purpose)), |state, part| mix(state ^ mix(*part)))
@@ -27,20 +29,6 @@ pub fn mix(value: u64) -> u64 {
 /// Converts the upper 53 bits of `word` to a number in `[0, 1)`.
 pub fn unit_interval(word: u64) -> f64 {
     (word >> 11) as f64 / (1_u64 << 53) as f64
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `hash_name`")]
-pub fn word(name: &str) -> u64 {
-    hash_name(name)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `unit_interval`")]
-pub fn unit(word: u64) -> f64 {
-    unit_interval(word)
 }
 
 #[cfg(test)]

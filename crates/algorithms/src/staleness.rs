@@ -6,6 +6,7 @@
 //! their mean once the buffer is full.
 
 use crate::Scalar;
+pub use crate::compat::in_staleness::*;
 use serde::{Deserialize, Serialize};
 
 /// The weight `s(τ)` of an update that is τ model versions old. It is 1 for a fresh update and never
@@ -78,18 +79,6 @@ pub fn fedasync_change<S: Scalar>(change: &mut [S], base: &[S], w: &[S], share: 
     for ((change, base), w) in change.iter_mut().zip(base).zip(w) {
         *change = share * (*change + (*base - *w));
     }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `StalenessWeight`")]
-pub use self::StalenessWeight as Staleness;
-
-#[doc(hidden)]
-#[deprecated(note = "use `fedasync_change`")]
-pub fn mix<S: Scalar>(change: &mut [S], base: &[S], w: &[S], share: S) {
-    fedasync_change::<S>(change, base, w, share);
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //! data, so it is only for experiments. The paper sends the inputs multiplied by a random factor, which
 //! reveals the records. This code needs only the sums in [`GramMatrix`].
 
+pub use crate::compat::in_subspace::*;
 use nalgebra::{DMatrix, SymmetricEigen};
 use std::ops::Range;
 
@@ -180,54 +181,4 @@ pub fn dense_layers(tensors: &[(String, Vec<usize>)]) -> Option<Vec<DenseLayer>>
 /// Returns the input width of the widest layer.
 pub fn max_width(layers: &[DenseLayer]) -> usize {
     layers.iter().map(|layer| layer.inputs).max().unwrap_or(0)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GradientAscent`")]
-pub type Climb = GradientAscent;
-
-#[doc(hidden)]
-#[deprecated(note = "use `DenseLayer`")]
-pub type Layer = DenseLayer;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GramMatrix`")]
-pub use self::GramMatrix as Gram;
-
-#[doc(hidden)]
-#[deprecated(note = "use `InputSubspace`")]
-pub use self::InputSubspace as Directions;
-
-#[doc(hidden)]
-#[deprecated(note = "use `accumulate_inputs`")]
-pub fn observe(layers: &[DenseLayer], w: &[f64], example: &[f64], sums: &mut [GramMatrix]) {
-    accumulate_inputs(layers, w, example, sums);
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `orthogonal_component`")]
-pub fn across(layers: &[DenseLayer], change: &[f64], kept: &[InputSubspace]) -> Vec<f64> {
-    orthogonal_component(layers, change, kept)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `dense_layers`")]
-pub fn layers_of(tensors: &[(String, Vec<usize>)]) -> Option<Vec<DenseLayer>> {
-    dense_layers(tensors)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `max_width`")]
-pub fn widest(layers: &[DenseLayer]) -> usize {
-    max_width(layers)
-}
-
-impl InputSubspace {
-    #[doc(hidden)]
-    #[deprecated(note = "use `project_out`")]
-    pub fn leave_alone(&self, change: &mut [f64]) {
-        Self::project_out(self, change);
-    }
 }

@@ -106,14 +106,6 @@ pub fn zeros<S: Scalar>(vectors: &Vectors<S>, name: &str, d: usize) -> Vector<S>
     vectors.get(name).cloned().unwrap_or_else(|| Arc::new(vec![S::ZERO; d]))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `concatenate`")]
-pub fn end_to_end(vectors: &Vectors) -> Cow<'_, [f32]> {
-    concatenate(vectors)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

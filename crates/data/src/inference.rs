@@ -250,17 +250,3 @@ fn table(
     }
     writer.into_inner().expect("memory takes every record")
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `InferenceData`")]
-pub use self::InferenceData as Unscored;
-
-#[doc(hidden)]
-#[deprecated(note = "use `InferenceLines`")]
-pub type NewLines = InferenceLines;
-
-#[doc(hidden)]
-#[deprecated(note = "use `InferenceImages`")]
-pub type NewImages = InferenceImages;

@@ -3,6 +3,7 @@
 //! A `DataSource` is one data entry in a configuration file. It loads a `Split` as a `Dataset`, which produces
 //! `Batch`es. `partition` distributes a data set among the clients of a simulation.
 
+mod compat;
 pub mod formats;
 pub mod raw;
 
@@ -36,6 +37,7 @@ mod tolerant;
 use spec::DataSpec;
 use spec::schema::{ImageSchema, Schema, SchemaContent};
 
+pub use crate::compat::in_root::*;
 pub use dataset::{ClientKeys, Dataset, Normalisation};
 pub use detect::{detect, detect_plain};
 pub use disclosure::{DescriptionHistory, RowFingerprint, describe_site};
@@ -181,45 +183,4 @@ pub fn encode_target(standardised: f32) -> u32 {
 /// Decodes a label made by [`encode_target`] to the standardised regression target.
 pub fn decode_target(label: u32) -> f32 {
     f32::from_bits(label)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BatchInputs`")]
-pub use self::BatchInputs as Inputs;
-
-#[doc(hidden)]
-#[deprecated(note = "use `encode_target`")]
-pub fn quantity(standardised: f32) -> u32 {
-    encode_target(standardised)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `decode_target`")]
-pub fn of_quantity(label: u32) -> f32 {
-    decode_target(label)
-}
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use dataset::Keys;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use partition::{Division, divide, division_digest, matched};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use source::{Both, Source};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use table::{Described, Judged, NewRows, Predicts, Refusal, Scored, Sheet, TableKeys, guard, unguard};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use inference::{NewImages, NewLines, Unscored};
-
-impl DataInfo {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_schema`")]
-    pub fn of(schema: &Schema) -> Self {
-        Self::from_schema(schema)
-    }
 }

@@ -582,39 +582,3 @@ impl DataSource {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `DataSource`")]
-pub use self::DataSource as Source;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TrainTestSplit`")]
-pub type Both = TrainTestSplit;
-
-impl DataSource {
-    #[doc(hidden)]
-    #[deprecated(note = "use `needs_schema`")]
-    pub fn wants_schema(&self) -> bool {
-        Self::needs_schema(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `negotiates_schema`")]
-    pub fn can_tell(&self) -> bool {
-        Self::negotiates_schema(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `describe_for_schema`")]
-    pub fn tell(&self, run: &DataSpec, site: &str) -> Result<Vec<SiteDescription>, DataError> {
-        Self::describe_for_schema(self, run, site)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `measures_normalisation`")]
-    pub fn measures(&self) -> bool {
-        Self::measures_normalisation(self)
-    }
-}

@@ -105,13 +105,3 @@ fn forward(
     let slope = Tensor::new(slope, logits.shape());
     Ok((tally, tape, logits, slope))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GradientClip`")]
-pub use self::GradientClip as Clip;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ClippingStats`")]
-pub type Clipped = ClippingStats;

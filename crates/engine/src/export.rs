@@ -81,11 +81,3 @@ pub fn load_safetensors(model: &Model, bytes: &[u8]) -> Result<Vec<f32>, EngineE
 fn file(error: &safetensors::SafeTensorError) -> EngineError {
     EngineError::File(error.to_string())
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `read_safetensors_metadata`")]
-pub fn read_notes(bytes: &[u8]) -> Result<BTreeMap<String, String>, EngineError> {
-    read_safetensors_metadata(bytes)
-}

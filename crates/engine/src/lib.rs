@@ -11,6 +11,7 @@
 //! With custom operations and a custom tape, a tensor library would only provide allocation.
 
 mod clipped;
+mod compat;
 pub mod cuda;
 mod deferred_gradient;
 mod error;
@@ -26,6 +27,7 @@ mod tensor;
 #[cfg(test)]
 mod tests;
 
+pub use crate::compat::in_root::*;
 pub use clipped::{ClippingStats, GradientClip};
 pub use error::EngineError;
 pub use export::{load_safetensors, read_safetensors_metadata, save_safetensors};
@@ -379,54 +381,5 @@ fn outcome(total: LossTotals, predictions: usize) -> BatchMetrics {
         loss: total.loss / predictions as f64,
         correct: total.correct,
         predictions: predictions as u64,
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BatchMetrics`")]
-pub type Outcome = BatchMetrics;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use score_provider::{Answers, Frozen, Question, Unanswered};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use clipped::{Clip, Clipped};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use export::read_notes;
-
-#[doc(hidden)]
-#[deprecated(note = "use `gemm_instruction_set`")]
-pub fn instructions() -> &'static str {
-    gemm_instruction_set()
-}
-
-impl Model {
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_placement`")]
-    #[must_use]
-    pub fn placed(self, placement: &Placement) -> Self {
-        Self::with_placement(self, placement)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_provider`")]
-    #[must_use]
-    pub fn answered_by(self, answers: Arc<dyn ScoreProvider>) -> Self {
-        Self::with_provider(self, answers)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `provider`")]
-    pub fn answers(&self) -> Option<&dyn ScoreProvider> {
-        Self::provider(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `initial_weights`")]
-    pub fn initial(&self, seed: u64) -> Vec<f32> {
-        Self::initial_weights(self, seed)
     }
 }

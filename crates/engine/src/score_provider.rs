@@ -139,21 +139,3 @@ impl ScoreProvider for FrozenModel {
         both.0.logits(&both.1, &batch).map_err(refused)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ScoreQuery`")]
-pub type Question<'a> = ScoreQuery<'a>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `QueryError`")]
-pub use self::QueryError as Unanswered;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ScoreProvider`")]
-pub use self::ScoreProvider as Answers;
-
-#[doc(hidden)]
-#[deprecated(note = "use `FrozenModel`")]
-pub type Frozen = FrozenModel;

@@ -268,13 +268,3 @@ fn params(name: &str, validity: ValidityPeriod) -> CertificateParams {
     params.distinguished_name = distinguished_name;
     params
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ValidityPeriod`")]
-pub type Validity = ValidityPeriod;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CertificateAuthority`")]
-pub type Authority = CertificateAuthority;

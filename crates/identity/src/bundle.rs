@@ -295,12 +295,6 @@ fn replace(file: &Path, text: &str) -> Result<(), BundleError> {
     written.map_err(|error| file_error(file, &error))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `IdentityBundle`")]
-pub type Bundle = IdentityBundle;
-
 #[cfg(test)]
 mod tests {
     use super::*;

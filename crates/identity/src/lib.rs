@@ -8,6 +8,7 @@
 mod authority;
 mod bundle;
 mod clock_skew;
+mod compat;
 mod dial;
 mod error;
 mod listen;
@@ -19,6 +20,7 @@ mod submitter;
 mod tls;
 mod token;
 
+pub use crate::compat::in_root::*;
 pub use authority::{AuthorityError, CertificateAuthority, PEER_HOST, ValidityPeriod, request_key};
 pub use bundle::{BundleError, IdentityBundle, SigningRequest};
 pub use dial::{Connector, Dial, Socket, TcpDialer};
@@ -40,29 +42,3 @@ pub fn random<const N: usize>() -> [u8; N] {
     getrandom::fill(&mut bytes).expect("the operating system has entropy");
     bytes
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use authority::{Authority, Validity};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use bundle::Bundle;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use dial::Tcp;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use listen::{Handshakes, secure};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use name::Serial;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use proxy::Outward;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use revocation::{Guarded, Revocations, Revoked};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use tls::{Current, enrolling};

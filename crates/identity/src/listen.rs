@@ -177,18 +177,3 @@ macro_rules! writes_to {
         }
     };
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `HandshakeLimits`")]
-pub type Handshakes = HandshakeLimits;
-
-#[doc(hidden)]
-#[deprecated(note = "use `accept_tls`")]
-pub async fn secure(
-    io: impl Socket,
-    tls: Arc<ServerConfig>,
-) -> Result<(Pin<Box<dyn Socket>>, Option<Identity>), IdentityError> {
-    accept_tls(io, tls).await
-}

@@ -137,17 +137,3 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
         text
     })
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SerialNumberHex`")]
-pub use self::SerialNumberHex as Serial;
-
-impl Identity {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_certificate`")]
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
-        Self::from_certificate(certificate)
-    }
-}

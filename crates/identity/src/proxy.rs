@@ -170,12 +170,6 @@ impl Proxy {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ProxyDialer`")]
-pub type Outward = ProxyDialer;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -221,17 +221,3 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RevocableStream<S> {
         Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RevocationList`")]
-pub type Revocations = RevocationList;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SharedRevocations`")]
-pub use self::SharedRevocations as Revoked;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RevocableStream`")]
-pub type Guarded<S> = RevocableStream<S>;

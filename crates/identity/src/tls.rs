@@ -218,15 +218,3 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
 
     signatures!();
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CurrentCertificate`")]
-pub use self::CurrentCertificate as Current;
-
-#[doc(hidden)]
-#[deprecated(note = "use `enrolment_client`")]
-pub fn enrolling(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
-    enrolment_client(authority)
-}

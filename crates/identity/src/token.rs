@@ -117,16 +117,6 @@ fn bytes<const N: usize>(text: &str) -> Result<[u8; N], TokenError> {
     Ok(out)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-impl Fingerprint {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_certificate`")]
-    pub fn of(certificate: &[u8]) -> Self {
-        Self::from_certificate(certificate)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,12 +6,9 @@
 //! Neither crate depends on the other.
 
 mod apply;
+mod compat;
 mod wide;
 
+pub use crate::compat::in_root::*;
 pub use apply::{Sign, Word};
 pub use wide::{BATCH_WORDS, ColumnOrderStream, SimdChaCha20};
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use wide::{Columns, SHEAF, Wide};

@@ -14,6 +14,7 @@
 //! Votes and shares are not persisted. After a restart, the coordinator requests them again and gets the same
 //! replies.
 
+pub use crate::compat::in_closing::*;
 use crate::{
     Digest, MaskingGroup, Masks, ProtocolRefusal, Signature, UploadReceipt, keys::is_valid_vote,
     trailer::read_shares, unmask::unmask,
@@ -273,21 +274,3 @@ impl UnmaskingPhase {
         out.push(UnmaskingAction::Void(reason));
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UnmaskingEvent`")]
-pub use self::UnmaskingEvent as Event;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UnmaskingAction`")]
-pub use self::UnmaskingAction as Action;
-
-#[doc(hidden)]
-#[deprecated(note = "use `VoidReason`")]
-pub use self::VoidReason as Void;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UnmaskingPhase`")]
-pub type Closing = UnmaskingPhase;

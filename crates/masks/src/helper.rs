@@ -92,9 +92,3 @@ fn check_votes(
     let threshold = group.sizes().threshold();
     if there < threshold { Err(ProtocolRefusal::FewVotes { there, threshold }) } else { Ok(()) }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ShareRequest`")]
-pub type Opening = ShareRequest;

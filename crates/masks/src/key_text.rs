@@ -143,12 +143,6 @@ fn read(text: &str) -> Option<Vec<u8>> {
     Some(groups.iter().flat_map(bytes).collect())
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `KeyTextError`")]
-pub use self::KeyTextError as TextError;
-
 #[cfg(test)]
 mod tests {
     use super::*;

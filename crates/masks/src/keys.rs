@@ -163,25 +163,3 @@ impl fmt::Debug for WorkerKeys {
         write!(f, "Identity({})", self.name)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerSigningKey`")]
-pub use self::WorkerSigningKey as VouchingKey;
-
-#[doc(hidden)]
-#[deprecated(note = "use `KeyAnnouncement`")]
-pub type Introduction = KeyAnnouncement;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerKeys`")]
-pub type Identity = WorkerKeys;
-
-impl KeyAnnouncement {
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_valid`")]
-    pub fn is_sound(&self, run: &str) -> bool {
-        Self::is_valid(self, run)
-    }
-}

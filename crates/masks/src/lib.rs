@@ -16,6 +16,7 @@
 //! worker's state machine) and [`UnmaskingPhase`] (the coordinator's unmasking phase).
 
 pub mod closing;
+mod compat;
 mod hash;
 mod helper;
 mod key_text;
@@ -30,6 +31,7 @@ mod sizes;
 mod trailer;
 mod unmask;
 
+pub use crate::compat::in_root::*;
 pub use closing::UnmaskingPhase;
 pub use hash::Digest;
 pub use helper::ShareRequest;
@@ -44,38 +46,3 @@ pub use refusal::ProtocolRefusal;
 pub use sizes::GroupSizes;
 pub use trailer::{UploadReceipt, UploadTrailer, bundle};
 pub use unmask::{RecoveredMasks, mismatched_neighbours, outlier, unmask};
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use masking_group::{Circle, Secret, Terms, Vectors, task};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use closing::Closing;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use helper::Opening;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use keys::{Identity, Introduction, VouchingKey};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use mask::Width;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use refusal::Objection;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use trailer::{Receipt, Sealed};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use membership::Masked;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use sizes::Sizes;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use key_text::TextError;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use unmask::{Unmasked, differing};

@@ -70,9 +70,3 @@ impl Masks {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `WordWidth`")]
-pub use self::WordWidth as Width;

@@ -127,9 +127,3 @@ pub(crate) fn sign(of: usize, with: usize) -> Sign {
 pub(crate) fn tag(seed: &Digest) -> [u8; 16] {
     keyed(seed, "tag", &[])
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UploadMasking`")]
-pub type Masked = UploadMasking;

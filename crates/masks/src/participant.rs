@@ -13,6 +13,7 @@
 //! A worker restored from a backup has forgotten its last vote and may vote twice, so it counts as a
 //! colluder. Backups must therefore exclude the directory that holds the key and the record.
 
+pub use crate::compat::in_participant::*;
 use crate::{
     Digest, MaskingGroup, ProtocolRefusal, Salt, ShareRequest, UploadMasking, WorkerKeys,
     helper::reveal,
@@ -342,21 +343,3 @@ impl Participant {
         GroupMembership::find(circle.ok_or(ProtocolRefusal::NoCircle { round })?, &self.identity)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParticipantRecord`")]
-pub type Record = ParticipantRecord;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GroupPolicy`")]
-pub type Owner = GroupPolicy;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParticipantEvent`")]
-pub use self::ParticipantEvent as Event;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParticipantAction`")]
-pub use self::ParticipantAction as Action;

@@ -162,9 +162,3 @@ pub enum ProtocolRefusal {
         expected: usize,
     },
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ProtocolRefusal`")]
-pub use self::ProtocolRefusal as Objection;

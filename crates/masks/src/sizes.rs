@@ -76,32 +76,6 @@ impl GroupSizes {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GroupSizes`")]
-pub type Sizes = GroupSizes;
-
-impl GroupSizes {
-    #[doc(hidden)]
-    #[deprecated(note = "use `for_members`")]
-    pub fn of(members: usize) -> Option<Self> {
-        Self::for_members(members)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `updates_to_wait_for`")]
-    pub fn enough(&self, members: usize) -> usize {
-        Self::updates_to_wait_for(self, members)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `min_set_size`")]
-    pub fn least(&self, members: usize) -> usize {
-        Self::min_set_size(self, members)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

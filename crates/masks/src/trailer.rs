@@ -202,13 +202,3 @@ pub(crate) fn read_shares(bytes: &[u8], wanted: usize) -> Result<&[Digest], Prot
     let (shares, _) = bytes.as_chunks();
     if found == expected { Ok(shares) } else { Err(ProtocolRefusal::Length { found, expected }) }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UploadReceipt`")]
-pub type Receipt = UploadReceipt;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UploadTrailer`")]
-pub type Sealed<'a> = UploadTrailer<'a>;

@@ -103,20 +103,3 @@ fn reconstruct_masks(
     }
     Ok(masks)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `mismatched_neighbours`")]
-pub fn differing(
-    group: &MaskingGroup,
-    index: usize,
-    receipt: &UploadReceipt,
-    others: &BTreeMap<usize, UploadReceipt>,
-) -> Vec<usize> {
-    mismatched_neighbours(group, index, receipt, others)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `RecoveredMasks`")]
-pub type Unmasked = RecoveredMasks;

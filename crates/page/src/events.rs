@@ -1,5 +1,6 @@
 //! Formats run events as human-readable log lines.
 
+pub use crate::compat::in_events::*;
 use crate::table::{self, bytes, percent, pluralise as count};
 use proto::event::{BestRound, ClientSpread, RoundMetrics, RunEvent};
 
@@ -242,14 +243,6 @@ fn names(workers: &[String]) -> String {
         }
         _ => workers.join(", "),
     }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `mean_auc`")]
-pub fn mean_area(areas: &[Option<f64>]) -> Option<f64> {
-    mean_auc(areas)
 }
 
 /// Describes what an agreed schema predicts, as the end of a list. The schema of an analysis predicts nothing.

@@ -125,9 +125,3 @@ fn merged(first: PlotPoint, then: PlotPoint) -> PlotPoint {
         eval_metrics,
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MetricsHistory`")]
-pub type History = MetricsHistory;

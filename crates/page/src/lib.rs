@@ -6,6 +6,7 @@
 //! pages that it serves.
 
 pub mod alerts;
+mod compat;
 pub mod confusion;
 pub mod describe;
 pub mod events;
@@ -23,9 +24,5 @@ pub mod single_class;
 pub mod table;
 pub mod view;
 
+pub use crate::compat::in_root::*;
 pub use history::MetricsHistory;
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use history::History;

@@ -4,6 +4,7 @@
 //! as a label. Timestamps and process metrics follow the Prometheus naming conventions. Output is
 //! deterministic. Counters are exported from zero, so that rates include the first increment.
 
+pub use crate::compat::in_metrics::*;
 use crate::{
     describe,
     process::ResourceUsage,
@@ -334,26 +335,4 @@ fn run_series(runs: &[RunView]) -> impl Iterator<Item = MetricSeries> + '_ {
     let broken_off = "Interrupted transfers, since the coordinator started";
     let broken_off = by("transfers_broken", MetricKind::Counter, broken_off, "direction", broken);
     std::iter::once(state).chain(fields).chain([cohort, named, rejected, broken_off])
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MetricKind`")]
-pub use self::MetricKind as Kind;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MetricSeries`")]
-pub type Series = MetricSeries;
-
-#[doc(hidden)]
-#[deprecated(note = "use `encode_coordinator`")]
-pub fn of_site(site: &CoordinatorView, operation: &OperationalMetrics, runs: &[RunView]) -> String {
-    encode_coordinator(site, operation, runs)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `encode_worker`")]
-pub fn of_worker(worker: &WorkerView) -> String {
-    encode_worker(worker)
 }

@@ -1,6 +1,7 @@
 //! An observer's view of the peers in a decentralised run, as JSON, metrics or a table. The HTML version is
 //! [`html::peers`](crate::html::peers).
 
+pub use crate::compat::in_peers::*;
 use crate::{
     metrics::{MetricKind, MetricSeries, text},
     process::ResourceUsage,
@@ -239,21 +240,3 @@ fn round(peer: &PeerStatus) -> Option<f64> {
 fn rounds(peer: &PeerStatus) -> Option<f64> {
     peer.said.rounds.map(|rounds| rounds as f64)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerLiveness`")]
-pub use self::PeerLiveness as State;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerStatus`")]
-pub type Peer = PeerStatus;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerReport`")]
-pub type Said = PeerReport;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeersView`")]
-pub type Peers = PeersView;

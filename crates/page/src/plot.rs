@@ -1,5 +1,6 @@
 //! Plots a run's accuracy, loss and ε against rounds as SVG. Rounds are numbered from 0, as in tables and logs.
 
+pub use crate::compat::in_plot::*;
 use plotters::{coord::Shift, prelude::*};
 use proto::event::RoundMetrics;
 use serde::Serialize;
@@ -247,18 +248,6 @@ fn range(values: impl Iterator<Item = f64>) -> (f64, f64) {
         .fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(value), high.max(value)));
     let air = ((high - low) * 0.08).max(high.abs() * 0.01).max(1e-3);
     (low - air, high + air)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PlotPoint`")]
-pub type Point = PlotPoint;
-
-#[doc(hidden)]
-#[deprecated(note = "use `svg_from_points`")]
-pub fn of_points(title: &str, points: &[PlotPoint]) -> Result<String, PlotError> {
-    svg_from_points(title, points)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Reads the memory, CPU time and open files of a process from Linux's `/proc`.
 
+pub use crate::compat::in_process::*;
 use std::{fs, path::Path};
 
 /// Clock ticks per second in `/proc` (`USER_HZ`), which is independent of the kernel's timer frequency.
@@ -107,12 +108,6 @@ fn number(text: &str, key: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(key))?;
     line.split_whitespace().next()?.parse().ok()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ResourceUsage`")]
-pub type Usage = ResourceUsage;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,7 @@
 //! Plain-text tables and human-readable formatting of numbers, sizes and times. Control characters in
 //! cells are escaped, because cells hold names from data files.
 
+pub use crate::compat::in_table::*;
 use proto::spec::escape_control_characters as escape;
 
 /// Formats rows under a heading. Columns that contain only numbers are right-aligned.
@@ -105,14 +106,6 @@ pub fn percent(share: f64) -> String {
 /// Formats a value with `show`, or returns a dash if it is `None`.
 pub fn or_dash<T>(value: Option<T>, show: impl Fn(T) -> String) -> String {
     value.map_or_else(|| "–".to_owned(), show)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `pluralise`")]
-pub fn things(number: usize, what: &str) -> String {
-    pluralise(number, what)
 }
 
 #[cfg(test)]

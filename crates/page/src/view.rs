@@ -1,6 +1,7 @@
 //! Plain data types that the HTML pages, JSON and metrics are rendered from. The serving process fills them
 //! in.
 
+pub use crate::compat::in_view::*;
 use crate::{MetricsHistory, history::RunTotals, plot::PlotPoint, process::ResourceUsage};
 use identity::Identity;
 use privacy::{Adjacency, PrivacyUnit};
@@ -259,66 +260,4 @@ pub struct WorkerListView {
     pub census: WorkerCounts,
     /// The current page of workers.
     pub part: ListPage<WorkerSummary>,
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CoordinatorView`")]
-pub type Site = CoordinatorView;
-
-#[doc(hidden)]
-#[deprecated(note = "use `OperationalMetrics`")]
-pub type Operation = OperationalMetrics;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CertificateExpiry`")]
-pub type Certificate = CertificateExpiry;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerView`")]
-pub type Worker = WorkerView;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerCounts`")]
-pub type Census = WorkerCounts;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunView`")]
-pub type Run = RunView;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CohortView`")]
-pub type Cohort = CohortView;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyView`")]
-pub type Privacy = PrivacyView;
-
-#[doc(hidden)]
-#[deprecated(note = "use `LogEntry`")]
-pub type Line = LogEntry;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunDetailView`")]
-pub type Detail = RunDetailView;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerListView`")]
-pub type Workers = WorkerListView;
-
-impl<T> ListPage<T> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `new`")]
-    pub fn of(all: Vec<T>, page: usize, size: usize) -> Self {
-        Self::new(all, page, size)
-    }
-}
-
-impl RunView {
-    #[doc(hidden)]
-    #[deprecated(note = "use `copy_history`")]
-    pub fn remember(&mut self, history: &MetricsHistory) {
-        Self::copy_history(self, history);
-    }
 }

@@ -1,6 +1,7 @@
 //! Evaluates a model on held-out examples for [`algorithms::evaluation`]. Batch results are summed in order,
 //! so they do not depend on the number of threads.
 
+pub use crate::compat::in_evaluation::*;
 pub use algorithms::evaluation::{
     CalibrationEstimate, CalibrationSample, ClassMetrics, ClientSpread, ConfusionMatrix, PredictionSummary,
     assess_logits, auc, bins_for, expected_accuracies, local_accuracies,
@@ -57,10 +58,3 @@ pub fn assess(
     }
     Ok(whole)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use algorithms::evaluation::{
-    Assessment, ByClass, Calibration, Confusion, Sample, Spread, own_accuracies,
-};

@@ -7,6 +7,7 @@
 //! are covered by the fault schedules in `starling-tests` instead.
 
 pub mod analysis;
+mod compat;
 pub mod evaluation;
 pub mod parallel;
 pub mod peers;

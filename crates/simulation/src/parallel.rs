@@ -1,5 +1,6 @@
 //! An order-preserving parallel map, whose results do not depend on the number of threads.
 
+pub use crate::compat::in_parallel::*;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -35,14 +36,6 @@ pub fn parallel_map<T: Send>(threads: usize, count: usize, work: impl Fn(usize) 
         }
     });
     done.into_inner().unwrap_or_else(PoisonError::into_inner).into_values().collect()
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `parallel_map`")]
-pub fn in_order<T: Send>(threads: usize, count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
-    parallel_map::<T>(threads, count, work)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! ascent ([`algorithms::subspace`]) are provided so that users can compare them with retraining on their own
 //! task.
 
+pub use crate::compat::in_unlearning::*;
 use crate::training::{ClientShards, SimulationError};
 use algorithms::{
     evaluation::auc,
@@ -204,41 +205,6 @@ impl Hits {
 
     fn accuracy(&self) -> Option<f64> {
         (self.predictions > 0).then(|| self.correct as f64 / self.predictions as f64)
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UnlearningTask`")]
-pub type Leaving<'a> = UnlearningTask<'a>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UnlearningMetrics`")]
-pub type Knowledge = UnlearningMetrics;
-
-#[doc(hidden)]
-#[deprecated(note = "use `protected_layers`")]
-pub fn spared_layers(model: &Model) -> Result<Vec<DenseLayer>, SimulationError> {
-    protected_layers(model)
-}
-
-impl UnlearningTask<'_> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `gradient_ascent`")]
-    pub fn uphill(
-        &self,
-        climb: GradientAscent,
-        batch: usize,
-        seed: u64,
-    ) -> Result<Vec<f32>, SimulationError> {
-        Self::gradient_ascent(self, climb, batch, seed)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `evaluate`")]
-    pub fn knowledge(&self, w: &[f32], held_out: &Dataset) -> Result<UnlearningMetrics, SimulationError> {
-        Self::evaluate(self, w, held_out)
     }
 }
 

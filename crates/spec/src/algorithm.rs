@@ -80,13 +80,3 @@ impl Default for AlgorithmSpec {
         Self { kind: "fedavg".into(), params: serde_json::Map::new() }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-impl AlgorithmSpec {
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_custom`")]
-    pub fn is_own(&self) -> bool {
-        Self::is_custom(self)
-    }
-}

@@ -353,16 +353,6 @@ fn check_sampler(spec: &RunSpec) -> Result<(), SpecError> {
     })
 }
 
-// Deprecated aliases for names of earlier releases.
-
-impl RunSpec {
-    #[doc(hidden)]
-    #[deprecated(note = "use `check_custom_loop`")]
-    pub fn check_own_loop(&self) -> Result<(), SpecError> {
-        Self::check_custom_loop(self)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

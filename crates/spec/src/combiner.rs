@@ -86,7 +86,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     }
     let Some(combiner) = spec.combiner else { return Ok(()) };
     combiner.check().map_err(|error| SpecError::new("combiner", error.to_string()))?;
-    require(spec.privacy.is_none(), "combiner", || {
+    require(!spec.has_private_sum(), "combiner", || {
         "privacy accounting assumes a plain sum of clipped updates; remove one of the two sections".into()
     })?;
     let needed = combiner.min_updates();

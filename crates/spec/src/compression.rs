@@ -58,7 +58,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
          second time; leave one of them out"
             .into()
     })?;
-    require(spec.privacy.is_none(), "compression", || {
+    require(!spec.has_private_sum(), "compression", || {
         "a private run checks the norm of each clipped update and accounts for each round separately, \
          but compression changes the norm and error feedback carries earlier rounds into later ones; \
          remove one of the two sections"

@@ -112,12 +112,6 @@ pub(super) fn check_black_box(spec: &RunSpec) -> Result<(), SpecError> {
     })
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `QueryCounts`")]
-pub type Queries = QueryCounts;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,6 +21,7 @@ mod buffer_hashes;
 mod buffers;
 mod check;
 mod combiner;
+mod compat;
 mod compression;
 mod derived;
 mod download;
@@ -53,6 +54,7 @@ mod stragglers;
 mod topology;
 mod worker_selection;
 
+pub use crate::compat::in_root::*;
 pub use algorithm::AlgorithmSpec;
 pub use analysis::{
     ColumnRequest, ColumnRole, ColumnSelection, PlannedAnalysis, parse_run_file, remove_training_keys,
@@ -444,31 +446,3 @@ impl Default for UpdateValidationSpec {
         Self { max_norm: None, quarantine_after: 3 }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunMode`")]
-pub use self::RunMode as Mode;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UpdateValidationSpec`")]
-pub type VettingSpec = UpdateValidationSpec;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use gradient_estimate::Queries;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use model::Stem;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use personal::Order;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use prediction_target::Predicts;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use schema::{Fit, Size};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use topology::Mixing;

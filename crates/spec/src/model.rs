@@ -135,9 +135,3 @@ fn default_gpt_heads() -> usize {
 fn default_gpt_layers() -> usize {
     4
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ResnetStem`")]
-pub use self::ResnetStem as Stem;

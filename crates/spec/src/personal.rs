@@ -124,20 +124,6 @@ fn check_shared_parts(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), S
     })
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TrainingOrder`")]
-pub use self::TrainingOrder as Order;
-
-impl PersonalSpec {
-    #[doc(hidden)]
-    #[deprecated(note = "use `personal_plan`")]
-    pub fn first(&self, own: &PersonalLayers) -> LocalPlan {
-        Self::personal_plan(self, own)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

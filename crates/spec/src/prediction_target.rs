@@ -35,12 +35,6 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     })
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PredictionTarget`")]
-pub use self::PredictionTarget as Predicts;
-
 #[cfg(test)]
 mod tests {
     use super::*;

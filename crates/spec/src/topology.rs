@@ -292,20 +292,6 @@ fn nearest_key(message: &str) -> Option<&str> {
     nearest::nearest(given, quoted.chain(KEYS))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MixingSpec`")]
-pub type Mixing = MixingSpec;
-
-impl MixingSpec {
-    #[doc(hidden)]
-    #[deprecated(note = "use `extra_vectors`")]
-    pub fn beside(&self) -> Option<usize> {
-        Self::extra_vectors(self)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

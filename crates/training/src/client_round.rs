@@ -156,17 +156,3 @@ impl ClientRound<'_> {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ReportedMetadata`")]
-pub type ReportedFacts = ReportedMetadata;
-
-impl UploadPrivacy<'_> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_non_private`")]
-    pub fn promises_nothing(&self) -> bool {
-        Self::is_non_private(self)
-    }
-}

@@ -58,12 +58,6 @@ impl From<Metrics> for EvaluationResult {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `EvaluationResult`")]
-pub type Measured = EvaluationResult;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@
 
 mod black_box;
 mod client_round;
+mod compat;
 mod dataset_cache;
 mod device;
 mod dp_sgd;
@@ -26,6 +27,7 @@ mod thread_limit;
 mod update_warnings;
 mod upload_privacy;
 
+pub use crate::compat::in_root::*;
 pub use algorithms::compress::packing_seed;
 pub use client_round::{ClientRound, ClientUpdate, ReportedMetadata, UploadPrivacy};
 pub use dataset_cache::{DataShard, TrainerResources};
@@ -308,53 +310,3 @@ pub trait Train: Send {
         Ok(EvaluationDetails::default())
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `InitialModel`")]
-pub type Opened = InitialModel;
-
-#[doc(hidden)]
-#[deprecated(note = "use `OfferedModel`")]
-pub type Offer = OfferedModel;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EvaluationScores`")]
-pub type Scores = EvaluationScores;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerEvaluation`")]
-pub type Judged = WorkerEvaluation;
-
-#[doc(hidden)]
-#[deprecated(note = "use `StepProgress`")]
-pub type Progress = StepProgress;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ProgressCallback`")]
-pub type Report<'a> = ProgressCallback<'a>;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use client_round::ReportedFacts;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use thread_limit::Cores;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use dataset_cache::{Resources, Share};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use local_runs::Engine;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use evaluation_result::Measured;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use prepare_upload::Outgoing;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use upload_privacy::draw_key;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use noise_shares::ShareMaker;

@@ -127,9 +127,3 @@ pub fn personal_model(
     // A worker that has not taken part in a round yet uses the shared model.
     Some(algorithm.personal_model(&merged, state).unwrap_or(merged))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LocalRunFn`")]
-pub type Engine<'a> = LocalRunFn<'a>;

@@ -85,24 +85,6 @@ pub(super) fn join_integers(halves: &[f32]) -> impl Iterator<Item = i64> {
     low.iter().zip(high).map(|(low, high)| *high as i64 * LOW + *low as i64)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoiseShareEncoder`")]
-pub type ShareMaker = NoiseShareEncoder;
-
-impl NoiseShareEncoder {
-    #[doc(hidden)]
-    #[deprecated(note = "use `for_run`")]
-    pub fn of(
-        spec: &Arc<RunSpec>,
-        algorithm: &dyn Algorithm,
-        length: usize,
-    ) -> Result<Option<Self>, TrainError> {
-        Self::for_run(spec, algorithm, length)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

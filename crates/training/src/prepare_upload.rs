@@ -115,12 +115,6 @@ pub(super) fn prepare_upload(
     Err(TrainError::Training(detail))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PreparedUpload`")]
-pub type Outgoing = PreparedUpload;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,12 +17,6 @@ impl StepExecutor for ThreadLimit {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ThreadLimit`")]
-pub use self::ThreadLimit as Cores;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,7 @@ pub(crate) mod dense;
 mod graph;
 mod spectrum;
 
+pub use crate::compat::in_analysis::*;
 use crate::{MixingMatrix, MixingSchedule};
 use dense::DenseMatrix;
 pub use graph::{components, cycle_period};
@@ -154,13 +155,3 @@ fn lowest_mass(schedule: &MixingSchedule, pi: &[f64]) -> f64 {
     }
     lowest
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ScheduleAnalysis`")]
-pub type Analysis = ScheduleAnalysis;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MassImbalance`")]
-pub type Delta = MassImbalance;

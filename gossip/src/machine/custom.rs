@@ -63,9 +63,3 @@ impl<T: Scalar> CustomState<T> {
         self.kept = None;
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CustomRequest`")]
-pub type OwnRequest<T> = CustomRequest<T>;

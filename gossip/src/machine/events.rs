@@ -165,21 +165,3 @@ pub enum MachineError {
     #[error(transparent)]
     Mixing(#[from] MixingError),
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundBarrier`")]
-pub use self::RoundBarrier as Barrier;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerMachineConfig`")]
-pub type Config = PeerMachineConfig;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerEvent`")]
-pub use self::PeerEvent as Event;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerAction`")]
-pub use self::PeerAction as Action;

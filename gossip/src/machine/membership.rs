@@ -126,16 +126,6 @@ impl Membership {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-impl Membership {
-    #[doc(hidden)]
-    #[deprecated(note = "use `set_examples`")]
-    pub fn weigh(&mut self, member: Member, examples: u64) {
-        Self::set_examples(self, member, examples);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -163,21 +163,3 @@ pub enum RefusalReason {
     #[error("the round is over")]
     Late,
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MessageBody`")]
-pub use self::MessageBody as Body;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TransferKind`")]
-pub use self::TransferKind as Content;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TransferVerdict`")]
-pub use self::TransferVerdict as Verdict;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RefusalReason`")]
-pub use self::RefusalReason as Refusal;

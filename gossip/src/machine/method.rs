@@ -348,13 +348,3 @@ pub(super) fn begin_epoch<T: Scalar>(state: &mut PeerState<T>, method: MixingMet
             .for_each(|link| (link.got, link.owed) = (CowVector::default(), PendingPayload::Untold));
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MixingMethod`")]
-pub use self::MixingMethod as Method;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TrainResult`")]
-pub type Done<T> = TrainResult<T>;

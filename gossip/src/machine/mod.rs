@@ -42,7 +42,8 @@ mod transfer;
 mod vector;
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::Errand;
+pub use crate::compat::Errand;
+pub use crate::compat::in_machine::*;
 use crate::{Mass, MixingError, kernel::Scalar, report::MixingMode};
 pub use custom::CustomRequest;
 use custom::CustomState;
@@ -359,50 +360,5 @@ impl<T> PeerMachine<T> {
     /// Returns a surplus buffer that the driver can reuse for an incoming message.
     pub fn spare(&mut self) -> Option<Vec<T>> {
         self.pool.surplus()
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerMachine`")]
-pub type Machine<T> = PeerMachine<T>;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use events::{Action, Barrier, Config, Event};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use message::{Body, Content, Refusal, Verdict};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use method::{Done, Method};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use custom::OwnRequest;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use state::{Phase, State};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use vector::Vector;
-
-impl<T: Scalar> PeerMachine<T> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_custom_algorithm`")]
-    #[must_use]
-    pub fn with_own(self, extra_vectors: Option<usize>) -> Self {
-        Self::with_custom_algorithm(self, extra_vectors)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `custom_request`")]
-    pub fn own_request(&self) -> Option<CustomRequest<T>> {
-        Self::custom_request(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `in_flight`")]
-    pub fn under_way(&self, peer: Member) -> Option<&Transfer<T>> {
-        Self::in_flight(self, peer)
     }
 }

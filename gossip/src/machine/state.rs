@@ -191,13 +191,3 @@ impl<T: Scalar> PeerState<T> {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundPhase`")]
-pub use self::RoundPhase as Phase;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerState`")]
-pub type State<T> = PeerState<T>;

@@ -86,9 +86,3 @@ impl<T> BufferPool<T> {
         if self.spare.len() > self.in_use { self.spare.pop() } else { None }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CowVector`")]
-pub use self::CowVector as Vector;

@@ -130,9 +130,3 @@ impl ConsensusForecast {
         self.course.distance(&change_statistics(&self.changes.make_contiguous()[from..])?)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ConsensusForecast`")]
-pub type Forecast = ConsensusForecast;

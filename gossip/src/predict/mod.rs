@@ -3,6 +3,7 @@
 
 mod forecast;
 
+pub use crate::compat::in_predict::*;
 use crate::{MixingSchedule, analysis::dense::DenseMatrix};
 pub use forecast::{ConsensusForecast, KEPT};
 use serde::{Deserialize, Serialize};
@@ -148,12 +149,3 @@ fn mean_over_phases(
     }
     sum / rounds as f64 / identity.n as f64
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ChangeStatistics`")]
-pub type Pilot = ChangeStatistics;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use forecast::Forecast;

@@ -155,13 +155,3 @@ fn not_a_power_of_two(report: &TopologyReport) -> Option<String> {
         "{nodes} is not a power of two, so averaging is never exact; base-graph with degree 1 is exact in {rounds} rounds"
     ))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `Severity`")]
-pub use self::Severity as Level;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TopologyFinding`")]
-pub type Finding = TopologyFinding;

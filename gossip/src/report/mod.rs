@@ -2,7 +2,7 @@
 //! run, and warnings suggest changes. The report is plain data, and [`std::fmt::Display`] renders it as text.
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::Plan;
+pub use crate::compat::Plan;
 use crate::{
     MixingSchedule,
     analysis::{ScheduleAnalysis, analyse},
@@ -17,6 +17,7 @@ use std::fmt;
 mod findings;
 mod text;
 
+pub use crate::compat::in_report::*;
 pub use findings::{Severity, TopologyFinding};
 
 /// How peers mix their models.
@@ -178,20 +179,3 @@ impl fmt::Display for TopologyReport {
         text::write(self, f)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MixingMode`")]
-pub use self::MixingMode as Mode;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TopologyReport`")]
-pub type Report = TopologyReport;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ByteCost`")]
-pub type Bytes = ByteCost;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use findings::{Finding, Level};

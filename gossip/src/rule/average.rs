@@ -79,9 +79,3 @@ impl GossipAlgorithm for GossipAveraging {
         self.repeats
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GossipAveraging`")]
-pub type Average = GossipAveraging;

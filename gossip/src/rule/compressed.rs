@@ -81,9 +81,3 @@ impl GossipAlgorithm for CompressedGossip {
         Some(&self.compressor)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CompressedGossip`")]
-pub type Compressed = CompressedGossip;

@@ -82,9 +82,3 @@ impl LocalStepConfig {
         model.iter().zip(last).map(|(z, last)| z + self.relax * (z - last)).collect()
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LocalStepConfig`")]
-pub type Local = LocalStepConfig;

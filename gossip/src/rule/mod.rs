@@ -13,6 +13,7 @@ mod compressed;
 mod local;
 mod push;
 
+pub use crate::compat::in_rule::*;
 use crate::{
     MixingSchedule, Params,
     machine::{MixingMethod, RoundBarrier},
@@ -221,45 +222,3 @@ pub(crate) fn require_doubly_stochastic(round: &RoundInput<'_>, number: u64) -> 
     let even = round.schedule.mixing(number).row_sums().iter().all(|sum| (sum - 1.0).abs() < 1e-9);
     if even { Ok(()) } else { Err(RuleError::NotDoublyStochastic(round.schedule.topology().name())) }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `NodeVectors`")]
-pub type Matrix = NodeVectors;
-
-#[doc(hidden)]
-#[deprecated(note = "use `LocalTask`")]
-pub use self::LocalTask as Task;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundInput`")]
-pub type Round<'a> = RoundInput<'a>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GossipAlgorithm`")]
-pub use self::GossipAlgorithm as Rule;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AlgorithmConstructor`")]
-pub type Make = AlgorithmConstructor;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AlgorithmEntry`")]
-pub type Row = AlgorithmEntry;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ConfiguredAlgorithm`")]
-pub type Chosen = ConfiguredAlgorithm;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use average::Average;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use compressed::Compressed;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use local::Local;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use push::Push;

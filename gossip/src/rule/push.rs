@@ -97,9 +97,3 @@ impl GossipAlgorithm for GradientPush {
         (self.delay > 0).then_some(RoundBarrier::Bounded { rounds: self.delay as u64 })
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GradientPush`")]
-pub type Push = GradientPush;

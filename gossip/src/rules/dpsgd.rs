@@ -4,6 +4,7 @@
 //!
 //! Traffic: d to each neighbour.
 
+pub use crate::compat::in_rules_dpsgd::*;
 use crate::{
     report::MixingMode,
     rule::{AlgorithmEntry, GossipAveraging, LocalStepConfig, params_of, parse},
@@ -52,9 +53,3 @@ impl Default for Config {
         Self { form: DpsgdVariant::Atc }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `DpsgdVariant`")]
-pub use self::DpsgdVariant as Form;

@@ -1,7 +1,7 @@
 //! Calibration: finds the noise multiplier or the number of rounds that fits a privacy budget.
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::CalibrationPlan as Plan;
+pub use crate::compat::CalibrationPlan as Plan;
 use std::num::NonZeroU64;
 
 use super::report::{self, Accountant};

@@ -6,6 +6,7 @@
 //! Vadhan 2016). Summing costs is valid for a single Rényi order chosen in advance, and for the ρ of zCDP
 //! (Feldman and Zrnic 2021, theorem 4.3; Whitehouse et al. 2023, theorem 1).
 
+pub use crate::compat::in_accountants_filter::*;
 use serde::{Deserialize, Serialize};
 
 use super::{rdp, report::AccountingError, zcdp};
@@ -162,28 +163,6 @@ impl PrivacyFilter {
         }
         let cost = self.cost(&next)?;
         if cost > self.bound { Err(BoundExceeded { cost, bound: self.bound }.into()) } else { Ok(()) }
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CostMeasure`")]
-pub use self::CostMeasure as Measure;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyFilter`")]
-pub type Filter = PrivacyFilter;
-
-#[doc(hidden)]
-#[deprecated(note = "use `BoundExceeded`")]
-pub type Exceeded = BoundExceeded;
-
-impl CostMeasure {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_budget`")]
-    pub fn of(budget: PrivacyBudget) -> Result<Self, ParameterError> {
-        Self::from_budget(budget)
     }
 }
 

@@ -4,6 +4,7 @@
 //! `ε(α)` has a single minimum, so the best order is found by search and not taken from a fixed list.
 
 use super::report::AccountingError;
+pub use crate::compat::in_accountants_rdp::*;
 use crate::{
     Adjacency, Mechanism, PrivacyEvent, PrivacyLedger, Sampling, distributed, fixed_size,
     loss::PrivacyLoss,
@@ -264,9 +265,3 @@ fn amplified(rate: f64, order: u32, whole: impl Fn(u32) -> f64, tight: bool) -> 
     let ln_moment = if ln_excess > 30.0 { ln_excess } else { ln_excess.exp().ln_1p() };
     ln_moment.min(unamplified)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `EpsilonAtOrder`")]
-pub type AtOrder = EpsilonAtOrder;

@@ -1,5 +1,6 @@
 //! Selection among the accountants: reports the smallest ε from those that are sound for a ledger.
 
+pub use crate::compat::in_accountants_report::*;
 use serde::{Deserialize, Serialize};
 
 use super::{contour, gaussian, pld, pure, rdp};
@@ -145,13 +146,3 @@ fn least(ask: impl Fn(Accountant) -> Result<f64, AccountingError>) -> (f64, Acco
     }
     best
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AccountingError`")]
-pub use self::AccountingError as Refusal;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EpsilonReport`")]
-pub type Report = EpsilonReport;

@@ -19,6 +19,7 @@
 
 mod buffered;
 
+pub use crate::compat::in_correlated::*;
 use std::num::NonZeroU64;
 
 use buffered::BltBuffers;
@@ -252,12 +253,6 @@ fn toeplitz(coefficients: &[i64], past: &[Vec<i64>], mut noise: Vec<i64>) -> Vec
     }
     noise
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CorrelatedNoiseState`")]
-pub type State = CorrelatedNoiseState;
 
 #[cfg(test)]
 mod tests;

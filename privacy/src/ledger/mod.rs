@@ -4,6 +4,7 @@
 //! rejected when it is recorded, not later when ε is computed. This module does no storage, which is the
 //! caller's responsibility.
 
+pub use crate::compat::in_ledger::*;
 use std::{collections::BTreeMap, num::NonZeroU64};
 
 use serde::{Deserialize, Serialize};
@@ -391,20 +392,6 @@ impl Mechanism {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyUnit`")]
-pub use self::PrivacyUnit as Unit;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyEvent`")]
-pub type Event = PrivacyEvent;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacyLedger`")]
-pub type Ledger = PrivacyLedger;
 
 #[cfg(test)]
 mod tests;

@@ -10,6 +10,7 @@
 //! the proof's interpolation needs a negative distance. They are in [`published`] for comparison, and nothing
 //! else in the crate uses them.
 
+pub use crate::compat::in_long_run::*;
 use crate::{Mu, ParameterError, Positive, numeric::search::bisect, parameters::require};
 
 pub mod published;
@@ -316,25 +317,3 @@ pub fn rounds_within(round: RoundSensitivity, noise: Positive, clients: u32, mu:
     let fits = |n: f64| one * n.floor().sqrt() <= mu.get();
     bisect(0.0, 9e15, 64, fits).0.floor() as u64
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundSensitivity`")]
-pub type Round = RoundSensitivity;
-
-#[doc(hidden)]
-#[deprecated(note = "use `StepSizeSchedule`")]
-pub use self::StepSizeSchedule as Schedule;
-
-#[doc(hidden)]
-#[deprecated(note = "use `LocalTraining`")]
-pub type Local = LocalTraining;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ThreatModel`")]
-pub use self::ThreatModel as Threat;
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoisyRun`")]
-pub type Run = NoisyRun;

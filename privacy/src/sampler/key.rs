@@ -137,13 +137,3 @@ fn stream(seed: [u8; 32], number: u64) -> ChaCha20Rng {
     random.set_stream(number);
     random
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoiseKey`")]
-pub use self::NoiseKey as Key;
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoiseStream`")]
-pub use self::NoiseStream as Stream;

@@ -26,6 +26,7 @@ use std::num::NonZeroU64;
 use rand_chacha::rand_core::Rng;
 use serde::{Deserialize, Serialize};
 
+pub use crate::compat::in_sampler::*;
 pub use key::{NoiseKey, NoiseStream, ReleaseKey, SHARD, shards};
 pub use short::GaussianSampler32;
 pub use skellam::SkellamSampler;
@@ -128,32 +129,6 @@ pub fn rounded_probability(variance: NonZeroU64, x: i64) -> f64 {
     density
         * (1.0 + (u * u - 1.0) / (24.0 * sd * sd) + (u.powi(4) - 6.0 * u * u + 3.0) / (1920.0 * sd.powi(4)))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `STREAM_VERSION`")]
-pub const STREAM: u32 = STREAM_VERSION;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GaussianKind`")]
-pub use self::GaussianKind as Kind;
-
-#[doc(hidden)]
-#[deprecated(note = "use `GaussianSampler`")]
-pub type Sampler = GaussianSampler;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use key::{Key, Stream};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use short::Short;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use skellam::Skellam;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use tables::Tables;
 
 #[cfg(test)]
 mod tests;

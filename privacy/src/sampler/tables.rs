@@ -55,9 +55,3 @@ impl AliasTable {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SamplerTables`")]
-pub type Tables = SamplerTables;

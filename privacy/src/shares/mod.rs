@@ -21,6 +21,7 @@
 //!
 //! `add_remove` adjacency is rejected, because an absent client adds no noise.
 
+pub use crate::compat::in_shares::*;
 use std::num::NonZeroU64;
 
 use rand_chacha::rand_core::Rng;
@@ -440,28 +441,6 @@ fn round(x: &[f32], quanta: &mut [i64], random: &mut impl Rng) {
 fn square(quanta: &[i64]) -> u128 {
     quanta.iter().map(|x| u128::from(x.unsigned_abs()).pow(2)).sum()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ShareDistribution`")]
-pub use self::ShareDistribution as Law;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ShareRequirements`")]
-pub type Wanted = ShareRequirements;
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoiseShares`")]
-pub type Shares = NoiseShares;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ShareSampler`")]
-pub use self::ShareSampler as Noise;
-
-#[doc(hidden)]
-#[deprecated(note = "use `InvalidShareError`")]
-pub use self::InvalidShareError as Impossible;
 
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,8 @@
 mod plan;
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::Plan;
+pub use crate::compat::Plan;
+pub use crate::compat::in_spec::*;
 pub use plan::{NoisePlan, PlanError, RunDimensions};
 use serde::{Deserialize, Serialize};
 
@@ -539,27 +540,6 @@ impl PrivacySpec {
         Ok(())
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoiseLevel`")]
-pub use self::NoiseLevel as Noise;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParticipationCap`")]
-pub type Cap = ParticipationCap;
-
-#[doc(hidden)]
-#[deprecated(note = "use `StopRule`")]
-pub use self::StopRule as Stop;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PrivacySpecError`")]
-pub use self::PrivacySpecError as SpecError;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use plan::RunFacts;
 
 #[cfg(test)]
 mod tests;

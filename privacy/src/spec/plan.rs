@@ -289,9 +289,3 @@ impl PrivacySpec {
         Ok(self.adaptive.map(start))
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RunDimensions`")]
-pub type RunFacts = RunDimensions;

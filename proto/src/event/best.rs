@@ -57,19 +57,3 @@ impl RoundMetrics {
         })
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-impl RoundMetrics {
-    #[doc(hidden)]
-    #[deprecated(note = "use `selection_metric`")]
-    pub fn judged_by(&self, evaluation: &EvaluationSpec) -> Option<f64> {
-        Self::selection_metric(self, evaluation)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `missing_metric_event`")]
-    pub fn missing(&self, evaluation: &EvaluationSpec) -> Option<RunEvent> {
-        Self::missing_metric_event(self, evaluation)
-    }
-}

@@ -2,6 +2,7 @@
 
 mod best;
 
+pub use crate::compat::in_event::*;
 pub use best::BestRound;
 
 use crate::{digest::Digest, v1::RunAlert};
@@ -481,16 +482,3 @@ pub struct AsyncMetrics {
     /// Updates accepted per second while the version was open.
     pub updates_per_s: f64,
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundMetrics`")]
-pub type Metrics = RoundMetrics;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AsyncMetrics`")]
-pub type Asynchrony = AsyncMetrics;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use algorithms::evaluation::Spread;

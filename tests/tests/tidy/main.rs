@@ -87,6 +87,11 @@ const CHECKS: &[Check] = &[
         bad: &[("cli/src/a.rs", "use std::fmt;\n//! Late."), ("proto/a.proto", "syntax = \"proto3\";")],
         good: &[("cli/src/a.rs", "//! Why.\n"), ("proto/a.proto", "// Why.\nsyntax = \"proto3\";")],
     },
+    Check {
+        find: deprecated_items_are_in_compat,
+        bad: &[("worker/src/a.rs", "#[deprecated(note = \"use `B`\")]")],
+        good: &[("worker/src/compat.rs", "#[deprecated(note = \"use `B`\")]")],
+    },
     Check { find: files_are_short, bad: &[], good: &[] },
     Check { find: methods_stay_together, bad: &[], good: &[] },
     Check {
@@ -255,7 +260,7 @@ fn methods_of_one_type_span_at_most_three_files() {
         &[("cli/src/a/c.rs", "impl<T> Drop for A<T> {}\nimpl<T> A<T>\n    for B<T>\n{\n}\nimpl Ab {}")],
         &[("cli/src/a/tests.rs", "impl A<u16> {}"), ("cli/tests/a.rs", "impl A<u16> {}")],
         &[("cli/src/a/c.rs", "#[cfg(test)]\nmod tests {\n    impl A<u16> {}\n}")],
-        &[("cli/src/renamed.rs", "impl A<u16> {}")],
+        &[("cli/src/compat.rs", "impl A<u16> {}")],
         &[("cli/src/a/c.rs", "struct A;\nimpl A {}")],
         &[("cli/src/c.rs", "enum A {}\nimpl A {}"), ("cli/src/c/d.rs", "impl A {}")],
         &[("worker/src/a/c.rs", "impl A {}")],
@@ -576,18 +581,25 @@ fn files_say_why(files: &[File]) -> Vec<String> {
         .collect()
 }
 
+fn deprecated_items_are_in_compat(files: &[File]) -> Vec<String> {
+    lines(
+        files,
+        |path| is_rust(path) && !path.ends_with("/compat.rs"),
+        |line| line.trim_start().starts_with("#[deprecated").then(|| "move this item to `compat`".to_owned()),
+    )
+}
+
 fn files_are_short(files: &[File]) -> Vec<String> {
     let production = |path: &str| {
         let test = ["tests/", "benches/"]
             .iter()
             .any(|dir| path.starts_with(dir) || path.contains(&format!("/{dir}")));
-        is_rust(path) && !test && !path.ends_with("/tests.rs")
+        is_rust(path) && !test && !path.ends_with("/tests.rs") && !path.ends_with("/compat.rs")
     };
     let length = |text: &str| {
         let all: Vec<&str> = text.lines().collect();
         let tests = |pair: &[&str]| pair[0] == "#[cfg(test)]" && pair[1].starts_with("mod ");
-        let aliases = |pair: &[&str]| pair[0] == "// Deprecated aliases for names of earlier releases.";
-        all.windows(2).position(|pair| tests(pair) || aliases(pair)).unwrap_or(all.len())
+        all.windows(2).position(tests).unwrap_or(all.len())
     };
     let measured =
         files.iter().filter(|file| production(&file.path)).map(|file| (&file.path, length(&file.text)));
@@ -600,7 +612,7 @@ fn files_are_short(files: &[File]) -> Vec<String> {
 /// A type whose methods need a fourth file has too many fields: split its data, not its `impl`.
 fn methods_stay_together(files: &[File]) -> Vec<String> {
     let counts = |file: &&File| {
-        let exempt = ["/tests/", "/tests.rs", "/renamed.rs"].iter().any(|part| file.path.contains(part));
+        let exempt = ["/tests/", "/tests.rs", "/compat.rs"].iter().any(|part| file.path.contains(part));
         is_rust(&file.path) && file.path.contains("/src/") && !exempt
     };
     let mut definitions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();

@@ -348,15 +348,5 @@ fn best_order(budget: PrivacyBudget, empty: &PrivacyLedger, event: &PrivacyEvent
     PrivacyFilter::best_order(&planned, budget.delta()).ok()
 }
 
-// Deprecated aliases for names of earlier releases.
-
-impl PrivacyBudgets {
-    #[doc(hidden)]
-    #[deprecated(note = "use `charge`")]
-    pub fn pay(&mut self, cost: &RunCost, digest: &str, delta: f64, now: u64) -> Result<f64, LedgerError> {
-        Self::charge(self, cost, digest, delta, now)
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -212,16 +212,6 @@ impl<R: Read> HashingReader<'_, R> {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `StateOwner`")]
-pub type Owner = StateOwner;
-
-#[doc(hidden)]
-#[deprecated(note = "use `StateFileError`")]
-pub use self::StateFileError as FileError;
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::durable;

@@ -8,6 +8,7 @@
 mod file;
 mod store;
 
+pub use crate::compat::in_client_state::*;
 pub use file::{StateFileError, StateOwner, read as read_file, write as write_file};
 pub use store::{ClientStateStore, StateError, lock};
 
@@ -140,56 +141,6 @@ impl DurableClientState {
     fn promote(&mut self, pending: PendingUpload) {
         self.state = pending.next;
         self.round = Some(pending.round);
-    }
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UpdateMetadata`")]
-pub type Facts = UpdateMetadata;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PendingUpload`")]
-pub type Pending = PendingUpload;
-
-#[doc(hidden)]
-#[deprecated(note = "use `DurableClientState`")]
-pub type Durable = DurableClientState;
-
-#[doc(hidden)]
-#[deprecated(note = "use `AssignmentAction`")]
-pub use self::AssignmentAction as Verdict;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use file::{FileError, Owner};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use store::States;
-
-impl DurableClientState {
-    #[doc(hidden)]
-    #[deprecated(note = "use `on_round_committed`")]
-    pub fn closed(&mut self, round: u64, included: bool) -> bool {
-        Self::on_round_committed(self, round, included)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `on_assignment`")]
-    pub fn assigned(
-        &mut self,
-        round: u64,
-        basis: Digest,
-        committed: Option<u64>,
-        stateful: bool,
-    ) -> AssignmentAction {
-        Self::on_assignment(self, round, basis, committed, stateful)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `reset_shared_state`")]
-    pub fn begin_anew(&mut self, basis: Digest) {
-        Self::reset_shared_state(self, basis);
     }
 }
 

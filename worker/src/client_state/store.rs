@@ -215,26 +215,6 @@ pub fn lock(dir: &Path) -> Result<File, WorkerError> {
     Ok(lock)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ClientStateStore`")]
-pub type States = ClientStateStore;
-
-impl ClientStateStore {
-    #[doc(hidden)]
-    #[deprecated(note = "use `on_round_committed`")]
-    pub fn closed(&mut self, run: &RunId, round: u64, included: bool) -> Result<bool, StateError> {
-        Self::on_round_committed(self, run, round, included)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `archive`")]
-    pub fn put_aside(&mut self, run: &RunId) -> Result<(), StateError> {
-        Self::archive(self, run)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::{AssignmentAction, tests::*};

@@ -46,9 +46,3 @@ impl CustomPeerRound<'_> {
         self.request.answer(result.sent, result.kept, self.lr())
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CustomPeerRound`")]
-pub type OwnRound<'a> = CustomPeerRound<'a>;

@@ -45,6 +45,7 @@ mod training_job;
 mod vector_slots;
 mod wire_format;
 
+pub use crate::compat::in_peer::*;
 pub use config::Config;
 pub use custom_round::CustomPeerRound;
 pub use net::{ConnectionKind, NetError, PeerConnections};
@@ -415,20 +416,3 @@ fn serve(
         }
     })))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use wire_format::Form;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use net::Net;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use node::Ended;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use custom_round::OwnRound;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use receipt_log::Receipt;

@@ -134,9 +134,3 @@ fn client(channel: PacedChannel) -> PeersClient<PacedChannel> {
         .max_decoding_message_size(limits::MESSAGE_BYTES)
         .max_encoding_message_size(limits::MESSAGE_BYTES)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerConnections`")]
-pub type Net = PeerConnections;

@@ -329,9 +329,3 @@ impl PeerNode {
         finish.is_done_everywhere(&self.context, &self.machine, &self.reachability)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerExit`")]
-pub use self::PeerExit as Ended;

@@ -97,9 +97,3 @@ impl ReceiptLog {
 fn unusable(path: &Path, error: &io::Error) -> WorkerError {
     WorkerError::StateDir { path: path.to_owned(), problem: error.to_string() }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ReceiptEntry`")]
-pub use self::ReceiptEntry as Receipt;

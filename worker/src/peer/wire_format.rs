@@ -66,12 +66,6 @@ pub(super) fn wire_words(payload: &Payload<f32>) -> &[f32] {
     payload.words().map_or(&**payload, bytemuck::cast_slice)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `WireFormat`")]
-pub type Form = WireFormat;
-
 #[cfg(test)]
 mod tests {
     use super::*;

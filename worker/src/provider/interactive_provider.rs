@@ -177,22 +177,3 @@ fn key(input: &[f32], question: ScoreQuery<'_>) -> InputDigest {
     }
     *hasher.update(bytemuck::cast_slice(input)).finalize().as_bytes()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `InteractiveProviderError`")]
-pub use self::InteractiveProviderError as PatientError;
-
-#[doc(hidden)]
-#[deprecated(note = "use `InteractiveProvider`")]
-pub type Patient = InteractiveProvider;
-
-impl InteractiveProvider {
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_cache_size`")]
-    #[must_use]
-    pub fn keeping(self, most: usize) -> Self {
-        Self::with_cache_size(self, most)
-    }
-}

@@ -12,6 +12,7 @@ mod interactive_provider;
 mod tests;
 mod transport;
 
+pub use crate::compat::in_provider::*;
 pub(crate) use budget::public_query_count;
 pub use budget::used;
 pub(crate) use client::ModelProviderClient;
@@ -131,12 +132,3 @@ pub(crate) fn clients(config: &Config) -> Result<BTreeMap<String, Arc<dyn ScoreP
     }
     Ok(clients)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ProviderProtocol`")]
-pub use self::ProviderProtocol as Protocol;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use interactive_provider::{Patient, PatientError};

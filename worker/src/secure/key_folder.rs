@@ -272,12 +272,6 @@ pub(super) fn read_or_generate(path: &Path) -> Result<Digest, KeyFileError> {
     Ok(read_key(path)?.unwrap_or(drawn))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `KeyFileError`")]
-pub type KeyFault = KeyFileError;
-
 #[cfg(test)]
 mod tests {
     use super::*;

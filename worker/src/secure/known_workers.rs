@@ -140,16 +140,6 @@ fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `KnownWorker`")]
-pub type Coworker = KnownWorker;
-
-#[doc(hidden)]
-#[deprecated(note = "use `KnownWorkers`")]
-pub type Coworkers = KnownWorkers;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,6 +14,7 @@ mod settings;
 mod tests;
 mod trained_models;
 
+pub use crate::compat::in_secure::*;
 pub use integrity::check_files;
 pub use key_folder::KeyFileError;
 pub use known_workers::{KnownWorker, KnownWorkers, TrustError};
@@ -39,17 +40,3 @@ pub fn fingerprint(state_dir: &Path) -> Result<Fingerprint, KeyFileError> {
     let key = key_folder::read_or_generate(&key_folder::vouching_file(state_dir))?;
     Ok(Fingerprint(WorkerSigningKey::new(&key).public()))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use known_workers::{Coworker, Coworkers};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use key_folder::KeyFault;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use rounds::SecureFault;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use settings::Secure;

@@ -139,12 +139,6 @@ fn yes() -> bool {
     true
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SecureConfig`")]
-pub type Secure = SecureConfig;
-
 #[cfg(test)]
 mod tests {
     use super::*;

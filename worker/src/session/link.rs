@@ -237,13 +237,3 @@ fn periods(heartbeat: Duration, silence: Duration) -> (Duration, Duration) {
     let silence = or(silence, limits::SILENCE).clamp(heartbeat * 2, Duration::from_mins(10));
     (heartbeat, silence)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TimerKind`")]
-pub use self::TimerKind as Timer;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TimerToken`")]
-pub type Token = TimerToken;

@@ -11,6 +11,7 @@ mod scheduler;
 #[cfg(test)]
 mod tests;
 
+pub use crate::compat::in_session::*;
 use crate::{
     consent::unplanned_job,
     message::{CoordinatorCommand, OutgoingMessage, RunOffer, SecureRequest},
@@ -309,23 +310,3 @@ fn secure_work(order: &CoordinatorCommand) -> Option<SecureWork> {
         _ => None,
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SessionEvent`")]
-pub use self::SessionEvent as Event;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SessionAction`")]
-pub use self::SessionAction as Action;
-
-#[doc(hidden)]
-#[deprecated(note = "use `LogLevel`")]
-pub use self::LogLevel as Level;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use link::{Timer, Token};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use scheduler::Work;

@@ -223,9 +223,3 @@ impl JobScheduler {
         self.current = Some(RunningJob { id, work, cancelled: false });
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `JobSpec`")]
-pub use self::JobSpec as Work;

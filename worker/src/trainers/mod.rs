@@ -342,11 +342,5 @@ impl Train for Trainers {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParentProcess`")]
-pub type Parent = ParentProcess;
-
 #[cfg(test)]
 mod tests;

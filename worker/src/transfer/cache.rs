@@ -73,20 +73,6 @@ impl VectorCache {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `VectorCache`")]
-pub type Cache = VectorCache;
-
-impl VectorCache {
-    #[doc(hidden)]
-    #[deprecated(note = "use `take_buffer`")]
-    pub fn room(&mut self, length: usize) -> Vec<f32> {
-        Self::take_buffer(self, length)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,6 +10,7 @@ mod download;
 mod fetch;
 mod upload;
 
+pub use crate::compat::in_transfer::*;
 pub use cache::VectorCache;
 pub(crate) use download::download;
 pub use fetch::fetch;
@@ -118,26 +119,6 @@ impl TransferBackoff {
         pause
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LiveSession`")]
-pub type Live = LiveSession;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SessionWatch`")]
-pub use self::SessionWatch as Line;
-
-#[doc(hidden)]
-#[deprecated(note = "use `WorkerStopping`")]
-pub use self::WorkerStopping as Stopping;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use cache::Cache;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use upload::{Offer, Verdict};
 
 #[cfg(test)]
 mod tests;

@@ -179,13 +179,3 @@ async fn reply(
 fn stalled(after: Duration) -> AttemptError {
     AttemptError::Again(format!("no data sent for {} s", after.as_secs()))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `VectorUpload`")]
-pub type Offer = VectorUpload;
-
-#[doc(hidden)]
-#[deprecated(note = "use `UploadOutcome`")]
-pub use self::UploadOutcome as Verdict;

@@ -179,23 +179,5 @@ fn room<'a>(
     most.map_or_else(RemainingRounds::Unknown, RemainingRounds::Rounds)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ActiveRun`")]
-pub type Active<'a> = ActiveRun<'a>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RemainingRounds`")]
-pub use self::RemainingRounds as Room;
-
-impl PrivateAggregator {
-    #[doc(hidden)]
-    #[deprecated(note = "use `added_epsilon`")]
-    pub fn adds(&self, journal: &PrivacyJournal, rounds: u64) -> Option<f64> {
-        Self::added_epsilon(self, journal, rounds)
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -507,19 +507,5 @@ fn add_share(shares: &NoiseShares, sum: &mut [i64], values: &[f32]) -> Result<()
     })
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `QuantisedSum`")]
-pub type Sum = QuantisedSum;
-
-impl PrivateAggregator {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_spec`")]
-    pub fn of(spec: &RunSpec, algorithm: &dyn Algorithm, length: usize) -> Result<Option<Self>, SpecError> {
-        Self::from_spec(spec, algorithm, length)
-    }
-}
-
 #[cfg(test)]
 mod tests;

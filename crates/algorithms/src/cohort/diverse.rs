@@ -11,6 +11,7 @@
 //! the optimum. This implementation estimates gradients from sampled sets and returns the best of several
 //! sampled sets.
 
+pub use crate::compat::in_cohort_diverse::*;
 use crate::seed;
 use std::collections::BTreeMap;
 
@@ -234,16 +235,6 @@ fn fill_quotas(
     }
     set
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LabelProfile`")]
-pub type Profile<'a> = LabelProfile<'a>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MultinoulliBudget`")]
-pub type Effort = MultinoulliBudget;
 
 #[cfg(test)]
 mod tests {

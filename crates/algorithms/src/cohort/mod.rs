@@ -8,6 +8,7 @@
 pub mod diverse;
 pub mod sampler;
 
+pub use crate::compat::in_cohort::*;
 use crate::seed;
 
 /// Returns how many of the `eligible` workers take part: `size` if set, otherwise `fraction` of them
@@ -33,12 +34,6 @@ pub fn sample<'a>(seed: u64, round: u64, attempt: u64, eligible: &[&'a str], siz
     chosen.sort_unstable();
     chosen
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `sampler`")]
-pub use self::sampler as draw;
 
 #[cfg(test)]
 mod tests {

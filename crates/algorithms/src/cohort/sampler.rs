@@ -3,6 +3,7 @@
 //! order.
 
 use super::diverse::{LabelProfile, MultinoulliBudget, greedy, multinoulli};
+pub use crate::compat::in_cohort_sampler::*;
 use crate::seed;
 use std::collections::BTreeMap;
 
@@ -222,24 +223,6 @@ fn sample_by_weight<'a>(
     times.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(b.1)));
     times.into_iter().take(size).map(|(_, name)| name).collect()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CohortSampler`")]
-pub use self::CohortSampler as Sampler;
-
-#[doc(hidden)]
-#[deprecated(note = "use `QuotaPolicy`")]
-pub use self::QuotaPolicy as Quotas;
-
-#[doc(hidden)]
-#[deprecated(note = "use `DiversityMethod`")]
-pub use self::DiversityMethod as Method;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CohortCandidate`")]
-pub type Candidate<'a> = CohortCandidate<'a>;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,7 @@
 //! Byzantine attacks for tests and simulation. Each attack forges an update from the honest updates. Label
 //! flipping attacks the data and is implemented elsewhere.
 
+pub use crate::compat::in_combine_attacks::*;
 use serde::{Deserialize, Serialize};
 
 /// A model poisoning attack by Byzantine clients.
@@ -89,16 +90,4 @@ fn quantile(p: f64) -> f64 {
         }
     }
     low
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ByzantineAttack`")]
-pub use self::ByzantineAttack as Attack;
-
-#[doc(hidden)]
-#[deprecated(note = "use `alie_z_score`")]
-pub fn little_enough(workers: usize, attackers: usize) -> f64 {
-    alie_z_score(workers, attackers)
 }

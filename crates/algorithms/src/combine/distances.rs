@@ -77,9 +77,3 @@ fn squared(a: &[f32], b: &[f32]) -> f64 {
     assert_eq!(a.len(), b.len(), "distances: lengths differ");
     a.iter().zip(b).map(|(a, b)| (f64::from(*a) - f64::from(*b)) * (f64::from(*a) - f64::from(*b))).sum()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PairwiseDistances`")]
-pub type Distances = PairwiseDistances;

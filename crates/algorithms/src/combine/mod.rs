@@ -17,6 +17,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
+pub use crate::compat::in_combine::*;
 pub use distances::PairwiseDistances;
 pub use plan::CombinePlan;
 
@@ -306,24 +307,4 @@ fn range(
 fn normalised(weights: &[f64]) -> Vec<f64> {
     let total: f64 = weights.iter().sum();
     weights.iter().map(|weight| weight / total).collect()
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CombinerInput`")]
-pub use self::CombinerInput as Needs;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use plan::Choice;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use distances::Distances;
-
-impl Combiner {
-    #[doc(hidden)]
-    #[deprecated(note = "use `min_updates`")]
-    pub fn needed(&self) -> usize {
-        Self::min_updates(self)
-    }
 }

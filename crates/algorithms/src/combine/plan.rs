@@ -79,9 +79,3 @@ fn closest(sorted: &[f64], keep: usize) -> f64 {
     let best = sorted.windows(keep.clamp(1, sorted.len())).min_by(|a, b| far(a).total_cmp(&far(b)));
     mean(best.expect("a window of at most the list's length exists"))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CombinePlan`")]
-pub use self::CombinePlan as Choice;

@@ -40,9 +40,3 @@ impl CompressedUpdate {
         Ok(Self { bytes, decoded, residual })
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CompressedUpdate`")]
-pub type Feedback = CompressedUpdate;

@@ -21,6 +21,7 @@ mod sparse;
 mod tests;
 mod upload_codec;
 
+pub use crate::compat::in_compress::*;
 pub use download::{DOWNLOAD_ENCODING, DOWNLOAD_RESIDUAL, DownloadDecoder, DownloadFormat};
 pub use feedback::CompressedUpdate;
 pub use upload_codec::{DenseUpload, EncodedVector, UploadCodec};
@@ -253,15 +254,3 @@ fn check_layout(matrices: &[MatrixShape], vector: usize) -> Result<(), CompressE
 fn range(holds: bool, key: &'static str, value: f64, expected: &'static str) -> Result<(), CompressError> {
     if holds { Ok(()) } else { Err(CompressError::Range { key, value: value.to_string(), expected }) }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MatrixShape`")]
-pub type Matrix = MatrixShape;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use feedback::Feedback;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use upload_codec::{Packed, Packing};

@@ -319,36 +319,6 @@ impl UploadCodec {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `UploadCodec`")]
-pub type Packing = UploadCodec;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EncodedVector`")]
-pub type Packed = EncodedVector;
-
-impl UploadCodec {
-    #[doc(hidden)]
-    #[deprecated(note = "use `wire_lengths`")]
-    pub fn wire(&self) -> Vec<(&'static str, usize)> {
-        Self::wire_lengths(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `kept_lengths`")]
-    pub fn left(&self) -> Vec<(&'static str, usize)> {
-        Self::kept_lengths(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `kept_positions`")]
-    pub fn places(&self, name: &str, seed: u64) -> Option<(Vec<usize>, usize)> {
-        Self::kept_positions(self, name, seed)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -101,33 +101,6 @@ impl AlgorithmProgram {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ServerStepInput`")]
-pub type ServerQuestion<'a> = ServerStepInput<'a>;
-
-impl AlgorithmProgram {
-    #[doc(hidden)]
-    #[deprecated(note = "use `has_external_step`")]
-    pub fn is_beside(&self) -> bool {
-        Self::has_external_step(self)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `run_external_step`")]
-    pub fn step_beside(
-        &self,
-        step: Option<&dyn ServerStep>,
-        server: &Vectors,
-        means: &mut Vectors,
-        metadata: &RoundMetadata,
-        waits: &dyn Fn() -> bool,
-    ) -> Result<(), ServerStepError> {
-        Self::run_external_step(self, step, server, means, metadata, waits)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

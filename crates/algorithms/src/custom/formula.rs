@@ -471,21 +471,3 @@ impl<'a, 'p, S: Scalar> FormulaEvaluator<'a, 'p, S> {
         total
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `FormulaNode`")]
-pub use self::FormulaNode as Node;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ElementwiseOp`")]
-pub use self::ElementwiseOp as Op;
-
-#[doc(hidden)]
-#[deprecated(note = "use `VectorSource`")]
-pub use self::VectorSource as Source;
-
-#[doc(hidden)]
-#[deprecated(note = "use `FormulaInputs`")]
-pub type Inputs<'a, 'f, S> = FormulaInputs<'a, 'f, S>;

@@ -17,6 +17,7 @@ mod formula;
 mod peer;
 mod program;
 
+pub use crate::compat::in_custom::*;
 pub use error::{FormulaError, ProgramError, ProgramFault, ServerStepError};
 pub use external_step::{ServerStep, ServerStepInput};
 pub use formula::{ElementwiseOp, FormulaInputs, FormulaNode, Formulas, VectorSource};
@@ -408,27 +409,3 @@ impl<S: Scalar> Algorithm<S> for CustomAlgorithm {
         server.extend(names.into_iter().cloned().zip(results.into_iter().map(Arc::new)));
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `intern_names`")]
-pub fn lasting(names: &[&str]) -> &'static [&'static str] {
-    intern_names(names)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `CustomStep`")]
-pub type OwnStep<S = f32> = CustomStep<S>;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use external_step::ServerQuestion;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use formula::{Inputs, Node, Op, Source};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use peer::Task;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use program::{Mean, Over, Program};

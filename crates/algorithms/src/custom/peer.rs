@@ -299,17 +299,3 @@ impl fmt::Display for PeerProgram {
         Ok(())
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TrainingOutput`")]
-pub use self::TrainingOutput as Task;
-
-impl PeerProgram {
-    #[doc(hidden)]
-    #[deprecated(note = "use `extra_vector_count`")]
-    pub fn beside(&self) -> usize {
-        Self::extra_vector_count(self)
-    }
-}

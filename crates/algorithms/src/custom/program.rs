@@ -314,17 +314,3 @@ pub(super) fn require_vector_outputs(
 fn require_model_output(part: &'static str, of: &Formulas) -> Result<(), ProgramFault> {
     if of.out.contains_key(MODEL) { Ok(()) } else { Err(ProgramFault::NoModel(part)) }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AlgorithmProgram`")]
-pub type Program = AlgorithmProgram;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MeanSpec`")]
-pub type Mean = MeanSpec;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MeanDivisor`")]
-pub use self::MeanDivisor as Over;

@@ -66,12 +66,6 @@ pub(super) fn auc_from_counts(groups: impl Iterator<Item = [u64; 2]>) -> Option<
     (above > 0.0 && below > 0.0).then(|| pairs / (above * below))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ClassMetrics`")]
-pub type ByClass = ClassMetrics;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -247,16 +247,6 @@ impl CubeSums {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CalibrationSample`")]
-pub type Sample = CalibrationSample;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CalibrationEstimate`")]
-pub type Calibration = CalibrationEstimate;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -89,36 +89,6 @@ pub fn local_accuracies<'a>(
     clients.filter_map(accuracy).collect()
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ClientSpread`")]
-pub type Spread = ClientSpread;
-
-#[doc(hidden)]
-#[deprecated(note = "use `local_accuracies`")]
-pub fn own_accuracies<'a>(
-    hits: &[bool],
-    examples: usize,
-    clients: impl Iterator<Item = &'a [u32]>,
-) -> Vec<f64> {
-    local_accuracies(hits, examples, clients)
-}
-
-impl ClientSpread {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_scores`")]
-    pub fn of(values: Vec<f64>) -> Option<Self> {
-        Self::from_scores(values)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_losses`")]
-    pub fn of_losses(values: Vec<f64>) -> Option<Self> {
-        Self::from_losses(values)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

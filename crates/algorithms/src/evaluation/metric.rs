@@ -202,24 +202,6 @@ impl MetricGoal {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MetricTransform`")]
-pub use self::MetricTransform as Function;
-
-#[doc(hidden)]
-#[deprecated(note = "use `MetricGoal`")]
-pub use self::MetricGoal as Goal;
-
-impl MetricGoal {
-    #[doc(hidden)]
-    #[deprecated(note = "use `for_metric`")]
-    pub fn of(name: &str) -> Self {
-        Self::for_metric(name)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

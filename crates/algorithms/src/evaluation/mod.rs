@@ -12,8 +12,9 @@ mod score_histograms;
 mod selection;
 mod totals;
 
+pub use crate::compat::in_evaluation::*;
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::{Part, read};
+pub use crate::compat::{Part, read};
 pub use by_class::{ClassMetrics, auc};
 pub use calibration::{CalibrationEstimate, CalibrationSample, bins_for};
 pub use distribution::{ClientSpread, expected_accuracies, local_accuracies};
@@ -112,34 +113,3 @@ impl PredictionSummary {
         (self.predictions > 0 && loss.is_finite()).then_some(loss)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PredictionSummary`")]
-pub type Assessment = PredictionSummary;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ConfusionMatrix`")]
-pub type Confusion = ConfusionMatrix;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use by_class::ByClass;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use calibration::{Calibration, Sample};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use distribution::{Spread, own_accuracies};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use metric::{Function, Goal};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use score_histograms::{Ranking, ScorePart};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use selection::{Criteria, Criterion, Patience, Scored, Selection};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use totals::{Cell, Details, Tally};

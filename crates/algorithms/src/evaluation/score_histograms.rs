@@ -109,16 +109,6 @@ fn bin_index(odds: f64) -> usize {
     (((place + 1.0) * (SCORES / 2) as f64) as usize).min(SCORES - 1)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ScoreBin`")]
-pub type ScorePart = ScoreBin;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ScoreHistograms`")]
-pub type Ranking = ScoreHistograms;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -136,54 +136,6 @@ impl ModelSelection {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BestMetric`")]
-pub type Criterion = BestMetric;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EarlyStopping`")]
-pub type Patience = EarlyStopping;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SelectionCriteria`")]
-pub type Criteria = SelectionCriteria;
-
-#[doc(hidden)]
-#[deprecated(note = "use `RoundScore`")]
-pub type Scored = RoundScore;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ModelSelection`")]
-pub type Selection = ModelSelection;
-
-impl ModelSelection {
-    #[doc(hidden)]
-    #[deprecated(note = "use `record`")]
-    pub fn judge(&mut self, round: u64, value: Option<f64>, criteria: &SelectionCriteria) {
-        Self::record(self, round, value, criteria);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `should_stop`")]
-    pub fn is_over(&self, criteria: &SelectionCriteria) -> bool {
-        Self::should_stop(self, criteria)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `may_stop`")]
-    pub fn may_be_over(&self, criteria: &SelectionCriteria, committed: u64, rounds: u64) -> bool {
-        Self::may_stop(self, criteria, committed, rounds)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `reset_patience`")]
-    pub fn rest(&mut self) {
-        Self::reset_patience(self);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -208,34 +208,6 @@ impl PooledEvaluation {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ConfusionCell`")]
-pub type Cell = ConfusionCell;
-
-#[doc(hidden)]
-#[deprecated(note = "use `EvaluationDetails`")]
-pub type Details = EvaluationDetails;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PooledEvaluation`")]
-pub type Tally = PooledEvaluation;
-
-impl EvaluationDetails {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_summary`")]
-    pub fn of(seen: &PredictionSummary) -> Self {
-        Self::from_summary(seen)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_consistent`")]
-    pub fn is_possible(&self, predictions: u64, correct: u64) -> bool {
-        Self::is_consistent(self, predictions, correct)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

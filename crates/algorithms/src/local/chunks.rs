@@ -98,9 +98,3 @@ impl<'a, S: Send> StepSlices<'a, S> {
 fn front<'a, S>(rest: &mut &'a mut [S], length: usize) -> &'a mut [S] {
     rest.split_off_mut(..length.min(rest.len())).unwrap_or_default()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `StepExecutor`")]
-pub use self::StepExecutor as Threads;

@@ -54,24 +54,6 @@ impl<S: Scalar> LocalUpdateRule<S> {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-impl Momentum {
-    #[doc(hidden)]
-    #[deprecated(note = "use `effective_steps`")]
-    pub fn reach(self, steps: u32) -> f64 {
-        Self::effective_steps(self, steps)
-    }
-}
-
-impl<S: Scalar> LocalUpdateRule<S> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `effective_steps`")]
-    pub fn reach(&self, steps: u32) -> f64 {
-        Self::effective_steps(self, steps)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,7 +19,8 @@ mod pass;
 mod steps;
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::Walk;
+pub use crate::compat::Walk;
+pub use crate::compat::in_local::*;
 pub use adam_state::{ADAM_FIRST, ADAM_SECOND, AdamState};
 pub use chunks::{OneThread, StepExecutor, StepTask};
 pub use effective_steps::Momentum;
@@ -237,19 +238,6 @@ pub(crate) fn generic_step<S: Scalar>(
 pub fn norm<S: Scalar>(x: &[S]) -> f64 {
     x.chunks(PART).map(sum_of_squares).fold(0.0, |sum, part| sum + part).sqrt()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `LocalUpdateRule`")]
-pub use self::LocalUpdateRule as Update;
-
-#[doc(hidden)]
-#[deprecated(note = "use `StepSettings`")]
-pub type StepSize<S = f32> = StepSettings<S>;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use chunks::Threads;
 
 #[cfg(test)]
 mod tests;

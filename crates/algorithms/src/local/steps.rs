@@ -250,13 +250,3 @@ fn perturb<S: Scalar>(to: &mut [S], w: &[S], a: S, e: &[S]) {
 fn ascent_factor<S: Scalar>(rho: S, g: &[S]) -> S {
     S::of(rho.wide() / (norm(g) + 1e-7))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_memory`")]
-    pub fn within(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSettings<S>, memory: [M; 2]) -> Self {
-        Self::with_memory(model, plan, size, memory)
-    }
-}

@@ -11,6 +11,7 @@
 //! Traffic: d down, d up. Client state: h_i = λ_i/ρ (d). Training recovers from a lost h_i, because no server
 //! state depends on it. Server state: w.
 
+pub use crate::compat::in_rules_fedadmm::*;
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
@@ -105,9 +106,3 @@ pub enum FedAdmmVariant {
     /// Adds the mean change of the corrected models.
     Tracking,
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `FedAdmmVariant`")]
-pub use self::FedAdmmVariant as Form;

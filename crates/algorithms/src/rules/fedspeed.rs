@@ -12,6 +12,7 @@
 //! state: w, H (2d), where the `paper` form leaves H at 0. Each step computes two gradients. With `rho = 0`,
 //! the `code` form is exactly FedDyn and the `paper` form is exactly FedADMM.
 
+pub use crate::compat::in_rules_fedspeed::*;
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundMetadata, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
@@ -124,9 +125,3 @@ pub enum FedSpeedVariant {
     /// The algorithm in the paper.
     Paper,
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `FedSpeedVariant`")]
-pub use self::FedSpeedVariant as Form;

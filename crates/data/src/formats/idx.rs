@@ -3,6 +3,7 @@
 //! The sizes in the header are never used to allocate memory. The payload is read first and then compared
 //! with the declared size.
 
+pub use crate::compat::in_formats_idx::*;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -226,12 +227,6 @@ fn shape_of(path: &Path, dims: &[usize]) -> Result<ImageShape, DataError> {
         )),
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `IdxSource`")]
-pub type Idx = IdxSource;
 
 #[cfg(test)]
 mod tests {

@@ -3,6 +3,7 @@
 //! The files have a struct column of encoded images, an integer label column, and class names in the
 //! metadata. Classes are matched by name, so sites may number them differently.
 
+pub use crate::compat::in_formats_parquet::*;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -400,9 +401,3 @@ impl EncodedImages for ImageRows {
         DataError::malformed(path, format!("row {row}: {problem}"), expected)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParquetSource`")]
-pub type Parquet = ParquetSource;

@@ -86,11 +86,3 @@ fn by_line(text: &str, examples: usize) -> Vec<ExampleGroup> {
     }
     groups
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `partition_file_digest`")]
-pub fn division_digest(spec: Option<&PartitionSpec>) -> Option<String> {
-    partition_file_digest(spec)
-}

@@ -41,14 +41,6 @@ pub fn sample_matching_labels(
     found
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `sample_matching_labels`")]
-pub fn matched(held_out: &Dataset, histogram: &[usize], clients: usize, key: &[u64]) -> Vec<usize> {
-    sample_matching_labels(held_out, histogram, clients, key)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

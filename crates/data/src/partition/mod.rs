@@ -235,26 +235,3 @@ fn sizes(weights: &[f64], total: usize) -> Vec<usize> {
     }
     sizes
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ClientPartition`")]
-pub type Division = ClientPartition;
-
-#[doc(hidden)]
-#[deprecated(note = "use `partition_with_names`")]
-pub fn divide(
-    dataset: &Dataset,
-    spec: &PartitionSpec,
-    clients: usize,
-    seed: u64,
-) -> Result<ClientPartition, DataError> {
-    partition_with_names(dataset, spec, clients, seed)
-}
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use file::division_digest;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use label_matched::matched;

@@ -248,20 +248,6 @@ pub(super) fn is_date(cell: &str) -> bool {
         || has_month_name()
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `escape_formula`")]
-pub fn guard(cell: &str) -> Cow<'_, str> {
-    escape_formula(cell)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `unescape_formula`")]
-pub fn unguard(cell: &str) -> &str {
-    unescape_formula(cell)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

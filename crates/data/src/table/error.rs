@@ -46,9 +46,3 @@ impl std::fmt::Display for TableReadError {
         formatter.write_str(&self.text)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TableReadError`")]
-pub type Refusal = TableReadError;

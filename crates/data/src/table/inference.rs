@@ -357,17 +357,3 @@ impl NumberReader<'_> {
         cell::parse_number(&bare.text, self.decimal).map(|x| (x, bare.unit))
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TypedTable`")]
-pub type Judged<'a> = TypedTable<'a>;
-
-impl ParsedTable {
-    #[doc(hidden)]
-    #[deprecated(note = "use `infer_types`")]
-    pub fn judge(&self, keys: &TableOptions) -> Result<TypedTable<'_>, TableReadError> {
-        Self::infer_types(self, keys)
-    }
-}

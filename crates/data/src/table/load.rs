@@ -405,9 +405,3 @@ impl SelectedRows {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TableDescriptions`")]
-pub type Described = TableDescriptions;

@@ -297,30 +297,3 @@ impl TryFrom<RawTableSource> for TableSource {
         Ok(Self { path, test, keys: serde_json::from_value(keys.into())? })
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TableOptions`")]
-pub type TableKeys = TableOptions;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use cell::{guard, unguard};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use inference::Judged;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use load::Described;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use error::Refusal;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use predictions::{NewRows, Scored};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use parsed_table::Sheet;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use spec::Predicts;

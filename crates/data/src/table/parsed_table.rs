@@ -333,9 +333,3 @@ fn detect_decimal_mark(evidence: &DecimalMarkEvidence, layout: &TableLayout) -> 
         _ => Ok(b'.'),
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParsedTable`")]
-pub type Sheet = ParsedTable;

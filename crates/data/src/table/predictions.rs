@@ -194,13 +194,3 @@ impl RawTable {
         std::iter::once(name.to_owned()).chain(numbered).find(|name| !taken(name)).unwrap_or_default()
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `InferenceTable`")]
-pub type NewRows = InferenceTable;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PredictionCell`")]
-pub use self::PredictionCell as Scored;

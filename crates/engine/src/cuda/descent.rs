@@ -79,9 +79,3 @@ impl DeviceOptimiser {
         Ok(weights)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `DeviceOptimiser`")]
-pub type Descent = DeviceOptimiser;

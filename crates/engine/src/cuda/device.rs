@@ -148,9 +148,3 @@ fn disable_event_tracking(context: &CudaContext) {
     // SAFETY: memory is used only on the stream that allocated it, as documented on `CudaDevice`.
     unsafe { context.disable_event_tracking() };
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CudaDevice`")]
-pub type Device = CudaDevice;

@@ -31,6 +31,7 @@ mod staging;
 mod steps;
 mod stream_lane;
 
+pub use crate::compat::in_cuda::*;
 pub use cache::default_folder;
 pub use check::{CheckResult, check};
 pub use descent::DeviceOptimiser;
@@ -122,33 +123,6 @@ fn gpus_of(library: &str) -> Result<Vec<GpuInfo>, DeviceError> {
             .collect()
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GpuInfo`")]
-pub type Gpu = GpuInfo;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use check::Finding;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use descent::Descent;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use device::Device;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use session_pool::Batches;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use nvrtc::{Compiler, Source};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use placement::{Choice, UnknownPlacement};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use probe::Survey;
 
 #[cfg(test)]
 mod tests {

@@ -191,16 +191,6 @@ fn open(ordinal: usize) -> Result<Arc<CudaDevice>, DeviceError> {
     Ok(device)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `DeviceSelection`")]
-pub use self::DeviceSelection as Choice;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ParsePlacementError`")]
-pub use self::ParsePlacementError as UnknownPlacement;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -37,9 +37,3 @@ impl CudaProbe {
         missing.map_or(Ok(()), Err)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CudaProbe`")]
-pub type Survey = CudaProbe;

@@ -293,9 +293,3 @@ impl Model {
         Some(self.check_length("weights", job.model.len()).and_then(|()| gpu.local(self, job, report)))
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BatchSchedule`")]
-pub type Batches = BatchSchedule;

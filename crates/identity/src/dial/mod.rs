@@ -175,35 +175,6 @@ impl Service<Uri> for Connector {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TcpDialer`")]
-pub use self::TcpDialer as Tcp;
-
-impl Connector {
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_server_name`")]
-    #[must_use]
-    pub fn named(self, host: &'static str) -> Self {
-        Self::with_server_name(self, host)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_revocations`")]
-    #[must_use]
-    pub fn except(self, revoked: SharedRevocations) -> Self {
-        Self::with_revocations(self, revoked)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `with_expected_identity`")]
-    #[must_use]
-    pub fn to(self, role: Role, name: &str) -> Self {
-        Self::with_expected_identity(self, role, name)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -243,20 +243,6 @@ impl ColumnOrderStream {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `BATCH_WORDS`")]
-pub const SHEAF: usize = BATCH_WORDS;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SimdChaCha20`")]
-pub type Wide = SimdChaCha20;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ColumnOrderStream`")]
-pub use self::ColumnOrderStream as Columns;
-
 #[cfg(test)]
 mod tests {
     use rand_chacha::{

@@ -13,6 +13,7 @@ mod run;
 mod runs;
 mod workers;
 
+pub use crate::compat::in_html::*;
 pub use compare::{MAX_COMPARED_RUNS, compare};
 pub use peers::peers;
 pub use results::site_results;
@@ -112,12 +113,4 @@ pub(crate) fn pagination(path: &str, page: usize, pages: usize) -> Markup {
 /// escape all text.
 pub(crate) fn inline_svg(svg: &str) -> PreEscaped<&str> {
     PreEscaped(svg)
-}
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `error_page`")]
-pub fn wrong(title: &str, why: &str) -> String {
-    error_page(title, why)
 }

@@ -9,6 +9,7 @@ mod peers;
 mod public_url;
 mod query;
 
+pub use crate::compat::in_http::*;
 pub use metrics_route::with_metrics;
 pub use peers::peers_router;
 pub use public_url::{PublicUrl, PublicUrlError};
@@ -302,20 +303,3 @@ fn content(status: StatusCode, kind: &'static str, text: String) -> Response<Bod
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     answer
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `AccessPolicy`")]
-pub use self::AccessPolicy as Door;
-
-#[doc(hidden)]
-#[deprecated(note = "use `OpenAccess`")]
-pub use self::OpenAccess as Open;
-
-#[doc(hidden)]
-#[deprecated(note = "use `OpenAccessWithTimeout`")]
-pub use self::OpenAccessWithTimeout as Unhurried;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use peers::of_peers;

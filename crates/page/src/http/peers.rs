@@ -17,11 +17,3 @@ pub fn peers_router(seen: watch::Receiver<PeersView>) -> Router {
         .fallback(not_found)
         .with_state(seen)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `peers_router`")]
-pub fn of_peers(seen: watch::Receiver<PeersView>) -> Router {
-    peers_router(seen)
-}

@@ -18,6 +18,7 @@ mod fleet;
 mod round_log;
 mod round_metrics;
 
+pub use crate::compat::in_peers::*;
 pub use event_loop::{run, run_keeping_state};
 pub use round_metrics::PeerRoundMetrics;
 
@@ -70,20 +71,3 @@ pub struct PeerOutcome {
     /// Accuracy on the whole held-out set.
     pub accuracy: Option<f64>,
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerSimulationEvent`")]
-pub use self::PeerSimulationEvent as Notice;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerSimulationOutcome`")]
-pub type Outcome = PeerSimulationOutcome;
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerOutcome`")]
-pub type Peer = PeerOutcome;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use round_metrics::Line;

@@ -30,9 +30,3 @@ pub struct PeerRoundMetrics {
     /// Largest push-sum weight of any peer.
     pub w_max: f64,
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PeerRoundMetrics`")]
-pub type Line = PeerRoundMetrics;

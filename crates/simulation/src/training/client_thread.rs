@@ -200,11 +200,3 @@ pub fn train_locally(work: &LocalWork<'_>, client: usize, round: u64) -> Result<
     let name = super::client_name(client);
     local_run(work.model, work.examples, &job, &name, &mut |_| ControlFlow::Continue(()))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `train_locally`")]
-pub fn bare(work: &LocalWork<'_>, client: usize, round: u64) -> Result<LocalResult, TrainError> {
-    train_locally(work, client, round)
-}

@@ -120,9 +120,3 @@ fn held_out_parts(evaluator: &Evaluator<'_>, test: &Dataset) -> Vec<Vec<usize>> 
     };
     (0..clients).map(part).collect()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `FinalClientMetrics`")]
-pub type ClientAtEnd = FinalClientMetrics;

@@ -212,13 +212,3 @@ fn natural(model: &mut ModelProcess, clients: usize) -> Result<(Dataset, Option<
     let labels = vec![0; owners.len()];
     Ok((Dataset::from_features(0, 1, Vec::new(), labels, owners), Some(found)))
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CustomModelPool`")]
-pub type OwnModels = CustomModelPool;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CustomModelInfo`")]
-pub type OwnModel = CustomModelInfo;

@@ -38,6 +38,7 @@ mod states;
 mod stop;
 mod stragglers;
 
+pub use crate::compat::in_training::*;
 pub use best::BestModel;
 pub use client_thread::{LocalWork, train_locally};
 pub use clients_at_end::FinalClientMetrics;
@@ -162,42 +163,3 @@ pub fn client_name(index: usize) -> String {
 fn client_index(name: &str) -> Option<usize> {
     name.strip_prefix(CLIENT)?.parse::<usize>().ok()?.checked_sub(1)
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SimulationSetup`")]
-pub type Setup = SimulationSetup;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SimulationEvent`")]
-pub use self::SimulationEvent as Notice;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SimulationOutcome`")]
-pub type Outcome = SimulationOutcome;
-
-#[doc(hidden)]
-#[deprecated(note = "use `FinalEvaluation`")]
-pub type Evaluation = FinalEvaluation;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use client_thread::bare;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use clients_at_end::ClientAtEnd;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use round_metrics::Line;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use custom_model::{OwnModel, OwnModels};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use round::Start;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use shards::Shares;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use stop::Stop;

@@ -45,9 +45,3 @@ impl SimulatedRoundMetrics {
         }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SimulatedRoundMetrics`")]
-pub type Line = SimulatedRoundMetrics;

@@ -157,23 +157,3 @@ impl ClientShards {
         }))
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ClientShards`")]
-pub type Shares = ClientShards;
-
-impl ClientShards {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_spec`")]
-    pub fn of_run(spec: &RunSpec, train: &Dataset, clients: usize) -> Result<Self, SimulationError> {
-        Self::from_spec(spec, train, clients)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `shard`")]
-    pub fn of(&self, client: usize) -> Dataset {
-        Self::shard(self, client)
-    }
-}

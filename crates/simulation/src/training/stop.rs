@@ -32,17 +32,3 @@ impl StopSignal {
         self.is_reported.load(Ordering::Relaxed) || self.at.is_some_and(|at| Instant::now() >= at)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `StopSignal`")]
-pub type Stop = StopSignal;
-
-impl StopSignal {
-    #[doc(hidden)]
-    #[deprecated(note = "use `request`")]
-    pub fn say(&self) {
-        Self::request(self);
-    }
-}

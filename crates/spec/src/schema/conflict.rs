@@ -81,13 +81,3 @@ impl From<SchemaConflict> for SchemaConflicts {
         Self(vec![reason])
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SchemaConflict`")]
-pub use self::SchemaConflict as Disagreement;
-
-#[doc(hidden)]
-#[deprecated(note = "use `SchemaConflicts`")]
-pub use self::SchemaConflicts as Disagreements;

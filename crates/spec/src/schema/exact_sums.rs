@@ -196,16 +196,6 @@ impl Moments {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-impl Moments {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_values`")]
-    pub fn of(numbers: impl Iterator<Item = f64>) -> Self {
-        Self::from_values(numbers)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -179,20 +179,6 @@ impl ImageSchema {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ImageDescription`")]
-pub type ImageSite = ImageDescription;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ImageFit`")]
-pub use self::ImageFit as Fit;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ImageSize`")]
-pub use self::ImageSize as Size;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,6 +14,7 @@ mod public_scale;
 mod site;
 mod text;
 
+pub use crate::compat::in_schema::*;
 pub use conflict::{SchemaConflict, SchemaConflicts};
 pub use exact_sums::Moments;
 pub use images::{ImageDescription, ImageFit, ImageSchema, ImageSize};
@@ -368,34 +369,6 @@ fn scale_by_range(column: &mut serde_json::Value) -> Result<(), SchemaError> {
     column.insert("std".to_owned(), ((high - low) / 12.0_f64.sqrt()).into());
     Ok(())
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SchemaContent`")]
-pub use self::SchemaContent as Content;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TargetScale`")]
-pub type Quantity = TargetScale;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use negotiation::{Agreed, ColumnFacts, Description, LEAST, ToldColumn, agree};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use conflict::{Disagreement, Disagreements};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use normalise::{fold, fold_name};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use images::{Fit, ImageSite, Size};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use site::{Site, agree_on};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use text::{TextSite, agree_on_text, composed};
 
 #[cfg(test)]
 mod tests {

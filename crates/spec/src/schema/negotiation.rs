@@ -445,34 +445,6 @@ fn kind(summary: ColumnSummary) -> Option<ColumnKind> {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `MIN_REPORTED_ROWS`")]
-pub const LEAST: u64 = MIN_REPORTED_ROWS;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ColumnSummary`")]
-pub use self::ColumnSummary as ColumnFacts;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ReportedColumn`")]
-pub type ToldColumn = ReportedColumn;
-
-#[doc(hidden)]
-#[deprecated(note = "use `TableDescription`")]
-pub type Description = TableDescription;
-
-#[doc(hidden)]
-#[deprecated(note = "use `NegotiatedSchema`")]
-pub type Agreed = NegotiatedSchema;
-
-#[doc(hidden)]
-#[deprecated(note = "use `negotiate_table_schema`")]
-pub fn agree(all: Vec<TableDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
-    negotiate_table_schema(all)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

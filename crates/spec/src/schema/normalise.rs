@@ -16,20 +16,6 @@ pub fn normalise_name(name: &str) -> String {
     parts.collect::<Vec<_>>().join("_")
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `normalise_value`")]
-pub fn fold(word: &str) -> String {
-    normalise_value(word)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `normalise_name`")]
-pub fn fold_name(name: &str) -> String {
-    normalise_name(name)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

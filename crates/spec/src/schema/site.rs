@@ -132,26 +132,6 @@ pub fn negotiate_schema(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema,
         .map(|agreed| NegotiatedSchema { notes: [left_out, agreed.notes].concat(), ..agreed })
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `SiteDescription`")]
-pub use self::SiteDescription as Site;
-
-#[doc(hidden)]
-#[deprecated(note = "use `negotiate_schema`")]
-pub fn agree_on(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, SchemaConflicts> {
-    negotiate_schema(sites)
-}
-
-impl SiteDescription {
-    #[doc(hidden)]
-    #[deprecated(note = "use `reuse_previous_sums`")]
-    pub fn repeat(&mut self, before: &[Self]) {
-        Self::reuse_previous_sums(self, before);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{

@@ -108,24 +108,6 @@ pub fn to_nfc(text: String) -> String {
     if is_nfc(&text) { text } else { text.nfc().collect() }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TextDescription`")]
-pub type TextSite = TextDescription;
-
-#[doc(hidden)]
-#[deprecated(note = "use `negotiate_text_schema`")]
-pub fn agree_on_text(sites: &[TextDescription]) -> NegotiatedSchema {
-    negotiate_text_schema(sites)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `to_nfc`")]
-pub fn composed(text: String) -> String {
-    to_nfc(text)
-}
-
 #[cfg(test)]
 mod tests {
     use super::{

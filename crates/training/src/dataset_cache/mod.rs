@@ -251,15 +251,5 @@ impl From<DataError> for TrainError {
     }
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `TrainerResources`")]
-pub type Resources = TrainerResources;
-
-#[doc(hidden)]
-#[deprecated(note = "use `DataShard`")]
-pub type Share = DataShard;
-
 #[cfg(test)]
 mod tests;

@@ -233,13 +233,3 @@ fn failed(error: &candle_core::Error) -> ObjectiveError {
     tracing::warn!(%error, "the candle model failed");
     ObjectiveError::Training("the candle model failed; this worker's log has the details".into())
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ExampleCounts`")]
-pub type Examples = ExampleCounts;
-
-#[doc(hidden)]
-#[deprecated(note = "use `CandleObjective`")]
-pub type Candle<L, M> = CandleObjective<L, M>;

@@ -15,6 +15,7 @@ mod saved_state;
 mod tensor_order;
 mod trainer;
 
+pub use crate::compat::in_objective::*;
 #[cfg(feature = "candle")]
 pub use candle::{CandleObjective, ExampleCounts};
 pub use planned_steps::{PlannedSteps, PlannedStepsResult};
@@ -410,31 +411,3 @@ pub trait Objective: Send {
         Ok(Vec::new())
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ModelTensors`")]
-pub type Anatomy = ModelTensors;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ModelCapabilities`")]
-pub type Abilities = ModelCapabilities;
-
-#[doc(hidden)]
-#[deprecated(note = "use `FitRequest`")]
-pub type Fit = FitRequest;
-
-#[doc(hidden)]
-#[deprecated(note = "use `FitResult`")]
-pub type Fitted = FitResult;
-
-#[cfg(feature = "candle")]
-#[allow(deprecated, reason = "released names stay available")]
-pub use candle::{Candle, Examples};
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use planned_steps::Walked;
-
-#[allow(deprecated, reason = "released names stay available")]
-pub use process::{Command, Process};

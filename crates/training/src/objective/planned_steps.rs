@@ -119,9 +119,3 @@ impl<'a> PlanMessage<'a> {
         Self { numbers: Value::Object(numbers), vectors, carried }
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `PlannedStepsResult`")]
-pub type Walked = PlannedStepsResult;

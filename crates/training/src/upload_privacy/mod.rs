@@ -265,35 +265,5 @@ pub fn clips_layers(spec: &RunSpec) -> bool {
     spec.privacy.as_ref().is_some_and(|privacy| privacy.clipping() == Clipping::PerLayer)
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `generate_key`")]
-pub fn draw_key() -> Result<NoiseKey, TrainError> {
-    generate_key()
-}
-
-impl PrivacyPlan {
-    #[doc(hidden)]
-    #[deprecated(note = "use `for_run`")]
-    pub fn of(spec: &RunSpec, algorithm: &dyn Algorithm, length: usize) -> Result<Option<Self>, SpecError> {
-        Self::for_run(spec, algorithm, length)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_local`")]
-    pub fn is_alone(&self) -> bool {
-        Self::is_local(self)
-    }
-}
-
-impl UploadProtection<'_> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `apply`")]
-    pub fn close(self, upload: &mut Vectors) -> Result<(), TrainError> {
-        Self::apply(self, upload)
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -22,6 +22,7 @@
 #![allow(clippy::inline_always, reason = "a loop is compiled for a machine only with all that it calls")]
 #![allow(clippy::needless_bitwise_bool, reason = "a branch would keep the loop from being vectorised")]
 
+pub use crate::compat::in_sampler_short::*;
 use std::num::NonZeroU64;
 
 use rand_chacha::rand_core::Rng;
@@ -305,16 +306,6 @@ fn look_up_slots(slots: &[u32; SLOTS], words: &[u32; DRAWS], found: &mut [u32; D
         *found = slots[BitLayout::slot(*word) as usize];
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `GaussianSampler32`")]
-pub type Short = GaussianSampler32;
-
-#[doc(hidden)]
-#[deprecated(note = "use `NoiseBatches`")]
-pub type Draws<'a> = NoiseBatches<'a>;
 
 #[cfg(test)]
 mod tests;

@@ -81,9 +81,3 @@ fn indices(n: usize, limit: usize, stream: u64) -> Vec<u32> {
     let unit = |i: u64| seed::unit_interval(seed::mix(i ^ (stream << 40)));
     (0..n as u64).map(|i| (unit(i) * limit as f64) as u32).collect()
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `CheckResult`")]
-pub type Finding = CheckResult;

@@ -180,15 +180,5 @@ fn text(text: &str) -> Result<CString, DeviceError> {
     CString::new(text).map_err(|_| DeviceError::Compiler("a source or an option holds a zero byte".into()))
 }
 
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `KernelSource`")]
-pub type Source = KernelSource;
-
-#[doc(hidden)]
-#[deprecated(note = "use `KernelCompiler`")]
-pub type Compiler = KernelCompiler;
-
 #[cfg(test)]
 mod tests;

@@ -469,9 +469,3 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         })
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `StartOverrides`")]
-pub type Start<'a> = StartOverrides<'a>;

@@ -587,28 +587,3 @@ impl Objective for ModelProcess {
         Ok(values)
     }
 }
-
-// Deprecated aliases for names of earlier releases.
-
-#[doc(hidden)]
-#[deprecated(note = "use `ProcessCommand`")]
-pub type Command = ProcessCommand;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ModelProcess`")]
-pub type Process = ModelProcess;
-
-impl ModelProcess {
-    #[doc(hidden)]
-    #[deprecated(note = "use `from_socket`")]
-    pub fn over(name: &str, line: UnixStream, threads: usize) -> Result<Self, ObjectiveError> {
-        Self::from_socket(name, line, threads)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `keep_connection_open`")]
-    #[must_use]
-    pub fn keeping_line(self) -> Self {
-        Self::keep_connection_open(self)
-    }
-}
