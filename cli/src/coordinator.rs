@@ -11,6 +11,7 @@ use crate::{
 };
 use data::{DataInfo, DataSource};
 use identity::Listen;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use std::{collections::BTreeMap, io, net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::net::{TcpListener, TcpStream};
@@ -54,10 +55,11 @@ pub(crate) struct CoordinatorArgs {
 }
 
 /// Process-level configuration keys. All other keys belong to `::coordinator::Config`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct CoordinatorSettings {
     /// Address to listen on. Default: `127.0.0.1:7077`.
+    #[schemars(extend("format" = "socket-address"))]
     pub(crate) listen: SocketAddr,
     /// Serves without encryption or authentication. Default: false.
     pub(crate) plaintext: bool,

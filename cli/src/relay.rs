@@ -14,6 +14,7 @@ use ::coordinator::Upstream;
 use ::worker::access::{Membership, join_as};
 use identity::{ProxyDialer, Role, Token};
 use proto::names::WorkerName;
+use schemars::JsonSchema;
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
@@ -52,7 +53,7 @@ pub(crate) struct RelayArgs {
 }
 
 /// Relay-specific configuration keys. All other keys belong to `::coordinator::Config`.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RelaySettings {
     /// The relay's name at the coordinator. Its workers' names are prefixed with this name and a dot.
@@ -61,18 +62,23 @@ pub(crate) struct RelaySettings {
     coordinator: String,
     /// File with the relay's key and certificate for the upstream coordinator.
     #[serde(default)]
+    #[schemars(extend("format" = "path"))]
     identity: Option<PathBuf>,
     /// Join token, needed only on the first start.
     #[serde(default)]
+    #[schemars(with = "Option<String>")]
     token: Option<Token>,
     /// File that contains the join token.
     #[serde(default)]
+    #[schemars(extend("format" = "path"))]
     token_file: Option<PathBuf>,
     /// Address to listen on.
     #[serde(default = "here")]
+    #[schemars(extend("format" = "socket-address"))]
     listen: SocketAddr,
     /// Folder for certificates, tokens and the newest models.
     #[serde(default = "folder")]
+    #[schemars(extend("format" = "path"))]
     data_dir: PathBuf,
     /// Serves workers without encryption or authentication. Default: false.
     #[serde(default)]

@@ -1,13 +1,15 @@
 //! The coordinator's configuration and its defaults.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf};
 
 /// The coordinator's configuration.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// The directory that stores runs, events and models. Default: `starling-data`.
+    #[schemars(extend("format" = "path"))]
     pub data_dir: PathBuf,
     /// How many large uploads one run receives at the same time. Two keep the network busy while one is
     /// aggregated. Raise it if the coordinator's link is more than twice as fast as a worker's. Uncompressed uploads
@@ -30,6 +32,7 @@ pub struct Config {
     pub page: Option<DashboardConfig>,
     /// An additional address for health checks (`grpc.health.v1`) in plaintext and without authentication,
     /// for probes that have no certificate. Off by default.
+    #[schemars(extend("format" = "socket-address"))]
     pub health: Option<SocketAddr>,
     /// Deletes each run that has ended, with its models, this many seconds after its last event. Privacy
     /// ledgers and the audit log keep their entries. Without this key, runs stay until an operator deletes them.
@@ -37,10 +40,11 @@ pub struct Config {
 }
 
 /// The read-only dashboard and Prometheus endpoint, served over HTTP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DashboardConfig {
     /// The address and port to listen on.
+    #[schemars(extend("format" = "socket-address"))]
     pub listen: SocketAddr,
     /// Serves HTTPS with the certificate of `[tls]`, and admits only operators and observers with a client
     /// certificate. Otherwise anyone who can reach the address can read the dashboard. Default: false.
@@ -52,6 +56,7 @@ pub struct DashboardConfig {
     /// The address at which a reverse proxy publishes the dashboard, such as `https://fl.example.org/starling/`.
     /// The dashboard then also accepts this host name and this path prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>", url)]
     pub public_url: Option<page::http::PublicUrl>,
 }
 
@@ -89,10 +94,11 @@ impl DashboardConfig {
 }
 
 /// The certificate authority and the settings for the certificates that it issues.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
     /// The file with the authority's key and certificate, as written by `starling ca init`.
+    #[schemars(extend("format" = "path"))]
     pub authority: PathBuf,
     /// The host names and IP addresses by which workers and operators reach this coordinator. Default:
     /// `localhost`, `127.0.0.1` and `::1`.

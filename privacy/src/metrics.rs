@@ -11,6 +11,7 @@ pub use crate::compat::Told;
 pub use crate::compat::in_metrics::*;
 use std::num::NonZeroU64;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{NoiseMultiplier, ParameterError, Positive, parameters::require, sampler::GaussianSampler};
@@ -20,8 +21,9 @@ use rand_chacha::rand_core::Rng;
 const SCALE: i64 = 1 << 16;
 
 /// Differentially private metrics: the number of participants and the mean training loss of each round.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "RawMetrics")]
+#[schemars(!try_from)]
 pub struct MetricsSpec {
     /// Fraction of each round's privacy cost (`z⁻²`) that is spent on the metrics: above 0 and below 1.
     budget_share: f64,

@@ -4,6 +4,7 @@
 //! checked by its constructor, which deserialisation also uses, so other code need not check it again.
 
 pub use crate::compat::in_parameters::*;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Displays a number, using scientific notation if it is very large or very small.
@@ -30,8 +31,9 @@ pub struct ParameterError {
 }
 
 /// A privacy budget: the (ε, δ) that must not be exceeded (Dwork and Roth 2014, definition 2.4).
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "RawBudget")]
+#[schemars(!try_from)]
 pub struct PrivacyBudget {
     /// Maximum total ε, above 0.
     epsilon: f64,
@@ -78,7 +80,7 @@ impl TryFrom<RawBudget> for PrivacyBudget {
 macro_rules! bounded {
     ($(#[$doc:meta])* $name:ident, $parameter:literal, $bounds:expr, $expected:literal) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, PartialOrd, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Copy, PartialEq, PartialOrd, Serialize, Deserialize, JsonSchema)]
         #[serde(try_from = "f64", into = "f64")]
         pub struct $name(f64);
 

@@ -8,6 +8,7 @@
 pub use crate::compat::in_strategy::*;
 use std::num::NonZeroU64;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -35,8 +36,9 @@ pub enum NoiseStrategy {
 }
 
 /// The coefficients of the Toeplitz matrix `C`, which form its first column.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case", try_from = "RawFactor")]
+#[schemars(!try_from)]
 pub enum ToeplitzFactor {
     /// The square-root factorisation, with the coefficients of `(1 − x)^{-1/2}` (Fichtenberger, Henzinger and
     /// Upadhyay 2023).

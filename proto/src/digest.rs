@@ -1,11 +1,13 @@
 //! Content addressing: a vector is identified by the BLAKE3 digest of its little-endian bytes.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
 /// A BLAKE3 digest; displayed and serialised as 64 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(extend("format" = "digest"))]
 pub struct Digest(pub [u8; 32]);
 
 /// The error returned when a string or byte slice is not a valid digest.

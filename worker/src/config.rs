@@ -13,6 +13,7 @@ use engine::cuda::{DeviceSelection, Precision};
 use identity::Token;
 use privacy::PrivacyBudget;
 use proto::{limits::DATASETS_MAX, names::WorkerName};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use std::{
     collections::BTreeMap,
@@ -23,7 +24,7 @@ pub use training::DataShard;
 use training::{TrainerResources, objective};
 
 /// A worker's configuration. Unknown keys are errors.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a key of a file")]
 pub struct Config {
@@ -41,18 +42,22 @@ pub struct Config {
     /// Path of the worker's key and certificate, which are written at enrolment. Defaults to `identity.pem`
     /// in the state directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub identity: Option<PathBuf>,
     /// Join token for the first start. It is a secret, so prefer the `STARLING__TOKEN` environment variable
     /// to a file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
     pub token: Option<Token>,
     /// File that contains a join token, such as a Kubernetes or Docker secret. Used only if `token` is not
     /// set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub token_file: Option<PathBuf>,
     /// Directory that stores client state between rounds. It is created if missing, and only one process may
     /// use it at a time. Defaults to `starling-worker`.
     #[serde(default = "default_state_dir")]
+    #[schemars(extend("format" = "path"))]
     pub state_dir: PathBuf,
     /// Number of training threads. The default, 0, uses one per core. Results do not depend on it.
     #[serde(default)]
@@ -60,6 +65,7 @@ pub struct Config {
     /// Training device: `auto` (a GPU if one is usable, otherwise the CPU), `cpu`, `cuda` or `cuda:N`.
     /// Devices of the same kind give identical results. Defaults to `auto`.
     #[serde(default)]
+    #[schemars(with = "String")]
     pub device: DeviceSelection,
     /// Precision of matrix products on a GPU: `f32`, `tf32` or `bf16`.
     #[serde(default)]
@@ -67,6 +73,7 @@ pub struct Config {
     /// Exits once a run that this worker took part in has ended and no other run has work for it. Defaults to
     /// false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
     pub until_done: bool,
     /// Keeps the final model and this site's metrics of each run in `state_dir`, for `starling worker export`
     /// and `starling worker results`. Defaults to true.
@@ -75,6 +82,7 @@ pub struct Config {
     /// Safetensors file that is replaced with the final model whenever a run finishes. It holds the
     /// personalised model if the run has one. Setting it implies `keep_models`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub final_model: Option<PathBuf>,
     /// Allows the worker to describe its tables and images to a run that has no schema. It then sends names,
     /// classes and exact sums over at least 5 rows. If false, such a run must include a schema in its run
@@ -84,13 +92,16 @@ pub struct Config {
     /// Allows a run's metrics to show this worker's held-out scores under its name, in addition to the
     /// aggregate. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
     pub tells_scores: bool,
     /// Address (`IP:PORT`) on which the worker serves `grpc.health.v1`, without encryption or authentication.
     /// Disabled by default.
     #[serde(default, deserialize_with = "address", skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "socket-address"))]
     pub health: Option<SocketAddr>,
     /// The data sets that this worker offers, by the name that runs use.
     #[serde(default, rename = "data", alias = "datasets")]
+    #[schemars(extend("x-alias" = "datasets"))]
     pub datasets: BTreeMap<String, DataSource>,
     /// Custom models, by the name that runs use. Each one runs in a process that the worker starts.
     #[serde(default, rename = "model", skip_serializing_if = "BTreeMap::is_empty")]

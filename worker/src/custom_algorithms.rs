@@ -6,10 +6,11 @@
 pub use crate::compat::in_custom_algorithms::*;
 use algorithms::custom::{AlgorithmProgram, PeerProgram};
 use proto::{digest::Digest, names::RunId, spec::RunSpec};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The custom algorithms that a worker or peer is allowed to run.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AlgorithmPolicy {
     /// Custom algorithms (`kind = "own"`) to allow: `refused`, `allowed`, or a list of digests from
@@ -18,7 +19,7 @@ pub struct AlgorithmPolicy {
 }
 
 /// The custom algorithms that a worker may run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(
     untagged,
     expecting = "expected \"refused\", \"allowed\" or a list of digests (`starling rule show` prints them)"
@@ -31,7 +32,7 @@ pub enum AllowedCustomAlgorithms {
 }
 
 /// A decision that applies to all custom algorithms.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BlanketDecision {
     /// Runs no custom algorithms.

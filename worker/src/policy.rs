@@ -3,6 +3,7 @@
 use crate::ConfigError;
 use analyses::{AnalysisKind, SiteRules};
 use proto::{names::RunId, spec::RunSpec};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, num::NonZeroU64};
 
@@ -12,7 +13,7 @@ pub(crate) const ANY_MODEL: &str = "*";
 const UNNAMED_LEDGER: &str = "model";
 
 /// The site owner's limits on runs. Unknown keys are errors.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SitePolicy {
     /// Runs that the worker takes part in: `all` (the default), or `approved` to require the owner's
@@ -25,6 +26,7 @@ pub struct SitePolicy {
     /// Minimum number of distinct records behind an update or a score. Updates with noise added at this
     /// worker are exempt. Defaults to 5.
     #[serde(alias = "least_examples")]
+    #[schemars(extend("x-alias" = "least_examples"))]
     pub min_records: u64,
     /// Memory limit for a job: a size such as `8 GB`, or a percentage of the memory available to the process.
     /// Defaults to `80%`.
@@ -35,6 +37,7 @@ pub struct SitePolicy {
     /// Allows this worker to supply a run's initial weights. Runs on data with a privacy budget get them only
     /// for a pretrained model. Defaults to true.
     #[serde(alias = "first_weights")]
+    #[schemars(extend("x-alias" = "first_weights"))]
     pub initial_weights: bool,
     /// Kinds of analysis that may run on this site's tables, such as `["describe", "glm"]`. Empty by default,
     /// which allows none.
@@ -43,6 +46,7 @@ pub struct SitePolicy {
     /// Allows analyses without secure aggregation in which the coordinator sees this site's sums over fewer than
     /// `min_records` rows. Defaults to false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
     pub trusts_coordinator: bool,
     /// Limits for custom models, by the name that runs use.
     #[serde(rename = "model", skip_serializing_if = "BTreeMap::is_empty")]
@@ -117,7 +121,7 @@ impl SitePolicy {
 }
 
 /// Runs in which a worker takes part.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AllowedRuns {
     /// Every run that passes the other checks.
@@ -127,7 +131,7 @@ pub enum AllowedRuns {
 }
 
 /// Limits for one custom model.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ModelPolicy {
     /// Name of the ledger and budget that the model's runs are charged to. Defaults to the model's name.

@@ -4,6 +4,7 @@
 use crate::Config;
 use data::DataSource;
 use engine::cuda::DeviceSelection;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use spec::{
     ExternalModel, RunSpec,
@@ -17,7 +18,7 @@ use training::{
 
 /// Allows runs to fine-tune pretrained models on this site's data sets, including their free text. A base model is
 /// looked for in `folders`, then in the Hugging Face cache, and then on the hub.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PretrainedConfig {
     /// Folders with checkpoints, by the name that runs give as `model.base`.

@@ -7,6 +7,7 @@
 
 pub use crate::compat::in_average::*;
 use crate::{MODEL, Vector, Vectors};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ pub enum AverageError {
 }
 
 /// Running averages of the global model to maintain during a run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AveragingConfig {
     /// Exponential moving average of the model `w`: `a ← decay · a + (1 − decay) · w` (Polyak and Juditsky
@@ -52,7 +53,7 @@ pub struct AveragingConfig {
 }
 
 /// Settings of the exponential moving average. The average is initialised with the model of round `start`.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EmaConfig {
     /// Weight of the previous average, at least 0 and below 1. With 0, the average equals the latest model.
@@ -64,7 +65,7 @@ pub struct EmaConfig {
 
 /// Settings of stochastic weight averaging: the mean of the models after rounds `start`, `start + every`, and
 /// so on.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SwaConfig {
     /// First round whose model is included in the average.

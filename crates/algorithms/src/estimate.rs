@@ -13,11 +13,12 @@
 
 pub use crate::compat::in_estimate::*;
 use crate::{personal::IndexRanges, scalar::Scalar, seed};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 /// The distribution of each element of a perturbation direction.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PerturbationDistribution {
     /// −1 or +1 with equal probability (Rademacher).

@@ -27,7 +27,9 @@ const WEIGHT_BITS: i32 = 20;
 const MAGIC: f64 = 6_755_399_441_055_744.0;
 
 /// How uploads are weighted in a mean.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Weighting {
     /// Weights each upload by its number of training examples (McMahan et al. 2017).

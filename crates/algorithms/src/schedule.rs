@@ -2,6 +2,7 @@
 //! affect them.
 
 pub use crate::compat::in_schedule::*;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// An invalid learning rate or batch size schedule.
@@ -28,7 +29,7 @@ pub enum ScheduleError {
 }
 
 /// A learning rate schedule: the factor on the initial learning rate in round t.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum LearningRateSchedule {
     /// A constant learning rate.
@@ -137,7 +138,7 @@ impl LearningRateSchedule {
 
 /// A schedule that increases the batch size over rounds. This reduces gradient noise as learning rate decay
 /// does, but with fewer steps (Smith et al. 2018, arXiv:1711.00489).
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum BatchGrowth {
     /// The batch size in round t is `batch · factor^⌊t / every⌋`, rounded down.

@@ -7,11 +7,12 @@
 
 use crate::Scalar;
 pub use crate::compat::in_staleness::*;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The weight `s(τ)` of an update that is τ model versions old. It is 1 for a fresh update and never
 /// increases with age.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum StalenessWeight {
     /// Every update has weight 1.

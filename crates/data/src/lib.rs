@@ -97,7 +97,7 @@ pub enum Split {
 }
 
 /// The metadata that a model needs about a data set: the shape of one input and the number of classes.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum DataInfo {
     /// `channels × height × width` images with one label each.

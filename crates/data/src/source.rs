@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::blank::ReadTolerance;
@@ -34,7 +35,7 @@ use spec::schema::{
 /// Augmentation also depends on the source. Colour images are flipped and cropped. Greyscale images (IDX,
 /// digits, greyscale Parquet and folders) are only cropped, because mirroring changes a digit or letter.
 /// Features and text are never augmented.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum DataSource {
     /// CIFAR-10 or CIFAR-100 in the binary version: a folder with `data_batch_1.bin` … `test_batch.bin`
@@ -50,9 +51,11 @@ pub enum DataSource {
     /// A comma-separated file of numbers with one integer label column.
     Csv {
         /// The CSV file with the training rows.
+        #[schemars(extend("format" = "path"))]
         path: PathBuf,
         /// The CSV file with the test rows. Default: every tenth row of `path` is held out from training.
         #[serde(default, skip_serializing_if = "Option::is_none")]
+        #[schemars(extend("format" = "path"))]
         test: Option<PathBuf>,
         /// Name of the label column. Without a header, give its zero-based index as a string.
         label: String,
@@ -81,6 +84,7 @@ pub enum DataSource {
     /// the alphabet is line feed, printable ASCII and one token for all other characters.
     Text {
         /// The text file.
+        #[schemars(extend("format" = "path"))]
         path: PathBuf,
         /// How the text is split into natural clients: `speaker` (the default) or `none`.
         #[serde(default)]
@@ -95,9 +99,11 @@ pub enum DataSource {
     /// tenth file by name is held out. Without client folders, each class is a natural client.
     Folder {
         /// The root folder of the data set.
+        #[schemars(extend("format" = "path"))]
         path: PathBuf,
         /// How to interpret two levels of subfolders: `folder` (the default), `client` or `none`.
         #[serde(default, skip_serializing_if = "FolderKey::is_default")]
+        #[schemars(!skip_serializing_if)]
         key: FolderKey,
         /// Size in pixels to scale the images to, as one side length or as height and width. Default: no
         /// scaling, and all images must have the same size.
@@ -114,6 +120,7 @@ pub enum DataSource {
     /// `train/*.json` and `test/*.json`.
     Leaf {
         /// The data set's folder, or a single JSON file.
+        #[schemars(extend("format" = "path"))]
         path: PathBuf,
     },
     /// Synthetic handwritten digits: 28×28 greyscale images in 10 classes. No files are needed.
@@ -131,7 +138,7 @@ pub enum DataSource {
 }
 
 /// How a text is split into natural clients.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TextKey {
     /// Each speaker is a client. A speech starts with a line `NAME:` after an empty line or at the start of
@@ -143,7 +150,7 @@ pub enum TextKey {
 }
 
 /// How the two folder levels of `A/B/*` are interpreted in an image folder.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FolderKey {
     /// `A` is a natural client and `B` is a class, provided that at least two clients share a class.

@@ -3,16 +3,18 @@
 use super::{RunSpec, SpecError, check::require};
 use crate::nearest;
 use algorithms::{Algorithm, custom};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The training algorithm. Every key other than `kind` is a hyperparameter of the chosen algorithm.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct AlgorithmSpec {
     /// Name of the algorithm, such as `fedavg`, `fedprox` or `scaffold`. Without this section, the run uses
     /// `fedavg`.
     pub kind: String,
     /// Hyperparameters of the chosen algorithm.
     #[serde(flatten)]
+    #[schemars(skip)]
     pub params: serde_json::Map<String, serde_json::Value>,
 }
 

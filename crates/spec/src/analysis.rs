@@ -12,6 +12,7 @@ use super::{
 };
 use analyses::{Analysis, AnalysisError, AnalysisSettings, Context, RecordPrivacy, glm::Family};
 use privacy::{Adjacency, NoiseMultiplier, PrivacySpec, Sampling, spec::MechanismKind};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de::Error};
 use serde_json::{Value, json};
 
@@ -53,7 +54,7 @@ pub enum ColumnRole {
 }
 
 /// The keys of a run file with `[analysis]`.
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct AnalysisFile {
     name: String,
@@ -66,17 +67,27 @@ struct AnalysisFile {
     cohort: CohortSpec,
     secure: Option<SecureSpec>,
     #[serde(default, deserialize_with = "record_privacy")]
+    #[schemars(with = "Option<AnalysisPrivacy>")]
     privacy: Option<PrivacySpec>,
 }
 
 /// The `[privacy]` section of an analysis.
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct AnalysisPrivacy {
+    /// Total ε of the analysis for each record. Set either this key or `noise_multiplier`.
     epsilon: Option<f64>,
+    /// Standard deviation of each answer's noise, divided by the most that one record contributes.
     noise_multiplier: Option<f64>,
+    /// The δ of the (ε, δ) guarantee.
     delta: f64,
+    /// Which datasets count as neighbours: `zero_out` or `replace_one`. Default: `zero_out`.
     adjacency: Option<Adjacency>,
+}
+
+/// Returns the JSON Schema of a run file with `[analysis]`. [`RunSpec`] has the schema of other run files.
+pub fn analysis_file_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    AnalysisFile::json_schema(generator)
 }
 
 /// Expands `[privacy]`. For the ledgers, a noised answer is one full-batch step of DP-SGD: a Gaussian mechanism on a sum

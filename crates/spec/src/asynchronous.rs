@@ -11,10 +11,11 @@ use algorithms::{
     fold,
     staleness::StalenessWeight,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How updates are aggregated in asynchronous training.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum AsyncSpec {
     /// FedBuff: updates are buffered, and each full buffer moves the model by the mean of its

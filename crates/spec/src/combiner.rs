@@ -6,24 +6,29 @@ use algorithms::{
     combine::{Combiner, attacks::ByzantineAttack},
     fold::{Fold, Weighting},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 type Keys = serde_json::Map<String, serde_json::Value>;
 
 /// Behaviour of the Byzantine clients.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, JsonSchema)]
+#[schemars(untagged)]
 pub enum AttackKind {
     /// The attackers upload a forged vector, computed from the honest updates.
     Forge(ByzantineAttack),
     /// The attackers train on flipped labels: with C classes, label y becomes C − 1 − y.
+    #[schemars(extend("type" = "object", "properties" = { "kind": { "const": LABEL_FLIP } }, "required" = ["kind"]))]
     LabelFlip,
 }
 
 /// A simulated Byzantine attack: its `kind`, the parameters of that kind, and the `fraction` of attackers.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "Keys", into = "Keys")]
+#[schemars(!try_from, !into)]
 pub struct AttackSpec {
     /// The attack that the Byzantine clients carry out.
+    #[schemars(flatten)]
     pub kind: AttackKind,
     /// Fraction of clients that are Byzantine: at least 0 and below 1. It is rounded to a whole number of
     /// clients.

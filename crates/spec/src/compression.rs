@@ -2,6 +2,7 @@
 
 use super::{RunSpec, SpecError, check::require};
 use algorithms::compress::Compressor;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 type Keys = serde_json::Map<String, serde_json::Value>;
@@ -13,13 +14,16 @@ const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
 /// Update compression: the compressor's `kind`, the parameters of that kind, and `feedback`.
 ///
 /// Sizes are given for a model with d parameters.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "Keys", into = "Keys")]
+#[schemars(!try_from, !into)]
 pub struct CompressionSpec {
     /// The compressor applied to each model-sized vector of an update.
+    #[schemars(flatten)]
     pub compressor: Compressor,
     /// Enables error feedback: each worker adds its compression error to its next update. Default: `true` for
     /// lossy compressors, except `random-k` with `unbiased`.
+    #[schemars(with = "Option<bool>")]
     pub feedback: bool,
 }
 

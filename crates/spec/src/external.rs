@@ -14,6 +14,7 @@ use algorithms::{
     local::{LocalPlan, LocalUpdateRule, Probe},
 };
 use privacy::spec::MechanismKind;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ const CUSTOM_LOOP_ALGORITHMS: &str =
 const CORRECTS: &str = "corrects each local step";
 
 /// A custom model, such as a PyTorch module, that workers provide.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ExternalModel {
     /// Name under which workers register the model.

@@ -6,10 +6,11 @@
 use super::{LocalSpec, ModelSpec, PromptSpec, RunMode, RunSpec, SpecError, check::require};
 use algorithms::estimate::{PerturbationDistribution, SpsaEstimator};
 use privacy::spec::MechanismKind;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Settings for zeroth-order gradient estimation from loss values.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EstimateSpec {
     /// Number of random directions per step, from 1 to 10,000. Each direction costs two loss evaluations on
@@ -20,6 +21,7 @@ pub struct EstimateSpec {
     pub reach: f64,
     /// Distribution from which the random directions are sampled.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub law: PerturbationDistribution,
 }
 

@@ -2,10 +2,11 @@
 //! retrained without one worker from an intermediate round.
 
 use super::{RunMode, RunSpec, SpecError, check::require};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How often the coordinator retains a checkpoint for client unlearning.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HistorySpec {
     /// Number of rounds between retained checkpoints, at least 1.

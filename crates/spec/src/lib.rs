@@ -11,6 +11,7 @@ use algorithms::{
     compress::DownloadFormat,
     evaluation::{BestMetric, EarlyStopping},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -57,7 +58,8 @@ mod worker_selection;
 pub use crate::compat::in_root::*;
 pub use algorithm::AlgorithmSpec;
 pub use analysis::{
-    ColumnRequest, ColumnRole, ColumnSelection, PlannedAnalysis, parse_run_file, remove_training_keys,
+    ColumnRequest, ColumnRole, ColumnSelection, PlannedAnalysis, analysis_file_schema, parse_run_file,
+    remove_training_keys,
 };
 pub use asynchronous::AsyncSpec;
 pub use buffer_hashes::{FIXED_BUFFER_PREFIX, buffer_hashes, is_buffer_hash, with_buffer_hashes};
@@ -81,7 +83,7 @@ pub use stragglers::StragglerSpec;
 pub use topology::{BarrierSpec, MixingSpec, TopologySpec};
 
 /// The specification of a training run. `deploy/samples/run.toml` shows every key.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RunSpec {
     /// Name of the run: at most 48 letters, digits, `-`, `_` and `.`.
@@ -161,7 +163,7 @@ pub struct RunSpec {
 }
 
 /// Where aggregation takes place.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RunMode {
     /// A coordinator aggregates the workers' updates.
@@ -172,7 +174,7 @@ pub enum RunMode {
 }
 
 /// The dataset, its preprocessing, and how simulations and the demo partition it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DataSpec {
     /// Name of the dataset in the worker and coordinator configurations. For a custom model, the default is
@@ -190,6 +192,7 @@ pub struct DataSpec {
     /// Variance of the feature noise added to the last client's inputs, from 0 to 1000. Client i of N gets i
     /// / N of this variance. Simulation only. Default: 0.
     #[serde(default, skip_serializing_if = "is_zero")]
+    #[schemars(!skip_serializing_if)]
     pub noise: f64,
     /// Applies random flips and crops to training images. Default: `false`.
     #[serde(default)]
@@ -276,7 +279,7 @@ fn default_sequence() -> usize {
 }
 
 /// How a dataset is partitioned among clients.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum PartitionSpec {
     /// IID: examples are shuffled and split into shards of equal size.
@@ -319,7 +322,7 @@ pub enum PartitionSpec {
 }
 
 /// Which workers take part in a round, and how long a round may last.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct CohortSpec {
     /// Names of the workers that may take part. `*` matches any number of characters, as in `["hospital-*",
@@ -366,7 +369,7 @@ impl Default for CohortSpec {
 }
 
 /// When the global model is evaluated, and on which data.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 #[allow(clippy::struct_excessive_bools, reason = "keys of a file")]
 pub struct EvaluationSpec {
@@ -380,23 +383,28 @@ pub struct EvaluationSpec {
     /// Evaluates the model given by `run submit --from` or `--weights`, without training it. Requires `federated`
     /// and `rounds = 1`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
     pub only: bool,
     /// Makes workers also report a confusion matrix and the sums needed for calibration error and ROC AUC.
     /// This reveals to the coordinator how many held-out examples of each class a worker has, and roughly how
     /// they score. Requires `federated`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
     pub details: bool,
     /// When a held-out set is partitioned among workers, gives each worker the same label distribution as its
     /// training data. Use this to evaluate personalised models. Requires `federated`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
     pub matched: bool,
     /// Number of epochs for which each client fine-tunes the final model on its own data before one more
     /// evaluation, at most 1000. Simulation only. Default: 0 (no fine-tuning).
     #[serde(skip_serializing_if = "is_no_epoch")]
+    #[schemars(!skip_serializing_if)]
     pub tuned: u32,
     /// Fraction of clients that never train and are used to evaluate the final model: at least 0 and below 1.
     /// Simulation only. Default: 0.
     #[serde(skip_serializing_if = "is_zero")]
+    #[schemars(!skip_serializing_if)]
     pub held_out_clients: f64,
     /// Seconds that federated evaluation waits for the workers' results. Default: 120.
     pub deadline_s: u64,
@@ -431,7 +439,7 @@ impl Default for EvaluationSpec {
 }
 
 /// Checks that an update must pass before it is aggregated.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct UpdateValidationSpec {
     /// Maximum L2 norm of an uploaded vector, above 0. By default, only the range of the fixed-point format

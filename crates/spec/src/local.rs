@@ -6,14 +6,16 @@ use super::{
 };
 use algorithms::schedule::{BatchGrowth, LearningRateSchedule};
 use privacy::spec::MechanismKind;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum mini-batch size, in examples.
 const BATCH_MAX: usize = 1_000_000;
 
 /// Local training on each worker.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default, remote = "Self")]
+#[schemars(!remote)]
 pub struct LocalSpec {
     /// Number of passes over the worker's data in each round. Ignored if `steps` is set. Default: 1.
     pub epochs: u32,
@@ -27,11 +29,13 @@ pub struct LocalSpec {
     /// Gradient accumulation: the number of micro-batches into which each mini-batch is split, from 1 to
     /// `batch`. A step then needs only the memory of one micro-batch. Default: 1.
     #[serde(skip_serializing_if = "is_one")]
+    #[schemars(!skip_serializing_if)]
     pub accumulate: usize,
     /// Initial learning rate, above 0. If it is not set, a custom model's own optimiser keeps its rates.
     /// With `diloco`, the default is 0.001.
     /// Default: 0.05.
     #[serde(default = "omitted_lr::absent", skip_serializing_if = "omitted_lr::is_absent")]
+    #[schemars(!default, !skip_serializing_if)]
     pub lr: f32,
     /// Whether the run file omits `lr`.
     #[serde(skip)]
@@ -45,6 +49,7 @@ pub struct LocalSpec {
     /// Number of rounds over which the learning rate rises linearly to its initial value. Must be less than
     /// `rounds`. Default: 0.
     #[serde(skip_serializing_if = "is_zero")]
+    #[schemars(!skip_serializing_if)]
     pub warmup: u64,
     /// Weight decay, at least 0. It is not affected by gradient clipping. Default: 0.
     pub weight_decay: f32,
@@ -54,6 +59,7 @@ pub struct LocalSpec {
     pub clip_mode: ClipMode,
     /// Optimiser for the local steps. With `diloco`, AdamW replaces plain SGD. Default: plain SGD.
     #[serde(skip_serializing_if = "Optimizer::is_plain")]
+    #[schemars(!skip_serializing_if)]
     pub optimizer: Optimizer,
     /// Estimates gradients from loss values (zeroth-order optimisation). Default: exact gradients.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,7 +77,7 @@ fn is_one(number: &usize) -> bool {
 }
 
 /// Which vector gradient clipping applies to.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ClipMode {
     /// Clips only the loss gradient. The proximal and correction terms are added unclipped.

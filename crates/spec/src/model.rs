@@ -1,13 +1,14 @@
 //! The `[model]` section: the network to train and its parameters.
 
 use super::ExternalModel;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The model to train, selected by `kind`.
 ///
 /// The dataset determines the input shape: images are `channels × height × width`, and text is a sequence of
 /// character indices. Parameter names and layouts follow PyTorch.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ModelSpec {
     /// Multinomial logistic regression.
@@ -83,7 +84,7 @@ pub enum ModelSpec {
 }
 
 /// Shape of the trainable prompt that is added to every input image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum PromptSpec {
     /// A frame around the image, with one parameter per pixel and channel.
@@ -100,7 +101,7 @@ pub enum PromptSpec {
 }
 
 /// First convolution of `resnet18-gn`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ResnetStem {
     /// A 3×3 convolution with stride 1 and no pooling. The network's last layer has no bias (as in FedSLR).

@@ -16,6 +16,7 @@ use algorithms::{
     initial_server_state,
     local::{LocalUpdateRule, Momentum},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ const ASSUMES_PLAIN_SGD: &str = "assumes plain SGD when it uses a worker's steps
 
 /// Optimiser for the local steps, with the same formulas as `torch.optim`. Its state is reset in each round,
 /// except with `diloco`.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Optimizer {
     /// Stochastic gradient descent.

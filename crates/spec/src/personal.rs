@@ -6,6 +6,7 @@ use algorithms::{
     local::{LocalPlan, LocalUpdateRule},
     personal::{PERSONAL, PersonalLayers, PersonalTraining},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Algorithms that require all tensors to be shared, each with the reason.
@@ -21,7 +22,7 @@ const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
 /// With `order = "alternate"`, each round trains the personalised tensors first and then the shared ones.
 /// This gives FedRep for the last layers (Collins et al. 2021, arXiv:2102.07078) and pFedPT for the `prompt`
 /// of a `prompted` model (Li et al. 2023, arXiv:2303.08678).
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PersonalSpec {
     /// Names of the tensors that stay local. `*` matches any characters. An empty list disables
@@ -43,6 +44,7 @@ pub struct PersonalSpec {
     /// Heavy-ball momentum for the personalised tensors, reset in each round: at least 0 and below 1. Only
     /// with `alternate`. Default: 0, which uses the optimiser of `[local]`.
     #[serde(default, skip_serializing_if = "is_zero")]
+    #[schemars(!skip_serializing_if)]
     pub momentum: f32,
 }
 
@@ -52,7 +54,7 @@ fn is_zero(number: &f32) -> bool {
 }
 
 /// Order in which the personalised and shared tensors are trained.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TrainingOrder {
     /// Every step trains all tensors.

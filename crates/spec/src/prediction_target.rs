@@ -4,13 +4,14 @@
 //! metric.
 
 use super::{RunSpec, SpecError, check::require, schema::Schema};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Regression metrics of the built-in models.
 pub(super) const REGRESSION_METRICS: [&str; 3] = ["mae", "rmse", "r2"];
 
 /// How integers in the label column are interpreted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PredictionTarget {
     /// Classification: each integer identifies a class.

@@ -13,6 +13,7 @@ use algorithms::{
     fold::{self, ELEMENT_MAX, Weighting},
     ring::NARROW_WEIGHT_MAX,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of workers in a round. A larger sum could overflow 64 bits.
@@ -22,7 +23,7 @@ pub const MEMBERS_MAX: usize = fold::UPLOADS_MAX;
 pub(super) const DEFAULT_MIN_MEMBERS: usize = 3;
 
 /// Secure aggregation: how updates are encoded as integers before they are masked.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct SecureSpec {
     /// Width of the masked integers: 64 or 32 bits. With 32 bits, updates must fit within `range` and

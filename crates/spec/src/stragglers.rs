@@ -1,10 +1,11 @@
 //! The `[stragglers]` section: slow clients in a simulation, timed on a virtual clock.
 
 use super::{RunSpec, SpecError, check::require};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How the speeds of simulated clients differ.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StragglerSpec {
     /// Fraction of clients that are slow, from 0 to 1. It is rounded to a whole number of clients.

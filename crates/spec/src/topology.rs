@@ -15,6 +15,7 @@ use gossip::{
     report,
     rule::{ConfiguredAlgorithm, LocalStepConfig, choose},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ use std::sync::Arc;
 const PLAIN_GOSSIP_ALGORITHM: &str = "dpsgd";
 
 /// The graph over which peers exchange models, and how they synchronise.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TopologySpec {
     /// Name of the communication graph, such as `ring`.
     pub kind: String,
@@ -51,14 +52,16 @@ pub struct TopologySpec {
     pub evict_after_s: f64,
     /// Whether the training objective weights peers or examples equally. Default: `peers`.
     #[serde(default, skip_serializing_if = "PeerWeighting::is_default")]
+    #[schemars(!skip_serializing_if)]
     pub weighting: PeerWeighting,
     /// Parameters of the chosen topology.
     #[serde(flatten)]
+    #[schemars(skip)]
     pub params: gossip::Params,
 }
 
 /// When a peer may start its next round.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum BarrierSpec {
     /// The peer waits until all messages of its current round have been received and accepted.
@@ -71,7 +74,7 @@ pub enum BarrierSpec {
 }
 
 /// Whether the training objective weights peers or examples equally.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PeerWeighting {
     /// Minimises the mean of the peers' losses.

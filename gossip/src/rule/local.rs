@@ -2,10 +2,11 @@
 
 use super::NodeVectors;
 use crate::Params;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Modifications to the local SGD steps. If all are 0, the steps are plain SGD.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct LocalStepConfig {
     /// Radius of sharpness-aware minimisation (SAM). Gradients are taken at `y + rho · g/‖g‖`, which takes

@@ -9,6 +9,7 @@ use crate::{
     report::MixingMode,
     rule::{AlgorithmEntry, GossipAveraging, LocalStepConfig, params_of, parse},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -31,7 +32,7 @@ pub const ROW: AlgorithmEntry = AlgorithmEntry {
 const LOCAL: LocalStepConfig = LocalStepConfig::SGD;
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Whether to mix the models after training (`atc`) or before training (`awc`).
@@ -39,7 +40,7 @@ pub struct Config {
 }
 
 /// Which models are mixed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DpsgdVariant {
     /// Adapt-then-combine: mixes the models after training.

@@ -7,6 +7,7 @@ use crate::{
     report::MixingMode,
     rule::{AlgorithmEntry, GradientPush, LocalStepConfig, params_of, parse, range_error},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -28,7 +29,7 @@ pub const ROW: AlgorithmEntry = AlgorithmEntry {
 const LOCAL: LocalStepConfig = LocalStepConfig::SGD;
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Maximum number of rounds that a node may run ahead of missing shares, from 1 to 1,000.

@@ -7,6 +7,7 @@ use crate::{
     report::MixingMode,
     rule::{AlgorithmEntry, CompressedGossip, LocalStepConfig, params_of, parse},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -26,7 +27,7 @@ pub const ROW: AlgorithmEntry = AlgorithmEntry {
 const LOCAL: LocalStepConfig = LocalStepConfig { momentum: 0.9, ..LocalStepConfig::SGD };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Consensus step size γ, above 0 and at most 1.

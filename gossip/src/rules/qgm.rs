@@ -12,6 +12,7 @@ use crate::{
         parse, range_error, require_doubly_stochastic,
     },
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -31,7 +32,7 @@ pub const ROW: AlgorithmEntry = AlgorithmEntry {
 };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Quasi-global momentum coefficient θ, at least 0 and below 1.

@@ -15,6 +15,7 @@ use crate::{
     MixingShare, ParamError, Topology, TopologyContext, TopologyEntry,
     topology::{params_of, parse},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -36,7 +37,7 @@ pub const ROW: TopologyEntry = TopologyEntry {
 };
 
 /// The topology's parameters, set under `[topology]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Maximum number of neighbours per round, k. At least 1. Default: 1, which forms pairs.

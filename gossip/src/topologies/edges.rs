@@ -5,6 +5,7 @@ use crate::{
     MixingShare, NodeCountError, ParamError, Topology, TopologyContext, TopologyEntry,
     topology::{normalise_receivers, params_of, parse},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 const NAME: &str = "edges";
@@ -22,7 +23,7 @@ pub const ROW: TopologyEntry = TopologyEntry {
 };
 
 /// The topology's parameters, set under `[topology]` in a run file.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// The edges, each as `[sender, receiver]` or `[sender, receiver, weight]`. Default: no edges, which is
@@ -41,7 +42,7 @@ impl Default for Config {
 }
 
 /// An edge as written in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Edge {
     /// Sender and receiver.
@@ -51,7 +52,7 @@ pub enum Edge {
 }
 
 /// How edge weights are determined.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Origin {
     /// Derives the weights from the node degrees, as other topologies do.

@@ -5,6 +5,7 @@ use crate::{
     NodeCountError, Topology, TopologyContext, TopologyEntry,
     topology::{lattice, lattice_error, normalise_receivers, params_of, parse},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this topology.
@@ -19,7 +20,7 @@ pub const ROW: TopologyEntry = TopologyEntry {
 };
 
 /// The topology's parameters, set under `[topology]` in a run file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Number of rows, which must divide the number of nodes. Default: the layout closest to a square.

@@ -10,6 +10,7 @@ use crate::{
     seed::RandomStream,
     topology::{normalise_receivers, params_of, parse},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 const NAME: &str = "random-k-out";
@@ -32,7 +33,7 @@ pub const ROW: TopologyEntry = TopologyEntry {
 };
 
 /// The topology's parameters, set under `[topology]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Number of random receivers per node, k. At least 1. Default: 2.

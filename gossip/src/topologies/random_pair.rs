@@ -8,6 +8,7 @@ use crate::{
     seed::RandomStream,
     topology::{params_of, parse},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this topology.
@@ -22,7 +23,7 @@ pub const ROW: TopologyEntry = TopologyEntry {
 };
 
 /// The topology's parameters, set under `[topology]` in a run file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Whether to pair all nodes in each round instead of only two. Default: false.

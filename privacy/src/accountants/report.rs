@@ -1,13 +1,14 @@
 //! Selection among the accountants: reports the smallest ε from those that are sound for a ledger.
 
 pub use crate::compat::in_accountants_report::*;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{contour, gaussian, pld, pure, rdp};
 use crate::PrivacyLedger;
 
 /// A method of privacy accounting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Accountant {
     /// Basic composition of pure ε-DP.

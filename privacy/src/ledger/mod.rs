@@ -7,12 +7,13 @@
 pub use crate::compat::in_ledger::*;
 use std::{collections::BTreeMap, num::NonZeroU64};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{NoiseMultiplier, Positive, Probability, strategy::NoiseStrategy};
 
 /// The unit of privacy: the data that the guarantee protects as a whole.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PrivacyUnit {
     /// One record of a dataset (example-level privacy).
@@ -22,7 +23,7 @@ pub enum PrivacyUnit {
 }
 
 /// The definition of neighbouring datasets, which the guarantee makes hard to distinguish.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Adjacency {
     /// One unit is added or removed.
@@ -129,8 +130,9 @@ impl From<Categories> for u32 {
 
 /// How the participants of a release are sampled. Amplification by sampling requires the sample to stay
 /// secret.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case", try_from = "RawSampling")]
+#[schemars(!try_from)]
 pub enum Sampling {
     /// All units take part, with no amplification.
     Everyone,

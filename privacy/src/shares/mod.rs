@@ -25,6 +25,7 @@ pub use crate::compat::in_shares::*;
 use std::num::NonZeroU64;
 
 use rand_chacha::rand_core::Rng;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -49,7 +50,7 @@ const BETA: f64 = 0.606_530_659_712_633_4;
 
 /// Base-2 logarithm of the modulus, from 8 to 24. The upper limit exists because the integers are sent as
 /// `f32`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct ModulusBits(u32);
 

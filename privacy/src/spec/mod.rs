@@ -9,6 +9,7 @@ mod plan;
 pub use crate::compat::Plan;
 pub use crate::compat::in_spec::*;
 pub use plan::{NoisePlan, PlanError, RunDimensions};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -21,7 +22,7 @@ use crate::{
 };
 
 /// The differential privacy mechanism.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MechanismKind {
     /// The coordinator adds rounded Gaussian noise to the sum of clipped updates (DP-FedAvg).
@@ -67,7 +68,7 @@ pub enum NoiseLevel {
 }
 
 /// A limit on how often one client takes part, for runs that do not rely on secret sampling.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ParticipationCap {
     /// Maximum number of rounds in which one client takes part.
@@ -83,7 +84,7 @@ fn one() -> std::num::NonZeroU64 {
 }
 
 /// How DP-FTRL correlates its noise across rounds.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum StrategyKind {
     /// Binary tree aggregation. Each client may take part only once per tree, so this requires
@@ -97,7 +98,7 @@ pub enum StrategyKind {
 }
 
 /// Adaptive clipping, in which the clipping norm tracks a quantile of the update norms.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AdaptiveSpec {
     /// Target fraction of updates that are not clipped: above 0 and at most 1.
@@ -117,7 +118,7 @@ impl AdaptiveSpec {
 }
 
 /// Whether the clipping norm applies to a whole contribution or to each tensor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Clipping {
     /// Clips the whole contribution as one vector.
@@ -136,7 +137,7 @@ impl Clipping {
 }
 
 /// How the privacy budget is enforced during the run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum StopRule {
     /// Accounts for a schedule in which the noise of all rounds is fixed before the run.
@@ -147,8 +148,9 @@ pub enum StopRule {
 }
 
 /// The validated `[privacy]` section of a run file.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "RawSpec", into = "RawSpec")]
+#[schemars(description = "Differential privacy: the guarantee and the mechanism that provides it.")]
 pub struct PrivacySpec {
     pub(crate) unit: PrivacyUnit,
     pub(crate) adjacency: Adjacency,
@@ -170,7 +172,7 @@ pub struct PrivacySpec {
 }
 
 /// Differential privacy: the guarantee and the mechanism that provides it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct RawSpec {
     /// The unit of privacy: `record` for `dp_sgd`, and `client` for all other mechanisms.
@@ -183,6 +185,7 @@ struct RawSpec {
     clip_norm: ClipNorm,
     /// Whether the norm applies to a whole contribution or to each tensor. Default: `flat`.
     #[serde(default, skip_serializing_if = "Clipping::is_flat")]
+    #[schemars(!skip_serializing_if)]
     clipping: Clipping,
     /// Standard deviation of the noise divided by `clip_norm`, from 1e-3 to 1e9. Set either this or
     /// `epsilon`.

@@ -3,41 +3,49 @@
 use crate::{ConfigError, DataShard, custom_algorithms::AlgorithmPolicy, pretrained::PretrainedConfig};
 use data::DataSource;
 use proto::names::WorkerName;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use training::objective::ProcessCommand;
 
 /// A peer's configuration. Unknown keys are errors.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// Name of the peer. It must be unique in the run and match the name in the peer's certificate.
     pub name: WorkerName,
     /// Path of the run file, which must have the same content on every peer.
+    #[schemars(extend("format" = "path"))]
     pub run: PathBuf,
     /// Address on which to listen for other peers. Defaults to `127.0.0.1:7079`.
     #[serde(default = "default_listen")]
+    #[schemars(extend("format" = "socket-address"))]
     pub listen: SocketAddr,
     /// Address at which other peers reach this one. Defaults to `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "socket-address"))]
     pub advertise: Option<SocketAddr>,
     /// Peers to contact to discover the others, as `HOST:PORT`. One reachable peer is enough. If the list is
     /// empty, this peer waits to be contacted.
     #[serde(default)]
     pub bootstrap: Vec<String>,
     /// Path of the peer's key and certificate, created by `starling ca peer`.
+    #[schemars(extend("format" = "path"))]
     pub identity: PathBuf,
     /// Path of a certificate revocation list, created by `starling ca revoke`. It is reloaded when it
     /// changes. Peers forward the list to each other, so only one needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub revoked: Option<PathBuf>,
     /// Directory for the peer's state, metrics and model. It is created if missing, and only one process may
     /// use it at a time. Defaults to `starling-peer`.
     #[serde(default = "default_state_dir")]
+    #[schemars(extend("format" = "path"))]
     pub state_dir: PathBuf,
     /// Directory for the privacy ledgers. Ledgers outlive runs, so use the same directory for every run on
     /// the same data. Defaults to `state_dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub ledger_dir: Option<PathBuf>,
     /// Number of training threads. The default, 0, uses one per core. Results do not depend on it.
     #[serde(default)]
@@ -57,15 +65,18 @@ pub struct Config {
     /// Safetensors file with the initial weights, which must be the same on all peers. Defaults to the
     /// model's own initial weights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub weights: Option<PathBuf>,
     /// This peer's shard when a run partitions one data set among peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<DataShard>,
     /// Exits once all peers have completed all rounds. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(!skip_serializing_if)]
     pub until_done: bool,
     /// Safetensors file to which the peer writes its last model when it exits through `until_done`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub final_model: Option<PathBuf>,
 }
 

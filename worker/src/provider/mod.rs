@@ -20,12 +20,13 @@ pub use interactive_provider::{InteractiveProvider, InteractiveProviderError};
 
 use crate::{Config, ConfigError, config::is_loopback};
 use engine::ScoreProvider;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{cmp::Ordering, collections::BTreeMap, path::PathBuf, sync::Arc};
 use tonic::codegen::http::Uri;
 
 /// Protocol that a provider uses.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ProviderProtocol {
     /// JSON over HTTP/1.1.
@@ -36,13 +37,14 @@ pub enum ProviderProtocol {
 }
 
 /// A provider of a black-box model, and the limits on what the worker sends to it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProviderConfig {
     /// URL of the provider's scoring endpoint.
     pub url: String,
     /// Protocol of the endpoint: `http` (the default) or `grpc`.
     #[serde(default, skip_serializing_if = "is_default_protocol")]
+    #[schemars(!skip_serializing_if)]
     pub protocol: ProviderProtocol,
     /// Data sets whose examples may be sent to this provider. The list stops a run's author from sending any
     /// other data there.
@@ -62,6 +64,7 @@ pub struct ProviderConfig {
     /// PEM file with the certificate authorities to trust for this provider. Defaults to the system's trust
     /// store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub ca: Option<PathBuf>,
     /// Minimum and maximum input values that the provider accepts. Inputs are clamped to this range after the
     /// prompt is added.

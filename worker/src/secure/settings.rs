@@ -3,6 +3,7 @@
 use crate::ConfigError;
 use masks::{FederationSecret, Fingerprint};
 use privacy::PrivacySpec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use spec::RunSpec;
 use std::{
@@ -17,14 +18,16 @@ pub(crate) const NO_SECRET: &str = "the run has [secure], and this worker has no
     under [secure] in its configuration";
 
 /// The site owner's settings for secure aggregation. Unknown keys are errors.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SecureConfig {
     /// Secret shared by the workers' owners. The coordinator's operator must not know it.
+    #[schemars(with = "String")]
     pub secret: FederationSecret,
     /// File with the names and fingerprints of all workers that may share a round with this one. By default,
     /// the first key seen under each name is trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub known: Option<PathBuf>,
     /// Minimum number of updates in a sum. Set it to two more than the number of workers that might collude
     /// with the coordinator. It must be at least 2 and defaults to 3.

@@ -8,7 +8,7 @@ use crate::seed;
 use std::collections::BTreeMap;
 
 /// The method that selects each round's cohort.
-#[derive(Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum CohortSampler {
     /// Uniform sampling without replacement: every cohort of the requested size is equally likely.
@@ -45,7 +45,9 @@ pub enum CohortSampler {
 }
 
 /// How the slots of a diverse cohort are divided among groups of workers (a partition matroid).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum QuotaPolicy {
     /// No quotas: all workers form one group.
@@ -86,7 +88,9 @@ fn allocate_slots<'a>(names: &[&'a str], places: usize, first: u64) -> BTreeMap<
 }
 
 /// The optimisation method that selects a diverse cohort.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiversityMethod {
     /// Repeatedly selects the worker with the largest marginal gain.

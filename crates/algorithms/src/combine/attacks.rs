@@ -2,10 +2,11 @@
 //! flipping attacks the data and is implemented elsewhere.
 
 pub use crate::compat::in_combine_attacks::*;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A model poisoning attack by Byzantine clients.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ByzantineAttack {
     /// Sends the attacker's honest update multiplied by `−scale`.
@@ -23,7 +24,7 @@ pub enum ByzantineAttack {
     Alie {
         /// Shift from the mean, in standard deviations. Default: the largest shift that still blends in with
         /// a majority, computed from the numbers of workers and attackers.
-        #[serde(default)]
+        #[serde(default, skip_serializing_if = "Option::is_none")]
         z: Option<f64>,
     },
     /// Inner-product manipulation: `−epsilon · mean` of the honest updates (Xie, Koyejo and Gupta 2019,

@@ -21,6 +21,7 @@ pub use crate::compat::in_combine::*;
 pub use distances::PairwiseDistances;
 pub use plan::CombinePlan;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The input that a combiner requires.
@@ -35,7 +36,7 @@ pub enum CombinerInput {
 }
 
 /// The method that aggregates a round's updates into one.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Combiner {
     /// The unweighted mean.

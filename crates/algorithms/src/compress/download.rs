@@ -10,6 +10,7 @@
 
 use super::half;
 use crate::{MODEL, Vectors, parts::mean::server_vector};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use simd::vectorised;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ const BLOCK: usize = 256;
 
 /// The format in which workers download the model. The coordinator rounds each new model to this format, and adds the
 /// rounding error to the next model. Sizes are given for d parameters, which take 4 d bytes uncompressed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum DownloadFormat {
     /// The whole model in bfloat16. Takes 2 d bytes.

@@ -28,10 +28,11 @@ pub use upload_codec::{DenseUpload, EncodedVector, UploadCodec};
 
 use crate::seed;
 use dense::DenseCodec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The method that compresses an update. Sizes are given for d parameters, which take 4 d bytes uncompressed.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Compressor {
     /// No compression: 4 d bytes.

@@ -5,6 +5,7 @@
 //! not a ratio of sums, such as AUC, each worker reports its local value with weight 1. Only the mean over
 //! workers and the worst decile are then available, not the pooled value.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -177,7 +178,7 @@ impl Metrics {
 }
 
 /// The direction in which a metric improves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum MetricGoal {
     /// Smaller is better.

@@ -5,10 +5,11 @@
 //! gains therefore add up until they count as an improvement.
 
 use super::MetricGoal;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The metric that selects the best model.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BestMetric {
     /// Name of the metric.
@@ -27,7 +28,7 @@ impl BestMetric {
 }
 
 /// Early stopping: ends the run once the metric stops improving.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EarlyStopping {
     /// Number of consecutive evaluated rounds without improvement after which the run stops (the patience).

@@ -10,6 +10,7 @@ use crate::{
     fold::{Fold, Weighting},
     rule,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Names of the first and second moments in the server state.
@@ -19,7 +20,7 @@ const FIRST: &str = "m";
 pub(crate) const SECOND: &str = "v";
 
 /// The initial value of the second moment v.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SecondMomentInit {
     /// v starts at `τ²`, as in the paper.

@@ -19,6 +19,7 @@ use crate::{
     },
     rule::{Settings, positive},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ pub const RULE: Rule =
     Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::new::<AFedPd>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AFedPd {
     /// Penalty coefficient ρ of the augmented Lagrangian, above 0.

@@ -10,6 +10,7 @@ use crate::{
     parts::variant::{Perturbation, Variant},
     rule::{Settings, non_negative, positive},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -17,7 +18,7 @@ pub const RULE: Rule =
     Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::new::<AFedPdSam>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AFedPdSam {
     /// Penalty coefficient of the augmented Lagrangian, above 0.

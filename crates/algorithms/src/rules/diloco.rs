@@ -24,6 +24,7 @@ use crate::{
     rule::{OVERLAP_START, Settings, decay, non_negative},
     scale, zeros,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -42,7 +43,7 @@ const VELOCITY: &str = "v";
 const ANCHOR: &str = "overlap.anchor";
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct DiLoCo {
     /// Outer Nesterov momentum β, at least 0 and below 1.

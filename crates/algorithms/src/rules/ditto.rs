@@ -24,6 +24,7 @@ use crate::{
     rule::{in_range, make_base, non_negative, parse, positive, wrapper_defaults},
     scale,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ const NAME: &str = "ditto";
 const OWN_KEYS: [&str; 5] = ["base", "lambda", "personal_epochs", "personal_steps", "personal_lr"];
 
 /// Ditto's hyperparameters under `[algorithm]`. The base algorithm's keys go in the same table.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Name of the algorithm that trains the shared model.

@@ -14,6 +14,7 @@ use crate::{
     },
     rule::Settings,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -21,7 +22,7 @@ pub const RULE: Rule =
     Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::new::<FedAdagrad>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAdagrad {
     /// Server learning rate η_g.

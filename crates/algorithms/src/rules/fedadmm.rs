@@ -23,6 +23,7 @@ use crate::{
     },
     rule::{Settings, non_negative, positive},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -30,7 +31,7 @@ pub const RULE: Rule =
     Rule { citation: "Wang, Marella and Anderson, CDC 2022, arXiv:2203.15104", ..Rule::new::<FedAdmm>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAdmm {
     /// Server update: `mean` averages the dual-corrected models, and `tracking` adds their mean change.
@@ -97,7 +98,7 @@ impl<S: Scalar> Algorithm<S> for FedAdmm {
 }
 
 /// How the server uses the dual-corrected models.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FedAdmmVariant {
     /// Averages the corrected models.

@@ -9,6 +9,7 @@ use crate::{
     parts::mean::{DELTA, delta_fold, move_model},
     rule::{Settings, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -16,7 +17,7 @@ pub const RULE: Rule =
     Rule { citation: "McMahan et al., AISTATS 2017, arXiv:1602.05629", ..Rule::new::<FedAvg>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAvg {
     /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).

@@ -13,6 +13,7 @@ use crate::{
     rule::{Settings, decay, non_negative},
     scale,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -20,7 +21,7 @@ pub const RULE: Rule =
     Rule { citation: "Hsu, Qi and Brown, 2019, arXiv:1909.06335", ..Rule::new::<FedAvgM>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAvgM {
     /// Momentum β, at least 0 and below 1.

@@ -12,13 +12,14 @@ use crate::{
     parts::momentum::{self, MOMENTUM},
     rule::{Settings, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Xu et al., 2021, arXiv:2106.10874", ..Rule::new::<FedCm>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedCm {
     /// Weight α of the local gradient, above 0 and at most 1. The momentum has weight 1 − α.

@@ -14,13 +14,14 @@ use crate::{
     },
     rule::Settings,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Acar et al., ICLR 2021, arXiv:2111.04263", ..Rule::new::<FedDyn>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedDyn {
     /// Regularisation coefficient λ (α in the FedDyn paper), above 0.

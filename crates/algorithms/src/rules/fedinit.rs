@@ -26,6 +26,7 @@ use crate::{
     rule::{make_base, non_negative, parse, wrapper_defaults},
     scale,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ const OFFSET: &str = "offset";
 const LAST: &str = "last";
 
 /// FedInit's hyperparameters under `[algorithm]`. The base algorithm's keys go in the same table.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Name of the wrapped algorithm.
@@ -57,7 +58,7 @@ pub struct Config {
 }
 
 /// The quantity that the server averages.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Server {
     /// The local models.

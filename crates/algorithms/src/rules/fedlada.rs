@@ -17,13 +17,14 @@ use crate::{
     rule::{Settings, decay, in_range, non_negative},
     scale,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Sun et al., 2023, arXiv:2308.00522", ..Rule::new::<FedLada>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedLada {
     /// Weight α of the local adaptive step, from 0 to 1. The previous round's mean direction gets the

@@ -15,6 +15,7 @@ use crate::{
     },
     rule::{Settings, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -22,7 +23,7 @@ pub const RULE: Rule =
     Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::new::<FedLesamD>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedLesamD {
     /// Regularisation coefficient λ (α in the FedDyn paper), above 0.

@@ -12,6 +12,7 @@ use crate::{
     parts::variant::{Perturbation, Variant},
     rule::{Settings, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -19,7 +20,7 @@ pub const RULE: Rule =
     Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::new::<FedLesamS>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedLesamS {
     /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.

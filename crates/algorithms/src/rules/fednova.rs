@@ -14,6 +14,7 @@ use crate::{
     parts::mean::{DELTA, move_model, named_vectors},
     rule::{Settings, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -21,7 +22,7 @@ pub const RULE: Rule =
     Rule { citation: "Wang et al., NeurIPS 2020, arXiv:2007.07481", ..Rule::new::<FedNova>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedNova {
     /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).

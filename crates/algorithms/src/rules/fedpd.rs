@@ -19,6 +19,7 @@ use crate::{
     },
     rule::{Settings, positive},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -26,7 +27,7 @@ pub const RULE: Rule =
     Rule { citation: "Zhang et al., IEEE TSP 2021, arXiv:2005.11418", ..Rule::new::<FedPd>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedPd {
     /// Penalty coefficient ρ of the augmented Lagrangian, above 0.

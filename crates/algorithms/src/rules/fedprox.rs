@@ -10,13 +10,14 @@ use crate::{
     parts::mean::{DELTA, delta_fold, move_model},
     rule::{Settings, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Li et al., MLSys 2020, arXiv:1812.06127", ..Rule::new::<FedProx>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedProx {
     /// Proximal coefficient λ, at least 0. Training is unstable if `lr · (prox + weight_decay) > 2`.

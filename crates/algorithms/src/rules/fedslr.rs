@@ -31,6 +31,7 @@ use crate::{
     rule::{Settings, in_range, non_negative},
     zeros,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -42,7 +43,7 @@ pub const RULE: Rule =
 const FACTORS: &str = "w.factors";
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSlr {
     /// FedDyn regularisation coefficient λ for the shared model, above 0.

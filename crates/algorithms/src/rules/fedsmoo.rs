@@ -21,6 +21,7 @@ use crate::{
     rule::{Settings, non_negative},
     scale, zeros,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ use std::sync::Arc;
 pub const RULE: Rule = Rule { citation: "Sun et al., ICML 2023, arXiv:2305.11584", ..Rule::new::<FedSmoo>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSmoo {
     /// Regularisation coefficient λ (α in the FedDyn paper), above 0.

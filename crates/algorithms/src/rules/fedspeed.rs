@@ -24,6 +24,7 @@ use crate::{
     },
     rule::{Settings, in_range, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -31,7 +32,7 @@ pub const RULE: Rule =
     Rule { citation: "Sun et al., ICLR 2023, arXiv:2302.10429", ..Rule::new::<FedSpeed>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSpeed {
     /// Which version to run: `code` (the official code) or `paper`.
@@ -116,7 +117,7 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
 }
 
 /// The version of FedSpeed to run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FedSpeedVariant {
     /// The algorithm in the official code.

@@ -16,13 +16,14 @@ use crate::{
     scale,
 };
 use libm::pow;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Li et al., ICLR 2020, arXiv:1905.10497", ..Rule::new::<QFedAvg>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct QFedAvg {
     /// Fairness exponent q, from 0 to 16. 0 weights all workers equally, and larger values favour workers

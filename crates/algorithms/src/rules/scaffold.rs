@@ -11,6 +11,7 @@ use crate::{
     parts::control_variates::{self, CONTROL},
     rule::{Settings, non_negative},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The registry entry of this algorithm.
@@ -18,7 +19,7 @@ pub const RULE: Rule =
     Rule { citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378", ..Rule::new::<Scaffold>() };
 
 /// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Scaffold {
     /// Server learning rate η_g.

@@ -5,6 +5,7 @@ mod model;
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use likelihood::GlmLikelihood;
@@ -18,7 +19,7 @@ use crate::{
 };
 
 /// Settings of `kind = "glm"`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GlmSettings {
     /// The type of regression.
@@ -41,7 +42,7 @@ pub struct GlmSettings {
 }
 
 /// The distribution of the outcome, with its canonical link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Family {
     /// Ordinary least squares, for a numeric outcome.

@@ -3,6 +3,7 @@
 mod estimate;
 mod grid;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
 const MAX_INTERVALS: usize = 20_000;
 
 /// Settings of `kind = "kaplan-meier"`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KaplanMeierSettings {
     /// The column with the time to the event or to censoring. Times must not be negative.

@@ -9,6 +9,7 @@ mod gate;
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
 const MAX_GATES: usize = 10;
 
 /// Settings of `kind = "thresholds"`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ThresholdsSettings {
     /// From 1 to 10 gates, in order of priority.
@@ -36,7 +37,7 @@ pub struct ThresholdsSettings {
 }
 
 /// A score, a cost and the budget that its threshold must keep.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GateSettings {
     /// The largest expected cost per row: above 0 and below `max_cost`.
@@ -65,7 +66,7 @@ pub struct GateSettings {
 }
 
 /// The side of its threshold on which a gate fires. A score that equals the threshold does not fire.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Direction {
     /// The gate fires for higher scores.
@@ -76,7 +77,7 @@ pub enum Direction {
 }
 
 /// A model that is embedded in the run file as the text of its file.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct ScoringModel {
     text: Arc<str>,

@@ -19,6 +19,7 @@ mod summary;
 mod tree;
 pub(crate) mod xgboost;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -27,7 +28,7 @@ use crate::{
 };
 
 /// Settings of `kind = "trees"`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TreesSettings {
     /// The column to predict.

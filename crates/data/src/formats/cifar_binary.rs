@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::augment::ImageShape;
@@ -19,10 +20,11 @@ pub(crate) const FORMAT: ImageDatasetFormat =
 
 /// A folder with CIFAR's binary version: `data_batch_1.bin` … `test_batch.bin` (10 classes) or
 /// `train.bin`, `test.bin` (100 classes, fine labels).
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CifarBinary {
     /// The folder that contains the `.bin` files.
+    #[schemars(extend("format" = "path"))]
     pub path: PathBuf,
     /// Number of classes, 10 or 100. Default: detected from the file names.
     #[serde(default, skip_serializing_if = "Option::is_none")]

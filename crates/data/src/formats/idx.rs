@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::augment::ImageShape;
@@ -26,11 +27,12 @@ pub(crate) const FORMAT: ImageDatasetFormat =
 
 /// A folder of IDX files, each plain or `.gz`. MNIST names them
 /// `{train,t10k}-{images-idx3,labels-idx1}-ubyte`. EMNIST adds a prefix and uses `test` instead of `t10k`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IdxSource {
     /// The folder that contains the files. If it holds several data sets, give the training image file of the
     /// one to use.
+    #[schemars(extend("format" = "path"))]
     pub path: PathBuf,
     /// Number of classes. Default: the largest training label plus one.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -12,6 +12,7 @@ use std::sync::OnceLock;
 
 use parquet::basic::Type;
 use parquet::data_type::ByteArray;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use spec::{DataSpec, ImageFit, schema::normalise_value};
 
@@ -36,10 +37,11 @@ const CIFAR: [(&str, &str, usize); 2] = [("airplane", "truck", 10), ("apple", "w
 
 /// A folder with `train-*.parquet` and `test-*.parquet` (or `validation`) in the Hugging Face image layout: a struct
 /// column with a `bytes` field and an integer label column. The files may lie in one folder below it, such as `data`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ParquetSource {
     /// The folder that contains the Parquet files.
+    #[schemars(extend("format" = "path"))]
     pub path: PathBuf,
     /// Name of the image column. Default: `img` or `image`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

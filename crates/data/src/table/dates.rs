@@ -5,6 +5,7 @@
 //! key.
 
 use super::{ParsedTable, TableOptions, TableReadError, inference::CellMapping, packed::word_id};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, btree_map::Entry};
 pub(super) const UNIT: &str = "days since 1970";
 
 /// The order of day and month in dates that end with the year.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DateOrder {
     /// The day comes first, as in 31/03/2024.

@@ -85,6 +85,7 @@ pub(crate) use recognition::{FileHead, read_head};
 pub(crate) use summary::add_summary_note;
 pub(crate) use tolerant::{file_labels, load as load_tolerant, positional_schema};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use spec::{
     DataSpec,
@@ -93,7 +94,7 @@ use spec::{
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// Options that control how a table is read. Anything not set is detected from the file.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TableOptions {
     /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
@@ -154,9 +155,10 @@ pub struct TableOptions {
 }
 
 /// The type of a column, as the data owner sets it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase", try_from = "String")]
 #[non_exhaustive]
+#[schemars(!try_from)]
 pub enum ColumnType {
     /// Names or codes, even if they look like numbers.
     Category,
@@ -259,13 +261,16 @@ impl TableOptions {
 }
 
 /// The location of a table and the options for reading it.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "RawTableSource")]
+#[schemars(!try_from)]
 pub struct TableSource {
     /// The table file, or a folder with one table per natural client or per split.
+    #[schemars(extend("format" = "path"))]
     pub path: PathBuf,
     /// The test table. Default: every tenth row of `path` is held out from training.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub test: Option<PathBuf>,
     /// The options for reading the table.
     #[serde(flatten)]

@@ -5,6 +5,7 @@ use super::device::{CudaDevice, DeviceError};
 use super::stream_lane::StreamLane;
 use super::{cache, gpus};
 use data::resident::DatasetParts;
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +25,7 @@ pub enum DeviceSelection {
 }
 
 /// The precision of matrix products on a GPU. Sums, weights and everything else stay in `f32`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Precision {
     /// Full 32-bit precision.

@@ -8,6 +8,7 @@ mod request;
 pub use request::{BaseModelSources, EvaluatedRows, GenerateRequest, PretrainedAction, PretrainedRequest};
 
 use super::{ExternalModel, ModelSpec, RunSpec, SpecError, check::require, schema::normalise_value};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ const RANK_MAX: usize = 1024;
 const TOKENS_MAX: usize = 32_768;
 
 /// A Hugging Face model that workers fine-tune with LoRA adapters. It needs the `starling-pretrained` binary.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PretrainedModel {
     /// Name of the base model on the Hugging Face hub. A simulation also accepts a folder.
@@ -44,7 +45,7 @@ pub struct PretrainedModel {
 }
 
 /// The training objective of a pretrained model.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PretrainedTask {
     /// Text classification with BERT, DistilBERT or RoBERTa.
@@ -65,7 +66,7 @@ impl PretrainedTask {
 }
 
 /// Low-rank adaptation (Hu et al. 2021): a frozen weight W is used as W + (alpha / rank) B A.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct LoraSpec {
     /// Rank of each adapter, from 1 to 1024. Default: 8.

@@ -1,11 +1,12 @@
 //! The schema of an image dataset: its class names and the common format of its images.
 
 use super::{SchemaConflict, VALUES_MAX, normalise_value};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Format and classes of a run's images.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ImageSchema {
     /// Class names in index order, starting with class 0.
     pub classes: Vec<String>,
@@ -17,9 +18,11 @@ pub struct ImageSchema {
     pub width: usize,
     /// How images with a different aspect ratio are resized. Default: `crop`.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if)]
     pub fit: ImageFit,
     /// Significant bits per sample, from 8 to 16. Default: 8.
     #[serde(default = "eight", skip_serializing_if = "is_eight")]
+    #[schemars(!skip_serializing_if)]
     pub bits: u8,
     /// Mean of each channel, with pixel values scaled to the range 0 to 1.
     pub mean: Vec<f64>,
@@ -103,7 +106,7 @@ pub(super) fn negotiate_image_schema(mut all: Vec<ImageDescription>) -> Result<I
 }
 
 /// How an image is resized to the run's image size.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ImageFit {
     /// Scales the image to cover the target size, then crops the centre.
@@ -116,7 +119,7 @@ pub enum ImageFit {
 }
 
 /// Target size of images, in pixels.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum ImageSize {
     /// A single number for both height and width.

@@ -30,6 +30,7 @@ pub use text::{ALPHABET_MAX, TextDescription, TextSchema, negotiate_text_schema,
 pub(crate) use public_scale::looks_measured;
 
 use images::negotiate_image_schema;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -69,8 +70,9 @@ pub enum SchemaError {
 }
 
 /// Schema of a run's data.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "VersionedSchema")]
+#[schemars(!try_from)]
 pub struct Schema {
     /// Version of the schema format, currently 1. It increases with changes that older releases must not
     /// ignore.
@@ -81,7 +83,7 @@ pub struct Schema {
 }
 
 /// Description of a table, image or text dataset, selected by `kind`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum SchemaContent {
     /// Tabular data.
@@ -93,7 +95,7 @@ pub enum SchemaContent {
 }
 
 /// The label and feature columns of a table.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TableSchema {
     /// The column to predict.
     pub label: Column,
@@ -108,7 +110,7 @@ pub fn placeholder_label() -> ReportedColumn {
 }
 
 /// A named column of a table.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Column {
     /// Column name. Matching ignores differences in case, spacing and punctuation.
     pub name: String,
@@ -118,7 +120,7 @@ pub struct Column {
 }
 
 /// The type of a column, which determines how its values are encoded as model inputs.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum ColumnKind {
     /// A numeric column. The input is (x − `mean`) / `std`, or 0 for a missing value.

@@ -3,6 +3,7 @@
 //! Sites report only which characters occur at least [`MIN_REPORTED_ROWS`](super::MIN_REPORTED_ROWS) times, never the text itself.
 
 use super::{NegotiatedSchema, SchemaError};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
@@ -14,7 +15,7 @@ use unicode_normalization::{UnicodeNormalization, is_nfc};
 pub const ALPHABET_MAX: usize = 4096;
 
 /// Alphabet of a run's text.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TextSchema {
     /// Up to 4096 distinct characters in token order, starting at index 0. All other characters share one
     /// extra index at the end.

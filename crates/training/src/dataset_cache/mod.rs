@@ -10,6 +10,7 @@ use data::{
     sample_matching_labels,
 };
 use engine::cuda::{DeviceSelection, Precision};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use spec::{DataSpec, PartitionSpec, RunSpec, nearest::nearest};
 use std::{collections::BTreeMap, time::Instant};
@@ -35,7 +36,7 @@ pub struct TrainerResources {
 }
 
 /// One shard of a data set that is partitioned among `of` workers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DataShard {
     /// Index of this worker's shard, starting at 0.

@@ -31,6 +31,7 @@ use rustix::{
     event::{PollFd, PollFlags, poll},
     io::Errno,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use shared_memory::SharedMemory;
@@ -43,13 +44,14 @@ const PROTOCOL: [u32; 2] = [1, 1];
 const MAX_CONSECUTIVE_EXITS: u32 = 3;
 
 /// Command that starts the process of a custom model, or of a custom algorithm's server step.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProcessCommand {
     /// The executable, followed by its arguments.
     pub command: Vec<String>,
     /// Working directory of the process. Defaults to that of the parent process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
     pub dir: Option<PathBuf>,
     /// Environment variables to set in addition to the inherited ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
