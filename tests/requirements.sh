@@ -36,5 +36,6 @@ strace -o /dev/null true 2> /dev/null || leave_out strace
 compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' > /dev/null || leave_out faketime
 command -v g++ > /dev/null || leave_out g++
 command -v openssl > /dev/null || leave_out OpenSSL
+[ -d /sys/kernel/mm/transparent_hugepage ] || leave_out "transparent huge pages"
 # tests/namespaces.sh runs this one.
 leave_out root

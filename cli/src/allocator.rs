@@ -108,10 +108,8 @@ mod huge {
     }
 
     #[test]
+    #[ignore = "needs transparent huge pages"]
     fn a_large_vector_asks_for_huge_pages_also_when_it_has_grown() {
-        if !std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
-            return;
-        }
         let mut vector = vec![1_u8; 100];
         for size in [40 << 20, 90 << 20] {
             vector.resize(size, 2);

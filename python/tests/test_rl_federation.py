@@ -190,6 +190,18 @@ def test_an_unsupported_run_is_refused(keys, text, on_path):
         simulate(make_model(train=prompts(0)), **{"data": {"partition": {"kind": "iid"}}, **keys})
 
 
+def test_every_method_of_the_example_learns_an_easy_reward(on_path, monkeypatch):
+    """The example's own tasks need a base model that takes minutes to train."""
+    monkeypatch.syspath_prepend(EXAMPLES)
+    import reinforcement
+
+    monkeypatch.setattr(reinforcement, "reward", lambda completion, example: completion.startswith(tuple("012")))
+    keys = ["local.steps=2", "local.batch=6", "local.lr=0.003"]
+    found = reinforcement.compare(seeds=[0], pretraining_steps=5, test_prompts=5, rounds=3, keys=keys)
+    before = found.pop("before training")
+    assert len(found) == 9 and min(found.values()) > before + 20, (before, found)
+
+
 def test_the_example_reports_every_method(on_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(EXAMPLES)
     import reinforcement

@@ -293,7 +293,9 @@ mod tests {
         }
 
         #[test]
-        fn any_lengths_never_allocate(length in any::<u64>()) {
+        fn wrong_lengths_are_rejected_before_any_vector_is_read(bits in any::<u64>(), shift in 0..64_u32) {
+            // Covers lengths that could be allocated as well as those whose sum overflows.
+            let length = bits >> shift;
             let header = format!(
                 r#"{{"owner":{{"worker":"w","run":"r-1","algorithm":"scaffold"}},"round":null,"state":[["c",{length}],["d",{length}]],"pending":null}}"#
             );
@@ -302,7 +304,10 @@ mod tests {
             file.extend((header.len() as u32).to_le_bytes());
             file.extend(header.as_bytes());
             file.extend([0; 36]);
-            prop_assert!(parse(&file).is_err());
+            let mut unread = &file[..];
+            let error = read(&mut unread, file.len() as u64, &owner()).unwrap_err().to_string();
+            prop_assert!(error.contains("36 bytes after the header"), "{}", error);
+            prop_assert_eq!(unread.len(), 36);
         }
     }
 }
