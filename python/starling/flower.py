@@ -1,7 +1,7 @@
 """Runs an unchanged Flower client as a Starling worker.
 
 `Flower` calls the client with the messages that Flower's `FedAvg` strategy sends. It starts no Flower server. Install
-the dependencies with `pip install "starling-fl[flower]"`.
+the dependencies with `pip install "./python[flower]"`.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ __all__ = ["MLflowLogger", "TensorBoardLogger"]
 
 
 class TensorBoardLogger:
-    """Writes each metric as a TensorBoard scalar. It needs `pip install "starling-fl[tensorboard]"`.
+    """Writes each metric as a TensorBoard scalar. It needs `pip install "./python[tensorboard]"`.
 
     Args:
         log_dir: The folder of this run's event file.
@@ -51,7 +51,7 @@ class TensorBoardLogger:
 
 
 class MLflowLogger:
-    """Records the metrics in a new MLflow run. It needs `pip install "starling-fl[mlflow]"`.
+    """Records the metrics in a new MLflow run. It needs `pip install "./python[mlflow]"`.
 
     In a `with` block, the run ends as finished, failed or killed, depending on how the block ends.
 

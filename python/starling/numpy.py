@@ -1,7 +1,7 @@
 """Federated training of any model whose weights are NumPy arrays, such as a scikit-learn or Keras model.
 
 The model needs four methods: `get_weights`, `set_weights`, `fit` and `evaluate`. `NumPy` wraps it for `starling.work`
-and `starling.simulate`. Install the dependencies with `pip install "starling-fl[numpy]"`.
+and `starling.simulate`. Install the dependencies with `pip install "./python[numpy]"`.
 """
 
 from __future__ import annotations

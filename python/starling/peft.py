@@ -1,6 +1,6 @@
 """Converts the result of a LoRA run to an adapter folder that `PeftModel.from_pretrained` loads.
 
-Install the dependencies with `pip install "starling-fl[peft]"`.
+Install the dependencies with `pip install "./python[peft]"`.
 """
 
 from __future__ import annotations

@@ -151,7 +151,11 @@ fn decline_alert(run: &SharedRun, worker: &str, detail: &str) -> RunAlert {
     } else {
         format!("start a new run with `starling run submit FILE --from {id}`")
     };
-    exclusion(worker, "its client state is lost", format!("restore its `state_dir`, or {alternative}"))
+    exclusion(
+        worker,
+        "its client state is lost",
+        format!("restore only `runs/` in its `state_dir`, or {alternative}"),
+    )
 }
 
 fn busy_workers(sources: &AlertSources<'_>) -> impl Iterator<Item = RunAlert> {

@@ -1,7 +1,7 @@
 """Federated reinforcement learning for language models, with verifiable rewards.
 
 `GRPO` wraps a Hugging Face causal language model, a site's prompts and its reward function. Install the dependencies
-with `pip install "starling-fl[rl]"`.
+with `pip install "./python[rl]"`.
 """
 
 from starling.extras import needs_extra
