@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 import uuid
 from contextlib import suppress
@@ -32,6 +33,7 @@ class Processes:
         self.environment = {**os.environ, "PATH": f"{folder / 'bin'}:{os.environ['PATH']}", name: value}
         self.folder, self._mark = folder, f"{name}={value}".encode()
         self._started: dict[str, subprocess.Popen] = {}
+        self._restarting = threading.Lock()
 
     def start(self, name, *command, **environment):
         """Starts a process whose output goes to a file of this name."""
@@ -53,6 +55,20 @@ class Processes:
         process.kill()
         process.wait()
         return process.args
+
+    def send_signal(self, name, number):
+        """Sends a signal to a process."""
+        self._started[name].send_signal(number)
+
+    def has_exited(self, name):
+        """Whether a process has ended."""
+        with self._restarting:
+            return self._started[name].poll() is not None
+
+    def restart(self, name):
+        """Kills a process and starts it again. Other threads never see it as ended."""
+        with self._restarting:
+            self.start(name, *self.kill(name))
 
     def run(self, *command, **environment):
         """Runs a command that must succeed, and returns its output."""
@@ -197,7 +213,8 @@ evaluation = {{ federated = true }}
 
 def wait_until(condition, what):
     """Waits for a condition. `what` describes it in the timeout message."""
-    end = time.monotonic() + PATIENCE
+    end, pause = time.monotonic() + PATIENCE, 0.005
     while not condition():
         assert time.monotonic() < end, f"waited {PATIENCE} s for {what() if callable(what) else what}"
-        time.sleep(0.05)
+        time.sleep(pause)
+        pause = min(1.2 * pause, 0.05)

@@ -1,0 +1,178 @@
+"""The places where a run file can run: the simulator, a coordinator with an optional relay, and peers."""
+
+import json
+import subprocess
+import tempfile
+from collections.abc import Collection
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from federation import PATIENCE, Processes, free_addresses, wait_until
+from harness.settings import Settings, merged, write_toml
+
+
+@dataclass
+class Outcome:
+    """What the submitter of a run gets."""
+
+    error: str | None = None
+    """Why the run was refused, failed or was cancelled."""
+    messages: str = ""
+    """Warnings, notes and alerts."""
+    rounds: list[Settings] = field(default_factory=list)
+    """The metrics of each round."""
+    summary: Settings = field(default_factory=dict)
+    """The output of `simulate --json` or `run show --json`."""
+    models: list[Path] = field(default_factory=list)
+    """The final model, or that of each peer. For an analysis, the report."""
+    site_logs: dict[str, str] = field(default_factory=dict)
+    """What only each site's owner sees."""
+
+
+def starling(processes: Processes, *arguments: object) -> subprocess.CompletedProcess[str]:
+    """Runs a command, which may fail but must not crash."""
+    command = ["starling", *map(str, arguments)]
+    ended = subprocess.run(
+        command, cwd=processes.folder, env=processes.environment, capture_output=True, text=True, timeout=PATIENCE
+    )
+    assert ended.returncode >= 0 and "panicked" not in ended.stderr, ended
+    return ended
+
+
+def json_lines(path: Path) -> list[Settings]:
+    """Returns the complete JSON lines of a file that may be missing or still growing."""
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [json.loads(line) for line in lines if line.startswith("{")]
+
+
+def _new_run(processes: Processes, run: Settings) -> tuple[Path, Path]:
+    folder = Path(tempfile.mkdtemp(prefix="run-", dir=processes.folder))
+    return folder, write_toml(processes.folder / f"{folder.name}.toml", run)
+
+
+def simulate(processes: Processes, run: Settings, *flags: object) -> Outcome:
+    """Simulates a run, with noise that is derived from its seed."""
+    folder, file = _new_run(processes, run)
+    fixed = "--json", "--reproducible-noise", "--threads=1", "--device=cpu"
+    ended = starling(processes, "simulate", file, "--out", folder, *fixed, *flags)
+    if ended.returncode:
+        return Outcome(error=ended.stderr)
+    model = folder / ("report.json" if "analysis" in run else "model.safetensors")
+    return Outcome(None, ended.stderr, json_lines(folder / "metrics.jsonl"), json.loads(ended.stdout), [model])
+
+
+class Coordinator:
+    """A coordinator and its workers, which serve any number of runs."""
+
+    def __init__(
+        self, processes: Processes, workers: dict[str, Settings], config: Settings | None = None, relay: bool = False
+    ) -> None:
+        """`workers` holds each worker's configuration. With `relay`, their names get the prefix `relay.`."""
+        self.processes = processes
+        url = processes.environment["STARLING_COORDINATOR"] = self._serve("coordinator", config or {})
+        if relay:
+            url = self._serve("relay", {"name": "relay", "coordinator": url})
+        for name, keys in workers.items():
+            common = {"coordinator": url, "state_dir": f"state-{name}", "threads": 1, "device": "cpu"}
+            keys = merged({"name": f"relay.{name}" if relay else name}, common, keys)
+            processes.start(name, "starling", "worker", "--config", write_toml(processes.folder / f"{name}.toml", keys))
+        wait_until(lambda: sum(worker["connected"] for worker in self._workers()) >= len(workers), "the workers")
+
+    def _serve(self, role: str, config: Settings) -> str:
+        folder = self.processes.folder
+        file = write_toml(folder / f"{role}.toml", {"listen": "127.0.0.1:0", "plaintext": True, **config})
+        address = folder / f"{role}.address"
+        server = self.processes.start(role, "starling", role, "--config", file, "--address-file", address)
+        wait_until(lambda: server.poll() is not None or (address.exists() and address.read_text()), f"the {role}")
+        return f"http://{address.read_text().strip()}"
+
+    def _workers(self) -> list[Settings]:
+        return list(map(json.loads, self.processes.run("starling", "worker", "list", "--json").splitlines()))
+
+    def run(self, run: Settings, *flags: object, until: Collection[str] = ()) -> Outcome:
+        """Follows a run until it ends, or cancels it at the first of the events in `until`."""
+        folder, file = _new_run(self.processes, run)
+        log = folder / "watch.log"
+        command = "starling", "run", "submit", file, "--watch", "--json", *flags
+        watch = self.processes.start(f"{folder.name}/watch", *command)
+        lines: list[Settings] = []
+
+        def is_over() -> bool:
+            has_exited = watch.poll() is not None
+            new = json_lines(log)[len(lines) :]
+            lines.extend(new)
+            return has_exited or any(line.get("event") in until for line in new)
+
+        wait_until(is_over, log.read_text)
+        if not lines:
+            return Outcome(error=log.read_text())
+        name = lines[0]["id"]
+        summary = json.loads(self.processes.run("starling", "run", "show", name, "--json"))
+        messages = [line for line in log.read_text().splitlines() if not line.startswith("{")]
+        for event in lines[1:]:
+            messages += event.get("notes", [])
+            if detail := event.get("detail") or event.get("reason"):
+                messages.append(f"{event.get('worker', '')}: {detail}")
+        outcome = Outcome(None, "\n".join(messages), summary["metrics"], summary)
+        if summary["state"] == "finished":
+            outcome.models = [folder / ("report.json" if "analysis" in run else "model.safetensors")]
+            self.processes.run("starling", "run", "export", name, "--out", outcome.models[0])
+        else:
+            outcome.error = f"{summary['state']}: {summary['reason']}"
+            starling(self.processes, "run", "cancel", name)
+            for worker in self._workers():
+                if worker["quarantined"]:
+                    self.processes.run("starling", "worker", "release", worker["name"])
+        watch.wait(PATIENCE)
+        return outcome
+
+
+class Peers:
+    """The members of decentralised runs. Each run starts new processes."""
+
+    def __init__(self, processes: Processes, peers: dict[str, Settings]) -> None:
+        """`peers` holds each peer's configuration."""
+        self.processes, self._peers = processes, peers
+        processes.run("starling", "ca", "init", "--dir", "ca")
+        for name in peers:
+            processes.run("starling", "ca", "peer", "--dir", "ca", "--name", name, "--to", f"{name}.pem")
+
+    def run(self, run: Settings, during: AbstractContextManager[None] | None = None) -> Outcome:
+        """Runs until all peers are done or one exits. `during` is entered while they train."""
+        processes = self.processes
+        folder, file = _new_run(processes, run)
+        addresses = dict(zip(self._peers, free_addresses(len(self._peers)), strict=True))
+        for name, keys in self._peers.items():
+            common = {"name": name, "run": file, "identity": f"{name}.pem", "state_dir": folder / name, "threads": 1}
+            network = {"listen": addresses[name], "bootstrap": list(addresses.values())}
+            config = write_toml(processes.folder / f"{name}.toml", merged(common, network, keys))
+            (processes.folder / f"{name}.log").unlink(missing_ok=True)
+            processes.start(name, "starling", "peer", "--config", config)
+
+        def errors() -> list[str]:
+            return [f"{name}: {processes.log(name)}" for name in addresses if processes.has_exited(name)]
+
+        def metrics() -> list[list[Settings]]:
+            return [json_lines(folder / name / "metrics.jsonl") for name in addresses]
+
+        def are_done() -> bool:
+            return all(rounds and rounds[-1]["round"] == run["rounds"] - 1 for rounds in metrics())
+
+        try:
+            with during or nullcontext():
+                wait_until(lambda: errors() or are_done(), "the peers' last round")
+            if errors():
+                return Outcome(error="\n".join(errors()))
+            models = [folder / f"{name}.safetensors" for name in addresses]
+            for address, model in zip(addresses.values(), models, strict=True):
+                processes.run(
+                    "starling", "peer", "export", "--peer", address, "--identity=ca/operator.pem", "--to", model
+                )
+            warnings = [
+                f"{name}: {line}" for name in addresses for line in processes.log(name).splitlines() if " WARN " in line
+            ]
+            return Outcome(None, "\n".join(warnings), [line for rounds in metrics() for line in rounds], {}, models)
+        finally:
+            for name in addresses:
+                processes.kill(name)
