@@ -1,14 +1,23 @@
 #!/usr/bin/env bash
 # Runs the second test tier: the Rust tests that `cargo test` reports as ignored, because they are slow or need
-# another program. Arguments go to the test binaries, so `tests/slow.sh kill` runs the tests with "kill" in their name.
+# another program. Arguments are filters, so `tests/slow.sh kill` runs the tests with "kill" in their name.
 #
-# Tests whose requirement is missing on this machine are left out and listed at the end.
+# Tests whose requirement is missing on this machine are left out and listed at the end. The script needs
+# cargo-nextest, which runs the tests of all binaries in one queue.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 source tests/requirements.sh
 
+if ! cargo nextest --version > /dev/null 2>&1; then
+  echo "cargo-nextest is not installed; run: cargo install cargo-nextest --locked" >&2
+  exit 1
+fi
+# Many tests wait for timeouts and restarts, so more of them run than there are cores.
+export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
+[ "${STARLING_NIGHTLY:-}" != 1 ] || export NEXTEST_PROFILE=nightly
+
 status=0
-cargo test --locked --no-fail-fast --tests -- --ignored "${filters[@]}" "$@" || status=$?
+cargo nextest run --locked --tests --run-ignored only -- "${filters[@]}" "$@" || status=$?
 printf 'ignored: %s\n' "${ignored[@]}"
 exit "$status"
