@@ -207,7 +207,7 @@ mutant "leak: diverged training fails the job" crates/training/src/upload_privac
 # These two leaks have separate tests, because they depend on a single cell only through timing, or not at all.
 mutant "leak: the text of a failure" $jobs/gateway.rs 's/if self.config.hides_failures\(\)/if false/' \
     'the_same_sentence' tests every_failure_leaves
-mutant "leak: step counts in progress reports" $jobs/mod.rs 's/ \|\| spec.privacy.is_some\(\);/;/' \
+mutant "leak: step counts in progress reports" $jobs/mod.rs 's/hides_site_metrics\(\);/is_masked();/' \
     'counts_no_steps' tests progress_of_a_private_run
 
 exit $survived

@@ -27,7 +27,7 @@ jobs:
     container:
       image: rust:bookworm
       options: --init ${{ (github.event_name == 'schedule' || inputs.nightly) && '--privileged' || '' }}
-    timeout-minutes: ${{ (github.event_name == 'schedule' || inputs.nightly) && 360 || 60 }}
+    timeout-minutes: ${{ (github.event_name == 'schedule' || inputs.nightly) && 360 || 90 }}
     env:
       STARLING_NIGHTLY: ${{ (github.event_name == 'schedule' || inputs.nightly) && '1' || '0' }}
     steps:

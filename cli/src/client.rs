@@ -7,10 +7,11 @@ use crate::{
 };
 use identity::{Connector, IdentityBundle, ProxyDialer};
 use proto::{
+    current::{access_client::AccessClient, operator_client::OperatorClient},
     limits,
     nearest::nearest,
     v1,
-    v1::{access_client::AccessClient, operator_client::OperatorClient, submit_run_from_request::First},
+    v1::submit_run_from_request::First,
 };
 use std::{
     path::PathBuf,

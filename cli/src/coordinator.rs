@@ -54,7 +54,7 @@ pub(crate) struct CoordinatorArgs {
     life: ShutdownArgs,
 }
 
-/// Process-level configuration keys. All other keys belong to `::coordinator::Config`.
+/// Process-level configuration keys. All other keys belong to `::coordinator::Settings`.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct CoordinatorSettings {
@@ -119,8 +119,8 @@ impl CoordinatorSettings {
 /// Extracts and validates the coordinator's configuration.
 pub(crate) fn configure(
     layers: &ConfigLayers,
-) -> Result<(CoordinatorSettings, ::coordinator::Config), CommandError> {
-    let (settings, config): (CoordinatorSettings, ::coordinator::Config) =
+) -> Result<(CoordinatorSettings, ::coordinator::Settings), CommandError> {
+    let (settings, config): (CoordinatorSettings, ::coordinator::Settings) =
         layers.extract_split(PROCESS_KEYS)?;
     let has_tls = config.tls.is_some();
     settings.check(has_tls)?;
@@ -197,7 +197,7 @@ pub(crate) fn main(args: &CoordinatorArgs) -> Result<(), CommandError> {
         let shutdown = stop.clone().cancelled_owned();
         let listener = NotifyingListener::new(listener);
         let folder = config.data_dir.clone();
-        let work = ::coordinator::serve_with_page(config, host, listener, page, shutdown);
+        let work = ::coordinator::run_coordinator(config, host, listener, page, shutdown);
         lifecycle::supervise(args.life, stop, work)
             .await
             .map_err(|error| permissions::explain(error, &folder))

@@ -237,7 +237,7 @@ mod tests {
         let (settings, config) = crate::coordinator::configure(&ConfigLayers::read(&file).unwrap()).unwrap();
         assert_eq!(settings.data["digits"], plan.data.1);
         assert_eq!(config.data_dir, folder.path().join("coordinator"));
-        assert_eq!(config.tls.unwrap().authority, folder.path().join("ca/authority.pem"));
+        assert_eq!(config.tls.as_ref().unwrap().authority, folder.path().join("ca/authority.pem"));
         let config = plan.worker_file(2, "http://127.0.0.1:5").unwrap();
         std::fs::write(&file, toml::to_string(&config).unwrap()).unwrap();
         let config = crate::worker::configure(&ConfigLayers::read(&file).unwrap()).unwrap();

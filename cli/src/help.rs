@@ -71,6 +71,10 @@ starling peer leave --peer 127.0.0.1:7079 --identity ca/operator.pem
 starling run submit run.toml --watch
 starling run list
 starling run export ward-1 --out model.safetensors
+[run check]
+starling run check run.toml
+starling run check run.toml --data patients.csv --workers 5 --target relay
+starling run check run.toml --parameters 1200000 --ledger ward.jsonl --strict --json
 [run submit]
 starling run submit run.toml --watch
 starling run submit run.toml --weights pretrained.safetensors
@@ -270,6 +274,9 @@ starling bench soak --rounds 1000 --workers 12 --tls
 [health]
 starling health 127.0.0.1:7082
 starling health https://127.0.0.1:7077
+[json-schema]
+starling json-schema run > run.json
+starling json-schema worker > worker.json
 [completions]
 starling completions bash > ~/.local/share/bash-completion/completions/starling
 [man]

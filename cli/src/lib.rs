@@ -24,6 +24,7 @@ mod fleet;
 mod health;
 mod help;
 mod identity;
+mod json_schema;
 mod lifecycle;
 mod log;
 #[doc(hidden)]
@@ -101,6 +102,7 @@ enum Command {
     Data(dataset::DataArgs),
     Bench(bench::BenchArgs),
     Health(health::HealthArgs),
+    JsonSchema(json_schema::JsonSchemaArgs),
     Completions(manual::CompletionsArgs),
     Man(manual::ManArgs),
 }
@@ -161,6 +163,7 @@ pub fn main() -> ExitCode {
         Command::Health(args) => {
             lifecycle::runtime().and_then(|runtime| runtime.block_on(health::main(&args)))
         }
+        Command::JsonSchema(args) => json_schema::main(&args),
         Command::Completions(args) => manual::complete(&args, command()),
         Command::Man(args) => manual::write_pages(&args, command()),
     };

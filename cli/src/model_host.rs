@@ -70,7 +70,7 @@ impl EngineHost {
         }
         if let Some(source) = self.sources.get(name) {
             if let DataSource::Table(_) = source {
-                if spec.privacy.is_some() {
+                if spec.pipeline().is_private() {
                     return Err(format!("data set `{name}` is a table. {PRIVATE_SCHEMA}"));
                 }
                 return Err(format!(
@@ -91,7 +91,7 @@ impl EngineHost {
         }
         let known: Vec<&str> = self.sources.keys().chain(self.shapes.keys()).map(String::as_str).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-        let advice = if spec.privacy.is_some() {
+        let advice = if spec.pipeline().is_private() {
             format!("{PRIVATE_SCHEMA}. For other data, add")
         } else {
             "If a site sends no statistics of its table or images, the run file needs `[data.schema]` (`starling \
@@ -104,7 +104,7 @@ impl EngineHost {
         ))
     }
 
-    fn model(&self, spec: &RunSpec) -> Result<Model, String> {
+    pub(crate) fn model(&self, spec: &RunSpec) -> Result<Model, String> {
         let model = Model::new(&spec.model, &self.info(spec)?).map_err(|error| error.to_string())?;
         Ok(model.with_threads(self.threads))
     }

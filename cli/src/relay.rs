@@ -52,7 +52,7 @@ pub(crate) struct RelayArgs {
     life: ShutdownArgs,
 }
 
-/// Relay-specific configuration keys. All other keys belong to `::coordinator::Config`.
+/// Relay-specific configuration keys. All other keys belong to `::coordinator::Settings`.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RelaySettings {
@@ -113,8 +113,9 @@ fn folder() -> PathBuf {
 /// settings for serving workers.
 pub(crate) fn configure(
     layers: &ConfigLayers,
-) -> Result<(SocketAddr, ::worker::Config, ::coordinator::Config), CommandError> {
-    let (settings, config): (RelaySettings, ::coordinator::Config) = layers.extract_split(RELAY_KEYS)?;
+) -> Result<(SocketAddr, ::worker::Config, ::coordinator::Settings), CommandError> {
+    let (settings, mut config): (RelaySettings, ::coordinator::Settings) =
+        layers.extract_split(RELAY_KEYS)?;
     if config.page.is_some() {
         return Err(CommandError::usage(
             "a relay has no dashboard, because its upstream coordinator shows the runs; remove [page]",
@@ -140,7 +141,8 @@ pub(crate) fn configure(
     };
     above.read_token().map_err(CommandError::usage)?;
     above.check().map_err(CommandError::usage)?;
-    Ok((listen, above, ::coordinator::Config { data_dir: store_folder(&data_dir), ..config }))
+    config.data_dir = store_folder(&data_dir);
+    Ok((listen, above, config))
 }
 
 /// Returns the store's folder. A store rejects a folder with other files and `data_dir` holds the identity,
@@ -187,7 +189,7 @@ pub(crate) fn main(args: &RelayArgs) -> Result<(), CommandError> {
 /// Serves the region until `stop` is cancelled, and joins the upstream coordinator once all ports are open.
 async fn serve(
     above: ::worker::Config,
-    config: ::coordinator::Config,
+    config: ::coordinator::Settings,
     listener: NotifyingListener,
     stop: CancellationToken,
 ) -> Result<(), Box<dyn Error>> {
@@ -201,7 +203,7 @@ async fn serve(
     let host = Arc::new(EngineHost::new(BTreeMap::new(), BTreeMap::new(), 1));
     let name = above.name.clone();
     let shutdown = stop.clone().cancelled_owned();
-    let mut serving = pin!(::coordinator::serve_relay(config, host, listener, name, joining, shutdown));
+    let mut serving = pin!(::coordinator::run_relay(config, host, listener, name, joining, shutdown));
     let refused = tokio::select! {
         biased;
         served = &mut serving => return served.map_err(Into::into),

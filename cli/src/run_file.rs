@@ -14,6 +14,14 @@ pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), CommandError> 
     let mut text = inline_analysis_model(file, original.clone())?;
     // Invalid TOML is reported by `from_toml` below.
     if let Ok(mut table) = text.parse::<toml::Table>() {
+        if let Some(section) =
+            ["simulation", "sweep"].into_iter().find(|section| table.contains_key(*section))
+        {
+            let problem = format!(
+                "{section}: this section is only for `starling simulate`; remove it, and give that command --clients, --seeds or --set instead"
+            );
+            return Err(locate(file, CommandError::usage(problem)));
+        }
         let inlined =
             CustomAlgorithmLoader::for_run_file(file).inline_formulas(&mut table).map_err(|error| {
                 let error = CommandError::from(error);

@@ -79,7 +79,7 @@ pub(crate) fn advance_record(
 /// Advances the record past a void secure round. The server vectors are unchanged, so workers that joined in
 /// this round are not yet part of the means over all members. In round 0 those means are still empty, so the
 /// population is updated anyway.
-pub(crate) fn close_void(record: &mut RunRecord, round: u64, population: usize) {
+pub fn close_void(record: &mut RunRecord, round: u64, population: usize) {
     (record.round, record.opening) = (round + 1, None);
     if round == 0 {
         record.population_before = population;

@@ -506,3 +506,44 @@ pub(crate) mod in_store {
     #[deprecated(note = "use `StoredMaskedSet`")]
     pub type ClosingState = StoredMaskedSet;
 }
+
+pub(crate) mod in_serve {
+    use crate::{Config, Listen, ModelHost, ServeError, Upstream, run_coordinator, run_relay, web};
+    use proto::names::WorkerName;
+    use std::sync::Arc;
+    use tokio::net::TcpListener;
+
+    /// Binds the dashboard's address and then serves like [`serve_with_page`].
+    pub async fn serve(
+        config: Config,
+        host: Arc<dyn ModelHost>,
+        listener: impl Listen,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), ServeError> {
+        let page = web::bind_page(&config).await?;
+        serve_with_page(config, host, listener, page, shutdown).await
+    }
+
+    /// Calls [`run_coordinator`] with the defaults of all keys that `config` lacks.
+    pub async fn serve_with_page(
+        config: Config,
+        host: Arc<dyn ModelHost>,
+        listener: impl Listen,
+        page: Option<TcpListener>,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), ServeError> {
+        run_coordinator(config.into(), host, listener, page, shutdown).await
+    }
+
+    /// Calls [`run_relay`] with the defaults of all keys that `config` lacks.
+    pub async fn serve_relay(
+        config: Config,
+        host: Arc<dyn ModelHost>,
+        listener: impl Listen,
+        name: WorkerName,
+        joining: impl Future<Output = Option<Upstream>> + Send + 'static,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<(), ServeError> {
+        run_relay(config.into(), host, listener, name, joining, shutdown).await
+    }
+}

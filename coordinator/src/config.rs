@@ -4,6 +4,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf};
 
+/// All settings of a coordinator, or of the part of a relay that serves workers. Deserialise them, or convert a [`Config`].
+pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
+
+/// The keys that are newer than [`Config`]. Each is a private field that is renamed to its dotted path.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct AddedKeys {}
+
 /// The coordinator's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]

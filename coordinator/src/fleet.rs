@@ -11,11 +11,12 @@ use crate::{
     store::{Store, StoreError, StoreSnapshot},
 };
 use proto::{
+    current::CoordinatorMessage,
     digest::Digest,
     event::RunEvent,
     limits,
     spec::{RunSpec, SpecError},
-    v1::{self, CoordinatorMessage},
+    v1,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

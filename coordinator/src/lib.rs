@@ -8,7 +8,7 @@
 //!
 //! * [`machine`] makes all decisions about a run, without I/O.
 //! * [`private`] enforces differential privacy.
-//! * `run::actor` performs the machine's actions, and `run::mechanism` aggregates the updates.
+//! * `run::actor` performs the machine's actions, and `run::aggregator` aggregates the updates.
 //! * [`closing`] turns a round's aggregate into the next model.
 //! * `service` implements the gRPC services.
 //! * [`store`] persists runs and models.
@@ -34,24 +34,27 @@ mod service;
 mod spool;
 mod status;
 pub mod store;
+pub mod traffic;
 mod transport;
 mod validation;
 mod web;
 
 use clock::Clock;
 
-pub use crate::compat::in_root::*;
-pub use config::{Config, DashboardConfig, DashboardConfigError, TlsConfig};
+pub use crate::compat::{in_root::*, in_serve::*};
+pub use config::{AddedKeys, Config, DashboardConfig, DashboardConfigError, Settings, TlsConfig};
 pub use host::{EvaluationTotals, HostError, HostedModel, ModelEvaluation, ModelHost};
 pub use identity::Listen;
 pub use relay::Upstream;
 pub use run::{
+    aggregator::{AnswerSum, LocalAggregator, LocalAggregatorError},
     asynchronous::asynchrony,
     combine::{centre_name, keep_centres},
     masked::{MaskMismatch, MaskedUpdateError, MaskedUploads, unmask},
     numerics::{accumulate, accumulate_vector},
+    schema_negotiation::{adopt_schema, merge_descriptions},
 };
-pub use serve::{ServeError, serve, serve_relay, serve_with_page};
+pub use serve::{ServeError, run_coordinator, run_relay};
 pub use spool::{SpoolError, UpdateSpool};
 pub use store::StoreError;
 pub use validation::{validate_local_upload, validate_upload};

@@ -1,10 +1,7 @@
 //! Checks that a run fits in this process's memory limit. A round that does not fit would kill the process,
 //! and with it all other runs, after every restart.
 
-use crate::{
-    Config,
-    run::{masked::words_per_integer, relay_sum::allows_relay_sums},
-};
+use crate::{Config, run::masked::words_per_integer};
 use page::{process::memory_limit, table};
 use proto::{secure::width_of, spec::RunSpec};
 
@@ -31,8 +28,8 @@ pub(crate) struct ModelTooLarge {
 pub(crate) fn check_memory(parameters: usize, spec: &RunSpec, config: &Config) -> Result<(), ModelTooLarge> {
     let update = spec.secure.map_or(1, |_| words_per_integer(width_of(spec)));
     // A streamed run needs room for only one model beside its sum, to evaluate it or to receive an update.
-    let is_streamed =
-        allows_relay_sums(spec) && spec.make_algorithm().is_ok_and(|algorithm| algorithm.is_elementwise());
+    let is_streamed = spec.pipeline().allows_relay_sums()
+        && spec.make_algorithm().is_ok_and(|algorithm| algorithm.is_elementwise());
     let uploads =
         if is_streamed { config.uploads_in_memory(parameters as u64 * 4) } else { config.uploads_in_flight };
     check(parameters, update, uploads, memory_limit())

@@ -126,14 +126,14 @@ impl<'a> RetrainingPlan<'a> {
         if let Some(replaced) = record.history.replaces.as_ref().filter(|_| !is_done) {
             return Err(RetrainError::NotDone { run, of: replaced.run.clone() });
         }
-        if record.spec.secure.is_some() {
+        if record.spec.pipeline().is_masked() {
             return Err(RetrainError::Hidden { run, worker: name });
         }
         if !record.has_model() {
             return Err(RetrainError::NoModel { run });
         }
         check_ancestors(runs, deleted, record, worker)?;
-        let is_private = record.spec.privacy.is_some();
+        let is_private = record.spec.pipeline().is_private();
         let is_founder = record.history.founders.contains(worker);
         let as_founder = is_founder.then_some(0);
         // A private run may hide whose updates were accepted, but not who was a candidate.
@@ -300,7 +300,7 @@ impl<'a> RetrainingPlan<'a> {
                 "run {id}, to which {worker} also contributed: `starling run forget {id} --worker {worker}`"
             )
         }));
-        if self.record.spec.privacy.is_some() {
+        if self.record.spec.pipeline().is_private() {
             remains.push(format!(
                 "the results that {run} has already released, whose privacy cost stays in \
                 the ledger"
@@ -389,7 +389,7 @@ fn check_ancestors(
 fn list_contributors(record: &RunRecord) -> String {
     /// The most names to list.
     const NAMED: usize = 8;
-    if record.spec.privacy.is_some() || record.committed.is_empty() {
+    if record.spec.pipeline().is_private() || record.committed.is_empty() {
         return String::new();
     }
     let names: Vec<&str> = record.committed.keys().take(NAMED).map(String::as_str).collect();

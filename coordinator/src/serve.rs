@@ -2,7 +2,7 @@
 //! shutdown.
 
 use crate::{
-    Clock, Config, DashboardConfigError, ModelHost,
+    Clock, Config, DashboardConfigError, ModelHost, Settings,
     access::{
         AccessControl, AccessLayer,
         audit::{AuditAction, AuditNote},
@@ -20,9 +20,9 @@ use crate::{
 use futures::{TryFutureExt, future::BoxFuture};
 use identity::{AnyListener, Listen, Role};
 use proto::{
+    current::{access_server::AccessServer, operator_server::OperatorServer},
     limits,
     names::WorkerName,
-    v1::{access_server::AccessServer, operator_server::OperatorServer},
 };
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::watch};
@@ -93,24 +93,13 @@ pub enum ServeError {
     Reflection(String),
 }
 
-/// Binds the dashboard's address and then serves like [`serve_with_page`].
-pub async fn serve(
-    config: Config,
-    host: Arc<dyn ModelHost>,
-    listener: impl Listen,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
-    let page = web::bind_page(&config).await?;
-    serve_with_page(config, host, listener, page, shutdown).await
-}
-
 /// Serves until `shutdown` completes, and then drains: rejects new work and ends all sessions. Persisted
 /// state is kept.
 ///
 /// The caller binds `listener` and the dashboard's `page` ([`bind_page`](crate::bind_page)), so that it knows
 /// their addresses.
-pub async fn serve_with_page(
-    config: Config,
+pub async fn run_coordinator(
+    config: Settings,
     host: Arc<dyn ModelHost>,
     listener: impl Listen,
     page: Option<TcpListener>,
@@ -127,17 +116,17 @@ pub async fn serve_with_page(
 /// reports that it is not ready.
 ///
 /// # Errors
-/// Fails like [`serve`], and also if the data directory belongs to a coordinator.
-pub async fn serve_relay(
-    config: Config,
+/// Fails like [`run_coordinator`], and also if the data directory belongs to a coordinator.
+pub async fn run_relay(
+    mut config: Settings,
     host: Arc<dyn ModelHost>,
     listener: impl Listen,
     name: WorkerName,
     joining: impl Future<Output = Option<Upstream>> + Send + 'static,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    let workers_max = config.workers_max.min(relay::WORKERS_MAX);
-    let config = Config { workers_max, page: None, ..config };
+    config.workers_max = config.workers_max.min(relay::WORKERS_MAX);
+    config.page = None;
     let above = RelayOptions { name, joining: Box::pin(joining) };
     let options = ServeOptions { page: None, above: Some(above) };
     serve_as(config, host, AnyListener::new(listener), options, Box::pin(shutdown)).await
@@ -157,7 +146,7 @@ struct RelayOptions {
 
 /// Erases the generic types, so that the coordinator is not compiled again for each binary that starts one.
 fn serve_as(
-    config: Config,
+    config: Settings,
     host: Arc<dyn ModelHost>,
     listener: AnyListener,
     options: ServeOptions,
@@ -188,7 +177,7 @@ fn audit_start(store: &Store) -> Result<(), ServeError> {
 }
 
 async fn serve_until(
-    config: Config,
+    config: Settings,
     host: Arc<dyn ModelHost>,
     listener: AnyListener,
     options: ServeOptions,

@@ -49,12 +49,12 @@ pub(crate) fn summary(
         committed: record.round,
         rounds: match &record.analysis {
             Some(progress) => progress.rounds,
-            None if record.spec.analysis.is_some() => 0,
+            None if record.spec.pipeline().is_analysis() => 0,
             None => record.spec.rounds,
         },
-        algorithm: if record.spec.analysis.is_some() {
+        algorithm: if record.spec.pipeline().is_analysis() {
             proto::analysis::ALGORITHM.to_owned()
-        } else if record.spec.evaluation.only {
+        } else if record.spec.pipeline().is_evaluation() {
             page::describe::EVALUATION_ONLY.to_owned()
         } else {
             record.spec.algorithm.label()
@@ -95,7 +95,12 @@ fn awaited_helpers(machine: &RoundMachine) -> String {
 
 /// Explains why a run is waiting.
 fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<String, String>) -> String {
+    let is_capped = record.round > 0
+        && record.spec.privacy.as_ref().is_some_and(|privacy| privacy.participation().is_some());
     let few = match record.spec.cohort.workers {
+        _ if is_capped => {
+            "not enough eligible workers are connected; a worker at its `privacy.participation` limit is not eligible"
+        }
         Some(_) => "not enough eligible workers that match `cohort.workers` are connected",
         None => "not enough eligible workers are connected",
     };
@@ -128,7 +133,7 @@ fn waiting_reason(record: &RunRecord, machine: &RoundMachine, unfit: &BTreeMap<S
         return format!("{few}: worker `{worker}` cannot take part: {why}");
     }
     let Some(name) = model else {
-        return if record.spec.privacy.is_some() && record.spec.analysis.is_none() {
+        return if record.spec.pipeline().is_private() && !record.spec.pipeline().is_analysis() {
             few.to_owned()
         } else {
             format!("{few}{}", describe_missing_workers(machine))

@@ -16,10 +16,12 @@ pub enum AlertKind {
     ShardConflict,
     /// An update is all zeros. This is a single event and not a lasting condition, so it is only in the event log.
     EmptyUpdate,
+    /// Sites seem to record a column in different units or codes.
+    DataMismatch,
 }
 
 impl AlertKind {
-    /// All kinds of lasting conditions, which a run's status lists.
+    /// The kinds of lasting conditions that Prometheus metrics count.
     pub const ALL: [Self; 4] =
         [Self::WorkerExcluded, Self::WorkerBusy, Self::MetricMissing, Self::ShardConflict];
 
@@ -31,6 +33,7 @@ impl AlertKind {
             Self::MetricMissing => "metric_missing",
             Self::ShardConflict => "shard_conflict",
             Self::EmptyUpdate => "empty_update",
+            Self::DataMismatch => "data_mismatch",
         }
     }
 }

@@ -28,13 +28,25 @@ pub mod secure;
 pub use crate::compat::in_root::*;
 pub use spec::{self, names, nearest};
 
-/// Generated code of package `starling.v1`.
+/// Generated code of package `starling.v1`, as released. These types never gain fields, variants or methods.
 #[allow(missing_docs, clippy::pedantic, clippy::large_enum_variant, clippy::too_many_lines, unreachable_pub)]
 pub mod v1 {
     tonic::include_proto!("starling.v1");
 }
 
-/// Descriptors of the package, for gRPC reflection.
+/// Generated code of package `starling.v1`, as this build speaks it. A type that has not changed is the one in [`v1`],
+/// and a message that has changed converts to and from it with `From`.
+///
+/// This module is for Starling's own crates, and can change in any release.
+// Left out of rustdoc, because cargo-semver-checks takes a hidden re-export of a trait in `v1` for a sealed trait.
+#[cfg(not(doc))]
+#[doc(hidden)]
+#[allow(missing_docs, clippy::pedantic, clippy::large_enum_variant, clippy::too_many_lines, unreachable_pub)]
+pub mod current {
+    include!(concat!(env!("OUT_DIR"), "/current/starling.v1.rs"));
+}
+
+/// Descriptors of the current package, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/starling.bin"));
 
 /// Returns the HTTP/2 paths of all RPCs in the package.
@@ -93,7 +105,15 @@ pub const DILOCO: &str = "diloco";
 pub const EVALUATION_ONLY: &str = "evaluation-only";
 /// Capability of a worker that knows `[model] kind = "pretrained"`.
 pub const PRETRAINED: &str = "pretrained";
-/// The optional features that this build supports.
+/// Capability that a relay adds to those of its workers if it supports secure aggregation.
+pub const RELAYED_MASKS: &str = "relayed-masks";
+/// Worker capability required by runs that combine DP-SGD or local noise with upload compression or a combiner.
+pub const NOISE_POST_PROCESSING: &str = "noise-post-processing";
+/// The capabilities that every worker of this build has in addition to [`CAPABILITIES`].
+pub const ADDED_CAPABILITIES: &[&str] =
+    &[EVALUATION_ONLY, PRETRAINED, DILOCO, analysis::CAPABILITY, NOISE_POST_PROCESSING];
+/// Optional features that this build supports. The length is part of the type, so new ones go into
+/// [`ADDED_CAPABILITIES`].
 pub const CAPABILITIES: [&str; 9] = [
     "resume",
     "federated-evaluation",

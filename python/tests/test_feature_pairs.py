@@ -46,7 +46,12 @@ FEATURES = {
     "federated_evaluation": {"evaluation.federated": True},
 }
 # The release refused these pairs.
-NEWLY_ALLOWED = {}
+NEWLY_ALLOWED = {
+    "local_gaussian + compression": "d523029e4cbbee25",
+    "local_gaussian + median": "13ad1ebb20ace64f",
+    "dp_sgd + compression": "2f94bd0662d9da4c",
+    "dp_sgd + median": "62081693cf58e3b6",
+}
 
 
 def pairs():
@@ -60,6 +65,9 @@ def pairs():
                 # These mechanisms sample the cohort themselves.
                 sample = {"kind": "poisson", "rate": 0.999 if first in DISTRIBUTED else 0.7}
                 run = merged(run, {"cohort.size": None, "privacy.sampling": sample})
+            if first == "dp_sgd" and second in ("compression", "median"):
+                # DP-SGD does not use this key, which is an error in a file that no release accepted.
+                run = merged(run, {"local.batch": None})
             yield f"{first} + {second}", run
 
 

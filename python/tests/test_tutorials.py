@@ -167,11 +167,11 @@ def test_source_paths_exist():
 
 
 def test_rust_names_in_the_developer_pages_exist():
-    """Checks types and constants. The deprecated aliases in `renamed.rs` do not count."""
+    """Checks types and constants. The deprecated aliases in `compat.rs` do not count."""
     folders = ("cli", "coordinator", "crates", "gossip", "privacy", "proto", "tests/src", "worker")
-    sources = [file for folder in folders for file in (ROOT / folder).rglob("*.rs") if file.name != "renamed.rs"]
+    sources = [file for folder in folders for file in (ROOT / folder).rglob("*.rs") if file.name != "compat.rs"]
     definition = re.compile(r"\b(?:struct|enum|trait|const|static) ([A-Z]\w+)")
-    defined = {"Default", *(name for file in sources for name in definition.findall(file.read_text()))}
+    defined = {"Default", "From", *(name for file in sources for name in definition.findall(file.read_text()))}
     for page in (DOCS / "concepts/architecture.md", DOCS / "guides/extending.md"):
         assert set(re.findall(r"`([A-Z]\w+)`", page.read_text())) - defined == set(), page.name
 

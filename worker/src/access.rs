@@ -10,10 +10,7 @@ use identity::{
     Connector, CurrentCertificate, Dial, Fingerprint, Identity, IdentityBundle, IdentityError, Role,
     SigningRequest, Token,
 };
-use proto::{
-    limits,
-    v1::{self, access_client::AccessClient},
-};
+use proto::{current::access_client::AccessClient, limits, v1};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,

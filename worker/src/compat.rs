@@ -201,7 +201,15 @@ pub(crate) mod in_ledger {
 }
 
 pub(crate) mod in_message {
-    use crate::message::{EvaluationAssignment, RemoteVector, RunSetupRequest};
+    use crate::message::{
+        CoordinatorCommand, EvaluationAssignment, MessageError, RemoteVector, RunSetupRequest,
+    };
+
+    /// Parses a coordinator message. Returns `None` if this version does not know its kind.
+    #[allow(clippy::useless_conversion, reason = "the types differ once the message gains a field")]
+    pub fn read(message: proto::v1::CoordinatorMessage) -> Result<Option<CoordinatorCommand>, MessageError> {
+        crate::message::parse(message.into())
+    }
 
     #[doc(hidden)]
     #[deprecated(note = "use `CoordinatorCommand`")]
@@ -225,7 +233,43 @@ pub(crate) mod in_message {
 }
 
 pub(crate) mod in_peer {
-    use crate::peer::{CustomPeerRound, PeerConnections, WireFormat};
+    use crate::peer::{ConnectionKind, CustomPeerRound, NetError, PeerConnections, WireFormat};
+    use crate::{
+        Train, WorkerError,
+        peer::{Config, PeerEnvironment, PeerExit, run_peer, run_peer_in},
+    };
+    use identity::Listen;
+    use proto::{limits::MESSAGE_BYTES, pacing::PacedChannel, v1::peers_client::PeersClient};
+    use spec::RunSpec;
+    use tokio::net::TcpListener;
+    use tokio_util::sync::CancellationToken;
+
+    impl PeerConnections {
+        /// Returns a client for any peer at `HOST:PORT`. Fails if the address is invalid.
+        pub fn client(
+            &self,
+            address: &str,
+            kind: ConnectionKind,
+        ) -> Result<PeersClient<PacedChannel>, NetError> {
+            self.channel(None, address, kind).map(released_client)
+        }
+
+        /// Returns a client that only accepts the named peer at `HOST:PORT`. Fails if the address is invalid.
+        pub fn client_of(
+            &self,
+            name: &str,
+            address: &str,
+            kind: ConnectionKind,
+        ) -> Result<PeersClient<PacedChannel>, NetError> {
+            self.channel(Some(name), address, kind).map(released_client)
+        }
+    }
+
+    fn released_client(channel: PacedChannel) -> PeersClient<PacedChannel> {
+        PeersClient::new(channel)
+            .max_decoding_message_size(MESSAGE_BYTES)
+            .max_encoding_message_size(MESSAGE_BYTES)
+    }
 
     #[doc(hidden)]
     #[deprecated(note = "use `CustomPeerRound`")]
@@ -246,6 +290,28 @@ pub(crate) mod in_peer {
     #[doc(hidden)]
     #[deprecated(note = "use `WireFormat`")]
     pub type Form = WireFormat;
+
+    /// Calls [`run_peer`] with the defaults of all keys that `config` lacks.
+    pub async fn run(
+        config: Config,
+        spec: RunSpec,
+        listener: TcpListener,
+        trainer: Box<dyn Train>,
+        stop: CancellationToken,
+    ) -> Result<PeerExit, WorkerError> {
+        run_peer(config.into(), spec, listener, trainer, stop).await
+    }
+
+    /// Calls [`run_peer_in`] with the defaults of all keys that `config` lacks.
+    pub async fn run_in<L: Listen>(
+        config: Config,
+        spec: RunSpec,
+        place: PeerEnvironment<L>,
+        trainer: Box<dyn Train>,
+        stop: CancellationToken,
+    ) -> Result<PeerExit, WorkerError> {
+        run_peer_in(config.into(), spec, place, trainer, stop).await
+    }
 }
 
 pub(crate) mod in_provider {
@@ -412,4 +478,32 @@ pub(crate) mod in_transfer {
     #[doc(hidden)]
     #[deprecated(note = "use `UploadOutcome`")]
     pub use crate::transfer::UploadOutcome as Verdict;
+}
+
+pub(crate) mod in_driver {
+    use crate::{Config, Train, WorkerError, run_worker};
+    use identity::{Dial, ProxyDialer};
+    use std::sync::Arc;
+
+    /// Runs a worker with any trainer until `shutdown` completes.
+    ///
+    /// # Errors
+    /// Same as [`run_worker`].
+    pub async fn run(
+        config: Config,
+        trainer: Box<dyn Train>,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), WorkerError> {
+        run_on(config, trainer, Arc::new(ProxyDialer::from_environment()), shutdown).await
+    }
+
+    /// Calls [`run_worker`] with the defaults of all keys that `config` lacks.
+    pub async fn run_on(
+        config: Config,
+        trainer: Box<dyn Train>,
+        dial: Arc<dyn Dial>,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), WorkerError> {
+        run_worker(config.into(), trainer, dial, shutdown).await
+    }
 }

@@ -23,6 +23,15 @@ use std::{
 pub use training::DataShard;
 use training::{TrainerResources, objective};
 
+/// All settings of a worker. Deserialise them, or convert a [`Config`].
+pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
+
+/// The keys that are newer than [`Config`]. Each is a private field that is renamed to its dotted path.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct AddedKeys {}
+
 /// A worker's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -142,7 +142,7 @@ impl AlgorithmPolicy {
         let digest = digest(&program);
         let run = run.clone();
         match &self.own {
-            AllowedCustomAlgorithms::Any(BlanketDecision::Allowed) if spec.secure.is_none() => Ok(()),
+            AllowedCustomAlgorithms::Any(BlanketDecision::Allowed) if !spec.pipeline().is_masked() => Ok(()),
             AllowedCustomAlgorithms::Any(BlanketDecision::Allowed) => {
                 Err(AlgorithmRefusal::Unlisted { digest, run })
             }

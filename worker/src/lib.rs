@@ -43,8 +43,8 @@ pub mod transfer;
 
 pub use crate::compat::in_root::*;
 pub use algorithms::evaluation;
-pub use config::{Config, ConfigError, DataShard};
-pub use driver::{run, run_on, run_with_engine, run_with_model};
+pub use config::{Config, ConfigError, DataShard, Settings};
+pub use driver::{run, run_on, run_with_engine, run_with_model, run_worker};
 pub use error::WorkerError;
 pub use trainers::{ParentProcess, Trainers};
 pub use training::{Train, objective};

@@ -11,13 +11,14 @@ use algorithms::{
 };
 use privacy::ClipNorm;
 use proto::{
+    current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     download::ModelEncoding,
     model::ModelParts,
     names::{RunId, WorkerName},
     secure,
     spec::RunSpec,
-    v1::{self, DeclineReason, ErrorCode, coordinator_message::Body},
+    v1::{self, DeclineReason, ErrorCode},
 };
 use std::{sync::Arc, time::Duration};
 use training::{EvaluationResult, EvaluationScores, TrainError, WorkerEvaluation};
@@ -259,7 +260,7 @@ pub struct MessageError {
 }
 
 /// Parses a coordinator message. Returns `None` if this version does not know its kind.
-pub fn read(message: v1::CoordinatorMessage) -> Result<Option<CoordinatorCommand>, MessageError> {
+pub(crate) fn parse(message: CoordinatorMessage) -> Result<Option<CoordinatorCommand>, MessageError> {
     let Some(body) = message.body else { return Ok(None) };
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let command = match body {
@@ -512,7 +513,7 @@ mod tests {
     const SPEC: &str =
         r#"{"name":"r","rounds":1,"model":{"kind":"flat","parameters":3},"data":{"name":"d"}}"#;
 
-    fn wire(spec: &str, digest: Vec<u8>) -> v1::CoordinatorMessage {
+    fn wire(spec: &str, digest: Vec<u8>) -> CoordinatorMessage {
         let vectors = vec![v1::VectorRef { name: "w".into(), digest, length: 3, encoded: None }];
         let assignment = v1::Assignment {
             run: "r-1".into(),
@@ -526,12 +527,12 @@ mod tests {
             begins_anew: false,
             ..v1::Assignment::default()
         };
-        v1::CoordinatorMessage { body: Some(Body::Assignment(assignment)) }
+        CoordinatorMessage { body: Some(Body::Assignment(assignment)) }
     }
 
     #[test]
     fn an_assignment_is_read_and_its_basis_ignores_time() {
-        let Ok(Some(CoordinatorCommand::Assign(a))) = read(wire(SPEC, vec![7; 32])) else {
+        let Ok(Some(CoordinatorCommand::Assign(a))) = parse(wire(SPEC, vec![7; 32])) else {
             panic!("not read")
         };
         assert_eq!((a.round, a.committed, a.vectors.len()), (4, Some(2), 1));
@@ -543,15 +544,15 @@ mod tests {
     #[test]
     fn what_cannot_be_understood_is_declined_or_named() {
         for message in [wire("{}", vec![7; 32]), wire(SPEC, vec![7; 31]), wire("nonsense", vec![7; 32])] {
-            let Ok(Some(CoordinatorCommand::Unusable { run, round: 4, detail })) = read(message) else {
+            let Ok(Some(CoordinatorCommand::Unusable { run, round: 4, detail })) = parse(message) else {
                 panic!("not refused")
             };
             assert_eq!(run.as_str(), "r-1");
             assert!(!detail.is_empty());
         }
         let closed = v1::RoundClosed { run: "../x".into(), round: 1, included: true };
-        let error = read(v1::CoordinatorMessage { body: Some(Body::Closed(closed)) }).unwrap_err();
+        let error = parse(CoordinatorMessage { body: Some(Body::Closed(closed)) }).unwrap_err();
         assert!(error.to_string().contains("../x"), "{error}");
-        assert_eq!(read(v1::CoordinatorMessage { body: None }), Ok(None));
+        assert_eq!(parse(CoordinatorMessage { body: None }), Ok(None));
     }
 }

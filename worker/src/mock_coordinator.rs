@@ -5,14 +5,16 @@ use algorithms::Vector;
 use proto::{
     PROTOCOL_VERSION,
     chunk::{bytes_of, chunks},
-    digest::Digest,
-    v1::{
-        self, Chunk, CoordinatorMessage, FetchRequest, UploadReply, UploadRequest, WorkerMessage,
+    current::{
+        CoordinatorMessage, WorkerMessage,
         coordinator_message::Body as CoordinatorBody,
         fleet_server::{Fleet, FleetServer},
-        upload_reply::Body as Reply,
-        upload_request::Body as Part,
         worker_message::Body,
+    },
+    digest::Digest,
+    v1::{
+        self, Chunk, FetchRequest, UploadReply, UploadRequest, upload_reply::Body as Reply,
+        upload_request::Body as Part,
     },
 };
 use std::{

@@ -86,7 +86,7 @@ impl SitePolicy {
     pub(crate) fn analysis_rules(&self, spec: &RunSpec) -> SiteRules {
         SiteRules {
             min_count: self.min_records,
-            allows_small_counts: spec.secure.is_some() || self.trusts_coordinator,
+            allows_small_counts: spec.pipeline().is_masked() || self.trusts_coordinator,
         }
     }
 

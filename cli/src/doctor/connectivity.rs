@@ -9,8 +9,8 @@ use crate::exit::error_chain;
 use ::worker::{access::CoordinatorRoute, config::is_loopback};
 use identity::{Connector, Dial, ProxyDialer, Role};
 use proto::{
-    limits,
-    v1::{self, fleet_client::FleetClient, operator_client::OperatorClient},
+    current::{fleet_client::FleetClient, operator_client::OperatorClient},
+    limits, v1,
 };
 use std::{io, time::Duration};
 use tokio::{net::lookup_host, time::timeout};

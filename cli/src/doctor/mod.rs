@@ -192,7 +192,7 @@ async fn examine(args: &DoctorArgs) -> Vec<CheckResult> {
 fn coordinator_url(args: &DoctorArgs) -> String {
     let of_worker = |file: &PathBuf| {
         let config = ConfigLayers::read(file).and_then(|layers| crate::worker::configure(&layers)).ok()?;
-        Some(config.coordinator)
+        Some(config.coordinator.clone())
     };
     let named = args.coordinator.clone().or_else(|| args.worker_config.as_ref().and_then(of_worker));
     named.unwrap_or_else(|| DEFAULT_URL.to_owned())

@@ -8,10 +8,11 @@ use crate::{
 use ::worker::peer::{ConnectionKind, PeerConnections};
 use identity::{IdentityBundle, ProxyDialer};
 use proto::{
+    current::peers_client::PeersClient,
     digest::Digest,
     limits::{CALL, STALL},
     pacing::PacedChannel,
-    v1::{self, ExportHeader, export_message::Body, peers_client::PeersClient},
+    v1::{self, ExportHeader, export_message::Body},
 };
 use std::{
     path::{Path, PathBuf},
@@ -61,7 +62,7 @@ impl PeerQueryClient {
         connection_kind: ConnectionKind,
     ) -> Result<PeersClient<PacedChannel>, CommandError> {
         self.0
-            .client(address, connection_kind)
+            .connect(None, address, connection_kind)
             .map_err(|error| CommandError::usage(format!("--peer {address}: {error}")))
     }
 
@@ -78,7 +79,7 @@ impl PeerQueryClient {
         let mut client = match name {
             None => self.client(address, ConnectionKind::Small)?,
             Some(name) => {
-                self.0.client_of(name, address, ConnectionKind::Small).map_err(CommandError::internal)?
+                self.0.connect(Some(name), address, ConnectionKind::Small).map_err(CommandError::internal)?
             }
         };
         let reply = timeout(CALL, client.peer_status(v1::PeerStatusRequest {})).await;

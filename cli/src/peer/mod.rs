@@ -18,6 +18,7 @@ use clap::Subcommand;
 use client::{PeerQueryClient, PeerTarget};
 use proto::v1::PeerStatusReply;
 use serde_json::{Value, json};
+use spec::plan::{RunPlan, Target};
 use std::path::PathBuf;
 use tokio_util::sync::CancellationToken;
 
@@ -125,8 +126,8 @@ pub(crate) fn main(args: PeerArgs) -> Result<(), CommandError> {
 }
 
 /// Extracts and validates a peer's configuration.
-pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Config, CommandError> {
-    let config: node::Config = layers.extract()?;
+pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Settings, CommandError> {
+    let config: node::Settings = layers.extract()?;
     config.check().map_err(CommandError::usage)?;
     Ok(config)
 }
@@ -137,6 +138,8 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     let layers = layers.flag("until_done", args.until_done.then_some(true));
     let config = configure(&layers)?;
     let (_, spec) = read_spec(&config.run)?;
+    RunPlan::compile(spec.clone(), Target::Peer)
+        .map_err(|error| locate(&config.run, CommandError::usage(error)))?;
     missing_data::warn(&config.datasets);
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;
@@ -156,7 +159,8 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
         systemd::ready();
         let (stopping, file) = (stop.clone(), config.run.clone());
         let folder = config.state_dir.clone();
-        let work = async { node::run(config, spec, listener, Box::new(trainers), stopping).await.map(drop) };
+        let work =
+            async { node::run_peer(config, spec, listener, Box::new(trainers), stopping).await.map(drop) };
         lifecycle::supervise(args.daemon.life, stop, Box::pin(work))
             .await
             .map_err(|error| crate::permissions::explain(locate(&file, error), &folder))

@@ -121,9 +121,15 @@ impl AccountingArgs {
 
 /// Warns if a client-level run's δ is too large for the number of clients.
 pub(crate) fn warn_if_run_delta_too_large(spec: &RunSpec, clients: Option<u64>) {
-    if let Some(privacy) = spec.privacy.as_ref().filter(|privacy| privacy.unit() == PrivacyUnit::Client) {
-        warn_if_delta_too_large(privacy.delta(), clients);
+    if let Some(why) = run_delta_warning(spec, clients) {
+        output::note(format!("warning: {why}"));
     }
+}
+
+/// Returns the text of [`warn_if_run_delta_too_large`].
+pub(crate) fn run_delta_warning(spec: &RunSpec, clients: Option<u64>) -> Option<String> {
+    let privacy = spec.privacy.as_ref().filter(|privacy| privacy.unit() == PrivacyUnit::Client)?;
+    too_large(privacy.delta(), clients?)
 }
 
 /// Warns if δ is too large for the number of units.

@@ -16,7 +16,7 @@ mod rounds;
 mod shared_args;
 mod verify;
 
-pub(crate) use accounting_args::warn_if_run_delta_too_large;
+pub(crate) use accounting_args::{run_delta_warning, warn_if_run_delta_too_large};
 
 use crate::exit::CommandError;
 use clap::Subcommand;

@@ -1,5 +1,6 @@
 //! `starling run`: submits, watches and controls runs, and exports their results.
 
+mod check;
 mod delete;
 pub(crate) mod export;
 mod follow;
@@ -78,6 +79,7 @@ struct ExportOutputArgs {
 
 #[derive(Debug, Subcommand)]
 enum RunSubcommand {
+    Check(check::CheckArgs),
     /// Validates a run file and submits it to the coordinator.
     ///
     /// JSON fields: the same as `run list`. With --watch, events follow as in `run watch`.
@@ -220,6 +222,7 @@ pub(crate) fn main(args: RunArgs) -> Result<(), CommandError> {
 
 async fn run_subcommand(what: RunSubcommand) -> Result<(), CommandError> {
     match what {
+        RunSubcommand::Check(args) => check::main(&args),
         RunSubcommand::Submit { file, watch, weights, from, signing_key, remote } => {
             let begins = match (weights, from) {
                 (Some(file), _) => InitialWeightsSource::File(file),
@@ -301,7 +304,7 @@ async fn submit(
         output::line(describe::run_json(&run))?;
     } else if let Some(settings) = &spec.analysis {
         output::line(format!("submitted {}: `{}` analysis", run.id, settings.kind()))?;
-    } else if spec.evaluation.only {
+    } else if spec.pipeline().is_evaluation() {
         output::line(format!("submitted {}: evaluation without training", run.id))?;
     } else {
         output::line(format!("submitted {}: {} rounds of {}", run.id, run.rounds, run.algorithm))?;

@@ -53,7 +53,7 @@ pub(super) async fn watch(run: &str, from: u64, remote: &RemoteArgs) -> Result<(
         analysis_outcome(
             &id,
             &ended,
-            RunSpec::from_json(&detail.spec).is_ok_and(|spec| spec.privacy.is_some()),
+            RunSpec::from_json(&detail.spec).is_ok_and(|spec| spec.pipeline().is_private()),
         )?;
         return super::report::print(&id, remote).await;
     }

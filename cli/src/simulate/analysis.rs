@@ -60,6 +60,7 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<(), Co
             AnalysisFailure::Failed(_) => CommandError::new(FailureCode::Failed, failure),
         })?;
     let seconds = started.elapsed().as_secs_f64();
+    trial.cohort_warnings(report.sites.len()).for_each(output::note);
     let written = write_files(&report, folder)?;
     if args.json {
         return output::line(json!({

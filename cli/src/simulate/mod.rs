@@ -21,8 +21,9 @@ use experiments::{
     custom_algorithm::CustomAlgorithmLoader,
     sweep::{self, DataArg, Seeds, Sweep, SweepAxis, SweepOptions, Trial},
 };
+use proto::spec::plan::{RunPlan, Target};
 use report::report;
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 /// Simulates federated training in one process, or sweeps over settings and seeds.
 ///
@@ -156,13 +157,33 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
     Ok(Duration::try_from_secs_f64(number).unwrap_or(Duration::MAX))
 }
 
+/// Prints each warning and note of the trials' plans once.
+fn report_plans(sweep: &Sweep) -> Result<(), CommandError> {
+    let mut counts = BTreeMap::<String, usize>::new();
+    for trial in &sweep.points {
+        let plan =
+            RunPlan::from_validated(trial.spec.clone(), Target::Simulator).map_err(CommandError::usage)?;
+        let unused = plan.warnings().into_iter().map(|unused| format!("warning: {unused}"));
+        for message in unused.chain(plan.weighting_note().map(|note| format!("note: {note}"))) {
+            *counts.entry(message).or_default() += 1;
+        }
+    }
+    let trials = sweep.points.len();
+    for (message, count) in counts {
+        let scope = if count < trials { format!(" (in {count} of {trials} trials)") } else { String::new() };
+        output::note(format!("{message}{scope}"));
+    }
+    Ok(())
+}
+
 /// Runs `starling simulate`.
 pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
     let text = crate::run_file::inline_analysis_model(&args.file, output::read_settings(&args.file)?)?;
     let mut rules = CustomAlgorithmLoader::for_run_file(&args.file);
     let mut sweep = Sweep::read(&text, &args.sets, args.seeds.as_ref(), args.clients, &mut rules)
         .map_err(|problem| CommandError::usage(format!("{}: {problem}", args.file.display())))?;
-    if sweep.points.iter().any(|point| point.spec.analysis.is_some()) {
+    report_plans(&sweep)?;
+    if sweep.points.iter().any(|point| point.spec.pipeline().is_analysis()) {
         return analysis::main(args, &sweep);
     }
     sweep.resolve_partition_files(&args.file);
@@ -174,11 +195,6 @@ pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
     })?;
     if let Some(device) = placement.label().filter(|_| !args.json) {
         output::note(format!("clients train on {device}"));
-    }
-    if sweep.points.iter().any(|point| point.has_narrow_sums) {
-        output::note(
-            "warning: sums have 64 bits here: `secure.bits` and `secure.range` only apply in a real federation",
-        );
     }
     if let Some(Trial { spec, clients, .. }) = sweep.points.first() {
         warn_if_run_delta_too_large(spec, clients.map(|clients| clients as u64));

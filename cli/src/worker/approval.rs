@@ -30,7 +30,7 @@ impl ApprovalArgs {
     fn load(&self) -> Result<Config, CommandError> {
         // The worker may get its name from a flag, and nothing here depends on the name.
         let layers = ConfigLayers::read(&self.config)?.flag("name", Some("worker"));
-        layers.flag("state_dir", self.state_dir.as_ref()).extract()
+        layers.flag("state_dir", self.state_dir.as_ref()).extract().map(::worker::Settings::into_released)
     }
 }
 

@@ -176,8 +176,8 @@ pub(crate) fn main(args: WorkerArgs) -> Result<(), CommandError> {
 }
 
 /// Extracts and validates a worker's configuration.
-pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Config, CommandError> {
-    let mut config: ::worker::Config = layers.extract()?;
+pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Settings, CommandError> {
+    let mut config: ::worker::Settings = layers.extract()?;
     config.read_token().map_err(CommandError::usage)?;
     config.check().map_err(CommandError::usage)?;
     Ok(config)
@@ -186,7 +186,7 @@ pub(crate) fn configure(layers: &ConfigLayers) -> Result<::worker::Config, Comma
 fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let layers = args.daemon.layers()?.flag("coordinator", args.coordinator.as_ref());
     let layers = layers.flag("final_model", args.final_model.as_ref());
-    let config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
+    let mut config = configure(&layers.flag("until_done", args.until_done.then_some(true)))?;
     tracing::info!(name = %config.name, coordinator = config.coordinator, "starting");
     missing_data::warn(&config.datasets);
     let stop = CancellationToken::new();
@@ -194,13 +194,14 @@ fn serve(args: &WorkerDaemonArgs) -> Result<(), CommandError> {
     let trainers = Trainers::start(&config, parent)
         .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
     let offered: Vec<String> = trainers.offers().into_iter().map(|offer| offer.name).collect();
-    let config = config.bind_models(&offered).map_err(CommandError::usage)?;
+    *config = (*config).clone().bind_models(&offered).map_err(CommandError::usage)?;
     lifecycle::runtime()?.block_on(async {
         // Report readiness without waiting for a connection. An unreachable coordinator must neither block
         // the machine's boot nor make systemd kill the worker.
         systemd::ready();
         let folder = config.state_dir.clone();
-        let work = ::worker::run(config, Box::new(trainers), stop.clone().cancelled_owned());
+        let dial = std::sync::Arc::new(identity::ProxyDialer::from_environment());
+        let work = ::worker::run_worker(config, Box::new(trainers), dial, stop.clone().cancelled_owned());
         lifecycle::supervise(args.daemon.life, stop, work)
             .await
             .map_err(|error| crate::permissions::explain(error, &folder))

@@ -28,7 +28,7 @@ impl LocalWorker {
             // Nothing here depends on the name.
             None => ConfigLayers::without_file().flag("name", Some("worker")),
         };
-        layers.flag("state_dir", self.state_dir.as_ref()).extract()
+        layers.flag("state_dir", self.state_dir.as_ref()).extract().map(::worker::Settings::into_released)
     }
 
     /// Returns the worker's state folder, or fails if there is none.

@@ -106,7 +106,7 @@ fn out_and_to_are_interchangeable() {
 #[test]
 fn commands_that_print_a_result_have_json_and_list_its_fields() {
     // Daemons, and commands whose output is code or a set of files.
-    let exempt = ["coordinator", "relay", "provider", "completions", "man", "rule rust"];
+    let exempt = ["coordinator", "relay", "provider", "completions", "json-schema", "man", "rule rust"];
     for (path, command) in commands().into_iter().filter(|(_, command)| !command.has_subcommands()) {
         if !exempt.contains(&path.trim_start_matches("starling ")) {
             assert!(command.get_arguments().any(|arg| arg.get_long() == Some("json")), "{path}: no --json");
@@ -166,7 +166,7 @@ fn json_predictions_match_the_table() {
 }
 
 /// Checks that a page equals `generate` of its current text, or rewrites it if `STARLING_UPDATE_DOCS` is set.
-fn check_page(page: &str, generate: impl FnOnce(&str) -> String) {
+pub(crate) fn check_page(page: &str, generate: impl FnOnce(&str) -> String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
     let current = fs::read_to_string(&path).unwrap_or_default();
     let expected = generate(&current);

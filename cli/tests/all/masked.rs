@@ -38,7 +38,7 @@ fn a_secure_run_produces_the_same_models_as_a_plain_run() {
 
 /// The event that starts each phase of a round, and the number of updates received by then. The phases are
 /// training, uploading, unmasking and the time between rounds.
-const PHASES: [(&str, usize); 4] =
+pub(crate) const PHASES: [(&str, usize); 4] =
     [("round_opened", 0), ("update_applied", 1), ("update_applied", WORKERS), ("round_committed", WORKERS)];
 
 /// Returns whether `phase` has started in a round opened after the first `before` events, or the run has
@@ -55,6 +55,15 @@ fn has_begun(fleet: &ProcessFleet, before: usize, phase: usize) -> bool {
     is_there || events.iter().any(|event| event["event"] == "finished")
 }
 
+/// Waits for `phase` of the next round of the run that is being watched.
+pub(crate) fn await_phase(fleet: &ProcessFleet, phase: usize) {
+    let (before, started) = (fleet.watched().len(), Instant::now());
+    while !has_begun(fleet, before, phase) {
+        assert!(started.elapsed() < Duration::from_mins(3), "{:?} does not come", PHASES[phase]);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
 #[test]
 #[ignore = "slow: kills processes"]
 fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
@@ -68,11 +77,7 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
     let mut watching = fleet.watch(&secure);
     // Every worker is a helper, too.
     for (kill, victim) in [0, WORKERS, 1].into_iter().cycle().take(3 * PHASES.len()).enumerate() {
-        let (before, started) = (fleet.watched().len(), Instant::now());
-        while !has_begun(&fleet, before, kill / 3) {
-            assert!(started.elapsed() < Duration::from_mins(3), "{:?} does not come", PHASES[kill / 3]);
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        await_phase(&fleet, kill / 3);
         // Vary the moment within the phase between test runs.
         std::thread::sleep(Duration::from_millis(now_ms() % 10));
         fleet.kill_and_start(victim, Duration::ZERO);

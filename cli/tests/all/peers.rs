@@ -297,7 +297,7 @@ fn each_peer_charges_its_own_updates_and_reports_no_metrics() {
     let mut again = starling(&["peer", "--config", text(&fleet.path("peer-2.toml"))]);
     let output = again.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && stderr.contains("each must add noise to its own update"), "{stderr}");
+    assert!(!output.status.success() && stderr.contains("only peers; expected `local_gaussian`"), "{stderr}");
 }
 
 /// Retransmissions are kept rare, because the test counts bytes and a busy machine responds late.

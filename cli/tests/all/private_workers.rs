@@ -34,11 +34,15 @@ const STEPS: &str = "unit = \"record\"\nadjacency = \"zero_out\"\nmechanism = \"
 
 /// Exports a worker's local ledger.
 fn ledger(fleet: &ProcessFleet, worker: &str) -> PrivacyJournal {
+    ledger_of(fleet, worker, "digits")
+}
+
+fn ledger_of(fleet: &ProcessFleet, worker: &str, dataset: &str) -> PrivacyJournal {
     let file = fleet.path("own.jsonl");
     let (dir, to) = (fleet.path(worker), file.to_str().unwrap());
     let place = ["--state-dir", dir.to_str().unwrap()];
     fleet
-        .run_json(&[&["privacy", "ledger", "export", "digits", "--force", "--to", to], &place[..]].concat())
+        .run_json(&[&["privacy", "ledger", "export", dataset, "--force", "--to", to], &place[..]].concat())
         .unwrap();
     PrivacyJournal::parse(&fs::read_to_string(&file).unwrap()).unwrap()
 }
@@ -231,4 +235,51 @@ fn the_owners_budget_applies_regardless_of_the_run_file() {
     });
     assert!(log.contains("`dp_sgd`, `local_gaussian`, or noise shares"), "{log}");
     fleet.run_json(&["run", "cancel", &plain]).unwrap();
+}
+
+#[test]
+#[ignore = "slow: starts real processes"]
+fn sites_with_budgets_train_with_dp_sgd_int8_and_a_median_despite_crashes() {
+    let sample = |name: &str| {
+        fs::read_to_string(format!("{}/../deploy/samples/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    };
+    let mut fleet = crate::tables::with_tables([1, 2, 3].map(|site| sample(&format!("ward-{site}.csv"))));
+    let workers = ["worker-1", "worker-2", "worker-3"];
+    for worker in workers {
+        let config = fleet.path(&format!("{worker}.toml"));
+        let text =
+            fs::read_to_string(&config).unwrap() + "[budgets]\nward = { epsilon = 3.0, delta = 1e-5 }\n";
+        fs::write(config, text).unwrap();
+    }
+    let text = sample("run-ward-private.toml").replace("min_workers = 3", "min_updates = 3");
+    let file = fleet.path("run.toml");
+    fs::write(&file, text + "[compression]\nkind = 'int8'\n[combiner]\nkind = 'median'\n").unwrap();
+    fleet.start();
+    wait_until("the workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    // A stopped worker keeps round 0 open, so the others must send their uploads again after the crashes.
+    crate::fleet::signal(fleet.workers[2].as_ref().unwrap(), rustix::process::Signal::STOP);
+    let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
+    let run = made[0]["id"].as_str().unwrap();
+    wait_until("the first upload", || fleet.log("worker-1").contains("uploaded").then_some(()));
+    fleet.kill_coordinator();
+    (0..3).for_each(|index| fleet.kill_worker(index));
+    fleet.start();
+    let shown = end(&fleet, run);
+    assert_eq!(shown["state"], "finished", "{shown}");
+    for worker in workers {
+        assert_eq!(
+            rounds(&ledger_of(&fleet, worker, "ward"), run),
+            [1, 2, 3, 4, 5],
+            "{worker}: one sample of noise per round"
+        );
+    }
+    let last = fleet.metrics(run).pop().unwrap();
+    assert!(
+        (2.99..=3.0).contains(&last["epsilon"].as_f64().unwrap()) && last["train_loss"].is_null(),
+        "{last}"
+    );
+    assert!(2 * last["bytes_up"].as_u64().unwrap() < last["bytes_down"].as_u64().unwrap(), "{last}");
+    let counts: BTreeSet<u64> =
+        fleet.events(run).iter().filter_map(|event| event["examples"].as_u64()).collect();
+    assert_eq!(counts, [1].into(), "no site reveals its number of rows");
 }

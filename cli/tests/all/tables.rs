@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Command};
 
 /// Generates rows with an identifier, two numbers, an uninformative category and a diagnosis that the first
 /// number predicts.
-fn patients(from: usize, count: usize) -> Vec<[String; 5]> {
+pub(crate) fn patients(from: usize, count: usize) -> Vec<[String; 5]> {
     let patient = |i: usize| {
         let ill = i.is_multiple_of(3);
         let crp = if ill { 40.25 } else { 4.25 } + (i * 7 % 13) as f64 / 4.0;
@@ -19,19 +19,19 @@ fn patients(from: usize, count: usize) -> Vec<[String; 5]> {
 }
 
 /// Writes rows as a German spreadsheet does.
-fn german(rows: &[[String; 5]]) -> String {
+pub(crate) fn german(rows: &[[String; 5]]) -> String {
     let lines = rows.iter().map(|row| row.join(";").replace('.', ",") + "\r\n").collect::<Vec<_>>();
     format!("\u{feff}Patient;CRP;Age;Sex;Diagnosis\r\n{}", lines.concat())
 }
 
 /// Writes rows as pandas does, with its row numbers.
-fn pandas(rows: &[[String; 5]]) -> String {
+pub(crate) fn pandas(rows: &[[String; 5]]) -> String {
     let lines = rows.iter().zip(0..).map(|(row, at)| format!("{at},{}\n", row.join(",")));
     format!(",patient,crp,age,sex,diagnosis\n{}", lines.collect::<Vec<_>>().concat())
 }
 
 /// Writes rows as R does, with the columns in another order.
-fn reversed(rows: &[[String; 5]]) -> String {
+pub(crate) fn reversed(rows: &[[String; 5]]) -> String {
     let line = |[id, crp, age, sex, diagnosis]: &[String; 5]| {
         format!("\"{diagnosis}\",\"{sex}\",{age},{crp},\"{id}\"\n")
     };
@@ -47,7 +47,7 @@ pub(crate) fn starling(folder: &Path, arguments: &[&str]) -> Result<String, Stri
 }
 
 /// Writes a table for each site and configures its worker to use it.
-fn with_tables(tables: [String; 3]) -> ProcessFleet {
+pub(crate) fn with_tables(tables: [String; 3]) -> ProcessFleet {
     with_files("csv", "kind = \"table\"", tables)
 }
 
@@ -310,4 +310,40 @@ fn evaluating_commands_warn_if_the_model_predicts_one_class() {
         assert!(done.status.success() && printed.contains(warning), "{command}: {printed}");
         assert!(!printed.contains('\u{1b}'), "{command}: {printed}");
     }
+}
+
+#[test]
+fn simulated_sites_negotiate_the_schema_of_real_workers() {
+    let mut all = patients(0, 200);
+    // A site reports neither a rare category nor sums that one value dominates.
+    all[3][3] = "x".to_owned();
+    all[90][2] = "90000.5".to_owned();
+    let tables = [german(&all[..80]), pandas(&all[80..140]), reversed(&all[140..])];
+    let mut fleet = with_tables(tables.clone());
+    let folder = fleet.folder.path().to_owned();
+    fs::create_dir(folder.join("sites")).unwrap();
+    for (number, table) in (1..).zip(tables) {
+        fs::write(folder.join(format!("sites/worker-{number}.csv")), table).unwrap();
+    }
+    fs::write(folder.join("run.toml"), run_file("").replace("lr = 0.2", "lr = 0.001")).unwrap();
+    fleet.start();
+    let made = fleet.run_json(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    let run = made[0]["id"].as_str().unwrap();
+    fleet.events(run);
+    let simulate =
+        ["simulate", "run.toml", "--data", "sites", "--set", "data.partition.kind=natural", "--json"];
+    let summary: serde_json::Value = serde_json::from_str(&starling(&folder, &simulate).unwrap()).unwrap();
+    assert_eq!(summary["model_digest"], fleet.digests(run)[5]);
+    let evaluate = [
+        "evaluate",
+        "--run",
+        "run.toml",
+        "--model",
+        summary["model_file"].as_str().unwrap(),
+        "--data",
+        "sites",
+        "--json",
+    ];
+    let scores: serde_json::Value = serde_json::from_str(&starling(&folder, &evaluate).unwrap()).unwrap();
+    assert_eq!(scores["examples"], 20, "only the held-out rows are evaluated: {scores}");
 }

@@ -12,7 +12,7 @@ use super::{
     states::WorkerDecline,
     tasks::{NextStep, TaskScheduler},
 };
-use algorithms::{cohort, fold::UPLOADS_MAX};
+use algorithms::cohort;
 use proto::{
     event::RunEvent,
     v1::{AbandonReason, DeclineReason, RejectReason},
@@ -380,7 +380,7 @@ impl RoundMachine {
             secret.cohort(&eligible, rate).into_iter().map(str::to_owned).collect()
         } else {
             let size = cohort::cohort_size(eligible.len(), self.rules.fraction, self.rules.size);
-            let size = size.max(self.rules.min_updates).min(UPLOADS_MAX);
+            let size = cohort::limit_cohort_size(size, self.rules.min_updates);
             self.roster.observations.sample_cohort(&eligible, size, self.open.round, &self.rules)
         };
         let members: Vec<String> = eligible.into_iter().map(str::to_owned).collect();

@@ -3,10 +3,10 @@
 
 use super::{Upstream, lock};
 use proto::{
+    current::fleet_client::FleetClient,
     health::{HealthCheckRequest, HealthCheckResponse, HealthClient},
     limits::{CONNECTIONS_PER_IDENTITY, FRAME_BYTES, MESSAGE_BYTES, STREAMS_PER_CONNECTION, WINDOW_BYTES},
     pacing::PacedChannel,
-    v1::fleet_client::FleetClient,
 };
 use std::sync::{Arc, Mutex};
 use tonic::{Response, Status, Streaming};

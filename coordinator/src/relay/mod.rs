@@ -10,7 +10,11 @@
 //! once. Updates are accumulated exactly as the coordinator would, and their sum is uploaded with each
 //! update's metadata ([`region`]).
 //!
-//! A relay therefore needs no persistent state. After a restart its sessions break, the coordinator reassigns
+//! If the run's plan does not allow sums, uploads are forwarded one by one. This includes masked updates: the
+//! coordinator chooses the survivor set, and an update could not be taken out of a sum. Such a run has no region
+//! task, so that a masking group cannot overtake its assignment.
+//!
+//! A relay needs no persistent state. After a restart its sessions break, the coordinator reassigns
 //! the workers that it has not accepted, and those still have their updates. Other errors are handled the
 //! same way, by ending the session.
 
@@ -23,20 +27,20 @@ mod upstream;
 mod vector_cache;
 
 use crate::{
-    run::{ActorCommand, RunContext, RunHandle, relay_sum::allows_relay_sums},
+    run::{ActorCommand, RunContext, RunHandle},
     service::UploadReplies,
 };
 use futures::stream;
 use identity::Connector;
 use proto::{
-    messages::MessageStream,
-    names::WorkerName,
-    spec::RunSpec,
-    v1::{
+    current::{
         AbandonReason, Assignment, CoordinatorMessage, Outcome, UploadHeader, UploadRequest, WorkerMessage,
         coordinator_message::Body, upload_reply::Body as Reply, upload_request::Body as UploadBody,
         worker_message::Body as WorkerBody,
     },
+    messages::MessageStream,
+    names::WorkerName,
+    spec::RunSpec,
 };
 use region::{RegionMessage, RegionTask};
 use session::Uplink;
@@ -73,6 +77,14 @@ struct ForwardedUpdate {
     at: u64,
 }
 
+/// How a relay handles the updates of one run.
+struct RelayedRun {
+    /// The run file for which this was decided.
+    spec: String,
+    /// The queue of the region task, or `None` if updates are forwarded one by one.
+    region: Option<mpsc::Sender<RegionMessage>>,
+}
+
 /// State of a relay that its sessions and transfers share.
 pub(crate) struct Relay {
     name: WorkerName,
@@ -82,9 +94,7 @@ pub(crate) struct Relay {
     /// Whether the coordinator accepts sums. An older coordinator gets each update separately.
     takes_sums: AtomicBool,
     uplinks: Mutex<BTreeMap<String, Uplink>>,
-    /// The queue of each run's region task, by run id. `None` means that the run's updates are forwarded one
-    /// by one.
-    regions: Mutex<BTreeMap<String, Option<mpsc::Sender<RegionMessage>>>>,
+    runs: Mutex<BTreeMap<String, RelayedRun>>,
     /// The last individually forwarded update, by run and worker.
     passed: Mutex<BTreeMap<(String, String), ForwardedUpdate>>,
 }
@@ -105,7 +115,7 @@ impl Relay {
             vectors,
             takes_sums: AtomicBool::new(false),
             uplinks: Mutex::default(),
-            regions: Mutex::default(),
+            runs: Mutex::default(),
             passed: Mutex::default(),
         })
     }
@@ -177,38 +187,46 @@ impl Relay {
     }
 
     fn region(&self, run: &str) -> Option<mpsc::Sender<RegionMessage>> {
-        lock(&self.regions).get(run).cloned().flatten()
+        lock(&self.runs).get(run)?.region.clone()
     }
 
-    /// Starts a run's region task if the run is new to this relay and its updates can be summed.
+    /// Decides whether to sum a run's updates. A changed run file is examined again, because a restored or replaced
+    /// coordinator can reuse an id for a different run.
     fn open_region(self: &Arc<Self>, order: &Assignment) {
-        let mut regions = lock(&self.regions);
-        if regions.contains_key(&order.run) || !self.takes_sums.load(Ordering::Relaxed) {
+        let mut runs = lock(&self.runs);
+        let is_known = runs.get(&order.run).is_some_and(|run| run.spec == order.spec);
+        if is_known || !self.takes_sums.load(Ordering::Relaxed) {
             return;
         }
-        let spec = RunSpec::from_json(&order.spec).ok().filter(allows_relay_sums);
-        let opened = spec.and_then(|spec| {
-            RunHandle::for_relay(order, spec, &self.parts.config)
-                .inspect_err(|error| {
-                    tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
-                })
-                .ok()
-        });
-        let region = opened.map(|(handle, commands)| {
-            let (orders, received) = mpsc::channel(1_024);
-            let region = RegionTask::new(Arc::clone(self), &handle, order.spec.clone(), commands, received);
-            self.parts.fleet.add_run(handle);
-            tokio::spawn(region.run());
-            orders
-        });
+        let running = runs.remove(&order.run).and_then(|run| run.region);
+        let spec = RunSpec::from_json(&order.spec).ok().filter(|spec| spec.pipeline().allows_relay_sums());
+        let region = spec.and_then(|spec| running.or_else(|| self.spawn_region(order, spec)));
         tracing::info!(run = order.run, added_up = region.is_some(), "relaying a new run");
-        regions.insert(order.run.clone(), region);
+        runs.insert(order.run.clone(), RelayedRun { spec: order.spec.clone(), region });
+    }
+
+    /// Starts a region task, which ends when the returned queue is dropped.
+    fn spawn_region(
+        self: &Arc<Self>,
+        order: &Assignment,
+        spec: RunSpec,
+    ) -> Option<mpsc::Sender<RegionMessage>> {
+        let (handle, commands) = RunHandle::for_relay(order, spec, &self.parts.config)
+            .inspect_err(|error| {
+                tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
+            })
+            .ok()?;
+        let (orders, received) = mpsc::channel(1_024);
+        let region = RegionTask::new(Arc::clone(self), &handle, order.spec.clone(), commands, received);
+        self.parts.fleet.add_run(handle);
+        tokio::spawn(region.run());
+        Some(orders)
     }
 
     /// Returns whether this relay sums the update. Any update that it does not expect is left to the
     /// coordinator.
     pub(crate) async fn sums_locally(&self, header: &UploadHeader) -> bool {
-        if header.model.is_some() {
+        if header.model.is_some() || self.region(&header.run).is_none() {
             return false;
         }
         let Some(run) = self.parts.fleet.run(&header.run) else { return false };
@@ -255,7 +273,9 @@ impl Relay {
                 reply = above.message() => reply,
             };
             let Some(reply) = reply.transpose() else { return };
-            if let Ok(Some(Reply::Verdict(verdict))) = reply.as_ref().map(|reply| &reply.body)
+            // Initial weights are uploaded for round 0, but the worker must still train in that round.
+            if header.model.is_none()
+                && let Ok(Some(Reply::Verdict(verdict))) = reply.as_ref().map(|reply| &reply.body)
                 && matches!(verdict.outcome(), Outcome::Applied | Outcome::Duplicate)
             {
                 self.record_forwarded(header).await;

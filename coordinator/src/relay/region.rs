@@ -15,12 +15,12 @@ use algorithms::{
 };
 use proto::{
     analysis::ANSWER,
-    spec::RunSpec,
-    v1::{
+    current::{
         AbandonReason, Assignment, CoordinatorMessage, Decline, DeclineReason, ElementType, Outcome, Phase,
         Progress, RejectReason, SummedUpdate, UploadHeader, UploadVerdict, VectorShape,
         coordinator_message::Body, worker_message::Body as WorkerBody,
     },
+    spec::RunSpec,
 };
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -123,7 +123,7 @@ impl RegionTask {
         }
     }
 
-    /// Runs until the relay stops.
+    /// Runs until the relay stops, or no longer sums this run.
     pub(super) async fn run(mut self) {
         let stop = self.relay.parts.stop.clone();
         let mut report = interval(REPORT);
@@ -135,7 +135,10 @@ impl RegionTask {
                 // Handle replies first: an assignment that follows an acceptance means that the coordinator
                 // lost the sum.
                 Some((key, verdict)) = self.answers.1.recv() => self.handle_sum_reply(&key, &verdict),
-                Some(order) = self.orders.recv() => self.handle_message(order),
+                order = self.orders.recv() => match order {
+                    Some(order) => self.handle_message(order),
+                    None => return,
+                },
                 Some(command) = self.commands.recv() => self.command(command).await,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.send_due(),
                 _ = report.tick() => self.report(),

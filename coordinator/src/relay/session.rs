@@ -4,11 +4,12 @@
 use super::{Relay, connections::SessionSlot, lock};
 use crate::{access::check_behind_relay, fleet::Session};
 use proto::{
-    RELAYED, RELAYED_OFFERS, SUMS, limits,
-    v1::{
+    RELAYED, RELAYED_MASKS, RELAYED_OFFERS, SUMS,
+    current::{
         CoordinatorMessage, ErrorCode, Heartbeat, Hello, WorkerMessage, coordinator_message::Body,
         worker_message::Body as WorkerBody,
     },
+    limits,
 };
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -68,7 +69,7 @@ impl Relay {
             let why = format!("`{}` is a relay, and cannot be the upstream of another relay", self.name);
             return Err((ErrorCode::Forbidden, why));
         }
-        let relayed = [RELAYED, RELAYED_OFFERS]
+        let relayed = [RELAYED, RELAYED_OFFERS, RELAYED_MASKS]
             .map(str::to_owned)
             .into_iter()
             .chain(hello.capabilities.iter().cloned());

@@ -4,7 +4,7 @@
 use super::{Upstream, connections::UpstreamConnections};
 use crate::health::{Health, HealthComponent};
 use futures::future::BoxFuture;
-use proto::{health::is_serving, limits::CALL, pacing::PacedChannel, v1::fleet_client::FleetClient};
+use proto::{current::fleet_client::FleetClient, health::is_serving, limits::CALL, pacing::PacedChannel};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,

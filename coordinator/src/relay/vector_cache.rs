@@ -5,9 +5,9 @@ use super::{lock, upstream::UpstreamLink};
 use crate::{fleet::Fleet, run::RunContext, store::Store};
 use proto::{
     chunk::ChunkAssembler,
+    current::{Assignment, Chunk, ErrorCode, FetchRequest, VectorRef},
     digest::Digest,
     limits::STALL,
-    v1::{Assignment, Chunk, ErrorCode, FetchRequest, VectorRef},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -43,10 +43,11 @@ use crate::{
 };
 use algorithms::MODEL;
 use proto::{
+    current::{CoordinatorMessage, coordinator_message::Body},
     event::RunEvent,
     model::InitialModelData,
     spec::SpecError,
-    v1::{self, CoordinatorMessage, RejectReason, coordinator_message::Body},
+    v1::{self, RejectReason},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -322,7 +323,7 @@ impl RunActor {
                 }
                 Action::Evaluate { worker, round } => {
                     let mut request = messages::evaluation_request(&self.shared, &self.record, round);
-                    if self.shared.spec.evaluation.only
+                    if self.shared.plan.pipeline().is_evaluation()
                         && !self.parts.fleet.has_capability(&worker, proto::EVALUATION_ONLY)
                     {
                         request.spec = messages::spec_for_older_evaluator(&self.shared);

@@ -82,8 +82,11 @@ impl AlertBoard {
     pub(super) fn refresh(&mut self, sources: &AlertSources<'_>) -> Vec<RunEvent> {
         if sources.record.has_ended() {
             self.declined.clear();
-            self.current
-                .retain(|alert| alert.is(AlertKind::MetricMissing) || alert.is(AlertKind::ShardConflict));
+            self.current.retain(|alert| {
+                alert.is(AlertKind::MetricMissing)
+                    || alert.is(AlertKind::ShardConflict)
+                    || alert.is(AlertKind::DataMismatch)
+            });
             return Vec::new();
         }
         let missing = self.central.iter().chain(&self.federated).cloned();
@@ -92,6 +95,7 @@ impl AlertBoard {
             limited(AlertKind::WorkerBusy, busy_workers(sources)),
             limited(AlertKind::ShardConflict, sources.shards.alerts()),
             limited(AlertKind::MetricMissing, missing),
+            permanent(sources.record),
         ]
         .concat();
         let current: BTreeSet<_> = self.current.iter().map(identity).collect();
@@ -120,6 +124,11 @@ impl AlertBoard {
         let all = quarantined.chain(refused).chain(ineligible).chain(self.declined.values().cloned());
         all.filter(move |alert| seen.insert(alert.worker.clone()))
     }
+}
+
+/// Returns the alerts that cannot be derived again, and are therefore stored while the run is active.
+pub(super) fn permanent(record: &RunRecord) -> Vec<RunAlert> {
+    record.alerts.iter().filter(|alert| alert.is(AlertKind::DataMismatch)).cloned().collect()
 }
 
 fn identity(alert: &RunAlert) -> (String, String, String) {

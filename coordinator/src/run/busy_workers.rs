@@ -5,7 +5,7 @@
 //! pending jobs with those of the other runs once a second, and not at all while it has none.
 
 use crate::machine::Millis;
-use proto::v1::coordinator_message::Body;
+use proto::current::coordinator_message::Body;
 use std::{
     cmp::Reverse,
     collections::BTreeMap,

@@ -5,7 +5,7 @@
 //! nothing is lost.
 
 use super::{
-    aggregator::{Aggregate, Aggregator},
+    aggregator::{Aggregate, AggregationContext, Aggregator},
     context::BlockingContext,
     numerics::BLOCK,
     streaming::close_streaming,
@@ -72,7 +72,7 @@ impl CommitJob {
     /// Performs the commit. Returns `None` if the coordinator shuts down before it is durable. The round is
     /// then repeated after the restart.
     pub(crate) fn run(mut self, mut aggregator: Aggregator) -> Option<Result<CommittedRound, CommitFailure>> {
-        let aggregate = if self.record.spec.evaluation.only {
+        let aggregate = if self.context.shared.plan.pipeline().is_evaluation() {
             Aggregate::Void
         } else {
             match aggregator.finish(&self.counted, &mut self.record, &mut self.metrics, &self.context)? {
@@ -82,16 +82,16 @@ impl CommitJob {
         };
         let is_loaded = matches!(aggregate, Aggregate::Means(_) | Aggregate::Answers(_));
         let mut server = if is_loaded { self.context.retry(|| self.load())? } else { Vectors::new() };
-        let closing = ClosingRound {
-            algorithm: self.context.shared.algorithm.as_ref(),
+        let closing = self.context.shared.plan.algorithm().map(|algorithm| ClosingRound {
+            algorithm: algorithm.as_ref(),
             round: self.metrics.round,
             facts: self.metadata,
             population: self.population,
             counted: &self.counted,
-        };
+        });
         let blobs = self.context.store.blobs();
-        match aggregate {
-            Aggregate::Means(mut means) => {
+        match (aggregate, closing) {
+            (Aggregate::Means(mut means), Some(closing)) => {
                 if let Err(reason) = self.run_external_step(&server, &mut means)? {
                     return Some(Err(self.refused(false, reason)));
                 }
@@ -99,16 +99,19 @@ impl CommitJob {
                 close_round(&mut self.record, &mut server, &means, &closing, put).ok()?;
                 self.context.shared.reuse(means.into_values());
             }
-            Aggregate::Sum(sum) => {
+            (Aggregate::Sum(sum), Some(closing)) => {
                 self.context.retry(|| close_streaming(blobs, &mut self.record, sum, &closing))?;
                 sum.drain()?.0.par_chunks_mut(BLOCK).for_each(bytemuck::fill_zeroes);
             }
-            Aggregate::Answers(sum) => {
+            (Aggregate::Means(_) | Aggregate::Sum(_), None) => {
+                unreachable!("only training aggregates updates")
+            }
+            (Aggregate::Answers(sum), _) => {
                 if let Err(reason) = self.close_analysis(&server, &sum)? {
                     return Some(Err(self.refused(false, reason)));
                 }
             }
-            Aggregate::Void => {
+            (Aggregate::Void, _) => {
                 if let Some(reason) = self.unrepeatable_question() {
                     return Some(Err(self.refused(false, reason)));
                 }
@@ -151,7 +154,7 @@ impl CommitJob {
     fn unrepeatable_question(&self) -> Option<String> {
         let round = self.record.round;
         let progress = self.record.analysis.as_ref()?;
-        (self.record.spec.privacy.is_some() || round + 1 >= progress.rounds).then(|| {
+        (self.context.shared.plan.pipeline().is_private() || round + 1 >= progress.rounds).then(|| {
             format!("round {round} is void, and the analysis cannot repeat it; `round_void` in its events has the cause")
         })
     }

@@ -1,16 +1,21 @@
 //! The parts of a coordinator that all runs and services share, and the retry loops for a failing disk.
 
-use super::{SharedRun, combine::SPOOL_DIR};
+use super::{SharedRun, aggregator::AggregationContext, combine::SPOOL_DIR, streaming};
 use crate::{
     Clock, ModelHost,
     access::AccessControl,
     fleet::Fleet,
     health::{Health, HealthComponent},
-    store::{Store, StoreError},
+    store::{RunRecord, Store, StoreError},
 };
 use algorithms::Vector;
 use proto::digest::Digest;
-use std::{fmt::Display, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt::Display,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 use tokio_util::sync::CancellationToken;
 
 /// The first delay before a failed store operation is retried. It doubles after each failure.
@@ -30,7 +35,7 @@ pub(crate) struct RunContext {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) clock: Clock,
     pub(crate) stop: CancellationToken,
-    pub(crate) config: Arc<crate::Config>,
+    pub(crate) config: Arc<crate::Settings>,
 }
 
 /// The handles that aggregation and commits need on a blocking thread.
@@ -65,11 +70,6 @@ impl BlockingContext {
         self.retry_with("cannot store an update", RETRY_WRITE, RETRY_WRITE, step)
     }
 
-    /// Reads a stored vector into a pooled buffer. Returns `None` if the coordinator shuts down first.
-    pub(super) fn read_vector(&self, digest: Digest) -> Option<Vector> {
-        self.retry(|| self.store.blobs().get(digest, || self.shared.buffers.take(self.shared.length)))
-    }
-
     fn retry_with<T, E: Display>(
         &self,
         problem: &str,
@@ -94,5 +94,31 @@ impl BlockingContext {
             }
             pause = (pause * 2).min(longest);
         }
+    }
+}
+
+impl AggregationContext for BlockingContext {
+    fn run(&self) -> &SharedRun {
+        &self.shared
+    }
+
+    fn spool_folder(&self) -> &Path {
+        &self.spool_folder
+    }
+
+    fn access_spool<T>(&self, step: impl FnMut() -> std::io::Result<T>) -> Option<T> {
+        self.retry_with("cannot store or read an update", RETRY_WRITE, RETRY_WRITE, step)
+    }
+
+    fn write_vector(&self, vector: &Vector) -> Option<Digest> {
+        self.retry_write(|| self.store.blobs().put(vector))
+    }
+
+    fn read_vector(&self, digest: Digest) -> Option<Vector> {
+        self.retry(|| self.store.blobs().get(digest, || self.shared.buffers.take(self.shared.length)))
+    }
+
+    fn can_stream(&self, record: &RunRecord) -> bool {
+        streaming::can_stream(record)
     }
 }

@@ -2,7 +2,11 @@
 
 use super::SharedRun;
 use crate::fleet::WorkerOffers;
-use proto::spec::{ExternalModel, ModelSpec, RunSpec, SpecError, pretrained::is_pretrained};
+use proto::spec::{
+    ExternalModel, ModelSpec, RunSpec, SpecError,
+    plan::{RunPlan, Target},
+    pretrained::is_pretrained,
+};
 
 /// Why a worker cannot take part in a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,28 +43,31 @@ pub(crate) fn check_eligibility(
         return Err(Ineligibility::Lacks(error.detail));
     }
     check_relay(&run.spec, offers).map_err(|error| Ineligibility::Lacks(error.detail))?;
+    let pipeline = run.plan.pipeline();
     let needed = [
-        (spec.analysis.is_some(), proto::analysis::CAPABILITY),
+        (pipeline.post_processes_noise(), proto::NOISE_POST_PROCESSING),
+        (pipeline.is_analysis(), proto::analysis::CAPABILITY),
         (is_pretrained(spec), proto::PRETRAINED),
         (spec.algorithm.uses(proto::DILOCO), proto::DILOCO),
         (!run.has_model(), proto::FIRST_WEIGHTS),
         (run.spec.data.schema.is_some(), proto::SCHEMA),
         (run.spec.algorithm.is_custom(), proto::OWN_RULES),
-        (run.spec.secure.is_some_and(|secure| secure.range.is_some()), proto::NARROW_SUMS),
-        (run.spec.secure.is_some() && run.spec.compression.is_some(), proto::COMMON_PLACES),
+        (spec.secure.and_then(|secure| secure.range).is_some(), proto::NARROW_SUMS),
+        (pipeline.is_masked() && pipeline.compression().is_some(), proto::COMMON_PLACES),
         (run.packing.is_some(), proto::COMPRESSION),
         (run.packing.is_some() && run.spec.has_personal_tensors(), proto::PERSONAL_PARTS),
     ];
-    let lacks = |(needs, feature): &(bool, &str)| {
-        *needs && !offers.capabilities.iter().any(|capability| capability == feature)
-    };
-    if lacks(&(run.spec.secure.is_some(), proto::MASKS)) {
+    if pipeline.is_masked() && !has_capability(offers, proto::MASKS) {
         let why = "the run uses secure aggregation, but the worker lacks the federation's secret or runs an \
             older version of starling; set `secure.secret` in the worker's configuration";
         return Err(Ineligibility::Lacks(why.to_owned()));
     }
-    match needed.iter().find(|needed| lacks(needed)) {
+    match needed.iter().find(|(is_needed, feature)| *is_needed && !has_capability(offers, feature)) {
         None => Ok(()),
+        Some((_, proto::NOISE_POST_PROCESSING)) => Err(Ineligibility::Lacks(
+            "its version of starling cannot use [privacy] with [compression] or [combiner]; upgrade it"
+                .into(),
+        )),
         Some((_, feature)) => {
             Err(Ineligibility::Lacks(format!("its version of starling has no `{feature}`; upgrade it")))
         }
@@ -73,29 +80,30 @@ pub(crate) fn has_data_or_model(spec: &RunSpec, offers: &WorkerOffers) -> bool {
         ModelSpec::External(model) if !is_pretrained(spec) => {
             check_model_offer(spec, model, offers).is_some()
         }
-        ModelSpec::Flat { .. } if spec.analysis.is_none() => true,
+        ModelSpec::Flat { .. } if !spec.pipeline().is_analysis() => true,
         _ => offers.datasets.contains(&spec.data.name),
     }
 }
 
-/// Rejects a worker behind a relay if the relay would break the run's privacy or security guarantee.
+fn has_capability(offers: &WorkerOffers, name: &str) -> bool {
+    offers.capabilities.iter().any(|capability| capability == name)
+}
+
+/// Rejects a worker behind a relay if the run's plan does not allow relays, or if this relay is too old for it.
 ///
 /// # Errors
 /// The error explains the conflict and how to resolve it.
 pub(crate) fn check_relay(spec: &RunSpec, offers: &WorkerOffers) -> Result<(), SpecError> {
-    let is_relayed = offers.capabilities.iter().any(|capability| capability == proto::RELAYED);
-    if is_relayed && spec.secure.is_some() {
-        let detail = "workers behind a relay cannot mask their updates in this release; connect them to the coordinator \
-                      itself, or remove [secure]";
-        return Err(SpecError::new("secure", detail));
-    }
-    if !is_relayed || !spec.has_central_noise() {
+    if !has_capability(offers, proto::RELAYED) {
         return Ok(());
     }
-    let detail = "the coordinator adds the noise of this run, and a relay would see the updates without noise \
-        and learn who was sampled; connect workers to the coordinator itself, or choose a mechanism by which \
-        they add the noise";
-    Err(SpecError::new("privacy.mechanism", detail))
+    RunPlan::from_validated(spec.clone(), Target::Relay)?;
+    if spec.pipeline().is_masked() && !has_capability(offers, proto::RELAYED_MASKS) {
+        let detail = "the relay's version of starling does not support secure aggregation; upgrade the relay, or \
+            connect its workers directly to the coordinator";
+        return Err(SpecError::new("secure", detail));
+    }
+    Ok(())
 }
 
 /// The model name with which a worker offers to train any model.
@@ -114,4 +122,43 @@ pub(crate) fn check_model_offer(
     }
     let offer = offers.models.iter().find(|offer| offer.name == model.name || offer.name == ANY)?;
     Some(spec.check_abilities(&offer.can))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Config, run::RunHandle};
+    use proto::current::{Assignment, VectorRef};
+
+    /// Returns why a worker with the basic capabilities and these cannot take part in a run with these sections.
+    fn refusal(sections: &str, capabilities: &[&str]) -> Option<String> {
+        let text =
+            "name = 'a'\nrounds = 2\nmodel.kind = 'linear'\ndata.name = 'digits'\ncohort.min_workers = 3\n";
+        let spec = RunSpec::from_toml(&format!("{text}{sections}")).unwrap();
+        let model = VectorRef { name: algorithms::MODEL.into(), length: 10, ..VectorRef::default() };
+        let assignment = Assignment { vectors: vec![model], ..Assignment::default() };
+        let (run, _) = RunHandle::for_relay(&assignment, spec, &Config::default()).unwrap();
+        let offers = WorkerOffers {
+            datasets: vec!["digits".into()],
+            capabilities: proto::CAPABILITIES.iter().chain(capabilities).map(ToString::to_string).collect(),
+            ..WorkerOffers::default()
+        };
+        check_eligibility(&run.shared, "north.1", &offers).err().map(|why| format!("{why:?}"))
+    }
+
+    #[test]
+    fn an_older_worker_is_shut_out_of_a_run_that_combines_noised_updates() {
+        let keys = "combiner.kind = 'median'\n[privacy]\nmechanism = 'local_gaussian'\nunit = 'client'\n\
+                    adjacency = 'replace_one'\nclip_norm = 1.0\nepsilon = 2.0\ndelta = 1e-5\nsampling.kind = 'everyone'";
+        assert!(refusal(keys, &[]).unwrap().contains("[combiner]; upgrade it"));
+        assert_eq!(refusal(keys, proto::ADDED_CAPABILITIES), None);
+    }
+
+    #[test]
+    fn masks_need_a_relay_that_supports_them() {
+        let released = [proto::MASKS, proto::RELAYED, proto::RELAYED_OFFERS];
+        assert_eq!(refusal("", &released), None);
+        assert!(refusal("[secure]", &released).unwrap().contains("upgrade the relay"));
+        assert_eq!(refusal("[secure]", &[proto::MASKS, proto::RELAYED, proto::RELAYED_MASKS]), None);
+    }
 }

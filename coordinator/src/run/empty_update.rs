@@ -9,7 +9,7 @@ use proto::{alert::AlertKind, event::RunEvent, v1::RunAlert};
 /// are all personal, because all its updates are zero.
 pub(super) fn alert(record: &RunRecord, round: u64, worker: Option<&str>) -> Option<RunEvent> {
     let personal = record.spec.personal_tensors(&record.tensors).ok().flatten();
-    if record.spec.privacy.is_some() || personal.is_some_and(|personal| personal.shared().is_empty()) {
+    if record.spec.pipeline().is_private() || personal.is_some_and(|personal| personal.shared().is_empty()) {
         return None;
     }
     let updates = worker

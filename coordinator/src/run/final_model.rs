@@ -7,9 +7,10 @@ use crate::{
 };
 use algorithms::MODEL;
 use proto::{
+    current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     model::{BUFFERS, CONSTANTS, FileParts, ModelParts},
-    v1::{self, AbandonReason, CoordinatorMessage, VectorRef, coordinator_message::Body},
+    v1::{self, AbandonReason, VectorRef},
 };
 
 /// Builds a reference to a stored vector.

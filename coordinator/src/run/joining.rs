@@ -4,7 +4,10 @@
 
 use super::{actor::RunActor, alerts::AlertSources, key_exchange::key_exchange_timeout_ms};
 use crate::machine::{Event, MachineTimer};
-use proto::v1::{self, DeclineReason, coordinator_message::Body};
+use proto::{
+    current::coordinator_message::Body,
+    v1::{self, DeclineReason},
+};
 
 impl RunActor {
     /// Passes a session's event to the machine, unless the worker must first approve the run or send its
@@ -80,7 +83,7 @@ impl RunActor {
         }
         // Log an overlap before this worker can open the first round.
         self.refresh_alerts();
-        if self.shared.spec.secure.is_none() {
+        if !self.shared.plan.pipeline().is_masked() {
             return self.handle(Event::Joined { worker }).await;
         }
         self.groups_sent.remove(&worker);

@@ -9,7 +9,7 @@ use crate::{
     store::RunRecord,
 };
 use masks::KeyAnnouncement;
-use proto::v1;
+use proto::current;
 use std::collections::BTreeSet;
 
 /// The timeout for a worker to send its keys. Capped at half the round's deadline.
@@ -75,7 +75,7 @@ impl KeyExchange {
     pub(super) fn accept(
         &mut self,
         worker: &str,
-        said: &v1::Introduction,
+        said: &current::Introduction,
         record: &mut RunRecord,
         machine: &RoundMachine,
     ) -> Result<(), String> {
@@ -88,7 +88,7 @@ impl KeyExchange {
     fn check(
         &self,
         worker: &str,
-        said: &v1::Introduction,
+        said: &current::Introduction,
         record: &RunRecord,
         machine: &RoundMachine,
     ) -> Result<KeyAnnouncement, String> {

@@ -1,7 +1,7 @@
 //! Sums the masked updates of a round with wrapping integer arithmetic, without keeping single updates. The
 //! encrypted shares attached to each update are kept for the helpers that unmask the sum.
 
-use super::numerics::BLOCK;
+use super::numerics::{BLOCK, PARALLEL_THRESHOLD};
 use algorithms::ring::RingVector;
 use bytemuck::Pod;
 use masks::{
@@ -113,6 +113,15 @@ impl MaskedUploads {
         Ok(())
     }
 
+    /// Adds the integers of a simulated update, which has no masks.
+    pub(super) fn add_unmasked(&mut self, integers: RingVector) {
+        if self.sum.is_empty() {
+            self.sum = integers;
+        } else {
+            add(&mut self.sum, integers.as_ref());
+        }
+    }
+
     /// Checks a complete set for masks that do not cancel.
     pub fn find_mask_mismatch(&self, group: &MaskingGroup) -> Option<MaskMismatch> {
         if let Some(index) = outlier(group, &self.receipts) {
@@ -208,7 +217,9 @@ fn add(sum: &mut RingVector, integers: &[u8]) {
 
 fn add_words<W: Word + Send>(sum: &mut [W], integers: &[u8]) {
     let parts = sum.par_chunks_mut(BLOCK).zip(integers.par_chunks(BLOCK * size_of::<W>()));
-    parts.for_each(|(sum, integers)| W::combine(sum, integers, Sign::Plus));
+    parts
+        .with_min_len(PARALLEL_THRESHOLD / BLOCK)
+        .for_each(|(sum, integers)| W::combine(sum, integers, Sign::Plus));
 }
 
 /// Removes masks from a sum.

@@ -5,11 +5,35 @@ use crate::store::RunRecord;
 use algorithms::{MODEL, model_buffers::BUFFERS};
 use proto::{
     digest::Digest,
+    spec::plan::RunPlan,
     v1::{Assignment, EvaluationRequest, FirstWeightsRequest, VectorRef},
 };
 
-/// Builds a training assignment. `committed` is the last round that included the worker. Some algorithms also
-/// send it the server vectors from that round.
+/// Lists the vectors that an assignment names. `committed` is the last round that included the worker. Some algorithms
+/// also send it the server vectors from that round.
+pub(crate) fn assigned_vectors<'a>(
+    plan: &RunPlan,
+    record: &'a RunRecord,
+    round: u64,
+    committed: Option<u64>,
+) -> Vec<(&'a str, Digest)> {
+    let mut vectors = Vec::from_iter(record.model_of(round).map(|digest| (MODEL, digest)));
+    if let Some(algorithm) = plan.algorithm() {
+        let current = algorithm.down().iter().copied().chain(algorithm.packed());
+        vectors.extend(current.filter_map(|name| Some((name, *record.vectors.get(name)?))));
+        let earlier = committed.and_then(|round| record.recalled.get(&round));
+        vectors.extend(
+            algorithm.recalled().iter().filter_map(|(name, alias)| Some((*alias, *earlier?.get(*name)?))),
+        );
+    } else {
+        let blocks =
+            record.vectors.iter().filter(|(name, _)| name.starts_with(proto::analysis::BLOCK_PREFIX));
+        vectors.extend(blocks.map(|(name, digest)| (name.as_str(), *digest)));
+    }
+    vectors
+}
+
+/// Builds the assignment of a round. `committed` is the last round that included the worker.
 pub(super) fn assignment(
     shared: &SharedRun,
     record: &RunRecord,
@@ -17,24 +41,7 @@ pub(super) fn assignment(
     committed: Option<u64>,
     remaining_ms: u64,
 ) -> Assignment {
-    let algorithm = &shared.algorithm;
-    let down = std::iter::once(MODEL).chain(algorithm.down().iter().copied());
-    let blocks = record.vectors.keys().map(String::as_str);
-    let blocks =
-        blocks.filter(|name| record.analysis.is_some() && name.starts_with(proto::analysis::BLOCK_PREFIX));
-    let down = down.chain(algorithm.packed()).map(|name| -> &str { name }).chain(blocks);
-    let then = committed.and_then(|round| record.recalled.get(&round));
-    let recalled = then.into_iter().flat_map(|then| {
-        let digest = |(name, under): &(&str, &'static str)| -> Option<(&str, Digest)> {
-            Some((*under, *then.get(*name)?))
-        };
-        algorithm.recalled().iter().filter_map(digest)
-    });
-    let digest = |name: &str| match name {
-        MODEL => record.model_of(round),
-        other => record.vectors.get(other).copied(),
-    };
-    let vectors = down.filter_map(|name| Some((name, digest(name)?))).chain(recalled);
+    let vectors = assigned_vectors(&shared.plan, record, round, committed).into_iter();
     let privacy = record.privacy.as_ref().filter(|_| shared.spec.has_central_noise());
     Assignment {
         run: shared.id.clone(),
@@ -60,7 +67,7 @@ pub(super) fn first_request(shared: &SharedRun) -> FirstWeightsRequest {
 /// Builds the request to evaluate the newest model.
 pub(super) fn evaluation_request(shared: &SharedRun, record: &RunRecord, round: u64) -> EvaluationRequest {
     // If the algorithm has a compact form of the model, workers can download that instead.
-    let packed = shared.algorithm.packed();
+    let packed = shared.plan.algorithm().and_then(|algorithm| algorithm.packed());
     let packed = packed.and_then(|name| Some(vector_ref(record, name, *record.vectors.get(name)?)));
     let buffers = record.vectors.get(BUFFERS);
     EvaluationRequest {

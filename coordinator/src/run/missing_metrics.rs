@@ -104,7 +104,7 @@ pub(super) fn require_scores(
     store: &Store,
     cause: Option<&RunAlert>,
 ) -> RunOutcome {
-    if !record.spec.evaluation.only || outcome != RunOutcome::Finished {
+    if !record.spec.pipeline().is_evaluation() || outcome != RunOutcome::Finished {
         return outcome;
     }
     // Read the stored metrics, because the coordinator may have restarted since the evaluation.

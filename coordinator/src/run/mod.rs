@@ -5,7 +5,7 @@
 //! `ValidatedUpdate` once it is validated, and `Counted` once the state machine has accepted it.
 
 mod actor;
-mod aggregator;
+pub(crate) mod aggregator;
 mod alerts;
 mod approvals;
 mod assignment_counts;
@@ -28,7 +28,7 @@ pub(crate) mod final_model;
 mod joining;
 mod key_exchange;
 pub(crate) mod masked;
-mod messages;
+pub(crate) mod messages;
 mod metrics;
 mod missing_metrics;
 pub(crate) mod numerics;
@@ -40,7 +40,7 @@ pub(crate) mod relay_sum;
 mod reset;
 mod resume;
 mod rounds;
-mod schema_negotiation;
+pub(crate) mod schema_negotiation;
 mod secure;
 mod shards;
 mod streaming;
@@ -63,7 +63,7 @@ use crate::{
     store::{ReplacedRun, RunRecord},
 };
 use algorithms::{
-    Algorithm, Vector,
+    Vector,
     compress::UploadCodec,
     fold::{Fold, UploadMetadata},
 };
@@ -77,8 +77,10 @@ use proto::{
     digest::Digest,
     limits,
     model::InitialModelData,
-    secure::{RING, width_of},
-    spec::{RunSpec, SpecError},
+    spec::{
+        RunSpec, SpecError,
+        plan::{RunPlan, Target},
+    },
     v1::{Chunk, Introduction, OfferAnswer, Progress, RunAlert, RunDetail, RunSignature, RunSummary},
 };
 use resume::ResumeError;
@@ -261,7 +263,7 @@ pub(crate) struct SharedRun {
     without: BTreeSet<String>,
     /// The id of the run that this one replaces.
     pub(crate) replaces: Option<String>,
-    algorithm: Arc<dyn Algorithm>,
+    pub(crate) plan: RunPlan,
     /// The number of model parameters.
     pub(crate) length: usize,
     /// Names and lengths of the vectors in an upload, in order.
@@ -299,22 +301,33 @@ pub(crate) struct SharedRun {
 impl SharedRun {
     /// Derives the settings from a run's record.
     fn new(record: &RunRecord, privacy: PrivacyPolicy, config: &Config) -> Result<Self, SpecError> {
-        let algorithm = record.algorithm_with_layout()?;
-        let length = record.length as usize;
-        let upload = record.spec.upload(algorithm.as_ref(), length);
-        let folds = record.spec.folds(algorithm.as_ref());
-        let masked = record.spec.secure.map(|_| {
-            let words = masked::words_per_integer(width_of(&record.spec));
-            (RING, record.spec.ring_length(algorithm.as_ref(), length) * words)
-        });
-        let packing =
-            if record.has_model() { record.spec.packing(algorithm.as_ref(), &record.tensors)? } else { None };
-        // A dense upload stays encoded in memory, and any other is decoded as a whole.
-        let dense = packing.as_ref().filter(|packing| packing.is_dense()).map(UploadCodec::wire_lengths);
-        let plain = || dense.as_ref().unwrap_or(&upload).iter().map(|(_, length)| *length).sum();
-        let payload = masked.map_or_else(plain, |(_, words)| words) as u64 * 4;
+        let plan = RunPlan::from_validated(record.spec.clone(), Target::Coordinator)?
+            .with_layout(&record.tensors)?;
+        Self::from_plan(plan, record, privacy, config)
+    }
+
+    fn from_plan(
+        plan: RunPlan,
+        record: &RunRecord,
+        privacy: PrivacyPolicy,
+        config: &Config,
+    ) -> Result<Self, SpecError> {
+        let (spec, algorithm) = (plan.spec(), plan.algorithm().map(Arc::as_ref));
+        let length = if plan.pipeline().is_analysis() { 0 } else { record.length as usize };
+        let upload = algorithm.map_or_else(Vec::new, |algorithm| spec.upload(algorithm, length));
+        let folds = algorithm.map_or_else(Vec::new, |algorithm| spec.folds(algorithm));
+        let packing = match algorithm {
+            Some(algorithm) if record.has_model() => spec.packing(algorithm, &record.tensors)?,
+            _ => None,
+        };
+        let wire = crate::traffic::wire_lengths(&plan, packing.as_ref(), length);
+        // A masked or dense upload stays encoded in memory, and any other is decoded as a whole.
+        let stays_encoded =
+            plan.pipeline().is_masked() || packing.as_ref().is_some_and(UploadCodec::is_dense);
+        let held = if stays_encoded { &wire } else { &upload };
+        let payload = held.iter().map(|(_, words)| *words as u64 * 4).sum();
         let slots = config.upload_slots(payload);
-        let spills = relay_sum::allows_relay_sums(&record.spec);
+        let spills = plan.pipeline().allows_relay_sums();
         let in_memory = if spills { config.uploads_in_memory(payload) } else { slots };
         Ok(Self {
             id: record.id.clone(),
@@ -322,16 +335,12 @@ impl SharedRun {
             spec_json: record.spec.to_job_json(),
             without: record.history.without.clone(),
             replaces: record.history.replaces.as_ref().map(|replaced| replaced.run.clone()),
-            wire: match (masked, &packing) {
-                (Some(ring), _) => vec![ring],
-                (None, Some(packing)) => packing.wire_lengths(),
-                (None, None) => upload.clone(),
-            },
+            wire,
             packing,
             length,
             upload,
             folds,
-            algorithm,
+            plan,
             bytes_up: 0.into(),
             bytes_down: 0.into(),
             broken_up: 0.into(),
@@ -364,7 +373,7 @@ impl SharedRun {
 
     /// Returns the number of integers in an answer to the current question, or `None` in a training run.
     pub(crate) fn answer_length(&self) -> Option<usize> {
-        self.spec.analysis.as_ref().map(|_| self.answer_length.load(Ordering::Relaxed))
+        self.plan.pipeline().is_analysis().then(|| self.answer_length.load(Ordering::Relaxed))
     }
 
     /// Returns the names and lengths of a round's sums, in order.

@@ -20,7 +20,7 @@ use std::ops::Range;
 /// The number of elements per parallel work item. Their sums and values fit in a 256 KiB cache.
 pub(super) const BLOCK: usize = 16 * 1024;
 /// The length up to which one thread finishes sooner than others can wake up.
-const PARALLEL_THRESHOLD: usize = 16 * BLOCK;
+pub(super) const PARALLEL_THRESHOLD: usize = 16 * BLOCK;
 
 /// The requirements that an upload must meet.
 #[derive(Debug, Clone, Copy)]

@@ -1,14 +1,17 @@
-//! Sums of updates from a relay: which runs allow them, and a relay's handle for such a run.
+//! Sums of updates from a relay, and a relay's handle for a run that allows them.
 //!
 //! A relay accumulates its region's updates into the same fixed-point integers as the coordinator. Integer
 //! addition is associative, so the mean has the same bits as if each update had arrived separately.
 
 use super::{ActorCommand, RunHandle, SharedRun, privacy_policy::PrivacyPolicy};
 use crate::{Config, machine::AcceptedUpdate, store::RunRecord};
-use algorithms::{MODEL, cohort::sampler::CohortSampler, fold::UploadMetadata};
+use algorithms::{MODEL, fold::UploadMetadata};
 use proto::{
-    spec::{RunSpec, SpecError},
-    v1::{Assignment, RunSummary},
+    current::{Assignment, RunSummary},
+    spec::{
+        RunSpec, SpecError,
+        plan::{RunPlan, Target},
+    },
 };
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
@@ -27,19 +30,6 @@ pub(crate) struct RelaySum {
     pub(crate) elements: Vec<i64>,
 }
 
-/// Returns whether a relay may sum a run's updates. Otherwise it forwards them one by one.
-pub(crate) fn allows_relay_sums(spec: &RunSpec) -> bool {
-    // A worker that is sampled twice counts twice, and only the coordinator knows the sample.
-    let repeats = matches!(spec.cohort.sampler, Some(CohortSampler::WithReplacement {}));
-    let is_single = spec.asynchronous.is_some()
-        || spec.spooled_combiner().is_some()
-        || spec.packs_uploads()
-        || spec.privacy.is_some()
-        || spec.secure.is_some()
-        || repeats;
-    !is_single
-}
-
 impl RunHandle {
     /// Creates a relay's handle for the upstream run in an assignment. Also returns the receiver for the
     /// services' commands.
@@ -49,6 +39,7 @@ impl RunHandle {
         config: &Config,
     ) -> Result<(Self, mpsc::Receiver<ActorCommand>), SpecError> {
         let model = assignment.vectors.iter().find(|vector| vector.name == MODEL);
+        let plan = RunPlan::from_validated(spec.clone(), Target::Relay)?;
         let record = RunRecord {
             id: assignment.run.clone(),
             length: model.map_or(0, |model| model.length),
@@ -56,8 +47,10 @@ impl RunHandle {
             ..RunRecord::accepted(0, spec)
         };
         // Do not spill: a relay could not rebuild a sum after a failed read from a spill file.
-        let shared =
-            SharedRun { spill_folder: None, ..SharedRun::new(&record, PrivacyPolicy::new(None), config)? };
+        let shared = SharedRun {
+            spill_folder: None,
+            ..SharedRun::from_plan(plan, &record, PrivacyPolicy::new(None), config)?
+        };
         let shared = Arc::new(shared);
         let (commands, received) = mpsc::channel(super::QUEUE);
         let summary = watch::channel(RunSummary::default()).1;

@@ -72,10 +72,10 @@ impl PendingReset {
 /// Rejects a reset if the run has no client state, or if it is private and its guarantee depends on past
 /// participation.
 pub(crate) fn check_reset(run: &SharedRun) -> Result<(), ResumeError> {
-    if !run.spec.has_client_state(run.algorithm.as_ref()) {
+    if !run.plan.algorithm().is_some_and(|algorithm| run.spec.has_client_state(algorithm.as_ref())) {
         return Err(ResumeError::NoStates);
     }
-    if run.spec.privacy.is_some() { Err(ResumeError::PrivateStates) } else { Ok(()) }
+    if run.plan.pipeline().is_private() { Err(ResumeError::PrivateStates) } else { Ok(()) }
 }
 
 /// Returns a record in which every worker starts from an empty client state.

@@ -76,11 +76,11 @@ pub(super) async fn resumed_record(
     let StoredRunState::Failed { reason } = &record.state else {
         return Err(ResumeError::NotFailed { state });
     };
-    if record.spec.evaluation.only && record.round > 0 {
+    if record.spec.pipeline().is_evaluation() && record.round > 0 {
         return Err(ResumeError::Evaluated { run: record.id.clone() });
     }
-    if record.spec.privacy.is_some() && !is_damage(reason) {
-        if record.spec.analysis.is_some() {
+    if record.spec.pipeline().is_private() && !is_damage(reason) {
+        if record.spec.pipeline().is_analysis() {
             return Err(ResumeError::PrivateAnalysis);
         }
         return Err(ResumeError::PaidAndFailed { run: record.id.clone() });
@@ -106,13 +106,13 @@ pub(super) fn extended_record(
     if !matches!(record.state, StoredRunState::Finished { .. }) {
         return Err(ResumeError::NotFinished { state });
     }
-    if record.spec.analysis.is_some() {
+    if record.spec.pipeline().is_analysis() {
         return Err(ResumeError::Analysed);
     }
-    if record.spec.privacy.is_some() {
+    if record.spec.pipeline().is_private() {
         return Err(ResumeError::Promised { rounds: record.spec.rounds, run: record.id.clone() });
     }
-    if record.spec.evaluation.only {
+    if record.spec.pipeline().is_evaluation() {
         return Err(ResumeError::Evaluated { run: record.id.clone() });
     }
     if rounds == 0 {

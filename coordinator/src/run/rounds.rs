@@ -32,9 +32,10 @@ use crate::{
 };
 use algorithms::{RoundMetadata, compress::DOWNLOAD_RESIDUAL, evaluation::is_due};
 use proto::{
+    current::coordinator_message::Body,
     event::{RoundMetrics, RunEvent},
     spec::RunSpec,
-    v1::{self, RejectReason, RunSummary, coordinator_message::Body},
+    v1::{self, RejectReason, RunSummary},
 };
 use std::{
     collections::BTreeSet,
@@ -49,7 +50,7 @@ impl RunActor {
             return self.commit_lock.held.push(HeldUpload { upload, reply });
         }
         // The machine's decision on the event is final, so the upload must be aggregated before the event is sent.
-        let mut event = self.aggregator.event_for(&upload, &self.shared);
+        let mut event = self.aggregator.event_for(&upload, &self.shared.privacy);
         let empty_update = match &upload {
             Contribution::Update(update) if update.is_empty => {
                 super::empty_update::alert(&self.record, update.round, Some(&update.worker))
@@ -156,7 +157,7 @@ impl RunActor {
         let spec = &self.shared.spec;
         let async_state = self.machine.async_state();
         let mut aggregator = self.aggregator.take(&self.shared);
-        aggregator.prepare(self.machine.secret(), async_state, &self.record);
+        aggregator.prepare(self.machine.secret(), async_state, |version| self.record.model_of(version));
         let is_void = aggregator.is_void(&counted);
         let (bytes_down, bytes_up) = self.shared.take_bytes();
         let seconds = self.parts.clock.now().saturating_sub(opened_at) as f64 / 1_000.0;
@@ -218,8 +219,8 @@ impl RunActor {
         let digest = metrics.model_digest;
         self.timers.retain(|(_, token)| !token.is_over(round) && !self.machine.is_timer_obsolete(token));
         // Masks hide the individual updates, so only their sum can be checked. A void round has no participants.
-        let is_masked =
-            self.shared.spec.secure.is_some() && metrics.participants > 0 && record.analysis.is_none();
+        let pipeline = self.shared.plan.pipeline();
+        let is_masked = pipeline.is_masked() && metrics.participants > 0 && !pipeline.is_analysis();
         let is_unchanged = |name: &str| self.record.vectors.get(name) == record.vectors.get(name);
         let empty_sum = (is_masked && is_unchanged(algorithms::MODEL) && is_unchanged(DOWNLOAD_RESIDUAL))
             .then(|| super::empty_update::alert(&self.record, round, None));
@@ -410,8 +411,11 @@ impl RunActor {
         self.record.opening = self.machine.opening();
         self.record.shards = self.shards.durable_claims();
         self.refresh_alerts();
-        self.record.alerts =
-            if self.record.has_ended() { self.alerts.current().to_vec() } else { Vec::new() };
+        self.record.alerts = if self.record.has_ended() {
+            self.alerts.current().to_vec()
+        } else {
+            super::alerts::permanent(&self.record)
+        };
         self.record.fix_masking_group();
         self.record.sync_from_machine(&self.machine, false);
         let events = self.log.take_unwritten();

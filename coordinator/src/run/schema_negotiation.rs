@@ -6,9 +6,17 @@ use crate::{
     store::{InitialModelError, RunRecord, StoredRunState, begin_analysis, begin_run},
 };
 use proto::{
+    alert::AlertKind,
     event::RunEvent,
     model::{InitialModelData, ModelParts},
-    spec::schema::{NegotiatedSchema, Schema, SiteDescription, negotiate_schema, placeholder_label},
+    spec::{
+        RunSpec, SpecError,
+        plan::unused_with_schema,
+        schema::{
+            NegotiatedSchema, SITE_DIFFERENCE, Schema, SiteDescription, negotiate_schema, placeholder_label,
+        },
+    },
+    v1::RunAlert,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +26,7 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Option<RunRecord> {
     let RunRecord { spec, state, round, is_given, number, .. } = record;
     let is_new = *state == StoredRunState::Active {} && *round == 0;
-    if !is_new || *is_given || !spec.asks_for_schema() || spec.analysis.is_some() {
+    if !is_new || *is_given || !spec.asks_for_schema() || spec.pipeline().is_analysis() {
         return None;
     }
     match (parts.fleet.needs_schema_negotiation(spec), record.has_model()) {
@@ -63,15 +71,16 @@ pub(super) async fn negotiate(
     let founders = descriptions.keys().cloned().collect();
     let agreed =
         tokio::task::spawn_blocking(move || merge(descriptions)).await.map_err(|error| error.to_string())?;
-    let NegotiatedSchema { schema, notes } = agreed
+    let NegotiatedSchema { schema, mut notes } = agreed
         .map_err(|why| format!("the sites' data `{}` do not fit together: {why}", record.spec.data.name))?;
     let mut record = record.clone();
-    (record.spec.data.schema, record.history.founders) = (Some(schema), founders);
-    let explaining = if record.spec.analysis.is_some() { notes.as_slice() } else { &[] };
-    record.spec.check().map_err(|error| error.with_notes(explaining).to_string())?;
+    record.history.founders = founders;
+    notes.extend(unused_with_schema(&record.spec, &schema).iter().map(|unused| format!("warning: {unused}")));
+    record.alerts = mismatch_alert(&notes).into_iter().collect();
+    adopt_schema(&mut record.spec, schema, &notes).map_err(|error| error.to_string())?;
     // The schema now holds this setting, and older workers do not know the key.
     record.spec.data.predicts = None;
-    if record.spec.analysis.is_some() {
+    if record.spec.pipeline().is_analysis() {
         let (store, warnings) = (Arc::clone(&parts.store), notes.clone());
         let begin = move || begin_analysis(store.blobs(), &mut record, warnings).map(|()| record);
         let begun = tokio::task::spawn_blocking(begin).await.map_err(|error| error.to_string())?;
@@ -90,12 +99,52 @@ pub(super) fn event(schema: &Schema, sites: Vec<String>, notes: Vec<String>) -> 
     RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes }
 }
 
-/// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
+/// Returns the alert that keeps a difference between the sites' data in the run's status.
+fn mismatch_alert(notes: &[String]) -> Option<RunAlert> {
+    let mut differences = notes.iter().filter_map(|note| note.strip_prefix(SITE_DIFFERENCE));
+    let detail = format!("column {}", differences.next()?);
+    let remedy = differences.next().map_or("", |_| "`starling run watch` lists further differences");
+    Some(RunAlert::new(AlertKind::DataMismatch, "", detail, remedy))
+}
+
+/// Puts a negotiated schema into a run file. `notes` are those of the negotiation.
+///
+/// # Errors
+/// Fails if the run does not fit the schema.
+pub fn adopt_schema(spec: &mut RunSpec, schema: Schema, notes: &[String]) -> Result<(), SpecError> {
+    spec.data.schema = Some(schema);
+    let explaining = if spec.pipeline().is_analysis() { notes } else { &[] };
+    spec.check().map_err(|error| error.with_notes(explaining))
+}
+
+/// Merges the descriptions of simulated sites as if each had come from a worker.
+///
+/// # Errors
+/// Returns every conflict that prevents a common schema.
+pub fn merge_descriptions(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, String> {
+    merge_valid(sites.into_iter().map(|site| {
+        let name = match &site {
+            SiteDescription::Table(table) => &table.site,
+            SiteDescription::Images(images) => &images.site,
+            SiteDescription::Text(text) => &text.site,
+        };
+        (name.clone(), Ok(vec![site]))
+    }))
+}
+
+/// Parses and merges the descriptions that workers have sent.
 fn merge(descriptions: BTreeMap<String, String>) -> Result<NegotiatedSchema, String> {
+    let parse = |text: String| serde_json::from_str(&text).map_err(|error| error.to_string());
+    merge_valid(descriptions.into_iter().map(|(worker, text)| (worker, parse(text))))
+}
+
+/// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
+fn merge_valid(
+    descriptions: impl Iterator<Item = (String, Result<Vec<SiteDescription>, String>)>,
+) -> Result<NegotiatedSchema, String> {
     let mut sites = Vec::new();
     let mut unusable = Vec::new();
-    for (worker, text) in descriptions {
-        let read = serde_json::from_str::<Vec<SiteDescription>>(&text).map_err(|error| error.to_string());
+    for (worker, read) in descriptions {
         let checked = read.and_then(|descriptions| {
             descriptions.iter().try_for_each(SiteDescription::check).map_err(|error| error.to_string())?;
             Ok(descriptions)

@@ -19,9 +19,10 @@ use masks::{
     MaskingGroup, Masks, ProtocolRefusal, RoundParameters, ShareRequest, Signature, UnmaskingPhase, bundle,
 };
 use proto::{
+    current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     secure::width_of,
-    v1::{self, CoordinatorMessage, coordinator_message::Body},
+    v1,
 };
 use std::{
     collections::BTreeMap,
@@ -94,7 +95,7 @@ impl SecureRound<'_> {
             width,
             length: (self.shared.wire_words() / words_per_integer(width)) as u64,
             // With this minimum, the members of an analysis refuse to unmask any subset.
-            min_updates: if self.shared.spec.analysis.is_some() {
+            min_updates: if self.shared.plan.pipeline().is_analysis() {
                 members.len()
             } else {
                 self.shared.spec.required_updates()
@@ -255,11 +256,18 @@ impl SecureRound<'_> {
         let unmasked = tokio::task::spawn_blocking(move || {
             let MaskedUploads { mut sum, receipts, .. } = masked;
             masked::unmask(&mut sum, &masks);
-            if shared.spec.analysis.is_some() {
+            if shared.plan.pipeline().is_analysis() {
                 return Ok(Aggregator::from_answers(sum.widened()));
             }
-            MaskedSum::from_unmasked(&shared, state.as_ref(), sum, receipts.len(), &group)
-                .map(Aggregator::Masked)
+            MaskedSum::from_unmasked(
+                &shared,
+                state.as_ref(),
+                sum,
+                receipts.len(),
+                round,
+                group.members().len(),
+            )
+            .map(Aggregator::Masked)
         });
         let fault = match unmasked.await {
             Ok(Ok(aggregator)) => {

@@ -71,7 +71,7 @@ impl ShardRegistry {
         holders.retain(|worker, _| record.members.contains(worker));
         Self {
             is_used: uses_shards(&record.spec),
-            is_private: record.spec.privacy.is_some(),
+            is_private: record.spec.pipeline().is_private(),
             holders,
             refused: BTreeSet::new(),
             unverified: BTreeSet::new(),

@@ -3,7 +3,10 @@
 use super::{CoordinatorService, draining, peer_of};
 use crate::access::{AccessControl, audit};
 use futures::Stream;
-use proto::v1::{self, ErrorCode, access_server::Access as AccessService};
+use proto::{
+    current::access_server::Access as AccessService,
+    v1::{self, ErrorCode},
+};
 use std::{pin::Pin, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -41,7 +41,7 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
 /// Returns whether federated evaluation is allowed. It is not covered by a privacy budget, and it would
 /// reveal the per-worker results that `[secure]` hides.
 fn allows_federated_evaluation(spec: &RunSpec) -> bool {
-    spec.privacy.is_none() && spec.secure.is_none()
+    !spec.pipeline().hides_site_metrics()
 }
 
 /// Returns a warning if the run file relies on central evaluation but the coordinator cannot evaluate the

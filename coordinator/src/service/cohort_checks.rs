@@ -20,7 +20,7 @@ const NOTES_MAX: usize = 10;
 /// Rejects a private run if the shards of its workers overlap.
 pub(super) fn check_connected_workers(fleet: &Fleet, spec: &RunSpec) -> Result<Vec<String>, SpecError> {
     let conflicts = if uses_shards(spec) { shard_conflicts(&fleet.shards(spec)) } else { Vec::new() };
-    if let Some(conflict) = conflicts.first().filter(|_| spec.privacy.is_some()) {
+    if let Some(conflict) = conflicts.first().filter(|_| spec.pipeline().is_private()) {
         let detail = format!("each record may belong to only one worker, but {}", conflict.message());
         return Err(SpecError::new("privacy", detail));
     }

@@ -78,7 +78,7 @@ fn newer() -> Status {
 
 /// Selects the vector that the request asks for.
 fn select_vector(record: &RunRecord, request: &v1::ExportRequest) -> Result<VectorRef, Status> {
-    if request.report || record.spec.analysis.is_some() {
+    if request.report || record.spec.pipeline().is_analysis() {
         return select_report(record, request);
     }
     if !request.vector.is_empty() {
@@ -112,7 +112,7 @@ fn select_vector(record: &RunRecord, request: &v1::ExportRequest) -> Result<Vect
 
 /// Selects the report of an analysis. Its other vectors derive from raw sums, so they are never exported.
 fn select_report(record: &RunRecord, request: &v1::ExportRequest) -> Result<VectorRef, Status> {
-    let problem = if record.spec.analysis.is_none() {
+    let problem = if !record.spec.pipeline().is_analysis() {
         "is not an analysis, so it has no report"
     } else if !request.report {
         "is an analysis, which has a report instead of weights; upgrade `starling` to export it"
@@ -125,7 +125,7 @@ fn select_report(record: &RunRecord, request: &v1::ExportRequest) -> Result<Vect
 }
 
 fn export_header(record: &RunRecord, model: VectorRef, average: String) -> ExportHeader {
-    if record.spec.analysis.is_some() {
+    if record.spec.pipeline().is_analysis() {
         let tensors = vec![(REPORT.to_owned(), vec![model.length as usize])];
         let header = model_file::describe(&record.id, &record.spec, &tensors, file_parts(record));
         return ExportHeader { round: record.round.checked_sub(1), model: Some(model), ..header };

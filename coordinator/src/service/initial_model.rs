@@ -63,7 +63,7 @@ pub(super) fn initial_model(
     if let ModelSpec::External(model) = &spec.model {
         // The initial adapters of a pretrained model follow from the seed, and never from a worker's data.
         let refused =
-            spec.privacy.is_some() && given.is_none() && !proto::spec::pretrained::is_pretrained(spec);
+            spec.pipeline().is_private() && given.is_none() && !proto::spec::pretrained::is_pretrained(spec);
         return if refused { Err(unpaid(&model.name)) } else { Ok(given) };
     }
     let own = match service.parts.host.open(spec) {
@@ -89,10 +89,10 @@ pub(super) fn check_model_to_evaluate(
     first: &InitialWeights,
 ) -> Result<Option<String>, Status> {
     match first {
-        InitialWeights::Own if spec.evaluation.only => Err(ErrorCode::Spec.status(
+        InitialWeights::Own if spec.pipeline().is_evaluation() => Err(ErrorCode::Spec.status(
             "evaluation.only: the run has no model to evaluate; submit it with `--from RUN` or `--weights FILE`",
         )),
-        InitialWeights::Run(run) if spec.evaluation.only => {
+        InitialWeights::Run(run) if spec.pipeline().is_evaluation() => {
             let source = find_run(fleet, run)?.shared;
             Ok(source.spec.has_personal_tensors().then(|| {
                 format!(
@@ -129,12 +129,12 @@ fn check_workers_can_describe(fleet: &Fleet, spec: &RunSpec, error: &HostError) 
 fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<InitialModelData, Status> {
     let run = find_run(&parts.fleet, run)?;
     let id = &run.shared.id;
-    if run.shared.spec.analysis.is_some() {
+    if run.shared.plan.pipeline().is_analysis() {
         return Err(
             ErrorCode::Spec.status(format!("run `{id}` is an analysis, so it has no weights to start from"))
         );
     }
-    if spec.privacy.is_some() && run.shared.privacy.mechanism().is_none() {
+    if spec.pipeline().is_private() && run.shared.privacy.mechanism().is_none() {
         return Err(ErrorCode::Spec.status(format!(
             "privacy: run `{id}` is not private, so its model may reveal its data; if the data is public, \
              export it and give the file with `--weights`"

@@ -12,13 +12,13 @@ use crate::{
 };
 use masks::{MaskingGroup, UploadTrailer};
 use proto::{
-    digest::Digest,
-    messages::MessageStream,
-    secure::{RING, SEALED, element},
-    v1::{
+    current::{
         ElementType, RejectReason, UploadHeader, UploadReady, UploadReply, UploadRequest,
         upload_reply::Body as Reply,
     },
+    digest::Digest,
+    messages::MessageStream,
+    secure::{RING, SEALED, element},
 };
 
 /// Receives a masked update that the run expects. Returns the decision, or `None` if the stream broke first.
@@ -88,7 +88,7 @@ fn validate_header(header: &UploadHeader, group: &MaskingGroup, lr: f32) -> Resu
 mod tests {
     use super::*;
     use masks::{KeyAnnouncement, MaskKey, RoundParameters, WordWidth, WorkerSigningKey};
-    use proto::v1::VectorShape;
+    use proto::current::VectorShape;
 
     fn circle() -> MaskingGroup {
         let member = |name: &str, seed: u8| {

@@ -22,7 +22,10 @@ use crate::{
     store::Store,
 };
 use futures::Stream;
-use proto::v1::{self, ErrorCode, Event, ExportMessage, RunState, RunSummary, operator_server::Operator};
+use proto::{
+    current::operator_server::Operator,
+    v1::{self, ErrorCode, Event, ExportMessage, RunState, RunSummary},
+};
 use std::{pin::Pin, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

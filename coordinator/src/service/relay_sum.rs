@@ -8,17 +8,17 @@ use crate::{
         ActorCommand, Contribution, ReceivedUpload, RunHandle,
         numerics::PayloadStats,
         payload::PayloadSink,
-        relay_sum::{RelaySum, WORDS_PER_SUM_ELEMENT, allows_relay_sums},
+        relay_sum::{RelaySum, WORDS_PER_SUM_ELEMENT},
     },
 };
 use algorithms::fold::{UPLOADS_MAX, UploadMetadata, WEIGHT_MAX, find_out_of_range};
 use proto::{
-    digest::Digest,
-    messages::MessageStream,
-    v1::{
+    current::{
         ElementType, RejectReason, SummedUpdate, UploadHeader, UploadReady, UploadReply, UploadRequest,
         upload_reply::Body as Reply,
     },
+    digest::Digest,
+    messages::MessageStream,
 };
 
 /// Receives a sum for a known run. Returns the decision, or `None` if the stream broke first.
@@ -88,7 +88,7 @@ async fn receive_elements(
     };
     let count = updates.len();
     // The range of an answer depends on its number of rows, which the header does not reveal.
-    let is_bounded = run.shared.spec.analysis.is_none();
+    let is_bounded = !run.shared.plan.pipeline().is_analysis();
     let read = tokio::task::spawn_blocking(move || {
         let mut elements = vec![0_i64; payload.len() / WORDS_PER_SUM_ELEMENT];
         bytemuck::cast_slice_mut::<i64, f32>(&mut elements).copy_from_slice(&payload);
@@ -114,7 +114,7 @@ fn validate_header(
     run: &RunHandle,
     header: &UploadHeader,
 ) -> Result<(Vec<AcceptedUpdate>, Vec<UploadMetadata>), UpdateRejection> {
-    if !allows_relay_sums(&run.shared.spec) {
+    if !run.shared.plan.pipeline().allows_relay_sums() {
         let detail = "this run needs individual updates, not sums";
         return Err(UpdateRejection::new(RejectReason::ElementType, detail));
     }

@@ -5,7 +5,6 @@ use super::CoordinatorService;
 use crate::{
     access::audit::{AuditAction, AuditNote},
     machine::Event,
-    private::PrivateAggregator,
     run::{ActorCommand, RunHandle, payment},
     store::{LedgerCharge, MissingRounds, RoundsClaim, StoreError, detect_rollback},
 };
@@ -120,8 +119,6 @@ fn payments(spec: &str, length: u64, rounds: u64) -> Option<[LedgerCharge; 2]> {
     if rounds > spec.rounds {
         return None;
     }
-    let algorithm = spec.algorithm.make().ok()?;
-    let aggregator =
-        PrivateAggregator::from_spec(&spec, algorithm.as_ref(), usize::try_from(length).ok()?).ok()??;
+    let aggregator = super::submit::privacy_mechanism(&spec, usize::try_from(length).ok()?).ok()??;
     Some([0, 1].map(|round| payment(&aggregator, &spec.data.name, round)))
 }

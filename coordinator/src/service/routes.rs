@@ -7,9 +7,10 @@ use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use proto::{
+    current::{CoordinatorMessage, WorkerMessage},
     limits::MESSAGE_BYTES,
     messages::{MessageStream, data},
-    v1::{Chunk, CoordinatorMessage, FetchRequest, UploadRequest, WorkerMessage, fleet_server},
+    v1::{Chunk, FetchRequest, UploadRequest, fleet_server},
 };
 use std::{
     convert::Infallible,

@@ -18,13 +18,13 @@ use crate::{
 use futures::Stream;
 use proto::{
     CAPABILITIES, PROTOCOL_OLDEST, PROTOCOL_VERSION,
-    digest::Digest,
-    limits,
-    names::WorkerName,
-    v1::{
+    current::{
         self, AbandonReason, Chunk, CoordinatorMessage, DeclineReason, ErrorCode, HeardRun, RejectReason,
         RunState, WorkerMessage, coordinator_message::Body, worker_message::Body as WorkerBody,
     },
+    digest::Digest,
+    limits,
+    names::WorkerName,
 };
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -53,7 +53,7 @@ pub(super) fn session(
 /// Streams the chunks of a vector, starting at the requested offset.
 pub(super) fn fetch(
     parts: &RunContext,
-    request: &v1::FetchRequest,
+    request: &current::FetchRequest,
 ) -> Result<impl Stream<Item = Result<Chunk, Status>> + Send + 'static, Status> {
     let digest = Digest::from_bytes(&request.digest)
         .map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
@@ -97,14 +97,14 @@ async fn serve_session(
         Ok(greeted) => greeted,
         Err((code, detail)) => {
             tracing::warn!(worker = hello.worker, code = code.label(), detail, "a worker was refused");
-            let refusal = v1::Refusal { code: code.into(), detail };
+            let refusal = current::Refusal { code: code.into(), detail };
             let _ = outbox.send(Ok(to_message(Body::Refusal(refusal)))).await;
             return;
         }
     };
     // A relay reports the history id of its upstream coordinator, which owns the runs.
     let history = joined.as_ref().map_or_else(|| service.parts.store.history(), |above| above.history);
-    let welcome = v1::Welcome {
+    let welcome = current::Welcome {
         protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
         capabilities: CAPABILITIES.iter().chain(&[proto::SUMS]).map(|name| (*name).to_owned()).collect(),
         heartbeat_ms: limits::HEARTBEAT.as_millis() as u32,
@@ -135,7 +135,7 @@ async fn serve_session(
 /// Registers a worker's session. A relay also opens the worker's upstream session.
 async fn admit(
     service: &CoordinatorService,
-    hello: &v1::Hello,
+    hello: &current::Hello,
     peer: &RemotePeer,
     outbox: &crate::fleet::Outbox,
 ) -> Result<(String, Session, Option<UpstreamSession>), (ErrorCode, String)> {
@@ -152,7 +152,7 @@ async fn admit(
 
 fn register_worker(
     parts: &RunContext,
-    hello: &v1::Hello,
+    hello: &current::Hello,
     peer: &RemotePeer,
     outbox: &crate::fleet::Outbox,
 ) -> Result<(String, Session), (ErrorCode, String)> {
@@ -197,7 +197,7 @@ fn notify_ended_runs(parts: &RunContext, worker: &str, observed: &[HeardRun]) {
     for observed in observed.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
         let Some((reason, round)) = how_run_ended(parts, &observed.run) else { continue };
         let run = observed.run.clone();
-        let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
+        let abandon = Body::Abandon(current::Abandon { run, round, reason: reason.into() });
         parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
     }
 }
@@ -261,7 +261,7 @@ async fn listen(
                 let seen = session.last_seen.load(Ordering::Relaxed);
                 if std::mem::replace(&mut observed, seen) != seen {
                     // The worker's heartbeats are queued behind an upload, but it still expects their echo.
-                    let beat = Body::Heartbeat(v1::Heartbeat::default());
+                    let beat = Body::Heartbeat(current::Heartbeat::default());
                     let _ = session.outbox.try_send(Ok(CoordinatorMessage { body: Some(beat) }));
                 }
                 continue;
@@ -326,11 +326,11 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
         WorkerBody::Introduction(incoming) => {
             (incoming.run.clone(), ActorCommand::Introduced { worker, introduction: Box::new(incoming) })
         }
-        WorkerBody::Vote(v1::Vote { run, round, signature, objection, .. }) => {
+        WorkerBody::Vote(current::Vote { run, round, signature, objection, .. }) => {
             let answer = HelperAnswer::Vote(signature);
             (run, helper_command(worker, round, answer, &objection))
         }
-        WorkerBody::Shares(v1::Shares { run, round, shares, objection, .. }) => {
+        WorkerBody::Shares(current::Shares { run, round, shares, objection, .. }) => {
             let answer = HelperAnswer::Shares(shares);
             (run, helper_command(worker, round, answer, &objection))
         }
@@ -351,8 +351,8 @@ fn last_round_ahead(incoming: &WorkerBody) -> Option<u64> {
             (incoming.last, incoming.round)
         }
         // A helper has legitimately taken part in the round that it answers for.
-        WorkerBody::Vote(v1::Vote { round, last, .. })
-        | WorkerBody::Shares(v1::Shares { round, last, .. }) => (*last, round.saturating_add(1)),
+        WorkerBody::Vote(current::Vote { round, last, .. })
+        | WorkerBody::Shares(current::Shares { round, last, .. }) => (*last, round.saturating_add(1)),
         _ => return None,
     };
     last.filter(|last| *last >= first)

@@ -24,7 +24,10 @@ use crate::{
 };
 use proto::{
     event::RunEvent,
-    spec::{RunSpec, SpecError},
+    spec::{
+        RunSpec, SpecError,
+        plan::{RunPlan, Target, unused_with_schema},
+    },
     v1::{self, ErrorCode, RunSummary},
 };
 use std::sync::Arc;
@@ -57,7 +60,8 @@ pub(super) async fn submit(
     if service.parts.stop.is_cancelled() {
         return Err(draining());
     }
-    let spec = RunSpec::from_toml(spec).and_then(RunSpec::for_coordinator).map_err(invalid_spec)?;
+    let spec = RunSpec::from_toml(spec).map_err(invalid_spec)?;
+    let plan = RunPlan::compile(spec.clone(), Target::Coordinator).map_err(invalid_spec)?;
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
@@ -84,7 +88,13 @@ pub(super) async fn submit(
         .map(str::to_owned);
     let advice = advice.chain(record.spec.measured_schema_warning());
     notes.extend(best_round::no_evaluation_warning(&record.spec, service.parts.host.as_ref()));
-    notes.extend(advice);
+    notes.extend(advice.chain(plan.weighting_note()));
+    let connected =
+        service.fleet().connected().iter().filter(|worker| record.spec.cohort.selects(worker)).count();
+    notes.extend(plan.cohort_warnings(connected.max(plan.fewest_workers())));
+    // A run that starts from another one has now inherited its schema.
+    let by_schema = record.spec.data.schema.iter().flat_map(|schema| unused_with_schema(plan.spec(), schema));
+    notes.extend(plan.warnings().into_iter().chain(by_schema).map(|unused| unused.to_string()));
     let summary = start_run(service, record, aggregator)?;
     service.parts.access.audit(audit_note(peer, AuditAction::Submitted, summary.id.as_str()));
     Ok(RunSummary { notes, ..summary })
@@ -163,7 +173,7 @@ pub(super) fn prepare(
         // Reuse the source run's schema, so that the model's inputs keep their meaning.
         spec.data.schema.clone_from(&find_run(service.fleet(), run)?.shared.spec.data.schema);
     }
-    if spec.analysis.is_some() {
+    if spec.pipeline().is_analysis() {
         return prepare_analysis(service, spec, &first);
     }
     best_round::check(&spec, service.parts.host.as_ref())?;
@@ -175,11 +185,10 @@ pub(super) fn prepare(
         None
     };
     let first = initial_model(service, &spec, first)?;
-    let algorithm = spec.algorithm.make().map_err(invalid_spec)?;
     let length = first.as_ref().map_or(0, |first| first.weights.len());
     memory::check_memory(length, &spec, &service.parts.config)
         .map_err(|error| ErrorCode::Limit.status(error.to_string()))?;
-    let aggregator = PrivateAggregator::from_spec(&spec, algorithm.as_ref(), length).map_err(invalid_spec)?;
+    let aggregator = privacy_mechanism(&spec, length).map_err(invalid_spec)?;
     let privacy = aggregator
         .as_ref()
         .map(|aggregator| admit_private_run(&service.parts, aggregator, &spec))
@@ -204,8 +213,7 @@ fn prepare_analysis(
             ErrorCode::Spec.status("an analysis has no initial weights; leave `--weights` and `--from` out")
         );
     }
-    let algorithm = spec.make_algorithm().map_err(invalid_spec)?;
-    let aggregator = PrivateAggregator::from_spec(&spec, algorithm.as_ref(), 1).map_err(invalid_spec)?;
+    let aggregator = privacy_mechanism(&spec, 0).map_err(invalid_spec)?;
     let privacy = aggregator
         .as_ref()
         .map(|aggregator| admit_private_run(&service.parts, aggregator, &spec))
@@ -218,6 +226,14 @@ fn prepare_analysis(
     Ok((record, aggregator.map(Arc::new)))
 }
 
+/// Returns the privacy mechanism of a validated run whose model has `length` parameters.
+pub(super) fn privacy_mechanism(
+    spec: &RunSpec,
+    length: usize,
+) -> Result<Option<PrivateAggregator>, SpecError> {
+    PrivateAggregator::from_plan(&RunPlan::from_validated(spec.clone(), Target::Coordinator)?, length)
+}
+
 fn cannot_begin(error: InitialModelError) -> Status {
     match error {
         InitialModelError::Spec(error) => invalid_spec(error),
@@ -227,9 +243,7 @@ fn cannot_begin(error: InitialModelError) -> Status {
 
 /// Starts the actor of a stored run.
 pub(crate) fn restart_run(service: &CoordinatorService, record: RunRecord) -> Result<RunSummary, Status> {
-    let algorithm = record.spec.make_algorithm().map_err(invalid_spec)?;
-    let aggregator = PrivateAggregator::from_spec(&record.spec, algorithm.as_ref(), record.length as usize)
-        .map_err(invalid_spec)?;
+    let aggregator = privacy_mechanism(&record.spec, record.length as usize).map_err(invalid_spec)?;
     start_run(service, record, aggregator.map(Arc::new))
 }
 

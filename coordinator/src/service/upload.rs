@@ -175,10 +175,10 @@ async fn receive_update(
         return Some(offer);
     }
     let shared = &run.shared;
-    if shared.spec.secure.is_some() {
+    if shared.plan.pipeline().is_masked() {
         return masked::receive_masked(run, header, inbound, replies).await;
     }
-    if shared.spec.analysis.is_some() {
+    if shared.plan.pipeline().is_analysis() {
         return relay_sum::receive_answer(run, header, inbound, replies).await;
     }
     let form = UploadRequirements {

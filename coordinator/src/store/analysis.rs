@@ -149,6 +149,7 @@ pub(crate) fn begin_analysis(
     let progress = AnalysisProgress { notes, ..AnalysisProgress::default() };
     let first =
         AnalysisCheckpoint::asking(&plan, &plan.analysis.start(), progress).map_err(SpecError::from)?;
+    // The stored format marks a run that has begun with a length above 0.
     record.length = 1;
     Ok(first.store(blobs, record)?)
 }

@@ -50,7 +50,7 @@ impl Tombstone {
                 _ => StoredRunState::Cancelled {},
             },
             rounds: record.round,
-            is_asynchronous: record.spec.asynchronous.is_some(),
+            is_asynchronous: record.spec.pipeline().is_asynchronous(),
             origin: record.history.origin.clone(),
             contributors: contributors.cloned().collect(),
         }

@@ -86,14 +86,14 @@ impl RunRecord {
     /// Returns whether a worker may have influenced the run's models. For a private run this includes every
     /// candidate, because actual participation may be secret.
     pub(crate) fn may_include_worker(&self, worker: &str) -> bool {
-        let is_member = || self.spec.privacy.is_some() && self.members.contains(worker);
+        let is_member = || self.spec.pipeline().is_private() && self.members.contains(worker);
         self.has_model() && (self.first_counted(worker).is_some() || is_member())
     }
 
     /// Records a worker's first round. Call before adding the round to `committed`.
     pub(crate) fn record_first_round(&mut self, worker: &str, round: u64) {
         // In an asynchronous run, a worker is already in `committed` when its update enters the buffer.
-        let known = if self.spec.asynchronous.is_some() { None } else { self.first_counted(worker) };
+        let known = if self.spec.pipeline().is_asynchronous() { None } else { self.first_counted(worker) };
         self.history.first.entry(worker.to_owned()).or_insert(known.unwrap_or(round));
     }
 

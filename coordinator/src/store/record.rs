@@ -254,7 +254,7 @@ impl RunRecord {
             self.record_first_round(&counted.worker, round);
         }
         // In an asynchronous run, the machine tracks the version that each worker contributed to.
-        if self.spec.asynchronous.is_none() {
+        if !self.spec.pipeline().is_asynchronous() {
             self.committed.extend(counted.iter().map(|counted| (counted.worker.clone(), round)));
         }
         if self.spec.privacy.as_ref().is_some_and(|privacy| privacy.participation().is_some()) {

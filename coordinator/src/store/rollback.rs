@@ -116,7 +116,7 @@ pub fn detect_rollback(store: &Store, heard: &RoundsClaim) -> Result<Option<Miss
         None => None,
     };
     let progress = match record {
-        Some(record) => Some((record.round, record.spec.asynchronous.is_some())),
+        Some(record) => Some((record.round, record.spec.pipeline().is_asynchronous())),
         None => tombstone(store, run)?.map(|deleted| (deleted.rounds, deleted.is_asynchronous)),
     };
     let known = progress.map(|(rounds, _)| rounds);

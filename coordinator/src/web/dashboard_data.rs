@@ -146,7 +146,8 @@ impl DashboardData {
     pub(super) async fn detail(&self, id: &str, events: u64) -> Option<Result<RunDetailView, String>> {
         let handle = self.find(id)?;
         let mut run = RunView::clone(&*self.run_view(&handle).await);
-        let has_report = handle.shared.spec.analysis.is_some() && run.summary.state() == RunState::Finished;
+        let has_report =
+            handle.shared.plan.pipeline().is_analysis() && run.summary.state() == RunState::Finished;
         if let Some(digest) = run.summary.model_digest.parse().ok().filter(|_| has_report) {
             let store = Arc::clone(&self.service.parts.store);
             match blocking(move || read_report(store.blobs(), digest)).await {

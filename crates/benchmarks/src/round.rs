@@ -259,7 +259,7 @@ mod tests {
             let case = RoundCase { workers: 10, parameters: 1_000_000, rounds: 5, format, tls: false };
             let spec = RunSpec::from_toml(&spec(&case)).unwrap();
             assert_eq!((spec.rounds, spec.evaluation.every, spec.cohort.min_updates), (6, 0, 10));
-            assert_eq!((spec.download, spec.compression.is_some()), (format, format.is_some()));
+            assert_eq!((spec.download, spec.pipeline().compression().is_some()), (format, format.is_some()));
         }
     }
 

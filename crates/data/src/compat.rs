@@ -222,3 +222,29 @@ pub(crate) mod in_formats_parquet {
     #[deprecated(note = "use `ParquetSource`")]
     pub type Parquet = ParquetSource;
 }
+
+pub(crate) mod in_resident {
+    use crate::resident::{Augmentation, ImageShape, ImageTransform, InputStore, normalisation_tables};
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `Augmentation`")]
+    pub type Augment = Augmentation;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `ImageShape`")]
+    pub type Pixels = ImageShape;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `ImageTransform`")]
+    pub type Pose = ImageTransform;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `InputStore`")]
+    pub type Store = InputStore;
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `normalisation_tables`")]
+    pub fn tables(normalisation: &crate::Normalisation) -> Vec<[f32; 256]> {
+        normalisation_tables(normalisation)
+    }
+}

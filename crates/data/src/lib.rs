@@ -62,29 +62,8 @@ pub use table::{
 /// The storage types behind a data set, for backends that keep a copy in GPU memory.
 pub mod resident {
     pub use crate::augment::{Augmentation, ImageShape, ImageTransform, normalisation_tables};
+    pub use crate::compat::in_resident::*;
     pub use crate::dataset::{DatasetParts, InputStore, KeyColumn, Tokens};
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `Augmentation`")]
-    pub type Augment = Augmentation;
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `ImageShape`")]
-    pub type Pixels = ImageShape;
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `ImageTransform`")]
-    pub type Pose = ImageTransform;
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `InputStore`")]
-    pub type Store = InputStore;
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `normalisation_tables`")]
-    pub fn tables(normalisation: &crate::Normalisation) -> Vec<[f32; 256]> {
-        normalisation_tables(normalisation)
-    }
 }
 
 /// The training or test part of a data set.

@@ -15,7 +15,7 @@ use super::images::{
 use super::leaf::LeafDataset;
 use super::table::{
     NumericCsv, PredictionTarget, RowSelection, SourceTables, TableDescriptions, TableOptions, TableSource,
-    check_names,
+    check_names, load_splits,
 };
 use super::text::{TextCorpus, WindowSelection};
 use super::{DataError, DataInfo, Split};
@@ -383,18 +383,18 @@ impl DataSource {
             let schema = run.schema.clone();
             return Ok(TrainTestSplit { train: train.with_schema(schema), test, notes: Vec::new() });
         };
-        let source = &source.for_run(run);
-        let mut tables = SourceTables::open(source, run.schema.as_ref())?;
-        let given = run.schema.clone().map(|schema| NegotiatedSchema { schema, notes: Vec::new() });
-        let NegotiatedSchema { schema, notes } = given.map_or_else(|| tables.derive_schema(), Ok)?;
-        let [train, test] = match SourceTables::open_held_out(source, Some(&schema))? {
-            Some(held_out) => [
-                tables.into_dataset(&schema, RowSelection::All)?,
-                held_out.into_dataset(&schema, RowSelection::All)?,
-            ],
-            None => tables.into_datasets(&schema, [Split::Train, Split::Test].map(RowSelection::Of))?,
-        };
-        Ok(TrainTestSplit { train: train.with_schema(Some(schema)), test, notes })
+        load_splits(&source.for_run(run), run, SourceTables::derive_schema)
+    }
+
+    /// Like [`Self::load_both`], but treats several tables as separate sites. Unless the run has a schema, `negotiate`
+    /// makes one from what those sites may report.
+    pub fn load_sites(
+        &self,
+        run: &DataSpec,
+        negotiate: impl FnOnce(Vec<SiteDescription>) -> Result<NegotiatedSchema, String>,
+    ) -> Result<TrainTestSplit, DataError> {
+        let Self::Table(source) = self else { return self.load_both(run) };
+        load_splits(&source.for_run(run), run, |tables| tables.negotiate_schema(negotiate))
     }
 
     /// Loads data that the model was not trained on. With a schema, all rows or images are used. Without one,
@@ -419,7 +419,7 @@ impl DataSource {
             return held_out.into_dataset(schema, RowSelection::All);
         }
         let tables = SourceTables::open(source, run.schema.as_ref())?;
-        if !tables.matches_schema_statistics(schema)? {
+        if !tables.matches_schema_statistics(schema)? && !tables.matches_negotiated_statistics(schema) {
             return tables.into_dataset(schema, RowSelection::All);
         }
         let data = tables.into_dataset(schema, RowSelection::Of(Split::Test))?;

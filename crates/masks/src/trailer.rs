@@ -12,7 +12,7 @@
 //! keys depend on the upload's salt, which binds the decrypted shares to the upload that was voted for.
 
 use crate::{
-    Digest, MaskingGroup, ProtocolRefusal, Salt,
+    Digest, GroupSizes, MaskingGroup, ProtocolRefusal, Salt,
     hash::{HashInput, keyed},
 };
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -26,8 +26,8 @@ const SHARE: usize = 32;
 const SEAL: usize = 16;
 const OWN: usize = SHARE + SEAL;
 
-fn pairs_length(group: &MaskingGroup) -> usize {
-    SHARE * group.sizes().degree + SEAL
+fn pairs_length(sizes: &GroupSizes) -> usize {
+    SHARE * sizes.degree + SEAL
 }
 
 /// One helper's shares of an update's self-mask seed and of its pairwise seeds, ordered by neighbour index.
@@ -111,8 +111,12 @@ pub struct UploadTrailer<'a> {
 impl<'a> UploadTrailer<'a> {
     /// Returns the trailer length in bytes, which is the same for all members of the group.
     pub fn length(group: &MaskingGroup) -> usize {
-        let sizes = group.sizes();
-        SALT + TAG * (sizes.degree + 1) + sizes.helpers * (OWN + pairs_length(group))
+        Self::length_for_sizes(group.sizes())
+    }
+
+    /// Returns the trailer length in bytes for any group with these parameters.
+    pub fn length_for_sizes(sizes: &GroupSizes) -> usize {
+        SALT + TAG * (sizes.degree + 1) + sizes.helpers * (OWN + pairs_length(sizes))
     }
 
     /// Wraps `bytes` after checking their length.
@@ -172,7 +176,7 @@ pub(crate) fn unbundle<'a>(
     bytes: &'a [u8],
 ) -> Result<BTreeMap<usize, BundleEntry<'a>>, ProtocolRefusal> {
     let pairs = |index: &usize| {
-        if lacks_neighbours(group, *index, set) { pairs_length(group) } else { 0 }
+        if lacks_neighbours(group, *index, set) { pairs_length(group.sizes()) } else { 0 }
     };
     let lengths: Vec<usize> = set.iter().map(pairs).collect();
     let found = bytes.len();

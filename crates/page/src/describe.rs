@@ -269,15 +269,15 @@ fn queries(spec: &str, metrics: &[RoundMetrics]) -> Option<String> {
 fn void(spec: &str, metrics: &[RoundMetrics]) -> String {
     let empty = metrics.iter().filter(|line| line.participants == 0).count();
     let shows_void_rounds = RunSpec::from_json(spec).is_ok_and(|spec| {
-        empty > 0 && spec.secure.is_some() && (spec.privacy.is_none() || empty < metrics.len())
+        empty > 0 && spec.pipeline().is_masked() && (!spec.pipeline().is_private() || empty < metrics.len())
     });
     if shows_void_rounds { format!(", {empty} of them void (model unchanged)") } else { String::new() }
 }
 
 /// Returns a short explanation of secure aggregation, if the run uses it.
 pub(crate) fn secure(spec: &str) -> Option<String> {
-    let spec = RunSpec::from_json(spec).ok().filter(|spec| spec.secure.is_some())?;
-    if spec.analysis.is_some() {
+    let spec = RunSpec::from_json(spec).ok().filter(|spec| spec.pipeline().is_masked())?;
+    if spec.pipeline().is_analysis() {
         return Some("yes: the coordinator gets only sums over all sites".to_owned());
     }
     let least = spec.required_updates();

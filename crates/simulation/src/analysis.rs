@@ -1,16 +1,18 @@
 //! Simulates an analysis in one process. Schema negotiation, the sites' answers and the coordinator's steps are those of a
 //! real federation, so the report is the same, apart from the noise of a private run.
 
+use crate::secure::check_members;
 use analyses::{Report, SiteRules, State, Step};
-use coordinator::store::complete_report;
+use coordinator::{AnswerSum, adopt_schema, merge_descriptions, store::complete_report};
 use data::{AnalysisTables, DataError, DataSource, resident::KeyColumn};
 use privacy::sampler::NoiseKey;
 use proto::spec::{
     ColumnSelection, PlannedAnalysis, RunSpec, SpecError,
-    schema::{NegotiatedSchema, negotiate_schema},
+    plan::{RunPlan, Target},
+    schema::NegotiatedSchema,
 };
 use rayon::prelude::*;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use training::{LocalNoise, PrivacyPlan, SiteAnalysis, TrainError, generate_key};
 
 /// Why a simulated analysis has no result.
@@ -62,9 +64,12 @@ pub fn simulate(
     if let Some(count) = options.sites {
         sites = random_sites(sites.of.len(), count, spec.seed)?;
     }
-    let privacy = PrivacyPlan::for_run(&spec, spec.make_algorithm()?.as_ref(), 1)?.map(Arc::new);
+    let run = RunPlan::from_validated(spec, Target::Simulator)?;
+    let spec = run.spec();
+    check_members(&run, sites.names.len())?;
+    let privacy = PrivacyPlan::from_plan(&run, 0)?.map(Arc::new);
     let noise = privacy.as_ref().map(|privacy| privacy.numbers().noise_multiplier);
-    let plan = Arc::new(PlannedAnalysis::for_sums(&spec, noise, sites.names.len())?);
+    let plan = Arc::new(PlannedAnalysis::for_sums(spec, noise, sites.names.len())?);
     let values = split(tables.into_columns(&plan.columns)?.values, &sites);
     let KeyColumn { mut names, .. } = sites;
     // A simulation has no site policies, so it applies only the rules that secure aggregation cannot lift.
@@ -83,8 +88,12 @@ pub fn simulate(
             let key = || if options.reproducible_noise { Ok(seeded()) } else { generate_key() };
             privacy.as_ref().map(|privacy| Ok(LocalNoise::new(Arc::clone(privacy), key()?))).transpose()
         };
-        let sum =
-            sum_answers(&mut sites, &state, noise).map_err(|(site, error)| refusal(&names[site], &error))?;
+        let length = plan
+            .analysis
+            .answer_length(&state.question)
+            .map_err(|error| AnalysisFailure::Failed(error.to_string()))?;
+        let sum = sum_answers(&mut sites, &state, length, noise)
+            .map_err(|(site, error)| refusal(&names[site], &error))?;
         match plan.analysis.step(&state, &sum).map_err(|error| AnalysisFailure::Failed(error.to_string()))? {
             Step::Ask(next) => state = next,
             Step::Done(report) => {
@@ -113,19 +122,19 @@ fn refusal(site: &str, error: &TrainError) -> AnalysisFailure {
 fn sum_answers(
     sites: &mut [SiteAnalysis],
     state: &State,
+    length: usize,
     noise: impl Fn(usize) -> Result<Option<LocalNoise>, TrainError> + Sync,
 ) -> Result<Vec<i64>, (usize, TrainError)> {
-    let answer = |(index, site): (usize, &mut SiteAnalysis)| {
-        noise(index)
-            .and_then(|noise| site.answer(&state.question, noise.as_ref()))
-            .map_err(|error| (index, error))
+    let sum = Mutex::new(AnswerSum::default());
+    let add = |index: usize, site: &mut SiteAnalysis| {
+        let answer = site.answer(&state.question, noise(index)?.as_ref())?;
+        sum.lock().unwrap_or_else(PoisonError::into_inner).add(answer, length).map_err(TrainError::Model)
     };
-    let sum = sites.par_iter_mut().enumerate().map(answer).reduce_with(|sum, answer| {
-        let mut sum = sum?;
-        sum.iter_mut().zip(answer?).for_each(|(sum, word)| *sum = sum.wrapping_add(word));
-        Ok(sum)
-    });
-    sum.unwrap_or(Ok(Vec::new()))
+    let failure = sites
+        .par_iter_mut()
+        .enumerate()
+        .find_map_first(|(index, site)| Some((index, add(index, site).err()?)));
+    failure.map_or_else(|| Ok(sum.into_inner().unwrap_or_else(PoisonError::into_inner).into_integers()), Err)
 }
 
 /// Negotiates a schema between the tables, unless the run file has one. Also returns the warnings.
@@ -135,11 +144,10 @@ fn with_schema(spec: &RunSpec, tables: &AnalysisTables) -> Result<(RunSpec, Vec<
         return Ok((spec, Vec::new()));
     };
     let NegotiatedSchema { schema, notes } =
-        negotiate_schema(tables.describe(&selection)?).map_err(|conflicts| {
+        merge_descriptions(tables.describe(&selection)?).map_err(|conflicts| {
             AnalysisFailure::Failed(format!("the sites' tables do not fit together: {conflicts}"))
         })?;
-    spec.data.schema = Some(schema);
-    spec.check().map_err(|error| error.with_notes(&notes))?;
+    adopt_schema(&mut spec, schema, &notes)?;
     Ok((spec, notes))
 }
 

@@ -11,6 +11,7 @@ mod compat;
 pub mod evaluation;
 pub mod parallel;
 pub mod peers;
+mod secure;
 mod snapshot;
 pub mod training;
 pub mod unlearning;

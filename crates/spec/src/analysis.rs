@@ -1,12 +1,13 @@
 //! Run files with an `[analysis]` section, which compute statistics or fit a model from sums over the sites' rows.
 //!
-//! Such a file has no `rounds`, `[model]`, `[algorithm]` or `[local]`. Parsing gives those keys fixed values, so that the
-//! round machinery needs no second kind of run. Older releases reject the key `analysis`, and so cannot mistake the run
-//! for training.
+//! Such a file has no `rounds`, `[model]`, `[algorithm]` or `[local]`. The stored and signed form gives those keys
+//! fixed values, which nothing reads: the plan has its own kind of run for an analysis. Older releases reject the key
+//! `analysis`, and so cannot mistake the run for training.
 
 use super::{
     AlgorithmSpec, CohortSpec, DataSpec, EvaluationSpec, LocalSpec, ModelSpec, PredictionTarget, RunMode,
     RunSpec, SecureSpec, SpecError, UpdateValidationSpec,
+    added_keys::{self, AddedKeys, WithAddedKeys},
     check::require,
     schema::{Column, ColumnKind, SchemaContent, normalise_name, placeholder_label},
 };
@@ -158,7 +159,8 @@ pub fn parse_run_file(text: &str) -> Result<RunSpec, toml::de::Error> {
         analysis: Option<serde::de::IgnoredAny>,
     }
     if toml::from_str::<Probe>(text).is_ok_and(|probe| probe.analysis.is_some()) {
-        toml::from_str::<AnalysisFile>(text).map(RunSpec::from)
+        toml::from_str(text)
+            .map(|WithAddedKeys(file, added): WithAddedKeys<AnalysisFile>| added.attach_to(file.into()))
     } else {
         toml::from_str(text)
     }
@@ -172,7 +174,7 @@ pub fn remove_training_keys(spec: &mut Value) {
     let has_label = spec["data"]["schema"]["label"]["name"] != placeholder_label().name;
     let mut retain = |section: &str, is_kept: &dyn Fn(&str) -> bool| {
         if let Some(Value::Object(keys)) = spec.pointer_mut(section) {
-            keys.retain(|key, _| is_kept(key));
+            keys.retain(|key, _| is_kept(key) || added_keys::is_at(&format!("{section}/{key}")));
         }
     };
     retain("", &|key| ["name", "seed", "data", "analysis", "cohort", "secure", "privacy"].contains(&key));
@@ -191,7 +193,9 @@ pub(super) fn check(spec: &RunSpec, settings: &AnalysisSettings) -> Result<(), S
     let RunSpec { name, seed, data, cohort, secure, privacy, .. } = spec.clone();
     let expected =
         RunSpec::from(AnalysisFile { name, seed, data, analysis: settings.clone(), cohort, secure, privacy });
-    require(*spec == expected, "analysis", || "an analysis has no training settings; remove them".into())?;
+    require(*spec == AddedKeys::from_spec(spec)?.attach_to(expected), "analysis", || {
+        "an analysis has no training settings; remove them".into()
+    })?;
     if spec.data.schema.is_some() {
         PlannedAnalysis::new(spec)?;
     }

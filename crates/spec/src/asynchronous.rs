@@ -1,16 +1,10 @@
 //! The `[async]` section: asynchronous training, in which the coordinator does not wait for a cohort.
 //!
 //! Each worker trains on the model that was newest when it received its assignment. The coordinator commits a
-//! new model version whenever enough updates have arrived. Features that are only correct with synchronous
-//! rounds are rejected here, with the reason.
+//! new model version whenever enough updates have arrived.
 
-use super::{AttackKind, AttackSpec, RunSpec, SpecError, check::require};
-use algorithms::{
-    Algorithm,
-    combine::{CombinerInput, attacks::ByzantineAttack},
-    fold,
-    staleness::StalenessWeight,
-};
+use super::{RunSpec, SpecError, check::require};
+use algorithms::{fold, staleness::StalenessWeight};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -112,102 +106,13 @@ impl AsyncSpec {
     }
 }
 
-pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(section) = &spec.asynchronous else { return Ok(()) };
     section.check()?;
     let cohort = &spec.cohort;
-    for (key, given) in [
-        ("fraction", cohort.fraction.is_some()),
-        ("size", cohort.size.is_some()),
-        ("sampler", cohort.sampler.is_some()),
-        ("population", cohort.population.is_some()),
-    ] {
-        require(!given, &format!("cohort.{key}"), || {
-            "an asynchronous run does not sample cohorts; use `async.concurrency` to limit how many \
-             workers train at the same time"
-                .into()
-        })?;
-    }
     require(cohort.min_updates <= section.buffer_size(), "cohort.min_updates", || {
         format!("more than the buffer's {}: no version could ever be committed", section.buffer_size())
-    })?;
-    require(spec.privacy.is_none(), "async", || {
-        "not with `[privacy]`: the privacy analysis assumes that workers are sampled independently of \
-         their speed and that each round's sum is released once; remove one of the two sections"
-            .into()
-    })?;
-    require(!spec.evaluation.federated, "evaluation.federated", || {
-        "an asynchronous run never pauses all workers for evaluation; evaluate on the coordinator's \
-         held-out set"
-            .into()
-    })?;
-    let conspire = matches!(
-        spec.attack,
-        Some(AttackSpec {
-            kind: AttackKind::Forge(ByzantineAttack::Alie { .. } | ByzantineAttack::InnerProduct { .. }),
-            ..
-        })
-    );
-    require(!conspire, "attack", || {
-        "colluding attackers need every honest update of a round, and an asynchronous run has no rounds"
-            .into()
-    })?;
-    check_algorithm(spec, algorithm)?;
-    check_combiner(spec)
-}
-
-fn check_algorithm(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-    let refuse =
-        |why: &str| Err(SpecError::new("async", format!("not with `{}`: {why}", spec.algorithm.kind)));
-    if algorithm.needs_everyone() {
-        return refuse("it needs every worker in every round");
-    }
-    if algorithm.has_client_state() {
-        return refuse(
-            "its client state is tied to a round, and the server would average states from different \
-             rounds",
-        );
-    }
-    if spec.has_personal_models(algorithm) {
-        return refuse("personalised parameters are per-round client state; leave `[personal]` out");
-    }
-    if spec.has_client_state(algorithm) {
-        return refuse("error feedback is per-round client state; set `feedback = false`");
-    }
-    if !algorithm.down().is_empty() || !algorithm.recalled().is_empty() {
-        return refuse("it sends workers extra vectors that are tied to the previous round");
-    }
-    if algorithm.upload(2) != [("delta", 2)] {
-        return refuse(
-            "its updates contain more than a model delta, so they cannot be weighted by staleness",
-        );
-    }
-    let mixes = matches!(spec.asynchronous, Some(AsyncSpec::FedAsync { .. }));
-    if mixes && !algorithm.server_vectors().is_empty() {
-        return refuse("`fedasync` mixes models and does not use a server optimiser; use `fedbuff`");
-    }
-    let folds = algorithm.folds();
-    if mixes && !matches!(folds.as_slice(), [mean] if mean.scale == fold::Scale::One) {
-        return refuse(
-            "`fedasync` mixes models, but this algorithm normalises updates by their step count; use \
-             `fedbuff`",
-        );
-    }
-    Ok(())
-}
-
-fn check_combiner(spec: &RunSpec) -> Result<(), SpecError> {
-    let Some(combiner) = spec.combiner else { return Ok(()) };
-    let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `[async]`: {why}")));
-    if combiner.needs() != CombinerInput::Each {
-        return refuse(
-            "it compares updates from one round, but buffered updates were trained on different models",
-        );
-    }
-    if matches!(spec.asynchronous, Some(AsyncSpec::FedAsync { .. })) {
-        return refuse("`fedasync` mixes one model at a time; there is nothing to combine");
-    }
-    Ok(())
+    })
 }
 
 #[cfg(test)]
@@ -249,16 +154,16 @@ mod tests {
             ("kind='fedasync'\nbuffer_size=2", "unknown field `buffer_size`"),
             ("kind='fedbuff'\n[cohort]\nsize=3", "async.concurrency"),
             ("kind='fedbuff'\nbuffer_size=2\n[cohort]\nmin_updates=3", "no version could ever"),
-            ("kind='fedbuff'\n[algorithm]\nkind='scaffold'", "not with `scaffold`: its client state"),
-            ("kind='fedbuff'\n[algorithm]\nkind='fedcm'", "not with `fedcm`: it sends workers extra"),
-            ("kind='fedbuff'\n[algorithm]\nkind='fednova'", "not with `fednova`: its updates contain more"),
-            ("kind='fedbuff'\n[algorithm]\nkind='fedpd'", "not with `fedpd`: it needs every worker"),
+            ("kind='fedbuff'\n[algorithm]\nkind='scaffold'", "`scaffold` sends workers extra"),
+            ("kind='fedbuff'\n[algorithm]\nkind='fedcm'", "`fedcm` sends workers extra"),
+            ("kind='fedbuff'\n[algorithm]\nkind='fednova'", "`fednova` uploads more"),
+            ("kind='fedbuff'\n[algorithm]\nkind='fedpd'", "`fedpd` needs every worker"),
             ("kind='fedasync'\n[algorithm]\nkind='fedadam'", "use `fedbuff`"),
             ("kind='fedbuff'\n[combiner]\nkind='median'", "different models"),
-            ("kind='fedasync'\n[combiner]\nkind='norm-bounded'\nbound=1.0", "nothing to combine"),
+            ("kind='fedasync'\n[combiner]\nkind='norm-bounded'\nbound=1.0", "one model at a time"),
             ("kind='fedbuff'\n[compression]\nkind='int8'", "feedback = false"),
             ("kind='fedbuff'\n[attack]\nkind='alie'\nfraction=0.2", "a round"),
-            ("kind='fedbuff'\n[evaluation]\nfederated=true", "never pauses all workers"),
+            ("kind='fedbuff'\n[evaluation]\nfederated=true", "pauses all workers"),
             (
                 "kind='fedbuff'\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
                  clip_norm=0.5\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.2}",

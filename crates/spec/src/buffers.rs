@@ -1,13 +1,10 @@
-//! Validation of a custom model's buffers, such as BatchNorm's running means and variances.
+//! A custom model's buffers, such as BatchNorm's running means and variances.
 //!
 //! The buffers are known only once the model has been instantiated. They are then added to the run
 //! specification.
 
-use super::{RunSpec, SpecError, check::require};
-use algorithms::{Algorithm, combine::Combiner, personal::PersonalLayers};
-
-/// Advice appended to the error when a run cannot share buffers.
-const BUFFER_ADVICE: &str = "use GroupNorm, or keep them local to each worker with `[personal] tensors`";
+use super::{RunSpec, SpecError};
+use algorithms::personal::PersonalLayers;
 
 /// Returns the name and element count of each buffer.
 pub(super) fn lengths(spec: &RunSpec) -> impl Iterator<Item = (String, usize)> {
@@ -21,35 +18,6 @@ pub(super) fn are_shared(spec: &RunSpec) -> Result<bool, SpecError> {
         return Ok(false);
     };
     Ok(!spec.personal_tensors(&model.tensors)?.as_ref().is_some_and(PersonalLayers::has_all_buffers))
-}
-
-pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-    let Some((first, _)) = lengths(spec).next() else { return Ok(()) };
-    if !are_shared(spec)? {
-        return Ok(());
-    }
-    let named = format!("the model has buffers (`{first}`)");
-    require(spec.privacy.is_none(), "privacy", || {
-        let way_out =
-            if spec.has_central_noise() { BUFFER_ADVICE } else { "use GroupNorm in place of BatchNorm" };
-        format!(
-            "{named}, which are neither clipped nor noised; {way_out}. Register a constant buffer with \
-             `persistent=False`"
-        )
-    })?;
-    let plain = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
-    require(plain, "combiner", || {
-        format!("{named}, whose mean is not robust to Byzantine workers; {BUFFER_ADVICE}")
-    })?;
-    require(spec.asynchronous.is_none(), "async", || {
-        format!("{named}, which can only be aggregated in synchronous rounds; use GroupNorm")
-    })?;
-    require(algorithm.effort().is_none(), "algorithm.kind", || {
-        let kind = &spec.algorithm.kind;
-        format!(
-            "{named}, and `{kind}` trains a second model for each worker, which would need its own; use GroupNorm"
-        )
-    })
 }
 
 #[cfg(test)]

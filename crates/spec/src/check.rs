@@ -5,11 +5,17 @@
 
 use super::{
     MixingSpec, ModelSpec, PartitionSpec, RunMode, RunSpec, algorithm, analysis, asynchronous, buffers,
-    combiner, compression, download, evaluation_only, external, gradient_estimate, history, local,
-    model_selection, omitted_lr, optimizer, overlap, personal, prediction_target, private, private_peers,
-    secure, simulated, stragglers, topology, worker_selection,
+    combiner, compression, evaluation_only, external, gradient_estimate, history, local, model_selection,
+    omitted_lr, optimizer, personal, prediction_target, private, private_peers, secure, simulated,
+    stragglers, topology, worker_selection,
 };
-use crate::{limits, names::RunId, nearest, schema::Schema};
+use crate::{
+    limits,
+    names::RunId,
+    nearest,
+    plan::{self, Pipeline, Target},
+    schema::Schema,
+};
 use algorithms::{cohort::sampler::CohortSampler, fold};
 
 /// An error in a run file.
@@ -66,50 +72,18 @@ impl RunSpec {
     /// Checks that a coordinator can execute the run. Rejects decentralised runs and simulation-only
     /// settings.
     pub fn for_coordinator(self) -> Result<Self, SpecError> {
-        require(self.mode == RunMode::Federated, "mode", || {
-            "a decentralised run needs no coordinator: start `starling peer --config FILE` on each machine"
-                .into()
-        })?;
-        require(
-            !matches!(self.cohort.sampler, Some(CohortSampler::Diverse { .. })),
-            "cohort.sampler",
-            || {
-                "a coordinator does not know its workers' labels: `diverse` is for `starling simulate FILE`"
-                    .into()
-            },
-        )?;
-        simulated::reject_simulation_keys(&self)?;
-        require(self.attack.is_none(), "attack", || {
-            "attacks are for simulations only: use `starling simulate FILE`, or remove the section to \
-             train on real workers"
-                .into()
-        })?;
-        require(self.stragglers.is_none(), "stragglers", || {
-            "stragglers are for simulations only: use `starling simulate FILE`, or remove the section \
-             to train on real workers"
-                .into()
-        })?;
-        require(
-            !matches!(self.data.partition, Some(PartitionSpec::File { .. })),
-            "data.partition.kind",
-            || {
-                "`file` is for simulations, since workers hold their own data: `starling simulate FILE`"
-                    .into()
-            },
-        )?;
+        plan::check_target(&self, Target::Coordinator)?;
         Ok(self)
     }
 
     /// Rejects the settings that only a coordinator supports.
     pub fn check_for_simulation(&self) -> Result<(), SpecError> {
-        require(self.cohort.workers.is_none(), "cohort.workers", || {
-            "this key selects real workers; leave it out, and set the number of clients with `--clients`"
-                .into()
-        })?;
-        require(!self.evaluation.only, "evaluation.only", || {
-            "this key is for real workers; use `starling run submit`, or `starling evaluate` for local data"
-                .into()
-        })
+        plan::check_target(self, Target::Simulator)
+    }
+
+    /// Returns how the run protects, encodes and aggregates updates, for callers that have no [`plan::RunPlan`].
+    pub fn pipeline(&self) -> Pipeline {
+        Pipeline::new(self)
     }
 
     /// Serialises the specification to its JSON wire format.
@@ -137,32 +111,11 @@ impl RunSpec {
                 if self.rounds == 0 { "; to evaluate without training, see `evaluation.only`" } else { "" };
             format!("{} is out of range, expected 1 to 10,000,000{hint}", self.rounds)
         })?;
+        plan::check_features(self)?;
         worker_selection::check(self)?;
         history::check(self)?;
-        download::check(self)?;
         simulated::check(self)?;
-        secure::check_peers(self)?;
         if self.mode == RunMode::Decentralised {
-            require(self.personal.is_none(), "personal", || {
-                "peers mix whole models; the section belongs to federated runs".into()
-            })?;
-            require(self.compression.is_none(), "compression", || {
-                "peers exchange whole models; the section belongs to federated runs".into()
-            })?;
-            require(self.stragglers.is_none(), "stragglers", || {
-                "expected in federated simulations only".into()
-            })?;
-            require(self.combiner.is_none() && self.attack.is_none(), "combiner", || {
-                "peers mix by their topology; `[combiner]` and `[attack]` belong to federated runs".into()
-            })?;
-            require(self.average.is_none(), "average", || {
-                "model averaging needs a coordinator; the section belongs to federated runs".into()
-            })?;
-            require(self.asynchronous.is_none(), "async", || {
-                "peers synchronise according to `topology.barrier`; the section belongs to federated \
-                 runs"
-                    .into()
-            })?;
             model_selection::check_best(self)?;
             self.mixing()?;
             private_peers::check(self)?;
@@ -171,26 +124,19 @@ impl RunSpec {
             return local::check(self);
         }
         let algorithm = self.algorithm.make()?;
-        let partial =
-            self.cohort.fraction.is_some_and(|fraction| fraction < 1.0) || self.cohort.size.is_some();
-        require(!(algorithm.needs_everyone() && partial), "cohort", || {
-            let kind = &self.algorithm.kind;
-            format!("`{kind}` needs every worker in every round; leave `fraction` and `size` out")
-        })?;
         check_model(self)?;
         check_data(self)?;
         local::check(self)?;
         optimizer::check(self, algorithm.as_ref())?;
         check_cohort(self)?;
-        asynchronous::check(self, algorithm.as_ref())?;
+        asynchronous::check(self)?;
         algorithm::check(self)?;
-        overlap::check(self, algorithm.as_ref())?;
         stragglers::check(self)?;
         private::check(self, algorithm.as_ref())?;
-        personal::check(self, algorithm.as_ref())?;
+        personal::check(self)?;
         compression::check(self)?;
-        combiner::check(self, algorithm.as_ref())?;
-        buffers::check(self, algorithm.as_ref())?;
+        combiner::check(self)?;
+        buffers::are_shared(self)?;
         model_selection::check(self)?;
         secure::check(self, algorithm.as_ref())?;
         if let Some(averages) = &self.average {
@@ -274,7 +220,7 @@ fn check_data(spec: &RunSpec) -> Result<(), SpecError> {
             .into()
     })?;
     let unweighted = spec.data.class_weights.is_empty();
-    require(unweighted || quantity.is_none() && spec.external().is_none(), "data.class_weights", || {
+    require(unweighted || quantity.is_none(), "data.class_weights", || {
         "class weights are only supported for built-in models that predict classes".into()
     })?;
     if let Some(schema) = &spec.data.schema {
@@ -330,9 +276,6 @@ fn check_sampler(spec: &RunSpec) -> Result<(), SpecError> {
     let size = spec.cohort.size;
     match spec.cohort.sampler {
         None | Some(CohortSampler::Uniform {}) => return Ok(()),
-        Some(_) if spec.privacy.is_some() => {
-            return wrong("a private run selects its cohort with `privacy.sampling`; leave the key out");
-        }
         Some(CohortSampler::Poisson { .. }) => {
             return wrong("`poisson` is only for private runs; set it in `privacy.sampling`");
         }

@@ -2,7 +2,6 @@
 
 use super::{RunSpec, SpecError, check::require};
 use algorithms::{
-    Algorithm,
     combine::{Combiner, attacks::ByzantineAttack},
     fold::{Fold, Weighting},
 };
@@ -80,38 +79,19 @@ pub(super) fn apply_weighting(spec: &RunSpec, mut folds: Vec<Fold>) -> Vec<Fold>
     folds
 }
 
-pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     if let Some(AttackSpec { fraction, .. }) = spec.attack {
         require((0.0..1.0).contains(&fraction), "attack.fraction", || {
             format!("{fraction}, expected at least 0 and below 1")
         })?;
-        require(spec.compression.is_none(), "attack", || {
-            "attacks on compressed updates are not simulated; remove `[compression]`".into()
-        })?;
     }
     let Some(combiner) = spec.combiner else { return Ok(()) };
     combiner.check().map_err(|error| SpecError::new("combiner", error.to_string()))?;
-    require(!spec.has_private_sum(), "combiner", || {
-        "privacy accounting assumes a plain sum of clipped updates; remove one of the two sections".into()
-    })?;
     let needed = combiner.min_updates();
     let least = spec.cohort.min_updates;
     require(least >= needed, "cohort.min_updates", || {
         format!("{least}, but the combiner needs at least {needed} updates in every round")
-    })?;
-    if matches!(combiner, Combiner::Mean {} | Combiner::WeightedMean {}) {
-        return Ok(());
-    }
-    let kind = &spec.algorithm.kind;
-    let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `{kind}`: {why}")));
-    if !algorithm.mirrored().is_empty() || !algorithm.recalled().is_empty() {
-        return refuse("its server must follow the exact mean of its clients' states; use `mean`");
-    }
-    // For a model with two parameters, any uploaded vector of another length is a scalar.
-    if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
-        return refuse(&format!("`{name}` belongs to each update and cannot be combined by itself"));
-    }
-    Ok(())
+    })
 }
 
 #[cfg(test)]
@@ -146,8 +126,8 @@ mod tests {
             ("[combiner]\nkind='trimed-mean'", "did you mean `trimmed-mean`"),
             ("[combiner]\nkind='trimmed-mean'\ntrim=0.5", "`trim`"),
             ("[combiner]\nkind='krum'\nbyzantine=2\n[cohort]\nmin_updates=6", "at least 7 updates"),
-            ("[combiner]\nkind='median'\n[algorithm]\nkind='scaffold'", "not with `scaffold`"),
-            ("[combiner]\nkind='median'\n[algorithm]\nkind='afedpd'", "not with `afedpd`"),
+            ("[combiner]\nkind='median'\n[algorithm]\nkind='scaffold'", "`scaffold` must follow"),
+            ("[combiner]\nkind='median'\n[algorithm]\nkind='afedpd'", "`afedpd` must follow"),
             ("[combiner]\nkind='norm-bounded'\nbound=1.0\n[algorithm]\nkind='fednova'", "`steps`"),
             ("[attack]\nkind='aliee'\nfraction=0.1", "did you mean `alie`"),
             ("[attack]\nkind='label-flip'\nfraction=0.1\nscale=2.0", "unknown field `scale`"),

@@ -7,10 +7,6 @@ use serde::{Deserialize, Serialize};
 
 type Keys = serde_json::Map<String, serde_json::Value>;
 
-/// Algorithms whose uploads become invalid if part of them is deferred to later rounds, each with the reason.
-const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
-    [("fedlada", "it uploads second moments, which must not become negative or zero")];
-
 /// Update compression: the compressor's `kind`, the parameters of that kind, and `feedback`.
 ///
 /// Sizes are given for a model with d parameters.
@@ -61,21 +57,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         "`unbiased` already compensates by scaling with d/k, so error feedback would compensate a \
          second time; leave one of them out"
             .into()
-    })?;
-    require(!spec.has_private_sum(), "compression", || {
-        "a private run checks the norm of each clipped update and accounts for each round separately, \
-         but compression changes the norm and error feedback carries earlier rounds into later ones; \
-         remove one of the two sections"
-            .into()
-    })?;
-    let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-    let names = [Some(spec.algorithm.kind.as_str()), base];
-    match INCOMPATIBLE_ALGORITHMS.iter().find(|(name, _)| names.contains(&Some(*name))) {
-        Some((name, why)) => {
-            Err(SpecError::new("compression", format!("`{name}` cannot be compressed: {why}")))
-        }
-        None => Ok(()),
-    }
+    })
 }
 
 #[cfg(test)]

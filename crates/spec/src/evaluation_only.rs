@@ -1,6 +1,6 @@
 //! Validation of `evaluation.only`, with which a run evaluates a given model at the sites without training it.
 
-use super::{AlgorithmSpec, ModelSpec, RunMode, RunSpec, SpecError, check::require};
+use super::{ModelSpec, RunMode, RunSpec, SpecError, check::require};
 
 const KEY: &str = "evaluation.only";
 
@@ -32,7 +32,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         })?;
     }
     let training_keys = [
-        ("algorithm", spec.algorithm != AlgorithmSpec::default()),
+        ("algorithm", !spec.algorithm.is_default()),
         ("personal", spec.personal.is_some()),
         ("compression", spec.compression.is_some()),
         ("download", spec.download.is_some()),

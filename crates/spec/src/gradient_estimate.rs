@@ -3,9 +3,8 @@
 //! Providers of `black-box` models often charge per query, so the number of queries in a run must be
 //! computable from the run file before training starts.
 
-use super::{LocalSpec, ModelSpec, PromptSpec, RunMode, RunSpec, SpecError, check::require};
+use super::{LocalSpec, ModelSpec, PromptSpec, RunSpec, SpecError, check::require};
 use algorithms::estimate::{PerturbationDistribution, SpsaEstimator};
-use privacy::spec::MechanismKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -69,13 +68,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     require(reach.is_finite() && (1e-6..=1e3).contains(&reach), "local.estimate.reach", || {
         format!("{reach}, expected a number from 1e-6 to 1000")
     })?;
-    let mechanism = spec.privacy.as_ref().map(privacy::PrivacySpec::mechanism);
-    require(mechanism != Some(MechanismKind::DpSgd), "privacy.mechanism", || {
-        "`dp_sgd` clips the gradient of each example, and an estimate from losses of a whole batch has none; use a \
-         mechanism for whole updates, such as `central_gaussian` or `local_gaussian`"
-            .into()
-    })?;
-    let has_losses = !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
+    let has_losses = !matches!(spec.model, ModelSpec::Flat { .. });
     require(has_losses, "local.estimate", || {
         "estimates are for built-in models and for `black-box`; leave the section out".into()
     })?;
@@ -100,17 +93,10 @@ pub(super) fn check_black_box(spec: &RunSpec) -> Result<(), SpecError> {
         PromptSpec::Grid { size } => ("model.prompt.size", size),
     };
     require((1..=64).contains(size), key, || format!("{size}, expected 1 to 64"))?;
-    require(spec.mode == RunMode::Federated, "mode", || {
-        "peers have no providers; `black-box` belongs to federated runs".into()
-    })?;
     let known = spec.queries_of_update().and_then(|update| update(0)).is_some();
     let is_specified = spec.local.steps.is_some() && spec.local.estimate.is_some();
     require(known || !is_specified, "local.steps", || {
-        let kind = &spec.algorithm.kind;
-        format!(
-            "`{kind}` or [personal] adds a training phase measured in epochs; give that phase a \
-             number of steps too"
-        )
+        "[personal] adds a training phase measured in epochs; give that phase a number of steps too".into()
     })
 }
 

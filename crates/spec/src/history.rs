@@ -1,7 +1,7 @@
 //! The `[history]` section: checkpoints of the server state for client unlearning. They let a run be
 //! retrained without one worker from an intermediate round.
 
-use super::{RunMode, RunSpec, SpecError, check::require};
+use super::{RunSpec, SpecError, check::require};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -15,21 +15,7 @@ pub struct HistorySpec {
 
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(HistorySpec { every }) = spec.history else { return Ok(()) };
-    let refuse = |holds: bool, why: &str| require(holds, "history", || why.to_owned());
-    refuse(
-        spec.mode == RunMode::Federated,
-        "checkpoints are kept by a coordinator; the section belongs to federated runs",
-    )?;
-    require(every > 0, "history.every", || "expected at least 1 round".into())?;
-    refuse(
-        spec.asynchronous.is_none(),
-        "an asynchronous run can only be retrained from its start; leave the section out",
-    )?;
-    refuse(
-        spec.privacy.is_none(),
-        "a private run can only be retrained from its start, because all its rounds share one privacy \
-         budget; leave the section out",
-    )
+    require(every > 0, "history.every", || "expected at least 1 round".into())
 }
 
 #[cfg(test)]
@@ -54,7 +40,7 @@ mod tests {
         for (keys, want) in [
             ("[history]\nevery=0\n", "history.every: expected at least 1"),
             ("[history]\nevry=2\n", "`every`"),
-            ("async={kind='fedbuff'}\n[history]\nevery=2\n", "an asynchronous run"),
+            ("async={kind='fedbuff'}\n[history]\nevery=2\n", "but `[async]`"),
             (&format!("{peers}[history]\nevery=2\n"), "kept by a coordinator"),
         ] {
             let error = RunSpec::from_toml(&format!("{RUN}{keys}")).unwrap_err().to_string();

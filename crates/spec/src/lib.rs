@@ -15,6 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+pub mod added_keys;
 mod algorithm;
 mod analysis;
 mod asynchronous;
@@ -25,7 +26,7 @@ mod combiner;
 mod compat;
 mod compression;
 mod derived;
-mod download;
+
 mod evaluation_only;
 mod external;
 mod gradient_estimate;
@@ -40,9 +41,10 @@ pub mod nearest;
 mod noise_shares;
 mod omitted_lr;
 mod optimizer;
-mod overlap;
+
 mod peer_algorithm;
 mod personal;
+pub mod plan;
 mod prediction_target;
 pub mod pretrained;
 mod printable;
@@ -56,6 +58,7 @@ mod topology;
 mod worker_selection;
 
 pub use crate::compat::in_root::*;
+pub use added_keys::AddedKeys;
 pub use algorithm::AlgorithmSpec;
 pub use analysis::{
     ColumnRequest, ColumnRole, ColumnSelection, PlannedAnalysis, analysis_file_schema, parse_run_file,
@@ -84,7 +87,8 @@ pub use topology::{BarrierSpec, MixingSpec, TopologySpec};
 
 /// The specification of a training run. `deploy/samples/run.toml` shows every key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, remote = "Self")]
+#[schemars(!remote)]
 pub struct RunSpec {
     /// Name of the run: at most 48 letters, digits, `-`, `_` and `.`.
     pub name: String,
@@ -264,12 +268,12 @@ impl Default for DataSpec {
     }
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(value: &f64) -> bool {
     *value == 0.0
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_no_epoch(epochs: &u32) -> bool {
     *epochs == 0
 }

@@ -5,7 +5,6 @@ use super::{
     optimizer,
 };
 use algorithms::schedule::{BatchGrowth, LearningRateSchedule};
-use privacy::spec::MechanismKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -144,17 +143,6 @@ fn check_batch(spec: &RunSpec) -> Result<(), SpecError> {
     }
     require((1..=batch).contains(&accumulate), "local.accumulate", || {
         format!("{accumulate} parts of a mini-batch of {batch}, expected 1 to {batch}")
-    })?;
-    if spec.privacy.as_ref().is_none_or(|privacy| privacy.mechanism() != MechanismKind::DpSgd) {
-        return Ok(());
-    }
-    require(growth.is_none(), "local.growth", || {
-        "`dp_sgd` samples each batch at the fixed rate of `privacy.sampling`, which the privacy \
-         accounting assumes; leave the key out"
-            .into()
-    })?;
-    require(accumulate == 1, "local.accumulate", || {
-        "`dp_sgd` already splits each batch into micro-batches; leave the key out".into()
     })
 }
 
@@ -189,8 +177,8 @@ mod tests {
             ("growth={kind='step',every=2,factor=0.5,max=20}\n", "", "`factor` is 0.5"),
             ("growth={kind='steps',every=2,factor=2.0,max=20}\n", "", "did you mean `step`"),
             ("growth={kind='linear',add=1,max=20,factor=2}\n", "", "unknown field `factor`"),
-            ("growth={kind='linear',add=1,max=20}\n", private, "`dp_sgd` samples"),
-            ("accumulate=2\n", private, "into micro-batches"),
+            ("growth={kind='linear',add=1,max=20}\n", private, "changes the batch size"),
+            ("accumulate=2\n", private, "splits batches"),
         ] {
             let error = RunSpec::from_toml(&[GOOD, keys, rest].concat()).unwrap_err().to_string();
             assert!(error.contains(want), "{keys}: {error}");

@@ -2,37 +2,17 @@
 //! sum.
 //!
 //! With secure aggregation, noise shares also protect against the coordinator, so each worker accounts for
-//! its own uploads. Settings that need individual updates or a secret cohort are rejected.
+//! its own uploads.
 
 use super::{RunSpec, SpecError, check::require, secure::MEMBERS_MAX};
-use privacy::{Adjacency, PrivacySpec};
+use privacy::PrivacySpec;
 
-/// Rejects privacy settings that secure aggregation would invalidate or cannot support.
+/// Validates the size of the cohort.
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(privacy) = &spec.privacy else { return Ok(()) };
     if !spec.has_private_sum() {
         return Ok(());
     }
-    require(spec.secret_rate().is_none(), "privacy.sampling", || {
-        "members of a round with [secure] know each other, so sampling cannot be secret; expected \
-         `everyone` or a `participation` cap"
-            .into()
-    })?;
-    require(privacy.adjacency() != Adjacency::AddRemove, "privacy.adjacency", || {
-        "members of a round with [secure] know each other, so a client's participation cannot be \
-         hidden; expected `zero_out` or `replace_one`"
-            .into()
-    })?;
-    require(privacy.adaptive().is_none(), "privacy.adaptive_clipping", || {
-        "adaptive clipping needs the norm of each update, which [secure] hides; remove the key, or \
-         remove [secure]"
-            .into()
-    })?;
-    require(privacy.metrics().is_none(), "privacy.metrics", || {
-        "private metrics need the loss of each update, which [secure] hides; remove the key, or \
-         remove [secure]"
-            .into()
-    })?;
     require(spec.expected_clients() <= MEMBERS_MAX as f64, "cohort.population", || {
         format!(
             "{} clients in a round, but with [secure] at most {MEMBERS_MAX} take part; sample fewer with `cohort.size`",
@@ -88,8 +68,13 @@ mod tests {
         let drawn = central.replace("min_updates=4\n", "");
         let too_many = format!("population={}", MEMBERS_MAX + 1);
         for (text, from, to, want) in [
-            (&drawn, "kind='everyone'", "kind='poisson',rate=0.5", "privacy.sampling: members of a round"),
-            (&central, "zero_out", "add_remove", "privacy.adjacency: members of a round"),
+            (
+                &drawn,
+                "kind='everyone'",
+                "kind='poisson',rate=0.5",
+                "privacy.sampling: this setting relies on a secret",
+            ),
+            (&central, "zero_out", "add_remove", "privacy.adjacency: `add_remove` hides"),
             (&central, "sampling={kind='everyone'}", adaptive, "privacy.adaptive_clipping: "),
             (
                 &central,

@@ -2,7 +2,7 @@
 //! (`stop`).
 
 use super::{
-    EvaluationSpec, ModelSpec, RunMode, RunSpec, SpecError, check::require, nearest,
+    EvaluationSpec, ModelSpec, RunSpec, SpecError, check::require, nearest,
     prediction_target::REGRESSION_METRICS,
 };
 use algorithms::evaluation::{ACCURACY, BestMetric, EarlyStopping, LOSS, TRAIN_LOSS, is_metric_name};
@@ -66,9 +66,6 @@ pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
         require(by.is_finite() && *by >= 0.0, STOP, || format!("`by` is {by}, expected at least 0"))?;
     }
     let Some(best) = best else { return Ok(()) };
-    require(spec.mode == RunMode::Federated, BEST, || {
-        "best-model selection needs a coordinator; the key belongs to federated runs".into()
-    })?;
     let metric = best.metric.as_str();
     require(is_metric_name(metric), BEST, || {
         "`metric` has 1 to 64 letters, digits, `_`, `-`, `.` and `/`, e.g. `loss`".into()
@@ -188,6 +185,6 @@ mod tests {
         let peers =
             "mode='decentralised'\ntopology={kind='ring',nodes=4}\n[evaluation]\nbest={metric='loss'}\n";
         let error = RunSpec::from_toml(&format!("{RUN}{peers}")).unwrap_err().to_string();
-        assert!(error.starts_with("evaluation.best: best-model selection"), "{error}");
+        assert!(error.starts_with("evaluation.best: this setting needs a coordinator"), "{error}");
     }
 }

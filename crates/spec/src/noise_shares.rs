@@ -19,9 +19,5 @@ pub(super) fn check(spec: &RunSpec, privacy: &privacy::PrivacySpec) -> Result<()
     require(spec.expected_clients() >= cohort.min_updates as f64, "cohort.min_updates", || {
         format!("a cohort of {} can never provide this many updates", spec.expected_clients())
     })?;
-    require(spec.vetting.max_norm.is_none(), "vetting.max_norm", || {
-        "uploads with noise shares are noisy integers, which are checked against the noise bounds \
-         instead; leave the key out"
-            .into()
-    })
+    Ok(())
 }

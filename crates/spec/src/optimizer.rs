@@ -20,8 +20,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Algorithms to suggest when the chosen one needs plain SGD.
-const ANY_OPTIMIZER_ALGORITHMS: &str = "fedavg, fedprox, fedadam, fedsam or feddyn";
 /// The most common reason why an algorithm needs plain SGD.
 const ASSUMES_PLAIN_SGD: &str = "assumes plain SGD when it uses a worker's steps and learning rate";
 
@@ -137,31 +135,31 @@ fn check_adam_clipping(spec: &RunSpec) -> Result<(), SpecError> {
     })
 }
 
+fn keeps_adam_state(spec: &RunSpec, algorithm: &dyn Algorithm) -> bool {
+    !spec.algorithm.is_custom() && first_plan(algorithm).adam_state.is_some()
+}
+
 pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-    if !spec.algorithm.is_custom() && first_plan(algorithm).adam_state.is_some() {
-        require(spec.local.optimizer.momentum().is_none(), "local.optimizer", || {
-            format!("`{}` keeps Adam's state across rounds; expected `adamw` or `adam`", spec.algorithm.kind)
-        })?;
-        return check_adam_clipping(spec);
-    }
+    if keeps_adam_state(spec, algorithm) { check_adam_clipping(spec) } else { Ok(()) }
+}
+
+/// Returns why the algorithm cannot use the run's optimiser, as a phrase that continues the algorithm's name.
+pub(super) fn unsupported_because(spec: &RunSpec, algorithm: &dyn Algorithm) -> Option<&'static str> {
     if spec.local.optimizer.is_plain() {
-        return Ok(());
+        return None;
+    }
+    if keeps_adam_state(spec, algorithm) {
+        return spec.local.optimizer.momentum().map(|_| "keeps the state of `adamw` or `adam` across rounds");
     }
     // Inspect the formulas of a custom algorithm, because a term that uses the step count may be 0 in the
     // first round.
     let counts = spec.algorithm.program().is_some_and(|program| program.counts_steps());
-    let reason = needs_plain_steps(algorithm).or(counts.then_some(ASSUMES_PLAIN_SGD));
-    let Some(reason) = reason else { return Ok(()) };
+    let reason = needs_plain_steps(algorithm).or(counts.then_some(ASSUMES_PLAIN_SGD))?;
     // A private run divides its sum by a public step count, which assumes plain SGD.
     let has_momentum = spec.local.optimizer.momentum().is_some() && spec.privacy.is_none();
-    if has_momentum && (custom_supports_momentum(spec) || !counts && supports_momentum(algorithm)) {
-        return Ok(());
-    }
-    let kind = &spec.algorithm.kind;
-    let detail = format!(
-        "`{kind}` {reason}; leave the key out, or use an algorithm such as {ANY_OPTIMIZER_ALGORITHMS}"
-    );
-    Err(SpecError::new("local.optimizer", detail))
+    let is_supported =
+        has_momentum && (custom_supports_momentum(spec) || !counts && supports_momentum(algorithm));
+    (!is_supported).then_some(reason)
 }
 
 /// Returns whether the run has a custom algorithm that supports momentum.
@@ -259,7 +257,7 @@ mod tests {
             );
         }
         let error = read("kind='sgd',momentum=0.9", diloco).unwrap_err().to_string();
-        assert!(error.contains("expected `adamw` or `adam`"), "{error}");
+        assert!(error.contains("the state of `adamw` or `adam`"), "{error}");
     }
 
     #[test]
@@ -271,7 +269,7 @@ mod tests {
             if let Err(error) = read("kind='adam'", &section) {
                 let text = error.to_string();
                 assert!(
-                    text.contains(&format!("`{}`", rule.name)) && text.contains(ANY_OPTIMIZER_ALGORITHMS),
+                    text.contains(&format!("`{}`", rule.name)) && text.contains("such as fedavg, fedprox"),
                     "{text}"
                 );
                 refused.push(rule.name);

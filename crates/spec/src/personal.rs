@@ -2,16 +2,11 @@
 
 use super::{ModelSpec, RunSpec, SpecError, check::require};
 use algorithms::{
-    Algorithm,
     local::{LocalPlan, LocalUpdateRule},
-    personal::{PERSONAL, PersonalLayers, PersonalTraining},
+    personal::{PersonalLayers, PersonalTraining},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-/// Algorithms that require all tensors to be shared, each with the reason.
-const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
-    [("fedlada", "it divides by second moments that all workers must share")];
 
 /// Personalisation: which tensors stay local to each worker, and how they are trained.
 ///
@@ -80,7 +75,7 @@ impl PersonalSpec {
     }
 }
 
-pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     if let ModelSpec::Prompted { padding, base } = &spec.model {
         require((1..=64).contains(padding), "model.padding", || "expected 1 to 64".into())?;
         let nested = matches!(**base, ModelSpec::Prompted { .. });
@@ -88,15 +83,6 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
             "the base of a prompted model cannot itself be a prompted model".into()
         })?;
     }
-    let local = spec.privacy.is_some() && !spec.has_central_noise();
-    let personal = spec.has_personal_models(algorithm);
-    require(!(local && personal), "privacy.mechanism", || {
-        let whose = if spec.personal.is_some() { "[personal]" } else { &spec.algorithm.kind };
-        format!(
-            "the workers' privacy accounting does not cover the personal models of `{whose}`; use a \
-             central mechanism, or remove the personalisation"
-        )
-    })?;
     let Some(own) = &spec.personal else { return Ok(()) };
     let alone = own.epochs.is_none() && own.steps.is_none() && own.lr.is_none() && own.momentum == 0.0;
     require(alone || own.order == TrainingOrder::Alternate, "personal.order", || {
@@ -107,23 +93,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     require(own.lr.is_none_or(|lr| lr.is_finite() && lr > 0.0), "personal.lr", || {
         "expected a number above 0".into()
     })?;
-    require((0.0..1.0).contains(&own.momentum), "personal.momentum", || "expected in [0, 1)".into())?;
-    check_shared_parts(spec, algorithm)
-}
-
-fn check_shared_parts(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-    let kind = &spec.algorithm.kind;
-    let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-    if let Some((_, why)) =
-        INCOMPATIBLE_ALGORITHMS.iter().find(|(name, _)| name == kind || base == Some(*name))
-    {
-        return Err(SpecError::new("algorithm.kind", format!("`{kind}` cannot keep parts personal: {why}")));
-    }
-    require(algorithm.effort().is_none(), "personal", || {
-        format!(
-            "`{kind}` already trains personal models (`{PERSONAL}` in the client state); remove the section"
-        )
-    })
+    require((0.0..1.0).contains(&own.momentum), "personal.momentum", || "expected in [0, 1)".into())
 }
 
 #[cfg(test)]

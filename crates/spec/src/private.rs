@@ -5,13 +5,8 @@
 //! submission. The run file alone therefore determines ε, the noise scale and the model, in simulations too.
 
 use super::{ModelSpec, RunSpec, SpecError, check::require, noise_shares};
-use algorithms::{Algorithm, fold::Scale, local::Probe};
+use algorithms::{Algorithm, fold::Scale};
 use privacy::{Adjacency, PrivacySpec, Sampling, spec::MechanismKind};
-use std::sync::Arc;
-
-/// Algorithms whose uploads become invalid when noise is added, each with the reason.
-const INCOMPATIBLE_ALGORITHMS: [(&str, &str); 1] =
-    [("fedlada", "it uploads second moments, which noise makes negative")];
 
 pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let population = spec.cohort.population;
@@ -20,12 +15,6 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
             "only a private run (one with a `[privacy]` section) uses this key".into()
         });
     };
-    require(!spec.evaluation.federated, "evaluation.federated", || {
-        "the privacy budget does not cover workers' evaluation metrics; expected `false` in a private \
-         run"
-        .into()
-    })?;
-    check_weighting(spec)?;
     if spec.has_local_noise() {
         require(population.is_none(), "cohort.population", || {
             "when workers add the noise, the mean is divided by the number of updates received; leave \
@@ -33,7 +22,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
                 .into()
         })?;
         return match privacy.mechanism() {
-            MechanismKind::DpSgd => check_dp_sgd(spec, privacy, algorithm),
+            MechanismKind::DpSgd => check_dp_sgd(spec, privacy),
             _ => check_algorithm(spec, algorithm),
         };
     }
@@ -47,8 +36,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
 }
 
 /// Validates a DP-SGD run, which must not use a worker's records outside the accounted steps.
-fn check_dp_sgd(spec: &RunSpec, privacy: &PrivacySpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-    let kind = &spec.algorithm.kind;
+fn check_dp_sgd(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecError> {
     let drawn = matches!(privacy.sampling(), Sampling::Poisson { .. } | Sampling::Everyone);
     require(drawn, "privacy.sampling", || {
         "`dp_sgd` samples the records of each step; expected `poisson` or `everyone`".into()
@@ -61,34 +49,8 @@ fn check_dp_sgd(spec: &RunSpec, privacy: &PrivacySpec, algorithm: &dyn Algorithm
     require(spec.local.steps.is_some(), "local.steps", || {
         "`dp_sgd` charges the privacy budget per step; expected `steps`".into()
     })?;
-    require(!spec.data.augment, "data.augment", || {
-        "the random augmentation of a record would depend on the records before it; expected `false` \
-         with `dp_sgd`"
-            .into()
-    })?;
     require(!matches!(spec.model, ModelSpec::Flat { .. }), "model.kind", || {
         "`flat` has no gradient that `dp_sgd` could clip".into()
-    })?;
-    // The plan shows what the algorithm needs from a worker. A plan for an all-zero state has the same
-    // structure as any other.
-    let down = algorithms::initial_server_state(algorithm, Arc::new(vec![0.0]));
-    let plan = algorithm.plan(&down, &algorithms::Vectors::new());
-    require(matches!(plan.probe, Probe::Here | Probe::Fixed(_)), "algorithm.kind", || {
-        format!(
-            "`{kind}` takes two gradients of the same records in a step, but `dp_sgd` accounts for \
-             only one; use an algorithm with one, such as `fedavg`, `fedprox`, `scaffold`, `feddyn` \
-             or `fedlesam`"
-        )
-    })?;
-    require(!plan.start_loss, "algorithm.kind", || {
-        format!("`{kind}` uploads the loss of its records, which `dp_sgd` does not account for")
-    })
-}
-
-fn check_weighting(spec: &RunSpec) -> Result<(), SpecError> {
-    let by_examples = spec.algorithm.params.get("weighting").and_then(serde_json::Value::as_str);
-    require(by_examples != Some("examples"), "algorithm.weighting", || {
-        "a private mean weights all clients equally; expected `uniform`".into()
     })
 }
 
@@ -117,29 +79,6 @@ fn check_mechanism(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecErro
 
 fn check_algorithm(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let kind = &spec.algorithm.kind;
-    let refuse =
-        |why: &str| Err(SpecError::new("algorithm.kind", format!("`{kind}` cannot be private: {why}")));
-    let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-    if let Some((_, why)) =
-        INCOMPATIBLE_ALGORITHMS.iter().find(|(name, _)| name == kind || base == Some(*name))
-    {
-        return refuse(why);
-    }
-    if !algorithm.mirrored().is_empty() {
-        return refuse(
-            "the server must know the exact mean of its clients' states, which clipping and noise \
-             would permanently distort",
-        );
-    }
-    // For a model with two parameters, any uploaded vector of another length is a scalar.
-    if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
-        return refuse(&format!(
-            "it uploads the scalar `{name}`, which noise scaled to the clipping norm would overwhelm"
-        ));
-    }
-    require(!(algorithm.needs_everyone() && spec.secret_rate().is_some()), "algorithm.kind", || {
-        format!("`{kind}` needs every worker in every round, and `privacy.sampling` samples a subset")
-    })?;
     let folds = algorithm.folds();
     let by_steps = folds.iter().any(|fold| fold.scale != Scale::One);
     require(!by_steps || spec.local.steps.is_some(), "local.steps", || {

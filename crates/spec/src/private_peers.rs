@@ -2,15 +2,9 @@
 //! it sends anything derived from that update.
 
 use super::{RunSpec, SpecError, check::require};
-use privacy::spec::MechanismKind;
 
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(privacy) = &spec.privacy else { return Ok(()) };
-    require(privacy.mechanism() == MechanismKind::LocalGaussian, "privacy.mechanism", || {
-        "peers have no trusted aggregator, so each must add noise to its own update; expected \
-         `local_gaussian`"
-            .into()
-    })?;
     require(privacy.participation().is_none(), "privacy.participation", || {
         "every peer trains in every round: expected `sampling = { kind = \"everyone\" }` instead".into()
     })?;

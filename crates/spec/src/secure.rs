@@ -1,15 +1,12 @@
 //! The `[secure]` section: secure aggregation, in which the coordinator learns only the sum of a round's
 //! updates.
 //!
-//! Settings that need individual updates are rejected here. Site owners set their own requirements in the
+//! Site owners set their own requirements in the
 //! worker configuration, because they need not trust the author of the run file.
 
-use super::{RunMode, RunSpec, SpecError, check::require, masked_noise};
+use super::{RunSpec, SpecError, check::require, masked_noise};
 use algorithms::{
     Algorithm,
-    cohort::sampler::CohortSampler,
-    combine::Combiner,
-    compress::Compressor,
     fold::{self, ELEMENT_MAX, Weighting},
     ring::NARROW_WEIGHT_MAX,
 };
@@ -45,21 +42,10 @@ impl Default for SecureSpec {
     }
 }
 
-/// Rejects settings that need the coordinator to see individual updates.
 pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let Some(secure) = spec.secure else { return Ok(()) };
     check_bits(spec, secure, algorithm)?;
-    let kind = &spec.algorithm.kind;
-    require(algorithm.recalled().is_empty(), "algorithm.kind", || {
-        format!(
-            "`{kind}` sends different vectors to each worker, but with [secure] all workers must \
-             train from the same state, or one worker's update could be recovered from the sum"
-        )
-    })?;
     check_cohort(spec)?;
-    for (is_there, key, why) in incompatible_settings(spec) {
-        require(!is_there, key, || format!("{why}; remove it, or remove [secure]"))?;
-    }
     masked_noise::check(spec)
 }
 
@@ -101,59 +87,9 @@ fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> 
 
 fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
     let cohort = &spec.cohort;
-    require(matches!(cohort.sampler, None | Some(CohortSampler::Uniform {})), "cohort.sampler", || {
-        "with [secure] the coordinator knows no worker's loss or size, and cannot sample a worker \
-         twice; leave the key out to sample uniformly"
-            .into()
-    })?;
     require(cohort.size.is_none_or(|size| size >= 2), "cohort.size", || {
         "with [secure] a round needs at least 2 workers, because a sum of one update reveals that update"
             .into()
-    })
-}
-
-/// Lists the settings that need or would reveal an individual update, as (is set, key, reason).
-fn incompatible_settings(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
-    let means = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
-    let evaluation = &spec.evaluation;
-    [
-        (!means, "combiner", "it must see single updates, and [secure] hides them"),
-        (spec.asynchronous.is_some(), "async", "a buffer holds too few updates to hide an individual one"),
-        (
-            evaluation.federated || evaluation.details,
-            "evaluation.federated",
-            "federated evaluation reveals each worker's metrics, which [secure] is meant to hide",
-        ),
-        (
-            spec.compression
-                .is_some_and(|compression| !matches!(compression.compressor, Compressor::RandomK { .. })),
-            "compression",
-            "only `random-k` compression works with masked updates (`secure.bits` = 32 also halves \
-             the upload size)",
-        ),
-        (
-            spec.compression.is_some() && spec.personal.is_some(),
-            "compression",
-            "masks cover the whole model, but [personal] keeps part of it local",
-        ),
-        (
-            spec.vetting.max_norm.is_some(),
-            "vetting.max_norm",
-            "the coordinator cannot measure a masked update, and a worker that declined above the limit would reveal \
-             which side of it the norm is on",
-        ),
-        (
-            spec.history.is_some(),
-            "history",
-            "retraining without a worker reveals that worker's updates, which [secure] hides",
-        ),
-    ]
-}
-
-/// Rejects `[secure]` in a decentralised run, where it would give no protection.
-pub(super) fn check_peers(spec: &RunSpec) -> Result<(), SpecError> {
-    require(spec.secure.is_none() || spec.mode == RunMode::Federated, "secure", || {
-        "peers see each other's models; the section belongs to federated runs".into()
     })
 }
 
@@ -239,10 +175,10 @@ mod tests {
             ("[secure]\n[combiner]\nkind='norm-bounded'\nbound=1.0", "combiner: "),
             ("[secure]\n[async]\nkind='fedbuff'", "async: "),
             ("[secure]\n[evaluation]\nfederated=true", "evaluation.federated: "),
-            ("[secure]\n[compression]\nkind='f16'", "compression: only `random-k`"),
+            ("[secure]\n[compression]\nkind='f16'", "only `random-k`"),
             (
                 "[secure]\n[compression]\nkind='random-k'\nratio=0.1\n[personal]\ntensors=['*']",
-                "compression: masks cover the whole",
+                "remove one of the three",
             ),
             ("[secure]\n[vetting]\nmax_norm=1.0", "vetting.max_norm: "),
             ("[secure]\n[history]\nevery=1", "history: "),

@@ -1,6 +1,5 @@
 //! Validation of keys that reproduce the experimental setups of papers: a fixed partition seed, feature
-//! noise, held-out clients and accuracy after fine-tuning. A coordinator rejects the keys that only a
-//! simulation supports.
+//! noise, held-out clients and accuracy after fine-tuning.
 
 use super::{ModelSpec, RunSpec, SpecError, check::require};
 
@@ -21,28 +20,6 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     for (key, is_set) in [(NOISE, noise > 0.0), (TUNED, tuned > 0), (HELD_OUT, held_out > 0.0)] {
         require(!is_set || built_in, key, || {
             "expected a built-in model, whose data Starling loads itself; leave the key out".into()
-        })?;
-        require(!is_set || spec.mode == super::RunMode::Federated, key, || {
-            "peers have no model in common; the key belongs to federated runs".into()
-        })?;
-    }
-    require(held_out == 0.0 || spec.privacy.is_none(), HELD_OUT, || {
-        "a private run's population includes all clients; leave the key out".into()
-    })
-}
-
-/// Rejects the keys that only a simulation supports.
-pub(super) fn reject_simulation_keys(spec: &RunSpec) -> Result<(), SpecError> {
-    let evaluation = &spec.evaluation;
-    for (key, is_set) in [
-        (NOISE, spec.data.noise > 0.0),
-        (TUNED, evaluation.tuned > 0),
-        (HELD_OUT, evaluation.held_out_clients > 0.0),
-    ] {
-        require(!is_set, key, || {
-            "this key is for simulations: use `starling simulate FILE`, or leave the key out to train \
-             on real workers"
-                .into()
         })?;
     }
     Ok(())

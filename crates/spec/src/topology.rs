@@ -232,13 +232,13 @@ fn decentralised_algorithm(
     let kind = &spec.algorithm.kind;
     if spec.algorithm.is_custom() {
         let wrong = |error: String| SpecError::new("algorithm", nearest::explain(&error));
-        let program =
-            custom::peer_program(&spec.algorithm.params).map_err(|error| wrong(error.to_string()))?;
+        let program = custom::peer_program(&spec.algorithm.hyperparameters())
+            .map_err(|error| wrong(error.to_string()))?;
         let mixes = choose(PLAIN_GOSSIP_ALGORITHM, &gossip::Params::new())
             .map_err(|error| wrong(error.to_string()))?;
         return Ok((mixes, Some(Arc::new(program))));
     }
-    let chosen = choose(kind, &spec.algorithm.params).map_err(|error| {
+    let chosen = choose(kind, &spec.algorithm.hyperparameters()).map_err(|error| {
         let known = gossip::rules::RULES.iter().map(|row| row.name).chain([custom::NAME]);
         let near = nearest::nearest(kind, known).filter(|near| near != kind);
         let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));

@@ -1,6 +1,6 @@
 //! `cohort.workers`: restricts a run to the workers whose names match a list of names and patterns.
 
-use super::{CohortSpec, RunMode, RunSpec, SpecError, check::require};
+use super::{CohortSpec, RunSpec, SpecError, check::require};
 use crate::names::WorkerName;
 use std::collections::BTreeSet;
 
@@ -33,9 +33,6 @@ fn matches(pattern: &str, name: &str) -> bool {
 
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(entries) = &spec.cohort.workers else { return Ok(()) };
-    require(spec.mode == RunMode::Federated, KEY, || {
-        "all peers of a decentralised run take part; leave the key out".into()
-    })?;
     require((1..=ENTRIES_MAX).contains(&entries.len()), KEY, || {
         format!(
             "{} entries, expected 1 to {ENTRIES_MAX} names or patterns; leave the key out to allow all workers",

@@ -122,7 +122,7 @@ impl ClientRound<'_> {
         let own_loss = result.as_ref().ok().map(|run| run.loss);
         let buffers = result.as_ref().ok().and_then(|trained| trained.run.carried.get(BUFFERS).cloned());
         // Masked updates are summed in compressed form, so all clients must select the same indices.
-        let packer = if spec.secure.is_some() { "" } else { self.client };
+        let packer = if spec.pipeline().is_masked() { "" } else { self.client };
         let plan = UploadPlan {
             round: privacy.round,
             protection: privacy.protection(),

@@ -23,6 +23,11 @@ pub struct RoundScale {
     pub clip_norm: Option<ClipNorm>,
 }
 
+/// Returns the 64-bit integers of which the answer to an analysis already consists.
+pub fn answer_integers(upload: &Vectors) -> RingVector {
+    RingVector::Wide(bytemuck::pod_collect_to_vec(&concatenate(upload)))
+}
+
 /// Encodes an upload as integers. In a non-private run, the encoding includes the example count and the mean
 /// `loss`.
 ///
@@ -44,11 +49,10 @@ pub fn integers(
             RingVector::Wide(shares.collect())
         });
     }
-    let mut values = concatenate(upload);
-    if spec.analysis.is_some() {
-        // An answer already consists of 64-bit integers.
-        return Ok(RingVector::Wide(bytemuck::pod_collect_to_vec(&values)));
+    if spec.pipeline().is_analysis() {
+        return Ok(answer_integers(upload));
     }
+    let mut values = concatenate(upload);
     if let Some(norm) = scale.clip_norm {
         let dimensions = NonZeroU64::new(values.len() as u64).unwrap_or(NonZeroU64::MIN);
         let mut quanta = vec![0; values.len()];
@@ -59,7 +63,7 @@ pub fn integers(
         return Ok(RingVector::Wide(quanta));
     }
     // The loss depends on the data and is not covered by the privacy budget.
-    let loss = Some(loss).filter(|_| spec.privacy.is_none());
+    let loss = Some(loss).filter(|_| !spec.pipeline().is_private());
     if let Some(packing) = spec.common_packing(algorithm, scale.length) {
         values = packing.values(&values).into();
     }

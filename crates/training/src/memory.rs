@@ -68,7 +68,7 @@ impl Workload {
 /// Estimates the peak memory of a job of this run, in bytes.
 pub fn estimate(spec: &RunSpec, workload: &Workload) -> u64 {
     let Workload { info, data, threads } = workload;
-    if spec.analysis.is_some() {
+    if spec.pipeline().is_analysis() {
         return crate::site_analysis::estimate_memory(spec, data);
     }
     let model = ModelFootprint::new(&spec.model, info);
@@ -109,7 +109,8 @@ pub fn check_run(spec: &RunSpec, limit: u64) -> Result<(), TrainError> {
     if need <= limit {
         return Ok(());
     }
-    let advice = if spec.analysis.is_some() { SMALLER_ANALYSIS } else { "a smaller model or smaller inputs" };
+    let advice =
+        if spec.pipeline().is_analysis() { SMALLER_ANALYSIS } else { "a smaller model or smaller inputs" };
     Err(TrainError::Model(format!(
         "this run needs at least {} of memory, but `policy.memory` allows {} at this worker; use {advice}, \
          or ask the site's owner to raise the limit",
@@ -127,7 +128,7 @@ pub fn check_workload(spec: &RunSpec, workload: &Workload, limit: u64) -> Result
     if need <= limit {
         return Ok(need);
     }
-    let advice = if spec.analysis.is_some() {
+    let advice = if spec.pipeline().is_analysis() {
         SMALLER_ANALYSIS
     } else {
         "fewer or smaller inputs, a smaller `local.batch` or a smaller model"
@@ -220,7 +221,7 @@ fn vector_scalars(spec: &RunSpec, parameters: f64) -> f64 {
         // The padded and rotated upload, its integers, and the result.
         (spec.has_noise_shares(), 5.0 * sent),
         // Masked integers of up to 64 bits.
-        (spec.secure.is_some(), 2.0 * sent),
+        (spec.pipeline().is_masked(), 2.0 * sent),
     ];
     let optional: f64 = optional.iter().filter(|(is_used, _)| *is_used).map(|(_, scalars)| scalars).sum();
     (BASE_VECTORS + algorithm_vectors(spec, algorithm)) * parameters + received + upload + optional

@@ -58,7 +58,7 @@ impl NoiseShareEncoder {
             whole.fill(0.0);
         }
         let rotation = self.spec.rotation(round);
-        let sent = if self.spec.secure.is_some() {
+        let sent = if self.spec.pipeline().is_masked() {
             self.shares.integers(&whole, rotation, &self.noise, key).map(|integers| split_integers(&integers))
         } else {
             self.shares.message(&whole, rotation, &self.noise, key)

@@ -5,6 +5,8 @@
 //! The compression residual (error feedback) is stored in the client state with the algorithm's own vectors.
 //! It takes effect only when the round is confirmed, so a resent update has the same bytes. Client state that
 //! has a counterpart on the coordinator is adjusted to match the decompressed update.
+//!
+//! Noise is added before compression. The payload and the residual are therefore functions of noised updates alone.
 
 use super::{TrainError, UploadProtection, finish_update::finish_update};
 use algorithms::{
@@ -67,10 +69,11 @@ pub(super) fn prepare_upload(
         plan.store_personal_tensors(&mut next);
         return Ok(PreparedUpload { payload: upload.clone(), read: upload, next });
     };
-    let run = trained?;
-    let metadata = run.plain_steps();
-    let whole = algorithm.keeps_what_is_read().then(|| run.clone());
-    let Finished { upload, mut next } = finish_update(algorithm, Ok(run), down, state, plan, &mut |_| ())?;
+    // With noise on the whole update, nothing below may read the local run, or fail because that run did.
+    let run = trained.as_ref().ok().filter(|_| !plan.protection.hides_failure());
+    let steps = run.map(LocalRun::plain_steps);
+    let whole = run.filter(|_| algorithm.keeps_what_is_read()).cloned();
+    let Finished { upload, mut next } = finish_update(algorithm, trained, down, state, plan, &mut |_| ())?;
     let mut out = PreparedUpload { payload: Vectors::new(), read: Vectors::new(), next: Vectors::new() };
     let mut errors = Vectors::new();
     for (name, vector) in upload {
@@ -84,7 +87,7 @@ pub(super) fn prepare_upload(
         let seed = vector_seed(seed, plan.round, &name);
         let residual = state.get(&kept).map(|lost| lost.as_slice());
         // Only client state is corrected for the compression error.
-        let original = (!next.is_empty()).then(|| vector.to_vec());
+        let original = (steps.is_some() && !next.is_empty()).then(|| vector.to_vec());
         let EncodedVector { words, decoded, residual } = packing
             .pack_owned(Arc::unwrap_or_clone(vector), residual, seed)
             .map_err(|error| TrainError::Training(format!("compression of `{name}`: {error}")))?;
@@ -99,19 +102,20 @@ pub(super) fn prepare_upload(
         out.payload.insert(name.clone(), Arc::new(words));
         out.read.insert(name, Arc::new(decoded));
     }
-    match whole.and_then(|run| algorithm.keep(&run, &out.read, down, state)) {
-        Some(kept) => next = kept,
-        None => algorithm.realign(&mut next, &errors, metadata),
+    if let Some(kept) = whole.and_then(|run| algorithm.keep(&run, &out.read, down, state)) {
+        next = kept;
+    } else if let Some(steps) = steps {
+        algorithm.realign(&mut next, &errors, steps);
     }
     plan.store_personal_tensors(&mut next);
+    // A hidden failure keeps the old state, whose residuals have now been sent.
+    next.retain(|name, _| !name.starts_with(RESIDUAL_PREFIX));
     out.next.extend(next);
     if out.next.values().chain(out.read.values()).all(|vector| algorithms::is_finite(vector)) {
         return Ok(out);
     }
-    let detail = format!(
-        "compression in round {} produced a value that is not finite (learning rate {})",
-        plan.round, metadata.1
-    );
+    let rate = steps.map(|(_, lr)| format!(" (learning rate {lr})")).unwrap_or_default();
+    let detail = format!("compression in round {} produced a value that is not finite{rate}", plan.round);
     Err(TrainError::Training(detail))
 }
 

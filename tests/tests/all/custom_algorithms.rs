@@ -162,7 +162,7 @@ fn fedasync_refuses_a_custom_algorithm_that_averages_over_steps() {
     let mut run = RunSpec::from_toml(&text).expect("its server moves by the change alone");
     run.algorithm.params["program"]["folds"][0]["over"] = "steps".into();
     let error = RunSpec::from_json(&run.to_json()).unwrap_err().to_string();
-    assert!(error.contains("`fedasync` mixes models"), "{error}");
+    assert!(error.contains("`fedasync` mixes in one model"), "{error}");
 }
 
 const NOISE: &str = "population=3\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
@@ -228,8 +228,8 @@ fn invalid_settings_are_refused_as_for_built_in_algorithms() {
     let buffered = "[async]\nkind='fedbuff'\nbuffer_size=2\n";
     for (rest, fits, others) in [
         (median, vec!["Momentum", "Leash", "SparseMoves"], "exact mean of its clients' states"),
-        (client, vec!["Momentum", "LocalAdam"], "cannot be private"),
-        (buffered, vec!["Momentum", "SparseMoves"], "its client state"),
+        (client, vec!["Momentum", "LocalAdam"], "clips and noises whole updates"),
+        (buffered, vec!["Momentum", "SparseMoves"], "tied to the previous round"),
     ] {
         for rule in fits.into_iter().chain(["Scaffold"]) {
             let text = spec(rule, rest).replace("\nsize = 2\n", "\n");

@@ -25,6 +25,7 @@ mod revoked_peers;
 mod run_alerts;
 mod selection;
 mod simulate;
+mod simulated_pipelines;
 mod site_selection;
 mod slow_connection;
 mod status_page;

@@ -9,10 +9,10 @@ use starling_tests::{
     federation::{TestFederation, TrainerKind},
     model_host::digits,
 };
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 use worker::secure::SecureConfig;
 
-const CLIENTS: usize = 4;
+pub(crate) const CLIENTS: usize = 4;
 
 fn spec(algorithm: &str) -> String {
     format!(
@@ -36,13 +36,18 @@ fn simulate(spec: &str, threads: usize) -> SimulationOutcome {
 
 fn simulate_with_test_set(spec: &str, threads: usize, test: Option<Dataset>) -> SimulationOutcome {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let setup = SimulationSetup {
+    let setup = SimulationSetup { test, threads, ..setup(spec, folder.path()) };
+    training::run(&setup, &mut |_| ()).expect("it comes to its end")
+}
+
+pub(crate) fn setup(spec: &str, folder: &Path) -> SimulationSetup {
+    SimulationSetup {
         spec: RunSpec::from_toml(spec).expect("a run file"),
         clients: CLIENTS,
         train: digits().load(Split::Train, 80).expect("digits are drawn"),
-        test,
-        threads,
-        folder: folder.path().to_owned(),
+        test: None,
+        threads: 1,
+        folder: folder.to_owned(),
         placement: engine::cuda::Placement::default(),
         checkpoint: Duration::from_secs(5),
         memory: 1 << 30,
@@ -50,8 +55,7 @@ fn simulate_with_test_set(spec: &str, threads: usize, test: Option<Dataset>) -> 
         stop: StopSignal::default(),
         own: None,
         answers: None,
-    };
-    training::run(&setup, &mut |_| ()).expect("it comes to its end")
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

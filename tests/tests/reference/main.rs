@@ -1,16 +1,13 @@
-//! Generates the run file and configuration references from the serde types and their doc comments.
+//! Generates the run file and configuration references from the JSON Schemas in `docs/reference/schemas`.
 //!
 //! The test fails if a page is stale. `STARLING_UPDATE_DOCS=1 cargo test reference` rewrites the pages.
 
-mod defaults;
 mod markdown;
 mod page;
-mod registry;
-mod source;
 
 use page::PageWriter;
-use source::{SourceFile, Sources, root};
-use std::fs;
+use serde_json::{Value, json};
+use std::{fs, path::Path};
 
 const UPDATE: &str = "STARLING_UPDATE_DOCS=1 cargo test reference";
 
@@ -27,44 +24,44 @@ struct Page {
     path: &'static str,
     /// The title and the opening paragraphs.
     introduction: &'static [&'static str],
-    /// The file and name of each type that holds top-level keys.
-    roots: &'static [(&'static str, &'static str)],
+    /// Name of the schema file.
+    schema: &'static str,
 }
 
 const PAGES: &[Page] = &[
     Page {
-        path: "docs/reference/run-file.md",
+        path: "run-file.md",
         introduction: &[
             "# Run file",
-            "A run file is a TOML file that specifies one training run. [Configuring a \
+            "A run file is a TOML file that specifies one run. [Configuring a \
              run](../guides/run-file.md) introduces it, and [`run.toml`](../../deploy/samples/run.toml) is a \
              commented sample. [Algorithms](algorithms.md) compares the built-in algorithms. For `kind = \
              \"own\"`, see [Custom algorithms](../guides/custom-algorithms.md).",
         ],
-        roots: &[("crates/spec/src/lib.rs", "RunSpec")],
+        schema: "run.json",
     },
     Page {
-        path: "docs/reference/worker-config.md",
+        path: "worker-config.md",
         introduction: &[
             "# Worker configuration",
             "`starling worker --config worker.toml` reads these keys. \
              [`worker.toml`](../../deploy/samples/worker.toml) is a commented sample.",
             LAYERS,
         ],
-        roots: &[("worker/src/config.rs", "Config")],
+        schema: "worker.json",
     },
     Page {
-        path: "docs/reference/coordinator-config.md",
+        path: "coordinator-config.md",
         introduction: &[
             "# Coordinator configuration",
             "`starling coordinator --config coordinator.toml` reads these keys. \
              [`coordinator.toml`](../../deploy/samples/coordinator.toml) is a commented sample.",
             LAYERS,
         ],
-        roots: &[("cli/src/coordinator.rs", "CoordinatorSettings"), ("coordinator/src/config.rs", "Config")],
+        schema: "coordinator.json",
     },
     Page {
-        path: "docs/reference/peer-config.md",
+        path: "peer-config.md",
         introduction: &[
             "# Peer configuration",
             "`starling peer --config peer.toml` reads these keys for a [decentralised \
@@ -72,22 +69,34 @@ const PAGES: &[Page] = &[
              sample.",
             LAYERS,
         ],
-        roots: &[("worker/src/peer/config.rs", "Config")],
+        schema: "peer.json",
+    },
+    Page {
+        path: "relay-config.md",
+        introduction: &[
+            "# Relay configuration",
+            "`starling relay --config relay.toml` reads these keys. \
+             [`relay.toml`](../../deploy/samples/relay.toml) is a commented sample.",
+            LAYERS,
+        ],
+        schema: "relay.json",
     },
 ];
 
 #[test]
 fn the_configuration_reference_is_up_to_date() {
-    let sources = Sources::read();
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
     let mut stale = Vec::new();
     for page in PAGES {
-        let roots: Vec<_> = page.roots.iter().map(|(file, name)| sources.get(file, name)).collect();
+        let name = page.schema;
+        let schema = serde_json::from_slice(&fs::read(folder.join("schemas").join(name)).unwrap()).unwrap();
         let expected = format!(
-            "{}\n\n{CONVENTIONS}\n\nThis page is generated from the source. To update it, run `{UPDATE}`.\n\n{}",
+            "{}\n\n{CONVENTIONS}\n\nThis page is generated from the JSON Schema [`{name}`](schemas/{name}), which \
+             [editors can use](../guides/run-file.md#editor-support). To update it, run `{UPDATE}`.\n\n{}",
             page.introduction.join("\n\n"),
-            PageWriter::write(&sources, &roots)
+            PageWriter::write(&schema)
         );
-        let path = root().join(page.path);
+        let path = folder.join(page.path);
         if std::env::var_os("STARLING_UPDATE_DOCS").is_some() {
             fs::write(path, expected).unwrap();
         } else if fs::read_to_string(path).unwrap_or_default() != expected {
@@ -97,39 +106,31 @@ fn the_configuration_reference_is_up_to_date() {
     assert!(stale.is_empty(), "stale: {}; run `{UPDATE}`", stale.join(", "));
 }
 
-/// Generates the sections for a struct with the given fields.
-fn generate(fields: &str) -> String {
-    let text = format!("#[derive(Deserialize)] struct Sample {{\n{fields}\n}} fn three() -> u32 {{ 3 }}");
-    let sources = Sources(vec![SourceFile::parse("sample.rs", &text)]);
-    PageWriter::write(&sources, &[sources.get("sample.rs", "Sample")])
+/// Generates the sections for a file whose only key is `tries`.
+fn generate(key: &Value) -> String {
+    PageWriter::write(&json!({ "properties": { "tries": key } }))
 }
 
 #[test]
-fn a_row_has_the_serialised_name_and_the_default_from_the_code() {
-    let page = generate("/// Attempts.\n#[serde(default = \"three\", rename = \"tries\")] attempts: u32");
+fn a_row_has_the_type_and_the_default_from_the_schema() {
+    let page = generate(&json!({ "type": "integer", "default": 3, "description": "Attempts." }));
     assert!(page.contains("| `tries` | integer | `3` | Attempts. |"), "{page}");
 }
 
 #[test]
-#[should_panic(expected = "Sample.tries has no documentation")]
+#[should_panic(expected = "tries has no documentation")]
 fn an_undocumented_key_is_rejected() {
-    generate("tries: u32");
-}
-
-#[test]
-#[should_panic(expected = "cannot resolve the type `Mystery`")]
-fn an_unknown_type_is_rejected() {
-    generate("/// Attempts.\ntries: Option<Mystery>");
+    generate(&json!({ "type": "integer" }));
 }
 
 #[test]
 #[should_panic(expected = "the default is 3, not 4")]
 fn a_wrongly_documented_default_is_rejected() {
-    generate("/// Attempts. Default: 4.\n#[serde(default = \"three\")] tries: u32");
+    generate(&json!({ "default": 3, "description": "Attempts. Default: 4." }));
 }
 
 #[test]
 #[should_panic(expected = "the Rust name `RetryPolicy`")]
 fn a_rust_name_is_rejected() {
-    generate("/// See `RetryPolicy`.\ntries: u32");
+    generate(&json!({ "description": "See `RetryPolicy`." }));
 }

@@ -28,7 +28,7 @@ pub(crate) fn link(text: &str, path: &str) -> String {
 }
 
 /// Splits a paragraph into sentences. A full stop within brackets does not end a sentence.
-pub(crate) fn sentences(text: &str) -> Vec<&str> {
+fn sentences(text: &str) -> Vec<&str> {
     let (mut found, mut start, mut depth) = (Vec::new(), 0, 0);
     for (at, letter) in text.char_indices() {
         depth += i32::from("([".contains(letter)) - i32::from(")]".contains(letter));

@@ -1,341 +1,200 @@
-//! Writes one Markdown section for each TOML table that can be reached from a configuration type.
+//! Writes one Markdown section for each TOML table of a JSON Schema.
 
-use crate::{
-    defaults::default_value,
-    markdown::{cell, link, prose, split_default},
-    registry::entries,
-    source::{Definition, Sources, doc, serde_option, serde_options, split_type, variant_name},
-};
+use crate::markdown::{cell, link, prose, split_default};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use syn::{Attribute, Expr, ExprLit, Field, Fields, Item, ItemEnum, Lit, Type};
-
-/// Types that are one TOML value: the Rust names, then the description in the singular and the plural.
-const SCALARS: &[(&[&str], &str, &str)] = &[
-    (&["bool"], "boolean", "booleans"),
-    (&["u8", "u16", "u32", "u64", "usize", "ModulusBits"], "integer", "integers"),
-    (&["NonZeroU64"], "positive integer", "positive integers"),
-    (&["f32", "f64", "ClipNorm", "NoiseMultiplier", "Positive", "Probability"], "number", "numbers"),
-    (
-        &["String", "WorkerName", "Token", "FederationSecret", "DeviceSelection", "ScoringModel"],
-        "string",
-        "strings",
-    ),
-    (&["char"], "character", "characters"),
-    (&["PathBuf"], "path", "paths"),
-    (&["SocketAddr"], "`\"IP:PORT\"`", "addresses"),
-    (&["PublicUrl"], "URL", "URLs"),
-    (&["Digest"], "digest", "digests"),
-    (&["Value"], "see description", "values"),
-];
-
-/// Fields, as type and field name, that a hand-written conversion flattens into their table.
-const FLATTENED: &[(&str, &str)] = &[("AttackSpec", "kind"), ("CompressionSpec", "compressor")];
-
-/// Fields for which a hand-written conversion supplies a default.
-const OPTIONAL: &[(&str, &str)] = &[("CompressionSpec", "feedback")];
-
-/// Validated types whose keys are documented on the type that they are converted from.
-const DOCUMENTED_ON: &[(&str, &str)] = &[("PrivacySpec", "RawSpec")];
 
 const TABLE_HEADER: &str = "| Key | Type | Default | Description |\n|---|---|---|---|";
 
-/// The contents of a section, or of one `kind` within a section.
-#[derive(Default)]
-struct Section<'a> {
-    rows: Vec<String>,
-    /// Markdown blocks that follow the table of keys.
-    blocks: Vec<String>,
-    /// Tables that get their own section after this one.
-    nested: Vec<NestedTable<'a>>,
-}
-
+/// A table that gets its own section.
 struct NestedTable<'a> {
     path: String,
-    definition: Definition<'a>,
+    schema: &'a Value,
     is_list: bool,
+}
+
+/// The key whose type is being described.
+struct Key {
+    /// Dotted path from the top of the file. `NAME` stands for a name that the user chooses.
+    path: String,
+    description: String,
 }
 
 /// The state needed while one page is written.
 pub(crate) struct PageWriter<'a> {
-    sources: &'a Sources,
-    /// Path of the section that documents each type. Later uses, including recursive ones, link to it.
-    sections: BTreeMap<String, String>,
-    /// Enums whose values have been explained.
-    explained: BTreeSet<String>,
+    root: &'a Value,
+    blocks: Vec<String>,
+    /// The tables that the current section refers to.
+    nested: Vec<NestedTable<'a>>,
+    /// Path of the section that documents each definition. Later uses, including recursive ones, link to it.
+    sections: BTreeMap<&'a str, String>,
+    /// Definitions of enums whose values have been explained.
+    explained: BTreeSet<&'a str>,
 }
 
 impl<'a> PageWriter<'a> {
-    /// Returns the sections for a file whose top-level keys are the fields of all `roots`.
-    pub(crate) fn write(sources: &'a Sources, roots: &[Definition<'a>]) -> String {
-        let mut writer = Self { sources, sections: BTreeMap::new(), explained: BTreeSet::new() };
-        let mut section = Section::default();
-        for &root in roots {
-            writer.add_type(root, "", &mut section);
-        }
-        let mut blocks = vec!["## Top-level keys".to_owned()];
-        writer.finish(section, &mut blocks);
-        blocks.join("\n\n") + "\n"
+    /// Returns the sections for the file that `root` describes.
+    pub(crate) fn write(root: &'a Value) -> String {
+        let blocks = vec!["## Top-level keys".to_owned()];
+        let mut writer =
+            Self { root, blocks, nested: Vec::new(), sections: BTreeMap::new(), explained: BTreeSet::new() };
+        writer.add_section(root, "");
+        writer.blocks.join("\n\n") + "\n"
     }
 
-    /// Appends a section's contents to `blocks`, followed by the sections of its nested tables.
-    fn finish(&mut self, mut section: Section<'a>, blocks: &mut Vec<String>) {
-        blocks.extend(section.take_blocks());
-        for NestedTable { path, definition, is_list } in section.nested {
+    /// Adds the contents of a table, followed by the sections of its nested tables.
+    fn add_section(&mut self, table: &'a Value, path: &str) {
+        let names = kind_names(table).join(", ");
+        let needs_row = !names.is_empty() && table["properties"].get("kind").is_none();
+        self.add_table(
+            table,
+            path,
+            needs_row.then(|| format!("| `kind` | string | required | One of {names}. |")),
+        );
+        let mut nested = std::mem::take(&mut self.nested);
+        nested.sort_by(|a, b| a.path.cmp(&b.path));
+        for NestedTable { path, schema, is_list } in nested {
             let level = if path.replace(".NAME", "").contains('.') { "###" } else { "##" };
-            blocks.push(if is_list {
-                format!("{level} `[[{path}]]`")
-            } else {
-                format!("{level} `[{path}]`")
+            self.blocks.push(match schema["title"].as_str() {
+                Some(title) => format!("{level} {title}"),
+                None if is_list => format!("{level} `[[{path}]]`"),
+                None => format!("{level} `[{path}]`"),
             });
-            blocks.push(prose(&required_doc(definition.attrs, &definition.id())));
-            let mut inner = Section::default();
-            self.add_type(definition, &path, &mut inner);
-            self.finish(inner, blocks);
+            self.blocks.push(prose(documentation(schema, &path)));
+            self.add_section(schema, &path);
         }
     }
 
-    /// Adds the keys of a struct, or the kinds of a tagged enum.
-    fn add_type(&mut self, definition: Definition<'a>, path: &str, section: &mut Section<'a>) {
-        match definition.item {
-            Item::Struct(item) => self.add_fields(definition, &item.fields, path, section),
-            Item::Enum(item) => {
-                let names = self.add_kinds(definition, item, path, section).join(", ");
-                let tag = serde_option(definition.attrs, "tag").unwrap_or_else(|| "kind".to_owned());
-                section.rows.push(format!("| `{tag}` | string | required | One of {names}. |"));
-            }
-            _ => unreachable!("a definition is a struct or an enum"),
-        }
-    }
-
-    /// Adds a paragraph and a table for each variant, and returns the variants' names.
-    fn add_kinds(
-        &mut self,
-        owner: Definition<'a>,
-        item: &ItemEnum,
-        path: &str,
-        section: &mut Section<'a>,
-    ) -> Vec<String> {
-        let mut names = Vec::new();
-        for variant in &item.variants {
-            let name = variant_name(owner, variant, "kebab-case");
-            let summary = required_doc(&variant.attrs, &format!("{}::{}", owner.id(), variant.ident));
-            let mut keys = Section::default();
-            if let Fields::Unnamed(fields) = &variant.fields {
-                let inner = self.sources.resolve(owner.file, &split_type(&fields.unnamed[0].ty).0);
-                if let Item::Enum(item) = inner.item {
-                    names.extend(self.add_kinds(inner, item, path, section));
-                    continue;
-                }
-                self.add_type(inner, path, &mut keys);
-            } else {
-                self.add_fields(owner, &variant.fields, path, &mut keys);
-            }
-            section.add_kind(&name, &summary, keys);
-            names.push(format!("`\"{name}\"`"));
-        }
-        // This kind is converted to a custom model while it is parsed, so it has no variant.
-        if owner.name == "ModelSpec" {
-            let pretrained = self.sources.get("crates/spec/src/pretrained/mod.rs", "PretrainedModel");
-            let mut keys = Section::default();
-            self.add_type(pretrained, path, &mut keys);
-            section.add_kind("pretrained", &required_doc(pretrained.attrs, &pretrained.id()), keys);
-            names.push("`\"pretrained\"`".to_owned());
-        }
-        names
-    }
-
-    fn add_fields(&mut self, owner: Definition<'a>, fields: &Fields, path: &str, section: &mut Section<'a>) {
-        assert!(!matches!(fields, Fields::Unnamed(_)), "{}: add this newtype to SCALARS", owner.id());
-        for field in fields {
-            let has = |option| serde_option(&field.attrs, option).is_some();
-            if has("skip") || has("skip_deserializing") {
-                continue;
-            }
-            if !has("flatten") && !is_listed(FLATTENED, owner, field) {
-                self.add_key(owner, field, path, section);
-            } else if owner.name == "AlgorithmSpec" {
-                section.blocks.push("### Federated algorithms".to_owned());
-                self.add_registry("crates/algorithms/src/rules/", path, section);
-                section.blocks.push("### Decentralised algorithms".to_owned());
-                section.blocks.push("Every decentralised algorithm accepts these keys.".to_owned());
-                let mut shared = Section::default();
-                self.add_type(self.sources.resolve(owner.file, "LocalStepConfig"), path, &mut shared);
-                section.blocks.extend(shared.take_blocks());
-                self.add_registry("gossip/src/rules/", path, section);
-            } else if owner.name == "TopologySpec" {
-                self.add_registry("gossip/src/topologies/", path, section);
-            } else {
-                self.add_type(self.sources.resolve(owner.file, &split_type(&field.ty).0), path, section);
-            }
-        }
-    }
-
-    fn add_registry(&mut self, folder: &str, path: &str, section: &mut Section<'a>) {
-        for entry in entries(self.sources, folder) {
-            let mut keys = Section::default();
-            if let Some(settings) = entry.settings {
-                self.add_type(settings, path, &mut keys);
-            }
-            section.add_kind(&entry.name, &entry.summary, keys);
-        }
-    }
-
-    fn add_key(&mut self, owner: Definition<'a>, field: &Field, path: &str, section: &mut Section<'a>) {
-        let name =
-            serde_option(&field.attrs, "rename").or_else(|| field.ident.as_ref().map(ToString::to_string));
-        let name = name.expect("a named field");
-        let place = format!("{}.{name}", owner.id());
-        let (description, documented) = split_default(&required_doc(&field.attrs, &place));
-        let mut key = Key {
-            owner,
-            path: if path.is_empty() { name.clone() } else { format!("{path}.{name}") },
-            description: prose(&description),
-            values: Vec::new(),
-            nested: &mut section.nested,
+    /// Adds a table's own keys, with the required ones first, and then each of its kinds.
+    fn add_table(&mut self, table: &'a Value, path: &str, kind_row: Option<String>) {
+        let properties = || table["properties"].as_object().into_iter().flatten();
+        let is_alias = |name: &str| properties().any(|(_, other)| other["x-alias"] == name);
+        let mut keys: Vec<_> = properties()
+            .filter(|(name, key)| key.is_object() && key.get("const").is_none() && !is_alias(name))
+            .collect();
+        let position = |name: &str| {
+            list(&table["required"]).iter().chain(list(&table["x-required"])).position(|key| key == name)
         };
-        let mut ty = self.describe(&field.ty, false, &mut key);
-        match serde_option(&field.attrs, "deserialize_with").as_deref() {
-            None | Some("address" | "pretrained::deserialize_model") => {}
-            Some("model_selection::deserialize_criterion") => ty = format!("string or {ty}"),
-            Some(other) => panic!("{place}: cannot tell which values `{other}` accepts"),
+        keys.sort_by_key(|(name, _)| position(name).unwrap_or(usize::MAX));
+        let rows = keys.into_iter().map(|(name, key)| self.row(path, name, key, position(name).is_some()));
+        let rows: Vec<String> = kind_row.into_iter().chain(rows).collect();
+        if !rows.is_empty() {
+            self.blocks.push(format!("{TABLE_HEADER}\n{}", rows.join("\n")));
         }
-        let aliases = serde_options(&field.attrs, "alias").into_iter();
-        let aliases =
-            aliases.map(|alias| format!(" Also accepted as `{alias}`.")).collect::<Vec<_>>().concat();
-        let description = cell(&format!("{}{aliases}{}", key.description, key.values.concat()));
+        for kind in list(&table["oneOf"]) {
+            if let Some(name) = kind["properties"]["kind"].get("const") {
+                self.blocks.push(format!("**`kind = {name}`**. {}", prose(documentation(kind, path))));
+            } else if let Some(title) = kind["title"].as_str() {
+                self.blocks.push(format!("### {title}"));
+                self.blocks.extend(kind["description"].as_str().map(prose));
+            }
+            self.add_table(kind, path, None);
+        }
+    }
 
-        let is_optional = split_type(&field.ty).0 == "Option"
-            || [&field.attrs[..], owner.attrs].iter().any(|attrs| serde_option(attrs, "default").is_some());
-        let default = if is_optional {
-            default_cell(default_value(self.sources, owner, field), documented, &place)
-        } else if is_listed(OPTIONAL, owner, field) {
-            default_cell(None, documented, &place)
-        } else {
+    fn row(&mut self, table: &str, name: &str, schema: &'a Value, is_required: bool) -> String {
+        let path = if table.is_empty() { name.to_owned() } else { format!("{table}.{name}") };
+        let (description, documented) = split_default(documentation(schema, &path));
+        let default = if is_required {
             "required".to_owned()
+        } else {
+            default_cell(as_toml(&schema["default"]), documented, &path)
         };
-        section.rows.push(format!("| `{name}` | {ty} | {default} | {description} |"));
+        let alias = schema["x-alias"].as_str().map(|alias| format!(" Also accepted as `{alias}`."));
+        let mut key = Key { path, description: prose(&description) + &alias.unwrap_or_default() };
+        let ty = self.describe(schema, false, &mut key);
+        format!("| `{name}` | {ty} | {default} | {} |", cell(&key.description))
     }
 
     /// Describes a type in words, and queues the tables that it contains.
-    fn describe(&mut self, ty: &Type, plural: bool, key: &mut Key<'a, '_>) -> String {
+    fn describe(&mut self, schema: &'a Value, plural: bool, key: &mut Key) -> String {
+        if let Some(id) = schema["$ref"].as_str() {
+            let definition = self.root.pointer(&id[1..]).expect("a definition in the same file");
+            return if definition["oneOf"][0].get("const").is_some() {
+                self.describe_enum(id, list(&definition["oneOf"]), key)
+            } else if definition.get("properties").or(definition.get("oneOf")).is_some() {
+                self.describe_table(id, definition, plural, key)
+            } else {
+                self.describe(definition, plural, key)
+            };
+        }
+        if let Some(choices) = schema["anyOf"].as_array() {
+            return choices
+                .iter()
+                .map(|choice| self.describe(choice, plural, key))
+                .collect::<Vec<_>>()
+                .join(" or ");
+        }
+        if let Some(items) = schema["items"].as_array() {
+            let items: Vec<_> = items.iter().map(|item| self.describe(item, false, key)).collect();
+            return format!("\\[{}\\]", items.join(", "));
+        }
+        assert!(schema.get("enum").is_none(), "a value of {} has no documentation", key.path);
         let s = if plural { "s" } else { "" };
-        let (name, arguments) = split_type(ty);
-        if let Some((_, one, many)) = SCALARS.iter().find(|(names, ..)| names.contains(&name.as_str())) {
-            return (*if plural { many } else { one }).to_owned();
-        }
-        match (ty, name.as_str(), &arguments[..]) {
-            (Type::Tuple(tuple), ..) => self.describe_tuple(tuple.elems.iter(), key),
-            (Type::Array(array), ..) => {
-                let Expr::Lit(ExprLit { lit: Lit::Int(length), .. }) = &array.len else {
-                    panic!("{}: cannot resolve the length of an array", key.path)
-                };
-                format!("list{s} of {length} {}", self.describe(&array.elem, true, key))
+        match schema["format"].as_str().or(schema["type"].as_str()).unwrap_or("value") {
+            "array" => {
+                let length = schema.get("maxItems").map(|length| format!("{length} ")).unwrap_or_default();
+                format!("list{s} of {length}{}", self.describe(&schema["items"], true, key))
             }
-            (_, "Option" | "Box", [inner]) => self.describe(inner, plural, key),
-            (_, "Vec", [inner]) => format!("list{s} of {}", self.describe(inner, true, key)),
-            (_, "BTreeMap" | "Map", [_, inner]) => {
+            "object" => {
                 key.path += ".NAME";
-                format!("table{s} of {}", self.describe(inner, true, key))
+                format!("table{s} of {}", self.describe(&schema["additionalProperties"], true, key))
             }
-            _ => {
-                let raw = DOCUMENTED_ON.iter().find(|(validated, _)| *validated == name);
-                let definition = self.sources.resolve(key.owner.file, &name);
-                let definition =
-                    raw.map_or(definition, |(_, raw)| self.sources.resolve(definition.file, raw));
-                match definition.item {
-                    Item::Enum(item) if serde_option(definition.attrs, "tag").is_none() => {
-                        self.describe_choice(definition, item, plural, key)
-                    }
-                    _ => self.describe_table(definition, plural, key),
-                }
-            }
+            "socket-address" => "`\"IP:PORT\"`".to_owned(),
+            "uri" => format!("URL{s}"),
+            "integer" if schema["minimum"] == 1 => format!("positive integer{s}"),
+            "string" if schema["maxLength"] == 1 => format!("character{s}"),
+            noun => format!("{noun}{s}"),
         }
     }
 
-    fn describe_tuple<'t>(&mut self, types: impl Iterator<Item = &'t Type>, key: &mut Key<'a, '_>) -> String {
-        format!("\\[{}\\]", types.map(|ty| self.describe(ty, false, key)).collect::<Vec<_>>().join(", "))
-    }
-
-    fn describe_table(&mut self, definition: Definition<'a>, plural: bool, key: &mut Key<'a, '_>) -> String {
-        let path = self.sections.entry(definition.id()).or_insert_with(|| {
+    fn describe_table(&mut self, id: &'a str, schema: &'a Value, plural: bool, key: &Key) -> String {
+        let path = self.sections.entry(id).or_insert_with(|| {
             let is_list = plural && key.path.rsplit('.').next() != Some("NAME");
-            key.nested.push(NestedTable { path: key.path.clone(), definition, is_list });
+            self.nested.push(NestedTable { path: key.path.clone(), schema, is_list });
             key.path.clone()
         });
         let noun = if plural { "tables" } else { "table" };
-        if *path == key.path {
-            link(noun, path)
-        } else {
-            format!("{noun} like {}", link(&format!("`[{path}]`"), path))
+        match schema["title"].as_str() {
+            Some(title) => link(noun, &title.replace(' ', "-")),
+            None if *path == key.path => link(noun, path),
+            None => format!("{noun} like {}", link(&format!("`[{path}]`"), path)),
         }
     }
 
-    /// Describes an enum of strings, or an untagged enum of alternative types.
-    fn describe_choice(
-        &mut self,
-        definition: Definition<'a>,
-        item: &ItemEnum,
-        plural: bool,
-        key: &mut Key<'a, '_>,
-    ) -> String {
-        let is_untagged = serde_option(definition.attrs, "untagged").is_some();
-        let is_new = self.explained.insert(definition.id());
-        let (mut choices, mut values, mut all_named) = (Vec::new(), Vec::new(), true);
-        for variant in &item.variants {
-            let place = format!("{}::{}", definition.id(), variant.ident);
-            choices.push(match &variant.fields {
-                Fields::Unit if !is_untagged => {
-                    let name = variant_name(definition, variant, "");
-                    values
-                        .push(format!("<br>`\"{name}\"`: {}", prose(&required_doc(&variant.attrs, &place))));
-                    all_named &= key.description.contains(&format!("`{name}`"));
-                    format!("`\"{name}\"`")
-                }
-                Fields::Unnamed(fields) if is_untagged && fields.unnamed.len() == 1 => {
-                    self.describe(&fields.unnamed[0].ty, plural, key)
-                }
-                Fields::Unnamed(fields) if is_untagged => {
-                    self.describe_tuple(fields.unnamed.iter().map(|field| &field.ty), key)
-                }
-                _ => panic!("{place}: cannot describe this kind of variant"),
-            });
+    /// Describes an enum of strings, and explains its values in the key's description.
+    fn describe_enum(&mut self, id: &'a str, values: &[Value], key: &mut Key) -> String {
+        let names: Vec<String> = values.iter().map(|value| format!("`{}`", value["const"])).collect();
+        let all_named = names.iter().all(|name| key.description.contains(&name.replace('"', "")));
+        if self.explained.insert(id) || !all_named {
+            for (name, value) in names.iter().zip(values) {
+                key.description.extend(["<br>", name, ": ", &prose(documentation(value, id))]);
+            }
         }
-        if is_new || !all_named {
-            key.values.extend(values);
-        }
-        match &choices[..] {
+        match &names[..] {
             [first, second, third] => format!("{first}, {second} or {third}"),
-            [_, _, _, _, ..] if !is_untagged => "string".to_owned(),
-            _ => choices.join(" or "),
+            [_, _, _, _, ..] => "string".to_owned(),
+            _ => names.join(" or "),
         }
     }
 }
 
-/// The key whose type is being described.
-struct Key<'a, 'n> {
-    owner: Definition<'a>,
-    /// Dotted path from the top of the file. `NAME` stands for a name that the user chooses.
-    path: String,
-    description: String,
-    /// An explanation of each allowed value.
-    values: Vec<String>,
-    nested: &'n mut Vec<NestedTable<'a>>,
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
-impl Section<'_> {
-    /// Removes and returns the table of keys and the blocks after it.
-    fn take_blocks(&mut self) -> Vec<String> {
-        self.rows.sort_by_key(|row| !row.starts_with("| `kind` |"));
-        let table = (!self.rows.is_empty()).then(|| format!("{TABLE_HEADER}\n{}", self.rows.join("\n")));
-        self.rows.clear();
-        table.into_iter().chain(self.blocks.drain(..)).collect()
+/// Returns the values that a table's `kind` can have, as Markdown.
+fn kind_names(table: &Value) -> Vec<String> {
+    match table["properties"]["kind"].get("const") {
+        Some(name) => vec![format!("`{name}`")],
+        None => list(&table["oneOf"]).iter().flat_map(kind_names).collect(),
     }
+}
 
-    fn add_kind(&mut self, name: &str, summary: &str, mut keys: Self) {
-        self.blocks.push(format!("**`kind = \"{name}\"`**. {}", prose(summary)));
-        self.blocks.extend(keys.take_blocks());
-        self.nested.append(&mut keys.nested);
-    }
+/// Writes a default as TOML. Returns `None` if it is absent or empty.
+fn as_toml(default: &Value) -> Option<String> {
+    let text = toml::Value::try_from(default).ok()?.to_string();
+    (text != "[]" && text != "\"\"").then_some(text)
 }
 
 /// Combines the default in the code with the one in the doc comment. Panics if they are different values.
@@ -356,12 +215,8 @@ fn default_cell(code: Option<String>, documented: Option<String>, place: &str) -
     }
 }
 
-fn required_doc(attrs: &[Attribute], place: &str) -> String {
-    let text = doc(attrs);
-    assert!(!text.is_empty(), "{place} has no documentation; add a doc comment for users");
-    text
-}
-
-fn is_listed(list: &[(&str, &str)], owner: Definition, field: &Field) -> bool {
-    list.iter().any(|(ty, name)| owner.name == ty && field.ident.as_ref().is_some_and(|ident| ident == name))
+fn documentation<'a>(schema: &'a Value, place: &str) -> &'a str {
+    schema["description"]
+        .as_str()
+        .unwrap_or_else(|| panic!("{place} has no documentation; add a doc comment for users"))
 }

@@ -92,6 +92,17 @@ const CHECKS: &[Check] = &[
         bad: &[("worker/src/a.rs", "#[deprecated(note = \"use `B`\")]")],
         good: &[("worker/src/compat.rs", "#[deprecated(note = \"use `B`\")]")],
     },
+    Check {
+        find: components_ask_the_plan,
+        bad: &[
+            ("worker/src/a.rs", "if order.spec.secure.is_some() {"),
+            ("cli/src/a.rs", "if spec.evaluation.only {"),
+        ],
+        good: &[
+            ("crates/spec/src/a.rs", "spec.secure.is_some()"),
+            ("worker/src/a.rs", "config.secure.is_some()"),
+        ],
+    },
     Check { find: files_are_short, bad: &[], good: &[] },
     Check { find: methods_stay_together, bad: &[], good: &[] },
     Check {
@@ -586,6 +597,25 @@ fn deprecated_items_are_in_compat(files: &[File]) -> Vec<String> {
         files,
         |path| is_rust(path) && !path.ends_with("/compat.rs"),
         |line| line.trim_start().starts_with("#[deprecated").then(|| "move this item to `compat`".to_owned()),
+    )
+}
+
+fn components_ask_the_plan(files: &[File]) -> Vec<String> {
+    const SECTIONS: [&str; 6] = ["privacy", "secure", "analysis", "asynchronous", "compression", "combiner"];
+    lines(
+        files,
+        |path| is_rust(path) && !path.starts_with("crates/spec/") && !path.contains("tests"),
+        |line| {
+            let reads_kind = line.contains("spec.evaluation.only") && !line.contains("only = ");
+            let tests_section = |rest: &str| {
+                rest.split_once('.').is_some_and(|(section, call)| {
+                    SECTIONS.contains(&section)
+                        && (call.starts_with("is_some()") || call.starts_with("is_none()"))
+                })
+            };
+            let is_found = reads_kind || line.split("spec.").skip(1).any(tests_section);
+            is_found.then(|| "ask the plan's `pipeline()` instead of testing for a section".to_owned())
+        },
     )
 }
 

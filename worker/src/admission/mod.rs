@@ -26,7 +26,11 @@ pub enum JobKind {
 impl JobKind {
     /// Returns the kind of job that a coordinator's request before the first round needs.
     pub fn before_first_round(spec: &RunSpec) -> Self {
-        if spec.external().is_none() && spec.privacy.is_none() { Self::Schema } else { Self::InitialWeights }
+        if spec.external().is_none() && !spec.pipeline().is_private() {
+            Self::Schema
+        } else {
+            Self::InitialWeights
+        }
     }
 }
 
@@ -60,13 +64,13 @@ pub struct AdmittedJob {
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
     check_run(config, spec)?;
     config.rules.check(spec, run).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
-    require(kind == JobKind::Evaluation || !spec.evaluation.only, || {
+    require(kind == JobKind::Evaluation || !spec.pipeline().is_evaluation(), || {
         "the run file sets `evaluation.only`, so this worker sends nothing but scores".to_owned()
     })?;
     match kind {
         JobKind::Schema => check_schema_request(config, spec)?,
         JobKind::InitialWeights => {
-            require(spec.analysis.is_none(), || "an analysis has no initial weights".to_owned())?;
+            require(!spec.pipeline().is_analysis(), || "an analysis has no initial weights".to_owned())?;
             check_initial_weights(config, spec)?;
         }
         JobKind::Training => {}
@@ -121,17 +125,7 @@ fn check_analysis(config: &Config, spec: &RunSpec, settings: &AnalysisSettings) 
     })?;
     secure::admit_analysis(spec, config.secure.as_ref())
         .map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))?;
-    if spec.privacy.is_none() {
-        require(config.budgeted_ledger(spec).is_none(), || {
-            format!(
-                "this site has a privacy budget for `{}`, so it answers only `describe` and `trees` with [privacy]; use \
-                 one of those, or choose other sites with `cohort.workers`",
-                spec.data.name
-            )
-        })?;
-        let checked = policy.analysis_rules(spec).check_settings(settings);
-        checked.map_err(|error| JobRefusal::new(DeclineReason::Privacy, error))?;
-    } else {
+    if spec.pipeline().is_private() {
         // Noise replaces the rules for small counts, so the submitter alone must not decide how much there is.
         require(
             policy.analysis_rules(spec).allows_small_counts || config.budgeted_ledger(spec).is_some(),
@@ -141,6 +135,16 @@ fn check_analysis(config: &Config, spec: &RunSpec, settings: &AnalysisSettings) 
                 .to_owned()
             },
         )?;
+    } else {
+        require(config.budgeted_ledger(spec).is_none(), || {
+            format!(
+                "this site has a privacy budget for `{}`, so it answers only `describe` and `trees` with [privacy]; use \
+                 one of those, or choose other sites with `cohort.workers`",
+                spec.data.name
+            )
+        })?;
+        let checked = policy.analysis_rules(spec).check_settings(settings);
+        checked.map_err(|error| JobRefusal::new(DeclineReason::Privacy, error))?;
     }
     let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
     let agreed =
@@ -211,7 +215,9 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), J
 /// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
 /// after loading.
 fn check_records_per_update(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
-    let Some(steps) = spec.local.steps.filter(|_| !spec.charges_workers() && !spec.evaluation.only) else {
+    let Some(steps) =
+        spec.local.steps.filter(|_| !spec.charges_workers() && !spec.pipeline().is_evaluation())
+    else {
         return Ok(());
     };
     // Batches never shrink, so the first round has the fewest records.
@@ -255,7 +261,7 @@ fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), JobRefus
 fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
     let masked = secure::admit_evaluation(spec, config.secure.as_ref());
     masked.map_err(|why| JobRefusal::new(DeclineReason::Secure, why))?;
-    require(spec.evaluation.federated && spec.privacy.is_none(), || {
+    require(spec.evaluation.federated && !spec.pipeline().is_private(), || {
         "the run file does not set `evaluation.federated`, so this worker sends no scores".to_owned()
     })
 }

@@ -11,7 +11,12 @@ use privacy::{
     PrivacySpec, PrivacyUnit,
     spec::{MechanismKind, NoiseLevel},
 };
-use proto::spec::{ColumnSelection, ModelSpec, RunSpec, pretrained::is_pretrained, schema::SchemaContent};
+use proto::spec::{
+    ColumnSelection, ModelSpec, RunSpec,
+    plan::{RunPlan, Target},
+    pretrained::is_pretrained,
+    schema::SchemaContent,
+};
 
 /// Maximum characters shown of a name and of a custom model's options.
 const NAME_CHARS: usize = 100;
@@ -33,6 +38,22 @@ impl RunSummary {
     pub fn new(config: &Config, spec: &RunSpec) -> Self {
         Self { trains: trains(spec), reads: reads(config, spec), sends: sends(config, spec) }
     }
+
+    /// Describes a run at a site that has the default policy, and data of a kind whose schema is negotiated. `reads` is
+    /// empty, because it depends on the site.
+    pub fn for_any_site(spec: &RunSpec) -> Self {
+        let mut config = Config::new("site".parse().expect("a valid name"));
+        config.datasets.insert(spec.data.name.clone(), DataSource::Table(data::TableSource::default()));
+        let Self { trains, sends, .. } = Self::new(&config, spec);
+        // The reader is the run's author, and not a site's owner.
+        let reword = |line: &String| {
+            line.replace("This worker", "Each worker")
+                .replace("this site", "a site")
+                .replace("your ", "the site's ")
+                .replace("Your ", "The site's ")
+        };
+        Self { trains: reword(&trains), reads: Vec::new(), sends: sends.iter().map(reword).collect() }
+    }
 }
 
 fn trains(spec: &RunSpec) -> String {
@@ -47,7 +68,7 @@ fn trains(spec: &RunSpec) -> String {
         let fields = serde_json::to_value(&spec.model).unwrap_or_default();
         format!("the built-in model {}", quote(fields["kind"].as_str().unwrap_or_default()))
     };
-    if spec.evaluation.only {
+    if spec.pipeline().is_evaluation() {
         return format!("nothing: it only evaluates {model}");
     }
     let origin = if spec.algorithm.is_custom() { "the submitter's own algorithm" } else { "the algorithm" };
@@ -64,7 +85,7 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
         }
         return lines;
     }
-    if matches!(spec.model, ModelSpec::Flat { .. }) && spec.analysis.is_none() {
+    if matches!(spec.model, ModelSpec::Flat { .. }) && !spec.pipeline().is_analysis() {
         return vec!["No data set: the model is a plain vector for benchmarks.".to_owned()];
     }
     let name = quote(&spec.data.name);
@@ -121,7 +142,7 @@ fn analysed_columns(selection: &ColumnSelection, spec: &RunSpec, source: &DataSo
 
 /// Describes the answers of an analysis and their protection.
 fn answers(spec: &RunSpec, min_count: u64) -> [String; 2] {
-    let masks = if spec.secure.is_some() {
+    let masks = if spec.pipeline().is_masked() {
         format!(
             "Answers are masked: the coordinator sees only their sum over all sites, at least {}.",
             spec.required_updates()
@@ -168,8 +189,11 @@ fn open_columns(keys: &TableOptions) -> [String; 2] {
 }
 
 fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
-    if spec.evaluation.only {
+    if spec.pipeline().is_evaluation() {
         return vec![scores(config, spec)];
+    }
+    if spec.pipeline().is_gossip() {
+        return peer_messages(spec);
     }
     let policy = config.effective_policy();
     let ledger = config.budgeted_ledger(spec).unwrap_or_default();
@@ -200,9 +224,9 @@ fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
         Some(settings) => answers(spec, settings.min_count()),
         None => [updates(spec), protection(spec)],
     });
-    if spec.analysis.is_none()
-        && spec.secure.is_none()
-        && spec.privacy.is_none()
+    if !spec.pipeline().is_analysis()
+        && !spec.pipeline().is_masked()
+        && !spec.pipeline().is_private()
         && spec.local.steps.is_none()
     {
         lines.push("Progress reports with step counts, which reveal the number of records.".to_owned());
@@ -215,12 +239,31 @@ fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
             quote(&ledger)
         ));
     }
-    if asks_for_scores(spec) && spec.secure.is_none() && budget.is_none() {
+    if asks_for_scores(spec) && !spec.pipeline().is_masked() && budget.is_none() {
         lines.push(scores(config, spec));
     }
     if let Some(provider) = spec.provider() {
         lines
             .push(format!("Your examples themselves, as queries to the model provider {}.", quote(provider)));
+    }
+    lines
+}
+
+/// Describes what a peer sends in a decentralised run.
+fn peer_messages(spec: &RunSpec) -> Vec<String> {
+    let mut lines = vec![format!(
+        "The peer's model and any vectors that the algorithm mixes with it, to its neighbours, in each of {}.",
+        count(spec.rounds, "round")
+    )];
+    lines.extend(match &spec.privacy {
+        Some(privacy) => ["The peer adds noise to its update before anything is sent.".to_owned(), guarantee(spec, privacy)],
+        None => [
+            "Messages are not masked and no noise is added. A neighbour may be able to reconstruct records.".to_owned(),
+            "Sketches of the model and its changes, to the other peers. Losses and scores, to operators and observers.".to_owned(),
+        ],
+    });
+    if spec.mixing().is_ok_and(|mixing| mixing.config.weighted) {
+        lines.push("The number of training records, to the other peers.".to_owned());
     }
     lines
 }
@@ -234,7 +277,7 @@ fn updates(spec: &RunSpec) -> String {
         None => format!("{} over the records", count(spec.local.epochs.into(), "epoch")),
     };
     let rounds = count(spec.rounds, "round");
-    if spec.asynchronous.is_some() {
+    if spec.pipeline().is_asynchronous() {
         return format!("Model updates for up to {rounds}, possibly several a round, each from {work}.");
     }
     format!("A model update in each of up to {rounds}, from {work}.")
@@ -244,7 +287,7 @@ fn updates(spec: &RunSpec) -> String {
 fn protection(spec: &RunSpec) -> String {
     let noise = if spec.has_local_noise() {
         "This worker adds noise before an update leaves."
-    } else if spec.has_noise_shares() && spec.secure.is_some() {
+    } else if spec.has_noise_shares() && spec.pipeline().is_masked() {
         "This worker adds a share of the noise, which protects only the sum."
     } else if spec.has_noise_shares() {
         "This worker adds only a share of the noise, which does not protect its update from the coordinator."
@@ -253,7 +296,7 @@ fn protection(spec: &RunSpec) -> String {
     } else {
         "No noise is added."
     };
-    let masks = if spec.secure.is_some() {
+    let masks = if spec.pipeline().is_masked() {
         format!("Updates are masked: the coordinator sees only sums of at least {}.", spec.required_updates())
     } else if spec.has_local_noise() {
         "Updates are not masked.".to_owned()
@@ -286,8 +329,8 @@ fn epsilon_of_multiplier(spec: &RunSpec, privacy: &PrivacySpec) -> Option<f64> {
     if !matches!(privacy.mechanism(), CentralGaussian | DpSgd | LocalGaussian) {
         return None;
     }
-    let algorithm = spec.make_algorithm().ok()?;
-    Some(privacy.plan(spec.privacy_facts(algorithm.as_ref(), 1)).ok()?.whole.epsilon)
+    let plan = RunPlan::from_validated(spec.clone(), Target::for_mode(spec.mode)).ok()?;
+    Some(privacy.plan(plan.privacy_dimensions(1)).ok()?.whole.epsilon)
 }
 
 fn scores(config: &Config, spec: &RunSpec) -> String {
@@ -298,7 +341,7 @@ fn scores(config: &Config, spec: &RunSpec) -> String {
     };
     let shown = if config.tells_scores { " They are shown under this worker's name." } else { "" };
     let when = match spec.evaluation.every {
-        _ if spec.evaluation.only => "once".to_owned(),
+        _ if spec.pipeline().is_evaluation() => "once".to_owned(),
         1 => "after every round".to_owned(),
         every => format!("every {every} rounds and after the last"),
     };

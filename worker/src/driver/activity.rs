@@ -52,7 +52,9 @@ impl ActivityCounters {
         let counter = match action {
             SessionAction::Up => &self.sessions,
             // Do not count private runs, whose privacy guarantee may rely on participation being secret.
-            SessionAction::Begin(_, JobSpec::Train(assignment)) if assignment.spec.privacy.is_none() => {
+            SessionAction::Begin(_, JobSpec::Train(assignment))
+                if !assignment.spec.pipeline().is_private() =>
+            {
                 &self.trainings
             }
             SessionAction::Begin(_, JobSpec::Evaluate(_)) => &self.evaluations,

@@ -13,7 +13,7 @@ use crate::{
 };
 use proto::{
     CAPABILITIES, FINAL_MODELS, MASKS, OFFERS, PROTOCOL_VERSION,
-    v1::{self, WorkerMessage, worker_message::Body},
+    current::{self, WorkerMessage, worker_message::Body},
 };
 use std::sync::{
     Arc,
@@ -58,7 +58,7 @@ async fn read_session(
             let round_history = Arc::clone(round_history);
             spawn_blocking(move || round_history.save());
         }
-        let command = match message::read(message) {
+        let command = match message::parse(message) {
             Ok(Some(command)) => command,
             // An ignored message still shows that the coordinator is alive.
             Ok(None) => CoordinatorCommand::Heartbeat,
@@ -76,12 +76,12 @@ async fn read_session(
 pub(super) fn to_worker_message(
     outgoing: &OutgoingMessage,
     config: &Config,
-    models: &[v1::ModelOffer],
+    models: &[current::ModelOffer],
     described: &DescribableDatasets,
     round_history: &RoundHistory,
 ) -> WorkerMessage {
     let body = match outgoing {
-        OutgoingMessage::Hello => Body::Hello(v1::Hello {
+        OutgoingMessage::Hello => Body::Hello(current::Hello {
             protocol_version: PROTOCOL_VERSION,
             capabilities: capabilities(config),
             worker: config.name.to_string(),
@@ -91,19 +91,21 @@ pub(super) fn to_worker_message(
             described: described.needy.clone(),
             describable: described.others.clone(),
             heard: observed_runs(config, round_history),
-            share: Some(config.share.map_or_else(v1::DataShard::default, |share| v1::DataShard {
+            share: Some(config.share.map_or_else(current::DataShard::default, |share| current::DataShard {
                 index: share.index as u64,
                 of: share.of as u64,
             })),
         }),
-        OutgoingMessage::Heartbeat { sequence } => Body::Heartbeat(v1::Heartbeat { sequence: *sequence }),
+        OutgoingMessage::Heartbeat { sequence } => {
+            Body::Heartbeat(current::Heartbeat { sequence: *sequence })
+        }
         OutgoingMessage::Answer(answer) => Body::Answer(answer.clone()),
-        OutgoingMessage::Decline { run, round, reason, detail } => Body::Decline(v1::Decline {
+        OutgoingMessage::Decline { run, round, reason, detail } => Body::Decline(current::Decline {
             run: run.to_string(),
             round: *round,
             reason: (*reason).into(),
             detail: detail.clone(),
-            ..v1::Decline::default()
+            ..current::Decline::default()
         }),
     };
     WorkerMessage { body: Some(body) }
@@ -111,7 +113,7 @@ pub(super) fn to_worker_message(
 
 /// Lists the rounds seen in each run, whether this worker holds keys that it deletes when the run ends,
 /// and whether it lacks the final model.
-fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<v1::HeardRun> {
+fn observed_runs(config: &Config, round_history: &RoundHistory) -> Vec<current::HeardRun> {
     let mut observed = round_history.observed_runs();
     if config.secure.is_some() {
         for observed in &mut observed {
@@ -134,7 +136,7 @@ fn capabilities(config: &Config) -> Vec<String> {
     let models = config.keeps_results().then_some(FINAL_MODELS);
     CAPABILITIES
         .into_iter()
-        .chain([proto::EVALUATION_ONLY, proto::PRETRAINED, proto::DILOCO, proto::analysis::CAPABILITY])
+        .chain(proto::ADDED_CAPABILITIES.iter().copied())
         .chain(masks)
         .chain(offers)
         .chain(models)

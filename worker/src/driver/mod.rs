@@ -15,8 +15,10 @@ mod secure;
 #[cfg(test)]
 mod tests;
 
+pub use crate::compat::in_driver::*;
+
 use crate::{
-    Config, Trainers, WorkerError,
+    Config, Settings, Trainers, WorkerError,
     client_state::ClientStateStore,
     message::CoordinatorCommand,
     results::ResultRecorder,
@@ -26,12 +28,9 @@ use crate::{
 use activity::ActivityCounters;
 use credentials::Credentials;
 use futures::future::BoxFuture;
-use identity::{Dial, ProxyDialer};
+use identity::Dial;
 use jobs::{BlockingTrainer, DataDescriber, DescribableDatasets, JobRequest, JobRunner, PrivacyAccount};
-use proto::{
-    limits::SESSION_QUEUE,
-    v1::{self, WorkerMessage},
-};
+use proto::{current::WorkerMessage, limits::SESSION_QUEUE, v1};
 use rollback_detection::RoundHistory;
 use secure::SecureWorkSender;
 use std::{
@@ -87,24 +86,12 @@ pub async fn run_with_model(
     run(config, Box::new(trainer), shutdown).await
 }
 
-/// Runs a worker with any trainer until `shutdown` completes.
+/// Runs a worker with any trainer until `shutdown` completes, opening its connections with `dial`.
 ///
 /// # Errors
 /// Same as [`run_with_engine`].
-pub async fn run(
-    config: Config,
-    trainer: Box<dyn Train>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), WorkerError> {
-    run_on(config, trainer, Arc::new(ProxyDialer::from_environment()), shutdown).await
-}
-
-/// Runs a worker like [`run`], opening its connections with `dial`.
-///
-/// # Errors
-/// Same as [`run_with_engine`].
-pub async fn run_on(
-    config: Config,
+pub async fn run_worker(
+    config: Settings,
     trainer: Box<dyn Train>,
     dial: Arc<dyn Dial>,
     shutdown: impl Future<Output = ()>,
@@ -122,7 +109,7 @@ pub async fn run_on(
 
 /// Boxes the worker's future, so that it is not compiled again for every caller.
 fn start(
-    config: Config,
+    config: Settings,
     trainer: Box<dyn Train>,
     dial: Arc<dyn Dial>,
     stop: CancellationToken,
@@ -131,14 +118,14 @@ fn start(
 }
 
 async fn run_until(
-    config: Config,
+    settings: Settings,
     trainer: Box<dyn Train>,
     dial: Arc<dyn Dial>,
     stop: CancellationToken,
 ) -> Result<(), WorkerError> {
-    config.check()?;
-    let config =
-        config.bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?;
+    settings.check()?;
+    let config = Config::clone(&settings)
+        .bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?;
     let states = ClientStateStore::open(&config.state_dir, &config.name)?;
     let account = PrivacyAccount::open(&config)?;
     let (line, listening) = watch::channel(None);

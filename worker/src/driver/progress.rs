@@ -2,9 +2,10 @@
 
 use crate::transfer::SessionWatch;
 use proto::{
+    current::{WorkerMessage, worker_message::Body},
     limits::{HEARTBEAT, SESSION_QUEUE},
     names::RunId,
-    v1::{self, Phase, WorkerMessage, worker_message::Body},
+    v1::{self, Phase},
 };
 use std::time::Duration;
 use tokio::{

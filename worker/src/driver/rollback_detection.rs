@@ -6,9 +6,10 @@
 //! compared, because a new coordinator at the same address starts its own history.
 
 use proto::{
+    current::{CoordinatorMessage, coordinator_message::Body},
     limits,
     spec::RunSpec,
-    v1::{CoordinatorMessage, HeardRun, coordinator_message::Body},
+    v1::HeardRun,
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -179,7 +180,7 @@ impl HistoryState {
 
 /// Returns the run file if the run is private, and an empty string otherwise.
 fn spec_if_private(spec: &str) -> String {
-    let is_private = RunSpec::from_json(spec).is_ok_and(|spec| spec.privacy.is_some());
+    let is_private = RunSpec::from_json(spec).is_ok_and(|spec| spec.pipeline().is_private());
     if is_private { spec.to_owned() } else { String::new() }
 }
 

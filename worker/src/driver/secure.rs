@@ -13,9 +13,10 @@ use crate::{
     transfer::SessionWatch,
 };
 use proto::{
+    current::{WorkerMessage, worker_message::Body},
     names::RunId,
     secure::{self, OpenAssembler},
-    v1::{self, DeclineReason, WorkerMessage, worker_message::Body},
+    v1::{self, DeclineReason},
 };
 use std::{
     collections::BTreeMap,

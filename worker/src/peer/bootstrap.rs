@@ -164,7 +164,7 @@ impl PeerBootstrap<'_> {
         let request =
             v1::MeetRequest { run: self.context.shared.run.to_vec(), member: Some(peers::member(me)) };
         let mut client =
-            self.context.net.client_of(name, &address.to_string(), ConnectionKind::Small).ok()?;
+            self.context.net.connect(Some(name), &address.to_string(), ConnectionKind::Small).ok()?;
         match timeout(CALL, client.meet(request)).await.ok()? {
             Ok(reply) => Some(reply.into_inner()),
             Err(status) => {
@@ -194,7 +194,7 @@ impl PeerBootstrap<'_> {
     /// Downloads a peer's model.
     async fn model(&self, name: &str, address: &SocketAddr) -> Option<Vec<f32>> {
         let mut client =
-            self.context.net.client_of(name, &address.to_string(), ConnectionKind::Vectors).ok()?;
+            self.context.net.connect(Some(name), &address.to_string(), ConnectionKind::Vectors).ok()?;
         let request = v1::ModelRequest { digest: Vec::new(), offset: 0 };
         let mut stream = timeout(CALL, client.model(request)).await.ok()?.ok()?.into_inner();
         let mut next = async || timeout(STALL, stream.message()).await.ok()?.ok()?;

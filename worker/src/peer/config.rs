@@ -8,6 +8,15 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use training::objective::ProcessCommand;
 
+/// All settings of a peer. Deserialise them, or convert a [`Config`].
+pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
+
+/// The keys that are newer than [`Config`]. Each is a private field that is renamed to its dotted path.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct AddedKeys {}
+
 /// A peer's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -185,7 +185,9 @@ impl Socket for GrpcSocket {
             datagram: message.serialize_to_vec(),
         };
         // Accept any peer at this address, because the expected name is not known here.
-        let Ok(mut client) = self.net.client(&to.to_string(), ConnectionKind::Small) else { return Ok(()) };
+        let Ok(mut client) = self.net.connect(None, &to.to_string(), ConnectionKind::Small) else {
+            return Ok(());
+        };
         // Ignore delivery failures, as for any datagram.
         tokio::spawn(async move { drop(timeout(SEND_TIMEOUT, client.rumour(request)).await) });
         Ok(())

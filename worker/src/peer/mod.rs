@@ -46,7 +46,7 @@ mod vector_slots;
 mod wire_format;
 
 pub use crate::compat::in_peer::*;
-pub use config::Config;
+pub use config::{AddedKeys, Config, Settings};
 pub use custom_round::CustomPeerRound;
 pub use net::{ConnectionKind, NetError, PeerConnections};
 pub use node::PeerExit;
@@ -73,9 +73,13 @@ use outbox::Outbox;
 use partition_recovery::PartitionRecovery;
 use peer_privacy::PeerPrivacy;
 use proto::{
+    current::peers_server::PeersServer,
     limits, peers,
-    spec::{MixingSpec, RunSpec},
-    v1::{self, peers_server::PeersServer},
+    spec::{
+        MixingSpec, RunSpec,
+        plan::{RunKind, RunPlan, Target},
+    },
+    v1,
 };
 use reachability::Reachability;
 use receipt_log::ReceiptLog;
@@ -114,7 +118,7 @@ pub async fn run_with_engine(
     let made = config.clone();
     let trainers = tokio::task::spawn_blocking(move || Trainers::for_peer(&made, None, None)).await;
     let trainers = trainers.map_err(|error| WorkerError::Internal(error.to_string()))??;
-    run(config, spec, listener, Box::new(trainers), stop).await
+    run_peer(config.into(), spec, listener, Box::new(trainers), stop).await
 }
 
 /// A peer's network and clock, which simulations can replace.
@@ -137,8 +141,8 @@ pub struct PeerEnvironment<L> {
 ///
 /// # Errors
 /// Same as [`run_with_engine`].
-pub async fn run(
-    config: Config,
+pub async fn run_peer(
+    config: Settings,
     spec: RunSpec,
     listener: TcpListener,
     trainer: Box<dyn Train>,
@@ -151,15 +155,15 @@ pub async fn run(
     let address = config.advertise.map_or_else(|| listener.local_addr(), Ok).map_err(unusable)?;
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let place = PeerEnvironment { listener, address, dial: Arc::new(TcpDialer), wall, pace: Duration::ZERO };
-    run_in(config, spec, place, trainer, stop).await
+    run_peer_in(config, spec, place, trainer, stop).await
 }
 
 /// Runs a peer in the given environment, which may be simulated.
 ///
 /// # Errors
 /// Same as [`run_with_engine`].
-pub async fn run_in<L: Listen>(
-    config: Config,
+pub async fn run_peer_in<L: Listen>(
+    config: Settings,
     spec: RunSpec,
     place: PeerEnvironment<L>,
     trainer: Box<dyn Train>,
@@ -172,17 +176,28 @@ pub async fn run_in<L: Listen>(
 
 /// Boxes the peer's future, so that it is not compiled again for every caller.
 fn start(
-    config: Config,
+    config: Settings,
     spec: RunSpec,
     place: PeerEnvironment<AnyListener>,
     trainer: Box<dyn Train>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, Result<PeerExit, WorkerError>> {
-    Box::pin(run_peer(config, spec, place, trainer, stop))
+    Box::pin(run_until(config, spec, place, trainer, stop))
 }
 
-async fn run_peer(
-    config: Config,
+/// Compiles the run for a peer, and logs the keys that have no effect.
+fn compile(spec: &RunSpec) -> Result<MixingSpec, WorkerError> {
+    let plan = RunPlan::from_validated(spec.clone(), Target::Peer)
+        .map_err(|error| WorkerError::Run(error.to_string()))?;
+    plan.warnings().iter().for_each(|unused| tracing::warn!("{unused}"));
+    match plan.kind() {
+        RunKind::Gossip(mixing) => Ok(mixing.clone()),
+        other => Err(WorkerError::Run(format!("peers cannot execute a run of the kind `{}`", other.name()))),
+    }
+}
+
+async fn run_until(
+    config: Settings,
     spec: RunSpec,
     place: PeerEnvironment<AnyListener>,
     trainer: Box<dyn Train>,
@@ -192,13 +207,13 @@ async fn run_peer(
     let started = Instant::now();
     config.check()?;
     config.rules.check_peer(&spec).map_err(|refusal| WorkerError::Run(refusal.to_string()))?;
-    let mixing = spec.mixing().map_err(|error| WorkerError::Run(error.to_string()))?;
+    let mixing = compile(&spec)?;
     let topology = check_topology(&mixing, spec.rounds)?;
     let bundle = bundle(&config)?;
     let unusable = |problem| WorkerError::StateDir { path: config.state_dir.clone(), problem };
     let store = Arc::new(PeerStore::open(&config.state_dir)?);
     let run: [u8; 32] = *blake3::hash(spec.to_json().as_bytes()).as_bytes();
-    if spec.privacy.is_some() {
+    if spec.pipeline().is_private() {
         // Stop on a damaged ledger before contacting any other peer.
         crate::ledger::PrivacyLedgers::open(config.ledger_dir.as_ref().unwrap_or(&config.state_dir))?;
     }
@@ -321,7 +336,7 @@ fn receipt_log(
     spec: &RunSpec,
     mixing: &MixingSpec,
 ) -> Result<Option<ReceiptLog>, WorkerError> {
-    if spec.privacy.is_none() {
+    if !spec.pipeline().is_private() {
         return Ok(None);
     }
     let ledgers = config.ledger_dir.as_ref().unwrap_or(&config.state_dir);

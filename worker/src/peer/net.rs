@@ -9,7 +9,7 @@
 use identity::{
     Connector, CurrentCertificate, Dial, IdentityBundle, IdentityError, PEER_HOST, Role, SharedRevocations,
 };
-use proto::{limits, pacing::PacedChannel, v1::peers_client::PeersClient};
+use proto::{current::peers_client::PeersClient, limits, pacing::PacedChannel};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
@@ -72,39 +72,31 @@ impl PeerConnections {
         Self { connector: self.connector.with_revocations(revoked), ..self }
     }
 
-    /// Returns a client for any peer at `HOST:PORT`.
+    /// Returns a client of the current protocol for `HOST:PORT`. With a `name`, it accepts only that peer, because an
+    /// address learned through gossip may belong to another one.
     ///
     /// # Errors
     /// Fails if the address is invalid.
-    pub fn client(
+    #[doc(hidden)]
+    pub fn connect(
         &self,
+        name: Option<&str>,
         address: &str,
         connection_kind: ConnectionKind,
     ) -> Result<PeersClient<PacedChannel>, NetError> {
-        self.open(self.connector.clone(), (address.to_owned(), connection_kind, None))
+        self.channel(name, address, connection_kind).map(client)
     }
 
-    /// Returns a client that only accepts the named peer at `HOST:PORT`. An address learned through gossip
-    /// may belong to another peer.
-    ///
-    /// # Errors
-    /// Fails if the address is invalid.
-    pub fn client_of(
+    pub(crate) fn channel(
         &self,
-        name: &str,
+        name: Option<&str>,
         address: &str,
         connection_kind: ConnectionKind,
-    ) -> Result<PeersClient<PacedChannel>, NetError> {
-        let connector = self.connector.clone().with_expected_identity(Role::Peer, name);
-        self.open(connector, (address.to_owned(), connection_kind, Some(name.to_owned())))
-    }
-
-    fn open(&self, connector: Connector, key: ConnectionKey) -> Result<PeersClient<PacedChannel>, NetError> {
-        let address = &key.0;
-        let connection_kind = key.1;
+    ) -> Result<PacedChannel, NetError> {
+        let key = (address.to_owned(), connection_kind, name.map(str::to_owned));
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(channel) = known.get(&key) {
-            return Ok(client(channel.clone()));
+            return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("https://{address}")).map_err(NetError::Address)?;
         let mut endpoint = endpoint
@@ -120,12 +112,16 @@ impl PeerConnections {
                 .initial_stream_window_size(limits::WINDOW_BYTES)
                 .initial_connection_window_size(limits::WINDOW_BYTES);
         }
+        let mut connector = self.connector.clone();
+        if let Some(name) = name {
+            connector = connector.with_expected_identity(Role::Peer, name);
+        }
         let channel = PacedChannel::from(endpoint.connect_with_connector_lazy(connector));
         if known.len() >= MAX_CONNECTIONS {
             known.clear();
         }
         known.insert(key, channel.clone());
-        Ok(client(channel))
+        Ok(channel)
     }
 }
 

@@ -274,7 +274,7 @@ impl PeerNode {
         let round = self.context.rounds_done(step).saturating_sub(1);
         let summary = self.training.take_summary();
         // Send no sketches in a private run, where a peer may only learn from the vectors on its own edges.
-        let reports_vectors = self.context.spec.privacy.is_none();
+        let reports_vectors = !self.context.spec.pipeline().is_private();
         let bytes =
             |values: &[f32]| if reports_vectors { bytemuck::cast_slice(values).to_vec() } else { Vec::new() };
         let report = v1::PeerReport {

@@ -230,7 +230,7 @@ impl Outbox {
 async fn tell(line: PeerLink, mut queue: mpsc::Receiver<v1::TellRequest>) {
     while let Some(request) = queue.recv().await {
         let address = line.place.borrow().clone();
-        let Ok(mut client) = line.net.client_of(&line.name, &address, ConnectionKind::Small) else {
+        let Ok(mut client) = line.net.connect(Some(&line.name), &address, ConnectionKind::Small) else {
             continue;
         };
         let started = Instant::now();
@@ -348,7 +348,7 @@ async fn try_send_vector(line: &PeerLink, envelope: &Envelope<f32>) -> Result<u6
         });
     let first = stream::iter([v1::HandRequest { body: Some(Hand::Header(header)) }]);
     let address = line.place.borrow().clone();
-    let client = line.net.client_of(&line.name, &address, ConnectionKind::Vectors);
+    let client = line.net.connect(Some(&line.name), &address, ConnectionKind::Vectors);
     let mut client = client.map_err(|error| error.to_string())?;
     let call = timeout(CALL, client.hand(first.chain(vector))).await.map_err(|_| "no answer".to_owned())?;
     let mut replies = call.map_err(|status| describe_status(&status))?.into_inner();

@@ -11,12 +11,13 @@ use gossip::machine::{Envelope, Member};
 use identity::{Identity, Role};
 use proto::{
     chunk::{ChunkAssembler, bytes_of, chunks},
+    current::peers_server::Peers,
     digest::Digest,
     limits::STALL,
     peers,
     v1::{
         self, ExportMessage, export_message::Body as Export, hand_reply::Body as Reply,
-        hand_request::Body as Hand, peer_message::Body as Wire, peers_server::Peers,
+        hand_request::Body as Hand, peer_message::Body as Wire,
     },
 };
 use std::{

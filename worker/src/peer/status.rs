@@ -64,7 +64,7 @@ impl RunDescription {
     /// not cover are removed.
     fn redacted(&self, line: &PeerRoundMetrics) -> String {
         let mut line = line.clone();
-        if self.context.spec.privacy.is_some() {
+        if self.context.spec.pipeline().is_private() {
             (line.train_loss, line.eval_loss, line.eval_accuracy) = (None, None, None);
             line.eval_metrics.clear();
         }

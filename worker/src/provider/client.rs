@@ -295,7 +295,7 @@ impl ScoreProvider for ModelProviderClient {
             )));
         }
         self.with(|state| {
-            state.is_private = run.privacy.is_some();
+            state.is_private = run.pipeline().is_private();
             state.run = *blake3::hash(run.to_json().as_bytes()).as_bytes();
         });
         Ok(())

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::access::format_error_chain;
 use identity::Connector;
-use proto::v1::{ScoreRequest, provider_client::ProviderClient};
+use proto::{current::provider_client::ProviderClient, v1::ScoreRequest};
 use std::{
     fmt,
     future::poll_fn,

@@ -90,7 +90,7 @@ pub(crate) fn admit(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(),
              [secure]"
                 .into(),
         ),
-        (Some(_), Some(own)) if spec.analysis.is_none() => check_shares(spec, own),
+        (Some(_), Some(own)) if !spec.pipeline().is_analysis() => check_shares(spec, own),
         _ => Ok(()),
     }
 }
@@ -128,7 +128,7 @@ fn check_shares(spec: &RunSpec, SecureConfig { least, .. }: &SecureConfig) -> Re
 /// could query the data and scores are not masked.
 pub(crate) fn admit_evaluation(spec: &RunSpec, secure: Option<&SecureConfig>) -> Result<(), String> {
     admit(spec, secure)?;
-    if spec.secure.is_none() {
+    if !spec.pipeline().is_masked() {
         return Ok(());
     }
     Err("the run has [secure], so this worker evaluates no model for it: its scores would be revealed individually".into())

@@ -295,7 +295,7 @@ fn consent_work(order: &CoordinatorCommand) -> Option<ConsentWork> {
 /// by failure.
 fn secure_work(order: &CoordinatorCommand) -> Option<SecureWork> {
     match order {
-        CoordinatorCommand::Assign(assignment) if assignment.spec.secure.is_some() => {
+        CoordinatorCommand::Assign(assignment) if assignment.spec.pipeline().is_masked() => {
             Some(SecureWork::Assigned { run: assignment.run.clone() })
         }
         CoordinatorCommand::Secure(request) => Some(SecureWork::Step(request.clone())),

@@ -111,7 +111,7 @@ impl JobScheduler {
 
     pub(super) fn evaluate(&mut self, evaluation: EvaluationAssignment, out: &mut Vec<SessionAction>) {
         let run = evaluation.run.clone();
-        if evaluation.spec.evaluation.only && !self.finished.contains(&run) {
+        if evaluation.spec.pipeline().is_evaluation() && !self.finished.contains(&run) {
             // Such a run sends no assignment, but `until_done` must notice its end.
             self.activate(&run);
         }

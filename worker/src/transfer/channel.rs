@@ -7,10 +7,11 @@ use crate::{
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body_util::{BodyExt, StreamBody};
 use proto::{
+    current::fleet_client::FleetClient,
     limits::{self, MESSAGE_BYTES},
     messages::{FramedMessage, MessageStream, data},
     pacing::PacedChannel,
-    v1::{Chunk, FetchRequest, UploadReply, UploadRequest, fleet_client::FleetClient},
+    v1::{Chunk, FetchRequest, UploadReply, UploadRequest},
 };
 use std::{
     future::poll_fn,

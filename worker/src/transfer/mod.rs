@@ -19,7 +19,7 @@ pub use upload::{UploadOutcome, VectorUpload, upload};
 
 use crate::session::backoff;
 use channel::VectorClient;
-use proto::v1::WorkerMessage;
+use proto::current::WorkerMessage;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Code, Status};
@@ -30,7 +30,7 @@ pub struct LiveSession {
     /// Client for vectors. It has its own connection, so that a full flow-control window never delays a
     /// heartbeat.
     pub vectors: VectorClient,
-    /// Queue for outgoing session messages.
+    /// Queue for outgoing session messages. It follows the current protocol, since only this crate can open a session.
     pub out: mpsc::Sender<WorkerMessage>,
 }
 

@@ -3,13 +3,14 @@
 mod faults;
 mod policy;
 
-use crate::fleet::{ProcessFleet, WORKERS, spawn, wait_until, worker_name};
+use crate::{
+    fleet::{ProcessFleet, WORKERS, worker_name},
+    relayed::Region,
+};
 use serde_json::Value;
-use starling::loopback;
 use std::{
     fmt::Write as _,
     fs,
-    net::TcpStream,
     ops::Range,
     process::{Command, Output},
 };
@@ -217,29 +218,10 @@ fn a_result_is_printed_and_exported_and_its_answers_are_recorded() {
 
 #[test]
 #[ignore = "slow: starts real processes"]
-fn a_relay_adds_the_answers_of_its_sites_and_can_be_killed() {
+fn a_relay_adds_plain_answers_forwards_masked_ones_and_can_be_killed() {
     let mut fleet = wards(&format!("{ALL_KINDS}\ntrusts_coordinator = true"));
-    let address = loopback::free_addresses(1).unwrap()[0];
-    let text = format!(
-        "name = 'north'\ncoordinator = '{}'\nlisten = '{address}'\nplaintext = true\ndata_dir = '{}'\n",
-        fleet.url(),
-        fleet.path("north").display()
-    );
-    fs::write(fleet.path("north.toml"), text).unwrap();
-    for index in 1..WORKERS {
-        let file = fleet.path(&format!("{}.toml", worker_name(index)));
-        let text = fs::read_to_string(&file).unwrap().replace(&fleet.url(), &format!("http://{address}"));
-        fs::write(file, text.replace("name = 'worker", "name = 'north.worker")).unwrap();
-    }
-    fleet.start_coordinator();
-    let start_relay = |fleet: &ProcessFleet| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
-        command.arg("relay").arg("--config").arg(fleet.path("north.toml"));
-        crate::relayed::ChildGuard(spawn(command, &fleet.path("north.log")))
-    };
-    let mut relay = start_relay(&fleet);
-    wait_until("the relay", || TcpStream::connect(address).ok());
-    (0..WORKERS).for_each(|index| fleet.start_worker(index));
+    fleet.share_secret();
+    let mut region = Region::start(&mut fleet);
 
     let run = submit(&fleet, TREES);
     assert_eq!(without_sites(result(&fleet, &run).unwrap()), without_sites(simulate(&fleet, TREES)));
@@ -249,13 +231,13 @@ fn a_relay_adds_the_answers_of_its_sites_and_can_be_killed() {
     let sizes = answers.filter(|line| line["kind"] == "answer").map(|line| line["bytes"].as_u64().unwrap());
     assert!(fleet.metrics(&run).iter().zip(sizes).any(|(round, size)| round["bytes_up"] == 2 * size));
 
-    let run = submit(&fleet, &faults::long_analysis());
-    for round in [2, 11] {
-        faults::await_answer(&fleet, &run, round);
-        relay.0.kill().unwrap();
-        relay.0.wait().unwrap();
-        relay = start_relay(&fleet);
-    }
     let expected = without_sites(simulate(&fleet, &faults::long_analysis()));
-    assert_eq!(without_sites(result(&fleet, &run).unwrap()), expected);
+    for secure in ["", "[secure]\n"] {
+        let run = submit(&fleet, &(faults::long_analysis() + secure));
+        for round in [2, 11] {
+            faults::await_answer(&fleet, &run, round);
+            region.restart_relay(&fleet);
+        }
+        assert_eq!(without_sites(result(&fleet, &run).unwrap()), expected, "{secure}");
+    }
 }

@@ -17,7 +17,7 @@ use privacy::{
     spec::MechanismKind,
 };
 use proto::{
-    spec::{RunSpec, SpecError},
+    spec::{RunSpec, SpecError, plan::RunPlan},
     v1::RejectReason,
 };
 use rayon::prelude::*;
@@ -183,15 +183,31 @@ impl PrivateAggregator {
         algorithm: &dyn Algorithm,
         length: usize,
     ) -> Result<Option<Self>, SpecError> {
+        Self::new(spec, spec.privacy_facts(algorithm, length), Some(algorithm), length)
+    }
+
+    /// Like [`Self::from_spec`], for any kind of run. Only training uses `length`.
+    ///
+    /// # Errors
+    /// The same as for [`Self::from_spec`].
+    pub fn from_plan(plan: &RunPlan, length: usize) -> Result<Option<Self>, SpecError> {
+        Self::new(plan.spec(), plan.privacy_dimensions(length), plan.algorithm().map(Arc::as_ref), length)
+    }
+
+    fn new(
+        spec: &RunSpec,
+        dimensions: RunDimensions,
+        algorithm: Option<&dyn Algorithm>,
+        length: usize,
+    ) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = &spec.privacy else { return Ok(None) };
-        let shapes = algorithm.upload(length);
-        let dimensions = spec.privacy_facts(algorithm, length);
+        let shapes = algorithm.map_or_else(Vec::new, |algorithm| algorithm.upload(length));
         let plan = privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
         Ok(Some(Self {
             spec: privacy.clone(),
             plan,
             dimensions,
-            folds: algorithm.folds(),
+            folds: algorithm.map_or_else(Vec::new, Algorithm::folds),
             shapes,
             expected: spec.expected_clients(),
             population: spec.cohort.population.unwrap_or(1) as usize,

@@ -1,14 +1,15 @@
 //! The sum of an analysis's answers. Wrapping integer addition gives the same bits for any order of arrival.
 
-use super::AddOutcome;
-
 /// The element-wise sum of the answers received so far.
 #[derive(Debug, Default)]
-pub(crate) struct AnswerSum(pub(super) Vec<i64>);
+pub struct AnswerSum(pub(super) Vec<i64>);
 
 impl AnswerSum {
     /// Adds one site's answer, or a relay's sum of answers.
-    pub(super) fn add(&mut self, answer: Vec<i64>, length: usize) -> Result<AddOutcome, String> {
+    ///
+    /// # Errors
+    /// Fails if the answer does not have `length` integers.
+    pub fn add(&mut self, answer: Vec<i64>, length: usize) -> Result<(), String> {
         if answer.len() != length {
             return Err(format!("an answer has {} integers, expected {length}", answer.len()));
         }
@@ -17,6 +18,11 @@ impl AnswerSum {
         } else {
             self.0.iter_mut().zip(answer).for_each(|(sum, word)| *sum = sum.wrapping_add(word));
         }
-        Ok(AddOutcome::Added)
+        Ok(())
+    }
+
+    /// Returns the sum.
+    pub fn into_integers(self) -> Vec<i64> {
+        self.0
     }
 }

@@ -5,10 +5,10 @@
 //! the worker then discards it. The commit itself makes the update that fills the buffer durable. Updates that arrive
 //! during a commit wait until it ends.
 
-use super::{AddOutcome, mean::RunningMean};
+use super::{AddOutcome, AggregationContext, mean::RunningMean};
 use crate::{
     machine::{AsyncState, BufferedUpdate},
-    run::{ValidatedUpdate, context::BlockingContext, numerics::accumulate_scaled},
+    run::{ValidatedUpdate, numerics::accumulate_scaled},
     store::RunRecord,
 };
 use algorithms::{MODEL, Vectors, staleness::fedasync_change};
@@ -32,18 +32,21 @@ impl UpdateBuffer {
     }
 
     /// Writes an update to the blob store, retrying until the disk accepts it or the coordinator shuts down.
-    pub(super) fn store(update: ValidatedUpdate, context: &BlockingContext) -> Result<AddOutcome, String> {
+    pub(super) fn store(
+        update: ValidatedUpdate,
+        context: &impl AggregationContext,
+    ) -> Result<AddOutcome, String> {
         let values = update.payload.into_values();
         let values = Arc::new(values.map_err(|error| format!("cannot store an update: {error}"))?);
-        let digest = context.retry_write(|| context.store.blobs().put(&values));
-        context.shared.reuse([values]);
+        let digest = context.write_vector(&values);
+        context.run().reuse([values]);
         Ok(digest.map_or(AddOutcome::Dropped, AddOutcome::Stored))
     }
 
     /// Copies the list of buffered updates and looks up their base models.
-    pub(super) fn prepare(&mut self, state: Option<&AsyncState>, record: &RunRecord) {
+    pub(super) fn prepare(&mut self, state: Option<&AsyncState>, model_of: impl Fn(u64) -> Option<Digest>) {
         self.updates = state.map(|state| state.buffer.clone()).unwrap_or_default();
-        let base = |update: &BufferedUpdate| Some((update.version, record.model_of(update.version)?));
+        let base = |update: &BufferedUpdate| Some((update.version, model_of(update.version)?));
         self.bases = self.updates.iter().filter_map(base).collect();
     }
 
@@ -51,7 +54,7 @@ impl UpdateBuffer {
     pub(super) fn finish(
         &mut self,
         record: &RunRecord,
-        context: &BlockingContext,
+        context: &impl AggregationContext,
     ) -> Option<Result<Vectors, String>> {
         match self.spec {
             AsyncSpec::FedBuff { .. } => self.weighted_mean(context).map(Ok),
@@ -60,8 +63,8 @@ impl UpdateBuffer {
     }
 
     /// Returns FedBuff's mean of the staleness-weighted updates.
-    fn weighted_mean(&mut self, context: &BlockingContext) -> Option<Vectors> {
-        let run = context.shared.as_ref();
+    fn weighted_mean(&mut self, context: &impl AggregationContext) -> Option<Vectors> {
+        let run = context.run();
         let accumulators = self.mean.accumulators(run);
         for update in &self.updates {
             let values = context.read_vector(update.kept.digest)?;
@@ -80,7 +83,11 @@ impl UpdateBuffer {
     }
 
     /// Returns the change that mixes FedAsync's single update into the current model.
-    fn mixed_change(&self, record: &RunRecord, context: &BlockingContext) -> Option<Result<Vectors, String>> {
+    fn mixed_change(
+        &self,
+        record: &RunRecord,
+        context: &impl AggregationContext,
+    ) -> Option<Result<Vectors, String>> {
         let Some(update) = self.updates.first() else { return Some(Ok(Vectors::new())) };
         let missing = || format!("the model of version {} is missing", update.version);
         let Some(base) = self.bases.get(&update.version) else { return Some(Err(missing())) };
@@ -88,8 +95,8 @@ impl UpdateBuffer {
         let model = context.read_vector(record.vectors[MODEL])?;
         let mut change = Arc::unwrap_or_clone(context.read_vector(update.kept.digest)?);
         fedasync_change(&mut change, &base, &model, self.spec.weight(update.staleness) as f32);
-        context.shared.reuse([base, model]);
-        let named = context.shared.folds.first().map(|fold| (fold.into.to_owned(), Arc::new(change)));
+        context.run().reuse([base, model]);
+        let named = context.run().folds.first().map(|fold| (fold.into.to_owned(), Arc::new(change)));
         Some(Ok(named.into_iter().collect()))
     }
 }

@@ -14,7 +14,6 @@ use crate::{
     store::RunRecord,
 };
 use algorithms::{Vectors, ring::RingVector};
-use masks::MaskingGroup;
 use proto::{event::RoundMetrics, v1::RejectReason};
 use std::sync::Arc;
 
@@ -49,7 +48,8 @@ impl MaskedSum {
         }
     }
 
-    /// Decodes the unmasked sum of `updates` updates. `state` is the privacy state of a private run.
+    /// Decodes the unmasked sum of `updates` updates from a group of `members`.
+    /// `state` is the privacy state of a private run.
     ///
     /// # Errors
     /// Fails if valid updates cannot have this sum.
@@ -58,14 +58,15 @@ impl MaskedSum {
         state: Option<&PrivacyState>,
         integers: RingVector,
         updates: usize,
-        group: &MaskingGroup,
+        round: u64,
+        members: usize,
     ) -> Result<Self, String> {
         let unmasked = if let Some(mechanism) = run.privacy.summing_mechanism() {
             let sum = mechanism.masked_sum(state.ok_or(NO_STATE)?, integers.widened(), updates);
             let sum = sum.map_err(|error| error.to_string())?;
-            UnmaskedSum::Private(Box::new(PrivateSum::new(mechanism, Some(sum))))
+            UnmaskedSum::Private(Box::new(PrivateSum::from_sum(sum)))
         } else {
-            decode(run, integers, updates, group)?
+            decode(run, integers, updates, round, members)?
         };
         Ok(Self { uploads: MaskedUploads::default(), unmasked: Some(unmasked) })
     }
@@ -82,13 +83,14 @@ impl MaskedSum {
         &mut self,
         record: &mut RunRecord,
         metrics: &mut RoundMetrics,
+        run: &SharedRun,
     ) -> Result<Vectors, String> {
         match self.unmasked.take().ok_or("the round's sum is still masked")? {
             UnmaskedSum::Means { means, train_loss } => {
                 metrics.train_loss = train_loss;
                 Ok(means)
             }
-            UnmaskedSum::Private(mut sum) => sum.finish(record, metrics),
+            UnmaskedSum::Private(mut sum) => sum.finish(record, metrics, run),
         }
     }
 }
@@ -98,16 +100,17 @@ fn decode(
     run: &SharedRun,
     integers: RingVector,
     updates: usize,
-    group: &MaskingGroup,
+    round: u64,
+    members: usize,
 ) -> Result<UnmaskedSum, String> {
     let spec = &run.spec;
-    let algorithm = run.algorithm.as_ref();
+    let algorithm = run.plan.algorithm().ok_or("only training aggregates updates")?.as_ref();
     let summed = spec.summed_vectors(algorithm, run.length);
-    let decoded = spec.ring(group.members().len()).decode(&run.folds, &summed, integers, updates);
+    let decoded = spec.ring(members).decode(&run.folds, &summed, integers, updates);
     let (mut means, totals) = decoded.map_err(|error| error.to_string())?;
     if let Some(packing) = spec.common_packing(algorithm, run.length) {
         for fold in &run.folds {
-            if let Some((places, length)) = spec.common_indices(&packing, group.terms().round, fold.from) {
+            if let Some((places, length)) = spec.common_indices(&packing, round, fold.from) {
                 let mut whole = vec![0.0; length];
                 places.iter().zip(means[fold.into].iter()).for_each(|(at, mean)| whole[*at] = *mean);
                 means.insert(fold.into.to_owned(), Arc::new(whole));

@@ -1,9 +1,10 @@
 //! Mean aggregation: each update is added to fixed-point sums on arrival, so the order of arrival does not matter.
 
 use super::{AddOutcome, Aggregate};
-use crate::{
-    run::{SharedRun, ValidatedUpdate, numerics::BLOCK, relay_sum::RelaySum, streaming::can_stream},
-    store::RunRecord,
+use crate::run::{
+    SharedRun, ValidatedUpdate,
+    numerics::{BLOCK, PARALLEL_THRESHOLD},
+    relay_sum::RelaySum,
 };
 use algorithms::{
     Vectors,
@@ -53,8 +54,9 @@ impl RunningMean {
     }
 
     /// Returns the sum if the commit can stream the server step, and otherwise the means.
-    pub(super) fn finish(&mut self, run: &SharedRun, record: &RunRecord) -> Option<Aggregate<'_>> {
-        if run.algorithm.is_elementwise() && self.0.len() == 1 && can_stream(record) {
+    pub(super) fn finish(&mut self, run: &SharedRun, can_stream: bool) -> Option<Aggregate<'_>> {
+        let is_elementwise = run.plan.algorithm().is_some_and(|algorithm| algorithm.is_elementwise());
+        if is_elementwise && self.0.len() == 1 && can_stream {
             self.0.first_mut().filter(|sum| sum.count() > 0).map(Aggregate::Sum)
         } else {
             self.drain(run).map(Aggregate::Means)
@@ -70,6 +72,7 @@ impl RunningMean {
             let mut mean = run.buffers.take(sum.len());
             mean.par_chunks_mut(BLOCK)
                 .zip(sum.par_chunks_mut(BLOCK))
+                .with_min_len(PARALLEL_THRESHOLD / BLOCK)
                 .for_each(|(mean, sum)| drain_into(mean, sum, unit));
             means.insert(name, Arc::new(mean));
         }

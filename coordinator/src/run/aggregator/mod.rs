@@ -2,31 +2,55 @@
 //!
 //! [`Aggregator::new`] selects the mode. [`Aggregator::add`] takes each accepted upload, and [`Aggregator::finish`]
 //! produces the round's aggregate during the commit. Both compute and may wait for the disk, so they run on blocking
-//! threads. Each mode is implemented in its own file.
+//! threads. Each mode is implemented in its own file. The simulator drives the same code through [`LocalAggregator`].
 
 mod answers;
 mod buffered;
+mod local;
 mod masked;
 mod mean;
 mod private;
 mod robust;
 
 use super::{
-    SharedRun, ValidatedUpdate, context::BlockingContext, masked::MaskedUpdate, relay_sum::RelaySum,
+    SharedRun, ValidatedUpdate, masked::MaskedUpdate, privacy_policy::PrivacyPolicy, relay_sum::RelaySum,
 };
 use crate::{
     machine::{AcceptedUpdate, AsyncState, Event, MASKED_METADATA, StoredUpdate, UpdateRejection},
     private::{PrivacyState, RoundSecret},
     store::RunRecord,
 };
-use algorithms::{Vectors, fold::Accumulator};
-use answers::AnswerSum;
+use algorithms::{Vector, Vectors, fold::Accumulator};
+pub use answers::AnswerSum;
 use buffered::UpdateBuffer;
+pub use local::{LocalAggregator, LocalAggregatorError};
 pub(super) use masked::MaskedSum;
 use mean::RunningMean;
 use private::PrivateSum;
-use proto::{digest::Digest, event::RoundMetrics};
+use proto::{digest::Digest, event::RoundMetrics, spec::plan::Aggregation};
 use robust::SpooledUpdates;
+use std::{io, path::Path};
+
+/// The settings and the storage that an [`Aggregator`] works with.
+///
+/// A method returns `None` if it gave up. A coordinator retries until it shuts down, and a simulation does not retry.
+pub(super) trait AggregationContext {
+    fn run(&self) -> &SharedRun;
+
+    fn spool_folder(&self) -> &Path;
+
+    /// Performs an operation on a spool file.
+    fn access_spool<T>(&self, step: impl FnMut() -> io::Result<T>) -> Option<T>;
+
+    /// Stores a buffered update under its digest.
+    fn write_vector(&self, vector: &Vector) -> Option<Digest>;
+
+    /// Reads a buffered update or a server vector.
+    fn read_vector(&self, digest: Digest) -> Option<Vector>;
+
+    /// Returns whether the commit can apply an [`Aggregate::Sum`] to the record's vectors.
+    fn can_stream(&self, record: &RunRecord) -> bool;
+}
 
 /// The updates of the open round, in the form that the run's aggregation mode needs.
 #[derive(Debug)]
@@ -86,18 +110,14 @@ pub(super) enum Aggregate<'a> {
 impl Aggregator {
     /// Selects the aggregation mode of a run and returns an empty aggregator. Nothing is allocated yet.
     pub(super) fn new(run: &SharedRun) -> Self {
-        if run.spec.secure.is_some() {
-            Self::Masked(MaskedSum::default())
-        } else if run.spec.analysis.is_some() {
-            Self::Answers(AnswerSum::default())
-        } else if let Some(mechanism) = run.privacy.summing_mechanism() {
-            Self::Private(PrivateSum::new(mechanism, None))
-        } else if let Some(spec) = run.spec.asynchronous {
-            Self::Buffered(UpdateBuffer::new(spec))
-        } else if let Some(combiner) = run.spec.spooled_combiner() {
-            Self::Robust(SpooledUpdates::new(combiner))
-        } else {
-            Self::Mean(RunningMean::default())
+        let pipeline = run.plan.pipeline();
+        match pipeline.aggregation() {
+            _ if pipeline.is_masked() => Self::Masked(MaskedSum::default()),
+            Aggregation::Answers => Self::Answers(AnswerSum::default()),
+            Aggregation::PrivateSum => Self::Private(PrivateSum::default()),
+            Aggregation::Buffered(spec) => Self::Buffered(UpdateBuffer::new(spec)),
+            Aggregation::Robust(combiner) => Self::Robust(SpooledUpdates::new(combiner)),
+            _ => Self::Mean(RunningMean::default()),
         }
     }
 
@@ -113,10 +133,10 @@ impl Aggregator {
 
     /// Returns the event that reports a contribution to the state machine. The digest in an [`Event::Stored`] is zero
     /// until the caller fills it in from [`AddOutcome::Stored`].
-    pub(super) fn event_for(&self, contribution: &Contribution, run: &SharedRun) -> Event {
+    pub(super) fn event_for(&self, contribution: &Contribution, privacy: &PrivacyPolicy) -> Event {
         match contribution {
             Contribution::Update(ValidatedUpdate { worker, round, stats, metadata, .. }) => {
-                let (worker, round, stats) = (worker.clone(), *round, run.privacy.redact_metadata(*stats));
+                let (worker, round, stats) = (worker.clone(), *round, privacy.redact_metadata(*stats));
                 if let Self::Buffered(_) = self {
                     let kept =
                         StoredUpdate { digest: Digest([0; 32]), steps: metadata.steps, lr: metadata.lr };
@@ -144,9 +164,9 @@ impl Aggregator {
         contribution: Contribution,
         draws: usize,
         privacy: Option<&PrivacyState>,
-        context: &BlockingContext,
+        context: &impl AggregationContext,
     ) -> Result<AddOutcome, String> {
-        let run = context.shared.as_ref();
+        let run = context.run();
         match (self, contribution) {
             (Self::Mean(mean), Contribution::Update(update)) => mean.add(update, draws, run),
             (Self::Mean(mean), Contribution::RelaySum(sum)) => {
@@ -158,7 +178,7 @@ impl Aggregator {
             (Self::Private(sum), Contribution::Update(update)) => sum.add(update, privacy, run),
             (Self::Masked(sum), Contribution::Masked(update)) => Ok(sum.add(update, run)),
             (Self::Answers(sum), Contribution::RelaySum(answer)) => {
-                sum.add(answer.elements, run.answer_length().unwrap_or(0))
+                sum.add(answer.elements, run.answer_length().unwrap_or(0)).map(|()| AddOutcome::Added)
             }
             // The upload service rejects these combinations.
             _ => Err("an upload does not match the run's aggregation mode".to_owned()),
@@ -166,16 +186,16 @@ impl Aggregator {
     }
 
     /// Copies the inputs of [`Self::finish`] that the state machine holds: the round's noise secret, or the list of
-    /// buffered updates. `record` is the record before the commit, which still names the updates' base models.
+    /// buffered updates. `model_of` returns the digest of a model version that an update was trained on.
     pub(super) fn prepare(
         &mut self,
         secret: Option<&RoundSecret>,
         buffer: Option<&AsyncState>,
-        record: &RunRecord,
+        model_of: impl Fn(u64) -> Option<Digest>,
     ) {
         match self {
             Self::Mean(_) | Self::Robust(_) | Self::Answers(_) => {}
-            Self::Buffered(updates) => updates.prepare(buffer, record),
+            Self::Buffered(updates) => updates.prepare(buffer, model_of),
             Self::Private(sum) => sum.prepare(secret),
             Self::Masked(sum) => sum.prepare(secret),
         }
@@ -191,18 +211,18 @@ impl Aggregator {
         accepted: &[AcceptedUpdate],
         record: &mut RunRecord,
         metrics: &mut RoundMetrics,
-        context: &BlockingContext,
+        context: &impl AggregationContext,
     ) -> Option<Result<Aggregate<'_>, String>> {
         if self.is_void(accepted) {
             return Some(Ok(Aggregate::Void));
         }
         let means = match self {
-            Self::Mean(mean) => return mean.finish(&context.shared, record).map(Ok),
+            Self::Mean(mean) => return mean.finish(context.run(), context.can_stream(record)).map(Ok),
             Self::Answers(sum) => return Some(Ok(Aggregate::Answers(std::mem::take(&mut sum.0)))),
             Self::Robust(spool) => spool.finish(record, context)?,
             Self::Buffered(updates) => updates.finish(record, context)?,
-            Self::Private(sum) => sum.finish(record, metrics),
-            Self::Masked(sum) => sum.finish(record, metrics),
+            Self::Private(sum) => sum.finish(record, metrics, context.run()),
+            Self::Masked(sum) => sum.finish(record, metrics, context.run()),
         };
         Some(means.map(Aggregate::Means))
     }

@@ -1,17 +1,12 @@
 //! Robust aggregation: updates are written to a spool file, and the combiner reads all of them during the commit.
 
-use super::AddOutcome;
+use super::{AddOutcome, AggregationContext};
 use crate::{
-    run::{
-        ValidatedUpdate,
-        combine::{SPOOL_DIR, centre_name},
-        context::BlockingContext,
-    },
+    run::{ValidatedUpdate, combine::centre_name},
     spool::{SpoolError, UpdateSpool},
-    store::{RunRecord, StoreError},
+    store::RunRecord,
 };
 use algorithms::{Vectors, combine::Combiner};
-use std::path::PathBuf;
 
 /// A combiner and the file that holds the round's updates.
 #[derive(Debug)]
@@ -31,15 +26,15 @@ impl SpooledUpdates {
         &mut self,
         update: ValidatedUpdate,
         draws: usize,
-        context: &BlockingContext,
+        context: &impl AggregationContext,
     ) -> Result<AddOutcome, String> {
         let ValidatedUpdate { worker, payload, metadata, .. } = update;
         let values = payload.into_values().map_err(|error| format!("cannot store an update: {error}"))?;
-        let written = context.retry_write(|| {
+        let written = context.access_spool(|| {
             let spool = match &mut self.spool {
                 Some(spool) => spool,
                 empty => {
-                    empty.insert(UpdateSpool::create(&context.spool_folder, context.shared.upload.clone())?)
+                    empty.insert(UpdateSpool::create(context.spool_folder(), context.run().upload.clone())?)
                 }
             };
             spool.add(&worker, metadata, draws, &[&values])
@@ -48,7 +43,7 @@ impl SpooledUpdates {
             // The coordinator is shutting down. Without a spool the round cannot commit, so it is repeated.
             self.spool = None;
         }
-        context.shared.buffers.give(values);
+        context.run().buffers.give(values);
         Ok(AddOutcome::Added)
     }
 
@@ -56,23 +51,21 @@ impl SpooledUpdates {
     pub(super) fn finish(
         &mut self,
         record: &RunRecord,
-        context: &BlockingContext,
+        context: &impl AggregationContext,
     ) -> Option<Result<Vectors, String>> {
         let spool = self.spool.take()?;
-        let folds = &context.shared.folds;
+        let folds = &context.run().folds;
         let mut centres = Vectors::new();
         for fold in folds {
             if let Some(digest) = record.vectors.get(&centre_name(fold.into)) {
-                let centre = context.retry(|| context.store.blobs().get(*digest, Vec::new))?;
+                let centre = context.read_vector(*digest)?;
                 centres.insert(fold.into.to_owned(), centre);
             }
         }
         let centre = |fold: &str| centres.get(fold).cloned();
-        context.retry(|| match spool.combine(&self.combiner, folds, centre) {
+        context.access_spool(|| match spool.combine(&self.combiner, folds, centre) {
             Ok(means) => Ok(Ok(means)),
-            Err(SpoolError::File(error)) => {
-                Err(StoreError::Directory { path: PathBuf::from(SPOOL_DIR), detail: error.to_string() })
-            }
+            Err(SpoolError::File(error)) => Err(error),
             Err(error) => Ok(Err(error.to_string())),
         })
     }

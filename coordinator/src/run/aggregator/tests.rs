@@ -7,8 +7,8 @@ use crate::{
     machine::{BufferedUpdate, UpdateStats},
     private::PrivateAggregator,
     run::{
+        context::BlockingContext,
         masked::tests::{circle, update as masked_update},
-        privacy_policy::PrivacyPolicy,
     },
     store::Store,
 };
@@ -111,7 +111,9 @@ impl Round {
     }
 
     fn finish(&mut self) -> Result<Aggregate<'_>, String> {
-        self.aggregator.prepare(Some(&RoundSecret::new(SECRET)), Some(&self.buffer), &self.record);
+        self.aggregator.prepare(Some(&RoundSecret::new(SECRET)), Some(&self.buffer), |version| {
+            self.record.model_of(version)
+        });
         self.aggregator.finish(&self.accepted, &mut self.record, &mut self.metrics, &self.context).unwrap()
     }
 
@@ -126,7 +128,7 @@ impl Round {
     /// Replaces the masked sum with `integers`, the unmasked sum of three updates.
     fn set_unmasked(&mut self, integers: RingVector) {
         let state = self.record.privacy.as_ref();
-        let sum = MaskedSum::from_unmasked(&self.context.shared, state, integers, 3, &circle(0, 3));
+        let sum = MaskedSum::from_unmasked(&self.context.shared, state, integers, 3, 0, 3);
         self.aggregator = Aggregator::Masked(sum.unwrap());
         self.accepted = ["w0", "w1", "w2"]
             .map(|worker| AcceptedUpdate { worker: worker.into(), facts: MASKED_METADATA })
@@ -146,6 +148,7 @@ fn each_run_selects_its_mode() {
         ("[algorithm]\nkind='scaffold'\n", "Mean"),
         ("[combiner]\nkind='mean'\n", "Mean"),
         (&local_dp, "Mean"),
+        (&format!("{local_dp}[combiner]\nkind='median'\n"), "Robust"),
         ("[combiner]\nkind='median'\n", "Robust"),
         ("[async]\nkind='fedbuff'\n", "Buffered"),
         ("[async]\nkind='fedasync'\n", "Buffered"),

@@ -21,6 +21,11 @@ pub fn cohort_size(eligible: usize, fraction: Option<f64>, size: Option<usize>) 
     }
 }
 
+/// Raises a cohort's size to the updates that a round needs, and caps it at the most that a sum can hold.
+pub fn limit_cohort_size(size: usize, min_updates: usize) -> usize {
+    size.max(min_updates).min(crate::fold::UPLOADS_MAX)
+}
+
 /// Samples a round's cohort and returns it sorted by name. A higher `attempt` gives a fresh sample, which
 /// supplies substitutes when a round is short of workers at its deadline.
 pub fn sample<'a>(seed: u64, round: u64, attempt: u64, eligible: &[&'a str], size: usize) -> Vec<&'a str> {

@@ -2,7 +2,7 @@
 //!
 //! `rules` decides which sums may leave the site. `history` prevents the difference between two descriptions
 //! from revealing a record. These thresholds stop a single cell from being read off, but they are not
-//! differential privacy. A schema that a simulation derives for its own use is not filtered.
+//! differential privacy. A simulation applies them only if each site has its own table.
 
 mod history;
 mod rows;

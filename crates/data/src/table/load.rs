@@ -5,6 +5,7 @@ use super::{
     listing::{TableFiles, locate},
     partitioned::{self, HoldOutCounter},
     request::ReadRequest,
+    schema_fit::InputMeans,
     schema_mapping::map_to_schema,
     summary::{LoadReport, WARNING},
 };
@@ -63,6 +64,9 @@ pub struct TableDescriptions {
     /// Notes for the data owner on how the tables were read.
     pub notes: Vec<String>,
 }
+
+/// The descriptions of several sites, and notes for their owners.
+type DescribedSites = (Vec<SiteDescription>, Vec<String>);
 
 /// The rows of a table that go into a data set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -187,6 +191,36 @@ impl<'a> SourceTables<'a> {
         let agreed = negotiate_table_schema(sites).map_err(|faults| {
             DataError::table(&self.source.path)(TableReadError::new("schema", faults.to_string()))
         })?;
+        Ok(NegotiatedSchema { notes: [notes, agreed.notes].concat(), ..agreed })
+    }
+
+    /// Returns what each table's own worker would report for schema negotiation, with notes for the data owners. Returns
+    /// `None` unless there are several tables and each is one site.
+    pub(crate) fn describe_as_sites(&self) -> Result<Option<DescribedSites>, DataError> {
+        if self.all.len() < 2 || self.keys().key.is_some() {
+            return Ok(None);
+        }
+        let (sites, notes): (_, Vec<_>) =
+            self.disclose()?.into_iter().map(|one| (one.site, one.notes)).unzip();
+        Ok(Some((sites, notes.concat())))
+    }
+
+    /// Like [`Self::derive_schema`], but passes the descriptions of separate sites to `negotiate`.
+    pub(crate) fn negotiate_schema(
+        &mut self,
+        negotiate: impl FnOnce(Vec<SiteDescription>) -> Result<NegotiatedSchema, String>,
+    ) -> Result<NegotiatedSchema, DataError> {
+        let Some((sites, notes)) = self.describe_as_sites()? else { return self.derive_schema() };
+        let (notes, agreed) = match negotiate(sites) {
+            Ok(agreed) => (notes, agreed),
+            Err(conflicts) => {
+                let warning = format!(
+                    "{WARNING}real workers would need `[data.schema]`, because they could not negotiate one: {conflicts}. \
+                     The simulation derives it from all rows instead"
+                );
+                (vec![warning], self.derive_schema()?)
+            }
+        };
         Ok(NegotiatedSchema { notes: [notes, agreed.notes].concat(), ..agreed })
     }
 
@@ -337,6 +371,8 @@ fn add<const N: usize>(
     load_report.without_label += sheet.len() - labelled;
     load_report.cells.add(&fitted.counts);
     let values = fitted.into_values(&mut sheet, chosen.each_ref().map(Vec::as_slice));
+    let labels = &all[0].labels[all[0].labels.len() - chosen[0].len()..];
+    load_report.notes.extend(InputMeans::new(schema, &values[0], labels).scale_warnings(&name));
     for (all, values) in all.iter_mut().zip(values) {
         if all.values.is_empty() {
             all.values = values;

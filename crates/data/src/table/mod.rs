@@ -52,7 +52,9 @@ mod recognition;
 mod records;
 mod request;
 mod rows;
+mod schema_fit;
 mod schema_mapping;
+mod splits;
 mod summary;
 mod tolerant;
 mod units;
@@ -82,6 +84,7 @@ pub(crate) use numeric::{NumericCsv, csv_header};
 pub(crate) use numpy::has_test_arrays;
 pub(crate) use partitioned::partition_of;
 pub(crate) use recognition::{FileHead, read_head};
+pub(crate) use splits::load_splits;
 pub(crate) use summary::add_summary_note;
 pub(crate) use tolerant::{file_labels, load as load_tolerant, positional_schema};
 

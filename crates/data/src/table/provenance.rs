@@ -5,18 +5,14 @@
 
 use super::{SourceTables, load::table_schema, schema_mapping::map_to_schema};
 use crate::DataError;
-use spec::schema::{ColumnKind, MIN_REPORTED_ROWS, Moments, Schema};
+use spec::schema::{ColumnKind, MIN_REPORTED_ROWS, Moments, Schema, TableSchema, negotiate_schema};
 
 impl SourceTables<'_> {
     /// Returns whether the schema's scaling was measured on exactly these tables. Returns `false` for tables
     /// without numeric columns, and for one site's part of a federation's data.
     pub(crate) fn matches_schema_statistics(&self, schema: &Schema) -> Result<bool, DataError> {
         let schema = table_schema(schema)?;
-        let scales = schema.columns.iter().filter_map(|column| match &column.kind {
-            ColumnKind::Number { mean, std, .. } => Some((*mean, *std)),
-            ColumnKind::YesNo {} | ColumnKind::Category { .. } => None,
-        });
-        let scales: Vec<(f64, f64)> = scales.collect();
+        let scales = scales(schema);
         let mut sums = vec![Moments::default(); scales.len()];
         for (path, sheet) in self.sheets() {
             let here = map_to_schema(sheet, schema, self.keys(), false)
@@ -33,6 +29,28 @@ impl SourceTables<'_> {
         };
         Ok(reported.peek().is_some() && reported.all(is_own))
     }
+
+    /// Returns whether these tables negotiate the schema's scaling as separate sites, which withhold some sums.
+    pub(crate) fn matches_negotiated_statistics(&self, schema: &Schema) -> bool {
+        let Ok(Some((sites, _))) = self.describe_as_sites() else { return false };
+        let Ok(agreed) = negotiate_schema(sites) else { return false };
+        let [own, mut measured] =
+            [&agreed.schema, schema].map(|schema| table_schema(schema).map(scales).unwrap_or_default());
+        // This is the scaling of a column for which no site reported sums.
+        measured.retain(|scale| *scale != (0.0, 1.0));
+        let is_own =
+            |scale: &(f64, f64)| own.iter().any(|own| is_same(own.0, scale.0) && is_same(own.1, scale.1));
+        !measured.is_empty() && measured.iter().all(is_own)
+    }
+}
+
+/// Returns the mean and the standard deviation of each numeric column.
+fn scales(schema: &TableSchema) -> Vec<(f64, f64)> {
+    let scales = schema.columns.iter().filter_map(|column| match &column.kind {
+        ColumnKind::Number { mean, std, .. } => Some((*mean, *std)),
+        ColumnKind::YesNo {} | ColumnKind::Category { .. } => None,
+    });
+    scales.collect()
 }
 
 /// Returns whether two numbers are equal up to the rounding of a text round trip.

@@ -13,6 +13,7 @@ use super::{
     partitioned::{self, HoldOutCounter},
     records::RecordTable,
     request::ReadRequest,
+    schema_fit::InputMeans,
 };
 use crate::{DataError, Dataset, Split, blank::BLANK, error::plural};
 use spec::schema::{Column, ColumnKind, Schema, TableSchema};
@@ -59,8 +60,10 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
             TableReadError::new("path", text).with_public_message(text),
         ));
     }
-    let line = summary(selected.labels.len(), table_schema, &faults);
-    Ok(selected.into_dataset(schema, has_clients).with_summary(line))
+    let means = InputMeans::new(table_schema, &selected.values, &selected.labels);
+    let mut parts = vec![summary(selected.labels.len(), table_schema, &faults)];
+    parts.extend(means.category_warnings().chain(means.scale_warnings("this data set")));
+    Ok(selected.into_dataset(schema, has_clients).with_summary(parts.join("; ")))
 }
 
 struct TolerantLoader<'a> {

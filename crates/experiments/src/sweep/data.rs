@@ -4,7 +4,7 @@
 use crate::{ExperimentError, FailureKind, Notify};
 use data::{self, DataSource, Dataset, Split, TableOptions, TableSource, TrainTestSplit};
 use proto::spec::{
-    DataSpec, RunSpec,
+    DataSpec, PartitionSpec, RunSpec,
     pretrained::is_pretrained,
     schema::{Schema, SchemaContent},
 };
@@ -123,20 +123,35 @@ impl DatasetCache {
         )))
     }
 
-    /// Loads training and held-out examples.
+    /// Loads training and held-out examples. Clients with their own tables negotiate the schema as real workers do.
     pub fn load(&mut self, spec: &RunSpec) -> Result<LoadedDataset, ExperimentError> {
+        let is_natural = spec.data.partition == Some(PartitionSpec::Natural {});
+        self.load_with(spec, is_natural && spec.asks_for_schema() && !spec.pipeline().is_gossip())
+    }
+
+    /// Loads the examples with a schema that the sites negotiate, or else with one that is derived from all rows.
+    pub(super) fn load_with(
+        &mut self,
+        spec: &RunSpec,
+        negotiates: bool,
+    ) -> Result<LoadedDataset, ExperimentError> {
         let source = self.source(spec)?;
         let drawn = matches!(source, DataSource::Digits { .. });
         let run = spec.data_to_read();
         let DataSpec { name, sequence, schema, size, fit, predicts, .. } = &run;
         let schema = schema.as_ref().map(Schema::to_json).unwrap_or_default();
-        let form = format!("{schema} {size:?} {fit:?} {predicts:?}");
+        let negotiates = negotiates && matches!(source, DataSource::Table(_));
+        let form = format!("{schema} {size:?} {fit:?} {predicts:?} {negotiates}");
         let key = (name.clone(), *sequence, if drawn { spec.partition_seed() } else { 0 }, form);
         if let Some(known) = self.loaded.get(&key) {
             return Ok(known.clone());
         }
-        let TrainTestSplit { train, test, notes } =
-            source.load_both(&run).map_err(|error| unreadable(spec, &error))?;
+        let split = if negotiates {
+            source.load_sites(&run, coordinator::merge_descriptions)
+        } else {
+            source.load_both(&run)
+        };
+        let TrainTestSplit { train, test, notes } = split.map_err(|error| unreadable(spec, &error))?;
         if let Some(line) = train.summary() {
             (self.notify)(data::format_summary(&format!("{name}: {line}"), &notes));
         }

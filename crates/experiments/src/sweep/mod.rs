@@ -13,6 +13,7 @@ mod queue;
 mod runner;
 mod settings;
 mod status;
+mod stored_trial;
 mod trial;
 pub mod unlearning;
 

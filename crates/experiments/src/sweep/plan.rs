@@ -11,7 +11,10 @@ use crate::{
     run_file::{KeyError, validate},
 };
 use data::Dataset;
-use proto::spec::{PartitionSpec, RunSpec};
+use proto::spec::{
+    PartitionSpec, RunSpec,
+    plan::{RunPlan, Target},
+};
 use std::{collections::BTreeSet, path::Path, str::FromStr, sync::Arc};
 use toml::{Table, Value};
 use training::objective::ProcessCommand;
@@ -59,7 +62,7 @@ pub struct Trial {
     pub(super) weights: Option<Arc<Vec<f32>>>,
     /// Command that computes the server step of a custom algorithm in a subprocess.
     pub(super) beside: Option<ProcessCommand>,
-    /// True if real workers would use narrower integers for secure aggregation than the simulation does.
+    /// Always false, because a simulation uses the same integers for secure aggregation as real workers.
     pub has_narrow_sums: bool,
 }
 
@@ -80,6 +83,14 @@ impl Trial {
         let named = named.transpose().map_err(ExperimentError::usage)?.flatten();
         named.ok_or_else(|| ExperimentError::usage(HOW_MANY))
     }
+
+    /// Returns a warning line for each key that does not work as written with this many clients.
+    pub fn cohort_warnings(&self, clients: usize) -> impl Iterator<Item = String> {
+        let plan = RunPlan::from_validated(self.spec.clone(), Target::Simulator);
+        plan.into_iter()
+            .flat_map(move |plan| plan.cohort_warnings(clients))
+            .map(|text| format!("warning: {text}"))
+    }
 }
 
 const HOW_MANY: &str = "how many clients? Give --clients, or `clients` under [simulation]";
@@ -88,7 +99,7 @@ const HOW_MANY: &str = "how many clients? Give --clients, or `clients` under [si
 fn names_clients(spec: &RunSpec) -> bool {
     let division = spec.data.partition.as_ref();
     let named = matches!(division, Some(PartitionSpec::Natural {} | PartitionSpec::File { .. }));
-    spec.analysis.is_some() || (named && spec.external().is_none())
+    spec.pipeline().is_analysis() || (named && spec.external().is_none())
 }
 
 impl FromStr for SweepAxis {
@@ -389,14 +400,8 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
     let counted = clients.as_ref().map(parse_client_count).transpose();
     let counted = counted.map_err(|problem| at("simulation.clients", problem))?;
     rules.inline_formulas(&mut table).map_err(|failure| at("algorithm.rule", failure.message))?;
-    let mut spec = validate(&table).map_err(|error| KeyError { message: named(error.message), ..error })?;
-    spec.check_for_simulation().map_err(|error| at(&error.key, error.to_string()))?;
-    // Masking does not change the model, so simulations skip it. With compression, `[secure]` is kept,
-    // because it makes all clients of a round select the same indices.
-    let has_narrow_sums = spec.has_narrow_sums() && !spec.has_private_sum();
-    if spec.compression.is_none() {
-        spec.secure = None;
-    }
+    let spec = validate(&table).map_err(|error| KeyError { message: named(error.message), ..error })?;
+    RunPlan::compile(spec.clone(), Target::Simulator).map_err(|error| at(&error.key, error.to_string()))?;
     let nodes = spec.topology.as_ref().map(|topology| topology.nodes);
     if let (Some(clients), Some(nodes)) = (counted, nodes.filter(|nodes| counted != Some(*nodes))) {
         return Err(at(
@@ -409,7 +414,7 @@ fn finish(draft: TrialDraft, rules: &mut CustomAlgorithmLoader) -> Result<Trial,
         return Err(at("simulation.clients", HOW_MANY.to_owned()));
     }
     let beside = rules.server_step_command(&spec).map_err(|problem| at("algorithm.rule", problem))?;
-    Ok(Trial { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums })
+    Ok(Trial { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums: false })
 }
 
 fn parse_client_count(clients: &Value) -> Result<usize, String> {

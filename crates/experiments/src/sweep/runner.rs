@@ -8,12 +8,14 @@ use super::{
     data::LoadedDataset,
     plan::{Sweep, Trial},
     queue::TrialQueue,
+    stored_trial::StoredTrial,
     trial,
 };
 use crate::{
     ExperimentError, FailureKind,
     trial_files::{SUMMARY, is_unfinished},
 };
+use proto::spec::plan::unused_with_schema;
 use serde_json::Value;
 use simulation::training::StopSignal;
 use std::{
@@ -232,8 +234,10 @@ impl SweepRunner<'_> {
 
     fn run_trial(&self, place: usize) -> Result<Value, ExperimentError> {
         let at = self.order[place];
-        let point = &self.points[at];
         let options = self.options;
+        let folder = options.folder(self.points, at);
+        let stored = StoredTrial::read(&folder, options.notify);
+        let point = &stored.settings(&self.points[at]);
         let many = self.points.len() > 1;
         if many && !options.quiet {
             (self.options.notify)(format!("{}/{}: {}", place + 1, self.points.len(), point.name));
@@ -241,13 +245,20 @@ impl SweepRunner<'_> {
         let data = if point.spec.external().is_some() {
             custom_model::open(point, options, self.host)?
         } else {
-            let loaded = self.library.lock().unwrap_or_else(PoisonError::into_inner).load(&point.spec)?;
+            let loaded =
+                stored.load(&mut self.library.lock().unwrap_or_else(PoisonError::into_inner), &point.spec)?;
             let LoadedDataset { train, test, digest } = loaded;
+            for unused in
+                train.schema().into_iter().flat_map(|schema| unused_with_schema(&point.spec, schema))
+            {
+                (options.notify)(format!("warning: {unused}"));
+            }
             let clients = point.client_count(&train)?;
-            let is_new = trial::is_unused(&options.folder(self.points, at));
+            let is_new = trial::is_unused(&folder);
             let answers = self.host.respondent(&point.spec, clients, is_new)?;
             trial::TrialData { train, test, clients, digest, own: None, answers }
         };
+        point.cohort_warnings(data.clients).for_each(options.notify);
         let how = trial::TrialOptions {
             threads: (options.threads / self.concurrency()).max(1),
             placement: options.placement.clone(),
@@ -259,7 +270,7 @@ impl SweepRunner<'_> {
             notify: options.notify,
             progress: options.progress,
         };
-        trial::run(point, &options.folder(self.points, at), data, &how)
+        trial::run(point, &folder, data, &how)
     }
 }
 

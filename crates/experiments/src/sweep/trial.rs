@@ -291,6 +291,7 @@ fn train_with_progress(
                 RunEvent::UpdateRejected { .. }
                     | RunEvent::WorkerDeclined { .. }
                     | RunEvent::Late { .. }
+                    | RunEvent::RoundVoid { .. }
                     | RunEvent::MetricMissing { .. }
                     | RunEvent::Quarantined { .. }
             );

@@ -162,7 +162,7 @@ fn single_trial(sweep: &Sweep) -> Result<&Trial, ExperimentError> {
     if point.spec.mode == RunMode::Decentralised {
         return refused("peers have no global model; expected a federated run");
     }
-    if point.spec.privacy.is_some() {
+    if point.spec.pipeline().is_private() {
         return refused("the privacy budget does not cover steps on one client's data; remove `[privacy]`");
     }
     if point.spec.external().is_some() {

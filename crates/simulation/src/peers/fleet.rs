@@ -20,7 +20,10 @@ use gossip::{
 };
 use proto::{
     peers::peer_id,
-    spec::{MixingSpec, RunSpec, pretrained::is_pretrained},
+    spec::{
+        MixingSpec, RunSpec,
+        plan::{RunKind, RunPlan, Target},
+    },
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -103,22 +106,18 @@ impl SimulatedPeers {
     pub(super) fn new(setup: &SimulationSetup) -> Result<Self, SimulationError> {
         let SimulationSetup { spec, train, .. } = setup;
         let wrong = |text: String| SimulationError::Setup(text);
-        let mixing = spec.mixing().map_err(|error| wrong(error.to_string()))?;
+        let RunKind::Gossip(mixing) =
+            RunPlan::from_validated(spec.clone(), Target::Simulator)?.kind().clone()
+        else {
+            return Err(wrong(
+                "mode: this run has a coordinator; peers need `decentralised` and [topology]".into(),
+            ));
+        };
         let n = mixing.nodes;
         if setup.clients != n {
             return Err(wrong(format!("{} clients, expected the {n} of `topology.nodes`", setup.clients)));
         }
-        if spec.privacy.is_some() {
-            return Err(wrong(
-                "privacy: simulated peers keep no ledger; train with `starling peer`, or remove the section"
-                    .into(),
-            ));
-        }
-        if spec.external().is_some() && !is_pretrained(spec) {
-            return Err(wrong(
-                "model: simulated peers do not support custom models; train with `starling peer`".into(),
-            ));
-        }
+
         let shares = ClientShards::from_spec(spec, train, n)?;
         let model = model_for(spec, train).map_err(|error| wrong(error.to_string()))?;
         let model = model.with_placement(&setup.placement);

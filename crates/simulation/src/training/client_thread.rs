@@ -46,11 +46,10 @@ pub(super) struct ClientAssignment {
 pub(super) struct TrainedUpdate {
     pub(super) examples: u64,
     pub(super) steps: u32,
+    /// The mean training loss, or NaN if the client withholds it.
     pub(super) loss: f64,
-    /// Upload as the coordinator reads it.
+    /// The upload as the coordinator decompresses it, or in a secure run as the worker passes it on for masking.
     pub(super) upload: Vectors,
-    /// Bytes of the upload on the wire.
-    pub(super) bytes: u64,
     pub(super) next: Vectors,
 }
 
@@ -163,9 +162,10 @@ impl SimulationContext<'_> {
         let ClientUpdate { vectors: PreparedUpload { payload, read, next }, told: reported, own_loss } = done;
         let ReportedMetadata { examples, steps, train_loss } = reported;
         // A simulation can show the loss that clients withhold from the coordinator under central DP.
-        let loss = own_loss.filter(|_| private.is_none() && self.maker.is_none()).unwrap_or(train_loss);
-        let bytes = payload.values().map(|vector| vector.len() as u64 * 4).sum();
-        Ok(TrainedUpdate { examples, steps, loss, upload: read, bytes, next })
+        let loss =
+            if private.is_none() && self.maker.is_none() { own_loss.unwrap_or(train_loss) } else { f64::NAN };
+        let upload = if self.spec.pipeline().is_masked() { payload } else { read };
+        Ok(TrainedUpdate { examples, steps, loss, upload, next })
     }
 }
 

@@ -1,17 +1,15 @@
 //! Commits a round: computes the means, calls [`close_round`], updates client state, evaluates and builds the
 //! metrics record.
 
-use super::{
-    SimulatedRoundMetrics, SimulationError, client_index, private::RoundRelease, server::SimulatedCoordinator,
-};
+use super::{SimulatedRoundMetrics, SimulationError, client_index, server::SimulatedCoordinator};
 use algorithms::{
     MODEL, RoundMetadata, Vectors,
     evaluation::{ModelSelection, is_due},
 };
 use coordinator::{
-    closing::{ClosingRound, RoundStats, apply_noisy_metrics, close_round, digests, round_metrics},
-    machine::{Action, Millis},
-    private::RoundSecret,
+    asynchrony,
+    closing::{ClosingRound, RoundStats, close_round, close_void, digests, round_metrics},
+    machine::{Action, Millis, RoundMachine},
 };
 use proto::spec::EvaluationSpec;
 use std::{convert::Infallible, sync::Arc};
@@ -22,46 +20,48 @@ impl SimulatedCoordinator<'_> {
         &mut self,
         action: Action,
         now: Millis,
-        secret: Option<&RoundSecret>,
+        machine: &RoundMachine,
     ) -> Result<Option<SimulatedRoundMetrics>, SimulationError> {
         let Action::Commit { round, counted, population, population_before, rejected, opened_at } = action
         else {
             return Ok(None);
         };
-        let metadata = RoundMetadata { included: counted.len(), population, population_before };
-        let released = match (&mut self.private, &mut self.record.privacy) {
-            (Some(private), Some(state)) => private.release(&self.spec, state, round, secret)?,
-            _ => RoundRelease::Open,
-        };
-        let (mut mean, metadata, epsilon, noisy_metrics) = match released {
-            RoundRelease::Noised { means, facts: metadata, epsilon, told: noisy_metrics } => {
-                (means, metadata, Some(epsilon), noisy_metrics)
-            }
-            RoundRelease::Paid(epsilon) => {
-                (self.aggregation.means(&self.vectors)?, metadata, Some(epsilon), None)
-            }
-            RoundRelease::Open => (self.aggregation.means(&self.vectors)?, metadata, None, None),
-        };
-        if let Some(program) = self.spec.algorithm.program() {
-            let moved = program.run_external_step(self.beside, &self.vectors, &mut mean, &metadata, &|| true);
-            moved.map_err(|error| SimulationError::Failed(error.to_string()))?;
-        }
-        let closing =
-            ClosingRound { algorithm: self.algorithm, round, facts: metadata, population, counted: &counted };
-        let name = |server: &Vectors| Ok::<_, Infallible>(digests(server));
-        let Ok(()) = close_round(&mut self.record, &mut self.vectors, &mean, &closing, name);
-        if self.spec.has_client_state(self.algorithm) {
-            self.states().commit(counted.iter().filter_map(|counted| client_index(&counted.worker)));
-        }
         let (bytes_down, bytes_up) = std::mem::take(&mut self.bytes);
         let seconds = now.saturating_sub(opened_at) as f64 / 1_000.0;
         let effort = RoundStats { seconds, rejected, bytes_down, bytes_up };
         let mut metrics = round_metrics(round, self.record.vectors[MODEL], &counted, effort);
-        metrics.epsilon = epsilon;
-        if let Some(noisy_metrics) = noisy_metrics {
-            apply_noisy_metrics(&mut metrics, noisy_metrics);
+        metrics.asynchronous =
+            machine.async_state().map(|state| asynchrony(&state.buffer, state.tasks.len(), seconds));
+        metrics.epsilon = self.ledger.as_mut().map(|ledger| ledger.charge_round(round)).transpose()?;
+        if let Some(means) =
+            self.aggregator.finish(machine, &counted, &mut self.record, &self.vectors, &mut metrics)?
+        {
+            let metadata = RoundMetadata { included: counted.len(), population, population_before };
+            let facts = self.aggregator.round_metadata(metadata);
+            self.apply(
+                means,
+                &ClosingRound { algorithm: self.algorithm, round, facts, population, counted: &counted },
+            )?;
+        } else {
+            close_void(&mut self.record, round, population);
         }
+        if self.spec.has_client_state(self.algorithm) {
+            self.states().commit(counted.iter().filter_map(|counted| client_index(&counted.worker)));
+        }
+        metrics.model_digest = self.record.vectors[MODEL];
         Ok(Some(SimulatedRoundMetrics::new(metrics)))
+    }
+
+    /// Runs the server step on a round's means, and advances the record.
+    fn apply(&mut self, mut means: Vectors, closing: &ClosingRound<'_>) -> Result<(), SimulationError> {
+        if let Some(program) = self.spec.algorithm.program() {
+            let moved =
+                program.run_external_step(self.beside, &self.vectors, &mut means, &closing.facts, &|| true);
+            moved.map_err(|error| SimulationError::Failed(error.to_string()))?;
+        }
+        let name = |server: &Vectors| Ok::<_, Infallible>(digests(server));
+        let Ok(()) = close_round(&mut self.record, &mut self.vectors, &means, closing, name);
+        Ok(())
     }
 
     /// Adds central evaluation results to the record, if evaluation is due.
@@ -80,7 +80,7 @@ impl SimulatedCoordinator<'_> {
         let is_shared = self.evaluator.trained_by.is_some()
             || self.model.provider().is_some()
             || self.model.device().is_some();
-        self.spec.asynchronous.is_none() && !reads_store && !is_shared
+        !self.is_asynchronous() && !reads_store && !is_shared
     }
 
     /// Applies the state machine's best-round selection. `round` is the latest round, which produced the

@@ -1,5 +1,7 @@
 //! The error type of the simulator.
 
+use coordinator::LocalAggregatorError;
+use proto::spec::SpecError;
 use std::path::PathBuf;
 
 /// Reason why a simulation cannot start or continue.
@@ -39,5 +41,20 @@ impl SimulationError {
 impl From<coordinator::private::AggregationError> for SimulationError {
     fn from(error: coordinator::private::AggregationError) -> Self {
         Self::Failed(error.to_string())
+    }
+}
+
+impl From<SpecError> for SimulationError {
+    fn from(error: SpecError) -> Self {
+        Self::Setup(error.to_string())
+    }
+}
+
+impl From<LocalAggregatorError> for SimulationError {
+    fn from(error: LocalAggregatorError) -> Self {
+        match error {
+            LocalAggregatorError::Spool(folder, error) => Self::file(folder, error),
+            other => Self::Failed(other.to_string()),
+        }
     }
 }

@@ -16,8 +16,6 @@
 //! Everything else is instantaneous.
 
 mod absent;
-mod aggregation;
-mod asynchronous;
 mod best;
 mod byzantine;
 mod client_thread;
@@ -47,6 +45,7 @@ pub use custom_model::{CustomModelInfo, CustomModelPool};
 pub use error::SimulationError;
 pub use round::{StartOverrides, run, run_from};
 pub use round_metrics::SimulatedRoundMetrics;
+pub use secrets::reproducible_noise_key;
 pub use server::remove_state;
 pub use shards::ClientShards;
 pub use stop::StopSignal;

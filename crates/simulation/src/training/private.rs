@@ -5,63 +5,36 @@
 //! ([`super::secrets`]), so the resulting model has the same guarantee.
 
 use super::{SimulationError, secrets::Secrets};
-use algorithms::{Algorithm, RoundMetadata, Vectors};
 use coordinator::{
-    machine::UpdateRejection,
-    private::{PrivacyState, PrivateAggregator, QuantisedSum, RoundSecret},
+    private::{PrivacyState, PrivateAggregator},
     store::RunRecord,
 };
-use privacy::{PrivacyJournal, metrics::NoisyMetrics};
-use proto::{spec::RunSpec, v1::RejectReason};
+use privacy::PrivacyJournal;
+use proto::spec::{RunSpec, plan::RunPlan};
 use std::{fs::File, io::Write, path::Path, path::PathBuf};
 
 /// The ledger's file name.
 const LEDGER: &str = "ledger.jsonl";
 
-/// Aggregator, sum and ledger of a private run.
+/// The ledger of a private run.
 #[derive(Debug)]
-pub(super) struct PrivateRun<'a> {
+pub(super) struct SimulatedLedger<'a> {
     aggregator: &'a PrivateAggregator,
-    sum: Option<QuantisedSum>,
     run: String,
     journal: PrivacyJournal,
     file: File,
     path: PathBuf,
 }
 
-/// The privacy outcome of a round.
-#[derive(Debug)]
-pub(super) enum RoundRelease {
-    /// The run is not private, so no noise is added.
-    Open,
-    /// Clients have already added the noise. Holds the ε spent so far.
-    Paid(f64),
-    /// The coordinator has added noise to the sum.
-    Noised {
-        /// Means with noise.
-        means: Vectors,
-        /// Round metadata that the algorithm may use without leaking information.
-        facts: RoundMetadata,
-        /// The ε spent so far.
-        epsilon: f64,
-        /// Noisy round metrics that the privacy budget covers.
-        told: Option<NoisyMetrics>,
-    },
-}
-
 /// Creates the aggregator of a private run. Fails if the planned rounds exceed the budget.
 pub(super) fn aggregator(
-    spec: &RunSpec,
-    algorithm: &dyn Algorithm,
+    plan: &RunPlan,
     clients: usize,
     length: usize,
 ) -> Result<Option<PrivateAggregator>, SimulationError> {
     let wrong = |text: String| SimulationError::Setup(text);
-    let Some(aggregator) =
-        PrivateAggregator::from_spec(spec, algorithm, length).map_err(|error| wrong(error.to_string()))?
-    else {
-        return Ok(None);
-    };
+    let Some(aggregator) = PrivateAggregator::from_plan(plan, length)? else { return Ok(None) };
+    let spec = plan.spec();
     let population = spec.cohort.population.unwrap_or(0);
     if aggregator.adds_noise() && population != clients as u64 {
         let text = format!("cohort.population is {population}, expected the number of clients, {clients}");
@@ -87,7 +60,7 @@ pub(super) fn start(
     Ok(state)
 }
 
-impl<'a> PrivateRun<'a> {
+impl<'a> SimulatedLedger<'a> {
     /// Rebuilds the ledger for the rounds that `record` has committed.
     pub(super) fn open(
         aggregator: &'a PrivateAggregator,
@@ -104,63 +77,17 @@ impl<'a> PrivateRun<'a> {
             Ok(file)
         });
         let file = made.map_err(|error| SimulationError::file(&path, error))?;
-        Ok(Self { aggregator, sum: None, run: record.id.clone(), journal, file, path })
+        Ok(Self { aggregator, run: record.id.clone(), journal, file, path })
     }
 
-    /// Adds an update to the private sum. Returns `None` if clients add their own noise, in which case the
-    /// caller accumulates the update as usual.
-    pub(super) fn add(
-        &mut self,
-        state: &PrivacyState,
-        upload: &Vectors,
-        loss: f64,
-    ) -> Option<Result<(), UpdateRejection>> {
-        if !self.aggregator.adds_noise() {
-            return None;
-        }
-        let sum = match self.sum.take().map_or_else(|| self.aggregator.sum(state), Ok) {
-            Ok(sum) => self.sum.insert(sum),
-            Err(error) => return Some(Err(UpdateRejection::new(RejectReason::Range, error.to_string()))),
-        };
-        let values: Vec<f32> = upload.values().flat_map(|vector| vector.iter().copied()).collect();
-        let added = sum.add(&values);
-        if added.is_ok() {
-            self.aggregator.count(sum, Some(loss));
-        }
-        Some(added)
-    }
-
-    pub(super) fn drop_sum(&mut self) {
-        self.sum = None;
-    }
-
-    /// Charges a round to the ledger and then releases its means.
-    pub(super) fn release(
-        &mut self,
-        spec: &RunSpec,
-        state: &mut PrivacyState,
-        round: u64,
-        secret: Option<&RoundSecret>,
-    ) -> Result<RoundRelease, SimulationError> {
-        let lr = spec.lr(round);
-        let rotation = spec.rotation(round);
+    /// Charges a round and returns the ε spent so far. A void round is charged too, as in the workers' own ledgers.
+    pub(super) fn charge_round(&mut self, round: u64) -> Result<f64, SimulationError> {
         let aggregator = self.aggregator;
         if let Some(line) = charge(aggregator, &mut self.journal, &self.run, round + 1)? {
             let written = self.file.write_all(line.as_bytes()).and_then(|()| self.file.sync_data());
             written.map_err(|error| SimulationError::file(&self.path, error))?;
         }
-        let epsilon = aggregator.epsilon(&self.journal);
-        if !aggregator.adds_noise() {
-            return Ok(RoundRelease::Paid(epsilon));
-        }
-        let sum = self.sum.take().map_or_else(|| aggregator.sum(state), Ok)?;
-        let noisy_metrics =
-            secret.map(|secret| aggregator.release_metrics(&sum, round, secret)).transpose()?.flatten();
-        let means = match secret {
-            Some(secret) => aggregator.release(state, sum, round, lr, secret),
-            None => aggregator.release_shares(&sum, lr, rotation),
-        }?;
-        Ok(RoundRelease::Noised { means, facts: aggregator.round_facts(), epsilon, told: noisy_metrics })
+        Ok(aggregator.epsilon(&self.journal))
     }
 }
 

@@ -14,6 +14,12 @@ const FILE: &str = "secret";
 const SERVER: u32 = 0;
 const CLIENTS: u32 = 1;
 
+/// Returns the noise key of a zero-based client in one round of a simulation with reproducible noise. Tests use it to
+/// give real workers the same noise. It provides no privacy.
+pub fn reproducible_noise_key(seed: u64, client: usize, round: u64) -> NoiseKey {
+    Secrets::of_seed(seed).client(client, round)
+}
+
 /// The root key of a simulation.
 #[derive(Debug, Clone)]
 pub(super) struct Secrets(NoiseKey);

@@ -4,13 +4,12 @@
 use super::{
     STEP_MS, SimulatedRoundMetrics, SimulationError, SimulationSetup, StopSignal,
     absent::ExcludedClients,
-    aggregation::Aggregation,
     best::load_best,
     byzantine::ByzantineClients,
     client_index, client_name,
     evaluator::Evaluator,
     metrics_file::MetricsFile,
-    private::{self, PrivateRun},
+    private::{self, SimulatedLedger},
     round::AsyncCheckpoint,
     secrets::Secrets,
     shards::{ClientShards, noise_of},
@@ -22,15 +21,17 @@ use algorithms::{
     model_buffers::BUFFERS, personal::PersonalLayers,
 };
 use coordinator::{
+    LocalAggregator,
     closing::digests,
     private::PrivateAggregator,
     store::{RunRecord, Store},
 };
 use data::{DataInfo, Dataset};
 use engine::{Model, save_safetensors};
+use privacy::ClipNorm;
 use proto::{
     digest::Digest,
-    spec::{ExternalModel, ModelSpec, RunSpec},
+    spec::{ExternalModel, ModelSpec, RunSpec, plan::RunPlan},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,6 +49,7 @@ const STORE: &str = "store";
 /// State of the simulated coordinator.
 #[derive(Debug)]
 pub(super) struct SimulatedCoordinator<'a> {
+    pub(super) plan: &'a RunPlan,
     pub(super) spec: Arc<RunSpec>,
     /// Metadata about the data and network, written to exported model files.
     pub(super) notes: BTreeMap<String, String>,
@@ -61,13 +63,13 @@ pub(super) struct SimulatedCoordinator<'a> {
     pub(super) vectors: Vectors,
     /// The model of the best round so far, if the run tracks it.
     pub(super) best: Option<Vector>,
-    pub(super) aggregation: Aggregation<'a>,
+    pub(super) aggregator: LocalAggregator,
     pub(super) attackers: Option<ByzantineClients>,
     /// Each client's step time, as a multiple of the standard step time.
     slowness: Vec<f64>,
     /// The checkpoint folder.
     pub(super) folder: PathBuf,
-    pub(super) private: Option<PrivateRun<'a>>,
+    pub(super) ledger: Option<SimulatedLedger<'a>>,
     pub(super) secrets: &'a Secrets,
     pub(super) metrics: MetricsFile<SimulatedRoundMetrics>,
     pub(super) bytes: (u64, u64),
@@ -83,7 +85,8 @@ pub(super) struct SimulatedCoordinator<'a> {
 /// Resources that are opened before the client threads start.
 #[derive(Debug)]
 pub(super) struct SimulationResources {
-    pub(super) algorithm: Box<dyn Algorithm>,
+    plan: RunPlan,
+    algorithm: Arc<dyn Algorithm>,
     pub(super) packing: Option<UploadCodec>,
     pub(super) own: Option<PersonalLayers>,
     pub(super) model: Model,
@@ -93,7 +96,7 @@ pub(super) struct SimulationResources {
     pub(super) states: Mutex<ClientStates>,
     pub(super) privacy_plan: Option<Arc<PrivacyPlan>>,
     pub(super) secrets: Secrets,
-    aggregator: Option<PrivateAggregator>,
+    mechanism: Option<Arc<PrivateAggregator>>,
     pub(super) maker: Option<NoiseShareEncoder>,
     record: RunRecord,
     vectors: Vectors,
@@ -106,6 +109,7 @@ impl SimulationResources {
     /// Validates the setup, partitions the data and loads any checkpoint.
     pub(super) fn new(
         setup: &SimulationSetup,
+        plan: RunPlan,
         paused: Option<&AsyncCheckpoint>,
         absent: &ExcludedClients,
         weights: Option<&Vector>,
@@ -115,7 +119,6 @@ impl SimulationResources {
         if *clients == 0 {
             return Err(wrong("0 clients, expected at least 1".into()));
         }
-        let mut algorithm = spec.make_algorithm().map_err(|error| wrong(error.to_string()))?;
         if spec.data.noise > 0.0 && setup.placement.label().is_some() {
             return Err(wrong("data.noise: the CPU adds it to the inputs; expected `--device cpu`".into()));
         }
@@ -124,17 +127,21 @@ impl SimulationResources {
         if let Some(answers) = &setup.answers {
             model = model.with_provider(Arc::clone(answers));
         }
-        let tensors: Vec<Vec<usize>> = model.tensors().iter().map(|tensor| tensor.shape.clone()).collect();
-        algorithm.lay_out(&tensors);
+        let plan = plan.with_layout(&model.named_shapes())?;
+        let Some(algorithm) = plan.algorithm().cloned() else {
+            return Err(wrong(format!(
+                "the run is of the kind `{}`, expected federated training",
+                plan.kind().name()
+            )));
+        };
         let mut shares = ClientShards::from_spec(spec, train, *clients)?;
         if let Some(attackers) = ByzantineClients::from_spec(spec, *clients, train)? {
             shares.flip(attackers.flipped());
         }
-        let aggregator = private::aggregator(spec, algorithm.as_ref(), *clients, model.parameters())?;
-        let made =
-            NoiseShareEncoder::for_run(&Arc::new(spec.clone()), algorithm.as_ref(), model.parameters());
+        let mechanism = private::aggregator(&plan, *clients, model.parameters())?.map(Arc::new);
+        let made = NoiseShareEncoder::for_run(plan.spec(), algorithm.as_ref(), model.parameters());
         let maker = made.map_err(|error| wrong(error.to_string()))?;
-        if spec.asynchronous.is_some() && paused.is_none() {
+        if plan.pipeline().is_asynchronous() && paused.is_none() {
             remove_state(&setup.folder)?;
         }
         let folder = setup.folder.join(STATE);
@@ -146,7 +153,7 @@ impl SimulationResources {
         };
         let known = store.runs()?.pop().filter(same);
         let secrets = Secrets::open(setup, &folder, known.is_some())?;
-        let (record, vectors) = if let Some(paused) = paused {
+        let (mut record, vectors) = if let Some(paused) = paused {
             paused.server()
         } else if let Some(record) = known {
             let read = |(name, digest): (&String, &Digest)| {
@@ -157,19 +164,18 @@ impl SimulationResources {
         } else {
             let (mut record, vectors) = fresh(setup, &model, algorithm.as_ref(), absent, weights)?;
             record.privacy =
-                aggregator.as_ref().map(|aggregator| private::start(aggregator, &secrets)).transpose()?;
+                mechanism.as_ref().map(|mechanism| private::start(mechanism, &secrets)).transpose()?;
             (record, vectors)
         };
-        let packing = spec
-            .packing(algorithm.as_ref(), &model.named_shapes())
-            .map_err(|error| wrong(error.to_string()))?;
-        let own = spec.personal_tensors(&model.named_shapes()).map_err(|error| wrong(error.to_string()))?;
+        // The traffic calculation reads the lengths of the vectors from the record.
+        record.set_vectors(&vectors, record.vectors.clone());
+        let packing = spec.packing(algorithm.as_ref(), &model.named_shapes())?;
+        let own = spec.personal_tensors(&model.named_shapes())?;
         let stateful = spec.has_client_state(algorithm.as_ref());
         let counted = if stateful { counted(&record) } else { BTreeMap::new() };
         let kind = &spec.algorithm.kind;
         let states = Mutex::new(ClientStates::open(folder.join(CLIENTS), kind, &counted, setup.memory)?);
-        let privacy_plan = PrivacyPlan::for_run(spec, algorithm.as_ref(), model.parameters());
-        let privacy_plan = privacy_plan.map_err(|error| wrong(error.to_string()))?.map(Arc::new);
+        let privacy_plan = PrivacyPlan::from_plan(&plan, model.parameters())?.map(Arc::new);
         let test = setup.test.clone().map(|test| match noise_of(spec, *clients) {
             Some(noise) => test.with_noise(noise),
             None => test,
@@ -187,7 +193,8 @@ impl SimulationResources {
             states,
             privacy_plan,
             secrets,
-            aggregator,
+            mechanism,
+            plan,
             maker,
             record,
             vectors,
@@ -200,7 +207,7 @@ impl SimulationResources {
         setup: &'a SimulationSetup,
     ) -> Result<SimulatedCoordinator<'a>, SimulationError> {
         let record = self.record.clone();
-        let spec = Arc::new(setup.spec.clone());
+        let spec = Arc::clone(self.plan.spec());
         let algorithm = self.algorithm.as_ref();
         let folder = setup.folder.join(STATE);
         let evaluator = Evaluator {
@@ -216,6 +223,7 @@ impl SimulationResources {
             trained_by: setup.own.as_deref(),
         };
         Ok(SimulatedCoordinator {
+            plan: &self.plan,
             spec,
             notes: setup.spec.model_metadata_with(setup.train.schema()),
             algorithm,
@@ -226,14 +234,19 @@ impl SimulationResources {
             states: &self.states,
             vectors: self.vectors.clone(),
             best: self.best.clone(),
-            aggregation: Aggregation::new(&setup.spec, algorithm, record.length as usize, folder.clone()),
+            aggregator: LocalAggregator::new(
+                self.plan.clone(),
+                &record,
+                self.mechanism.clone(),
+                folder.clone(),
+            )?,
             attackers: ByzantineClients::from_spec(&setup.spec, setup.clients, &setup.train)?,
             slowness: slowness(&setup.spec, setup.clients),
             folder,
-            private: self
-                .aggregator
+            ledger: self
+                .mechanism
                 .as_ref()
-                .map(|aggregator| PrivateRun::open(aggregator, &setup.folder, &record))
+                .map(|mechanism| SimulatedLedger::open(mechanism, &setup.folder, &record))
                 .transpose()?,
             secrets: &self.secrets,
             metrics: MetricsFile::open(&setup.folder, record.round)?,
@@ -293,6 +306,15 @@ fn fresh(
 }
 
 impl SimulatedCoordinator<'_> {
+    pub(super) fn is_asynchronous(&self) -> bool {
+        self.plan.pipeline().is_asynchronous()
+    }
+
+    /// Returns the norm to which clients clip their updates, if the coordinator adds the noise.
+    pub(super) fn clip_norm(&self) -> Option<ClipNorm> {
+        self.record.privacy.as_ref().filter(|_| self.spec.has_central_noise()).map(|state| state.norm)
+    }
+
     pub(super) fn states(&self) -> std::sync::MutexGuard<'_, ClientStates> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -317,7 +339,7 @@ impl SimulatedCoordinator<'_> {
 
     /// Writes a checkpoint of the committed state, if one is due or `now` is true.
     pub(super) fn checkpoint(&mut self, now: bool) -> Result<(), SimulationError> {
-        if self.spec.asynchronous.is_some() {
+        if self.is_asynchronous() {
             return Ok(());
         }
         // Checkpoint every round if the algorithm resends vectors from earlier rounds.
@@ -349,9 +371,8 @@ impl SimulatedCoordinator<'_> {
         Ok(())
     }
 
-    /// Returns the vectors for a cohort member, the names and digests of resent vectors, and the total
-    /// download size in bytes. Identical vectors count once.
-    pub(super) fn payload(&self, committed: Option<u64>) -> (Vectors, Vec<(String, Digest)>, u64) {
+    /// Returns the vectors for a cohort member, and the names and digests of those from its last round.
+    pub(super) fn payload(&self, committed: Option<u64>) -> (Vectors, Vec<(String, Digest)>) {
         let names = std::iter::once(MODEL).chain(self.algorithm.down().iter().copied());
         let named = |name: &str| Some((name.to_owned(), Arc::clone(self.vectors.get(name)?)));
         let down: Vectors = names.filter_map(named).collect();
@@ -361,20 +382,7 @@ impl SimulatedCoordinator<'_> {
             let found = pairs.filter_map(|(name, under)| Some(((*under).to_owned(), *then.get(*name)?)));
             found.collect::<Vec<_>>()
         };
-        let recalled = then.map(again).unwrap_or_default();
-        let sent = down
-            .iter()
-            .filter_map(|(name, vector)| Some((*self.record.vectors.get(name)?, vector.len() as u64)));
-        let again = recalled.iter().map(|(_, digest)| (*digest, self.record.length));
-        let sent: BTreeMap<Digest, u64> = sent.chain(again).collect();
-        let packed = self.algorithm.packed().and_then(|name| self.vectors.get(name));
-        let has_previous = committed.is_some_and(|round| round + 1 == self.record.round);
-        let encoding = self.record.encoding_of(self.record.vectors[MODEL]);
-        let usable = encoding.filter(|encoding| has_previous || encoding.base.is_none());
-        let encoded = usable.map(|encoding| encoding.format.words(self.record.length as usize));
-        let words = packed.map(|packed| packed.len()).or(encoded);
-        let saved = words.map_or(0, |words| self.record.length - words as u64);
-        (down, recalled, (sent.values().sum::<u64>() - saved) * 4)
+        (down, then.map(again).unwrap_or_default())
     }
 
     /// Serialises a server vector as safetensors. `average` names the kind of weight average, if it is one.

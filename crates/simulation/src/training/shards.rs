@@ -32,15 +32,23 @@ pub(super) fn noise_of(spec: &RunSpec, clients: usize) -> Option<FeatureNoise> {
 }
 
 impl ClientShards {
+    /// Returns the partition that every simulation of training needs.
+    ///
+    /// # Errors
+    /// Fails if the run specifies none.
+    pub fn partition_of(spec: &RunSpec) -> Result<&PartitionSpec, SimulationError> {
+        spec.data.partition.as_ref().ok_or_else(|| {
+            let text = "data.partition: missing; expected how the data is divided among the clients, e.g. { kind = \"iid\" }";
+            SimulationError::Setup(text.into())
+        })
+    }
+
     /// Partitions the training examples of a run across its clients.
     ///
     /// # Errors
     /// Fails if the run specifies no partition, or if the partition is impossible.
     pub fn from_spec(spec: &RunSpec, train: &Dataset, clients: usize) -> Result<Self, SimulationError> {
-        let division = spec.data.partition.as_ref().ok_or_else(|| {
-            let text = "data.partition: missing; expected how the data is divided among the clients, e.g. { kind = \"iid\" }";
-            SimulationError::Setup(text.into())
-        })?;
+        let division = Self::partition_of(spec)?;
         if spec.data.noise > 0.0 && matches!(train.info(), DataInfo::Text { .. }) {
             return Err(SimulationError::Setup(
                 "data.noise: noise cannot be added to text; leave the key \

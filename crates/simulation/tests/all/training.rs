@@ -71,8 +71,8 @@ const ATTACKED: &str = "[combiner]\nkind='median'\n[attack]\nkind='alie'\nfracti
 const CHOSEN: &str = "sampler={kind='power-of-choice',candidates=9}\n";
 const AVERAGED: &str = "[average]\nema={decay=0.5}\nswa={start=1}\n";
 /// Covers no state, error feedback, client state, both together, resent vectors, the last aggregate,
-/// Byzantine clients, client history and weight averages.
-const CASES: [(&str, &str); 9] = [
+/// Byzantine clients, client history, weight averages and secure aggregation.
+const CASES: [(&str, &str); 10] = [
     ("fedavg", ""),
     ("fedavg", PACKED),
     ("scaffold", ""),
@@ -82,6 +82,7 @@ const CASES: [(&str, &str); 9] = [
     ("fedavg", ATTACKED),
     ("fedavg", CHOSEN),
     ("fedavg", AVERAGED),
+    ("scaffold", "[secure]\nbits=32\nrange=8.0\nweight=10\n"),
 ];
 
 #[test]
@@ -536,4 +537,18 @@ fn an_update_that_is_too_stale_is_dropped_and_reported() {
         line.metrics.asynchronous.as_ref().is_some_and(|reported| reported.max_staleness > 2)
     };
     assert!(!outcome.lines.iter().any(old));
+}
+
+#[test]
+fn a_secure_simulation_fails_where_a_real_federation_would() {
+    for (clients, sections, expected) in [
+        (2, "[secure]", "needs at least 3 clients to hide each one's upload, but the simulation has 2"),
+        (1, "[secure]\n[cohort]\nmin_updates=2", "needs at least 2 clients"),
+        (3, "[secure]\nbits=32\nrange=0.000001\nweight=10", "secure.range"),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let setup = SimulationSetup { clients, ..setup(spec("fedavg", sections), folder.path()) };
+        let error = run(&setup, &mut quiet).unwrap_err().to_string();
+        assert!(error.contains(expected), "{sections}: {error}");
+    }
 }

@@ -12,6 +12,7 @@ mod negotiation;
 mod normalise;
 mod public_scale;
 mod site;
+mod site_differences;
 mod text;
 
 pub use crate::compat::in_schema::*;
@@ -25,6 +26,7 @@ pub use negotiation::{
 pub use normalise::{normalise_name, normalise_value};
 pub use public_scale::template;
 pub use site::{SiteDescription, negotiate_schema};
+pub use site_differences::SITE_DIFFERENCE;
 pub use text::{ALPHABET_MAX, TextDescription, TextSchema, negotiate_text_schema, to_nfc};
 
 pub(crate) use public_scale::looks_measured;

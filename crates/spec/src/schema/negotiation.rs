@@ -6,7 +6,7 @@
 
 use super::{
     Column, ColumnKind, Moments, POOLED_VALUE, Schema, SchemaConflict, SchemaConflicts, TableSchema,
-    VALUES_MAX, normalise_name, normalise_value,
+    VALUES_MAX, normalise_name, normalise_value, site_differences,
 };
 use crate::escape_control_characters;
 use serde::{Deserialize, Serialize};
@@ -17,9 +17,6 @@ use std::{
 
 /// Minimum number of rows behind a reported sum. A sum over one row would reveal a cell.
 pub const MIN_REPORTED_ROWS: u64 = 5;
-
-/// Ratio between two sites' statistics above which a warning suggests that their units differ.
-const UNIT_MISMATCH_RATIO: f64 = 10.0;
 
 /// Maximum number of classes that get a note of their own.
 const LISTED_CLASSES: usize = 10;
@@ -278,18 +275,11 @@ fn sites_by_value<'a>(reports: &[SiteColumn<'a>]) -> BTreeMap<String, Vec<&'a st
 /// Merges all sites' summaries of one column. `summary` is sorted by site name.
 fn join(summary: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSummary, SchemaConflict> {
     let first = &summary[0];
+    let sites: Vec<_> = summary.iter().map(|report| (report.site, &report.column.told)).collect();
+    notes.extend(site_differences::warnings(&first.column.name, &sites));
     let mut joined = first.column.told.clone();
     for next in &summary[1..] {
         let name = &first.column.name;
-        if let (ColumnSummary::Number { moments, .. }, ColumnSummary::Number { moments: other, .. }) =
-            (&first.column.told, &next.column.told)
-            && let Some((here, there)) = mismatched_means(moments, other)
-        {
-            notes.push(format!(
-                "column {name} is about {here:.4} at {}, about {there:.4} at {}: the same unit?",
-                first.site, next.site
-            ));
-        }
         let apart = |here: &str, there: &str| {
             let here = format!("{here} at {}", first.site);
             let there = format!("{there} at {}", next.site);
@@ -330,16 +320,6 @@ fn join(summary: &[SiteColumn<'_>], notes: &mut Vec<String>) -> Result<ColumnSum
         values.extend(is_pooled.then(|| POOLED_VALUE.to_owned()));
     }
     Ok(joined)
-}
-
-/// Returns the two sites' means if their statistics differ enough to suggest different quantities or units.
-fn mismatched_means(here: &Moments, there: &Moments) -> Option<(f64, f64)> {
-    let (a, one) = here.mean_and_deviation()?;
-    let (b, other) = there.mean_and_deviation()?;
-    let small = one.min(other);
-    let large = one.max(other);
-    let far = (a - b).abs() > UNIT_MISMATCH_RATIO * large || large > UNIT_MISMATCH_RATIO * small;
-    (small > 0.0 && far).then_some((a, b))
 }
 
 /// Merges two column summaries. If they are incompatible, returns a description of each one's type.
@@ -564,6 +544,7 @@ mod tests {
         };
         let agreed =
             negotiate_table_schema(vec![table("a", &[3.0, 3.2]), table("b", &[3_000.0, 3_200.0])]).unwrap();
-        assert_eq!(agreed.notes, ["column crp is about 3.1000 at a, about 3100.0000 at b: the same unit?"]);
+        let expected = "warning: column crp is about 3.1000 at a, but about 3100.0000 at b;";
+        assert!(matches!(&agreed.notes[..], [note] if note.starts_with(expected)), "{:?}", agreed.notes);
     }
 }

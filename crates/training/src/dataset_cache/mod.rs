@@ -217,7 +217,11 @@ impl DatasetCache {
             source.load_for(&spec.data, split)?
         };
         if let Some(line) = loaded.summary().filter(|_| split == Split::Train) {
-            tracing::info!("data set `{name}`: {line}");
+            if line.contains("; warning: ") {
+                tracing::warn!("data set `{name}`: {line}");
+            } else {
+                tracing::info!("data set `{name}`: {line}");
+            }
         }
         if loaded.is_empty() {
             return Err(TrainError::Data(format!("data set `{name}` has no examples ({split:?})")));

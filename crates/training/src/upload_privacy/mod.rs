@@ -11,7 +11,7 @@ use privacy::{
     spec::{Clipping, MechanismKind},
 };
 use rayon::prelude::*;
-use spec::{RunSpec, SpecError};
+use spec::{RunSpec, SpecError, plan::RunPlan};
 use std::{
     collections::BTreeMap,
     num::NonZeroU64,
@@ -44,10 +44,21 @@ impl PrivacyPlan {
         algorithm: &dyn Algorithm,
         length: usize,
     ) -> Result<Option<Self>, SpecError> {
+        Self::new(spec, spec.privacy_facts(algorithm, length))
+    }
+
+    /// Like [`Self::for_run`], for any kind of run. An analysis does not use `length`.
+    ///
+    /// # Errors
+    /// The same as for [`Self::for_run`].
+    pub fn from_plan(plan: &RunPlan, length: usize) -> Result<Option<Self>, SpecError> {
+        Self::new(plan.spec(), plan.privacy_dimensions(length))
+    }
+
+    fn new(spec: &RunSpec, dimensions: RunDimensions) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = spec.privacy.as_ref().filter(|_| spec.charges_workers()) else {
             return Ok(None);
         };
-        let dimensions = spec.privacy_facts(algorithm, length);
         let numbers =
             privacy.plan(dimensions).map_err(|error| SpecError::new("privacy", error.to_string()))?;
         Ok(Some(Self {

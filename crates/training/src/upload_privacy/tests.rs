@@ -3,7 +3,10 @@
 
 use super::super::*;
 use super::*;
-use crate::{finish_update::finish_update, prepare_upload::UploadPlan};
+use crate::{
+    finish_update::finish_update,
+    prepare_upload::{UploadPlan, prepare_upload},
+};
 use algorithms::{LocalRun, MODEL, local::LocalPlan};
 use data::{DataSource, Dataset, Split};
 use engine::Model;
@@ -309,4 +312,42 @@ fn layers_are_clipped_separately_within_the_total_norm() {
     assert!(grid.check(&[&apart["delta"]]).is_ok());
     let error = clip_upload(&mut two(), norm, &[2, 2]).unwrap_err().to_string();
     assert!(error.contains("the model's length"), "{error}");
+}
+
+#[test]
+fn compression_sees_only_the_noised_update_even_if_training_fails() {
+    const LENGTH: usize = 64;
+    let kinds = [
+        "'f16'",
+        "'bf16'",
+        "'int8'",
+        "'int4'",
+        "'sign'",
+        "'top-k'\nratio=0.1",
+        "'random-k'\nratio=0.1",
+        "'low-rank'\nrank=1",
+    ];
+    let down = Vectors::from([(MODEL.to_owned(), Arc::new(vec![0.0; LENGTH]))]);
+    let state = Vectors::from([("lost.delta".to_owned(), Arc::new(vec![0.25; LENGTH]))]);
+    for kind in kinds {
+        let spec = spec("local_gaussian", 1.0, 1.0, &format!("[compression]\nkind={kind}"));
+        let algorithm = spec.make_algorithm().unwrap();
+        let codec = spec.packing(algorithm.as_ref(), &[("w".to_owned(), vec![8, 8])]).unwrap().unwrap();
+        let noise = LocalNoise::new(plan(&spec, LENGTH), key(1));
+        for weight in [Some(50.0), Some(f32::NAN), None] {
+            let prepare = |packing| {
+                let run = weight
+                    .map(|weight| LocalRun::new(Arc::clone(&down[MODEL]), vec![weight; LENGTH], 2, 0.1));
+                let run = run.ok_or_else(|| TrainError::Training("diverged".to_owned()));
+                let plan = UploadPlan { round: 0, protection: noise.protection(&[]), packing, own: None };
+                prepare_upload(algorithm.as_ref(), run, &down, &state, &plan, &mut |_| ()).unwrap()
+            };
+            let seed = algorithms::compress::vector_seed(7, 0, "delta");
+            let expected =
+                codec.pack(&prepare(None).read["delta"], Some(&state["lost.delta"]), seed).unwrap();
+            let sent = prepare(Some((&codec, 7)));
+            assert_eq!(*sent.read["delta"], expected.decoded, "{kind}, {weight:?}");
+            assert_eq!(*sent.next["lost.delta"], expected.residual.unwrap(), "{kind}, {weight:?}");
+        }
+    }
 }

@@ -154,7 +154,7 @@ impl AnalysedTables {
         plan: &PlannedAnalysis,
     ) -> Result<(TableColumns, Option<RowFingerprint>), TrainError> {
         let source = self.source(spec)?;
-        if spec.privacy.is_some() {
+        if spec.pipeline().is_private() {
             return Ok((TableColumns::read_tolerant(source, &plan.columns)?, None));
         }
         let tables = AnalysisTables::open(source)?;

@@ -2,12 +2,12 @@
 
 use super::{JobError, JobRunner, ProgressReporter, limits};
 use crate::{client_state::PendingUpload, memory::limit_bytes, message::Assignment};
-use algorithms::{Algorithm, Vectors};
+use algorithms::Vectors;
 use proto::{
     analysis::{PACKING_BYTES, parse_question},
     v1::{DeclineReason, Phase},
 };
-use std::sync::Arc;
+use spec::plan::RunPlan;
 use tokio_util::sync::CancellationToken;
 
 /// A question is in memory as downloaded, as parsed, and in the cache of the analysis.
@@ -18,12 +18,12 @@ impl JobRunner {
     pub(super) async fn answer_locally(
         &mut self,
         order: &Assignment,
-        algorithm: &Arc<dyn Algorithm>,
+        plan: &RunPlan,
         cancel: &CancellationToken,
     ) -> Result<PendingUpload, JobError> {
         let Assignment { run, round, spec, vectors, .. } = order;
         if spec.charges_workers() {
-            self.trainer.admit(order, Arc::clone(algorithm), 1).await?;
+            self.trainer.admit(order, plan.clone(), 0).await?;
         }
         let mut reporter = ProgressReporter::new(&self.line, run, *round, Phase::Training, self.began);
         let _clock = reporter.report_on_timer();
@@ -52,7 +52,7 @@ impl JobRunner {
             self.policy.round_seconds,
             "analyse fewer columns",
             cancel,
-            |token| self.trainer.answer(order.clone(), Arc::clone(algorithm), question, token),
+            |token| self.trainer.answer(order.clone(), plan.clone(), question, token),
         )
         .await
     }

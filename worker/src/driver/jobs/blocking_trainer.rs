@@ -16,14 +16,14 @@ use crate::{
     results::{ModelVectors, ResultRecorder, ResultsError, SiteMetrics},
 };
 use algorithms::{
-    Algorithm, MODEL, Vector, Vectors,
+    MODEL, Vector, Vectors,
     personal::{OWN, PERSONAL},
 };
 use analyses::Question;
 use data::Split;
 use proto::{
     names::RunId,
-    spec::{RunSpec, SpecError},
+    spec::{RunSpec, SpecError, plan::RunPlan},
     v1::DeclineReason,
 };
 use std::{
@@ -230,11 +230,11 @@ impl BlockingTrainer {
     pub(super) async fn admit(
         &mut self,
         order: &Assignment,
-        algorithm: Arc<dyn Algorithm>,
+        plan: RunPlan,
         length: usize,
     ) -> Result<(), JobError> {
         let order = order.clone();
-        self.run_blocking(move |context| context.account.admit(&order, algorithm.as_ref(), length)).await
+        self.run_blocking(move |context| context.account.admit(&order, &plan, length)).await
     }
 
     /// Frees a run's reserved budget after one of its jobs has failed, because the run may never continue.
@@ -247,7 +247,7 @@ impl BlockingTrainer {
     pub(super) async fn charge(
         &mut self,
         order: &Assignment,
-        algorithm: Arc<dyn Algorithm>,
+        plan: RunPlan,
         pending: &PendingUpload,
     ) -> Result<Option<PrivacySpent>, JobError> {
         if !order.spec.charges_workers() {
@@ -256,13 +256,13 @@ impl BlockingTrainer {
         let order = order.clone();
         let pending = pending.clone();
         self.run_blocking(move |context| {
-            let length = if order.spec.analysis.is_some() {
-                1
+            let length = if plan.pipeline().is_analysis() {
+                0
             } else {
                 context.trainer.acquire().begin_job(order.run.as_str(), &order.spec)?;
                 context.trainer.acquire().prepare(&order.spec)?
             };
-            context.account.charge(&order, algorithm.as_ref(), length, &pending)
+            context.account.charge(&order, &plan, length, &pending)
         })
         .await
     }
@@ -292,6 +292,7 @@ impl BlockingTrainer {
     /// With overlap, the next round then starts in the background, for at most `limit` seconds.
     pub(super) async fn train(
         &mut self,
+        plan: RunPlan,
         task: TrainingTask,
         limit: Option<NonZeroU64>,
         mut reporter: ProgressReporter,
@@ -308,22 +309,27 @@ impl BlockingTrainer {
             let stateful = task.order.spec.has_client_state(task.algorithm.as_ref());
             let keeps = must_persist_state(&task.order.spec, stateful);
             let length = task.down[MODEL].len();
-            let private = context.account.local_noise(&task.order.spec, task.algorithm.as_ref(), length)?;
+            let private = context.account.local_noise(&plan, length)?;
             let worker = context.states.worker().clone();
             let minimum = context.min_records_for(&task.order.spec);
-            let (spec, algorithm) = (Arc::clone(&task.order.spec), Arc::clone(&task.algorithm));
+            let (order, algorithm) = (task.order.clone(), Arc::clone(&task.algorithm));
             let (pending, local) =
                 local_run(context.trainer.acquire(), task, &worker, private.as_ref(), &mut report)?;
             // For trainers that could not count their records beforehand.
             limits::check_records(local.examples.unwrap_or(0), minimum, "training")?;
             let UpdateMetadata { steps, train_loss, seconds, .. } = pending.facts;
             tracing::info!(%run, round, steps, train_loss, seconds, "trained");
-            if let Some(job) = lookahead_job(&spec, algorithm.as_ref(), round, &pending.next) {
+            if let Some(job) = lookahead_job(&order.spec, algorithm.as_ref(), round, &pending.next) {
                 context.trainer.start(run.clone(), job, limit);
             }
             let durable: &mut DurableClientState = context.states.get(&run, &kind, keeps)?;
             durable.pending = Some(pending.clone());
             context.states.save(&run)?;
+            if stateful && private.is_some() {
+                // The coordinator could confirm this round without ever taking its upload. The next upload would then
+                // carry this one's state, such as the compression residual, so it is charged now.
+                context.account.charge(&order, &plan, length, &pending)?;
+            }
             context.results.record(&run, &local);
             Ok(pending)
         })
@@ -342,13 +348,13 @@ impl BlockingTrainer {
     pub(super) async fn answer(
         &mut self,
         order: Assignment,
-        algorithm: Arc<dyn Algorithm>,
+        plan: RunPlan,
         question: Question,
         cancel: CancellationToken,
     ) -> Result<PendingUpload, JobError> {
         self.run_blocking(move |context| {
             let Assignment { run, spec, .. } = &order;
-            let noise = context.account.local_noise(spec, algorithm.as_ref(), 1)?;
+            let noise = context.account.local_noise(&plan, 0)?;
             let pending = context.tables.answer(&order, &question, noise.as_ref())?;
             if cancel.is_cancelled() {
                 return Err(JobError::Cancelled);
@@ -488,7 +494,7 @@ fn log_state_error(settled: Result<(), JobError>) {
 /// Returns whether a run's state must be persisted. This includes noised uploads, which would otherwise be
 /// charged twice, and masked uploads, of which two versions must never be in flight.
 fn must_persist_state(spec: &RunSpec, stateful: bool) -> bool {
-    stateful || spec.has_local_noise() || spec.has_noise_shares() || spec.secure.is_some()
+    stateful || spec.has_local_noise() || spec.has_noise_shares() || spec.pipeline().is_masked()
 }
 
 /// Announces a job to the trainer. A pretrained model is also opened, which reads no data. Every site can therefore

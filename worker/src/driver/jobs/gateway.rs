@@ -3,7 +3,7 @@
 //! Everything that depends on the site's records is written to the disclosure record before a job sends it.
 //! Failure messages are reduced to what the owner allows.
 
-use super::{JobError, privacy_account::PrivacySpent};
+use super::{JobError, blocking_trainer::spec_error, privacy_account::PrivacySpent};
 use crate::{
     Config,
     admission::{AdmittedJob, JobKind, admit},
@@ -12,7 +12,10 @@ use crate::{
 use proto::{
     digest::Digest,
     names::RunId,
-    spec::{ModelSpec, RunSpec},
+    spec::{
+        ModelSpec, RunSpec,
+        plan::{RunPlan, Target},
+    },
     v1::{self, DeclineReason},
 };
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,7 +39,7 @@ pub(super) struct JobPermit {
     run: RunId,
     /// `None` before the first round.
     round: Option<u64>,
-    spec: Arc<RunSpec>,
+    pub(super) plan: RunPlan,
     submitter: Option<String>,
 }
 
@@ -108,7 +111,7 @@ impl DisclosureGateway {
             log: Arc::clone(&self.log),
             run: run.clone(),
             round: is_in_round.then_some(round),
-            spec: Arc::clone(spec),
+            plan: RunPlan::from_validated(Arc::clone(spec), Target::Coordinator).map_err(spec_error)?,
             submitter,
         })
     }
@@ -117,13 +120,13 @@ impl DisclosureGateway {
 impl JobPermit {
     /// Returns the kind of disclosure that the job's upload is.
     pub(super) fn upload_kind(&self) -> DisclosureKind {
-        if self.spec.analysis.is_some() { DisclosureKind::Answer } else { DisclosureKind::Update }
+        if self.plan.pipeline().is_analysis() { DisclosureKind::Answer } else { DisclosureKind::Update }
     }
 
     /// Writes a release to the disclosure record. It must not be sent if that fails.
     pub(super) async fn record(&self, release: PendingDisclosure) -> Result<(), JobError> {
         // A benchmark's `flat` model discloses nothing at a worker without data.
-        if matches!(self.spec.model, ModelSpec::Flat { .. }) && self.config.datasets.is_empty() {
+        if matches!(self.plan.spec().model, ModelSpec::Flat { .. }) && self.config.datasets.is_empty() {
             return Ok(());
         }
         let permit = self.clone();
@@ -152,7 +155,7 @@ impl JobPermit {
     fn write(&self, release: PendingDisclosure) -> std::io::Result<()> {
         let PendingDisclosure { kind, bytes, digest, spent, mut text } = release;
         let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
-        let run_file = self.spec.to_json();
+        let run_file = self.plan.spec().to_json();
         log.store(&run_file)?;
         if let Some(statistics) = text.take_if(|_| kind == DisclosureKind::Statistics) {
             log.store(&statistics)?;
@@ -163,13 +166,13 @@ impl JobPermit {
             run: self.run.to_string(),
             round: self.round,
             kind,
-            data: self.config.ledger_name(&self.spec),
+            data: self.config.ledger_name(self.plan.spec()),
             run_file: Digest::hash(run_file.as_bytes()),
             submitter: self.submitter.clone(),
             bytes,
             digest,
             masked: matches!(kind, DisclosureKind::Update | DisclosureKind::Answer)
-                && self.spec.secure.is_some(),
+                && self.plan.pipeline().is_masked(),
             epsilon: spent.map(|spent| spent.epsilon),
             delta: spent.map(|spent| spent.delta),
             message: text,

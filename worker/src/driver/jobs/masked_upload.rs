@@ -8,7 +8,7 @@ use crate::{
     client_state::{PendingUpload, UpdateMetadata},
     message::Assignment,
 };
-use algorithms::{Algorithm, MODEL, fold::UploadMetadata, ring::RingVector};
+use algorithms::{MODEL, fold::UploadMetadata, ring::RingVector};
 use bytes::Bytes;
 use data::Split;
 use masks::{Masks, UploadMasking, Word};
@@ -20,14 +20,14 @@ use proto::{
 use std::{sync::Arc, thread};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio_util::sync::CancellationToken;
-use training::{RoundScale, TrainError, integers};
+use training::{RoundScale, TrainError, answer_integers, integers};
 
 impl JobRunner {
     /// Waits until the round's masking group is accepted, then masks the pending update and uploads it.
     pub(super) async fn upload_masked(
         &mut self,
         order: &Assignment,
-        algorithm: Arc<dyn Algorithm>,
+
         pending: &PendingUpload,
         permit: &JobPermit,
         cancel: &CancellationToken,
@@ -38,9 +38,9 @@ impl JobRunner {
         let mut masking =
             self.masking.clone().ok_or_else(|| refuse("this worker has no secret to mask with"))?;
         let task = order.task.ok_or_else(|| refuse("the assignment names no task"))?;
-        let is_analysis = order.spec.analysis.is_some();
+        let is_analysis = permit.plan.pipeline().is_analysis();
         let length =
-            if is_analysis { 1 } else { self.trainer.load_data(run, &order.spec, Split::Train).await? };
+            if is_analysis { 0 } else { self.trainer.load_data(run, &order.spec, Split::Train).await? };
         unless_cancelled(cancel, masking.wait_for_group(run, round)).await??;
         let of = run.clone();
         let needed = order.spec.required_updates();
@@ -61,11 +61,16 @@ impl JobRunner {
         let spec = Arc::clone(&order.spec);
         let update = pending.clone();
         let scale = RoundScale { length, members, clip_norm: order.clip_norm };
-        let rule = Arc::clone(&algorithm);
+        let algorithm = permit.plan.algorithm().cloned();
         let counting = spawn_blocking(move || {
             let UpdateMetadata { examples, steps, lr, train_loss, .. } = update.facts;
             let metadata = UploadMetadata { examples, steps, lr };
-            let words = integers(&spec, rule.as_ref(), scale, &update.upload, metadata, train_loss)?;
+            let words = match algorithm {
+                Some(algorithm) => {
+                    integers(&spec, algorithm.as_ref(), scale, &update.upload, metadata, train_loss)?
+                }
+                None => answer_integers(&update.upload),
+            };
             let digest = *blake3::hash(words.as_ref()).as_bytes();
             Ok::<_, TrainError>((words, digest))
         });
@@ -95,7 +100,7 @@ impl JobRunner {
         });
         let (ring, sealed, digest) = hiding.await.map_err(interrupted)?;
         // Charge the budget now, because the masked update is released whatever the outcome of the round.
-        let spent = self.trainer.charge(order, algorithm, pending).await?;
+        let spent = self.trainer.charge(order, permit.plan.clone(), pending).await?;
         let vectors = [
             (RING, count, secure::element(secure::width_of(&order.spec))),
             (SEALED, sealed.len() / 4, ElementType::Packed),

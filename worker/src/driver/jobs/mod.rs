@@ -40,10 +40,11 @@ pub(super) use privacy_account::PrivacyAccount;
 use privacy_account::PrivacySpent;
 use proto::{
     chunk::bytes_of,
+    current::{WorkerMessage, worker_message::Body},
     digest::Digest,
     names::{RunId, WorkerName},
     spec::{ExternalModel, RunSpec},
-    v1::{self, DeclineReason, ElementType, Phase, WorkerMessage, worker_message::Body},
+    v1::{self, DeclineReason, ElementType, Phase},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -217,27 +218,27 @@ impl JobRunner {
         cancel: &CancellationToken,
     ) -> Result<(), JobError> {
         let Assignment { run, round, .. } = order;
-        let algorithm: Arc<dyn Algorithm> = match order.spec.make_algorithm() {
-            Ok(algorithm) => algorithm.into(),
-            Err(error) => return Err(JobError::Declined(DeclineReason::Spec, error.to_string())),
-        };
-        tracing::info!(%run, round, algorithm = order.spec.algorithm.kind, "assigned");
-        let pending = match self.trainer.next(order, order.spec.has_client_state(algorithm.as_ref())).await? {
+        let (plan, pipeline) = (&permit.plan, permit.plan.pipeline());
+        let algorithm = plan.algorithm().map_or(plan.kind().name(), |_| &order.spec.algorithm.kind);
+        tracing::info!(%run, round, algorithm, "assigned");
+        let stateful =
+            plan.algorithm().is_some_and(|algorithm| order.spec.has_client_state(algorithm.as_ref()));
+        let pending = match self.trainer.next(order, stateful).await? {
             NextStep::Counted => {
                 tracing::info!(%run, round, "nothing to do: this round's update was already accepted");
                 return Ok(());
             }
             NextStep::Offer(pending) => pending,
-            NextStep::Train(_) if order.spec.analysis.is_some() => {
-                self.answer_locally(order, &algorithm, cancel).await?
-            }
-            NextStep::Train(state) => self.train_locally(order, &algorithm, state, permit, cancel).await?,
+            NextStep::Train(state) => match plan.algorithm() {
+                Some(algorithm) => self.train_locally(order, algorithm, state, permit, cancel).await?,
+                None => self.answer_locally(order, plan, cancel).await?,
+            },
         };
-        if order.spec.secure.is_some() {
-            return self.upload_masked(order, algorithm, &pending, permit, cancel).await;
+        if pipeline.is_masked() {
+            return self.upload_masked(order, &pending, permit, cancel).await;
         }
-        let spent = self.trainer.charge(order, algorithm, &pending).await?;
-        let element = if order.spec.analysis.is_some() {
+        let spent = self.trainer.charge(order, plan.clone(), &pending).await?;
+        let element = if pipeline.is_analysis() {
             ElementType::Sum
         } else if order.spec.packs_uploads() {
             ElementType::Packed
@@ -269,7 +270,7 @@ impl JobRunner {
             // Check the budget before reading any data. The announced length is validated against the model
             // below.
             let length = find_vector(order, MODEL)?.length;
-            self.trainer.admit(order, Arc::clone(algorithm), length as usize).await?;
+            self.trainer.admit(order, permit.plan.clone(), length as usize).await?;
         }
         let job = overlapped_job(spec, algorithm.as_ref(), *round, order.lr, &state);
         let known_length = job.as_ref().map(|job| job.model.len());
@@ -282,7 +283,7 @@ impl JobRunner {
         let down = self.fetch_vectors(order, algorithm.as_ref(), length, cancel).await?;
         let mut reporter = ProgressReporter::new(&self.line, run, *round, Phase::Training, self.began);
         // The number of steps would reveal that of the records.
-        let hides_steps = spec.secure.is_some() || spec.privacy.is_some();
+        let hides_steps = permit.plan.pipeline().hides_site_metrics();
         let _clock = hides_steps.then(|| reporter.report_on_timer());
         if !hides_steps && spec.local.steps.is_none() && !self.reported.contains(run) {
             permit
@@ -290,7 +291,7 @@ impl JobRunner {
                 .await?;
             self.reported.insert(run.clone());
         }
-        let watched = self.masking.as_ref().filter(|_| spec.secure.is_some());
+        let watched = self.masking.as_ref().filter(|_| permit.plan.pipeline().is_masked());
         let watched = watched.map(|masking| masking.cancel_on_rejection(run, *round, cancel));
         let cancel = watched.as_ref().map_or(cancel, |(token, _)| token);
         let mut precomputed = None;
@@ -307,7 +308,7 @@ impl JobRunner {
             precomputed,
         };
         limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
-            self.trainer.train(task, self.policy.round_seconds, reporter, token)
+            self.trainer.train(permit.plan.clone(), task, self.policy.round_seconds, reporter, token)
         })
         .await
     }

@@ -17,8 +17,11 @@ use crate::{
     ledger::{LedgerError, PrivacyCharge},
     message::Assignment,
 };
-use algorithms::Algorithm;
-use proto::{names::RunId, spec::RunSpec, v1::DeclineReason};
+use proto::{
+    names::RunId,
+    spec::{RunSpec, plan::RunPlan},
+    v1::DeclineReason,
+};
 use std::sync::Arc;
 use training::{LocalNoise, PrivacyPlan, generate_key};
 
@@ -51,16 +54,12 @@ impl PrivacyAccount {
         Ok(Self { config: config.clone(), budgets: PrivacyBudgets::open(config)?, last: None })
     }
 
-    fn plan(
-        &mut self,
-        spec: &Arc<RunSpec>,
-        algorithm: &dyn Algorithm,
-        length: usize,
-    ) -> Result<Option<Arc<PrivacyPlan>>, JobError> {
+    fn plan(&mut self, run: &RunPlan, length: usize) -> Result<Option<Arc<PrivacyPlan>>, JobError> {
+        let spec = run.spec();
         if let Some((_, _, plan)) = self.last.as_ref().filter(|(of, l, _)| of == spec && *l == length) {
             return Ok(plan.clone());
         }
-        let made = PrivacyPlan::for_run(spec, algorithm, length);
+        let made = PrivacyPlan::from_plan(run, length);
         let made = made.map_err(|error| JobError::Declined(DeclineReason::Spec, error.to_string()))?;
         let plan = made.map(Arc::new);
         self.last = Some((Arc::clone(spec), length, plan.clone()));
@@ -70,24 +69,18 @@ impl PrivacyAccount {
     /// Generates the noise key for one local run, if this worker adds local noise in it.
     pub(super) fn local_noise(
         &mut self,
-        spec: &Arc<RunSpec>,
-        algorithm: &dyn Algorithm,
+        run: &RunPlan,
         length: usize,
     ) -> Result<Option<LocalNoise>, JobError> {
-        let plan = self.plan(spec, algorithm, length)?.filter(|plan| plan.is_local());
+        let plan = self.plan(run, length)?.filter(|plan| plan.is_local());
         let Some(plan) = plan else { return Ok(None) };
         Ok(Some(LocalNoise::new(plan, generate_key()?)))
     }
 
     /// Checks that the whole run fits the remaining budget and reserves it. The model has `length`
     /// parameters.
-    pub(super) fn admit(
-        &mut self,
-        order: &Assignment,
-        algorithm: &dyn Algorithm,
-        length: usize,
-    ) -> Result<(), JobError> {
-        let Some(plan) = self.plan(&order.spec, algorithm, length)? else { return Ok(()) };
+    pub(super) fn admit(&mut self, order: &Assignment, run: &RunPlan, length: usize) -> Result<(), JobError> {
+        let Some(plan) = self.plan(run, length)? else { return Ok(()) };
         let multiplier = plan.numbers().noise_multiplier.get();
         if multiplier < MIN_NOISE_MULTIPLIER && self.config.effective_policy().min_records > 1 {
             let detail = format!(
@@ -106,11 +99,11 @@ impl PrivacyAccount {
     pub(super) fn charge(
         &mut self,
         order: &Assignment,
-        algorithm: &dyn Algorithm,
+        run: &RunPlan,
         length: usize,
         pending: &PendingUpload,
     ) -> Result<Option<PrivacySpent>, JobError> {
-        let Some(plan) = self.plan(&order.spec, algorithm, length)? else { return Ok(None) };
+        let Some(plan) = self.plan(run, length)? else { return Ok(None) };
         let cost = self.cost(order, &plan);
         let delta = plan.spec().delta();
         let epsilon = self.budgets.charge(&cost, &pending.digest.to_string(), delta, super::unix_time())?;

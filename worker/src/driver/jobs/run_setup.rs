@@ -13,10 +13,11 @@ use crate::{
     transfer::{SessionWatch, UploadOutcome, VectorUpload, upload},
 };
 use proto::{
+    current::worker_message::Body,
     limits::MESSAGE_BYTES,
     model::{InitialModelData, ModelParts, Tensors},
     names::WorkerName,
-    v1::{self, DeclineReason, Phase, worker_message::Body},
+    v1::{self, DeclineReason, Phase},
 };
 use std::sync::Arc;
 use tokio::task::spawn_blocking;

@@ -10,12 +10,11 @@ use crate::mock_coordinator::{MockCoordinator, MockSession, MockState};
 use algorithms::{LocalRun, Vector};
 use proto::{
     chunk::bytes_of,
+    current::{coordinator_message::Body as CoordinatorBody, worker_message::Body},
     digest::Digest,
     limits::CHUNK_BYTES,
     spec::{ModelSpec, RunSpec},
-    v1::{
-        self, DeclineReason, ErrorCode, coordinator_message::Body as CoordinatorBody, worker_message::Body,
-    },
+    v1::{self, DeclineReason, ErrorCode},
 };
 use std::{
     net::SocketAddr,

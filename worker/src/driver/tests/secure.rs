@@ -160,3 +160,25 @@ async fn a_noise_share_is_not_uploaded_again_under_another_history() {
     assert_eq!((worker.trained(), coordinator.state().headers.len()), (1, 1));
     worker.stop().await;
 }
+
+#[tokio::test]
+async fn a_noised_update_with_a_residual_is_charged_even_if_it_is_never_uploaded() {
+    let mut coordinator = MockCoordinator::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let worker = masking(&coordinator, dir.path());
+    let mut session = coordinator.session().await;
+    let spec = RunSpec::from_toml(&format!(
+        "name='r'\nrounds=2\nmodel={{kind='flat',parameters={LENGTH}}}\ndata.name='d'\nsecure={{}}\n\
+         compression={{kind='random-k',ratio=0.1}}\n[privacy]\nunit='client'\nadjacency='replace_one'\n\
+         mechanism='local_gaussian'\nclip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling.kind='everyone'"
+    ))
+    .unwrap();
+    introduction(&mut session).await;
+    // Without a masking group, the worker trains but cannot upload.
+    let assignment = v1::Assignment { spec: spec.to_json(), ..secure_assignment(&coordinator) };
+    session.send(CoordinatorBody::Assignment(assignment)).await;
+    let ledger = || std::fs::read_to_string(dir.path().join("ledger/d.jsonl")).unwrap_or_default();
+    coordinator.until("the charge", |_| ledger().contains("r-1")).await;
+    assert!(coordinator.state().offers.is_empty());
+    worker.stop().await;
+}

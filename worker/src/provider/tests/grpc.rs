@@ -7,9 +7,9 @@ use crate::provider::{
     used,
 };
 use engine::{QueryError, ScoreProvider, ScoreQuery};
-use proto::v1::{
-    ScoreReply, ScoreRequest,
-    provider_server::{Provider, ProviderServer},
+use proto::{
+    current::provider_server::{Provider, ProviderServer},
+    v1::{ScoreReply, ScoreRequest},
 };
 use serde_json::json;
 use std::{

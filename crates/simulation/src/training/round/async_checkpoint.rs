@@ -13,7 +13,6 @@ use crate::{
     training::{
         SimulationError, SimulationSetup,
         absent::ExcludedClients,
-        asynchronous::UpdateBuffer,
         client_index, client_name,
         client_thread::ClientAssignment,
         job_queue::ArrivalKey,
@@ -23,7 +22,7 @@ use crate::{
 use algorithms::{MODEL, Vector, Vectors};
 use coordinator::{
     json,
-    machine::{MachineTimer, Millis, RoundMachine},
+    machine::{BufferedUpdate, MachineTimer, Millis, RoundMachine},
     store::RunRecord,
 };
 use proto::digest::Digest;
@@ -34,6 +33,9 @@ use std::{
     path::PathBuf,
     sync::Arc,
 };
+
+/// The name under which a checkpoint stores the one vector of a buffered update.
+const DELTA: &str = "delta";
 
 /// Maps vector names to indices in the checkpoint's vector list.
 type VectorIndices = BTreeMap<String, usize>;
@@ -83,6 +85,10 @@ pub(in crate::training) struct AsyncCheckpoint {
     vectors: Vec<Vector>,
 }
 
+fn buffered_updates(machine: &RoundMachine) -> &[BufferedUpdate] {
+    machine.async_state().map_or(&[], |state| &state.buffer)
+}
+
 fn file(setup: &SimulationSetup) -> PathBuf {
     setup.folder.join(STATE).join("flow")
 }
@@ -93,7 +99,7 @@ impl AsyncCheckpoint {
         setup: &SimulationSetup,
         absent: &ExcludedClients,
     ) -> Result<Option<Self>, SimulationError> {
-        if setup.spec.asynchronous.is_none() {
+        if !setup.spec.pipeline().is_asynchronous() {
             return Ok(None);
         }
         let path = file(setup);
@@ -132,8 +138,11 @@ impl AsyncCheckpoint {
         server: &mut SimulatedCoordinator<'_>,
         agenda: &mut EventSchedule<'_>,
     ) -> RoundMachine {
-        let updates = self.facts.buffer.iter().map(|(names, at)| (self.named(names), self.vector(*at)));
-        server.aggregation.buffer = UpdateBuffer::new(updates.collect());
+        for (update, (names, base)) in buffered_updates(&self.machine).iter().zip(&self.facts.buffer) {
+            // An asynchronous algorithm uploads one vector.
+            let values = self.named(names).into_values().next().unwrap_or_default();
+            server.aggregator.restore_buffered(update, values, self.vector(*base));
+        }
         for (key, StoredAssignment { worker, round, since, base }) in &self.facts.awaited {
             let Some(client) = client_index(worker) else { continue };
             let base = self.vector(*base);
@@ -146,8 +155,12 @@ impl AsyncCheckpoint {
                 down: Vectors::from([(MODEL.to_owned(), Arc::clone(&base))]),
                 recalled: Vec::new(),
             };
-            let awaited =
-                PendingUpdate { worker: worker.clone(), round: *round, since: *since, base: Some(base) };
+            let awaited = PendingUpdate {
+                worker: worker.clone(),
+                round: *round,
+                since: *since,
+                base: Some((Digest::hash_vector(&base), base)),
+            };
             agenda.assign(*key, order, awaited);
         }
         let CheckpointMetadata { now, timers, orders, bytes, quarantined, .. } = self.facts;
@@ -197,12 +210,17 @@ pub(super) fn write(
     let mut shelf = VectorTable::default();
     let waiting = |(key, awaited): (&ArrivalKey, &PendingUpdate)| {
         let PendingUpdate { worker, round, since, base } = awaited;
-        let base = shelf.place(base.as_ref()?);
+        let base = shelf.place(&base.as_ref()?.1);
         Some((*key, StoredAssignment { worker: worker.clone(), round: *round, since: *since, base }))
     };
     let awaited = agenda.awaited.iter().filter_map(waiting).collect();
-    let buffered = |(upload, base): &(Vectors, Vector)| (shelf.names(upload), shelf.place(base));
-    let buffer = server.aggregation.buffer.updates().iter().map(buffered).collect();
+    let buffer = buffered_updates(machine)
+        .iter()
+        .filter_map(|update| server.aggregator.buffered(update))
+        .map(|(values, base)| {
+            (VectorIndices::from([(DELTA.to_owned(), shelf.place(&values))]), shelf.place(&base))
+        })
+        .collect();
     let path = server.folder.join("flow");
     let failed = |error| SimulationError::file(&path, error);
     let metadata = CheckpointMetadata {

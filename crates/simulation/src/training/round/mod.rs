@@ -16,16 +16,19 @@ use super::{
     job_queue::JobQueue,
     server::{SimulatedCoordinator, SimulationResources, remove_state},
 };
-use crate::snapshot::CheckpointSchedule;
+use crate::{secure::check_members, snapshot::CheckpointSchedule};
 use algorithms::{MODEL, Vector, custom::ServerStep};
 use coordinator::{
-    asynchrony,
     machine::{
-        Action, AsyncState, Event, FederatedEvaluation, MachineSettings, MachineTimer, RoundMachine,
-        RunOutcome, RunPhase,
+        Action, Event, FederatedEvaluation, MachineSettings, MachineTimer, RoundMachine, RunOutcome, RunPhase,
     },
+    traffic::download_bytes,
 };
-use proto::{event::RunEvent, spec::RunSpec, v1::Phase as Doing};
+use proto::{
+    event::RunEvent,
+    spec::plan::{RunPlan, Target},
+    v1::Phase as Doing,
+};
 use schedule::{EventSchedule, PendingUpdate};
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -68,14 +71,15 @@ pub fn run_from(
     start: StartOverrides<'_>,
     watch: &mut dyn FnMut(SimulationEvent<'_>),
 ) -> Result<SimulationOutcome, SimulationError> {
-    setup.spec.check_for_simulation().map_err(|error| SimulationError::Setup(error.to_string()))?;
+    let plan = RunPlan::from_validated(setup.spec.clone(), Target::Simulator)?;
     let mut absent: ExcludedClients = held_out(&setup.spec, setup.clients);
     absent.extend(start.absent);
     let absent = &absent;
     let present = setup.clients.saturating_sub(absent.len());
+    check_members(&plan, present)?;
     let needed = setup.spec.cohort.min_updates;
     // In asynchronous training, one client can send any number of updates.
-    if setup.spec.asynchronous.is_none() && !absent.is_empty() && present < needed {
+    if !plan.pipeline().is_asynchronous() && !absent.is_empty() && present < needed {
         return Err(SimulationError::Setup(format!(
             "each round needs {needed} updates (`cohort.min_updates`), and {present} clients take part; set a smaller \
              number"
@@ -83,7 +87,7 @@ pub fn run_from(
     }
     std::fs::create_dir_all(&setup.folder).map_err(|error| SimulationError::file(&setup.folder, error))?;
     let paused = AsyncCheckpoint::read(setup, absent)?;
-    let opened = SimulationResources::new(setup, paused.as_ref(), absent, start.weights)?;
+    let opened = SimulationResources::new(setup, plan, paused.as_ref(), absent, start.weights)?;
     let mut server = opened.server(setup)?;
     server.beside = start.server_step;
     let threads = server.evaluator.threads;
@@ -147,15 +151,15 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         pace: CheckpointSchedule,
         absent: &'a ExcludedClients,
     ) -> Self {
-        // A simulation hides no updates, so the minimum cohort size of secure aggregation does not apply.
-        let open = RunSpec { secure: None, ..server.spec.as_ref().clone() };
-        let mut rules = MachineSettings::from(&open);
+        let mut rules = MachineSettings::from(server.spec.as_ref());
         let mut restored = server.record.restored();
+        // Masks are not generated, so no client has to send keys.
+        restored.keyless.clear();
         let present = server.shares.clients() - absent.len();
         if !absent.is_empty() {
             rules.min_workers = rules.min_workers.min(present);
         }
-        if rules.asynchronous.is_some() {
+        if server.is_asynchronous() {
             // Wait for all clients to join. Otherwise the first assignments would favour the first names.
             (rules.min_workers, restored.members) = (present, BTreeSet::new());
         }
@@ -184,7 +188,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
         while self.ended.is_none() {
             let stop = self.server.stop.is_due();
             self.keep(stop)?;
-            if stop && self.server.spec.asynchronous.is_some() {
+            if stop && self.server.is_asynchronous() {
                 return Err(SimulationError::Stopped { rounds: self.machine.round() });
             }
             self.next()?;
@@ -200,7 +204,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
     /// Checkpoints an asynchronous run between events, if a checkpoint is due or `now` is true.
     fn keep(&mut self, now: bool) -> Step {
         let quiet = self.due.is_empty() && self.line.is_none() && self.ended.is_none();
-        if self.server.spec.asynchronous.is_none() || !quiet || !(now || self.pace.due()) {
+        if !self.server.is_asynchronous() || !quiet || !(now || self.pace.due()) {
             return Ok(());
         }
         async_checkpoint::write(&self.machine, &self.server, &self.agenda, &mut self.pace)
@@ -223,7 +227,9 @@ impl<'a, 'w> EventLoop<'a, 'w> {
             return self.arrived(awaited, report);
         }
         let Some((at, token)) = self.agenda.timers.pop_first() else {
-            let text = format!("nothing is left to wait for in round {}", self.machine.round());
+            let cap = self.server.spec.privacy.as_ref().and_then(privacy::PrivacySpec::participation);
+            let cause = cap.map_or("", |_| ": `privacy.participation` leaves too few clients; relax it, or lower `rounds` or `cohort.size`");
+            let text = format!("nothing is left to wait for in round {}{cause}", self.machine.round());
             return Err(SimulationError::Failed(text));
         };
         self.agenda.now = self.agenda.now.max(at);
@@ -275,7 +281,7 @@ impl<'a, 'w> EventLoop<'a, 'w> {
             Action::Persist => {
                 self.publish_line()?;
                 // Asynchronous runs are checkpointed and stopped between events instead.
-                let stop = self.server.stop.is_due() && self.server.spec.asynchronous.is_none();
+                let stop = self.server.stop.is_due() && !self.server.is_asynchronous();
                 self.server.checkpoint(stop)?;
                 if stop {
                     return Err(SimulationError::Stopped { rounds: self.machine.round() });
@@ -288,11 +294,13 @@ impl<'a, 'w> EventLoop<'a, 'w> {
             Action::Evaluate { worker, round } => self.evaluating.push((worker, round)),
             Action::FederatedDone { found, .. } => self.federated(*found)?,
             Action::DropUploads => {
-                self.server.aggregation.drop_uploads();
-                if let Some(private) = &mut self.server.private {
-                    private.drop_sum();
-                }
+                self.server.aggregator.discard_round();
                 self.server.states().discard_pending();
+            }
+            Action::Seal { .. } => {
+                let unmasked = self.server.aggregator.unmask(&self.machine, &self.server.record)?;
+                let actions = self.decide(unmasked);
+                self.due.extend(actions);
             }
             Action::Commit { .. } => return self.commit(action),
             Action::Quarantine { worker } => self.server.quarantined.push(worker),
@@ -300,12 +308,11 @@ impl<'a, 'w> EventLoop<'a, 'w> {
                 self.publish_line()?;
                 self.ended = Some(end);
             }
-            // A simulation loads its model directly and does not use masking.
+            // A simulation loads its model directly, and needs no helpers to unmask a sum.
             Action::Verdict { .. }
             | Action::Closed { .. }
             | Action::AskModel { .. }
             | Action::Agree { .. }
-            | Action::Seal { .. }
             | Action::AskVote { .. }
             | Action::AskShares { .. }
             | Action::Unmask { .. } => {}
@@ -324,15 +331,15 @@ impl<'a, 'w> EventLoop<'a, 'w> {
     fn assign(&mut self, worker: String, round: u64, committed: Option<u64>) {
         self.agenda.cancel(&worker);
         let Some(client) = client_index(&worker) else { return };
-        let (down, recalled, bytes) = self.server.payload(committed);
-        self.server.bytes.0 += bytes;
+        let (down, recalled) = self.server.payload(committed);
+        self.server.bytes.0 += download_bytes(self.server.plan, &self.server.record, committed);
         let key = (self.agenda.now + self.server.duration(client, round), self.agenda.orders);
         self.agenda.orders += 1;
-        let spec = &self.server.spec;
-        let state = self.server.record.privacy.as_ref().filter(|_| spec.has_central_noise());
-        let clip_norm = state.map(|state| state.norm);
-        let lr = spec.lr(round);
-        let base = spec.asynchronous.map(|_| Arc::clone(&down[MODEL]));
+        let (clip_norm, lr) = (self.server.clip_norm(), self.server.spec.lr(round));
+        let base = self
+            .server
+            .is_asynchronous()
+            .then(|| (self.server.record.vectors[MODEL], Arc::clone(&down[MODEL])));
         let order = ClientAssignment { client, name: worker.clone(), round, lr, clip_norm, down, recalled };
         self.agenda.assign(key, order, PendingUpdate { worker, round, since: self.agenda.now, base });
     }
@@ -356,24 +363,11 @@ impl<'a, 'w> EventLoop<'a, 'w> {
     }
 
     fn commit(&mut self, action: Action) -> Step {
-        let asynchronous = self.server.spec.asynchronous.zip(self.machine.async_state());
-        let opened =
-            if let Action::Commit { opened_at, .. } = &action { *opened_at } else { self.agenda.now };
-        let mut async_metrics = None;
-        if let Some((rules, AsyncState { tasks, buffer })) = &asynchronous {
-            self.server.aggregation.close_buffer(rules, buffer, &self.server.vectors[MODEL]);
-            async_metrics = Some(asynchrony(
-                buffer,
-                tasks.len(),
-                self.agenda.now.saturating_sub(opened) as f64 / 1_000.0,
-            ));
-        }
-        self.line = self.server.commit(action, self.agenda.now, self.machine.secret())?;
-        let Some(line) = &mut self.line else { return Ok(()) };
-        line.metrics.asynchronous = async_metrics;
+        self.line = self.server.commit(action, self.agenda.now, &self.machine)?;
+        let Some(line) = &self.line else { return Ok(()) };
         let round = line.metrics.round;
         let digest = line.metrics.model_digest;
-        if asynchronous.is_some() {
+        if self.server.is_asynchronous() {
             let machine = &self.machine;
             self.agenda
                 .timers

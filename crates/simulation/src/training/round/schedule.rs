@@ -6,6 +6,7 @@ use crate::training::{
 };
 use algorithms::Vector;
 use coordinator::machine::{MachineTimer, Millis};
+use proto::digest::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An assignment whose update has not arrived yet.
@@ -15,7 +16,7 @@ pub(super) struct PendingUpdate {
     pub(super) round: u64,
     pub(super) since: Millis,
     /// The model that the client started from, in asynchronous training.
-    pub(super) base: Option<Vector>,
+    pub(super) base: Option<(Digest, Vector)>,
 }
 
 /// The current virtual time, with the pending timers and updates.

@@ -1,11 +1,14 @@
 //! Tests the documented relay setup with real processes: a region with its own certificate authority, behind
 //! a relay that is killed.
 
+mod masked;
+mod region;
+
+pub(crate) use region::Region;
+
 use crate::fleet::{ProcessFleet, WORKERS, spawn, wait_until};
-use serde_json::Value;
 use std::{
     fs,
-    net::{TcpListener, TcpStream},
     path::Path,
     process::{Child, Command, Output},
 };
@@ -41,43 +44,12 @@ fn start(fleet: &ProcessFleet, kind: &str, name: &str, token: Option<&str>) -> C
 #[ignore = "slow: kills processes"]
 fn a_region_trains_behind_a_relay_that_is_killed() {
     let mut fleet = ProcessFleet::new(true);
-    fleet.start_coordinator();
-    fleet.start_worker(0);
-    let root = fleet.folder.path().to_owned();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    starling(&["ca", "init", "--dir", "region"], &root);
-    let text = format!(
-        "name = \"north\"\ncoordinator = \"{}\"\nlisten = \"127.0.0.1:{port}\"\ndata_dir = \"{}\"\n\
-         [tls]\nauthority = \"{}\"\n",
-        fleet.url(),
-        root.join("north").display(),
-        root.join("region/authority.pem").display(),
-    );
-    fs::write(root.join("north.toml"), text).unwrap();
-    let made = fleet.run_json(&["token", "create", "--role", "relay", "--name", "north"]).unwrap();
-    let mut relay = start(&fleet, "relay", "north", made[0]["token"].as_str());
-    wait_until("the relay", || TcpStream::connect(("127.0.0.1", port)).ok());
-
-    let url = format!("https://127.0.0.1:{port}");
-    let mut workers = Vec::new();
-    for index in 1..WORKERS {
-        let (name, like) = (format!("north.{index}"), format!("worker-{}", index + 1));
-        let text = fs::read_to_string(root.join(format!("{like}.toml"))).unwrap();
-        fs::write(root.join(format!("{name}.toml")), text.replace(&like, &name).replace(&fleet.url(), &url))
-            .unwrap();
-        let asked = ["token", "create", "--json", "--name", &name, "--coordinator", &url];
-        let asked = [&asked[..], &["--identity", "region/operator.pem"]].concat();
-        let token: Value = serde_json::from_slice(&starling(&asked, &root).stdout).unwrap();
-        workers.push(start(&fleet, "worker", &name, token["token"].as_str()));
-    }
-
+    let mut region = Region::start(&mut fleet);
     let run = fleet.submit(ROUNDS, 500);
     let mut watch = ChildGuard(fleet.watch(&run));
     for round in [1, 3] {
         wait_until("a committed round", || (fleet.metrics(&run).len() > round).then_some(()));
-        relay.0.kill().unwrap();
-        relay.0.wait().unwrap();
-        relay = start(&fleet, "relay", "north", None);
+        region.restart_relay(&fleet);
     }
     let ended = wait_until("the end of the run", || watch.0.try_wait().unwrap());
     assert!(ended.success(), "{}", fleet.log("north"));
@@ -85,10 +57,10 @@ fn a_region_trains_behind_a_relay_that_is_killed() {
     assert_eq!(lines.len() as u64, ROUNDS);
     assert!(lines.iter().all(|line| line["participants"] == WORKERS), "{lines:?}");
     let known = fleet.run_json(&["worker", "list"]).unwrap();
-    assert!(known.iter().any(|worker| worker["name"] == "north.1"), "{known:?}");
+    assert!(known.iter().any(|worker| worker["name"] == "north.worker-2"), "{known:?}");
     let mut steering = Command::new(env!("CARGO_BIN_EXE_starling"));
-    steering.args(["run", "list", "--coordinator", &url, "--identity", "region/operator.pem"]);
-    let refused = steering.current_dir(&root).output().unwrap();
+    steering.args(["run", "list", "--coordinator", &region.url, "--identity", "region/operator.pem"]);
+    let refused = steering.current_dir(fleet.folder.path()).output().unwrap();
     let why = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && why.contains("this is a relay"), "{why}");
 }

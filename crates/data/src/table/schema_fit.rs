@@ -1,0 +1,104 @@
+//! Warns the data owner about columns that do not fit the run's schema, which suggests other units or codes.
+//!
+//! A run with a declared schema compares no statistics between sites, so only the site itself can notice this. The
+//! warnings stay in its log.
+
+use super::summary::WARNING;
+use crate::blank::BLANK;
+use spec::schema::{Column, ColumnKind, TableSchema};
+
+/// Fewer rows can differ from the schema by chance.
+const MIN_ROWS: usize = 20;
+/// Larger tables are sampled.
+const MAX_ROWS: usize = 2_000;
+const MAX_WARNINGS: usize = 5;
+/// The distance from the middle of a declared `range` to its ends, in standard deviations (√3, rounded up).
+const HALF_RANGE: f64 = 1.74;
+
+/// The mean of each model input over the rows of one table.
+pub(super) struct InputMeans<'a> {
+    schema: &'a TableSchema,
+    /// Empty if the table has too few rows.
+    means: Vec<f64>,
+}
+
+impl<'a> InputMeans<'a> {
+    /// `inputs` holds the encoded rows, and `labels` has one entry for each.
+    pub(super) fn new(schema: &'a TableSchema, inputs: &[f32], labels: &[u32]) -> Self {
+        let mut sums = vec![0.0; schema.dimension()];
+        let mut count = 0;
+        let rows = inputs.chunks_exact(sums.len().max(1)).zip(labels).step_by(labels.len() / MAX_ROWS + 1);
+        for (row, _) in rows.filter(|(_, label)| **label != BLANK) {
+            sums.iter_mut().zip(row).for_each(|(sum, input)| *sum += f64::from(*input));
+            count += 1;
+        }
+        let means =
+            if count < MIN_ROWS { Vec::new() } else { sums.iter().map(|sum| sum / count as f64).collect() };
+        Self { schema, means }
+    }
+
+    /// Returns each column with the sum of its inputs' means.
+    fn columns(&self) -> impl Iterator<Item = (&Column, f64)> {
+        self.schema.columns.iter().scan(self.means.as_slice(), |rest, column| {
+            Some((column, rest.split_off(..column.kind.inputs())?.iter().sum()))
+        })
+    }
+
+    /// Warns about numeric columns whose mean is outside the schema's range. `place` names the table.
+    pub(super) fn scale_warnings(&self, place: &str) -> Vec<String> {
+        let warnings = self.columns().filter_map(|(column, distance)| {
+            let ColumnKind::Number { mean, std, .. } = column.kind else { return None };
+            let is_scaled = std > 0.0 && (mean, std) != (0.0, 1.0);
+            (is_scaled && distance.abs() > HALF_RANGE).then(|| {
+                format!(
+                    "{WARNING}column {} is about {:.4} in {}, far from the schema's mean of {mean:.4}: check its unit and codes",
+                    column.name.escape_debug(),
+                    mean + distance * std,
+                    place.escape_debug()
+                )
+            })
+        });
+        warnings.take(MAX_WARNINGS).collect()
+    }
+
+    /// Warns about categorical columns in which over a quarter of the rows have none of the schema's values.
+    pub(super) fn category_warnings(&self) -> impl Iterator<Item = String> {
+        let is_rarely_known = |(column, known): &(&Column, f64)| {
+            matches!(column.kind, ColumnKind::Category { .. }) && *known < 0.75
+        };
+        self.columns().filter(is_rarely_known).take(MAX_WARNINGS).map(|(column, known)| {
+            format!(
+                "{WARNING}about {:.0} % of the cells of {} not in the schema or empty, treated as missing: check its codes",
+                100.0 * (1.0 - known),
+                column.name.escape_debug()
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_enough_readable_rows_outside_the_schema_cause_a_warning() {
+        let column = |name: &str, kind| Column { name: name.into(), kind };
+        let columns = vec![
+            column("sex", ColumnKind::Category { values: vec!["f".into(), "m".into()] }),
+            column("weight", ColumnKind::Number { mean: 80.0, std: 10.0, unit: None }),
+        ];
+        let schema = TableSchema { label: column("ill", ColumnKind::YesNo {}), columns };
+        let warnings = |row: [f32; 3], count: usize, label: u32| {
+            let means = InputMeans::new(&schema, &row.repeat(count), &vec![label; count]);
+            means.category_warnings().chain(means.scale_warnings("a")).collect::<String>()
+        };
+        let text = warnings([0.0, 0.0, 9.0], 5_000, 1);
+        assert!(
+            text.contains("100 % of the cells of sex") && text.contains("weight is about 170.0"),
+            "{text}"
+        );
+        assert_eq!(warnings([0.0, 1.0, -1.7], 50, 1), "");
+        assert_eq!(warnings([0.0, 0.0, 9.0], MIN_ROWS - 1, 1), "");
+        assert_eq!(warnings([0.0; 3], 50, BLANK), "");
+    }
+}

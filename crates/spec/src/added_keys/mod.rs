@@ -1,0 +1,155 @@
+//! Run-file keys for which the released types have no field.
+//!
+//! [`RunSpec`] and its sections have only public fields, so a new field would break programs that construct them. A new
+//! key is a private field of [`AddedKeys`] instead, in any section of the file.
+//!
+//! Released types and traits pass a run around as a bare `RunSpec`, and must not lose a key on the way. In memory, the
+//! added keys are therefore held in its one open map, `algorithm.params`, under a reserved name. Serialisation puts each
+//! key back in its section, so it is stored, signed and approved like any other, and an older machine rejects it by name.
+
+mod config;
+mod split;
+
+pub use config::ExtendedConfig;
+pub use split::split;
+
+use crate::{RunSpec, SpecError};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_json::Value;
+
+/// The entry of `algorithm.params` that holds the added keys. It never appears in a file.
+pub(crate) const ENTRY: &str = "$added";
+
+/// The dotted path of each key in [`AddedKeys`].
+pub(crate) const PATHS: &[&str] = &[
+    #[cfg(test)]
+    "cohort.example",
+];
+
+/// The run-file keys that are newer than [`RunSpec`]. Each field is renamed to its dotted path, and is not serialised
+/// while it has its default, so that the bytes of other runs stay the same.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AddedKeys {
+    #[cfg(test)]
+    #[serde(rename = "cohort.example", skip_serializing_if = "Option::is_none")]
+    example: Option<u32>,
+}
+
+impl AddedKeys {
+    pub(crate) fn from_spec(spec: &RunSpec) -> Result<Self, SpecError> {
+        let added = spec.algorithm.params.get(ENTRY).map(Self::deserialize).transpose();
+        added.map(Option::unwrap_or_default).map_err(|error| SpecError::new("run file", error.to_string()))
+    }
+
+    /// Returns `spec` with these keys.
+    pub(crate) fn attach_to(&self, mut spec: RunSpec) -> RunSpec {
+        if *self != Self::default() {
+            let keys = serde_json::to_value(self).expect("a run file has string keys only");
+            spec.algorithm.params.insert(ENTRY.to_owned(), keys);
+        }
+        spec
+    }
+}
+
+/// Returns whether the value at this JSON pointer is an added key.
+pub(crate) fn is_at(pointer: &str) -> bool {
+    PATHS.iter().any(|path| path.split('.').eq(pointer.split('/').skip(1)))
+}
+
+/// A run file, parsed into its released keys and its added keys.
+pub(crate) struct WithAddedKeys<Released>(pub(crate) Released, pub(crate) AddedKeys);
+
+impl<'de, Released: Deserialize<'de>> Deserialize<'de> for WithAddedKeys<Released> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        split(deserializer, PATHS).map(|(released, added)| Self(released, added))
+    }
+}
+
+/// Parses only the fields of `RunSpec` itself.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct ReleasedKeys(#[serde(deserialize_with = "RunSpec::deserialize")] RunSpec);
+
+impl<'de> Deserialize<'de> for RunSpec {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let WithAddedKeys(ReleasedKeys(spec), added) = WithAddedKeys::deserialize(deserializer)?;
+        if spec.algorithm.params.contains_key(ENTRY) {
+            return Err(de::Error::custom(format!("unknown field `{ENTRY}` in `[algorithm]`")));
+        }
+        Ok(added.attach_to(spec))
+    }
+}
+
+impl Serialize for RunSpec {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Some(Value::Object(added)) = self.algorithm.params.get(ENTRY) else {
+            return Self::serialize(self, serializer);
+        };
+        let mut released = self.clone();
+        released.algorithm.params.remove(ENTRY);
+        let mut file = serde_json::to_value(released).map_err(ser::Error::custom)?;
+        remove_unset_keys(&mut file);
+        for (path, value) in added {
+            *path.split('.').fold(&mut file, |section, key| &mut section[key]) = value.clone();
+        }
+        file.serialize(serializer)
+    }
+}
+
+/// Removes the nulls of each section, which TOML cannot represent.
+fn remove_unset_keys(file: &mut Value) {
+    let sections = file.as_object_mut().into_iter().flat_map(|file| file.values_mut());
+    sections.filter_map(Value::as_object_mut).for_each(|section| section.retain(|_, value| !value.is_null()));
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        RunSpec,
+        plan::{RunPlan, Target},
+    };
+
+    const TRAINING: &str = "name='r'\nrounds=1\nmodel.kind='linear'\ndata.name='d'\n";
+
+    #[test]
+    fn an_added_key_reaches_the_plan_of_every_kind_of_run_through_the_wire() {
+        for run in [
+            TRAINING.to_owned(),
+            format!("{TRAINING}evaluation={{only=true,federated=true}}\n"),
+            format!(
+                "{TRAINING}mode='decentralised'\nalgorithm.kind='dpsgd'\ntopology={{kind='ring',nodes=3}}\n"
+            ),
+            "name='r'\ndata.name='d'\nanalysis.kind='describe'\n".to_owned(),
+        ] {
+            let spec = RunSpec::from_toml(&format!("{run}[cohort]\nexample=7")).unwrap();
+            let json = spec.to_job_json();
+            assert!(json.contains("\"example\":7") && !json.contains(super::ENTRY), "{json}");
+            let received = RunSpec::from_json(&json).unwrap();
+            assert_eq!(received, spec);
+            let plan = RunPlan::from_validated(received, Target::for_mode(spec.mode)).unwrap();
+            assert_eq!(plan.added_keys().example, Some(7));
+        }
+    }
+
+    #[test]
+    fn a_run_with_an_added_key_can_be_written_as_toml() {
+        let spec = RunSpec::from_toml(&format!("{TRAINING}cohort.example=7")).unwrap();
+        assert_eq!(RunSpec::from_toml(&toml::to_string(&spec).unwrap()).unwrap(), spec);
+    }
+
+    #[test]
+    fn mistakes_next_to_an_added_key_are_still_located() {
+        for (keys, expected) in [
+            ("[cohort]\nexample=7\nsizee=1", "line 7"),
+            ("[cohort]\nexample=7\nsize='x'", "line 7"),
+            ("[cohort]\nexample='x'", "cohort.example"),
+            ("[local]\nexample=7", "unknown field `example`"),
+            ("[algorithm]\nkind='fedavg'\n'$added'={}", "unknown field `$added`"),
+        ] {
+            let error = RunSpec::from_toml(&format!("{TRAINING}{keys}")).unwrap_err().to_string();
+            assert!(error.contains(expected), "{keys}: {error}");
+        }
+    }
+}
