@@ -1,0 +1,26 @@
+"""Keys that Starling uses although a scenario shows neither an effect nor a report."""
+
+import re
+
+# Patterns for the case and for the scenario.
+EXCEPTIONS = [
+    # These names select a worker's model and data. In a simulation, `--model` supplies both.
+    (r"model\.name-external", r".*-simulator"),
+    (r"data\.name", r"custom-simulator"),
+    # An analysis scales its sums with these values, which affects only their rounding.
+    (r"data\.schema\.columns\.0\.(mean|std|range)-number", r"analysis-.*"),
+    # Sums are exact, so neither masks nor the random split among the sites change the result.
+    (r"secure|seed", r"analysis-simulator"),
+    # Starling generates this key from `algorithm.rule`.
+    (r"algorithm\.program-own-rule", r".*"),
+    # No update is rejected here. The case with an attack shows the effect.
+    (r"vetting\.quarantine_after", r".*-simulator"),
+    # The simulator refuses both files, but only the model can tell whether it needs a partition.
+    (r"data\.partition_seed-no-partition", r"custom-simulator"),
+    # Secret noise hides the effect, and private peers cannot be simulated.
+    (r"privacy\.(clip_norm|clipping)-local", r"gossip-peer"),
+]
+
+
+def is_excepted(case, kind, target):
+    return any(re.fullmatch(name, str(case)) and re.fullmatch(place, f"{kind}-{target}") for name, place in EXCEPTIONS)

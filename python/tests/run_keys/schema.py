@@ -1,0 +1,53 @@
+"""Lists the keys of the run file's JSON Schema, and finds the key that a case sets."""
+
+import json
+from pathlib import Path
+
+from harness.settings import merged
+
+ROOT = json.loads((Path(__file__).parents[3] / "docs/reference/schemas/run.json").read_text())
+
+
+def _properties(schema, owner="", kind=None):
+    """Yields `(type, kind, key)` and the key's schema for each key of a table, or of the tables in a list."""
+    if not isinstance(schema, dict):
+        return
+    own = {key: value for key, value in schema.get("properties", {}).items() if isinstance(value, dict)}
+    kind = own.get("kind", {}).get("const", kind)
+    for key, value in own.items():
+        yield (owner, None if key == "kind" else kind, key), value
+    if "$ref" in schema:
+        name = schema["$ref"].rsplit("/", 1)[1]
+        yield from _properties(ROOT["definitions"][name], name, kind)
+    for part in [schema.get("items"), *(part for key in ("oneOf", "anyOf", "allOf") for part in schema.get(key, []))]:
+        yield from _properties(part, owner, kind)
+
+
+def _children(key, schema):
+    return list(_properties(schema, f"{key[0]}.{key[2]}"))
+
+
+def all_keys():
+    """Returns the keys that hold values. A table type that several sections share counts once."""
+    seen, leaves, pending = set(), set(), list(_properties(ROOT))
+    while pending:
+        key, schema = pending.pop()
+        if id(schema) not in seen:
+            seen.add(id(schema))
+            children = _children(key, schema)
+            pending += children
+            if not children:
+                leaves.add(key)
+    return leaves
+
+
+def keys_set_by(case):
+    """Returns the entries of `all_keys` that a case covers."""
+    table, candidates, found = merged(case.given, {case.key: case.value}), list(_properties(ROOT)), []
+    for name in case.key.split("."):
+        if isinstance(table, list):
+            table = table[int(name)]
+            continue
+        found = [(key, schema) for key, schema in candidates if key[2] == name and key[1] in (None, table.get("kind"))]
+        table, candidates = table[name], [child for pair in found for child in _children(*pair)]
+    return {key for key, _ in found}
