@@ -17,6 +17,12 @@ EXCEPTIONS = [
     (r"vetting\.quarantine_after", r".*-simulator"),
     # The simulator refuses both files, but only the model can tell whether it needs a partition.
     (r"data\.partition_seed-no-partition", r"custom-simulator"),
+    # For a custom model, this name only selects the ledger of a private run.
+    (r"data\.name", r"custom-(coordinator|relay)"),
+    # The coordinator cannot evaluate a custom model, and `run submit` notes that nothing is evaluated.
+    (r"evaluation\.(every|central)", r"custom-(coordinator|relay)"),
+    # The quotas do not bind for this model's labels. The built-in model shows their effect.
+    (r"cohort\.sampler\.quotas-diverse", r"custom-simulator"),
     # Secret noise hides the effect, and private peers cannot be simulated.
     (r"privacy\.(clip_norm|clipping)-local", r"gossip-peer"),
 ]

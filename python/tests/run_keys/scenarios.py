@@ -162,7 +162,7 @@ class Bench(ExitStack):
 
     def _start(self, target, processes):
         inputs = self._local.folder
-        for name in "dead.json", "smoker.json", "rules.py":
+        for name in "dead.json", "smoker.json", "rules.py", "first.json", "second.json":
             shutil.copy(inputs / name, processes.folder)
         data = {name: {**keys, "path": inputs / keys["path"]} for name, keys in DATA.items()}
         site = {"data": data, "model.custom.command": MODEL_COMMAND, "rules.own": "allowed"}
@@ -252,7 +252,15 @@ class Bench(ExitStack):
         needed = [run.get("cohort", {}).get(key, 1) for key in ("min_workers", "min_updates")]
         if max(needed) > CLIENTS or run.get("model", {}).get("name") == "absent":
             until.append("submitted")
-        return deployment.run(run, *flags, until=until)
+        outcome = deployment.run(run, *flags, until=until)
+        for name in run.get("average", {}) if outcome.models else ():
+            file = outcome.models[0].with_stem(name)
+            deployment.processes.run(
+                "starling", "run", "export", outcome.summary["id"], "--average", name, "--out", file
+            )
+            with safe_open(file, "numpy") as model:
+                outcome.summary[name] = model.get_tensor(min(model.keys())).tolist()
+        return outcome
 
 
 def observe(target, run, outcome):

@@ -290,6 +290,13 @@ fn real_sites(plan: &RunPlan, report: &mut KeyReport) {
         &["model.tensors", "model.buffers", "model.frozen"],
         "the coordinator takes it from the initial weights",
     );
+    report.add(
+        spec.external().is_some(),
+        &["evaluation.matched"],
+        "a worker evaluates a custom or pretrained model on its whole held-out set",
+    );
+    let has_size = spec.data.size.is_some() || spec.data.schema.is_some();
+    report.add(plan.target() == Target::Peer && !has_size, &["data.fit"], "`data.size` is not set");
     let is_random = matches!(plan.kind(), RunKind::Analysis(analyses::AnalysisSettings::Trees(_)));
     report.add(
         plan.pipeline().is_analysis() && !is_random,
