@@ -13,18 +13,22 @@ pub const BUCKETS: usize = 1024;
 
 /// Returns the sketch of `x`. All nodes of a run must use the same seed.
 pub fn sketch<T: Scalar>(seed: u64, x: &[T]) -> Vec<f32> {
-    let mut buckets = vec![0.0_f64; BUCKETS];
+    let mut buckets = [0.0_f64; BUCKETS];
     let mut stream = RandomStream::new(seed, "sketch", &[]);
     // Each random `u64` serves five coordinates, with ten bits for the bucket and one for the sign.
-    for part in x.chunks(5) {
+    let mut add = |part: &[T]| {
         let mut word = stream.next_u64();
         for x in part {
-            let bucket = (word & 0x3ff) as usize;
-            let sign = word & 0x400;
-            buckets[bucket] += if sign == 0 { x.wide() } else { -x.wide() };
+            // Flip the sign bit, because a branch on a random bit cannot be predicted.
+            buckets[(word & 0x3ff) as usize] += f64::from_bits(x.wide().to_bits() ^ ((word & 0x400) << 53));
             word >>= 11;
         }
+    };
+    let (parts, rest) = x.as_chunks::<5>();
+    for part in parts {
+        add(part);
     }
+    add(rest);
     buckets.into_iter().map(|value| value as f32).collect()
 }
 
