@@ -22,8 +22,8 @@ use std::{
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=starling");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let files =
-        ["access", "fleet", "operator", "peers", "provider"].map(|name| format!("starling/v1/{name}.proto"));
+    let files = ["access", "fleet", "operator", "peer_network", "peers", "provider"]
+        .map(|name| format!("starling/v1/{name}.proto"));
     let current = protox::compile(files, ["."])?;
     fs::write(out.join("starling.bin"), current.encode_to_vec())?;
     let released = FileDescriptorSet::decode(include_bytes!("released.binpb").as_slice())?;
@@ -36,6 +36,7 @@ fn generator() -> tonic_prost_build::Builder {
     const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
     tonic_prost_build::configure()
         .bytes(".starling.v1.Chunk.data")
+        .bytes(".starling.v1.TunnelFrame.data")
         // Use `BTreeMap`, because the iteration order of a `HashMap` differs between processes.
         .btree_map(".")
         // Coordinators and workers persist signatures, so the type must be serialisable.

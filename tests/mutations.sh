@@ -181,13 +181,13 @@ mutant "secure: mask keys that nobody signed" crates/masks/src/masking_group.rs 
 # to send different messages.
 two_tables() { tests one_cell_changes_nothing; }
 differs='left == right. failed: row'
-admission=worker/src/admission/mod.rs
+admission=worker/src/site/admission/mod.rs
 jobs=worker/src/driver/jobs
 mutant "leak: training without noise" $admission 's/require\(spec.charges_workers\(\),/require(true,/' "$differs" two_tables
 mutant "leak: scores" $admission \
     's/(-> Result<AdmittedJob, JobRefusal> \{)/$1 if kind == JobKind::Evaluation { return Ok(AdmittedJob::default()); }/' \
     "$differs" two_tables
-mutant "leak: statistics" "$admission $jobs/data_description.rs" \
+mutant "leak: statistics" "$admission worker/src/site/data_description.rs" \
     's/(-> Result<AdmittedJob, JobRefusal> \{)/$1 if kind == JobKind::Schema { return Ok(AdmittedJob::default()); }/; s/!config.budgets.contains_key\(name\)/!name.is_empty()/' \
     "$differs" two_tables
 mutant "leak: the table is read before admission" $jobs/mod.rs \
@@ -205,7 +205,7 @@ mutant "leak: a record without a finite gradient fails the job" crates/training/
 mutant "leak: diverged training fails the job" crates/training/src/upload_privacy/mod.rs \
     's/matches!\(self, Self::Noised\(..\) \| /matches!(self, /' "$differs" two_tables
 # These two leaks have separate tests, because they depend on a single cell only through timing, or not at all.
-mutant "leak: the text of a failure" $jobs/gateway.rs 's/if self.config.hides_failures\(\)/if false/' \
+mutant "leak: the text of a failure" worker/src/site/gateway.rs 's/if self.config.hides_failures\(\)/if false/' \
     'the_same_sentence' tests every_failure_leaves
 mutant "leak: step counts in progress reports" $jobs/mod.rs 's/hides_site_metrics\(\);/is_masked();/' \
     'counts_no_steps' tests progress_of_a_private_run

@@ -68,6 +68,16 @@ impl ConfigLayers {
         self.0.extract().map_err(|error| self.failure(error, &[]))
     }
 
+    /// Reads a site's settings from the configuration of a worker or of a peer. Only a peer's has `run`, `listen` or
+    /// `bootstrap`.
+    pub(crate) fn extract_site(self) -> Result<::worker::Config, CommandError> {
+        if ["run", "listen", "bootstrap"].iter().any(|key| self.0.contains(key)) {
+            // The peer may get its run from a flag, and nothing here depends on it.
+            return Ok(::worker::peer::review_config(&self.flag("run", Some("")).extract()?));
+        }
+        self.extract().map(::worker::Settings::into_released)
+    }
+
     /// Deserialises the keys in `own` into `A` and all other keys into `B`. Both must deny unknown fields,
     /// which rules out `#[serde(flatten)]`.
     pub(crate) fn extract_split<A, B>(&self, own: &[&'static str]) -> Result<(A, B), CommandError>

@@ -56,7 +56,14 @@ starling relay --config relay.toml
 [peer]
 starling peer --config peer.toml --run run.toml
 starling peer status --peer 127.0.0.1:7079 --identity ca/operator.pem
+[peer init]
+starling peer init --name north --address north.example.org:7079 --data ward=ward.csv
+[peer key]
+starling peer key --name monitor --role observer --to monitor.pem
+[peer propose]
+starling peer propose next.toml --config peer.toml
 [peer status]
+starling peer status --config peer.toml
 starling peer status --peer 127.0.0.1:7079 --identity ca/operator.pem
 [peer observe]
 starling peer observe --identity observer.pem --page 127.0.0.1:7080
@@ -134,6 +141,10 @@ starling ca init --dir ca
 starling ca peer --dir ca --name peer-1 --out peer-1.pem
 [ca init]
 starling ca init --dir ca --name hospitals
+[ca request]
+starling ca request --to peer.pem
+[ca accept]
+starling ca accept north.crt --to peer.pem --fingerprint $DIGEST
 [ca peer]
 starling ca peer --dir ca --name peer-1 --out peer-1.pem
 [ca operator]

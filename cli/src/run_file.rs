@@ -10,7 +10,7 @@ use std::path::Path;
 
 /// Reads and validates a run file locally, so that errors are reported before it is submitted.
 pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), CommandError> {
-    let original = output::read_settings(file)?;
+    let original = read_without_members(file)?;
     let mut text = inline_analysis_model(file, original.clone())?;
     // Invalid TOML is reported by `from_toml` below.
     if let Ok(mut table) = text.parse::<toml::Table>() {
@@ -36,6 +36,35 @@ pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), CommandError> 
         Err(error) => {
             Err(CommandError::usage(format!("{}: {}", file.display(), explain(&original, &text, &error))))
         }
+    }
+}
+
+/// Reads a run file without its `[[member]]` entries, which are not part of the run. Their lines become empty, so that
+/// errors keep their line numbers.
+pub(crate) fn read_without_members(file: &Path) -> Result<String, CommandError> {
+    let text = output::read_settings(file)?;
+    let Ok(mut table) = text.parse::<toml::Table>() else { return Ok(text) };
+    // In any other mode, the run's parser rejects the key.
+    if table.get("mode").and_then(toml::Value::as_str) != Some("decentralised")
+        || table.remove("member").is_none()
+    {
+        return Ok(text);
+    }
+    ::worker::peer::MemberList::parse(&text)
+        .map_err(|why| CommandError::usage(format!("{}: {why}", file.display())))?;
+    let mut is_member = false;
+    let lines = text.split_inclusive('\n').map(|line| {
+        if line.trim_start().starts_with('[') {
+            is_member = line.trim_start().starts_with("[[member]]");
+        }
+        if is_member { "\n" } else { line }
+    });
+    let blanked: String = lines.collect();
+    // Entries in another TOML syntax cannot be removed line by line.
+    if blanked.parse::<toml::Table>().is_ok_and(|rest| rest == table) {
+        Ok(blanked)
+    } else {
+        toml::to_string(&table).map_err(CommandError::internal)
     }
 }
 

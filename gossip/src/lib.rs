@@ -20,6 +20,7 @@ pub mod mass;
 pub mod mixing;
 pub mod predict;
 pub mod report;
+pub mod robust;
 pub mod rule;
 pub mod rules;
 pub mod schedule;

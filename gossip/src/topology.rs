@@ -57,6 +57,28 @@ pub trait Topology: Send + Sync + Debug {
     fn given(&self, _view: &TopologyContext) -> Option<Vec<Vec<MixingShare>>> {
         None
     }
+
+    /// Returns the number of nodes of a static, user-defined graph. Peers never add an edge to such a graph.
+    /// Returns `None` if the graph is generated for however many nodes are live.
+    fn fixed_nodes(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns the peer name of each node, if the graph was written with names. Nodes are ordered by [`peer_id`].
+    fn names(&self) -> Option<&[String]> {
+        None
+    }
+}
+
+/// Returns the id of the named peer, which is the first 8 bytes of the name's BLAKE3 hash.
+pub fn peer_id(name: &str) -> u64 {
+    let hash = blake3::hash(name.as_bytes());
+    hash.as_bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
+}
+
+/// Returns the name of `node`, or its number if the graph has no names.
+pub fn node_label(names: Option<&[String]>, node: usize) -> String {
+    names.and_then(|names| names.get(node)).cloned().unwrap_or_else(|| node.to_string())
 }
 
 /// The error for a number of nodes that a topology does not support.

@@ -17,8 +17,7 @@ pub struct PeerError(pub &'static str);
 
 /// Returns the id of the named peer, which is the first 8 bytes of the name's BLAKE3 hash.
 pub fn peer_id(name: &str) -> u64 {
-    let hash = blake3::hash(name.as_bytes());
-    hash.as_bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
+    gossip::topology::peer_id(name)
 }
 
 /// Converts a member to protobuf.

@@ -43,8 +43,8 @@ FEATURES = {
 
 def train(consortium, feature, place):
     run = merged(RUN, FEATURES[feature])
-    if feature in ("dp_sgd", "peers"):
-        # These runs cannot negotiate a schema.
+    if feature == "dp_sgd":
+        # A private run cannot negotiate a schema.
         rows = consortium.pooled()
         columns = [
             {"name": name, "kind": "number", "mean": rows[name].mean(), "std": rows[name].std(ddof=0)}
@@ -93,8 +93,8 @@ def test_training_gives_the_pooled_model_or_names_the_cause(group, feature, plac
     consortium = Consortium(tmp_path, program, differences)
     outcome = train(consortium, feature, place)
     causes, absent = [CAUSES[difference] for difference in differences if difference in CAUSES], []
-    if feature in ("dp_sgd", "peers"):
-        # A private worker may report its data only to its owner, and peers have no submitter.
+    if feature == "dp_sgd":
+        # A private worker may report its data only to its owner.
         outcome.messages += "\n".join(re.findall(r"data set .*", "".join(outcome.site_logs.values())))
     if (group, feature, place) == ("all", "dp_sgd", "real"):
         # The site with shifted codes contributes no row, and names its unit as the cause.

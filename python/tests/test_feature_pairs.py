@@ -45,12 +45,23 @@ FEATURES = {
     "sampling": {"cohort.size": 4},
     "federated_evaluation": {"evaluation.federated": True},
 }
+# These are paired only with peers.
+PEER_FEATURES = {
+    "bf16": {"compression.kind": "bf16"},
+    "attack": {"attack": {"kind": "sign-flip", "scale": 2.0, "fraction": 0.2}},
+    "clipped-gossip": {"algorithm": {"kind": "clipped-gossip", "radius": 0.05}},
+    "gossip-diloco": {"algorithm.kind": "gossip-diloco"},
+}
 # The release refused these pairs.
 NEWLY_ALLOWED = {
     "local_gaussian + compression": "d523029e4cbbee25",
     "local_gaussian + median": "13ad1ebb20ace64f",
     "dp_sgd + compression": "2f94bd0662d9da4c",
     "dp_sgd + median": "62081693cf58e3b6",
+    "peers + bf16": "22114a95fadb027c",
+    "peers + attack": "4b1c80999a694f68",
+    "peers + clipped-gossip": "f93b398a98fcf0ce",
+    "peers + gossip-diloco": "5a0b173169ab91e5",
 }
 
 
@@ -69,6 +80,8 @@ def pairs():
                 # DP-SGD does not use this key, which is an error in a file that no release accepted.
                 run = merged(run, {"local.batch": None})
             yield f"{first} + {second}", run
+    for name, keys in PEER_FEATURES.items():
+        yield f"peers + {name}", merged(BASE, FEATURES["peers"], keys)
 
 
 @pytest.fixture(scope="module")

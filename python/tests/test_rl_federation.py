@@ -68,6 +68,13 @@ def weights(file):
     return {name: tensor.tolist() for name, tensor in load_file(file).items()}
 
 
+def test_peers_on_the_complete_graph_train_like_a_federation(on_path):
+    peers = {"mode": "decentralised", "algorithm": {"kind": "dfedavg"}, "topology": {"kind": "full", "nodes": 2}}
+    simulate(make_model(config=PLAIN), "peers", 2, rounds=1, **peers)
+    simulate(make_model(config=PLAIN), "out", 2, rounds=1, algorithm={"kind": "fedavg", "weighting": "uniform"})
+    torch.testing.assert_close(load_file("peers/model.safetensors"), load_file("out/model.safetensors"))
+
+
 @pytest.fixture
 def sent(monkeypatch):
     """Records every message from the model to the binary."""

@@ -61,9 +61,10 @@ def assert_shown(shown, output):
 
 def run_tutorial(name, program, folder):
     """Runs a tutorial on free ports, checks the output that it shows, and returns the real output."""
-    (address,) = free_addresses(1)
+    address, *peers = free_addresses(5)
 
     def on_free_ports(text):
+        text = re.sub(r"127\.0\.0\.1:710([1-4])", lambda port: peers[int(port[1]) - 1], text)
         return re.sub(r"127\.0\.0\.1:(8080|7082)", "127.0.0.1:0", text.replace("127.0.0.1:7077", address))
 
     samples = shutil.copytree(ROOT / "deploy/samples", folder / "deploy/samples")
@@ -72,7 +73,7 @@ def run_tutorial(name, program, folder):
     commands, shown = [], []
     for language, text in blocks(DOCS / "tutorials" / name):
         if language == "sh":
-            commands.append(text)
+            commands.append(on_free_ports(text))
         elif language == "text":
             shown.append(text)
         else:

@@ -244,6 +244,18 @@ pub(crate) mod in_peer {
     use tokio::net::TcpListener;
     use tokio_util::sync::CancellationToken;
 
+    impl crate::Trainers {
+        /// Starts the trainers like [`Self::start`], for a peer. `first` overrides the model's initial weights.
+        pub fn for_peer(
+            config: &Config,
+            parent: Option<crate::ParentProcess>,
+            first: Option<proto::model::InitialModelData>,
+        ) -> Result<Self, WorkerError> {
+            Ok(Self::start(&crate::peer::site_config(&config.clone().into()), parent)?
+                .with_initial_weights(None, first))
+        }
+    }
+
     impl PeerConnections {
         /// Returns a client for any peer at `HOST:PORT`. Fails if the address is invalid.
         pub fn client(

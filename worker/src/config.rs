@@ -226,6 +226,14 @@ impl Config {
             }
             _ => return wrong("coordinator", format!("`{}`", self.coordinator), "https://HOST:PORT"),
         }
+        self.check_site()
+    }
+
+    /// Validates the keys that do not concern the coordinator.
+    pub(crate) fn check_site(&self) -> Result<(), ConfigError> {
+        let wrong = |key, value: String, expected: &str| {
+            Err(ConfigError { key, value, expected: expected.to_owned() })
+        };
         if let Some(DataShard { index, of }) = self.share
             && index >= of
         {

@@ -13,31 +13,24 @@
 //! 7. [`peer`]: decentralised training without a coordinator.
 
 pub mod access;
-pub mod admission;
-pub mod budget;
 pub mod client_state;
 mod compat;
 pub mod config;
-pub mod consent;
 pub mod custom_algorithms;
-pub mod disclosures;
 pub mod driver;
 mod error;
 mod initial_weights;
 mod json_lines;
-pub mod ledger;
 pub mod memory;
 pub mod message;
 #[cfg(test)]
 mod mock_coordinator;
 pub mod peer;
-pub mod policy;
 pub mod pretrained;
 pub mod provider;
-pub mod results;
 pub mod secure;
 pub mod session;
-mod site_settings;
+mod site;
 mod trainers;
 pub mod transfer;
 
@@ -46,6 +39,7 @@ pub use algorithms::evaluation;
 pub use config::{Config, ConfigError, DataShard, Settings};
 pub use driver::{run, run_on, run_with_engine, run_with_model, run_worker};
 pub use error::WorkerError;
+pub use site::{admission, budget, consent, disclosures, ledger, policy, results};
 pub use trainers::{ParentProcess, Trainers};
 pub use training::{Train, objective};
 // Re-exported under their former paths, for compatibility.

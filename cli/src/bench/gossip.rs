@@ -1,5 +1,6 @@
 //! `starling bench gossip`: arguments and output of the benchmark with real peers.
 
+use super::cluster::LocalCluster;
 use crate::{
     exit::CommandError,
     lifecycle, output,
@@ -9,14 +10,18 @@ use crate::{
 use benchmarks::{
     ModelSize,
     gossip::{self, GossipOptions, PeerMeasurements},
+    round::{self, RoundCase},
 };
 use std::path::Path;
 
 /// Measures the time and traffic of a gossip round between real peers over TLS, without training.
 ///
+/// For comparison, it then measures a federated round of as many workers, also over TLS.
+///
 /// JSON fields (one object per model size): peers, parameters, topology, algorithm, rounds, seconds_median,
 /// seconds_min, seconds_max, bytes_sent (median per round, by the first peer), bytes_expected (from the
-/// topology report), cpu_seconds (per round, all peers), peak_bytes (of the largest peer).
+/// topology report), cpu_seconds (per round, all peers), peak_bytes (of the largest peer), federated_seconds (median),
+/// ratio_federated (gossip / federated).
 #[derive(Debug, clap::Args)]
 pub(crate) struct BenchGossipArgs {
     /// Number of peers
@@ -59,7 +64,23 @@ pub(crate) async fn measure(args: &BenchGossipArgs) -> Result<(), CommandError> 
         }
         let peers = async |folder: &Path, run| Ok(run_peers(folder, args.peers.into(), run).await?);
         let measured = async { Ok(gossip::measure(&args.options(), size.get(), peers).await?) };
-        let found = lifecycle::interruptible(measured).await?;
+        let mut found = lifecycle::interruptible(measured).await?;
+        let case = RoundCase {
+            workers: args.peers,
+            parameters: size.get(),
+            rounds: args.rounds,
+            format: None,
+            tls: true,
+        };
+        let federated =
+            Box::pin(round::measure::<LocalCluster>(&case, None, &|| ())).await?.json()["seconds_median"]
+                .as_f64();
+        found["federated_seconds"] = federated.into();
+        found["ratio_federated"] = found["seconds_median"]
+            .as_f64()
+            .zip(federated)
+            .map(|(gossip, federated)| gossip / federated)
+            .into();
         if args.json {
             output::line(&found)?;
         }
@@ -76,12 +97,25 @@ pub(crate) async fn measure(args: &BenchGossipArgs) -> Result<(), CommandError> 
             bytes("bytes_expected"),
             cell("cpu_seconds"),
             bytes("peak_bytes"),
+            cell("federated_seconds"),
+            cell("ratio_federated"),
         ]);
     }
     if args.json {
         return Ok(());
     }
-    let heading = ["parameters", "median s", "min s", "max s", "sent", "expected", "cpu s", "peak"];
+    let heading = [
+        "parameters",
+        "median s",
+        "min s",
+        "max s",
+        "sent",
+        "expected",
+        "cpu s",
+        "peak",
+        "federated s",
+        "ratio",
+    ];
     output::line(table::table(&heading, &rows))
 }
 

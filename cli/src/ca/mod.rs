@@ -1,5 +1,6 @@
 //! `starling ca`: creates the certificate authority and issues certificates offline.
 
+mod request;
 mod revoke;
 
 use crate::{
@@ -50,6 +51,14 @@ enum CaCommand {
     ///
     /// JSON fields: name, identity, until.
     Observer(IssueArgs),
+    /// Creates a private key at this site, and a signing request for the authority.
+    ///
+    /// JSON fields: request, key.
+    Request(request::RequestArgs),
+    /// Combines the certificate for a signing request with its key, into an identity file.
+    ///
+    /// JSON fields: name, identity, until.
+    Accept(request::AcceptArgs),
     /// Revokes a peer's certificates.
     ///
     /// Writes the signed revocation list revoked.txt to the authority's folder and sends it to the peers
@@ -70,6 +79,11 @@ struct IssueArgs {
     /// Identity file to write, for a peer's `identity` key or for --identity
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
+    /// Signs this request from `ca request` instead of creating a key, and writes only the certificate to --to
+    ///
+    /// The JSON output then has `certificate` and the authority's `fingerprint` instead of `identity`.
+    #[arg(long, value_name = "FILE")]
+    request: Option<PathBuf>,
     /// Validity of the certificate in days
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: u32,
@@ -120,6 +134,8 @@ pub(crate) fn main(args: &CaArgs) -> Result<(), CommandError> {
         CaCommand::Peer(args) => return run_issue_command(Role::Peer, args),
         CaCommand::Operator(args) => return run_issue_command(Role::Operator, args),
         CaCommand::Observer(args) => return run_issue_command(Role::Observer, args),
+        CaCommand::Request(args) => return request::create(args),
+        CaCommand::Accept(args) => return request::accept(args),
         CaCommand::Revoke(args) => return lifecycle::runtime()?.block_on(revoke::main(args)),
     };
     let lifetime_s = u64::from(init.days) * DAY_S;
@@ -142,14 +158,27 @@ pub(crate) fn main(args: &CaArgs) -> Result<(), CommandError> {
 }
 
 fn run_issue_command(role: Role, args: &IssueArgs) -> Result<(), CommandError> {
+    if let Some(file) = &args.request {
+        return request::sign(role, args, file);
+    }
     let authority = args.dir.join("authority.pem");
     let until =
         issue_certificate(&authority, role, args.name.as_str(), u64::from(args.days) * DAY_S, &args.to)?;
-    if args.json {
-        return output::line(json!({ "name": args.name, "identity": args.to, "until": until }));
+    report_identity(role, args.name.as_str(), &args.to, until, args.json)
+}
+
+/// Returns a validity period that starts now.
+pub(crate) fn valid_for_days(days: u32) -> ValidityPeriod {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    ValidityPeriod::lasting(now, u64::from(days) * DAY_S)
+}
+
+fn report_identity(role: Role, name: &str, file: &Path, until: u64, json: bool) -> Result<(), CommandError> {
+    if json {
+        return output::line(json!({ "name": name, "identity": file, "until": until }));
     }
     output::line(table::pairs(&[
-        ("identity", format!("{}  (secret; for {role} `{}`)", args.to.display(), args.name)),
+        ("identity", format!("{}  (secret; for {role} `{name}`)", file.display())),
         ("valid until", table::instant(until)),
     ]))
 }

@@ -3,7 +3,7 @@
 use crate::{
     exit::{CommandError, FailureCode},
     output,
-    peer::client::{PeerQueryClient, PeerTarget},
+    peer::client::{CallerIdentity, PeerQueryClient},
     table,
 };
 use identity::{CertificateAuthority, RevocationList, Role};
@@ -40,7 +40,7 @@ pub(super) async fn main(args: &RevokeArgs) -> Result<(), CommandError> {
     let list = revoke(&args.dir.join("authority.pem"), args.name.as_str(), &file)?;
     let identity = args.identity.clone().unwrap_or_else(|| args.dir.join("operator.pem"));
     for peer in &args.tell {
-        let who = PeerTarget { peer: peer.clone(), identity: identity.clone() };
+        let who = CallerIdentity { identity: identity.clone(), members: None };
         PeerQueryClient::new(&who)?.revoke(peer, list.text()).await?;
     }
     if args.json {

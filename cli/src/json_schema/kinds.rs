@@ -134,6 +134,8 @@ pub(super) fn decentralised_algorithms(generator: &mut SchemaGenerator) -> Vec<V
         adpsgd,
         /// CHOCO-SGD: nodes send compressed updates to the public copies of their models that their neighbours hold.
         choco::Config,
+        /// ClippedGossip: each node clips the difference from each neighbour's model before averaging.
+        clipped_gossip::Config,
         /// DFedAvg: each node takes K local steps and then averages once with its neighbours.
         dfedavg,
         /// DFedAvgM: DFedAvg with heavy-ball momentum in the local steps.
@@ -148,6 +150,9 @@ pub(super) fn decentralised_algorithms(generator: &mut SchemaGenerator) -> Vec<V
         dfedsgpsm,
         /// D-PSGD: each node takes one or more local steps and averages with its neighbours.
         dpsgd::Config,
+        /// Gossip DiLoCo: each node trains with AdamW, applies outer Nesterov momentum to its own change, and averages
+        /// with its neighbours.
+        gossip_diloco::OuterOptimizer,
         /// Gradient tracking (adapt-then-combine): a second vector tracks the mean gradient, so that a constant step
         /// size reaches the global optimum even on non-IID data.
         gradient_tracking,

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 /// Returns the root schema, and adds its definitions to `generator`.
 pub(super) fn schema(generator: &mut SchemaGenerator) -> Value {
     let mut training = extended::<RunSpec, AddedKeys>(generator);
+    insert_added_keys::<::worker::peer::MemberList>(&mut training, generator);
     let mut analysis = spec::analysis_file_schema(generator).to_value();
     insert_added_keys::<AddedKeys>(&mut analysis, generator);
     for key in key_names(&analysis) {

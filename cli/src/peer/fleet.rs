@@ -1,6 +1,6 @@
 //! Runs the peers of one run as child processes on loopback, for the demo and the benchmarks.
 
-use super::client::{PeerQueryClient, PeerTarget};
+use super::client::{CallerIdentity, PeerQueryClient};
 pub(crate) use crate::loopback::name;
 use crate::{
     ca,
@@ -10,7 +10,7 @@ use crate::{
     process::ChildProcess,
 };
 use ::worker::{DataShard, custom_algorithms::AlgorithmPolicy, data::DataSource, peer::Config};
-use proto::v1::PeerStatusReply;
+use proto::current::PeerStatusReply;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
@@ -62,7 +62,7 @@ impl PeersPlan<'_> {
             )?;
             processes.push(loopback::start(self.folder, "peer", &name, &config, &[], None)?);
         }
-        let who = PeerTarget { peer: addresses[0].to_string(), identity: authority.join("operator.pem") };
+        let who = CallerIdentity { identity: authority.join("operator.pem"), members: None };
         Ok(LocalPeers {
             processes,
             addresses,

@@ -2,7 +2,9 @@
 
 pub(crate) mod client;
 pub(crate) mod fleet;
+mod init;
 mod observe;
+pub(crate) mod status;
 
 use crate::{
     config::ConfigLayers,
@@ -10,15 +12,16 @@ use crate::{
     exit::{CommandError, FailureCode},
     lifecycle, missing_data, output, run,
     run_file::{locate, read_spec},
-    systemd, table,
+    systemd,
     worker::parent,
 };
 use ::worker::{Trainers, peer as node};
 use clap::Subcommand;
-use client::{PeerQueryClient, PeerTarget};
-use proto::v1::PeerStatusReply;
-use serde_json::{Value, json};
+use client::PeerAccess;
+use proto::current::ModelRequest;
+use serde_json::json;
 use spec::plan::{RunPlan, Target};
+use status::{status_json, status_text};
 use std::path::PathBuf;
 use tokio_util::sync::CancellationToken;
 
@@ -50,10 +53,10 @@ struct PeerDaemonArgs {
     /// Name of the model that the parent process trains [default: any model]
     #[arg(long, value_name = "NAME")]
     model: Option<String>,
-    /// Exits when all peers have finished all rounds
+    /// Exits when the members have the final model
     #[arg(long)]
     until_done: bool,
-    /// Writes the peer's last model to this file when it exits through --until-done
+    /// Writes the final model to this file whenever a run finishes
     #[arg(long, value_name = "FILE")]
     final_model: Option<PathBuf>,
     #[command(flatten)]
@@ -62,13 +65,31 @@ struct PeerDaemonArgs {
 
 #[derive(Debug, Subcommand)]
 enum PeerCommand {
-    /// Shows a peer's round, members, push-sum mass and consensus distance.
+    /// Creates this site's private key and peer.toml, and appends its public entry to the shared file.
+    ///
+    /// No certificate authority is needed, because the shared file pins each member's certificate.
+    ///
+    /// JSON fields: name, identity, members, entry, fingerprint, until.
+    Init(Box<init::InitArgs>),
+    /// Creates a pinned key for an observer, an operator or a peer's renewal, and appends its public entry.
+    ///
+    /// JSON fields: name, identity, members, entry, fingerprint, until.
+    Key(init::KeyArgs),
+    /// Proposes a further run to the other members, and approves it at this site.
+    ///
+    /// The run starts when the current one is over and `topology.nodes` owners have approved it.
+    ///
+    /// JSON fields: run.
+    Propose(ProposeArgs),
+    /// Shows a peer's round, loss, accuracy, members and result, and what blocks its progress.
     ///
     /// JSON fields: name, run, phase, round, rounds, epoch, incarnation, members, w, holding, account,
-    /// balanced, metrics, topology.
+    /// balanced, metrics, topology, run_id, blockers, warnings, result (digest, mass, members, missing, older, outliers
+    /// and pooled; null until the run has a final model).
+    #[allow(clippy::doc_markdown, reason = "help text")]
     Status {
         #[command(flatten)]
-        who: PeerTarget,
+        who: PeerAccess,
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
@@ -80,22 +101,22 @@ enum PeerCommand {
     /// JSON fields (one object per poll): run, time_ms, ignored, peers. Each peer has name, address,
     /// incarnation, state, suspected_by, last_heard_s, trouble, phase, round, rounds, epoch, w, holding,
     /// account, balanced, consensus_distance, consensus_predicted, mass, mass_published, bytes_sent,
-    /// bytes_received and epsilon.
+    /// bytes_received, epsilon, train_loss, eval_loss, eval_accuracy, blockers and warnings.
     Observe(observe::ObserveArgs),
     /// Exports a peer's de-biased model z = x/w as safetensors.
     ///
     /// JSON fields: run, peer, round, digest, parameters, average, best, file.
     Export(PeerExportArgs),
-    /// Exports the consensus model Σ x / Σ w of all reachable peers as safetensors.
+    /// Exports the final model, or during a run the mean Σ x / Σ w of all reachable peers, as safetensors.
     ///
-    /// JSON fields: run, round, digest, parameters, average, best, untrained, file, peers, mass.
+    /// JSON fields: run, round, digest, parameters, average, best, untrained, file, peers, mass, missing, final.
     Consensus(PeerExportArgs),
-    /// Asks a peer to hand over its mass and leave the run permanently.
+    /// Asks a peer to hand over its mass and leave the run, until it is started again.
     ///
     /// JSON fields: peer, leaving.
     Leave {
         #[command(flatten)]
-        who: PeerTarget,
+        who: PeerAccess,
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
@@ -105,13 +126,29 @@ enum PeerCommand {
 #[derive(Debug, clap::Args)]
 struct PeerExportArgs {
     #[command(flatten)]
-    who: PeerTarget,
+    who: PeerAccess,
     /// Output file
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
     /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
+    /// Prints JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct ProposeArgs {
+    /// Run file (TOML)
+    #[arg(value_name = "RUN.toml")]
+    file: PathBuf,
+    /// Configuration of this site's peer
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Signs the run with this key, for sites that set `policy.submitters`
+    #[arg(long, value_name = "FILE")]
+    signing_key: Option<PathBuf>,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
@@ -128,7 +165,7 @@ pub(crate) fn main(args: PeerArgs) -> Result<(), CommandError> {
 /// Extracts and validates a peer's configuration.
 pub(crate) fn configure(layers: &ConfigLayers) -> Result<node::Settings, CommandError> {
     let config: node::Settings = layers.extract()?;
-    config.check().map_err(CommandError::usage)?;
+    node::check_settings(&config).map_err(CommandError::usage)?;
     Ok(config)
 }
 
@@ -144,7 +181,8 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;
     let first = config.weights.as_deref().map(run::weights::read).transpose()?.map(|given| given.model);
-    let trainers = Trainers::for_peer(&config, parent, first)
+    let trainers = Trainers::start(&node::site_config(&config), parent)
+        .map(|trainers| trainers.with_initial_weights(Some(spec.clone()), first))
         .map_err(|error| CommandError::new(FailureCode::Unavailable, error.to_string()))?;
     lifecycle::runtime()?.block_on(async {
         let cannot = |error| {
@@ -169,21 +207,32 @@ fn serve(args: &PeerDaemonArgs) -> Result<(), CommandError> {
 
 async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
     match ask {
+        PeerCommand::Init(args) => init::init(&args),
+        PeerCommand::Key(args) => init::key(&args),
         PeerCommand::Status { who, json } => {
-            let status = PeerQueryClient::new(&who)?.status(&who.peer).await?;
+            let (client, address) = who.connect()?;
+            let status = client.status(&address).await?;
             output::line(if json { status_json(&status).to_string() } else { status_text(&status) })
         }
+        PeerCommand::Propose(args) => propose(&args),
         PeerCommand::Observe(args) => observe::main(&args).await,
         PeerCommand::Leave { who, json } => {
-            PeerQueryClient::new(&who)?.leave(&who.peer).await?;
+            let (client, address) = who.connect()?;
+            client.leave(&address).await?;
             if json {
-                return output::line(json!({ "peer": who.peer, "leaving": true }));
+                return output::line(json!({ "peer": address, "leaving": true }));
             }
-            output::line(format!("{} is leaving", who.peer))
+            output::line(format!("{address} is leaving"))
         }
         PeerCommand::Export(PeerExportArgs { who, to, force, json }) => {
             output::refuse_existing(&to, force)?;
-            let (header, model) = PeerQueryClient::new(&who)?.model(&who.peer).await?;
+            let (client, address) = who.connect()?;
+            let (header, model) = client.model(&address, None, ModelRequest::default()).await?;
+            if client.status(&address).await.is_ok_and(|status| !status.result.is_empty()) {
+                output::note(
+                    "note: this is one peer's last model; `starling worker export` writes the run's final model",
+                );
+            }
             let peer = header.name.clone();
             let exported = client::write(&header, &model, &to, force)?;
             if !json {
@@ -195,11 +244,19 @@ async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
         }
         PeerCommand::Consensus(PeerExportArgs { who, to, force, json }) => {
             output::refuse_existing(&to, force)?;
-            let found = PeerQueryClient::new(&who)?.consensus(&who.peer).await?;
+            let (client, address) = who.connect()?;
+            let found = client.consensus(&address).await?;
             let exported = client::write(&found.header, &found.model, &to, force)?;
+            if !found.missing.is_empty() {
+                output::note(format!(
+                    "warning: INCOMPLETE RESULT: the model lacks {}",
+                    found.missing.join(", ")
+                ));
+            }
             if json {
                 let mut object = exported.json(&to);
                 (object["peers"], object["mass"]) = (json!(found.peers), json!(found.mass));
+                (object["missing"], object["final"]) = (json!(found.missing), json!(found.is_final));
                 return output::line(object);
             }
             let text =
@@ -209,55 +266,19 @@ async fn run_subcommand(ask: PeerCommand) -> Result<(), CommandError> {
     }
 }
 
-/// Converts a peer's status to its `--json` form.
-pub(crate) fn status_json(status: &PeerStatusReply) -> Value {
-    let parsed = |text: &str| serde_json::from_str::<Value>(text).unwrap_or(Value::Null);
-    let members: Vec<Value> = status
-        .members
-        .iter()
-        .map(|peer| {
-            let incarnation = peer.member.map(|member| member.incarnation);
-            json!({
-                "name": peer.name, "address": peer.address, "incarnation": incarnation, "live": peer.live,
-                "reachable": peer.reachable,
-            })
-        })
-        .collect();
-    json!({
-        "name": status.name, "run": status.run, "phase": status.phase, "round": status.round,
-        "rounds": status.rounds, "epoch": status.epoch, "incarnation": status.member.map(|member| member.incarnation),
-        "members": members, "w": status.w, "holding": status.holding, "account": status.account,
-        "balanced": status.balanced, "metrics": parsed(&status.metrics), "topology": parsed(&status.topology),
-    })
-}
-
-fn status_text(status: &PeerStatusReply) -> String {
-    let value = status_json(status);
-    let metrics = &value["metrics"];
-    let number =
-        |key: &str| metrics[key].as_f64().map_or_else(|| "–".to_owned(), |value| format!("{value:.4e}"));
-    let pairs = [
-        ("peer", format!("{} of {}", status.name, status.run)),
-        ("phase", status.phase.clone()),
-        ("round", format!("{} of {}", status.round, status.rounds)),
-        ("mass", format!("w {:.6}, holding {:.6}, account {:.6}", status.w, status.holding, status.account)),
-        ("mass balance", if status.balanced { "correct" } else { "WRONG" }.to_owned()),
-        (
-            "consensus distance",
-            format!("{} (predicted {})", number("consensus_distance"), number("consensus_predicted")),
-        ),
-    ];
-    let rows: Vec<Vec<String>> = status
-        .members
-        .iter()
-        .map(|peer| {
-            let state = match (peer.live, peer.reachable) {
-                (true, true) => "live",
-                (true, false) => "unreachable",
-                (false, _) => "gone",
-            };
-            vec![peer.name.clone(), state.to_owned(), peer.address.clone()]
-        })
-        .collect();
-    format!("{}\n\n{}", table::pairs(&pairs), table::table(&["member", "state", "address"], &rows))
+fn propose(args: &ProposeArgs) -> Result<(), CommandError> {
+    let settings = configure(&ConfigLayers::read(&args.config)?.flag("run", Some(&args.file)))?;
+    let (_, spec) = read_spec(&args.file)?;
+    let refused = |why: String| locate(&args.file, CommandError::usage(why));
+    let plan = RunPlan::compile(spec.clone(), Target::Peer).map_err(|error| refused(error.to_string()))?;
+    plan.warnings().iter().for_each(|unused| output::note(format!("warning: {unused}")));
+    let key = args.signing_key.as_deref().map(run::signing::load_key).transpose()?;
+    let signature = key.map(|key| run::signing::signature(&spec, &key));
+    let id = node::propose(&settings, &spec, signature).map_err(|error| refused(error.to_string()))?;
+    if args.json {
+        return output::line(json!({ "run": id }));
+    }
+    output::line(format!(
+        "proposed run {id}; while this peer runs, the other owners see it with `starling worker pending`"
+    ))
 }

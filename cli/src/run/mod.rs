@@ -6,7 +6,7 @@ pub(crate) mod export;
 mod follow;
 mod forget;
 mod report;
-mod signing;
+pub(crate) mod signing;
 mod status;
 mod upload;
 mod watch;

@@ -73,7 +73,7 @@ pub(super) fn key(command: &KeyCommand) -> Result<(), CommandError> {
     }
 }
 
-pub(super) fn load_key(file: &Path) -> Result<SigningKey, CommandError> {
+pub(crate) fn load_key(file: &Path) -> Result<SigningKey, CommandError> {
     let code = if file.exists() { FailureCode::Usage } else { FailureCode::NotFound };
     SigningKey::load(file).map_err(|error| CommandError::new(code, format!("signing key: {error}")))
 }
@@ -129,7 +129,7 @@ pub(super) async fn sign(
     output::line(format!("{id}: signed by {} for {} rounds", key.public(), spec.rounds))
 }
 
-fn signature(run_file: &RunSpec, key: &SigningKey) -> v1::RunSignature {
+pub(crate) fn signature(run_file: &RunSpec, key: &SigningKey) -> v1::RunSignature {
     let spec = signed_form(run_file).to_json();
     v1::RunSignature { signature: key.sign(&spec), key: key.public().to_string(), spec }
 }

@@ -178,7 +178,10 @@ fn report_plans(sweep: &Sweep) -> Result<(), CommandError> {
 
 /// Runs `starling simulate`.
 pub(crate) fn main(args: &SimulateArgs) -> Result<(), CommandError> {
-    let text = crate::run_file::inline_analysis_model(&args.file, output::read_settings(&args.file)?)?;
+    let text = crate::run_file::inline_analysis_model(
+        &args.file,
+        crate::run_file::read_without_members(&args.file)?,
+    )?;
     let mut rules = CustomAlgorithmLoader::for_run_file(&args.file);
     let mut sweep = Sweep::read(&text, &args.sets, args.seeds.as_ref(), args.clients, &mut rules)
         .map_err(|problem| CommandError::usage(format!("{}: {problem}", args.file.display())))?;

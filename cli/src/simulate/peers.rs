@@ -9,6 +9,10 @@ pub(super) fn format_summary(summary: &Value, peers: usize, time: &str) -> Strin
     let number = |key: &str| table::or_dash(summary[key].as_f64(), |v| format!("{v:.4e}"));
     let bytes = |key: &str| table::bytes(summary[key].as_u64().unwrap_or(0));
     let text = |key: &str| summary[key].as_str().unwrap_or("–").to_owned();
+    // Byzantine peers are not evaluated.
+    let evaluated =
+        summary["peers"].as_array().into_iter().flatten().filter(|peer| peer["accuracy"].is_number()).count();
+    let peers = if evaluated > 0 { evaluated } else { peers };
     let pairs = [
         (
             "accuracy",
@@ -23,6 +27,7 @@ pub(super) fn format_summary(summary: &Value, peers: usize, time: &str) -> Strin
             "consensus distance",
             format!("{} (predicted: {})", number("consensus_distance"), number("consensus_predicted")),
         ),
+        ("consensus loss", table::or_dash(summary["consensus_loss"].as_f64(), |loss| format!("{loss:.4}"))),
         ("mass", table::or_dash(summary["mass"].as_f64(), |mass| mass.to_string())),
         ("traffic", format!("{} sent by all (virtual)", bytes("bytes_up"))),
         ("time", format!("{time}, memory at most {}", bytes("peak_bytes"))),

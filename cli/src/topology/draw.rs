@@ -1,7 +1,7 @@
 //! Draws a topology as SVG, with nodes on a circle and a weighted arrow for each edge. The rounds of a
 //! time-varying topology appear side by side.
 
-use gossip::MixingSchedule;
+use gossip::{MixingSchedule, topology::node_label};
 use std::{
     f64::consts::{FRAC_PI_2, TAU},
     fmt::Write,
@@ -75,21 +75,25 @@ fn panel(out: &mut String, schedule: &MixingSchedule, round: u64, left: f64, top
             arrow(out, &edge, size);
         }
     }
+    let names = schedule.topology().names();
     for node in 0..nodes {
+        let label = node_label(names, node).replace('&', "&amp;").replace('<', "&lt;");
         let (x, y) = place(node, nodes);
         let own = mixing.column(node).iter().find(|share| share.to == node).map_or(0.0, |share| share.weight);
         let _ = writeln!(
             out,
-            "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"{size:.1}\" fill=\"#f4f6f9\" stroke=\"#3c4048\"><title>node {node} keeps \
-             {}</title></circle>",
+            "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"{size:.1}\" fill=\"#f4f6f9\" stroke=\"#3c4048\"><title>node {label} \
+             keeps {}</title></circle>",
             decimal(own)
         );
         if size > 6.0 {
+            // A name does not fit in the circle, so it goes above or below it.
+            let outwards = if names.is_some() { (1.6 * size).copysign(y - SIDE / 2.0) } else { 0.0 };
             let _ = writeln!(
                 out,
                 "<text x=\"{x:.1}\" y=\"{:.1}\" font-size=\"{:.1}\" text-anchor=\"middle\" \
-                 fill=\"#3c4048\">{node}</text>",
-                y + size * 0.35,
+                 fill=\"#3c4048\">{label}</text>",
+                y + outwards + size * 0.35,
                 size
             );
         }

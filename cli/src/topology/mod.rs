@@ -56,7 +56,7 @@ struct TopologyReportArgs {
     /// Sets a topology key, as under [topology] in a run file; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// File with one edge per line: sender, receiver and, with --set weights=given, the weight
+    /// File with one edge per line: sender and receiver (names or numbers) and, with --set weights=given, the weight
     #[arg(long, value_name = "FILE")]
     edges: Option<PathBuf>,
     /// Mixing mode [default: symmetric for undirected graphs, otherwise push]
@@ -182,15 +182,8 @@ fn schedule(ask: &TopologyReportArgs) -> Result<MixingSchedule, CommandError> {
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
         params.insert(key.to_owned(), value);
     }
-    let mut named = 0;
     if let Some(file) = &ask.edges {
-        let edges = edges(file)?;
-        named = edges.iter().map(|(from, to, _)| from.max(to) + 1).max().unwrap_or(0);
-        let edge = |(from, to, weight): &(u64, u64, Option<f64>)| match weight {
-            Some(weight) => json!([from, to, weight]),
-            None => json!([from, to]),
-        };
-        params.insert("edges".to_owned(), edges.iter().map(edge).collect());
+        params.insert("edges".to_owned(), edges(file)?.into());
     }
     let kind = ask.kind.as_deref().unwrap_or("edges");
     let topology = make(kind, &params).map_err(|error| {
@@ -198,26 +191,35 @@ fn schedule(ask: &TopologyReportArgs) -> Result<MixingSchedule, CommandError> {
         let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
         CommandError::usage(format!("{}{near}", explain(&error.to_string())))
     })?;
-    let nodes = usize::try_from(ask.n.unwrap_or(named).max(1)).unwrap_or(usize::MAX);
+    let nodes = ask.n.and_then(|n| usize::try_from(n).ok()).or(topology.fixed_nodes()).unwrap_or(1);
     MixingSchedule::new(Arc::from(topology), nodes, ask.seed)
         .map_err(|error| CommandError::usage(error.to_string()))
 }
 
-/// Reads the sender, receiver and optional weight on each line. `#` starts a comment.
-fn edges(file: &Path) -> Result<Vec<(u64, u64, Option<f64>)>, CommandError> {
+/// Reads the sender, receiver and optional weight on each line. `#` starts a comment. The first sender
+/// decides whether the file has names or numbers.
+fn edges(file: &Path) -> Result<Vec<Value>, CommandError> {
     let text = output::read_settings(file)?;
     let lines = text.lines().enumerate().map(|(at, line)| (at + 1, line.split('#').next().unwrap_or("")));
     let mut edges = Vec::new();
+    let mut has_names = None;
     for (at, line) in lines.filter(|(_, line)| !line.trim().is_empty()) {
         let wrong = || {
             let text = format!("`{}`, expected SENDER RECEIVER or SENDER RECEIVER WEIGHT", line.trim());
             CommandError::usage(format!("{}: line {at}: {text}", file.display()))
         };
         let parts: Vec<&str> = line.split([' ', '\t', ',']).filter(|part| !part.is_empty()).collect();
-        let id = |part: &str| part.parse::<u64>().map_err(|_| wrong());
+        let mut id = |part: &str| {
+            let number = part.parse::<u64>();
+            if *has_names.get_or_insert(number.is_err()) {
+                Ok(Value::from(part))
+            } else {
+                number.map(Value::from).map_err(|_| wrong())
+            }
+        };
         edges.push(match parts[..] {
-            [from, to] => (id(from)?, id(to)?, None),
-            [from, to, weight] => (id(from)?, id(to)?, Some(weight.parse().map_err(|_| wrong())?)),
+            [from, to] => json!([id(from)?, id(to)?]),
+            [from, to, weight] => json!([id(from)?, id(to)?, weight.parse::<f64>().map_err(|_| wrong())?]),
             _ => return Err(wrong()),
         });
     }

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 /// Flags that locate the local worker, which does not have to be running.
 #[derive(Debug, clap::Args)]
 pub(super) struct ApprovalArgs {
-    /// Worker configuration file
+    /// Configuration file of the worker or peer
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     /// Worker state folder [default: from the configuration]
@@ -30,7 +30,7 @@ impl ApprovalArgs {
     fn load(&self) -> Result<Config, CommandError> {
         // The worker may get its name from a flag, and nothing here depends on the name.
         let layers = ConfigLayers::read(&self.config)?.flag("name", Some("worker"));
-        layers.flag("state_dir", self.state_dir.as_ref()).extract().map(::worker::Settings::into_released)
+        layers.flag("state_dir", self.state_dir.as_ref()).extract_site()
     }
 }
 

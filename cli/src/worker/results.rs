@@ -19,7 +19,8 @@ use std::{
 /// metrics exist for the rounds of `evaluation.federated`. The worker does not have to be running.
 ///
 /// JSON fields without RUN (one object per run): run, name, coordinator, started, state (unfinished,
-/// awaiting_model, finished or cancelled), parameters, round, digest, personal_digest. With RUN (one object per
+/// awaiting_model, finished or cancelled), parameters, round, digest, personal_digest, warnings, pooled (the
+/// metrics of a decentralised run over all sites). With RUN (one object per
 /// round): round, examples, train_loss, predictions, shared and personal (both with metrics by name).
 #[derive(Debug, clap::Args)]
 #[allow(clippy::doc_markdown, reason = "help text")]
@@ -38,7 +39,7 @@ pub(super) struct ResultsArgs {
 /// If the run personalises its model, this is the site's personalised model. The command reads only the worker's
 /// state folder. `starling predict`, `starling evaluate` and `starling.torch.load` read the file.
 ///
-/// JSON fields: run, round, digest, parameters, personalised, untrained, file.
+/// JSON fields: run, round, digest, parameters, personalised, untrained, file, warnings.
 #[derive(Debug, clap::Args)]
 pub(super) struct ExportArgs {
     /// ID or name of the run
@@ -116,6 +117,7 @@ pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
     let mut local = LocalRuns::read(&args.place)?;
     let Some(wanted) = &args.run else {
         list(&local.runs, args.json)?;
+        local.runs.iter().for_each(show_warnings);
         return local.damage.map_or(Ok(()), |error| Err(error.into()));
     };
     let run = local.find(wanted)?;
@@ -124,6 +126,14 @@ pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
         return rounds.iter().try_for_each(|round| output::line(json!(round)));
     }
     output::line(metrics_table(&rounds))?;
+    if !run.pooled_metrics().is_empty() {
+        let metrics = run.pooled_metrics().iter().map(|(name, value)| (name, *value));
+        output::line(format!(
+            "\nfinal model, pooled over the sites: {}",
+            crate::peer::status::format_metrics(metrics)
+        ))?;
+    }
+    show_warnings(&run);
     if rounds.iter().all(|round| round.predictions.is_none()) {
         output::note(
             "note: this site has no held-out metrics, because the run did not evaluate here (`evaluation.federated`); \
@@ -131,6 +141,12 @@ pub(super) fn show(args: &ResultsArgs) -> Result<(), CommandError> {
         );
     }
     Ok(())
+}
+
+fn show_warnings(run: &SiteRun) {
+    for warning in run.warnings() {
+        output::note(format!("warning: {}: {warning}", run.id));
+    }
 }
 
 fn list(runs: &[SiteRun], json: bool) -> Result<(), CommandError> {
@@ -142,6 +158,7 @@ fn list(runs: &[SiteRun], json: bool) -> Result<(), CommandError> {
                 "run": run.id, "name": run.name, "coordinator": run.coordinator, "started": run.started,
                 "state": run.state, "parameters": run.parameters, "round": round(run),
                 "digest": digest(ModelKind::Shared), "personal_digest": digest(ModelKind::Personal),
+                "warnings": run.warnings(), "pooled": run.pooled_metrics(),
             }))
         });
     }
@@ -207,6 +224,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
             run.id
         ));
     }
+    show_warnings(&run);
     if let Some(warning) = untrained_warning(&model.untrained) {
         output::note(format!("warning: {warning}"));
     }
@@ -214,6 +232,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CommandError> {
         return output::line(json!({
             "run": run.id, "round": model.round, "digest": model.digest, "parameters": run.parameters,
             "personalised": is_personal, "untrained": model.untrained, "file": args.to.to_string_lossy(),
+            "warnings": run.warnings(),
         }));
     }
     let what = if is_personal { "personalised" } else { "shared" };

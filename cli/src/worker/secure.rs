@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// Flags that locate the local worker, which does not have to be running.
 #[derive(Debug, clap::Args)]
 pub(super) struct LocalWorker {
-    /// Worker configuration file [default: environment variables and the default state folder]
+    /// Configuration file of the worker or peer [default: environment variables and the default state folder]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Worker state folder [default: from the configuration]
@@ -28,7 +28,7 @@ impl LocalWorker {
             // Nothing here depends on the name.
             None => ConfigLayers::without_file().flag("name", Some("worker")),
         };
-        layers.flag("state_dir", self.state_dir.as_ref()).extract().map(::worker::Settings::into_released)
+        layers.flag("state_dir", self.state_dir.as_ref()).extract_site()
     }
 
     /// Returns the worker's state folder, or fails if there is none.

@@ -350,7 +350,7 @@ fn distant_peers_learn_less_and_runs_without_a_guarantee_are_refused() {
     };
     let found = json(&write(6, ""));
     let at = |matrix: &Value, v: usize, u: usize| matrix[v][u].as_f64().unwrap();
-    let (proved, linear) = (&found["epsilon"], &found["linear"]["epsilon"]);
+    let (proved, linear) = (&found["training"]["epsilon"], &found["linear"]["epsilon"]);
     // μ = 2/10·√rounds. A neighbour sees all six rounds, and the farthest peer sees only the first three.
     let epsilon = |mu: f64| privacy::Mu::new(mu).unwrap().epsilon(1e-5);
     assert!((at(proved, 0, 1) - epsilon(0.2 * 6.0_f64.sqrt())).abs() < 1e-9, "{found}");
@@ -361,15 +361,19 @@ fn distant_peers_learn_less_and_runs_without_a_guarantee_are_refused() {
         assert!(at(linear, 0, u) <= at(proved, 0, u) && at(linear, 0, u) > 0.0, "{found}");
     }
     assert!(at(linear, 0, 4) < 0.5 * at(linear, 0, 1), "{found}");
-    assert_eq!(json(&write(1, ""))["linear"]["proved"], true);
+    // The final model carries all six rounds to every peer.
+    assert_eq!(found["epsilon"][0][4], found["everybody"]);
     let unknown = json(&write(6, ",barrier='asynchronous'"));
-    assert!(unknown["linear"].is_null() && at(&unknown["epsilon"], 0, 4) == at(proved, 0, 1), "{unknown}");
+    assert!(
+        unknown["linear"].is_null() && at(&unknown["training"]["epsilon"], 0, 4) == at(proved, 0, 1),
+        "{unknown}"
+    );
     let drawing = folder.path().join("pairs.svg");
     let drawn = format!("{} --svg {}", write(6, ""), drawing.to_str().unwrap());
     assert_eq!(json(&drawn)["drawing"], drawing.to_str().unwrap());
     let svg = std::fs::read_to_string(&drawing).unwrap();
-    // Two 8 × 8 matrices: the proven bound, and the estimate that credits intermediate noise.
-    assert!(svg.matches("<rect x=").count() == 128 && svg.contains("non-adaptive updates"), "{svg}");
+    // Three 8 × 8 matrices: with and before the final model, and the estimate that credits intermediate noise.
+    assert!(svg.matches("<rect x=").count() == 192 && svg.contains("non-adaptive updates"), "{svg}");
     assert_fails(&drawn, 73, &["--force"]);
     let text = starling(&write(6, ""));
     assert!(String::from_utf8_lossy(&text.stdout).contains("an adversary who sees all messages"));

@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn every_rpc_has_a_permission_and_every_permission_an_rpc() {
         // The coordinator serves neither the peer service, which has its own table, nor the provider service.
-        let others = ["/starling.v1.Peers/", "/starling.v1.Provider/"];
+        let others = ["/starling.v1.Peers/", "/starling.v1.PeerRouting/", "/starling.v1.Provider/"];
         let own = |path: &String| !others.iter().any(|other| path.starts_with(other));
         let served: Vec<String> = proto::rpc_paths().into_iter().filter(own).collect();
         assert!(served.len() > 10, "{served:?}");

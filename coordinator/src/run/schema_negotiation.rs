@@ -13,7 +13,8 @@ use proto::{
         RunSpec, SpecError,
         plan::unused_with_schema,
         schema::{
-            NegotiatedSchema, SITE_DIFFERENCE, Schema, SiteDescription, negotiate_schema, placeholder_label,
+            NegotiatedSchema, SITE_DIFFERENCE, Schema, SiteDescription, merge_sent_descriptions,
+            merge_valid_descriptions, placeholder_label,
         },
     },
     v1::RunAlert,
@@ -69,8 +70,9 @@ pub(super) async fn negotiate(
     descriptions: BTreeMap<String, String>,
 ) -> Result<(RunRecord, Vec<String>), String> {
     let founders = descriptions.keys().cloned().collect();
-    let agreed =
-        tokio::task::spawn_blocking(move || merge(descriptions)).await.map_err(|error| error.to_string())?;
+    let agreed = tokio::task::spawn_blocking(move || merge_sent_descriptions(descriptions))
+        .await
+        .map_err(|error| error.to_string())?;
     let NegotiatedSchema { schema, mut notes } = agreed
         .map_err(|why| format!("the sites' data `{}` do not fit together: {why}", record.spec.data.name))?;
     let mut record = record.clone();
@@ -122,7 +124,7 @@ pub fn adopt_schema(spec: &mut RunSpec, schema: Schema, notes: &[String]) -> Res
 /// # Errors
 /// Returns every conflict that prevents a common schema.
 pub fn merge_descriptions(sites: Vec<SiteDescription>) -> Result<NegotiatedSchema, String> {
-    merge_valid(sites.into_iter().map(|site| {
+    merge_valid_descriptions(sites.into_iter().map(|site| {
         let name = match &site {
             SiteDescription::Table(table) => &table.site,
             SiteDescription::Images(images) => &images.site,
@@ -130,33 +132,4 @@ pub fn merge_descriptions(sites: Vec<SiteDescription>) -> Result<NegotiatedSchem
         };
         (name.clone(), Ok(vec![site]))
     }))
-}
-
-/// Parses and merges the descriptions that workers have sent.
-fn merge(descriptions: BTreeMap<String, String>) -> Result<NegotiatedSchema, String> {
-    let parse = |text: String| serde_json::from_str(&text).map_err(|error| error.to_string());
-    merge_valid(descriptions.into_iter().map(|(worker, text)| (worker, parse(text))))
-}
-
-/// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
-fn merge_valid(
-    descriptions: impl Iterator<Item = (String, Result<Vec<SiteDescription>, String>)>,
-) -> Result<NegotiatedSchema, String> {
-    let mut sites = Vec::new();
-    let mut unusable = Vec::new();
-    for (worker, read) in descriptions {
-        let checked = read.and_then(|descriptions| {
-            descriptions.iter().try_for_each(SiteDescription::check).map_err(|error| error.to_string())?;
-            Ok(descriptions)
-        });
-        match checked {
-            Ok(descriptions) => sites.extend(descriptions),
-            Err(why) => unusable.push(format!("the data description from {worker} is invalid: {why}")),
-        }
-    }
-    if sites.is_empty() {
-        return Err(unusable.join("; "));
-    }
-    let agreed = negotiate_schema(sites).map_err(|faults| faults.to_string())?;
-    Ok(NegotiatedSchema { notes: [unusable, agreed.notes].concat(), ..agreed })
 }

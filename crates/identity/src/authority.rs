@@ -142,6 +142,11 @@ impl CertificateAuthority {
         bundle::certificate_to_pem(&self.certificate)
     }
 
+    /// Returns an issued certificate followed by the authority's, in PEM.
+    pub fn chain_pem(&self, issued: &CertificateDer<'_>) -> String {
+        bundle::certificate_to_pem(issued) + &self.certificate_pem()
+    }
+
     /// Returns the authority's fingerprint, which is included in join tokens.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::from_certificate(&self.certificate)

@@ -91,6 +91,19 @@ impl IdentityBundle {
             .map_err(|error| AuthorityError::Make(error.to_string()))
     }
 
+    /// Generates a key and a certificate for others to pin. The issuer's key is discarded.
+    ///
+    /// # Errors
+    /// Fails if key generation or signing fails.
+    pub fn self_issued(role: Role, name: &str, validity: ValidityPeriod) -> Result<Self, AuthorityError> {
+        Self::issue(&CertificateAuthority::create("self-issued", validity)?, role, name, &[], validity)
+    }
+
+    /// Returns the fingerprint of the holder's certificate.
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint::from_certificate(&self.certificate)
+    }
+
     fn new(
         key: String,
         certificate: CertificateDer<'static>,
@@ -195,6 +208,14 @@ impl SigningRequest {
     pub fn der(&self) -> Result<Vec<u8>, IdentityError> {
         let request = CertificateParams::default().serialize_request(&self.key);
         Ok(request.map_err(library_error)?.der().to_vec())
+    }
+
+    /// Returns the self-signed request in PEM.
+    ///
+    /// # Errors
+    /// Fails if signing fails.
+    pub fn pem(&self) -> Result<String, IdentityError> {
+        Ok(encode_pem("CERTIFICATE REQUEST", &self.der()?))
     }
 
     /// Durably stores the issued certificate with its key, and deletes the pending request. `trusted` is the

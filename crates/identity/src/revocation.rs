@@ -165,7 +165,7 @@ impl SharedRevocations {
                 std::future::pending::<()>().await;
             }
         };
-        RevocableStream { io, cut: Some(Box::pin(cut)) }
+        RevocableStream::until(io, cut)
     }
 }
 
@@ -174,6 +174,13 @@ pub struct RevocableStream<S> {
     io: S,
     /// Completes on revocation. `None` once the connection has been cut.
     cut: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl<S> RevocableStream<S> {
+    /// Wraps a connection so that it fails once `cut` completes.
+    pub fn until(io: S, cut: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { io, cut: Some(Box::pin(cut)) }
+    }
 }
 
 impl<S> fmt::Debug for RevocableStream<S> {

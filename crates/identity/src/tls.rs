@@ -101,10 +101,17 @@ pub fn server(
             .allow_unauthenticated()
             .build()
             .map_err(library_error)?;
+    server_with_verifier(current, Arc::new(SkewTolerantVerifier(verifier)))
+}
+
+pub(crate) fn server_with_verifier(
+    current: Arc<CurrentCertificate>,
+    verifier: Arc<dyn ClientCertVerifier>,
+) -> Result<Arc<ServerConfig>, IdentityError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(library_error)?
-        .with_client_cert_verifier(Arc::new(SkewTolerantVerifier(verifier)))
+        .with_client_cert_verifier(verifier)
         .with_cert_resolver(current);
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -123,11 +130,18 @@ pub fn client(
     let roots = roots(authority).map_err(library_error)?;
     let verifier =
         WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(library_error)?;
+    client_with_verifier(current, Arc::new(SkewTolerantVerifier(verifier)))
+}
+
+pub(crate) fn client_with_verifier(
+    current: Arc<CurrentCertificate>,
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> Result<Arc<ClientConfig>, IdentityError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(library_error)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(SkewTolerantVerifier(verifier)))
+        .with_custom_certificate_verifier(verifier)
         .with_client_cert_resolver(current);
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();

@@ -9,7 +9,7 @@ use std::{fmt, str::FromStr};
 
 const PREFIX: &str = "starling1";
 
-/// BLAKE3 of the authority's certificate.
+/// BLAKE3 of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint([u8; 32]);
 
@@ -17,6 +17,11 @@ impl Fingerprint {
     /// Computes the fingerprint of a DER certificate.
     pub fn from_certificate(certificate: &[u8]) -> Self {
         Self(*blake3::hash(certificate).as_bytes())
+    }
+
+    /// Parses the 64 hexadecimal digits that `Display` writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        blake3::Hash::from_hex(text).ok().map(|hash| Self(*hash.as_bytes()))
     }
 }
 

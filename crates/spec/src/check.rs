@@ -13,10 +13,12 @@ use crate::{
     limits,
     names::RunId,
     nearest,
+    peer_machine::{built_in_algorithm, clip_radius},
     plan::{self, Pipeline, Target},
     schema::Schema,
 };
 use algorithms::{cohort::sampler::CohortSampler, fold};
+use gossip::{robust::RobustMean, rules::gossip_diloco::OuterOptimizer};
 
 /// An error in a run file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -118,6 +120,8 @@ impl RunSpec {
         if self.mode == RunMode::Decentralised {
             model_selection::check_best(self)?;
             self.mixing()?;
+            check_vetting(self)?;
+            combiner::check(self)?;
             private_peers::check(self)?;
             check_model(self)?;
             check_data(self)?;
@@ -142,9 +146,7 @@ impl RunSpec {
         if let Some(averages) = &self.average {
             averages.validate(self.rounds).map_err(|error| SpecError::new("average", error.to_string()))?;
         }
-        require(self.vetting.max_norm.is_none_or(|norm| norm > 0.0), "vetting.max_norm", || {
-            "expected a number above 0".into()
-        })
+        check_vetting(self)
     }
 
     /// Checks that a model with the capabilities `can` (from `Hello.models`) can train this run.
@@ -167,6 +169,27 @@ impl RunSpec {
     pub fn mixing(&self) -> Result<MixingSpec, SpecError> {
         topology::mixing(self)
     }
+
+    /// Returns whether the final model of this decentralised run must be [`Self::robust_mean`] instead of `Σx/Σw`.
+    pub fn needs_robust_mean(&self) -> bool {
+        clip_radius(self).is_some()
+    }
+
+    /// Starts the robust mean of models with `parameters` values, if the run needs one.
+    pub fn robust_mean(&self, parameters: usize) -> Option<RobustMean> {
+        clip_radius(self).map(|radius| RobustMean::new(radius, parameters))
+    }
+
+    /// Returns the optimiser that a peer applies to its local change, if the algorithm has one.
+    pub fn peer_outer_optimizer(&self) -> Option<OuterOptimizer> {
+        built_in_algorithm(self)?.outer_optimizer()
+    }
+}
+
+fn check_vetting(spec: &RunSpec) -> Result<(), SpecError> {
+    require(spec.vetting.max_norm.is_none_or(|norm| norm > 0.0), "vetting.max_norm", || {
+        "expected a number above 0".into()
+    })
 }
 
 fn check_model(spec: &RunSpec) -> Result<(), SpecError> {

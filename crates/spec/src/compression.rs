@@ -9,7 +9,7 @@ type Keys = serde_json::Map<String, serde_json::Value>;
 
 /// Update compression: the compressor's `kind`, the parameters of that kind, and `feedback`.
 ///
-/// Sizes are given for a model with d parameters.
+/// Sizes are given for a model with d parameters. Decentralised runs support only `bf16`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "Keys", into = "Keys")]
 #[schemars(!try_from, !into)]

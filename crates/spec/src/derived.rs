@@ -401,12 +401,14 @@ impl RunSpec {
 
     /// Returns the inputs to a private peer's privacy plan, for a model of `length` parameters.
     pub fn peer_facts(&self, length: usize) -> RunDimensions {
+        let is_dp_sgd =
+            self.pipeline().is_gossip() && self.pipeline().noise() == Some(crate::plan::Noise::Records);
         let whole = |number: u64| NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN);
         RunDimensions {
             rounds: whole(self.rounds),
             parameters: whole(length as u64),
             clients: NonZeroU64::MIN,
-            local_steps: NonZeroU64::MIN,
+            local_steps: whole(self.local.steps.filter(|_| is_dp_sgd).unwrap_or(1).into()),
         }
     }
 

@@ -4,7 +4,7 @@
 //! The run file only names the model. Its tensor layout is added when the run is opened, so that each worker
 //! can compare its copy of the model before the first round.
 
-use super::{RunMode, RunSpec, SpecError, check::require};
+use super::{RunMode, RunSpec, SpecError, check::require, peer_algorithm};
 use crate::{
     names::RunId,
     pretrained::{self, PRETRAINED},
@@ -22,7 +22,7 @@ use std::sync::Arc;
 const CUSTOM_LOOP_ALGORITHMS: &str =
     "fedavg, fedavgm, fedadam, fedyogi, fedadagrad or fedinit around one of them";
 /// The most common reason why an algorithm cannot be used with a custom training loop.
-const CORRECTS: &str = "corrects each local step";
+pub(super) const CORRECTS: &str = "corrects each local step";
 
 /// A custom model, such as a PyTorch module, that workers provide.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -106,6 +106,13 @@ pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), Spec
          another mechanism"
             .into()
     })?;
+    let splits_sam_batches =
+        spec.local.accumulate > 1 && spec.mixing().is_ok_and(|mixing| mixing.local.rho != 0.0);
+    require(!splits_sam_batches, "local.accumulate", || {
+        "`algorithm.rho` takes two gradients per batch, so a custom model cannot split batches; leave the \
+         key out"
+            .into()
+    })?;
     if answers("gradient") || each {
         return Ok(());
     }
@@ -117,11 +124,6 @@ pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), Spec
 
 /// Checks that workers with a custom training loop can take part in the run.
 pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
-    require(spec.mode != RunMode::Decentralised, "mode", || {
-        "peers do not support a custom training loop or optimiser; use a model that provides gradients, such as \
-         `starling.torch.Torch` without `optimizer`"
-            .into()
-    })?;
     require(spec.local.optimizer.is_plain(), "local.optimizer", || {
         "a custom training loop uses its own optimizer; leave the key out".into()
     })?;
@@ -131,6 +133,9 @@ pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
         require(!is_set, key, || {
             "a custom training loop must apply this setting itself; leave the key out".into()
         })?;
+    }
+    if spec.mode == RunMode::Decentralised {
+        return peer_algorithm::check_custom_loop(spec);
     }
     let algorithm = spec.algorithm.make()?;
     // Inspect the formulas of a custom algorithm, because its correction may be zero at the probed values.
@@ -231,8 +236,6 @@ mod tests {
         }
         let clipped = run("[local]\nclip=1.0\n").unwrap().check_custom_loop().unwrap_err().to_string();
         assert!(clipped.contains("local.clip: a custom training loop"), "{clipped}");
-        let peers = RunSpec { mode: RunMode::Decentralised, ..run("").unwrap() }.check_custom_loop();
-        assert!(peers.unwrap_err().to_string().contains("peers do not support a custom training loop"));
         let error = runs("scaffold").unwrap_err().to_string();
         assert!(error.contains("`scaffold` corrects each local step") && error.contains("fedavg"), "{error}");
     }

@@ -43,6 +43,7 @@ mod omitted_lr;
 mod optimizer;
 
 mod peer_algorithm;
+mod peer_machine;
 mod personal;
 pub mod plan;
 mod prediction_target;
@@ -77,6 +78,7 @@ pub use model::{ModelSpec, PromptSpec, ResnetStem};
 pub use noise_shares::SHARES;
 pub use omitted_lr::OmittedLr;
 pub use optimizer::Optimizer;
+pub use peer_machine::MachineStart;
 pub use personal::{PersonalSpec, TrainingOrder};
 pub use prediction_target::PredictionTarget;
 pub use printable::escape_control_characters;
@@ -345,7 +347,8 @@ pub struct CohortSpec {
     /// private mean. It is declared so that ε and the model do not depend on which workers happen to be
     /// connected.
     pub population: Option<u64>,
-    /// Minimum number of updates needed to commit a round. Default: 1.
+    /// Minimum number of updates needed to commit a round. In a decentralised run, the quorum: peers pause while fewer
+    /// members can reach each other. Default: 1.
     pub min_updates: usize,
     /// Number of eligible workers that must be connected before the first round starts. Default: 1.
     pub min_workers: usize,
@@ -449,7 +452,7 @@ pub struct UpdateValidationSpec {
     /// Maximum L2 norm of an uploaded vector, above 0. By default, only the range of the fixed-point format
     /// limits an update.
     pub max_norm: Option<f64>,
-    /// Number of consecutive rejected updates after which a worker is quarantined. Default: 3.
+    /// Number of consecutive rejected updates after which a worker or peer is quarantined. Default: 3.
     pub quarantine_after: u32,
 }
 

@@ -80,7 +80,8 @@ impl RunSpec {
 
 /// Only a custom model can have its own learning rate, so every other run states the default.
 pub(super) fn state_unless_custom(spec: &mut RunSpec) {
-    if spec.local.omits_lr() && spec.algorithm.uses(diloco::RULE.name) {
+    let uses_adamw = spec.algorithm.uses(diloco::RULE.name) || spec.peer_outer_optimizer().is_some();
+    if spec.local.omits_lr() && uses_adamw {
         (spec.local.lr, spec.local.omitted_lr) = (ADAMW_LR, OmittedLr(false));
     }
     spec.local.omitted_lr.0 &= spec.external().is_some();

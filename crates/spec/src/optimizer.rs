@@ -24,7 +24,7 @@ use std::sync::Arc;
 const ASSUMES_PLAIN_SGD: &str = "assumes plain SGD when it uses a worker's steps and learning rate";
 
 /// Optimiser for the local steps, with the same formulas as `torch.optim`. Its state is reset in each round,
-/// except with `diloco`.
+/// except with `diloco` and `gossip-diloco`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Optimizer {
@@ -129,7 +129,7 @@ pub(super) fn check_keys(spec: &RunSpec) -> Result<(), SpecError> {
     }
 }
 
-fn check_adam_clipping(spec: &RunSpec) -> Result<(), SpecError> {
+pub(super) fn check_adam_clipping(spec: &RunSpec) -> Result<(), SpecError> {
     require(spec.local.clip_mode == ClipMode::Clean, "local.clip_mode", || {
         "`compat` applies only to SGD; expected `clean` with Adam".into()
     })

@@ -1,6 +1,8 @@
 //! Requirements that a decentralised algorithm places on the rest of the run file.
 
-use super::{RunSpec, SpecError, check::require, topology::PeerWeighting};
+use super::{
+    MixingSpec, RunSpec, SpecError, check::require, external::CORRECTS, optimizer, topology::PeerWeighting,
+};
 use algorithms::{compress::Compressor, custom::PeerProgram};
 use gossip::{
     MixingSchedule,
@@ -49,9 +51,25 @@ pub(super) fn check(
         "peers would reveal their number of training examples, which [privacy] does not cover; expected \"peers\""
             .into()
     })?;
-    if !matches!(method, MixingMethod::Compressed { .. } | MixingMethod::Relay) {
-        return Ok(None);
+    if chosen.rule.outer_optimizer().is_some() {
+        require(spec.local.optimizer.momentum().is_none(), "local.optimizer", || {
+            format!("`{name}` keeps the state of `adamw` or `adam` across rounds; expected one of them")
+        })?;
+        optimizer::check_adam_clipping(spec)?;
     }
+    if !matches!(method, MixingMethod::Compressed { .. } | MixingMethod::Relay) {
+        require(spec.compression.is_none_or(|keys| keys.feedback), "compression.feedback", || {
+            "a peer always keeps its rounding remainder, which preserves the mean model; leave the key out"
+                .into()
+        })?;
+        return Ok(spec.compression.map(|keys| keys.compressor));
+    }
+    require(spec.compression.is_none(), "compression", || match method {
+        MixingMethod::Relay => {
+            format!("`{name}` relays sums, which rounding would change; remove the section")
+        }
+        _ => format!("`{name}` compresses with `algorithm.compressor`; remove the section"),
+    })?;
     require(barrier == RoundBarrier::Synchronous, "topology.barrier", || {
         format!("`{name}` needs synchronous rounds, expected \"synchronous\"")
     })?;
@@ -91,12 +109,41 @@ pub(super) fn check_custom_algorithm(spec: &RunSpec, program: &PeerProgram) -> R
     })
 }
 
+/// Checks that the algorithm needs only the final weights of a local run, which is all that a custom loop provides.
+pub(super) fn check_custom_loop(spec: &RunSpec) -> Result<(), SpecError> {
+    let MixingSpec { config, local, own, .. } = spec.mixing()?;
+    let corrects = matches!(config.method, MixingMethod::Momentum { .. } | MixingMethod::Tracking);
+    for (applies, key, reason) in [
+        (corrects, "kind", CORRECTS),
+        (
+            own.is_some_and(|program| program.takes_gradients()),
+            "kind",
+            "takes gradients from plain SGD steps",
+        ),
+        (spec.peer_outer_optimizer().is_some(), "kind", "keeps the state of its own AdamW optimiser"),
+        (local.rho != 0.0, "rho", "with `rho` above 0 takes two gradients in each step"),
+        (local.momentum != 0.0, "momentum", "with `momentum` above 0 has its own local update rule"),
+        (local.prox != 0.0, "prox", "with `prox` above 0 corrects each local step"),
+    ] {
+        require(!applies, &format!("algorithm.{key}"), || {
+            format!(
+                "`{}` {reason}, which a custom training loop or optimiser does not support; use a model that provides \
+                 gradients (`starling.torch.Torch` without `optimizer`), or plain `sgp`, `dfedavg` or `clipped-gossip`",
+                spec.algorithm.label()
+            )
+        })?;
+    }
+    Ok(())
+}
+
 /// Returns the message size as a linear function of the parameter count. For a compressor, the slope is
 /// measured on a long vector.
 pub(super) fn message_size(method: MixingMethod, compressor: Option<Compressor>) -> ByteCost {
     let plain = |per_parameter, fixed| ByteCost { per_parameter, fixed };
     match (method, compressor) {
-        (MixingMethod::Tracking, _) => plain(8.0, 0.0),
+        (MixingMethod::Tracking, _) => {
+            plain(2.0 * message_size(MixingMethod::Average, compressor).per_parameter, 0.0)
+        }
         (MixingMethod::Relay, _) => plain(4.0, 4.0),
         // The size of a low-rank message depends on the tensor shapes, which are unknown here.
         (_, None | Some(Compressor::LowRank { .. })) => plain(4.0, 0.0),

@@ -36,7 +36,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
 }
 
 /// Validates a DP-SGD run, which must not use a worker's records outside the accounted steps.
-fn check_dp_sgd(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecError> {
+pub(super) fn check_dp_sgd(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecError> {
     let drawn = matches!(privacy.sampling(), Sampling::Poisson { .. } | Sampling::Everyone);
     require(drawn, "privacy.sampling", || {
         "`dp_sgd` samples the records of each step; expected `poisson` or `everyone`".into()

@@ -1,10 +1,16 @@
 //! Validation of decentralised runs with a `[privacy]` section. Each peer adds noise to its own update before
 //! it sends anything derived from that update.
 
-use super::{RunSpec, SpecError, check::require};
+use super::{RunSpec, SpecError, check::require, plan::Noise, private::check_dp_sgd};
 
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(privacy) = &spec.privacy else { return Ok(()) };
+    if spec.pipeline().noise() == Some(Noise::Records) {
+        check_dp_sgd(spec, privacy)?;
+        require(spec.mixing()?.local.rho == 0.0, "algorithm.rho", || {
+            "SAM takes two gradients of the same records in a step, which `dp_sgd` does not account for; expected 0".into()
+        })?;
+    }
     require(privacy.participation().is_none(), "privacy.participation", || {
         "every peer trains in every round: expected `sampling = { kind = \"everyone\" }` instead".into()
     })?;

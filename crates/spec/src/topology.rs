@@ -114,7 +114,7 @@ pub struct MixingSpec {
     pub local: LocalStepConfig,
     /// Formulas of a custom algorithm, which replace the built-in local training.
     pub own: Option<Arc<PeerProgram>>,
-    /// The compressor, for algorithms that send compressed model differences.
+    /// The compressor of model differences, for algorithms that send them. Otherwise that of `[compression]`.
     pub compressor: Option<Compressor>,
     /// Number of gossip steps per training round.
     pub repeats: u64,
@@ -202,11 +202,12 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<MixingSpec, SpecError> {
     if config.mode == report::MixingMode::Symmetric && !schedule.symmetric() {
         let kind = &section.kind;
         let algorithm = spec.algorithm.label();
+        let hint = if kind == "edges" { " (`directed = false`)" } else { "" };
         return wrong(
             "topology.kind",
             format!(
                 "`{kind}` has mixing matrices that are not symmetric, but `{algorithm}` needs symmetric \
-                 ones; use an undirected graph, or `sgp`"
+                 ones; use an undirected graph{hint}, or `sgp`"
             ),
         );
     }

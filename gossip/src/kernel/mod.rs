@@ -1,6 +1,7 @@
 //! Vector arithmetic for mixing, both for a single peer (adding or splitting off a share) and for all nodes
 //! at once in simulations and tests. Sums run in ascending sender order, so results are bit-reproducible.
 
+pub(crate) mod bf16;
 mod relay;
 mod slices;
 

@@ -12,6 +12,7 @@ use super::link::LinkLedger;
 use super::link_payloads::{compensate_missed_rounds, has_valid_count};
 use super::message::{Payload, RefusalReason, Transfer, TransferKind, TransferVerdict};
 use super::mixer::Mixer;
+use super::options::TransferOptions;
 use super::{Member, PeerMachineConfig, PeerState, RoundPhase};
 use crate::kernel::Scalar;
 
@@ -28,9 +29,10 @@ pub(super) fn send_offers<T: Scalar>(
     config: &PeerMachineConfig,
     column: Vec<(Member, f64)>,
     now: u64,
+    options: TransferOptions,
 ) {
     let by_link = config.method.has_per_link_payload();
-    let model = (!by_link).then(|| Payload::from(state.x.clone()));
+    let model = (!by_link).then(|| options.encode_model(state.x.clone().into()));
     state.base = model.clone().filter(|_| config.is_synchronous());
     let (round, epoch) = state.round_and_epoch();
     let me = state.me;
@@ -45,6 +47,7 @@ pub(super) fn send_offers<T: Scalar>(
 /// The parts of a node's round state that determine how it handles exchanges.
 pub(super) struct ExchangeContext<'a, T> {
     pub(super) graph: &'a EpochGraph,
+    pub(super) options: TransferOptions,
     pub(super) round: u64,
     pub(super) phase: RoundPhase,
     /// The model after training, while a synchronous round is open.
@@ -83,6 +86,8 @@ impl<T: Scalar> ExchangeContext<'_, T> {
             return Some(TransferVerdict::Answered(mine));
         }
         let mine = self.base.cloned().unwrap_or_else(|| Payload::from(mixer.x.clone()));
+        let mine = self.options.encode_model(mine);
+        let weight = self.options.clipped_weight(weight, &mine, &offer.payload);
         mixer.move_towards(peer, offer, weight, ExchangedPayloads { mine: &mine, theirs: &offer.payload });
         Some(TransferVerdict::Answered(mine))
     }
@@ -112,7 +117,10 @@ impl<T: Scalar> ExchangeContext<'_, T> {
                     ends,
                 );
             }
-            TransferKind::Offer { weight } if sound => mixer.move_towards(peer, offer, weight, ends),
+            TransferKind::Offer { weight } if sound => {
+                let weight = self.options.clipped_weight(weight, ends.mine, ends.theirs);
+                mixer.move_towards(peer, offer, weight, ends);
+            }
             _ => {
                 return Err(format!(
                     "peer {peer} answered with a payload that is not finite or has the wrong length"

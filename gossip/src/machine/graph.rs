@@ -3,7 +3,8 @@
 //! The graph is derived from the configuration and the membership. It is rebuilt for each epoch and never
 //! stored.
 
-use super::{MachineError, Member, MixingMethod, MixingMode, PeerMachineConfig};
+use super::custom_graph::CustomGraph;
+use super::{MachineError, Member, Membership, MixingMethod, MixingMode, PeerMachineConfig};
 use crate::{MixingSchedule, MixingShare, Params, make};
 use std::sync::Arc;
 
@@ -14,9 +15,23 @@ pub(super) struct EpochGraph {
     /// Live members, in the order of their positions in the schedule.
     pub(super) live: Vec<Member>,
     pub(super) schedule: MixingSchedule,
+    /// The warning for a custom graph that no longer connects the live members.
+    pub(super) split: Option<String>,
 }
 
 impl EpochGraph {
+    pub(super) fn new(
+        config: &PeerMachineConfig,
+        me: Member,
+        membership: &Membership,
+        schedule: MixingSchedule,
+    ) -> Self {
+        let live = membership.live();
+        let split =
+            CustomGraph::new(config.topology.as_ref(), membership).and_then(|graph| graph.split(&live));
+        Self { me, live, schedule, split }
+    }
+
     /// Returns this node's receivers in `round`, with their weights.
     pub(super) fn column(&self, round: u64) -> Vec<(Member, f64)> {
         let Some(position) = self.position(self.me) else { return Vec::new() };
@@ -47,9 +62,29 @@ impl EpochGraph {
     }
 }
 
-/// Builds the schedule for `nodes` nodes and validates it against the mode and method.
-pub(super) fn schedule(config: &PeerMachineConfig, nodes: usize) -> Result<MixingSchedule, MachineError> {
-    let schedule = MixingSchedule::new(Arc::clone(&config.topology), nodes, config.seed)?;
+/// Returns a warning if the nodes of a numbered graph cannot be matched with the known peers.
+pub(super) fn numbering_problem(config: &PeerMachineConfig, membership: &Membership) -> Option<String> {
+    let nodes = config.topology.fixed_nodes()?;
+    CustomGraph::new(config.topology.as_ref(), membership).is_none().then(|| {
+        format!(
+            "`topology.edges` numbers {nodes} peers, but {} have joined the run, so its edges are not enforced; \
+             write the edges with the peers' names",
+            membership.all().count()
+        )
+    })
+}
+
+/// Builds the schedule for the live members and validates it against the mode and method.
+pub(super) fn schedule(
+    config: &PeerMachineConfig,
+    membership: &Membership,
+) -> Result<MixingSchedule, MachineError> {
+    let live = membership.live();
+    let topology = match CustomGraph::new(config.topology.as_ref(), membership) {
+        Some(graph) => Arc::new(graph.restrict(&live)),
+        None => Arc::clone(&config.topology),
+    };
+    let schedule = MixingSchedule::new(topology, live.len(), config.seed)?;
     if config.mode == MixingMode::Push
         && !matches!(config.method, MixingMethod::Average | MixingMethod::Tracking)
     {

@@ -1,13 +1,15 @@
 //! Graceful departure: a node settles every link, hands its numerator and mass to one neighbour, and stops.
 //!
 //! Every neighbour must confirm that its link is closed. The node then sends what it holds as an ordinary
-//! transfer and stops once that is acknowledged, so the total mass is unchanged.
+//! transfer and stops once that is acknowledged, so the total mass is unchanged. On a custom graph, a node
+//! without an edge to any live member takes its mass with it.
 
 use super::events::Outbox;
 use super::link::LinkLedger;
 use super::message::{MessageBody, Payload, TransferKind};
 use super::{
-    Mass, Member, MixingMode, PeerAction, PeerMachineConfig, PeerState, RoundPhase, transfer::retransmit,
+    Mass, Member, MixingMode, PeerAction, PeerMachineConfig, PeerState, RoundPhase, may_send,
+    transfer::retransmit,
 };
 use crate::kernel::Scalar;
 
@@ -46,14 +48,18 @@ pub(super) fn depart<T: Scalar>(
     outbox: &mut Outbox<T>,
 ) {
     let empty = config.mode == MixingMode::Symmetric || state.w == Mass::ZERO;
-    if empty || state.links.is_empty() {
+    let is_receiver = |id: &u64| may_send(config.topology.as_ref(), &state.membership, state.me.id, *id);
+    if empty || !state.links.keys().any(is_receiver) {
         state.phase = RoundPhase::Over;
         outbox.push(PeerAction::Left);
         return;
     }
     let (round, epoch) = state.round_and_epoch();
     let mass = state.w;
-    let Some(link) = state.links.values_mut().find(|link| link.is_free()) else { return };
+    let Some(link) = state.links.values_mut().find(|link| link.is_free() && is_receiver(&link.peer.id))
+    else {
+        return;
+    };
     let nothing = vec![T::default(); state.x.len()].into();
     let payload = Payload::from(std::mem::replace(&mut state.x, nothing));
     state.w = Mass::ZERO;

@@ -11,8 +11,8 @@
 
 use super::link::LinkLedger;
 use super::vector::BufferPool;
-use super::{Member, PeerAction, PeerMachineConfig, PeerState};
-use crate::kernel::Scalar;
+use super::{Member, PeerAction, PeerMachineConfig, PeerState, RoundPhase, TransferKind};
+use crate::{Mass, kernel::Scalar};
 
 /// Returns the action that publishes the epoch and this node's account.
 pub(super) fn announcement<T>(state: &PeerState<T>, fallback: Option<String>) -> PeerAction<T> {
@@ -25,6 +25,30 @@ pub(super) fn open_links<T: Scalar>(state: &mut PeerState<T>, live: &[Member]) {
     for peer in live.iter().filter(|peer| **peer != me) {
         state.links.entry(peer.id).or_insert_with(|| LinkLedger::new(*peer));
     }
+}
+
+/// Returns whether a linked peer was evicted without having announced that it leaves.
+pub(super) fn has_crashed_peer<T>(state: &PeerState<T>) -> bool {
+    state.links.values().any(|link| !link.closed && !state.membership.is_live(link.peer))
+}
+
+/// Raises the node's mass to 1, counting held and unsettled transfers, without changing its model.
+///
+/// A crashed peer can take most of the mass with it. The survivors would then stay at the starvation guard's
+/// floor, send nothing, and take steps that are too large. No node knows the total, but if each one does this
+/// as the epoch begins, the mean mass returns to roughly 1.
+pub(super) fn replenish<T: Scalar>(state: &mut PeerState<T>) {
+    let unsettled = state.links.values().filter_map(|link| match link.under_way.as_ref()?.transfer.content {
+        TransferKind::Share { mass } => Some(mass),
+        TransferKind::Offer { .. } => None,
+    });
+    let missing = Mass::ONE - state.w - state.held().map(|held| held.mass).chain(unsettled).sum();
+    if missing <= Mass::ZERO || state.w == Mass::ZERO || state.phase == RoundPhase::Leaving {
+        return;
+    }
+    state.x = T::divided(&state.x, state.w.value() / (state.w + missing).value()).into();
+    state.w += missing;
+    state.account += missing;
 }
 
 /// Fences off every peer that is no longer live.

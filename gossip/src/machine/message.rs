@@ -2,7 +2,10 @@
 //! invalid frame counts as lost.
 
 use super::{CowVector, Member, Membership};
-use crate::Mass;
+use crate::{
+    Mass,
+    kernel::{Scalar, bf16},
+};
 use serde::{Deserialize, Serialize};
 use std::{ops::Deref, sync::Arc};
 
@@ -12,6 +15,9 @@ use std::{ops::Deref, sync::Arc};
 pub struct Payload<T> {
     pub(super) values: CowVector<T>,
     words: Option<EncodedWords>,
+    /// The values as pairs of bfloat16. They are not stored, so a restarted peer resends the same values in 32 bits.
+    #[serde(skip)]
+    bf16: Option<EncodedWords>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -33,12 +39,12 @@ impl From<EncodedWords> for Vec<u32> {
 impl<T> Payload<T> {
     /// Creates a compressed payload. The receiver's driver must decode `words` to the same `values`.
     pub fn packed(values: Vec<T>, words: Vec<u32>) -> Self {
-        Self { values: values.into(), words: Some(words.into()) }
+        Self { values: values.into(), words: Some(words.into()), bf16: None }
     }
 
     /// Returns the encoded form, or `None` if the vector is sent uncompressed.
     pub fn words(&self) -> Option<&[u32]> {
-        self.words.as_ref().map(|words| &*words.0)
+        self.words.as_ref().or(self.bf16.as_ref()).map(|words| &*words.0)
     }
 
     /// Returns the decoded vector.
@@ -47,15 +53,26 @@ impl<T> Payload<T> {
     }
 }
 
+impl<T: Scalar> Payload<T> {
+    /// Decodes the first `length` values of a 16-bit transfer.
+    pub fn from_bf16(words: Vec<u32>, length: usize) -> Self {
+        Self { values: bf16::decode(&words, length).into(), words: None, bf16: Some(words.into()) }
+    }
+
+    pub(super) fn round_to_bf16(values: &[T]) -> Self {
+        Self::from_bf16(bf16::encode(values), values.len())
+    }
+}
+
 impl<T> From<Vec<T>> for Payload<T> {
     fn from(values: Vec<T>) -> Self {
-        Self { values: values.into(), words: None }
+        Self { values: values.into(), words: None, bf16: None }
     }
 }
 
 impl<T> From<CowVector<T>> for Payload<T> {
     fn from(values: CowVector<T>) -> Self {
-        Self { values, words: None }
+        Self { values, words: None, bf16: None }
     }
 }
 

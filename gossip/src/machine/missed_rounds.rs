@@ -1,7 +1,6 @@
 //! Detects how many rounds other peers have completed without waiting for this node.
 //!
-//! Peers stop waiting for a node that is unreachable. When it returns, it would work through every missed
-//! round alone, so its driver may instead let it rejoin at the others' round.
+//! Peers stop waiting for a node that is unreachable or misses the deadline. `catch_up` acts on the result.
 //!
 //! Lagging does not prove that the node was skipped. On a directed ring of n nodes, the predecessor of a slow
 //! node can be n − 1 rounds ahead even though every node waits. This module therefore computes from the graph
@@ -32,6 +31,46 @@ pub(super) fn missed<T>(
         return 0;
     }
     reached.saturating_sub(known.max(limit(state, graph, barrier, *from, reached)))
+}
+
+/// How far the other nodes are ahead of this one, in mixing steps.
+#[derive(Debug, Default)]
+pub(super) struct Lag {
+    /// The latest step in which another node has sent, if that is not before this node's step.
+    pub(super) reached: u64,
+    /// The largest number of steps that another node has completed without this one.
+    pub(super) missed: u64,
+    /// Whether another node needs this one to complete its step.
+    pub(super) is_awaited: bool,
+}
+
+/// Computes the lag from the progress that each link has reported. Steps after `last` count as `last`.
+pub(super) fn lag<T>(
+    state: &PeerState<T>,
+    graph: &EpochGraph,
+    barrier: RoundBarrier,
+    repeats: u64,
+    last: u64,
+) -> Lag {
+    let mut lag = Lag::default();
+    let is_asynchronous = barrier == RoundBarrier::Asynchronous;
+    for link in state.links.values() {
+        let waiting = link.waiting.as_ref().map(|transfer| transfer.round);
+        let sent = link.heard.max(waiting).filter(|round| *round < u64::MAX).map(|round| round.min(last));
+        let Some(reached) = sent.filter(|reached| *reached >= state.round) else { continue };
+        let limit = if is_asynchronous {
+            state.round + repeats - 1
+        } else if graph.split.is_some() {
+            // There may be no path along which the peer waits for this node.
+            limit(state, graph, barrier, link.peer, reached + 1).min(state.round + graph.live.len() as u64)
+        } else {
+            limit(state, graph, barrier, link.peer, reached + 1)
+        };
+        lag.reached = lag.reached.max(reached);
+        lag.missed = lag.missed.max(reached.saturating_sub(limit));
+        lag.is_awaited |= !is_asynchronous && reached >= limit;
+    }
+    lag
 }
 
 /// Returns the last round that `peer` can start if all nodes wait for this one, capped at `reached`.

@@ -22,7 +22,9 @@
 //! **Durability**: a driver can resume after a crash if it stores [`PeerMachine::state`] before performing the
 //! actions of each event. Otherwise it must rejoin as a new incarnation.
 
+mod catch_up;
 mod custom;
+mod custom_graph;
 mod events;
 mod exchange;
 mod graph;
@@ -35,18 +37,22 @@ mod message;
 mod method;
 mod missed_rounds;
 mod mixer;
+mod options;
 mod push;
 mod round;
 mod state;
 mod transfer;
+mod update_estimate;
 mod vector;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::compat::Errand;
 pub use crate::compat::in_machine::*;
 use crate::{Mass, MixingError, kernel::Scalar, report::MixingMode};
+use catch_up::CatchUp;
 pub use custom::CustomRequest;
 use custom::CustomState;
+pub use custom_graph::{NotInGraph, check_member, may_send};
 use events::Outbox;
 pub use events::{MachineError, PeerAction, PeerEvent, PeerMachineConfig, RoundBarrier};
 use exchange::ExchangeContext;
@@ -69,11 +75,14 @@ pub use vector::CowVector;
 #[derive(Debug, Clone)]
 pub struct PeerMachine<T> {
     config: PeerMachineConfig,
+    options: options::TransferOptions,
     state: PeerState<T>,
     graph: EpochGraph,
     pool: BufferPool<T>,
     outbox: Outbox<T>,
     now: u64,
+    /// Set by [`Self::with_recovery`].
+    catch_up: Option<CatchUp<T>>,
 }
 
 impl<T: Scalar> PeerMachine<T> {
@@ -117,14 +126,36 @@ impl<T: Scalar> PeerMachine<T> {
             return Err(MachineError::NotAMember { id, incarnation });
         }
         let live = state.membership.live();
-        let schedule = match graph::schedule(&config, live.len()) {
+        let schedule = match graph::schedule(&config, &state.membership) {
             Err(MachineError::Mixing(MixingError::Size(_))) => graph::fallback_schedule(&config, live.len()),
             other => other?,
         };
         membership_changes::open_links(&mut state, &live);
-        let graph = EpochGraph { me: state.me, live, schedule };
+        let graph = EpochGraph::new(&config, state.me, &state.membership, schedule);
         let outbox = Outbox::new(state.me);
-        Ok(Self { config, state, graph, pool: BufferPool::default(), outbox, now: 0 })
+        let options = options::TransferOptions::default();
+        Ok(Self {
+            config,
+            options,
+            state,
+            graph,
+            pool: BufferPool::default(),
+            outbox,
+            now: 0,
+            catch_up: None,
+        })
+    }
+
+    /// Makes the node keep pace with faster peers, and replace mass that is lost with crashed ones. The run has
+    /// `rounds` training rounds of `repeats` mixing steps each. Call it before the first event, also after
+    /// [`Self::resume`].
+    ///
+    /// Any event may then advance [`Self::round`] while a training is outstanding. The driver still answers each
+    /// [`PeerAction::Train`] with the round that it named, and gets no other request until it has done so.
+    #[must_use]
+    pub fn with_recovery(mut self, rounds: u64, repeats: u64) -> Self {
+        self.catch_up = Some(CatchUp::new(rounds, repeats));
+        self
     }
 
     /// Configures a custom algorithm that mixes `extra_vectors` auxiliary vectors with the model. `None` keeps the
@@ -136,6 +167,22 @@ impl<T: Scalar> PeerMachine<T> {
             self.state.x.edit().resize((1 + extra_vectors) * parameters, T::default());
             self.state.memory = MethodState::Own(CustomState::new(parameters));
         }
+        self
+    }
+
+    /// Clips the difference from each neighbour's model to `radius` in symmetric mode (ClippedGossip). Call it before
+    /// the first event, also after resuming.
+    #[must_use]
+    pub fn with_clip_radius(mut self, radius: Option<f64>) -> Self {
+        self.options.clip_radius = radius;
+        self
+    }
+
+    /// Sends shares and models as bfloat16. Methods with a payload for each link are unaffected. Call it before the
+    /// first event, also after resuming.
+    #[must_use]
+    pub fn with_bf16_transfers(mut self, is_enabled: bool) -> Self {
+        self.options.is_bf16 = is_enabled;
         self
     }
 
@@ -167,12 +214,16 @@ impl<T: Scalar> PeerMachine<T> {
             PeerEvent::Tick => {}
         }
         transfer::retransmit(&mut self.state, self.config.retry_ms, self.now, &mut self.outbox);
-        self.advance();
+        if self.advance() {
+            self.request_training();
+        }
+        self.keep_pace();
         if leave::is_ready(&self.state) {
             self.state.mixer(&self.config, &mut self.pool).mix_held(u64::MAX);
             leave::depart(&mut self.state, &self.config, self.now, &mut self.outbox);
         }
-        if let Some(at) = self.state.wake_at(self.config.deadline_ms) {
+        let skip_at = self.catch_up.as_ref().and_then(|pace| pace.skip_at(self.config.deadline_ms));
+        if let Some(at) = self.state.wake_at(self.config.deadline_ms).into_iter().chain(skip_at).min() {
             self.outbox.push(PeerAction::WakeAt(at));
         }
         debug_assert!(self.balanced(), "mass was made or lost at {:?}", self.state.me);
@@ -185,12 +236,15 @@ impl<T: Scalar> PeerMachine<T> {
         self.state.links.values_mut().for_each(|link| link.suspected = false);
         self.outbox.push(membership_changes::announcement(&self.state, None));
         if self.state.phase == RoundPhase::Training {
-            self.outbox.push(PeerAction::Train { round: self.state.round });
+            self.request_training();
         }
     }
 
     fn received(&mut self, Envelope { from, to, body }: Envelope<T>) {
         let known = self.state.link(from).is_some();
+        if known && to == self.state.me {
+            self.notice_lag(from, &body);
+        }
         match body {
             MessageBody::Membership(membership) => self.merge(&membership),
             // The sender or receiver was evicted, so fencing accounts for this mass. Reply with the current
@@ -225,14 +279,27 @@ impl<T: Scalar> PeerMachine<T> {
             self.outbox.push(PeerAction::Evicted);
             return;
         }
+        // In a graph that has split, even a peer that leaves may have no receiver for its mass.
+        let is_mass_lost = membership_changes::has_crashed_peer(&self.state) || self.graph.split.is_some();
         membership_changes::fence_evicted(&mut self.state, &self.config, &mut self.pool);
+        if let Some(pace) = &self.catch_up {
+            if is_mass_lost {
+                membership_changes::replenish(&mut self.state);
+            }
+            // A training can be outstanding in any phase.
+            if self.state.layout(self.config.method).resets_each_epoch()
+                && let MethodState::Own(memory) = &mut self.state.memory
+            {
+                memory.restart(pace.is_training());
+            }
+        }
         let live = self.state.membership.live();
         method::begin_epoch(&mut self.state, self.config.method);
         membership_changes::open_links(&mut self.state, &live);
-        let planned = graph::schedule(&self.config, live.len());
+        let planned = graph::schedule(&self.config, &self.state.membership);
         let fallback = planned.as_ref().err().map(ToString::to_string);
         let schedule = planned.unwrap_or_else(|_| graph::fallback_schedule(&self.config, live.len()));
-        self.graph = EpochGraph { me: self.state.me, live, schedule };
+        self.graph = EpochGraph::new(&self.config, self.state.me, &self.state.membership, schedule);
         self.outbox.push(membership_changes::announcement(&self.state, fallback));
         if self.state.layout(self.config.method).resets_each_epoch() {
             // Process transfers from peers that reached this epoch first.
@@ -244,8 +311,13 @@ impl<T: Scalar> PeerMachine<T> {
         let layout = self.state.layout(self.config.method);
         let PeerState { membership, round, phase, x, w, links, held, expected, base, .. } = &mut self.state;
         let mixer = Mixer { config: &self.config, layout, membership, x, w, held, pool: &mut self.pool };
-        let exchange =
-            ExchangeContext { graph: &self.graph, round: *round, phase: *phase, base: base.as_ref() };
+        let exchange = ExchangeContext {
+            graph: &self.graph,
+            options: self.options,
+            round: *round,
+            phase: *phase,
+            base: base.as_ref(),
+        };
         TransferHandler { links, expected, mixer, exchange, outbox: &mut self.outbox }
     }
 
@@ -267,6 +339,17 @@ impl<T: Scalar> PeerMachine<T> {
     /// new member.
     pub fn missed(&self, message: &Envelope<T>) -> u64 {
         missed_rounds::missed(&self.state, &self.graph, self.config.barrier, message)
+    }
+
+    /// Returns whether the peer `from_id` may send vectors to `to_id`. It is false only if a custom graph has no
+    /// such edge. Neither peer needs to be live.
+    pub fn may_send(&self, from_id: u64, to_id: u64) -> bool {
+        may_send(self.config.topology.as_ref(), &self.state.membership, from_id, to_id)
+    }
+
+    /// Returns a warning if a custom graph no longer connects the live members, or cannot be applied to them.
+    pub fn graph_problem(&self) -> Option<String> {
+        self.graph.split.clone().or_else(|| graph::numbering_problem(&self.config, &self.state.membership))
     }
 
     /// Returns the model `z = x/w`, excluding transfers held for later mixing. Returns `None` if the node has

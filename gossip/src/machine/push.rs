@@ -8,6 +8,7 @@
 //! remove it: the step size must still be at most `2 · floor / L`.
 
 use super::link::LinkLedger;
+use super::options::TransferOptions;
 use super::vector::BufferPool;
 use super::{Member, PeerState, TransferKind};
 use crate::{Mass, kernel::Scalar};
@@ -22,6 +23,7 @@ pub(super) fn send_shares<T: Scalar>(
     w_min: f64,
     pool: &mut BufferPool<T>,
     now: u64,
+    options: TransferOptions,
 ) {
     let w = state.w;
     let own = 1.0 - column.iter().map(|(_, weight)| weight).sum::<f64>();
@@ -42,7 +44,8 @@ pub(super) fn send_shares<T: Scalar>(
     for ((peer, mass), (_, payload)) in masses.into_iter().zip(shares) {
         state.w -= mass;
         let content = TransferKind::Share { mass };
-        state.link_mut(peer.id, |link| link.begin(round, epoch, content, payload.into()).retry_at = now);
+        let payload = options.encode_share(payload, state.x.edit());
+        state.link_mut(peer.id, |link| link.begin(round, epoch, content, payload).retry_at = now);
     }
 }
 

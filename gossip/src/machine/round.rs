@@ -16,9 +16,20 @@ use super::{
 use crate::kernel::Scalar;
 
 impl<T: Scalar> PeerMachine<T> {
-    /// Applies a training result and sends the round's shares or offers.
+    /// Requests the training of the current round, unless `keep_pace` decides when to train.
+    pub(super) fn request_training(&mut self) {
+        if self.catch_up.is_none() {
+            self.outbox.push(PeerAction::Train { round: self.state.round });
+        }
+    }
+
+    /// Validates and accepts a training result.
     pub(super) fn trained(&mut self, round: u64, done: TrainResult<T>) {
-        if self.state.phase != RoundPhase::Training || round != self.state.round {
+        let requested = match &self.catch_up {
+            Some(pace) => pace.requested(),
+            None => (self.state.phase == RoundPhase::Training).then_some(self.state.round),
+        };
+        if requested != Some(round) {
             let phase = self.state.phase;
             let now = self.state.round;
             self.outbox.push(PeerAction::Ignored(format!(
@@ -30,7 +41,18 @@ impl<T: Scalar> PeerMachine<T> {
             self.outbox.push(PeerAction::Ignored(what));
             return;
         }
-        method::apply_training(&mut self.state, self.config.method, &self.graph, &mut self.pool, done);
+        match &mut self.catch_up {
+            Some(pace) => pace.deliver(done),
+            None => self.send_round(done),
+        }
+    }
+
+    /// Applies a training result and sends the round's shares or offers. An empty change means no update.
+    pub(super) fn send_round(&mut self, done: TrainResult<T>) {
+        let round = self.state.round;
+        if !done.change.is_empty() {
+            method::apply_training(&mut self.state, self.config.method, &self.graph, &mut self.pool, done);
+        }
         let column = self.graph.column(round);
         if self.config.method == MixingMethod::Relay {
             link_payloads::queue_relay_messages(&mut self.state, &column);
@@ -40,11 +62,18 @@ impl<T: Scalar> PeerMachine<T> {
         self.expect();
         match self.config.mode {
             MixingMode::Push => {
-                push::send_shares(&mut self.state, column, self.config.w_min, &mut self.pool, self.now);
+                push::send_shares(
+                    &mut self.state,
+                    column,
+                    self.config.w_min,
+                    &mut self.pool,
+                    self.now,
+                    self.options,
+                );
             }
             MixingMode::Symmetric => {
                 self.pool.in_use = 1;
-                exchange::send_offers(&mut self.state, &self.config, column, self.now);
+                exchange::send_offers(&mut self.state, &self.config, column, self.now, self.options);
                 self.transfers().retry_waiting();
             }
         }
@@ -65,10 +94,10 @@ impl<T: Scalar> PeerMachine<T> {
         }
     }
 
-    /// Closes the round if the barrier is open.
-    pub(super) fn advance(&mut self) {
+    /// Closes the round if the barrier is open, and returns whether it did.
+    pub(super) fn advance(&mut self) -> bool {
         if !matches!(self.state.phase, RoundPhase::Waiting { .. }) {
-            return;
+            return false;
         }
         let round = self.state.round;
         let late = self.state.deadline(self.config.deadline_ms).is_some_and(|deadline| self.now >= deadline);
@@ -81,15 +110,20 @@ impl<T: Scalar> PeerMachine<T> {
             RoundBarrier::Bounded { rounds } => !self.state.missing(rounds),
             RoundBarrier::Asynchronous => true,
         };
-        if !open {
-            return;
+        if open {
+            self.close_round();
         }
+        open
+    }
+
+    /// Mixes in what the node has received for this round, and opens the next one.
+    pub(super) fn close_round(&mut self) {
+        let round = self.state.round;
         self.state.mixer(&self.config, &mut self.pool).mix_held(round);
         link_payloads::apply_link_payloads(&mut self.state, self.config.method, &self.graph);
         method::update_momentum(&mut self.state, self.config.method);
         self.state.base = None;
         self.state.round += 1;
         self.state.phase = RoundPhase::Training;
-        self.outbox.push(PeerAction::Train { round: self.state.round });
     }
 }

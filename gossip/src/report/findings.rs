@@ -1,7 +1,7 @@
 //! Checks a topology report for problems and suggests fixes.
 
 use super::{MixingMode, TopologyReport};
-use crate::{Params, make, schedule::MixingSchedule};
+use crate::{Params, make, schedule::MixingSchedule, topology::node_label};
 use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc};
 
@@ -38,9 +38,8 @@ impl fmt::Display for TopologyFinding {
 /// A check that returns a message if it finds a problem in the report.
 type Check = fn(&TopologyReport) -> Option<String>;
 
-pub(super) fn find(report: &TopologyReport) -> Vec<TopologyFinding> {
-    let checks: [(Severity, &str, Check); 9] = [
-        (Severity::Error, "E1", disconnected),
+pub(super) fn find(report: &TopologyReport, names: Option<&[String]>) -> Vec<TopologyFinding> {
+    let checks: [(Severity, &str, Check); 8] = [
         (Severity::Error, "E2", periodic),
         (Severity::Error, "E3", not_symmetric),
         (Severity::Warning, "W1", slow),
@@ -53,15 +52,22 @@ pub(super) fn find(report: &TopologyReport) -> Vec<TopologyFinding> {
     let found = |(level, code, check): (Severity, &str, Check)| {
         Some(TopologyFinding { level, code: code.to_owned(), text: check(report)? })
     };
-    checks.into_iter().filter_map(found).collect()
+    let split = disconnected(report, names).map(|text| TopologyFinding {
+        level: Severity::Error,
+        code: "E1".to_owned(),
+        text,
+    });
+    split.into_iter().chain(checks.into_iter().filter_map(found)).collect()
 }
 
-fn disconnected(report: &TopologyReport) -> Option<String> {
+fn disconnected(report: &TopologyReport, names: Option<&[String]>) -> Option<String> {
     let components = &report.analysis.components;
     if components.len() <= 1 {
         return None;
     }
-    let some: Vec<String> = components.iter().take(8).map(|nodes| format!("{nodes:?}")).collect();
+    let labels = |nodes: &[usize]| nodes.iter().map(|node| node_label(names, *node)).collect::<Vec<_>>();
+    let some: Vec<String> =
+        components.iter().take(8).map(|nodes| format!("[{}]", labels(nodes).join(", "))).collect();
     let more = if components.len() > 8 { ", …" } else { "" };
     let count = components.len();
     let some = some.join(", ");

@@ -147,7 +147,7 @@ impl TopologyReport {
             analysis,
             plan,
         };
-        report.findings = findings::find(&report);
+        report.findings = findings::find(&report, schedule.topology().names());
         report
     }
 

@@ -53,11 +53,11 @@ impl LocalStepConfig {
 
 /// Each node's training result from the previous round, for relaxed initialisation.
 #[derive(Debug, Clone, Default)]
-pub(super) struct PreviousResults(Option<NodeVectors>);
+pub(crate) struct PreviousResults(Option<NodeVectors>);
 
 impl PreviousResults {
     /// Trains every node from `models` and returns the results.
-    pub(super) fn train(
+    pub(crate) fn train(
         &mut self,
         round: &mut super::RoundInput<'_>,
         local: &LocalStepConfig,

@@ -18,11 +18,12 @@ use crate::{
     MixingSchedule, Params,
     machine::{MixingMethod, RoundBarrier},
     report::MixingMode,
-    rules::RULES,
+    rules::{RULES, gossip_diloco::OuterOptimizer},
 };
 pub use average::GossipAveraging;
 pub use compressed::CompressedGossip;
 pub use local::LocalStepConfig;
+pub(crate) use local::PreviousResults;
 pub use push::GradientPush;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
@@ -95,6 +96,16 @@ pub trait GossipAlgorithm: Send + Debug {
     /// Returns the mixing method that peers use.
     fn method(&self) -> MixingMethod {
         MixingMethod::Average
+    }
+
+    /// Returns the norm to which the difference from each neighbour's model is clipped, if it is.
+    fn clip_radius(&self) -> Option<f64> {
+        None
+    }
+
+    /// Returns the optimiser that a node applies to its local change before mixing, if there is one.
+    fn outer_optimizer(&self) -> Option<OuterOptimizer> {
+        None
     }
 
     /// Returns the compressor's settings, in the format of the `algorithms` crate, if vectors are compressed.

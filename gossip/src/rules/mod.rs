@@ -4,6 +4,7 @@
 
 pub mod adpsgd;
 pub mod choco;
+pub mod clipped_gossip;
 pub mod dfedavg;
 pub mod dfedavgm;
 pub mod dfedinit;
@@ -11,6 +12,7 @@ pub mod dfedsam;
 pub mod dfedsam_mgs;
 pub mod dfedsgpsm;
 pub mod dpsgd;
+pub mod gossip_diloco;
 pub mod gradient_tracking;
 pub mod osgp;
 pub mod push_diging;
@@ -23,6 +25,7 @@ pub mod sgp;
 pub static RULES: &[crate::rule::AlgorithmEntry] = &[
     adpsgd::ROW,
     choco::ROW,
+    clipped_gossip::ROW,
     dfedavg::ROW,
     dfedavgm::ROW,
     dfedinit::ROW,
@@ -30,6 +33,7 @@ pub static RULES: &[crate::rule::AlgorithmEntry] = &[
     dfedsam_mgs::ROW,
     dfedsgpsm::ROW,
     dpsgd::ROW,
+    gossip_diloco::ROW,
     gradient_tracking::ROW,
     osgp::ROW,
     push_diging::ROW,

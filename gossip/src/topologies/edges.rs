@@ -1,12 +1,15 @@
 //! A graph given as a list of edges. Weights are derived from the degrees, given explicitly, or balanced by
 //! Sinkhorn's iteration so that plain averaging is unbiased.
+//!
+//! Edges connect peer names or node numbers. Names are numbered in the order of their ids, like the members.
 
 use crate::{
-    MixingShare, NodeCountError, ParamError, Topology, TopologyContext, TopologyEntry,
-    topology::{normalise_receivers, params_of, parse},
+    MixingShare, NodeCountError, ParamError, Params, Topology, TopologyContext, TopologyEntry,
+    topology::{node_label, normalise_receivers, params_of, parse, peer_id},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 const NAME: &str = "edges";
 
@@ -15,9 +18,11 @@ pub const ROW: TopologyEntry = TopologyEntry {
     name: NAME,
     citation: "Sinkhorn and Knopp, Pacific J. Math. 1967, 21(2) (balanced weights)",
     make: |params| {
-        let config: Config = parse(NAME, params)?;
-        let edges = Edges::new(&config).map_err(|detail| ParamError::Key { topology: NAME, detail })?;
-        Ok(Box::new(edges))
+        let wrong = |detail| ParamError::Key { topology: NAME, detail };
+        let mut params = params.clone();
+        let names = number_names(&mut params).map_err(wrong)?;
+        let config: Config = parse(NAME, &params)?;
+        Ok(Box::new(Edges::new(&config, names).map_err(wrong)?))
     },
     defaults: || params_of(&Config::default()),
 };
@@ -26,8 +31,9 @@ pub const ROW: TopologyEntry = TopologyEntry {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The edges, each as `[sender, receiver]` or `[sender, receiver, weight]`. Default: no edges, which is
-    /// the graph of a single node.
+    /// The edges, each as `[sender, receiver]` or `[sender, receiver, weight]`. Senders and receivers are
+    /// either all peer names or all node numbers from 0. Default: no edges, which is the graph of a single node.
+    #[schemars(with = "Vec<WrittenEdge>")]
     pub edges: Vec<Edge>,
     /// Whether edges are one-way. If false, each edge also connects in reverse. Default: true.
     pub directed: bool,
@@ -42,6 +48,21 @@ impl Default for Config {
 }
 
 /// An edge as written in a run file.
+#[derive(JsonSchema)]
+#[serde(untagged)]
+#[allow(dead_code, reason = "it only describes the run file, whose names are numbered before parsing")]
+enum WrittenEdge {
+    /// Names of the sender and the receiver.
+    Named(String, String),
+    /// Names of the sender and the receiver, and the fraction that the sender gives to the receiver.
+    NamedWeighted(String, String, f64),
+    /// Numbers of the sender and the receiver.
+    Plain(usize, usize),
+    /// Numbers of the sender and the receiver, and the fraction that the sender gives to the receiver.
+    Weighted(usize, usize, f64),
+}
+
+/// An edge between numbered nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Edge {
@@ -67,32 +88,55 @@ pub enum Origin {
 /// Largest allowed node id. It bounds the graph's memory and catches typing errors.
 const MAX_NODE: usize = 65_535;
 
+/// Replaces the peer names in `edges` by node numbers. Returns the name of each node, if there were names.
+fn number_names(params: &mut Params) -> Result<Option<Vec<String>>, String> {
+    let edges = params.get_mut("edges").and_then(Value::as_array_mut).into_iter().flatten();
+    let ends: Vec<&mut Value> =
+        edges.filter_map(Value::as_array_mut).flat_map(|edge| edge.iter_mut().take(2)).collect();
+    let mut names: Vec<String> = ends.iter().filter_map(|end| end.as_str().map(str::to_owned)).collect();
+    if names.is_empty() {
+        return Ok(None);
+    }
+    names.sort_by_cached_key(|name| peer_id(name));
+    names.dedup();
+    for end in ends {
+        let node = names.iter().position(|name| !name.is_empty() && end.as_str() == Some(name));
+        let wrong = || format!("edges: {end} is not a peer name, expected only names or only numbers");
+        *end = node.ok_or_else(wrong)?.into();
+    }
+    Ok(Some(names))
+}
+
+fn edge_label(names: Option<&[String]>, from: usize, to: usize) -> String {
+    format!("{} → {}", node_label(names, from), node_label(names, to))
+}
+
 #[derive(Debug)]
 struct Edges {
+    names: Option<Vec<String>>,
     directed: bool,
     graph: Vec<Vec<usize>>,
     columns: Option<Vec<Vec<MixingShare>>>,
 }
 
 impl Edges {
-    fn new(config: &Config) -> Result<Self, String> {
+    fn new(config: &Config, names: Option<Vec<String>>) -> Result<Self, String> {
         let mut columns: Vec<Vec<MixingShare>> = vec![Vec::new()];
         for edge in &config.edges {
             let (from, to, weight) = match *edge {
                 Edge::Plain(from, to) => (from, to, None),
                 Edge::Weighted(from, to, weight) => (from, to, Some(weight)),
             };
+            let edge = edge_label(names.as_deref(), from, to);
             if from == to || from.max(to) > MAX_NODE {
-                return Err(format!("edges: {from} → {to}, expected two different ids up to {MAX_NODE}"));
+                return Err(format!("edges: {edge}, expected two different names, or ids up to {MAX_NODE}"));
             }
             let weight = match (config.weights, weight) {
                 (Origin::Given, Some(weight)) if weight > 0.0 && weight <= 1.0 => weight,
                 (Origin::Given, Some(weight)) => {
-                    return Err(format!(
-                        "edges: {from} → {to} has weight {weight}, expected above 0 and at most 1"
-                    ));
+                    return Err(format!("edges: {edge} has weight {weight}, expected above 0 and at most 1"));
                 }
-                (Origin::Given, None) => return Err(format!("edges: {from} → {to} has no weight")),
+                (Origin::Given, None) => return Err(format!("edges: {edge} has no weight")),
                 (_, _) => 1.0,
             };
             columns.resize_with(columns.len().max(from.max(to) + 1), Vec::new);
@@ -101,14 +145,14 @@ impl Edges {
                 columns[to].push(MixingShare { to: from, weight });
             }
         }
-        sorted(&mut columns)?;
+        sorted(&mut columns, names.as_deref())?;
         let graph = columns.iter().map(|column| column.iter().map(|share| share.to).collect()).collect();
         let columns = match config.weights {
             Origin::Degree => None,
-            Origin::Given => Some(with_rest(columns)?),
+            Origin::Given => Some(with_rest(columns, names.as_deref())?),
             Origin::Sinkhorn => Some(balanced(columns, config.directed)?),
         };
-        Ok(Self { directed: config.directed, graph, columns })
+        Ok(Self { names, directed: config.directed, graph, columns })
     }
 }
 
@@ -121,11 +165,20 @@ impl Topology for Edges {
         self.directed
     }
 
+    fn fixed_nodes(&self) -> Option<usize> {
+        Some(self.graph.len())
+    }
+
+    fn names(&self) -> Option<&[String]> {
+        self.names.as_deref()
+    }
+
     fn check(&self, view: &TopologyContext) -> Result<(), NodeCountError> {
         if view.nodes == self.graph.len() {
             return Ok(());
         }
-        let expected = format!("{}, the number of nodes in `edges`", self.graph.len());
+        let names = self.names().map(|names| format!(" ({})", names.join(", "))).unwrap_or_default();
+        let expected = format!("{}, the number of nodes in `edges`{names}", self.graph.len());
         Err(NodeCountError { topology: NAME, nodes: view.nodes, expected })
     }
 
@@ -139,20 +192,24 @@ impl Topology for Edges {
     }
 }
 
-fn sorted(columns: &mut [Vec<MixingShare>]) -> Result<(), String> {
+fn sorted(columns: &mut [Vec<MixingShare>], names: Option<&[String]>) -> Result<(), String> {
     for (from, column) in columns.iter_mut().enumerate() {
         column.sort_by_key(|share| share.to);
         if let Some(pair) = column.windows(2).find(|pair| pair[0].to == pair[1].to) {
-            return Err(format!("edges: {from} → {} is listed twice", pair[0].to));
+            return Err(format!("edges: {} is listed twice", edge_label(names, from, pair[0].to)));
         }
     }
     Ok(())
 }
 
-fn with_rest(mut columns: Vec<Vec<MixingShare>>) -> Result<Vec<Vec<MixingShare>>, String> {
+fn with_rest(
+    mut columns: Vec<Vec<MixingShare>>,
+    names: Option<&[String]>,
+) -> Result<Vec<Vec<MixingShare>>, String> {
     for (from, column) in columns.iter_mut().enumerate() {
         let sent: f64 = column.iter().map(|share| share.weight).sum();
         if sent > 1.0 + 1e-12 {
+            let from = node_label(names, from);
             return Err(format!("edges: node {from} sends {sent}, expected at most 1 in total"));
         }
         insert_own(from, column, (1.0 - sent).max(0.0));
@@ -263,6 +320,10 @@ mod tests {
             (json!({"edges": [[0, 1], [1, 2]], "weights": "sinkhorn"}), "strongly connected"),
             (json!({"edges": [[0, 99_999_999]]}), "up to 65535"),
             (json!({"edges": [[0]]}), "Edge"),
+            (json!({"edges": [["a", "a"]]}), "a → a"),
+            (json!({"edges": [["a", "b"], ["a", "b"]]}), "a → b is listed twice"),
+            (json!({"edges": [["a", 1]]}), "1 is not a peer name"),
+            (json!({"edges": [["a", ""]]}), "is not a peer name"),
         ] {
             let error = build(&value).unwrap_err().to_string();
             assert!(error.contains(message), "{error}");

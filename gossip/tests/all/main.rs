@@ -2,12 +2,15 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod conformance;
+mod custom_graphs;
 mod golden;
 mod mass;
 mod methods;
+mod recovery;
 mod report;
 mod rounds;
 mod rules;
 mod support;
+mod transfer_options;
 mod vectors;
 mod weights;

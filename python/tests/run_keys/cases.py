@@ -185,6 +185,8 @@ def algorithm():
         "choco-sgd qdfedavgm": compressed,
         "dfedsam-mgs": {**gossip, "repeats": 2},
         "dpsgd": gossip,
+        "clipped-gossip": {**gossip, "radius": 0.001},
+        "gossip-diloco": {**rho, **prox, "outer_lr": 0.3, "outer_momentum": 0.5},
         "osgp": {**gossip, "tau": 2},
         "qg-dsgdm": {**unrelaxed, "theta": 0.5},
     }
@@ -203,6 +205,8 @@ def algorithm():
     for kind in "gradient-tracking", "push-diging", "qg-dsgdm", "relaysgd":
         for key in ["relax"] if kind in ("qg-dsgdm", "relaysgd") else gossip:
             yield Case(f"algorithm.{key}", 0.5, {"algorithm.kind": kind, "topology.kind": "path"}, when="unsupported")
+    for key in "momentum", "relax":
+        yield Case(f"algorithm.{key}", 0.5, {"algorithm.kind": "gossip-diloco"}, when="unsupported")
     personal = {"lambda": 0.9, "personal_epochs": 2, "personal_steps": 1, "personal_lr": 0.3}
     yield from table("algorithm", FEDERATED, kind="ditto", base="fedprox", **personal)
     yield from table(
@@ -327,6 +331,7 @@ def updates():
 
     yield Case("compression.kind", "bf16")
     yield Case("compression.feedback", False, {"compression.kind": "int4"})
+    yield Case("compression.feedback", False, {"compression.kind": "bf16"}, when="gossip")
     yield Case("compression.feedback", True, {"compression.kind": "none"}, when="lossless")
     for kind in "int8", "int4", "sign":
         yield from table("compression", kind=kind, block=4)

@@ -83,8 +83,8 @@ def run_file(kind, *layers):
     """Returns the scenario's run file with further settings."""
     run = merged(KINDS[kind], *layers)
     is_custom = run.get("model", {}).get("kind") == "external"
-    # Peers and private runs do not negotiate the schema of a table.
-    if (kind == "gossip" or "privacy" in run) and run["data"]["name"] in ("rows", "other") and not is_custom:
+    # Private runs do not negotiate the schema of a table.
+    if "privacy" in run and run["data"]["name"] in ("rows", "other") and not is_custom:
         run["data"].setdefault("schema", SCHEMA)
     return run
 

@@ -444,7 +444,7 @@ async fn garbage_in_every_call_is_refused_with_a_reason() {
     let mut federation = TestFederation::start().await;
     let address = federation.coordinator.address;
     let run = federation.operator.submit(&flat(5, LENGTH, "")).await;
-    let others = ["/starling.v1.Peers/", "/starling.v1.Provider/"];
+    let others = ["/starling.v1.Peers/", "/starling.v1.PeerRouting/", "/starling.v1.Provider/"];
     for call in
         proto::rpc_paths().into_iter().filter(|call| !others.iter().any(|other| call.starts_with(other)))
     {

@@ -1,6 +1,7 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
-use super::{TaggedEvent, jobs::DescribableDatasets, rollback_detection::RoundHistory};
+use super::{TaggedEvent, rollback_detection::RoundHistory};
+use crate::site::data_description::DescribableDatasets;
 use crate::{
     Config,
     access::CoordinatorRoute,

@@ -23,13 +23,17 @@ use crate::{
     message::CoordinatorCommand,
     results::ResultRecorder,
     session::{ConsentWork, JobId, LogLevel, Session, SessionAction, SessionEvent, Time, TimerToken},
+    site::{
+        data_description::{DataDescriber, DescribableDatasets},
+        privacy_account::PrivacyAccount,
+    },
     transfer::{LiveSession, SessionWatch, channel},
 };
 use activity::ActivityCounters;
 use credentials::Credentials;
 use futures::future::BoxFuture;
 use identity::Dial;
-use jobs::{BlockingTrainer, DataDescriber, DescribableDatasets, JobRequest, JobRunner, PrivacyAccount};
+use jobs::{BlockingTrainer, JobRequest, JobRunner};
 use proto::{current::WorkerMessage, limits::SESSION_QUEUE, v1};
 use rollback_detection::RoundHistory;
 use secure::SecureWorkSender;

@@ -4,7 +4,8 @@
 //! One task answers the coordinator. Jobs share its keys and commitments, and wait for it to accept their
 //! round's masking group before they send an update.
 
-use super::{jobs::JobError, rollback_detection::RoundHistory};
+use super::rollback_detection::RoundHistory;
+use crate::site::JobError;
 use crate::{
     config::Config,
     message::{SecureRequest, SecureStep},

@@ -5,21 +5,16 @@
 
 use super::{
     context::PeerContext,
+    downloads,
     failure_detector::FailureDetector,
     initial_hashes::InitialTensorHashes,
     log_limiter::LogLimiter,
     net::ConnectionKind,
     serve::{NodeInput, NodeRequest},
 };
-use gossip::machine::{MachineError, Member, Membership, PeerMachine};
-use proto::{
-    chunk::ChunkAssembler,
-    digest::Digest,
-    limits::{CALL, STALL},
-    peers,
-    spec::MixingSpec,
-    v1::{self, export_message::Body},
-};
+use crate::WorkerError;
+use gossip::machine::{Member, Membership, check_member, may_send};
+use proto::{current::ModelRequest, limits::CALL, peers, v1};
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
@@ -39,16 +34,10 @@ pub(super) struct InitialPeerState {
 }
 
 impl InitialPeerState {
-    /// Creates the mixing state machine. `initial` is the run's initial model.
-    pub(super) fn machine(
-        self,
-        mixing: &MixingSpec,
-        initial: &Arc<Vec<f32>>,
-    ) -> Result<PeerMachine<f32>, MachineError> {
+    pub(super) fn with_initial_model(self, initial: &Arc<Vec<f32>>) -> spec::MachineStart<'_> {
         let Self { me, membership, round, model } = self;
         let model = model.map_or_else(|| Arc::clone(initial), Arc::new);
-        let machine = PeerMachine::begin(mixing.config.clone(), me, membership, round, model)?;
-        Ok(machine.from_origin(initial).with_custom_algorithm(mixing.extra_vectors()))
+        spec::MachineStart::New { me, membership, round, model: model.into(), origin: initial }
     }
 }
 
@@ -66,7 +55,7 @@ impl PeerBootstrap<'_> {
         me: Member,
         detector: &FailureDetector,
         inputs: &mut mpsc::Receiver<NodeInput>,
-    ) -> InitialPeerState {
+    ) -> Result<InitialPeerState, WorkerError> {
         let answering = async {
             while let Some(input) = inputs.recv().await {
                 if let NodeInput::Ask(ask) = input {
@@ -88,12 +77,22 @@ impl PeerBootstrap<'_> {
         alone
     }
 
-    async fn meet(&self, mut me: Member, detector: &FailureDetector) -> InitialPeerState {
+    async fn meet(
+        &self,
+        mut me: Member,
+        detector: &FailureDetector,
+    ) -> Result<InitialPeerState, WorkerError> {
+        let topology = self.context.mixing.config.topology.as_ref();
+        let check = |membership: &Membership, name: &str| {
+            check_member(topology, membership, name).map_err(|refusal| WorkerError::Run(refusal.to_string()))
+        };
+        check(&Membership::default(), &self.context.name)?;
         let nodes = self.context.mixing.nodes;
         let mut logged_count = 0;
         let refusals = LogLimiter::default();
         loop {
-            let live = detector.live().await;
+            let mut live = detector.live().await;
+            live.retain(|name, _| check(&Membership::default(), name).is_ok());
             if live.len() != logged_count {
                 logged_count = live.len();
                 let names: Vec<&str> = live.keys().map(String::as_str).collect();
@@ -104,19 +103,24 @@ impl PeerBootstrap<'_> {
                 let begun = reply.membership.filter(|_| reply.begun);
                 let Some(Ok(mut membership)) = begun.map(peers::read_membership) else { continue };
                 if membership.is_live(me) {
-                    return InitialPeerState { me, membership, round: 0, model: None };
+                    return Ok(InitialPeerState { me, membership, round: 0, model: None });
+                }
+                check(&membership, &self.context.name)?;
+                if !may_send(topology, &membership, peers::peer_id(name), me.id) {
+                    refusals.log(name, "it cannot provide the model, because it has no edge to this peer");
+                    continue;
                 }
                 tracing::info!(sponsor = name, round = reply.round, "the run has begun: joining it");
                 if let Some((round, model)) = self.fetch_from_sponsor(name, address, me).await {
                     me = me.max(membership.next(me.id));
                     membership.merge(&self.sole_membership(me));
-                    return InitialPeerState { me, membership, round, model: Some(model) };
+                    return Ok(InitialPeerState { me, membership, round, model: Some(model) });
                 }
             }
             if live.len() >= nodes
                 && let Some(membership) = self.founders(&live, me, &refusals).await
             {
-                return InitialPeerState { me, membership, round: 0, model: None };
+                return Ok(InitialPeerState { me, membership, round: 0, model: None });
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -144,6 +148,7 @@ impl PeerBootstrap<'_> {
                      `weights`"
                 );
                 refusals.log(name, &why);
+                self.context.shared.view().set_blocker("initial model", Some(format!("`{name}`: {why}")));
                 return None;
             }
             let id = peers::peer_id(name);
@@ -193,44 +198,27 @@ impl PeerBootstrap<'_> {
 
     /// Downloads a peer's model.
     async fn model(&self, name: &str, address: &SocketAddr) -> Option<Vec<f32>> {
-        let mut client =
+        let client =
             self.context.net.connect(Some(name), &address.to_string(), ConnectionKind::Vectors).ok()?;
-        let request = v1::ModelRequest { digest: Vec::new(), offset: 0 };
-        let mut stream = timeout(CALL, client.model(request)).await.ok()?.ok()?.into_inner();
-        let mut next = async || timeout(STALL, stream.message()).await.ok()?.ok()?;
-        let Some(Body::Header(header)) = next().await?.body else { return None };
-        let announced = header.model?;
-        let length = self.context.parameters();
-        if announced.length != length as u64 {
-            tracing::warn!(%address, parameters = announced.length, expected = length, "the sponsor's model has a different size");
-            return None;
-        }
-        let mut assembler = ChunkAssembler::new(length, Digest::from_bytes(&announced.digest).ok()?);
-        while !assembler.is_complete() {
-            let Some(Body::Chunk(chunk)) = next().await?.body else { return None };
-            assembler.push(&chunk).ok()?;
-        }
-        assembler.finish().ok()
+        let fetched = downloads::fetch(client, ModelRequest::default(), self.context.parameters()).await;
+        let problem = fetched
+            .as_ref()
+            .err()
+            .map(|why| format!("`{name}` has not sent the model with which this peer joins: {why}"));
+        self.context.shared.view().set_blocker("sponsor", problem);
+        fetched.ok().map(|(model, _)| model)
     }
 
     /// Answers a request that arrives before this peer has started the run.
     fn answer_before_start(&self, ask: NodeRequest, me: Member) {
-        match ask {
-            NodeRequest::Leave => {}
-            NodeRequest::Meet(reply) => {
-                let membership = Some(peers::membership(&self.sole_membership(me)));
-                let first_marks = self.first.hashes();
-                let _ = reply.send(v1::MeetReply { begun: false, membership, round: 0, first_marks });
-            }
-            NodeRequest::Status(reply) => {
-                let status = v1::PeerStatusReply {
-                    name: self.context.name.clone(),
-                    phase: "meeting".to_owned(),
-                    ..v1::PeerStatusReply::default()
-                };
-                let _ = reply.send(status);
-            }
-            NodeRequest::Model(reply) => drop(reply.send(None)),
+        if let NodeRequest::Meet(reply) = ask {
+            let membership = Some(peers::membership(&self.sole_membership(me)));
+            let _ = reply.send(v1::MeetReply {
+                begun: false,
+                membership,
+                round: 0,
+                first_marks: self.first.hashes(),
+            });
         }
     }
 }

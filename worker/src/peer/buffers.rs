@@ -1,7 +1,7 @@
 //! Supports a custom model's buffers, such as BatchNorm statistics, by appending them to the weight vector.
 
 use algorithms::model_buffers::BUFFERS;
-use spec::RunSpec;
+use spec::{MixingSpec, RunSpec};
 use std::sync::Arc;
 use training::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, ProgressCallback, Train,
@@ -27,11 +27,39 @@ impl BufferedTrainer {
         opened.initial.append(&mut opened.first_buffers);
         Box::new(Self { trainer, trained })
     }
+}
 
-    fn split(&self, whole: &[f32]) -> (Arc<Vec<f32>>, Option<Arc<Vec<f32>>>) {
-        let (weights, buffers) = whole.split_at(self.trained);
-        (Arc::new(weights.to_vec()), Some(Arc::new(buffers.to_vec())))
+fn split(whole: &[f32], trained: usize) -> (Arc<Vec<f32>>, Option<Arc<Vec<f32>>>) {
+    let (weights, buffers) = whole.split_at(trained);
+    (Arc::new(weights.to_vec()), Some(Arc::new(buffers.to_vec())))
+}
+
+/// Performs a job whose model consists of `trained` weights followed by any buffers, as do the final weights.
+///
+/// # Errors
+/// Fails if `train` fails or returns no buffers.
+pub fn train_with_buffers(
+    job: &TrainJob,
+    trained: usize,
+    train: impl FnOnce(&TrainJob) -> Result<LocalResult, TrainError>,
+) -> Result<LocalResult, TrainError> {
+    if trained == job.model.len() {
+        return train(job);
     }
+    let (model, buffers) = split(&job.model, trained);
+    let mut plan = job.plan.clone();
+    let moments = plan.adam_state.iter_mut().flat_map(|adam| [&mut adam.first, &mut adam.second]);
+    for vector in [&mut plan.offset, &mut plan.shift].into_iter().flatten().chain(moments) {
+        if vector.len() > trained {
+            *vector = Arc::new(vector[..trained].to_vec());
+        }
+    }
+    let mut result = train(&TrainJob { model, buffers, plan, ..job.clone() })?;
+    let moved = result.run.carried.remove(BUFFERS);
+    let moved = moved
+        .ok_or_else(|| TrainError::Training("the local run ended without the model's buffers".into()))?;
+    result.run.end.extend_from_slice(&moved);
+    Ok(result)
 }
 
 impl Train for BufferedTrainer {
@@ -40,19 +68,7 @@ impl Train for BufferedTrainer {
     }
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
-        let (model, buffers) = self.split(&job.model);
-        let mut plan = job.plan.clone();
-        for vector in [&mut plan.offset, &mut plan.shift].into_iter().flatten() {
-            *vector = Arc::new(vector[..self.trained].to_vec());
-        }
-        let job = TrainJob { model, buffers, plan, ..job.clone() };
-        let mut result = self.trainer.train(&job, report)?;
-        let moved =
-            result.run.carried.remove(BUFFERS).ok_or_else(|| {
-                TrainError::Training("the local run ended without the model's buffers".into())
-            })?;
-        result.run.end.extend_from_slice(&moved);
-        Ok(result)
+        train_with_buffers(job, self.trained, |job| self.trainer.train(job, report))
     }
 
     fn evaluate(
@@ -68,7 +84,7 @@ impl Train for BufferedTrainer {
         job: &EvaluateJob,
         report: ProgressCallback<'_>,
     ) -> Result<EvaluationResult, TrainError> {
-        let (model, buffers) = self.split(&job.model);
+        let (model, buffers) = split(&job.model, self.trained);
         self.trainer.measure(&EvaluateJob { spec: Arc::clone(&job.spec), model, buffers }, report)
     }
 }
@@ -77,10 +93,10 @@ impl Train for BufferedTrainer {
 ///
 /// # Errors
 /// Names the conflicting setting and the alternatives.
-pub(super) fn check_buffers(spec: &RunSpec, opened: &InitialModel) -> Result<(), String> {
-    let Some((name, _)) = opened.buffers.first() else { return Ok(()) };
+pub fn check_buffer_names<Shape>(spec: &RunSpec, buffers: &[(String, Shape)]) -> Result<(), String> {
+    let Some((name, _)) = buffers.first() else { return Ok(()) };
     let mixing = spec.mixing().ok();
-    let compresses = mixing.as_ref().is_some_and(|mixing| mixing.compressor.is_some());
+    let compresses = mixing.as_ref().is_some_and(MixingSpec::sends_differences);
     let weighs = mixing.is_some_and(|mixing| mixing.config.weighted);
     let reason = match (&spec.privacy, compresses, weighs) {
         (Some(_), ..) => "`[privacy]` neither clips nor noises",

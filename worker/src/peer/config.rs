@@ -1,10 +1,19 @@
 //! Schema of the peer configuration: the peer's identity, its run and how to find other peers.
 
-use crate::{ConfigError, DataShard, custom_algorithms::AlgorithmPolicy, pretrained::PretrainedConfig};
+use crate::{
+    ConfigError, DataShard,
+    custom_algorithms::AlgorithmPolicy,
+    policy::{ANY_MODEL, AllowedRuns, SitePolicy},
+    pretrained::PretrainedConfig,
+};
 use data::DataSource;
+use engine::cuda::{DeviceSelection, Precision};
+use identity::{Identity, Role};
+use privacy::PrivacyBudget;
 use proto::names::WorkerName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 use training::objective::ProcessCommand;
 
@@ -15,7 +24,146 @@ pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct AddedKeys {}
+pub struct AddedKeys {
+    /// `HOST:PORT` at which other peers reach this one. A host name is resolved for each connection. Defaults to
+    /// `listen`.
+    // This takes the key from `Config`, whose field cannot hold a host name.
+    pub(super) advertise: Option<String>,
+    /// File whose `[[member]]` entries pin the accepted certificates. It may be the run file, and is reloaded when it
+    /// changes. Default: all certificates from the authority of `identity` are accepted.
+    #[schemars(extend("format" = "path"))]
+    pub(super) members: Option<PathBuf>,
+    /// The site owner's limits on runs, as for a worker. A run that another member proposes always needs the owner's
+    /// approval or a listed submitter's signature.
+    policy: Option<SitePolicy>,
+    /// Total privacy budget across all runs, by the name of a data set or of a custom model's ledger. Data with a budget
+    /// is used only by private runs.
+    budgets: BTreeMap<String, PrivacyBudget>,
+    /// Training device: `auto` (a GPU if one is usable, otherwise the CPU), `cpu`, `cuda` or `cuda:N`. Defaults to `auto`.
+    #[schemars(with = "String")]
+    device: DeviceSelection,
+    /// Precision of matrix products on a GPU: `f32`, `tf32` or `bf16`.
+    precision: Precision,
+    /// Allows the peer to describe its tables and images to a run that has no schema. Defaults to true.
+    describes_data: Option<bool>,
+    /// Shows this site's loss and held-out scores in its status to members, operators and observers. Defaults to false
+    /// with `[policy]`, and true without it.
+    tells_scores: Option<bool>,
+    /// Other identities that may download this peer's models, as `"ROLE NAME"` or `"ROLE *"`. Defaults to none with
+    /// `[policy]`, and `["operator *"]` without it.
+    model_readers: Option<Vec<String>>,
+}
+
+/// Returns the settings that the site layer and the trainer read, which are those of a worker.
+pub fn site_config(settings: &Settings) -> crate::Config {
+    let added = settings.added_keys();
+    crate::Config {
+        coordinator: "peers".to_owned(),
+        state_dir: settings.state_dir.clone(),
+        threads: settings.threads,
+        datasets: settings.datasets.clone(),
+        models: settings.models.clone(),
+        pretrained: settings.pretrained.clone(),
+        rules: settings.rules.clone(),
+        share: settings.share,
+        policy: added.policy.clone(),
+        budgets: added.budgets.clone(),
+        device: added.device,
+        precision: added.precision,
+        describes_data: added.describes_data.unwrap_or(true),
+        tells_scores: added.tells_scores.unwrap_or(added.policy.is_none()),
+        ..crate::Config::new(settings.name.clone())
+    }
+}
+
+/// Returns the settings under which the owner reviews proposed runs.
+pub fn review_config(settings: &Settings) -> crate::Config {
+    requiring_consent(site_config(settings))
+}
+
+/// Requires the owner's approval, unless the policy already limits runs to those of listed submitters.
+pub(super) fn requiring_consent(mut site: crate::Config) -> crate::Config {
+    if !crate::consent::is_required(&site) {
+        site.policy = Some(SitePolicy { runs: AllowedRuns::Approved, ..site.effective_policy() });
+    }
+    site
+}
+
+/// Binds the site's settings to the `offered` custom models. Unless the policy names another ledger, the model of the
+/// `configured` run is charged to that run's `data.name`, whichever run uses it.
+pub(super) fn bind_site(
+    settings: &Settings,
+    configured: &RunSpec,
+    offered: &[String],
+) -> Result<crate::Config, ConfigError> {
+    let mut site = site_config(settings);
+    if let Some(model) = configured.external().filter(|_| !spec::pretrained::is_pretrained(configured))
+        && offered.iter().any(|name| *name == model.name || name == ANY_MODEL)
+    {
+        let mut policy = site.effective_policy();
+        let name = if offered.contains(&model.name) || policy.models.contains_key(&model.name) {
+            &model.name
+        } else {
+            ANY_MODEL
+        };
+        policy
+            .models
+            .entry(name.to_owned())
+            .or_default()
+            .data
+            .get_or_insert_with(|| configured.data.name.clone());
+        site.policy = Some(policy);
+    }
+    site.bind_models(offered)
+}
+
+/// Returns whether `caller` holds this peer's own key.
+pub(super) fn is_owner(settings: &Settings, caller: &Identity) -> bool {
+    caller.role == Role::Peer && caller.name == settings.name.as_str()
+}
+
+pub(super) fn may_read_models(settings: &Settings, caller: &Identity) -> bool {
+    let added = settings.added_keys();
+    let matches = |entry: &String| {
+        parse_reader(entry)
+            .is_some_and(|(role, name)| role == caller.role && [&caller.name, "*"].contains(&name))
+    };
+    let by_default = added.policy.is_none() && caller.role == Role::Operator;
+    is_owner(settings, caller)
+        || added.model_readers.as_ref().map_or(by_default, |readers| readers.iter().any(matches))
+}
+
+fn parse_reader(entry: &str) -> Option<(Role, &str)> {
+    let (role, name) = entry.split_once(' ')?;
+    Some((role.parse().ok()?, name)).filter(|_| name == "*" || name.parse::<WorkerName>().is_ok())
+}
+
+/// Validates a peer's settings, including the keys that [`Config::check`] cannot see.
+///
+/// # Errors
+/// Names the invalid key, its value and what was expected.
+pub fn check_settings(settings: &Settings) -> Result<(), ConfigError> {
+    let added = settings.added_keys();
+    if let (Some(_), Some(list)) = (&added.members, &settings.revoked) {
+        let expected =
+            "no revocation list together with `members`; delete the member's entry instead".to_owned();
+        return Err(ConfigError { key: "revoked", value: format!("`{}`", list.display()), expected });
+    }
+    if let Some(entry) = added.model_readers.iter().flatten().find(|entry| parse_reader(entry).is_none()) {
+        let expected = "a role and a name, such as \"operator audit\" or \"peer *\"".to_owned();
+        return Err(ConfigError { key: "model_readers", value: format!("{entry:?}"), expected });
+    }
+    site_config(settings).check_site()?;
+    match &added.advertise {
+        None => settings.check(),
+        Some(address) if super::split_address(address).is_none() => Err(ConfigError {
+            key: "advertise",
+            value: format!("`{address}`"),
+            expected: "HOST:PORT".to_owned(),
+        }),
+        Some(_) => Config { advertise: Some(settings.listen), ..Config::clone(settings) }.check(),
+    }
+}
 
 /// A peer's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -23,7 +171,7 @@ pub struct AddedKeys {}
 pub struct Config {
     /// Name of the peer. It must be unique in the run and match the name in the peer's certificate.
     pub name: WorkerName,
-    /// Path of the run file, which must have the same content on every peer.
+    /// Path of the run file, which must have the same content on every peer. Members can propose further runs.
     #[schemars(extend("format" = "path"))]
     pub run: PathBuf,
     /// Address on which to listen for other peers. Defaults to `127.0.0.1:7079`.
@@ -38,7 +186,7 @@ pub struct Config {
     /// empty, this peer waits to be contacted.
     #[serde(default)]
     pub bootstrap: Vec<String>,
-    /// Path of the peer's key and certificate, created by `starling ca peer`.
+    /// Path of the peer's key and certificate, created by `starling peer init` or `starling ca peer`.
     #[schemars(extend("format" = "path"))]
     pub identity: PathBuf,
     /// Path of a certificate revocation list, created by `starling ca revoke`. It is reloaded when it
@@ -79,11 +227,11 @@ pub struct Config {
     /// This peer's shard when a run partitions one data set among peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<DataShard>,
-    /// Exits once all peers have completed all rounds. Defaults to false.
+    /// Exits once the members have the final model. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schemars(!skip_serializing_if)]
     pub until_done: bool,
-    /// Safetensors file to which the peer writes its last model when it exits through `until_done`.
+    /// Safetensors file that is replaced with the final model whenever a run finishes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
     pub final_model: Option<PathBuf>,
@@ -115,19 +263,6 @@ impl Config {
             return wrong("share", format!("index {index} of {of}"), "an index below `of`");
         }
         crate::config::check_final_model(self.final_model.as_deref())
-    }
-
-    /// Converts this configuration into the worker configuration that the trainer reads.
-    pub(crate) fn for_training(&self) -> crate::Config {
-        crate::Config {
-            threads: self.threads,
-            datasets: self.datasets.clone(),
-            models: self.models.clone(),
-            pretrained: self.pretrained.clone(),
-            share: self.share,
-            keep_models: false,
-            ..crate::Config::new(self.name.clone())
-        }
     }
 }
 

@@ -1,7 +1,9 @@
 //! Immutable information about a peer and its run, shared by all parts of the peer.
 
 use super::{net::PeerConnections, serve::SharedPeerState};
-use proto::spec::{MixingSpec, RunSpec};
+use crate::WorkerError;
+use gossip::machine::PeerMachine;
+use proto::spec::{MachineStart, MixingSpec, RunSpec};
 use std::sync::Arc;
 
 /// A peer's name, run and connections.
@@ -20,7 +22,16 @@ pub(super) struct PeerContext {
 impl PeerContext {
     /// Returns the number of model parameters.
     pub(super) fn parameters(&self) -> usize {
-        self.shared.form.get().map_or(0, |form| form.parameters)
+        self.shared.parameters()
+    }
+
+    /// Creates the mixing state machine.
+    pub(super) fn machine(&self, start: MachineStart<'_>) -> Result<PeerMachine<f32>, WorkerError> {
+        let machine = self
+            .mixing
+            .machine(&self.spec, start)
+            .map_err(|error| WorkerError::Internal(error.to_string()))?;
+        Ok(machine.with_recovery(self.spec.rounds, self.mixing.repeats))
     }
 
     /// Converts a mixing step into the number of completed training rounds.

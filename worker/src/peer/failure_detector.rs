@@ -21,7 +21,7 @@ use chitchat::{
 use proto::{digest::Digest, v1};
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{Mutex, PoisonError},
     time::Duration,
 };
@@ -36,8 +36,14 @@ const QUEUE: usize = 256;
 /// Timeout after which an undelivered datagram is dropped.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A datagram and its sender's address.
-pub(super) type Datagram = (SocketAddr, Vec<u8>);
+/// The only seed that chitchat is given. It stands for the bootstrap addresses and all connected members, because
+/// chitchat's own list is fixed and needs local DNS.
+const ANY_SEED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+/// Number of peers that get a datagram whose address stands for several. They take turns.
+const FAN_OUT: usize = 3;
+
+/// A datagram with its sender's name and address.
+type Datagram = (String, SocketAddr, Vec<u8>);
 
 /// The failure detector of one peer.
 pub(super) struct FailureDetector {
@@ -66,7 +72,7 @@ impl DatagramInbox {
     ) -> Result<(), GossipRejection> {
         self.own_addresses.check(name, address, &datagram)?;
         // Drop the datagram if the queue is full. The protocol tolerates loss.
-        let _ = self.queue.try_send((address, datagram));
+        let _ = self.queue.try_send((name.to_owned(), address, datagram));
         Ok(())
     }
 }
@@ -74,6 +80,12 @@ impl DatagramInbox {
 impl std::fmt::Debug for FailureDetector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("FailureDetector")
+    }
+}
+
+impl Drop for FailureDetector {
+    fn drop(&mut self) {
+        self.handle.abort();
     }
 }
 
@@ -100,7 +112,7 @@ impl FailureDetector {
             cluster_id: Digest(peer.run).to_string(),
             gossip_interval: INTERVAL,
             listen_addr: peer.address,
-            seed_nodes: peer.bootstrap,
+            seed_nodes: vec![ANY_SEED.to_string()],
             failure_detector_config: FailureDetectorConfig {
                 phi_threshold: PHI,
                 initial_interval: INTERVAL,
@@ -111,12 +123,15 @@ impl FailureDetector {
             catchup_callback: None,
             extra_liveness_predicate: None,
         };
-        let calls = GrpcTransport {
+        let calls = GrpcTransport(Mutex::new(Some(GrpcSocket {
             net,
             run: peer.run.to_vec(),
             own: peer.address,
-            datagrams: Mutex::new(Some(receiver)),
-        };
+            bootstrap: peer.bootstrap,
+            datagrams: receiver,
+            last_sender: None,
+            turns: BTreeMap::new(),
+        })));
         let handle = spawn_chitchat(config, Vec::new(), &calls).await.map_err(|error| error.to_string())?;
         let own_addresses = SelfReportedAddresses::default();
         let inbox = DatagramInbox { queue, own_addresses: own_addresses.clone() };
@@ -148,31 +163,51 @@ impl FailureDetector {
 }
 
 /// A chitchat transport that sends datagrams as gRPC calls.
-struct GrpcTransport {
-    net: PeerConnections,
-    run: Vec<u8>,
-    own: SocketAddr,
-    datagrams: Mutex<Option<mpsc::Receiver<Datagram>>>,
-}
+struct GrpcTransport(Mutex<Option<GrpcSocket>>);
 
 struct GrpcSocket {
     net: PeerConnections,
     run: Vec<u8>,
     own: SocketAddr,
+    bootstrap: Vec<String>,
     datagrams: mpsc::Receiver<Datagram>,
+    /// chitchat replies to a datagram before it receives the next, so each reply is for this peer.
+    last_sender: Option<String>,
+    /// Index of the first recipient, for each address that stands for more than [`FAN_OUT`] peers.
+    turns: BTreeMap<SocketAddr, usize>,
 }
 
 #[async_trait]
 impl Transport for GrpcTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let receiver = self.datagrams.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let receiver = receiver.context("the transport is opened once")?;
-        Ok(Box::new(GrpcSocket {
-            net: self.net.clone(),
-            run: self.run.clone(),
-            own: self.own,
-            datagrams: receiver,
-        }))
+        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        Ok(Box::new(socket.context("the transport is opened once")?))
+    }
+}
+
+impl GrpcSocket {
+    /// Returns the names, where known, and the addresses of a message's recipients. An address alone does not identify
+    /// a peer, because peers in different private networks can have the same one.
+    fn recipients(&mut self, to: SocketAddr, message: &ChitchatMessage) -> Vec<(Option<String>, String)> {
+        let address = to.to_string();
+        if !matches!(message, ChitchatMessage::Syn { .. }) {
+            return vec![(self.last_sender.clone(), address)];
+        }
+        let members = self.net.members().into_iter().filter(|(_, known)| to == ANY_SEED || *known == address);
+        let mut recipients: Vec<_> = members.map(|(name, known)| (Some(name), known)).collect();
+        // Older peers announce no routes, so accept any peer at an address that no member has.
+        for unnamed in if to == ANY_SEED { &self.bootstrap[..] } else { std::slice::from_ref(&address) } {
+            if *unnamed != self.own.to_string() && recipients.iter().all(|(_, known)| known != unnamed) {
+                recipients.push((None, unnamed.clone()));
+            }
+        }
+        if recipients.len() > FAN_OUT {
+            let turn = self.turns.entry(to).or_default();
+            *turn = (*turn + FAN_OUT) % recipients.len();
+            recipients.rotate_left(*turn);
+            recipients.truncate(FAN_OUT);
+        }
+        recipients
     }
 }
 
@@ -184,18 +219,21 @@ impl Socket for GrpcSocket {
             address: self.own.to_string(),
             datagram: message.serialize_to_vec(),
         };
-        // Accept any peer at this address, because the expected name is not known here.
-        let Ok(mut client) = self.net.connect(None, &to.to_string(), ConnectionKind::Small) else {
-            return Ok(());
-        };
-        // Ignore delivery failures, as for any datagram.
-        tokio::spawn(async move { drop(timeout(SEND_TIMEOUT, client.rumour(request)).await) });
+        for (name, address) in self.recipients(to, &message) {
+            let Ok(mut client) = self.net.connect(name.as_deref(), &address, ConnectionKind::Small) else {
+                continue;
+            };
+            let request = request.clone();
+            // Ignore delivery failures, as for any datagram.
+            tokio::spawn(async move { drop(timeout(SEND_TIMEOUT, client.rumour(request)).await) });
+        }
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
-            let (from, bytes) = self.datagrams.recv().await.context("the peer is stopping")?;
+            let (name, from, bytes) = self.datagrams.recv().await.context("the peer is stopping")?;
+            self.last_sender = Some(name);
             match ChitchatMessage::deserialize(&mut bytes.as_slice()) {
                 Ok(message) => return Ok((from, message)),
                 Err(error) => tracing::warn!(%from, %error, "ignoring a malformed gossip message"),

@@ -1,14 +1,16 @@
 //! Accepts connections from peers and operators, performs the TLS handshake with a timeout, and identifies
 //! the caller.
 
+use super::log_limiter::LogLimiter;
+use futures::future::BoxFuture;
 use identity::{
-    CurrentCertificate, HandshakeLimits, Identity, IdentityBundle, IdentityError, Listen, SharedRevocations,
-    Socket,
+    AnyListener, HandshakeLimits, Identity, Listen, PinnedCertificates, SharedRevocations, Socket,
 };
 use proto::limits;
 use rustls::ServerConfig;
 use std::{
     io,
+    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -18,7 +20,6 @@ use tokio::{
     sync::mpsc,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status, transport::server::Connected};
 
 /// Capacity of the queue of accepted connections.
@@ -39,40 +40,64 @@ pub(super) fn caller<T>(request: &Request<T>) -> Result<Arc<Identity>, Status> {
     who.ok_or_else(|| Status::unauthenticated("a certificate is needed"))
 }
 
-/// Builds the server's TLS configuration from a bundle.
-///
-/// # Errors
-/// Fails if the bundle cannot be used.
-pub(super) fn tls(bundle: &IdentityBundle) -> Result<Arc<ServerConfig>, IdentityError> {
-    identity::server(CurrentCertificate::new(bundle)?, bundle.authority())
+/// The authenticated connections for a peer's server.
+pub(super) type Incoming = ReceiverStream<io::Result<AuthenticatedConnection>>;
+
+/// Accepts both direct connections and the tunnels that end at this peer.
+struct MergedListener {
+    direct: AnyListener,
+    tunnels: mpsc::Receiver<Box<dyn Socket>>,
 }
 
-/// Accepts connections until the handle is dropped.
+impl Listen for MergedListener {
+    type Io = Pin<Box<dyn Socket>>;
+
+    async fn accept(&mut self) -> io::Result<(Self::Io, SocketAddr)> {
+        tokio::select! {
+            biased;
+            // A tunnel has no remote address.
+            Some(tunnel) = self.tunnels.recv() => Ok((Box::into_pin(tunnel), ([0, 0, 0, 0], 0).into())),
+            accepted = self.direct.accept() => accepted,
+        }
+    }
+}
+
+/// Returns the accepted connections and the task that accepts them.
 pub(super) fn incoming(
-    listener: impl Listen,
+    direct: AnyListener,
+    tunnels: mpsc::Receiver<Box<dyn Socket>>,
     tls: Arc<ServerConfig>,
-    revoked: &SharedRevocations,
-) -> (ReceiverStream<io::Result<AuthenticatedConnection>>, AbortOnDropHandle<()>) {
+    revoked: SharedRevocations,
+    pins: Option<PinnedCertificates>,
+) -> (Incoming, BoxFuture<'static, ()>) {
     let (sender, ready) = mpsc::channel(READY);
     let handshakes = HandshakeLimits { at_once: limits::HANDSHAKES, within: limits::HANDSHAKE };
-    let revoked = revoked.clone();
-    let open = move |io, _| open(io, Arc::clone(&tls), revoked.clone());
-    let complain = |why: &str| tracing::warn!("{why}");
-    let accepting = identity::accept(listener, handshakes, open, complain, sender);
-    (ReceiverStream::new(ready), AbortOnDropHandle::new(tokio::spawn(accepting)))
+    let open = move |io, _| open(io, Arc::clone(&tls), revoked.clone(), pins.clone());
+    let limiter = Arc::new(LogLimiter::default());
+    let complain = move |why: &str| {
+        // The text before the reason has the caller's port, which differs for each attempt.
+        let reason = why.split_once(": ").map_or(why, |(_, reason)| reason);
+        if let Some(more) = limiter.record(reason, tokio::time::Instant::now()) {
+            tracing::warn!(more, "{why}");
+        }
+    };
+    let accepting = identity::accept(MergedListener { direct, tunnels }, handshakes, open, complain, sender);
+    (ReceiverStream::new(ready), Box::pin(accepting))
 }
 
 async fn open(
-    io: impl Socket,
+    io: Pin<Box<dyn Socket>>,
     tls: Arc<ServerConfig>,
     revoked: SharedRevocations,
+    pins: Option<PinnedCertificates>,
 ) -> Result<AuthenticatedConnection, String> {
     let (io, who) = identity::accept_tls(io, tls).await.map_err(|error| error.to_string())?;
     let who = who.ok_or("the client presented no certificate")?;
     // A revoked caller may connect, so that it learns of the revocation when each of its calls is rejected.
-    let io: Pin<Box<dyn Socket>> = match revoked.check(&who) {
-        Ok(()) => Box::pin(revoked.guard(io, who.clone())),
-        Err(_) => io,
+    let io: Pin<Box<dyn Socket>> = match (pins, revoked.check(&who)) {
+        (Some(pins), _) => Box::pin(pins.guard(io, &who)),
+        (None, Ok(())) => Box::pin(revoked.guard(io, who.clone())),
+        (None, Err(_)) => io,
     };
     Ok(AuthenticatedConnection { io, who: Arc::new(who) })
 }

@@ -2,17 +2,12 @@
 
 use super::{
     context::PeerContext,
-    peer_privacy::PeerPrivacy,
     round_log::TrainedRound,
-    training_job::{self, JobOutcome, LocalSummary, PeerTrainingJob, PeerUpdate},
+    training_job::{JobOutcome, LocalSummary, PeerTrainingJob, PeerUpdate},
 };
 use crate::WorkerError;
 use gossip::machine::{PeerMachine, TrainResult};
-use std::{
-    panic::resume_unwind,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{panic::resume_unwind, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
     task::{JoinSet, spawn_blocking},
@@ -24,8 +19,8 @@ use training::Train;
 /// Runs a peer's training jobs, one at a time.
 pub(super) struct LocalTraining {
     context: Arc<PeerContext>,
-    /// The peer's noise and ledgers, in private runs.
-    private: Option<Arc<Mutex<PeerPrivacy>>>,
+    /// Whether requested training must wait.
+    is_paused: bool,
     /// Minimum duration of a local run.
     pace: Duration,
     /// The trainer, or `None` while a job has it.
@@ -53,7 +48,7 @@ impl LocalTraining {
     pub(super) fn new(
         context: Arc<PeerContext>,
         trainer: Box<dyn Train>,
-        private: Option<Arc<Mutex<PeerPrivacy>>>,
+
         pace: Duration,
         last_end: Option<Arc<Vec<f32>>>,
         is_sponsored: bool,
@@ -61,7 +56,7 @@ impl LocalTraining {
         let (outcome_sender, results) = mpsc::unbounded_channel();
         Self {
             context,
-            private,
+            is_paused: false,
             pace,
             trainer: Some(trainer),
             jobs: JoinSet::new(),
@@ -70,7 +65,7 @@ impl LocalTraining {
             teller: outcome_sender,
             life: 0,
             wanted: None,
-            last_end,
+            last_end: last_end.map(super::step::release_from_quarantine),
             summary: None,
             resumed: None,
             is_sponsored,
@@ -106,7 +101,7 @@ impl LocalTraining {
 
     /// Starts the queued training if there is any and the trainer is idle.
     pub(super) fn start(&mut self, machine: &mut PeerMachine<f32>) {
-        let Some(step) = self.wanted.filter(|_| self.trainer.is_some()) else { return };
+        let Some(step) = self.wanted.filter(|_| self.trainer.is_some() && !self.is_paused) else { return };
         let repeats = self.context.mixing.repeats;
         let round = step / repeats;
         let within = step % repeats;
@@ -135,7 +130,7 @@ impl LocalTraining {
             train: (round < spec.rounds).then_some(round),
             last_end: self.last_end.clone(),
             cancel: self.cancel.clone(),
-            private: self.private.clone(),
+
             context: Arc::clone(&self.context),
         };
         self.spawn(job, trainer);
@@ -180,7 +175,7 @@ impl LocalTraining {
         let Some(trainer) = self.trainer.take() else { return };
         let done = vec![0.0; self.context.parameters()].into();
         let summary = LocalSummary { sketch: Vec::new(), loss: 0.0 };
-        let trained = Ok(Some(PeerUpdate { done, end: None, summary }));
+        let trained = Ok(Some(PeerUpdate { done, end: None, summary, rejection: None }));
         drop(self.teller.send(JobOutcome::Done { life: self.life, step, trained, trainer }));
     }
 
@@ -192,7 +187,7 @@ impl LocalTraining {
     /// Stores the data that the next local run and this round's report need, and returns the result for the
     /// state machine.
     pub(super) fn store_result(&mut self, step: u64, trained: PeerUpdate) -> TrainResult<f32> {
-        let PeerUpdate { done, end, summary } = trained;
+        let PeerUpdate { done, end, summary, .. } = trained;
         if let Some(end) = end {
             self.last_end = Some(Arc::new(end));
         }
@@ -222,9 +217,10 @@ impl LocalTraining {
         self.summary.take()
     }
 
-    /// Returns the total ε that this peer has spent, in private runs.
-    pub(super) fn epsilon(&self) -> Option<f64> {
-        self.private.as_ref().map(|private| training_job::lock(private).epsilon())
+    /// Holds back further training, or starts what was held back.
+    pub(super) fn set_paused(&mut self, is_paused: bool, machine: &mut PeerMachine<f32>) {
+        self.is_paused = is_paused;
+        self.start(machine);
     }
 
     /// Resets the training state for a new incarnation.

@@ -2,12 +2,17 @@
 //! and rejoins after an eviction.
 
 use super::{
+    host::listed,
     node::PeerNode,
     partition_recovery::{NextIncarnation, ViewAction, compare_views},
+    run_view::RunView,
 };
 use crate::WorkerError;
-use gossip::machine::{Envelope, Member, Membership, MessageBody, PeerEvent, PeerMachine, RoundPhase};
+use gossip::analysis::components;
+use gossip::machine::{Envelope, Member, Membership, MessageBody, PeerEvent, RoundPhase};
+use proto::peers::peer_id;
 use proto::v1::tell_request::Body as TellBody;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 impl PeerNode {
@@ -19,8 +24,12 @@ impl PeerNode {
         self.reachability.refresh(me.id, &self.context.shared, &mut self.outbox).await;
         self.round_log.flush_ready(Instant::now());
         let others = self.others();
-        if self.reachability.is_cut_off(&others, self.finished()) {
-            self.recovery.record_pause();
+        let has_quorum = self.publish_view();
+        if let Some(turn) = self.clock.next_turn() {
+            self.gossip_view(turn, &others);
+        }
+        // Without a quorum, this side must not evict the other one, whose weight and training would be lost.
+        if self.reachability.is_cut_off(&others, self.finished()) || !has_quorum {
             for id in self.reachability.clear_suspicions(&others) {
                 self.drive(PeerEvent::Suspected { id, suspected: false }).await?;
             }
@@ -42,11 +51,69 @@ impl PeerNode {
                 self.drive(PeerEvent::Membership(membership)).await?;
             }
         }
-        self.recovery.record_round(self.machine.round(), self.reachability.has_suspects());
-        if let Some(turn) = self.clock.next_turn() {
-            self.gossip_view(turn, &others);
-        }
         Ok(())
+    }
+
+    /// Updates the run's snapshot, and pauses or resumes training. Returns whether the peer has a quorum or needs none.
+    pub(super) fn publish_view(&mut self) -> bool {
+        let (me, shared) = (self.machine.me(), Arc::clone(&self.context.shared));
+        let mut view = shared.view();
+        view.detected = self
+            .reachability
+            .others(me.id)
+            .into_iter()
+            .map(|contact| (contact.name, contact.address))
+            .collect();
+        for name in view.detected.keys().chain([&self.context.name]) {
+            self.participation.remember(name);
+        }
+        let is_present = |member: Member| {
+            member == me
+                || !self.departing.contains(&member)
+                    && self.reachability.responds(member.id, self.outbox.silence_duration(member.id))
+        };
+        let named = |fits: &dyn Fn(Member, bool) -> bool| {
+            let members = self.machine.membership().all().filter(|(member, gone)| fits(*member, *gone));
+            members.map(|(member, _)| self.participation.name_of(member.id)).collect()
+        };
+        view.live = named(&|_, gone| !gone);
+        view.departed = named(&|_, gone| gone);
+        view.present = named(&|member, gone| !gone && is_present(member));
+        view.departing = named(&|member, _| self.departing.contains(&member));
+        let is_settled = self.finished()
+            && self.training.is_idle()
+            && self.round_log.is_written()
+            && !self.leaving
+            && !self.recovery.is_evicted()
+            && self.others().iter().all(|member| self.machine.in_flight(*member).is_none());
+        view.settled = is_settled.then_some(self.participation.contribution);
+        let quorum = self.context.spec.required_updates();
+        let has_quorum = view.assess_members(quorum) || self.leaving;
+        let is_split =
+            quorum > 1 && !self.leaving && !view.is_decided && !self.finished() && self.is_split(&view);
+        let blocker = is_split.then(|| {
+            let absent = listed(view.live.difference(&view.present).chain(&view.departed));
+            view.set_warning("members", None);
+            format!("paused, because the graph in `topology.edges` has split; waiting for {absent}")
+        });
+        view.set_blocker("graph", blocker);
+        view.set_warning("graph", self.machine.graph_problem());
+        let has_quorum = has_quorum && !is_split;
+        let is_paused = !has_quorum || view.is_decided;
+        drop(view);
+        self.training.set_paused(is_paused && !self.finished(), &mut self.machine);
+        has_quorum
+    }
+
+    /// Returns whether the edges of a custom graph fail to connect the members that are present.
+    fn is_split(&self, view: &RunView) -> bool {
+        if view.present == view.live {
+            return self.machine.graph_problem().is_some();
+        }
+        let ids: Vec<u64> = view.present.iter().map(|name| peer_id(name)).collect();
+        let receivers =
+            |from: &u64| (0..ids.len()).filter(|to| self.machine.may_send(*from, ids[*to])).collect();
+        components(&ids.iter().map(receivers).collect::<Vec<_>>()).len() > 1
     }
 
     /// Returns the live members other than this peer.
@@ -62,7 +129,7 @@ impl PeerNode {
         }
         if let Some(to) = others.get(turn % others.len().max(1)).copied() {
             self.send_view(to);
-            let list = self.context.shared.revoked.list();
+            let list = self.context.shared.certificates.revoked.list();
             if list.number() > 0 {
                 self.outbox.send_control(to.id, TellBody::Revocations(list.text().to_owned()));
             }
@@ -134,40 +201,18 @@ impl PeerNode {
         Ok(())
     }
 
-    /// Evicts this incarnation if `from` is too far ahead, having run `missed` mixing steps without it. The
-    /// others are notified immediately, so that they do not wait while a sponsor's model downloads.
-    pub(super) async fn rejoin_if_behind(&mut self, from: Member, missed: u64) -> Result<(), WorkerError> {
-        let is_over = self.machine.phase() == RoundPhase::Over || self.leaving;
-        let round = self.machine.round();
-        let missed = self.context.rounds_done(missed);
-        if is_over || !self.recovery.is_left_behind(round, from.id, missed) {
-            return Ok(());
-        }
-        let peer = self.reachability.name_of(from.id);
-        tracing::warn!(peer, missed, "the other peers are too far ahead; rejoining the run");
-        let mut membership = self.machine.membership().clone();
-        membership.evict(self.machine.me());
-        self.drive(PeerEvent::Membership(membership)).await?;
-        self.broadcast_view();
-        Ok(())
-    }
-
     /// Rejoins the run as the next incarnation after an eviction.
     pub(super) async fn rejoin(&mut self) -> Result<(), WorkerError> {
         let next = self.recovery.next_incarnation(&self.context, &self.machine, &self.reachability).await;
         let Some(NextIncarnation { me, membership, round, model, is_sponsored }) = next else {
             return Ok(());
         };
-        if let Some(receipts) = &mut self.receipts {
-            receipts.record_sponsor(round)?;
-        }
+        self.context.shared.record_receipt(|receipts| receipts.record_sponsor(round))?;
         tracing::warn!(incarnation = me.incarnation, round, "this peer was evicted; rejoining the run");
-        let config = self.context.mixing.config.clone();
-        let machine = PeerMachine::begin(config, me, membership, round, model);
-        let machine = machine.map_err(|error| WorkerError::Internal(error.to_string()))?;
-        self.machine = machine
-            .from_origin(&self.context.origin)
-            .with_custom_algorithm(self.context.mixing.extra_vectors());
+        let origin = &self.context.origin;
+        let start = spec::MachineStart::New { me, membership, round, model: model.into(), origin };
+        self.machine = self.context.machine(start)?;
+        self.context.shared.view().set_blocker("sponsor", None);
         self.training.start_over(is_sponsored);
         self.clock.wake_at(None);
         self.reachability.start_over();

@@ -1,4 +1,4 @@
-//! TLS connections to peers that have a certificate from the same authority.
+//! TLS connections to peers that are pinned or have a certificate from the same authority.
 //!
 //! Control messages and vectors use separate connections, so that a full flow-control window never delays a
 //! control message.
@@ -6,19 +6,26 @@
 //! A certificate contains the authority, role and name. Its host name is always `peer.starling`, because peer
 //! addresses change. A peer's id is the hash of its name.
 
-use identity::{
-    Connector, CurrentCertificate, Dial, IdentityBundle, IdentityError, PEER_HOST, Role, SharedRevocations,
+use super::{
+    Settings,
+    network::{
+        credentials::Credentials,
+        dialer::{self, ProxyFallback, TlsDialer},
+        gateways::Gateways,
+        router::Router,
+    },
 };
+use crate::WorkerError;
+use futures::FutureExt;
+use identity::{CurrentCertificate, Dial, IdentityBundle, IdentityError, SharedRevocations};
 use proto::{current::peers_client::PeersClient, limits, pacing::PacedChannel};
 use std::{
     collections::BTreeMap,
+    path::Path,
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
 };
+use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Endpoint;
-
-/// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of cached connections. Addresses come from other peers, so fake ones must not accumulate.
 const MAX_CONNECTIONS: usize = 4_096;
@@ -49,7 +56,11 @@ type ConnectionKey = (String, ConnectionKind, Option<String>);
 /// Connections to peers, opened when they are first used.
 #[derive(Debug, Clone)]
 pub struct PeerConnections {
-    connector: Connector,
+    dialer: TlsDialer,
+    /// The routes of a running peer.
+    router: Option<Arc<Router>>,
+    /// The members that forward for any other client, if it allows forwarding.
+    gateways: Option<Arc<Gateways>>,
     known: Arc<Mutex<BTreeMap<ConnectionKey, PacedChannel>>>,
 }
 
@@ -62,14 +73,46 @@ impl PeerConnections {
         let tls =
             CurrentCertificate::new(bundle).and_then(|current| identity::client(current, bundle.authority()));
         let tls = tls.map_err(NetError::Bundle)?;
-        let connector = Connector::new(dial, Some(tls)).with_server_name(PEER_HOST);
-        Ok(Self { connector, known: Arc::default() })
+        Ok(Self::from_dialer(TlsDialer::new(dial, tls, None), None))
+    }
+
+    /// Creates a client's pool, with forwarding. It trusts the `members` file, or else the identity's authority.
+    ///
+    /// # Errors
+    /// Fails if a file is unusable, or if the members file does not list the identity.
+    pub fn from_files(identity: &Path, members: Option<&Path>) -> Result<Self, WorkerError> {
+        let dial = Arc::new(ProxyFallback::from_environment());
+        Ok(Self::from_dialer(Credentials::load(identity, members)?.dialer(dial)?, None).with_forwarding())
+    }
+
+    /// Creates a client's pool that authenticates as the configured peer.
+    ///
+    /// # Errors
+    /// Same as [`Self::from_files`].
+    pub fn from_settings(settings: &Settings) -> Result<Self, WorkerError> {
+        Self::from_files(&settings.identity, settings.added_keys().members.as_deref())
+    }
+
+    pub(super) fn from_dialer(dialer: TlsDialer, router: Option<Arc<Router>>) -> Self {
+        Self { dialer, router, gateways: None, known: Arc::default() }
+    }
+
+    /// Returns the name and address of each other member to which a running peer has a route, whatever its run.
+    pub(super) fn members(&self) -> Vec<(String, String)> {
+        self.router.as_ref().map(|router| router.members()).unwrap_or_default()
+    }
+
+    /// Reaches a named peer that cannot be dialled through the peers that this pool has already reached.
+    #[must_use]
+    pub fn with_forwarding(self) -> Self {
+        Self { gateways: Some(Arc::default()), ..self }
     }
 
     /// Refuses connections to peers with revoked certificates.
     #[must_use]
-    pub fn except(self, revoked: SharedRevocations) -> Self {
-        Self { connector: self.connector.with_revocations(revoked), ..self }
+    pub fn except(mut self, revoked: SharedRevocations) -> Self {
+        self.dialer.connector = self.dialer.connector.with_revocations(revoked);
+        self
     }
 
     /// Returns a client of the current protocol for `HOST:PORT`. With a `name`, it accepts only that peer, because an
@@ -99,24 +142,21 @@ impl PeerConnections {
             return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("https://{address}")).map_err(NetError::Address)?;
-        let mut endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(limits::SILENCE)
-            .keep_alive_timeout(if connection_kind == ConnectionKind::Vectors {
-                limits::PONG
-            } else {
-                limits::SILENCE
-            });
-        if connection_kind == ConnectionKind::Vectors {
-            endpoint = endpoint
-                .initial_stream_window_size(limits::WINDOW_BYTES)
-                .initial_connection_window_size(limits::WINDOW_BYTES);
-        }
-        let mut connector = self.connector.clone();
-        if let Some(name) = name {
-            connector = connector.with_expected_identity(Role::Peer, name);
-        }
-        let channel = PacedChannel::from(endpoint.connect_with_connector_lazy(connector));
+        let target = Arc::new((self.dialer.clone(), self.router.clone(), self.gateways.clone(), key.clone()));
+        let open = move || {
+            let target = Arc::clone(&target);
+            // A channel polls its connector only while a call waits. A task finishes a slow tunnel regardless.
+            let connecting = AbortOnDropHandle::new(tokio::spawn(async move {
+                let (dialer, router, gateways, (address, _, name)) = &*target;
+                match (router, gateways) {
+                    (Some(router), _) => router.connect(name.as_deref(), address).await,
+                    (None, Some(gateways)) => gateways.connect(dialer, name.as_deref(), address).await,
+                    (None, None) => Ok(dialer.direct(name.as_deref(), address).await?.0),
+                }
+            }));
+            async move { connecting.await? }.boxed()
+        };
+        let channel = PacedChannel::from(dialer::channel(endpoint, connection_kind, open));
         if known.len() >= MAX_CONNECTIONS {
             known.clear();
         }

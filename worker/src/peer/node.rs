@@ -2,28 +2,28 @@
 //! performing the resulting actions.
 //!
 //! Each component of the node owns its data. Logic that spans components is here, except for membership,
-//! which is in `watch`.
+//! which is in `membership`.
 
 use super::{
     clock::PeerClock,
-    completion::CompletionTracker,
     context::PeerContext,
     local_training::LocalTraining,
     outbox::Outbox,
+    participation::Participation,
     partition_recovery::PartitionRecovery,
     reachability::Reachability,
-    receipt_log::ReceiptLog,
     revocation::RevocationLists,
     round_log::{LocalRoundMetrics, RoundLog},
     serve::{NodeInput, NodeRequest},
+    site_trainer::SiteJobs,
     status::RunDescription,
     store::{PeerStateRecord, PeerStore},
     training_job::{JobOutcome, ModelSummary},
 };
-use crate::{WorkerError, results::write_model};
-use gossip::machine::{Envelope, MessageBody, PeerAction, PeerEvent, PeerMachine, RoundPhase};
-use proto::{model_file::ModelValues, peers, v1};
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+use crate::WorkerError;
+use gossip::machine::{Envelope, Member, MessageBody, PeerAction, PeerEvent, PeerMachine, RoundPhase};
+use proto::{peers, v1};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
@@ -43,18 +43,16 @@ pub(super) struct PeerNode {
     pub(super) outbox: Outbox,
     pub(super) training: LocalTraining,
     pub(super) round_log: RoundLog,
-    /// Log of received vectors, in private runs.
-    pub(super) receipts: Option<ReceiptLog>,
     pub(super) reachability: Reachability,
     pub(super) revocations: RevocationLists,
     pub(super) recovery: PartitionRecovery,
     pub(super) description: RunDescription,
-    /// Detects the end of the run. With `None`, the peer runs until it is stopped.
-    pub(super) finish: Option<CompletionTracker>,
-    /// File to which the model is written when the run is done.
-    pub(super) final_model: Option<PathBuf>,
+    pub(super) site: Arc<SiteJobs>,
+    pub(super) participation: Participation,
     /// Whether an operator has asked this peer to leave the run.
     pub(super) leaving: bool,
+    /// The members that have announced that they leave. They no longer count towards the quorum.
+    pub(super) departing: BTreeSet<Member>,
 }
 
 /// Reason why a peer exited.
@@ -64,12 +62,12 @@ pub enum PeerExit {
     Stopped,
     /// The peer left the run and handed over its model and push-sum weight.
     Left,
-    /// This peer and all other members completed all rounds.
+    /// This peer and the other members have the final model.
     Done,
 }
 
 impl PeerNode {
-    /// Runs the event loop until the peer is stopped, leaves or finishes.
+    /// Runs the event loop until the peer is stopped or leaves.
     pub(super) async fn run(
         mut self,
         mut inputs: mpsc::Receiver<NodeInput>,
@@ -92,11 +90,6 @@ impl PeerNode {
             }
             if self.clock.is_liveness_check_due() {
                 self.check_liveness().await?;
-                if self.is_done_everywhere() {
-                    tracing::info!("all peers have done all rounds");
-                    self.write_final_model()?;
-                    break PeerExit::Done;
-                }
             }
             if self.recovery.is_evicted() && !self.leaving {
                 self.rejoin().await?;
@@ -123,13 +116,16 @@ impl PeerNode {
             }
             NodeInput::Message(envelope, bytes) => {
                 self.round_log.receive(bytes);
-                if let Some(receipts) = &mut self.receipts {
-                    receipts.record_message(&envelope, &self.machine)?;
+                if matches!(envelope.body, MessageBody::Leave)
+                    && self.machine.membership().live().contains(&envelope.from)
+                    && self.departing.insert(envelope.from)
+                {
+                    self.publish_view();
                 }
-                let from = envelope.from;
-                let missed = self.machine.missed(&envelope);
-                self.drive(PeerEvent::Received(envelope)).await?;
-                self.rejoin_if_behind(from, missed).await
+                self.context
+                    .shared
+                    .record_receipt(|receipts| receipts.record_message(&envelope, &self.machine))?;
+                self.drive(PeerEvent::Received(envelope)).await
             }
             NodeInput::Report(report) => {
                 self.round_log.report(&report);
@@ -158,15 +154,20 @@ impl PeerNode {
                     first_marks: Vec::new(),
                 });
             }
-            NodeRequest::Status(reply) => {
-                let last = self.round_log.last.as_deref();
+            NodeRequest::Status { is_owner, reply } => {
+                let last = self
+                    .round_log
+                    .last
+                    .as_deref()
+                    .map(|line| self.description.metrics(line, is_owner, self.site.tells_scores()));
                 drop(reply.send(self.description.status(&self.machine, &self.reachability, last)));
             }
             NodeRequest::Model(reply) => {
                 let rounds = self.context.rounds_done(self.machine.round());
                 let model = self.machine.model();
-                let _ = reply.send(model.map(|model| (self.description.header(rounds, &model), model)));
+                let _ = reply.send(model.map(|model| (self.description.header(rounds), model)));
             }
+            NodeRequest::Inspect(read) => read(&self.machine),
             NodeRequest::Leave => {}
         }
     }
@@ -185,13 +186,14 @@ impl PeerNode {
             }
             PeerEvent::Suspected { .. } | PeerEvent::Tick => false,
         };
-        let held = self.machine.holding();
+        let position = |machine: &PeerMachine<f32>| (machine.holding(), machine.round(), machine.phase());
+        let before = position(&self.machine);
         let actions = self.machine.handle(event, self.clock.now());
         let decided =
             actions.iter().any(|action| !matches!(action, PeerAction::WakeAt(_) | PeerAction::Ignored(_)));
         // Check this for every event, because a leaving peer hands over everything as soon as it is allowed
-        // to.
-        let moved = self.machine.holding() != held
+        // to, and a slow peer can start a round on a timer.
+        let moved = position(&self.machine) != before
             || actions.iter().any(|action| !matches!(action, PeerAction::WakeAt(_) | PeerAction::Send(_)));
         // Never persist an evicted state. After a crash, the peer resumes from the previous state and learns
         // of the eviction again.
@@ -230,6 +232,8 @@ impl PeerNode {
                 if let Some(why) = fallback {
                     tracing::warn!(why, "falling back to a ring topology");
                 }
+
+                self.publish_view();
                 self.broadcast_view();
             }
             PeerAction::Evicted => self.recovery.evict(),
@@ -251,8 +255,19 @@ impl PeerNode {
                 match trained.filter(|_| self.training.is_current(incarnation)) {
                     Some(trained) => {
                         if step.is_multiple_of(self.context.mixing.repeats) {
-                            self.round_log
-                                .record_trained(step / self.context.mixing.repeats, trained.summary.loss);
+                            let round = self.context.rounds_done(step);
+                            self.round_log.record_trained(round, trained.summary.loss);
+                            let mut view = self.context.shared.view();
+                            view.set_warning(
+                                "vetting",
+                                trained.rejection.as_ref().map(|_| {
+                                    "`[vetting]` rejects this peer's updates; its log has the details"
+                                        .to_owned()
+                                }),
+                            );
+                            if !view.is_exhausted {
+                                self.participation.count(round, trained.rejection.is_some());
+                            }
                         }
                         let done = self.training.store_result(step, trained);
                         self.drive(PeerEvent::Trained { round: step, done }).await?;
@@ -270,8 +285,11 @@ impl PeerNode {
 
     /// Reports the round before `step` to all members and records it in the metrics log.
     fn report(&mut self, step: u64, measured: ModelSummary) {
-        let ModelSummary { sketch, correction, digest, scores } = measured;
+        let ModelSummary { sketch, correction, digest, scores, epsilon } = measured;
         let round = self.context.rounds_done(step).saturating_sub(1);
+        if let Some(scores) = &scores {
+            self.site.record_scores(round, scores);
+        }
         let summary = self.training.take_summary();
         // Send no sketches in a private run, where a peer may only learn from the vectors on its own edges.
         let reports_vectors = !self.context.spec.pipeline().is_private();
@@ -301,31 +319,15 @@ impl PeerNode {
             epoch: report.epoch,
             members,
             w: self.machine.mass().value(),
-            epsilon: self.training.epsilon(),
+            epsilon,
         };
         self.round_log.record_local(own, &report);
         self.round_log.flush_ready(Instant::now());
         tracing::info!(round, of = self.context.spec.rounds, "round done");
     }
 
-    fn write_final_model(&self) -> Result<(), WorkerError> {
-        let (Some(file), Some(model)) = (&self.final_model, self.machine.model()) else { return Ok(()) };
-        let header = self.description.header(self.context.rounds_done(self.machine.round()), &model);
-        let values = ModelValues { weights: &model, ..ModelValues::default() };
-        let written = write_model(file, files::SHARED, &header, values, &[]);
-        written.map(drop).map_err(|error| WorkerError::Model(format!("`final_model`: {error}")))
-    }
-
     /// Returns whether this peer has completed all rounds.
     pub(super) fn finished(&self) -> bool {
         self.context.rounds_done(self.machine.round()) >= self.context.spec.rounds
-    }
-
-    /// Returns whether the peer should exit because all members have finished. Polls the others until they
-    /// have.
-    fn is_done_everywhere(&mut self) -> bool {
-        let is_done = self.finished() && self.training.is_idle() && self.round_log.is_written();
-        let Some(finish) = self.finish.as_mut().filter(|_| is_done) else { return false };
-        finish.is_done_everywhere(&self.context, &self.machine, &self.reachability)
     }
 }

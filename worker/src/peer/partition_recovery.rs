@@ -6,9 +6,7 @@
 //! a new incarnation. An evicted state is never persisted, so a peer that crashes before rejoining learns of
 //! its eviction again.
 //!
-//! A peer can also fall far behind without being away long enough to be evicted. It then evicts itself and
-//! rejoins. Otherwise it would train all the missed rounds alone, while the others wait or after they have
-//! finished.
+//! A peer that falls behind without being evicted does not rejoin. Its state machine catches up by itself.
 
 use super::{
     bootstrap::PeerBootstrap,
@@ -74,30 +72,10 @@ pub(super) struct PartitionRecovery {
     larger: Option<Membership>,
     /// Time at which each peer was last sent this peer's view.
     answered: BTreeMap<u64, Instant>,
-    /// The most recent period in which this peer continued without an unreachable member.
-    apart: Option<PartitionPeriod>,
-    /// Id of a peer that has advanced without this one.
-    ahead: Option<u64>,
     /// Time of the last failed attempt to get a model or the others' round.
     failed: Option<Instant>,
     /// Start of the search for a peer that reports the others' round.
     searching_since: Option<Instant>,
-}
-
-/// A range of rounds that a peer completed without an unreachable member, as on one side of a partition.
-#[derive(Debug)]
-struct PartitionPeriod {
-    first: u64,
-    last: u64,
-    is_over: bool,
-}
-
-impl PartitionPeriod {
-    /// Returns whether the catch-up period has ended by `round`. After a partition, a peer catches up itself
-    /// so as to keep its training, for at most as many rounds as the partition lasted.
-    fn is_catch_up_over(&self, round: u64) -> bool {
-        self.is_over && round > 2 * self.last - self.first
-    }
 }
 
 /// Initial state of the incarnation that follows an eviction.
@@ -136,31 +114,6 @@ impl PartitionRecovery {
         may
     }
 
-    /// Records whether this peer is running `round` without an unreachable member.
-    pub(super) fn record_round(&mut self, round: u64, is_apart: bool) {
-        self.apart = match self.apart.take().filter(|apart| !apart.is_catch_up_over(round)) {
-            Some(apart) if is_apart => Some(PartitionPeriod { last: round, is_over: false, ..apart }),
-            Some(apart) => Some(PartitionPeriod { is_over: true, ..apart }),
-            None => is_apart.then_some(PartitionPeriod { first: round, last: round, is_over: false }),
-        };
-    }
-
-    /// Records that this peer has paused to wait for the network.
-    pub(super) fn record_pause(&mut self) {
-        self.apart = None;
-    }
-
-    /// Returns whether this peer must rejoin because the peer `by` has completed `missed` rounds without it.
-    /// If so, remembers `by` as the preferred sponsor.
-    pub(super) fn is_left_behind(&mut self, round: u64, by: u64, missed: u64) -> bool {
-        let is_left_behind =
-            missed > MAX_ROUND_LAG && self.apart.as_ref().is_none_or(|apart| apart.is_catch_up_over(round));
-        if is_left_behind {
-            self.ahead = Some(by);
-        }
-        is_left_behind
-    }
-
     /// Builds the next incarnation of an evicted peer. It keeps its own model if it is still close to the
     /// others' round, and otherwise takes a sponsor's. Returns `None` if no peer can currently provide the
     /// round or a model.
@@ -183,7 +136,7 @@ impl PartitionRecovery {
         let mut is_model_missing = model.is_none();
         let mut is_answered = false;
         let bootstrap = PeerBootstrap { context, first: InitialTensorHashes::default() };
-        for contact in self.sponsors(peers, old.id, &membership) {
+        for contact in sponsors(peers, machine, &membership) {
             let asked = bootstrap.query_peer(&contact.name, &contact.address, old).await;
             let Some(reply) = asked.filter(|reply| reply.begun) else { continue };
             if let Some(Ok(theirs)) = reply.membership.map(proto::peers::read_membership) {
@@ -194,13 +147,14 @@ impl PartitionRecovery {
                 }
             }
             let few = MAX_ROUND_LAG * context.mixing.repeats;
-            // If some peer is known to be ahead, skip peers that are as far behind as this one.
-            if self.ahead.is_some() && reply.round <= round + few {
-                continue;
-            }
             is_answered = true;
             if model.is_some() && reply.round.abs_diff(round) <= few {
                 is_model_missing = false;
+                break;
+            }
+            if !machine.may_send(peers::peer_id(&contact.name), old.id) {
+                // No peer with an edge to this one has provided a model, so only the round is adopted.
+                round = reply.round;
                 break;
             }
             let sponsored = bootstrap.fetch_from_sponsor(&contact.name, &contact.address, old).await;
@@ -227,18 +181,19 @@ impl PartitionRecovery {
     fn is_searching(&mut self, now: Instant) -> bool {
         now - *self.searching_since.get_or_insert(now) <= SEARCH_TIMEOUT
     }
+}
 
-    /// Returns candidate sponsors in order: the peer known to be ahead, members of the side being rejoined,
-    /// and then other evicted peers.
-    fn sponsors(&self, peers: &Reachability, me: u64, membership: &Membership) -> Vec<PeerContact> {
-        let live: BTreeSet<u64> = membership.live().iter().map(|member| member.id).collect();
-        let mut contacts = peers.others(me);
-        contacts.sort_by_key(|contact| {
-            let id = peers::peer_id(&contact.name);
-            (self.ahead != Some(id), !live.contains(&id))
-        });
-        contacts
-    }
+/// Returns candidate sponsors. Peers that may send to this one come first, and among them the members of the
+/// side being rejoined.
+fn sponsors(peers: &Reachability, machine: &PeerMachine<f32>, membership: &Membership) -> Vec<PeerContact> {
+    let me = machine.me().id;
+    let live: BTreeSet<u64> = membership.live().iter().map(|member| member.id).collect();
+    let mut contacts = peers.others(me);
+    contacts.sort_by_key(|contact| {
+        let id = peers::peer_id(&contact.name);
+        (!machine.may_send(id, me), !live.contains(&id))
+    });
+    contacts
 }
 
 #[cfg(test)]
@@ -256,22 +211,6 @@ mod tests {
             view.evict(member(*id));
         }
         view
-    }
-
-    #[test]
-    fn only_a_peer_that_has_not_advanced_alone_is_left_behind() {
-        let mut recovery = PartitionRecovery::default();
-        assert_eq!([5, 6].map(|missed| recovery.is_left_behind(7, 1, missed)), [false, true]);
-        for round in [10, 20, 30] {
-            recovery.record_round(round, true);
-        }
-        recovery.record_round(35, false);
-        let mut is_left_behind = |round| recovery.is_left_behind(round, 1, 40);
-        assert_eq!([30, 50, 51].map(&mut is_left_behind), [false, false, true]);
-        recovery.record_round(60, true);
-        assert!(!recovery.is_left_behind(70, 1, 40), "another cut");
-        recovery.record_pause();
-        assert!(recovery.is_left_behind(70, 1, 40));
     }
 
     #[test]

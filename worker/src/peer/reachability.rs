@@ -78,7 +78,7 @@ impl Reachability {
     /// Gets the live peers from the failure detector and passes their addresses to the outbox.
     pub(super) async fn refresh(&mut self, me: u64, shared: &SharedPeerState, outbox: &mut Outbox) {
         let mut live = self.detector.live().await;
-        live.retain(|name, _| !shared.is_revoked(name));
+        live.retain(|name, _| !shared.certificates.is_revoked(name));
         self.reachable.clear();
         for (name, address) in live {
             let id = peers::peer_id(&name);
@@ -161,11 +161,6 @@ impl Reachability {
         Some(suspected)
     }
 
-    /// Returns whether any peer is suspected.
-    pub(super) fn has_suspects(&self) -> bool {
-        !self.suspected.is_empty()
-    }
-
     /// Returns whether a member has been missing long enough to be evicted, and stops tracking it if so.
     pub(super) fn should_evict(&mut self, id: u64) -> bool {
         let Some(since) = self.missing.get(&id) else { return false };
@@ -195,6 +190,11 @@ impl Reachability {
 
     pub(super) fn is_reachable(&self, id: u64) -> bool {
         self.reachable.contains(&id)
+    }
+
+    /// Returns whether a peer is alive and answers calls, which have failed for `silence`.
+    pub(super) fn responds(&self, id: u64, silence: Duration) -> bool {
+        self.is_reachable(id) && silence <= SILENCE_TIMEOUT
     }
 
     pub(super) fn contact(&self, id: u64) -> Option<&PeerContact> {

@@ -7,7 +7,7 @@
 //! Later incarnations of a revoked peer stay unreachable until they present a newer certificate. A revoked
 //! peer that has not seen the list continues alone, and each rejected call tells it why.
 
-use super::serve::SharedPeerState;
+use super::certificates::PeerCertificates;
 use crate::WorkerError;
 use gossip::machine::{Member, Membership};
 use identity::{Identity, RevocationList, Role};
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks the newest revocation list and stores it on disk.
 pub(super) struct RevocationLists {
-    shared: Arc<SharedPeerState>,
+    certificates: Arc<PeerCertificates>,
     /// Identity in this peer's own certificate.
     identity: Identity,
     /// The configured list file. `said` is its content when it was last read.
@@ -44,7 +44,7 @@ impl RevocationLists {
         file: Option<PathBuf>,
         kept: PathBuf,
         identity: Identity,
-        shared: Arc<SharedPeerState>,
+        certificates: Arc<PeerCertificates>,
     ) -> Result<Self, WorkerError> {
         let mut last_message = String::new();
         for (path, must) in [(Some(&kept), false), (file.as_ref(), true)] {
@@ -54,10 +54,10 @@ impl RevocationLists {
                 Err(error) if !must && error.kind() == io::ErrorKind::NotFound => continue,
                 read => read.map_err(|error| wrong(error.to_string()))?,
             };
-            shared.apply_revocations(&last_message).map_err(|error| wrong(error.to_string()))?;
+            certificates.apply_revocations(&last_message).map_err(|error| wrong(error.to_string()))?;
         }
         Ok(Self {
-            shared,
+            certificates,
             identity,
             file,
             last_warning: last_message,
@@ -73,7 +73,7 @@ impl RevocationLists {
     /// Fails if the list cannot be stored.
     pub(super) async fn poll_new_list(&mut self) -> Result<Option<Arc<RevocationList>>, WorkerError> {
         self.reread().await;
-        let list = self.shared.revoked.list();
+        let list = self.certificates.revoked.list();
         if list.number() == self.heeded {
             return Ok(None);
         }
@@ -96,7 +96,7 @@ impl RevocationLists {
                 return;
             }
         };
-        if let Err(why) = self.shared.apply_revocations(&text) {
+        if let Err(why) = self.certificates.apply_revocations(&text) {
             tracing::warn!(file = shown, why = why.to_string(), "a list of revocations is ignored");
         }
         self.last_warning = text;
@@ -116,13 +116,13 @@ impl RevocationLists {
     /// # Errors
     /// Fails if it is revoked.
     pub(super) fn check_own(&self) -> Result<(), WorkerError> {
-        let own = self.shared.revoked.check(&self.identity);
+        let own = self.certificates.revoked.check(&self.identity);
         own.map_err(|error| WorkerError::Identity { file: self.kept.clone(), detail: error.to_string() })
     }
 
     /// Evicts every member that the list revokes, except `me`.
     pub(super) fn evict(&self, list: &RevocationList, me: Member, membership: &mut Membership) {
-        for name in list.names(Role::Peer).filter(|name| self.shared.is_revoked(name)) {
+        for name in list.names(Role::Peer).filter(|name| self.certificates.is_revoked(name)) {
             let id = peers::peer_id(name);
             if let Some(member) =
                 membership.live().into_iter().find(|member| member.id == id && *member != me)

@@ -3,26 +3,30 @@
 
 pub(super) use super::shared_state::SharedPeerState;
 use super::{
-    failure_detector::DatagramInbox, listen::caller, sender_check::GossipRejection,
-    shared_state::PartialTransfers, wire_format::WireFormat,
+    config::is_owner,
+    diagnosis::Diagnosis,
+    documents, downloads,
+    final_model::RunResult,
+    host::{ActiveRun, PeerHost, lock},
+    listen::caller,
+    notices::notice_for,
+    schema_negotiation,
+    sender_check::GossipRejection,
+    shared_state::PartialTransfers,
+    wire_format::WireFormat,
 };
-use futures::{Stream, StreamExt};
-use gossip::machine::{Envelope, Member};
+use gossip::machine::{Envelope, Member, PeerMachine};
 use identity::{Identity, Role};
 use proto::{
-    chunk::{ChunkAssembler, bytes_of, chunks},
-    current::peers_server::Peers,
+    chunk::ChunkAssembler,
+    current::{self, peers_server::Peers},
     digest::Digest,
     limits::STALL,
     peers,
-    v1::{
-        self, ExportMessage, export_message::Body as Export, hand_reply::Body as Reply,
-        hand_request::Body as Hand, peer_message::Body as Wire,
-    },
+    v1::{self, hand_reply::Body as Reply, hand_request::Body as Hand, peer_message::Body as Wire},
 };
 use std::{
-    pin::Pin,
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard, PoisonError, Weak},
     time::{Duration, Instant},
 };
 use tokio::{
@@ -45,90 +49,129 @@ pub(super) enum NodeInput {
 /// A request to the node, with the channel for its reply.
 pub(super) enum NodeRequest {
     Meet(oneshot::Sender<v1::MeetReply>),
-    Status(oneshot::Sender<v1::PeerStatusReply>),
+    Status { is_owner: bool, reply: oneshot::Sender<v1::PeerStatusReply> },
+    Inspect(MachineReader),
     Model(oneshot::Sender<Option<(v1::ExportHeader, Arc<Vec<f32>>)>>),
     Leave,
 }
 
+type MachineReader = Box<dyn FnOnce(&PeerMachine<f32>) + Send>;
+
 /// The gRPC service that other peers and operators call.
 #[derive(Clone)]
 pub(super) struct PeerService {
-    pub(super) shared: Arc<SharedPeerState>,
-    pub(super) node: mpsc::Sender<NodeInput>,
-    pub(super) inbox: DatagramInbox,
+    /// Open connections outlive the server, and must not keep a stopped peer answering.
+    pub(super) host: Weak<PeerHost>,
     /// Cached status for observers.
     pub(super) last_status: StatusCache,
 }
 
 /// The last status sent to an observer, and when it was computed.
-pub(super) type StatusCache = Arc<tokio::sync::Mutex<Option<(Instant, v1::PeerStatusReply)>>>;
+pub(super) type StatusCache = Arc<tokio::sync::Mutex<Option<(Instant, current::PeerStatusReply)>>>;
 
 /// Time for which the cached status is reused.
 const STATUS_CACHE_TTL: Duration = Duration::from_millis(200);
 
-type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-fn stopping<E>(_: E) -> Status {
+pub(super) fn stopping<E>(_: E) -> Status {
     Status::unavailable("this peer is stopping")
 }
 
 impl PeerService {
-    /// Returns the caller's identity, or fails if its certificate is revoked.
-    fn caller<T>(&self, request: &Request<T>) -> Result<Arc<Identity>, Status> {
-        let who = caller(request)?;
-        if let Err(why) = self.shared.revoked.check(&who) {
-            self.shared.refusals.log(&who.to_string(), &why.to_string());
+    /// Checks that the caller has one of `roles`, and that its certificate is not revoked.
+    fn admit<T>(
+        &self,
+        request: &Request<T>,
+        roles: &[Role],
+    ) -> Result<(Arc<PeerHost>, Arc<Identity>), Status> {
+        let (host, who) = (self.host.upgrade().ok_or_else(|| stopping(()))?, caller(request)?);
+        if let Err(why) = host.certificates.revoked.check(&who) {
+            host.certificates.refusals.log(&who.to_string(), &why.to_string());
             return Err(Status::unauthenticated(why.to_string()));
         }
         if who.role == Role::Peer {
-            self.shared.record_certificate(&who);
+            host.certificates.record_certificate(&who);
         }
-        Ok(who)
+        if roles.contains(&who.role) || is_owner(&host.settings, &who) {
+            Ok((host, who))
+        } else {
+            Err(Status::permission_denied(if roles == PEERS {
+                format!("{who} is not a peer")
+            } else {
+                format!("not for {who}; ask the owner of this site")
+            }))
+        }
     }
+}
 
-    /// Returns the caller's identity, after checking that it is a peer of this run.
-    fn peer<T>(&self, request: &Request<T>, run: impl FnOnce(&T) -> &[u8]) -> Result<Arc<Identity>, Status> {
-        let who = self.caller(request)?;
-        if who.role != Role::Peer {
-            return Err(Status::permission_denied(format!("{who} is not a peer")));
-        }
-        self.same_run(&who, run(request.get_ref()))?;
-        Ok(who)
+const PEERS: &[Role] = &[Role::Peer];
+const ALL_ROLES: &[Role] = &[Role::Peer, Role::Operator, Role::Observer];
+
+/// Returns the current run, if it is the one with this digest.
+fn same_run(host: &PeerHost, who: &Identity, run: &[u8]) -> Result<Arc<ActiveRun>, Status> {
+    let active = host.active().ok_or_else(|| Status::unavailable("this peer has not joined a run"))?;
+    if run == active.shared.run {
+        return Ok(active);
     }
-
-    fn same_run(&self, who: &Identity, run: &[u8]) -> Result<(), Status> {
-        if run == self.shared.run {
-            return Ok(());
-        }
-        self.shared
+    // The diagnosis names the differing keys of a peer that sends notices.
+    if host.notices.address_of(&who.name).is_none() || host.notices.is_older(&who.name) {
+        host.certificates
             .refusals
             .log(&who.name, "it has another run file; start all peers with the same run file");
-        Err(Status::failed_precondition(
-            "this peer has another run file; start all peers with the same run file",
-        ))
     }
+    Err(Status::failed_precondition("this peer has another run file; start all peers with the same run file"))
+}
 
-    fn allowed<T>(&self, request: &Request<T>, roles: &[Role]) -> Result<(), Status> {
-        let who = self.caller(request)?;
-        if roles.contains(&who.role) {
-            Ok(())
-        } else {
-            Err(Status::permission_denied(format!("not for {who}")))
+/// Accepts a revocation list and returns the number of the newest known list. The node forwards it later.
+fn apply_revocations(host: &PeerHost, text: &str) -> Result<u64, Status> {
+    host.certificates.apply_revocations(text).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    Ok(host.certificates.revoked.list().number())
+}
+
+async fn status(host: &PeerHost, is_owner: bool) -> Result<current::PeerStatusReply, Status> {
+    let run = host.runs.get(&host.notices.own().current).ok_or_else(|| stopping(()))?;
+    let Diagnosis { blockers, mut warnings } = lock(&host.diagnosis).clone();
+    let active = host.active();
+    if let Some(active) = active.as_ref().filter(|_| !is_owner) {
+        // These notes quote the sites' statistics.
+        let notes = active.shared.view().schema_notes();
+        warnings.retain(|warning| !notes.contains(warning));
+    }
+    let reply = if let Some(active) = active.filter(|active| active.shared.view().has_started()) {
+        active.ask(|reply| NodeRequest::Status { is_owner, reply }).await?
+    } else {
+        let mut met = host.active().map(|active| active.shared.view().detected.clone()).unwrap_or_default();
+        met.insert(host.name.clone(), host.network.address);
+        if met.len() < run.nodes() && blockers.is_empty() {
+            warnings.push(format!(
+                "waiting for peers: {} of the {} in `topology.nodes` have met",
+                met.len(),
+                run.nodes()
+            ));
         }
-    }
+        let summary = |(name, address): (String, std::net::SocketAddr)| v1::PeerSummary {
+            name,
+            address: address.to_string(),
+            member: None,
+            live: true,
+            reachable: true,
+        };
+        v1::PeerStatusReply {
+            name: host.name.clone(),
+            run: run.spec.name.clone(),
+            phase: "meeting".to_owned(),
+            rounds: run.spec.rounds,
+            members: met.into_iter().map(summary).collect(),
+            balanced: true,
+            ..v1::PeerStatusReply::default()
+        }
+    };
+    let result = run.read::<RunResult>(RunResult::FILE).ok().flatten();
+    let result = result.map(|result| if is_owner { result } else { result.without_small_pools() });
+    let result = result.and_then(|result| serde_json::to_string(&result).ok()).unwrap_or_default();
+    Ok(current::PeerStatusReply { run_id: run.id.to_string(), blockers, warnings, result, ..reply.into() })
+}
 
-    /// Accepts a revocation list and returns the number of the newest known list. The node forwards it later.
-    fn revocations(&self, text: &str) -> Result<u64, Status> {
-        self.shared.apply_revocations(text).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(self.shared.revoked.list().number())
-    }
-
-    async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> NodeRequest) -> Result<T, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.node.send(NodeInput::Ask(question(reply))).await.map_err(stopping)?;
-        answer.await.map_err(stopping)
-    }
-
+impl ActiveRun {
     /// Receives the vector that follows `header` and passes it to the node.
     async fn receive_vector(
         &self,
@@ -138,7 +181,7 @@ impl PeerService {
         replies: &mpsc::Sender<Result<v1::HandReply, Status>>,
     ) -> Result<(), Status> {
         let wrong = |why: &str| Status::invalid_argument(why.to_owned());
-        self.same_run(who, &header.run)?;
+
         let message = header.message.ok_or_else(|| wrong("a header without a message"))?;
         let sender = self.sender(message.from, who, "vector")?;
         let (answer, seq) = match &message.body {
@@ -193,7 +236,7 @@ impl PeerService {
             "the certificate is that of {who}, but the {what} is in the name of member {:016x}",
             from.id
         );
-        self.shared.refusals.log(&who.to_string(), &why);
+        self.shared.certificates.refusals.log(&who.to_string(), &why);
         Err(Status::permission_denied(why))
     }
 
@@ -244,20 +287,33 @@ async fn receive(
 #[tonic::async_trait]
 impl Peers for PeerService {
     type HandStream = ReceiverStream<Result<v1::HandReply, Status>>;
-    type ModelStream = ResponseStream<ExportMessage>;
+    type ModelStream = downloads::ModelStream;
 
     async fn meet(&self, request: Request<v1::MeetRequest>) -> Result<Response<v1::MeetReply>, Status> {
-        let who = self.peer(&request, |request| &request.run)?;
-        self.sender(request.into_inner().member, &who, "question")?;
-        self.ask(NodeRequest::Meet).await.map(Response::new)
+        let (host, who) = self.admit(&request, PEERS)?;
+        let active = same_run(&host, &who, &request.get_ref().run)?;
+        active.sender(request.into_inner().member, &who, "question")?;
+        if active.shared.form.get().is_none() {
+            return Err(Status::unavailable("not ready yet"));
+        }
+        if !schema_negotiation::agrees(&host, &active, &who.name) {
+            let why = "this peer has negotiated a schema that the caller lacks; a peer of an older release needs `[data.schema]` in the run file";
+            return Err(if host.notices.is_older(&who.name) {
+                Status::failed_precondition(why)
+            } else {
+                Status::unavailable(why)
+            });
+        }
+        active.ask(NodeRequest::Meet).await.map(Response::new)
     }
 
     async fn rumour(&self, request: Request<v1::RumourRequest>) -> Result<Response<v1::RumourReply>, Status> {
-        let who = self.peer(&request, |request| &request.run)?;
+        let (host, who) = self.admit(&request, PEERS)?;
+        let active = same_run(&host, &who, &request.get_ref().run)?;
         let v1::RumourRequest { address, datagram, .. } = request.into_inner();
         let address = address.parse().map_err(|_| Status::invalid_argument("the address is not valid"))?;
-        self.inbox.receive(&who.name, address, datagram).map_err(|refused| {
-            self.shared.refusals.log(&who.to_string(), &refused.to_string());
+        active.inbox.receive(&who.name, address, datagram).map_err(|refused| {
+            active.shared.certificates.refusals.log(&who.to_string(), &refused.to_string());
             match refused {
                 GossipRejection::Damaged(_) => Status::invalid_argument(refused.to_string()),
                 _ => Status::permission_denied(refused.to_string()),
@@ -267,17 +323,18 @@ impl Peers for PeerService {
     }
 
     async fn tell(&self, request: Request<v1::TellRequest>) -> Result<Response<v1::TellReply>, Status> {
-        let who = self.peer(&request, |request| &request.run)?;
+        let (host, who) = self.admit(&request, PEERS)?;
+        let active = same_run(&host, &who, &request.get_ref().run)?;
         match request.into_inner().body {
             Some(v1::tell_request::Body::Message(message)) => {
-                self.sender(message.from, &who, "message")?;
-                self.deliver(message, None).await?;
+                active.sender(message.from, &who, "message")?;
+                active.deliver(message, None).await?;
             }
             Some(v1::tell_request::Body::Report(report)) => {
-                self.sender(report.from, &who, "report")?;
-                self.node.send(NodeInput::Report(report)).await.map_err(stopping)?;
+                active.sender(report.from, &who, "report")?;
+                active.node.send(NodeInput::Report(report)).await.map_err(stopping)?;
             }
-            Some(v1::tell_request::Body::Revocations(list)) => drop(self.revocations(&list)?),
+            Some(v1::tell_request::Body::Revocations(list)) => drop(apply_revocations(&host, &list)?),
             None => return Err(Status::invalid_argument("the message is empty")),
         }
         Ok(Response::new(v1::TellReply {}))
@@ -287,15 +344,18 @@ impl Peers for PeerService {
         &self,
         request: Request<Streaming<v1::HandRequest>>,
     ) -> Result<Response<Self::HandStream>, Status> {
-        let who = self.caller(&request)?;
-        self.allowed(&request, &[Role::Peer])?;
+        let (_, who) = self.admit(&request, PEERS)?;
         let mut requests = request.into_inner();
         let (replies, stream) = mpsc::channel(2);
-        let service = self.clone();
+        let host = Weak::clone(&self.host);
         tokio::spawn(async move {
             let done = match requests.message().await {
                 Ok(Some(v1::HandRequest { body: Some(Hand::Header(header)) })) => {
-                    service.receive_vector(header, &who, &mut requests, &replies).await
+                    let active = host
+                        .upgrade()
+                        .ok_or_else(|| stopping(()))
+                        .and_then(|host| same_run(&host, &who, &header.run));
+                    async { active?.receive_vector(header, &who, &mut requests, &replies).await }.await
                 }
                 Ok(_) => Err(Status::invalid_argument("expected a header")),
                 Err(status) => Err(status),
@@ -306,34 +366,28 @@ impl Peers for PeerService {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn model(&self, request: Request<v1::ModelRequest>) -> Result<Response<Self::ModelStream>, Status> {
-        self.allowed(&request, &[Role::Peer, Role::Operator])?;
-        let v1::ModelRequest { digest, offset } = request.into_inner();
-        let Some((header, model)) = self.ask(NodeRequest::Model).await? else {
-            return Err(Status::failed_precondition("this peer has no model at the moment"));
-        };
-        let same = header.model.as_ref().is_some_and(|model| model.digest == digest);
-        let offset = if same { offset } else { 0 };
-        let first = ExportMessage { body: Some(Export::Header(header)) };
-        let rest = chunks(vec![bytes_of(&model)], offset)
-            .map(|chunk| Ok(ExportMessage { body: Some(Export::Chunk(chunk)) }));
-        Ok(Response::new(Box::pin(futures::stream::iter([Ok(first)]).chain(futures::stream::iter(rest)))))
+    async fn model(
+        &self,
+        request: Request<current::ModelRequest>,
+    ) -> Result<Response<Self::ModelStream>, Status> {
+        let (host, who) = self.admit(&request, ALL_ROLES)?;
+        downloads::serve(&host, &who, request.into_inner()).await
     }
 
     async fn peer_status(
         &self,
         request: Request<v1::PeerStatusRequest>,
-    ) -> Result<Response<v1::PeerStatusReply>, Status> {
-        self.allowed(&request, &[Role::Peer, Role::Operator, Role::Observer])?;
-        if caller(&request)?.role != Role::Observer {
-            return self.ask(NodeRequest::Status).await.map(Response::new);
+    ) -> Result<Response<current::PeerStatusReply>, Status> {
+        let (host, who) = self.admit(&request, ALL_ROLES)?;
+        if who.role != Role::Observer {
+            return status(&host, is_owner(&host.settings, &who)).await.map(Response::new);
         }
         // Serve observers from the cache, so that their number does not affect the node's load.
         let mut seen = self.last_status.lock().await;
         if let Some((_, status)) = seen.as_ref().filter(|(at, _)| at.elapsed() < STATUS_CACHE_TTL) {
             return Ok(Response::new(status.clone()));
         }
-        let status = self.ask(NodeRequest::Status).await?;
+        let status = status(&host, false).await?;
         *seen = Some((Instant::now(), status.clone()));
         Ok(Response::new(status))
     }
@@ -342,14 +396,39 @@ impl Peers for PeerService {
         &self,
         request: Request<v1::LeaveRunRequest>,
     ) -> Result<Response<v1::LeaveRunReply>, Status> {
-        self.allowed(&request, &[Role::Operator])?;
-        self.node.send(NodeInput::Ask(NodeRequest::Leave)).await.map_err(stopping)?;
+        let (host, _) = self.admit(&request, &[Role::Operator])?;
+        match host.active().filter(|active| {
+            active.shared.view().has_started() || host.settings.state_dir.join("state").exists()
+        }) {
+            Some(active) => active.node.send(NodeInput::Ask(NodeRequest::Leave)).await.map_err(stopping)?,
+            None => host.left.cancel(),
+        }
         Ok(Response::new(v1::LeaveRunReply {}))
     }
 
     async fn revoke(&self, request: Request<v1::RevokeRequest>) -> Result<Response<v1::RevokeReply>, Status> {
-        self.allowed(&request, &[Role::Peer, Role::Operator])?;
-        let number = self.revocations(&request.into_inner().revocations)?;
-        Ok(Response::new(v1::RevokeReply { number }))
+        let (host, _) = self.admit(&request, &[Role::Peer, Role::Operator])?;
+        Ok(Response::new(v1::RevokeReply {
+            number: apply_revocations(&host, &request.into_inner().revocations)?,
+        }))
+    }
+
+    async fn exchange_notices(
+        &self,
+        request: Request<current::PeerNotice>,
+    ) -> Result<Response<current::PeerNotice>, Status> {
+        let (host, who) = self.admit(&request, PEERS)?;
+        host.notices.receive(&who.name, request.get_ref())?;
+        Ok(Response::new(notice_for(&host, &who.name)))
+    }
+
+    async fn fetch_document(
+        &self,
+        request: Request<current::PeerDocumentRequest>,
+    ) -> Result<Response<current::PeerDocument>, Status> {
+        let (host, who) = self.admit(&request, PEERS)?;
+        Ok(Response::new(current::PeerDocument {
+            json: documents::serve(&host, &who.name, request.get_ref()).await?,
+        }))
     }
 }

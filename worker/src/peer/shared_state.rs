@@ -1,14 +1,16 @@
-//! State shared by a peer's server and its node: the wire format, partially received vectors and certificate
-//! revocations.
+//! State shared by a peer's server and its node: the wire format, partially received vectors and a snapshot
+//! of the run.
 
-use super::{digest_cache::DigestCache, log_limiter::LogLimiter, wire_format::WireFormat};
+use super::{
+    certificates::PeerCertificates, digest_cache::DigestCache, host::lock, receipt_log::ReceiptLog,
+    run_view::RunView, wire_format::WireFormat,
+};
+use crate::WorkerError;
 use gossip::machine::Member;
-use identity::{Identity, IdentityError, RevocationList, Role, SharedRevocations};
 use proto::{chunk::ChunkAssembler, digest::Digest};
-use rustls::pki_types::CertificateDer;
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 /// Partially received vectors, keyed by sender id and whether the vector is an answer. Each value holds the
@@ -24,31 +26,30 @@ pub(super) struct SharedPeerState {
     pub(super) settled: Mutex<BTreeMap<Member, u64>>,
     /// Partially received vectors, kept so that transfers can resume.
     pub(super) partial: Mutex<PartialTransfers>,
-    pub(super) refusals: LogLimiter,
+
     pub(super) digests: DigestCache,
     /// Spare allocations for incoming vectors.
     memory: Mutex<Vec<Vec<f32>>>,
-    pub(super) revoked: SharedRevocations,
-    /// Certificate of the authority that signs lists of revoked certificates.
-    authority: CertificateDer<'static>,
-    /// Issue time of the newest certificate that each peer has presented, by name.
-    pub(super) issued: Mutex<BTreeMap<String, u64>>,
+    pub(super) certificates: Arc<PeerCertificates>,
+    /// Log of received vectors, in private runs.
+    pub(super) receipts: Mutex<Option<ReceiptLog>>,
+    view: Mutex<RunView>,
 }
 
 /// Number of spare allocations to keep for incoming vectors.
 const KEPT: usize = 2;
 
 impl SharedPeerState {
-    pub(super) fn new(run: [u8; 32], authority: CertificateDer<'static>, revoked: SharedRevocations) -> Self {
+    pub(super) fn new(run: [u8; 32], certificates: Arc<PeerCertificates>) -> Self {
         Self {
-            revoked,
-            authority,
-            issued: Mutex::default(),
+            certificates,
+            receipts: Mutex::default(),
+            view: Mutex::default(),
             run,
             form: OnceLock::new(),
             settled: Mutex::default(),
             partial: Mutex::default(),
-            refusals: LogLimiter::default(),
+
             digests: DigestCache::default(),
             memory: Mutex::default(),
         }
@@ -84,23 +85,20 @@ impl SharedPeerState {
         ChunkAssembler::filling(memory, digest)
     }
 
-    /// Verifies and applies a revocation list. Returns false if it is not newer than the current one.
-    pub(super) fn apply_revocations(&self, text: &str) -> Result<bool, IdentityError> {
-        Ok(self.revoked.take(RevocationList::read(text, &self.authority)?))
+    pub(super) fn view(&self) -> MutexGuard<'_, RunView> {
+        lock(&self.view)
     }
 
-    pub(super) fn record_certificate(&self, who: &Identity) {
-        let mut issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
-        match issued.get_mut(&who.name) {
-            Some(at) => *at = who.issued.max(*at),
-            None => drop(issued.insert(who.name.clone(), who.issued)),
-        }
+    /// Returns the number of model parameters, or 0 before the model is open.
+    pub(super) fn parameters(&self) -> usize {
+        self.form.get().map_or(0, |form| form.parameters)
     }
 
-    /// Returns whether the named peer's certificate is revoked and no newer one has been seen.
-    pub(super) fn is_revoked(&self, name: &str) -> bool {
-        let Some(until) = self.revoked.list().until(Role::Peer, name) else { return false };
-        let issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
-        issued.get(name).is_none_or(|at| *at <= until)
+    /// Writes to the log of received vectors, if the run has one.
+    pub(super) fn record_receipt(
+        &self,
+        write: impl FnOnce(&mut ReceiptLog) -> Result<(), WorkerError>,
+    ) -> Result<(), WorkerError> {
+        lock(&self.receipts).as_mut().map_or(Ok(()), write)
     }
 }

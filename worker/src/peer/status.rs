@@ -21,7 +21,7 @@ impl RunDescription {
         &self,
         machine: &PeerMachine<f32>,
         reachability: &Reachability,
-        last: Option<&PeerRoundMetrics>,
+        last: Option<String>,
     ) -> v1::PeerStatusReply {
         let Self { context, topology, .. } = self;
         let round = context.rounds_done(machine.round());
@@ -54,25 +54,25 @@ impl RunDescription {
             holding: machine.holding().value(),
             account: machine.account().value(),
             balanced: machine.balanced(),
-            metrics: last.map(|line| self.redacted(line)).unwrap_or_default(),
+            metrics: last.unwrap_or_default(),
             topology: topology.clone(),
             member: Some(peers::member(machine.me())),
         }
     }
 
-    /// Serialises a metrics record for other parties. In a private run, values that the privacy budget does
-    /// not cover are removed.
-    fn redacted(&self, line: &PeerRoundMetrics) -> String {
+    /// Serialises a metrics record. Only the owner sees the values that the site's policy or the run's privacy withholds.
+    pub(super) fn metrics(&self, line: &PeerRoundMetrics, is_owner: bool, tells_scores: bool) -> String {
         let mut line = line.clone();
-        if self.context.spec.pipeline().is_private() {
-            (line.train_loss, line.eval_loss, line.eval_accuracy) = (None, None, None);
+        line.train_loss = line.train_loss.filter(|_| is_owner || tells_scores);
+        if !is_owner && !self.context.shared.view().may_show_scores {
+            (line.eval_loss, line.eval_accuracy) = (None, None);
             line.eval_metrics.clear();
         }
         serde_json::to_string(&line).unwrap_or_default()
     }
 
     /// Builds the export header for a model after `rounds` training rounds.
-    pub(super) fn header(&self, rounds: u64, model: &Arc<Vec<f32>>) -> v1::ExportHeader {
+    pub(super) fn header(&self, rounds: u64) -> v1::ExportHeader {
         let Self { context, tensors, base, .. } = self;
         let parts = ModelParts { frozen: base.clone(), ..ModelParts::default() };
         let mut notes = context.spec.model_metadata();
@@ -80,12 +80,6 @@ impl RunDescription {
             run: context.spec.name.clone(),
             name: context.name.clone(),
             round: rounds.checked_sub(1),
-            model: Some(v1::VectorRef {
-                name: algorithms::MODEL.to_owned(),
-                digest: context.shared.digests.get_or_compute(model).0.to_vec(),
-                length: model.len() as u64,
-                encoded: None,
-            }),
             tensors: tensors.clone(),
             parts: (!base.is_empty()).then(|| (&parts).into()),
             schema: notes.remove("schema").unwrap_or_default(),

@@ -78,6 +78,8 @@ impl PeerStore {
 
     /// Loads the stored state, or returns `None` if there is none yet.
     pub(super) fn load(&self, run: [u8; 32]) -> Result<Option<PeerStateRecord>, String> {
+        // The files may be those of another run than before.
+        *self.slots() = VectorSlots::new(&self.dir).map_err(|error| error.to_string())?;
         let file = self.path("state");
         let bytes = match fs::read(&file) {
             Ok(bytes) => bytes,
@@ -89,7 +91,7 @@ impl PeerStore {
         };
         let StoredRecord { run: of, mut machine, mut last_end, places } = read(&bytes).map_err(wrong)?;
         if of != run {
-            let text = "it belongs to another run file; give each run its own `state_dir`";
+            let text = "it belongs to another run file; move it out of the state directory";
             return Err(format!("{}: {text}", file.display()));
         }
         let mut slots = self.slots();
@@ -121,6 +123,21 @@ impl PeerStore {
 
     fn slots(&self) -> MutexGuard<'_, VectorSlots> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the digest of the run whose state is in `dir`, if there is one.
+pub(super) fn stored_run(dir: &Path) -> Result<Option<[u8; 32]>, String> {
+    let file = dir.join("state");
+    match fs::read(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        bytes => bytes
+            .map_err(|error| error.to_string())
+            .and_then(|bytes| read(&bytes))
+            .map(|record| Some(record.run))
+            .map_err(|why| {
+                format!("{}: {why}; remove it to rejoin the run as a new incarnation", file.display())
+            }),
     }
 }
 

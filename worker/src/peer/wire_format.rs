@@ -12,6 +12,8 @@ pub struct WireFormat {
     /// Length of an uncompressed payload.
     scalars: usize,
     packing: Option<(UploadCodec, usize)>,
+    /// Whether a packed payload holds bfloat16 values instead of a compressed difference.
+    is_bf16: bool,
 }
 
 impl WireFormat {
@@ -27,12 +29,20 @@ impl WireFormat {
             let words = packing.wire_lengths().iter().map(|(_, words)| *words).sum();
             Ok((packing, words))
         };
-        let packing = mixing.compressor.map(packing).transpose()?;
-        Ok(Self { parameters, scalars: mixing.scalars(parameters), packing })
+        let packing = mixing.compressor.filter(|_| mixing.sends_differences()).map(packing).transpose()?;
+        Ok(Self {
+            parameters,
+            scalars: mixing.scalars(parameters),
+            packing,
+            is_bf16: mixing.has_bf16_transfers(),
+        })
     }
 
     /// Returns a payload's length in 32-bit words, or `None` if it is `packed` and the run has no compressor.
     pub(super) fn length(&self, packed: bool) -> Option<usize> {
+        if packed && self.is_bf16 {
+            return Some(self.scalars.div_ceil(2));
+        }
         if packed { self.packing.as_ref().map(|(_, words)| *words) } else { Some(self.scalars) }
     }
 
@@ -55,6 +65,9 @@ impl WireFormat {
             Some((packing, _)) if packed => {
                 let values = packing.unpack(&words)?;
                 Ok(Payload::packed(values, words.iter().map(|word| word.to_bits()).collect()))
+            }
+            None if packed && self.is_bf16 => {
+                Ok(Payload::from_bf16(words.into_iter().map(f32::to_bits).collect(), self.scalars))
             }
             _ => Ok(words.into()),
         }

@@ -4,7 +4,7 @@
 //! so a background thread releases runs that have been idle for a long time.
 
 use crate::{
-    Config, DataShard, WorkerError, initial_weights::load_initial_weights, memory::limit_bytes, peer,
+    Config, DataShard, WorkerError, initial_weights::load_initial_weights, memory::limit_bytes,
     pretrained::PretrainedSite, provider, results,
 };
 use algorithms::evaluation::EvaluationDetails;
@@ -40,8 +40,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// A trainer that forwards each call to the trainer for the run's model.
 pub struct Trainers {
     pool: Arc<Mutex<TrainerPool>>,
-    /// Initial weights that replace those of a peer's model.
-    first: Option<InitialModelData>,
+    /// Initial weights that replace those of a peer's model, and the run that they are for.
+    first: Option<(Option<RunSpec>, InitialModelData)>,
     /// The thread that releases idle runs, which ends when the sender is dropped. The first job starts it.
     sweeper: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
@@ -215,19 +215,11 @@ impl Trainers {
         Ok(Self { pool: Arc::new(Mutex::new(pool)), first: None, sweeper: None })
     }
 
-    /// Starts the trainers like [`Self::start`], for a peer in a decentralised run. `first` overrides the
-    /// model's initial weights.
-    ///
-    /// # Errors
-    /// Same as [`Self::start`].
-    pub fn for_peer(
-        config: &peer::Config,
-        parent: Option<ParentProcess>,
-        first: Option<InitialModelData>,
-    ) -> Result<Self, WorkerError> {
-        let mut trainers = Self::start(&config.for_training(), parent)?;
-        trainers.first = first;
-        Ok(trainers)
+    /// Replaces the initial weights of the model that a peer opens for `run`, or for any run if that is `None`.
+    #[must_use]
+    pub fn with_initial_weights(mut self, run: Option<RunSpec>, weights: Option<InitialModelData>) -> Self {
+        self.first = weights.map(|weights| (run, weights));
+        self
     }
 
     /// Calls `call` with the trainer for a run.
@@ -303,7 +295,9 @@ impl Train for Trainers {
 
     fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
         let mut opened = self.with(spec, |trainer| trainer.open(spec))?;
-        if let Some(first) = &self.first {
+        if let Some((run, first)) = &self.first
+            && run.as_ref().is_none_or(|run| proto::approval::covers(run, spec))
+        {
             load_initial_weights(first, &mut opened).map_err(TrainError::Model)?;
         }
         Ok(opened)

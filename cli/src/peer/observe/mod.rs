@@ -7,7 +7,10 @@
 mod peer_view;
 mod serve;
 
-use super::client::{PeerQueryClient, PeerTarget};
+use super::{
+    client::{CallerIdentity, PeerQueryClient},
+    status::{findings, status_json},
+};
 use crate::{
     exit::{CommandError, FailureCode},
     lifecycle, output,
@@ -15,7 +18,9 @@ use crate::{
 use futures::{StreamExt, stream};
 use page::peers::PeersView;
 use peer_view::{PeerAddress, PeerView};
+use proto::current::PeerStatusReply;
 use std::{
+    collections::BTreeMap,
     io::{IsTerminal, Write},
     net::SocketAddr,
     path::PathBuf,
@@ -42,6 +47,9 @@ pub(super) struct ObserveArgs {
     /// Your key and certificate, from `starling ca observer` or `starling ca init`
     #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
     identity: PathBuf,
+    /// File with the pinned members, if the peers use no certificate authority
+    #[arg(long, value_name = "FILE", env = "STARLING_MEMBERS")]
+    members: Option<PathBuf>,
     /// Polling interval in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1.0, value_parser = seconds)]
     every: f64,
@@ -66,7 +74,7 @@ fn seconds(text: &str) -> Result<f64, String> {
 
 /// Polls until every peer has finished or the command is interrupted.
 pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
-    let who = PeerTarget { peer: String::new(), identity: args.identity.clone() };
+    let who = CallerIdentity { identity: args.identity.clone(), members: args.members.clone() };
     let asked = PeerQueryClient::new(&who)?;
     let (view_sender, seen) = watch::channel(PeersView::default());
     let _serving = match args.page {
@@ -77,9 +85,18 @@ pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
     let mut screen = StatusPrinter::new(args.json);
     lifecycle::interruptible(async {
         loop {
-            let why = poll_all(&asked, &mut view).await?;
+            let mut replies = Replies::new();
+            let why = poll_all(&asked, &mut view, &mut replies).await?;
             let peers = view.peers();
-            screen.show(&peers)?;
+            if peers
+                .run
+                .as_ref()
+                .is_some_and(|run| !replies.is_empty() && replies.values().all(|reply| reply.run != *run))
+            {
+                // All peers have gone on to another run.
+                view = PeerView::new(&args.peer);
+            }
+            screen.show(&peers, &replies)?;
             if args.once {
                 let answered = peers.run.is_some();
                 return if answered { Ok(()) } else { Err(why.unwrap_or_else(no_peer_failure)) };
@@ -96,6 +113,9 @@ pub(super) async fn main(args: &ObserveArgs) -> Result<(), CommandError> {
     .await
 }
 
+/// The replies to one poll, by peer.
+type Replies = BTreeMap<String, PeerStatusReply>;
+
 fn no_peer_failure() -> CommandError {
     CommandError::new(FailureCode::Unavailable, "no peer that takes part in a run answers")
 }
@@ -107,18 +127,20 @@ fn no_peer_failure() -> CommandError {
 async fn poll_all(
     asked: &PeerQueryClient,
     view: &mut PeerView,
+    replies: &mut Replies,
 ) -> Result<Option<CommandError>, CommandError> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let first = view.start_poll(now);
-    let why = ask(asked, view, first).await?;
+    let why = ask(asked, view, replies, first).await?;
     let members = view.members();
-    ask(asked, view, members).await?;
+    ask(asked, view, replies, members).await?;
     Ok(why)
 }
 
 async fn ask(
     asked: &PeerQueryClient,
     view: &mut PeerView,
+    replies: &mut Replies,
     places: Vec<PeerAddress>,
 ) -> Result<Option<CommandError>, CommandError> {
     let mut why = None;
@@ -126,7 +148,10 @@ async fn ask(
         stream::iter(places).map(|place| request_status(asked, place)).buffer_unordered(AT_ONCE);
     while let Some((place, answer)) = answers.next().await {
         match answer {
-            Ok(reply) => view.record_reply(&place, &reply),
+            Ok(reply) => {
+                view.record_reply(&place, &reply.clone().into());
+                replies.insert(place.name.unwrap_or_else(|| reply.name.clone()), reply);
+            }
             Err(failure) if place.name.is_some() => view.record_failure(&place, &failure.message),
             Err(failure) if matches!(failure.code, FailureCode::Denied | FailureCode::Usage) => {
                 return Err(failure);
@@ -140,7 +165,7 @@ async fn ask(
 async fn request_status(
     asked: &PeerQueryClient,
     place: PeerAddress,
-) -> (PeerAddress, Result<proto::v1::PeerStatusReply, CommandError>) {
+) -> (PeerAddress, Result<PeerStatusReply, CommandError>) {
     let answer = timeout(STATUS_TIMEOUT, asked.status_of(&place.address, place.name.as_deref())).await;
     let late = || {
         Err(CommandError::new(
@@ -164,14 +189,35 @@ impl StatusPrinter {
         Self { json, live: !json && std::io::stdout().is_terminal() }
     }
 
-    fn show(&mut self, peers: &PeersView) -> Result<(), CommandError> {
+    fn show(&mut self, peers: &PeersView, replies: &Replies) -> Result<(), CommandError> {
         if self.json {
-            return output::line(serde_json::to_string(peers).map_err(CommandError::internal)?);
+            let mut object = serde_json::to_value(peers).map_err(CommandError::internal)?;
+            for (at, peer) in peers.peers.iter().enumerate() {
+                let status = replies.get(&peer.name).map(status_json).unwrap_or_default();
+                for key in ["train_loss", "eval_loss", "eval_accuracy"] {
+                    object["peers"][at][key] = status["metrics"][key].clone();
+                }
+                for key in ["blockers", "warnings"] {
+                    object["peers"][at][key] = status[key].clone();
+                }
+            }
+            return output::line(object);
         }
         if self.live {
             // Move the cursor home and clear the screen.
             let _ = write!(std::io::stdout(), "\x1b[H\x1b[J");
         }
-        output::line(format!("{}\n", peers.text()))
+        output::line(format!("{}\n", peers.text()))?;
+        let rows = replies.iter().flat_map(|(peer, reply)| {
+            findings(reply)
+                .into_iter()
+                .map(|(name, text)| vec![spec::escape_control_characters(peer), name.to_owned(), text])
+        });
+        let rows: Vec<Vec<String>> = rows.collect();
+        if rows.is_empty() {
+            Ok(())
+        } else {
+            output::line(format!("{}\n", crate::table::table(&["peer", "item", "value"], &rows)))
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Computes pairwise privacy for a finished run, from each peer's receipts of incoming vectors and its
 //! ledger.
 
-use super::{EpsilonMatrix, PairwiseArgs, SHOWN, heat_map, steps};
+use super::{EpsilonMatrix, PairwiseArgs, SHOWN, every_pair, heat_map};
 use crate::{
     exit::{CommandError, FailureCode},
     output,
@@ -13,7 +13,7 @@ use privacy::{
     PrivacyJournal, PrivacyLedger,
     accountants::report,
     journal::JournalEntry,
-    pairwise::{GossipTrace, GossipView, ReceivedVector},
+    pairwise::{GossipTrace, ReceivedVector},
 };
 use proto::{
     peers::peer_id,
@@ -24,13 +24,21 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
 };
-use worker::peer::{ReceiptEntry, SEEN};
+use worker::{
+    disclosures::DisclosureLog,
+    ledger::PrivacyLedgers,
+    peer::{ReceiptEntry, SEEN, run_folder, run_id},
+};
 
 /// The records in one peer's state folder.
 struct PeerRecords {
     name: String,
     seen: Vec<ReceiptEntry>,
     ledger: PrivacyJournal,
+    /// The run's id in the ledger. Older releases use its name.
+    run: String,
+    /// The ids of the peers that have downloaded a model from this one, each with the model's round.
+    downloads: Vec<(u64, u64)>,
 }
 
 /// The pairwise privacy report of a finished run.
@@ -70,9 +78,16 @@ fn build_report(
     peers.sort_by_key(|peer| peer_id(&peer.name));
     let number: BTreeMap<u64, usize> =
         peers.iter().enumerate().map(|(at, peer)| (peer_id(&peer.name), at)).collect();
-    let trained: Vec<u64> = peers.iter().map(|peer| rounds(&peer.ledger, &spec.name)).collect();
+    let trained: Vec<u64> = peers.iter().map(|peer| rounds(&peer.ledger, &peer.run)).collect();
     let mut arrivals = Vec::new();
     for (by, peer) in peers.iter().enumerate() {
+        // A download with `peer export` leaves no receipt at the receiver.
+        let from = Some(by);
+        let download = |(to, round): &(u64, u64)| {
+            let at = (round + 1) * mixing.repeats;
+            Some(ReceivedVector { by: *number.get(to)?, at, from, step: Some(at) })
+        };
+        arrivals.extend(peer.downloads.iter().filter_map(download));
         for seen in &peer.seen {
             let ReceiptEntry::Vector { from, step, at } = seen else { continue };
             let from = from.map(|id| number.get(&id).copied().ok_or(id)).transpose().map_err(|id| {
@@ -89,14 +104,15 @@ fn build_report(
     let trace = GossipTrace { trained: trained.clone(), repeats: mixing.repeats, in_step, arrivals };
     let reached = trace.reached().map_err(|error| CommandError::new(FailureCode::Data, error))?;
     let costs: Vec<Vec<f64>> =
-        peers.iter().map(|peer| costs(&peer.ledger, &spec.name, delta)).collect::<Result<_, _>>()?;
+        peers.iter().map(|peer| costs(&peer.ledger, &peer.run, delta)).collect::<Result<_, _>>()?;
     let cell = |(u, count): (usize, &Option<u64>)| {
         count.map(|count| costs[u].get(count as usize).or(costs[u].last()).copied().unwrap_or(0.0))
     };
     let rows = |counts: &[Vec<Option<u64>>]| {
         EpsilonMatrix(counts.iter().map(|row| row.iter().enumerate().map(cell).collect()).collect())
     };
-    let planned = planned(spec, mixing, peers.len())?;
+    // The final model carries every round to every member.
+    let planned = (peers.len() == mixing.nodes).then(|| every_pair(peers.len(), spec.rounds));
     Ok(FinishedRunReport {
         name: spec.name.clone(),
         delta,
@@ -109,20 +125,6 @@ fn build_report(
     })
 }
 
-/// Returns how many of each peer's rounds should reach each other peer, if the schedule determines that.
-fn planned(
-    spec: &RunSpec,
-    mixing: &MixingSpec,
-    peers: usize,
-) -> Result<Option<Vec<Vec<Option<u64>>>>, CommandError> {
-    let known = mixing.config.barrier == RoundBarrier::Synchronous && mixing.config.deadline_ms.is_none();
-    if !known || peers != mixing.nodes {
-        return Ok(None);
-    }
-    let view = GossipView::new(peers, steps(mixing, spec.rounds)).map_err(CommandError::internal)?;
-    Ok(Some((0..peers).map(|v| view.rounds(v)).collect()))
-}
-
 /// Reads the run's peer folders from `places` and their direct subfolders.
 fn peers(places: &[PathBuf], spec: &RunSpec) -> Result<Vec<PeerRecords>, CommandError> {
     let mut peers: Vec<PeerRecords> = Vec::new();
@@ -132,7 +134,7 @@ fn peers(places: &[PathBuf], spec: &RunSpec) -> Result<Vec<PeerRecords>, Command
             CommandError::new(FailureCode::NotFound, format!("{}: {error}", place.display()))
         })?;
         folders.extend(below.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()));
-        for folder in folders.iter().filter(|folder| folder.join(SEEN).is_file()) {
+        for folder in folders.iter().filter(|folder| receipts_file(folder, spec).is_file()) {
             let peer = read(folder, spec)?;
             if peers.iter().any(|known| known.name == peer.name) {
                 return Err(CommandError::usage(format!("peer `{}` is there twice", peer.name)));
@@ -147,8 +149,14 @@ fn peers(places: &[PathBuf], spec: &RunSpec) -> Result<Vec<PeerRecords>, Command
     Ok(peers)
 }
 
+/// Returns the run's receipt log, which is in the run's own folder if the peer has gone on to another run.
+fn receipts_file(state_dir: &Path, spec: &RunSpec) -> PathBuf {
+    let archived = run_folder(state_dir, &run_id(spec)).join(SEEN);
+    if archived.is_file() { archived } else { state_dir.join(SEEN) }
+}
+
 fn read(folder: &Path, spec: &RunSpec) -> Result<PeerRecords, CommandError> {
-    let file = folder.join(SEEN);
+    let file = receipts_file(folder, spec);
     let wrong = |text: String| CommandError::new(FailureCode::Data, format!("{}: {text}", file.display()));
     let text = output::read_text(&file)?;
     // Drop an unterminated last line. The peer that wrote it died before using the vector.
@@ -163,17 +171,23 @@ fn read(folder: &Path, spec: &RunSpec) -> Result<PeerRecords, CommandError> {
         return Err(wrong(format!("it belongs to run `{run}`, but the run file is for `{}`", spec.name)));
     }
     // The folder may have been copied from another machine, so also look for the ledger inside it.
-    let ledger = format!("ledger/{}.jsonl", spec.data.name);
-    let there = [ledgers.join(&ledger), folder.join(&ledger)].into_iter().find(|path| path.is_file());
-    let there = there.ok_or_else(|| {
-        wrong(format!(
-            "cannot find `{ledger}` in the recorded ledger folder \
-        or in this folder"
-        ))
+    let place = if ledgers.join("ledger").is_dir() { ledgers } else { folder };
+    let ledgers = PrivacyLedgers::open(place).map_err(|error| CommandError::new(FailureCode::Data, error))?;
+    let id = run_id(spec).to_string();
+    let charged = |run: &String| {
+        Some((run.clone(), ledgers.journals().find(|journal| rounds(journal, run) > 0)?.clone()))
+    };
+    let (run, ledger) = [&id, &spec.name].into_iter().find_map(charged).ok_or_else(|| {
+        wrong(format!("cannot find run {id} in the recorded ledger folder or in this one; give the exact run file that the peers used"))
     })?;
-    let journal = PrivacyJournal::parse(&output::read_text(&there)?)
-        .map_err(|error| CommandError::new(FailureCode::Data, format!("{}: {error}", there.display())))?;
-    Ok(PeerRecords { name: peer.clone(), seen, ledger: journal })
+    let sent = DisclosureLog::new(folder).read().and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let sent = sent.map_err(|error| wrong(format!("the disclosure record next to it: {error}")))?;
+    let downloads = sent
+        .iter()
+        .filter(|entry| entry.run == id)
+        .filter_map(|entry| Some((peer_id(entry.coordinator.strip_prefix("peer ")?), entry.round?)))
+        .collect();
+    Ok(PeerRecords { name: peer.clone(), seen, ledger, run, downloads })
 }
 
 /// Returns a run's releases with their round numbers, which start at 1.
@@ -251,7 +265,7 @@ impl FinishedRunReport {
                 format_epsilon(planned.most()),
                 format_epsilon(planned.mean())
             ),
-            None => "; arrival times were not known beforehand".to_owned(),
+            None => "; the plan has another number of peers".to_owned(),
         };
         output::line(format!(
             "epsilon at delta {:e}: {} against an adversary who saw all messages\n  between two peers: at \

@@ -10,12 +10,17 @@ use crate::{
 };
 use gossip::machine::{MixingMethod, RoundBarrier};
 use privacy::{
-    Mu,
+    Mu, PrivacyEvent, PrivacyLedger,
+    accountants::report,
     pairwise::{GossipStep, GossipView},
 };
 use proto::spec::{MixingSpec, RunSpec};
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    num::NonZeroU64,
+    path::{Path, PathBuf},
+};
 
 /// Maximum number of peers for which the matrix is printed.
 const SHOWN: usize = 16;
@@ -24,10 +29,12 @@ const MOST_WORK: u64 = 2_000_000;
 
 /// Computes the pairwise privacy loss between the peers of a decentralised run.
 ///
-/// A peer only sees the messages on its own edges. An update that cannot reach a peer before the run ends
-/// costs nothing with respect to that peer. This bound is proved for any training in synchronous runs without
-/// deadlines. Counting the noise of intermediate peers gives a tighter bound. That bound is proved for one
-/// round, and holds for more rounds if updates do not depend on what was received.
+/// Every member receives the final model, which depends on all rounds of all members. The loss of a whole run is
+/// therefore the same for every pair.
+///
+/// Before that release, a peer sees only the messages on its own edges, and an update that has not reached it costs
+/// nothing. This bound is proved for any training in synchronous runs without deadlines. Counting the noise of
+/// intermediate peers gives a tighter one, if updates do not depend on what was received.
 ///
 /// The run's ledgers track the guarantee against an adversary who sees all messages.
 ///
@@ -36,7 +43,9 @@ const MOST_WORK: u64 = 2_000_000;
 ///
 /// JSON fields: run, nodes, rounds, noise_multiplier, delta, everybody (ε against an adversary who sees all
 /// messages), epsilon (a matrix with observers as rows and observed peers as columns, null on the diagonal),
-/// most, mean, linear (epsilon, most, mean and proved, or null if the run is too large), drawing (null
+/// most, mean, training (epsilon, most and mean before the final model), linear (the same with intermediate noise, or
+/// null unless the run is small and averages plainly without DP-SGD; proved is false,
+/// because it omits the final model), drawing (null
 /// without --svg). --peers adds peers (names in matrix order), trained (rounds per peer), each (ε per peer,
 /// of which everybody is the largest), as_planned and planned (epsilon, most and mean, or null if not known
 /// in advance).
@@ -118,6 +127,11 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
         let why = "its peers do not average models, and only model averaging can be analysed";
         return Err(wrong(&format!("`{}`: {why}", spec.algorithm.label())));
     }
+    // These change the noise that peers pass on.
+    let is_nonlinear = spec.needs_robust_mean()
+        || spec.peer_outer_optimizer().is_some()
+        || mixing.has_bf16_transfers()
+        || spec.vetting.max_norm.is_some();
     let privacy = spec.privacy.as_ref().ok_or_else(|| wrong(&"it has no [privacy] section"))?;
     let plan = privacy.plan(spec.peer_facts(1)).map_err(|error| wrong(&error))?;
     let moves = if privacy.adjacency() == privacy::Adjacency::ReplaceOne { 2.0 } else { 1.0 };
@@ -136,17 +150,34 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
     }
     let view = GossipView::new(nodes, steps(&mixing, spec.rounds)).map_err(|error| wrong(&error))?;
     let in_step = mixing.config.barrier == RoundBarrier::Synchronous && mixing.config.deadline_ms.is_none();
-    let all = spec.rounds as f64;
-    let seen = |v: usize| {
-        let row = view.rounds(v).into_iter();
-        row.map(|count| count.map(|count| if in_step { count as f64 } else { all })).collect()
+
+    let is_dp_sgd = spec.pipeline().noise() == Some(spec::plan::Noise::Records);
+    let mut costs = BTreeMap::new();
+    let mut cost = |rounds: u64| -> Result<f64, CommandError> {
+        let Some((each, count)) = plan.own.as_ref().filter(|_| is_dp_sgd).zip(NonZeroU64::new(rounds)) else {
+            return Ok(Mu::new(ratio * (rounds as f64).sqrt())
+                .map_err(|error| wrong(&error))?
+                .epsilon(delta));
+        };
+        let mut ledger = PrivacyLedger::new(privacy.unit(), privacy.adjacency());
+        ledger
+            .record(PrivacyEvent { count: each.count.saturating_mul(count), ..each.clone() })
+            .map_err(|error| wrong(&error))?;
+        Ok(*costs.entry(rounds).or_insert_with(|| report::epsilon(&ledger, delta, 1).epsilon))
     };
-    let proved = EpsilonMatrix::new((0..nodes).map(seen).collect(), ratio, delta)?;
+    let everybody = cost(spec.rounds)?;
+    let mut cell =
+        |count: Option<u64>| count.map(|count| cost(if in_step { count } else { spec.rounds })).transpose();
+    let rows = (0..nodes).map(|v| view.rounds(v).into_iter().map(&mut cell).collect());
+    let training = EpsilonMatrix(rows.collect::<Result<_, _>>()?);
+    let proved = EpsilonMatrix(every_pair(nodes, everybody));
     let linear = (0..nodes).map(|v| view.linear(v)).collect::<Result<Vec<_>, _>>().ok();
-    let linear =
-        linear.filter(|_| in_step).map(|squares| EpsilonMatrix::new(squares, ratio, delta)).transpose()?;
-    let global_mu = Mu::new(ratio * all.sqrt()).map_err(|error| wrong(&error))?.epsilon(delta);
-    let learned = PlannedRunReport { spec, z, delta, in_step, everybody: global_mu, proved, linear };
+    let linear = linear
+        .filter(|_| in_step && !is_dp_sgd && !is_nonlinear)
+        .map(|squares| EpsilonMatrix::new(squares, ratio, delta))
+        .transpose()?;
+    let names = mixing.config.topology.names().map(<[String]>::to_vec);
+    let learned = PlannedRunReport { spec, names, z, delta, in_step, everybody, proved, training, linear };
     if let Some(file) = &args.svg {
         output::write_file(file, args.force, &[learned.svg().as_bytes()])?;
     }
@@ -156,12 +187,16 @@ pub(crate) fn main(args: &PairwiseArgs) -> Result<(), CommandError> {
 /// The pairwise privacy report of a planned run.
 struct PlannedRunReport {
     spec: RunSpec,
+    /// The peer of each row, if the graph has names.
+    names: Option<Vec<String>>,
     z: f64,
     delta: f64,
     /// Whether the schedule determines when each message arrives.
     in_step: bool,
     everybody: f64,
     proved: EpsilonMatrix,
+    /// The loss before the final model is released.
+    training: EpsilonMatrix,
     linear: Option<EpsilonMatrix>,
 }
 
@@ -170,48 +205,62 @@ impl PlannedRunReport {
         let rounds = self.spec.rounds;
         let proved = &self.proved;
         let linear = self.linear.as_ref().map(|linear| {
-            json!({"epsilon": linear.0, "most": linear.most(), "mean": linear.mean(), "proved": rounds == 1})
+            json!({"epsilon": linear.0, "most": linear.most(), "mean": linear.mean(), "proved": false})
         });
-        json!({
+        let mut report = json!({
             "run": self.spec.name, "nodes": proved.0.len(), "rounds": rounds, "noise_multiplier": self.z,
             "delta": self.delta, "everybody": self.everybody, "epsilon": proved.0, "most": proved.most(),
             "mean": proved.mean(), "linear": linear.unwrap_or(Value::Null), "drawing": drawing,
-        })
+            "training": { "epsilon": self.training.0, "most": self.training.most(), "mean": self.training.mean() },
+        });
+        if let Some(names) = &self.names {
+            report["peers"] = json!(names);
+        }
+        report
     }
 
     fn svg(&self) -> String {
         let name = &self.spec.name;
         let proved = (format!("{name}: epsilon at delta {:e}", self.delta), &self.proved.0[..]);
+        let training = ("before the final model".to_owned(), &self.training.0[..]);
         let condition = if self.spec.rounds == 1 { "" } else { ", non-adaptive updates" };
         let linear = self.linear.as_ref();
         let linear = linear.map(|linear| (format!("with intermediate noise{condition}"), &linear.0[..]));
-        heat_map::svg(&std::iter::once(proved).chain(linear).collect::<Vec<_>>(), self.everybody)
+        heat_map::svg(&[proved, training].into_iter().chain(linear).collect::<Vec<_>>(), self.everybody)
     }
 
     fn print(&self) -> Result<(), CommandError> {
         let summarise = |matrix: &EpsilonMatrix| {
             format!("at most {}, {} on average", format_epsilon(matrix.most()), format_epsilon(matrix.mean()))
         };
+        if let Some(names) = &self.names {
+            let rows: Vec<_> =
+                names.iter().enumerate().map(|(at, name)| vec![at.to_string(), name.clone()]).collect();
+            output::line(format!("{}\n", table::table(&["", "peer"], &rows)))?;
+        }
         if self.proved.0.len() <= SHOWN {
             output::line(self.proved.text())?;
         }
         output::line(format!(
-            "epsilon at delta {:e}: {} against an adversary who sees all messages\n  between two peers: {}",
+            "epsilon at delta {:e}: {} against an adversary who sees all messages\n  between two peers, with the final model: {}\n  before the final model: {}",
             self.delta,
             format_epsilon(self.everybody),
-            summarise(&self.proved)
+            summarise(&self.proved),
+            summarise(&self.training)
         ))?;
         match &self.linear {
             Some(linear) if self.spec.rounds == 1 => {
-                output::line(format!("  counting the noise of intermediate peers: {}", summarise(linear)))
+                output::line(format!("    counting the noise of intermediate peers: {}", summarise(linear)))
             }
             Some(linear) => output::line(format!(
-                "  counting the noise of intermediate peers, if updates did not depend on received models: \
+                "    counting the noise of intermediate peers, if updates did not depend on received models: \
                  {}",
                 summarise(linear)
             )),
             None if self.in_step => {
-                output::note("too many rounds or peers to count the noise of intermediate peers");
+                output::note(
+                    "the noise of intermediate peers is counted only for plain averaging without DP-SGD, and for few rounds and peers",
+                );
                 Ok(())
             }
             None => {
@@ -223,6 +272,11 @@ impl PlannedRunReport {
             }
         }
     }
+}
+
+/// Returns a matrix with `value` everywhere but on its diagonal.
+fn every_pair<T: Copy>(nodes: usize, value: T) -> Vec<Vec<Option<T>>> {
+    (0..nodes).map(|v| (0..nodes).map(|u| (u != v).then_some(value)).collect()).collect()
 }
 
 fn steps(mixing: &MixingSpec, rounds: u64) -> Vec<GossipStep> {

@@ -93,12 +93,9 @@ impl CheckedRun {
             return shards.transpose().map(drop).map_err(CommandError::usage);
         }
         let is_table = matches!(self.schema.as_ref().map(Schema::content), Some(SchemaContent::Table(_)));
-        if is_table
-            && spec.data.schema.is_none()
-            && (spec.pipeline().is_private() || spec.pipeline().is_gossip())
-        {
+        if is_table && spec.data.schema.is_none() && spec.pipeline().is_private() {
             return Err(CommandError::usage(
-                "data.schema: missing; private and decentralised runs cannot negotiate the schema of a table, so add the one that `starling schema DATA --template` prints",
+                "data.schema: missing; private runs cannot negotiate the schema of a table, so add the one that `starling schema DATA --template` prints",
             ));
         }
         Ok(())
@@ -114,7 +111,7 @@ struct Caveats {
 
 /// Runs `starling run check`.
 pub(super) fn main(args: &CheckArgs) -> Result<(), CommandError> {
-    let text = output::read_settings(&args.file)?;
+    let text = crate::run_file::read_without_members(&args.file)?;
     let mut datasets = args.model.datasets()?;
     let mut has_warnings = false;
     for (index, mut run) in read_runs(args, &text)?.into_iter().enumerate() {

@@ -126,7 +126,7 @@ impl DatasetCache {
     /// Loads training and held-out examples. Clients with their own tables negotiate the schema as real workers do.
     pub fn load(&mut self, spec: &RunSpec) -> Result<LoadedDataset, ExperimentError> {
         let is_natural = spec.data.partition == Some(PartitionSpec::Natural {});
-        self.load_with(spec, is_natural && spec.asks_for_schema() && !spec.pipeline().is_gossip())
+        self.load_with(spec, is_natural && spec.asks_for_schema())
     }
 
     /// Loads the examples with a schema that the sites negotiate, or else with one that is derived from all rows.

@@ -57,7 +57,11 @@ fn results(
         storage::write_file(&path("plot.svg"), plot.as_bytes())?;
     }
     let last = outcome.lines.last();
-    let last_evaluated = outcome.lines.iter().rev().find(|line| line.metrics.eval_accuracy.is_some());
+    let last_evaluated = outcome
+        .lines
+        .iter()
+        .rev()
+        .find(|line| line.metrics.eval_accuracy.or(line.metrics.eval_loss).is_some());
     let of = |value: fn(&PeerRoundMetrics) -> Option<f64>| last_evaluated.and_then(value);
     let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
     Ok(json!({
@@ -68,6 +72,7 @@ fn results(
         "consensus_accuracy": of(|line| line.consensus_accuracy), "consensus_loss": of(|line| line.consensus_loss),
         "consensus_distance": last.and_then(|line| line.consensus_distance),
         "consensus_predicted": last.and_then(|line| line.consensus_predicted),
+        "eval_metrics": metrics.iter().rev().map(|line| &line.eval_metrics).find(|named| !named.is_empty()),
         "mass": last.map(|line| line.mass), "peers": outcome.peers,
         "bytes_down": 0, "bytes_up": metrics.iter().map(|line| line.bytes_up).sum::<u64>(),
         "parameters": outcome.parameters, "model_digest": outcome.digest, "seconds": seconds, "resumed": resumed,

@@ -565,6 +565,8 @@ mod tests {
             ("sweep-cifar10-graphs.toml", 9),
             ("sweep-cifar10-predictor.toml", 5),
             ("sweep-mnist.toml", 14),
+            ("byzantine-gossip.toml", 4),
+            ("diloco-digits.toml", 3),
             ("personal-mnist.toml", 8),
             ("fedslr-mnist.toml", 5),
             ("fl-simulator-mnist.toml", 33),

@@ -137,6 +137,33 @@ impl Connector {
     pub fn with_expected_identity(self, role: Role, name: &str) -> Self {
         Self { holder: Some((role, name.into())), ..self }
     }
+
+    /// Runs the TLS handshake, if configured, on an open socket to `host`. Returns the stream and the server's identity.
+    ///
+    /// # Errors
+    /// Fails if the handshake fails, or if the server has an unexpected or revoked identity.
+    pub async fn handshake(
+        &self,
+        socket: Box<dyn Socket>,
+        host: &str,
+    ) -> io::Result<(Box<dyn Socket>, Option<Identity>)> {
+        let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+        let Some(tls) = self.tls.clone() else { return Ok((socket, None)) };
+        let name = ServerName::try_from(self.host.unwrap_or(host).to_owned())
+            .map_err(|error| wrong(format!("{host}: {error}")))?;
+        let stream = TlsConnector::from(tls).connect(name, socket).await.map_err(explain)?;
+        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let who = shown.and_then(|certificate| Identity::from_certificate(certificate).ok());
+        if let Some((role, name)) = &self.holder
+            && who.as_ref().is_none_or(|who| who.role != *role || who.name != **name)
+        {
+            let who = who.map_or_else(|| "nobody".to_owned(), |who| who.to_string());
+            return Err(wrong(format!("{who} answers there, not {role} `{name}`")));
+        }
+        let Some(who) = who else { return Ok((Box::new(stream), None)) };
+        self.revoked.check(&who).map_err(|why| wrong(why.to_string()))?;
+        Ok((Box::new(self.revoked.guard(stream, who.clone())), Some(who)))
+    }
 }
 
 impl Service<Uri> for Connector {
@@ -149,28 +176,14 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Self { dial, tls, host: named, holder, revoked } = self.clone();
+        let connector = self.clone();
         Box::pin(async move {
             let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{uri}: {why}"));
             // IPv6 addresses are enclosed in brackets.
             let host = uri.host().ok_or_else(|| wrong("no host"))?.trim_matches(['[', ']']).to_owned();
-            let port = uri.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
-            let socket = dial.dial(host.clone(), port).await?;
-            let Some(tls) = tls else { return Ok(TokioIo::new(socket)) };
-            let host = named.map_or(host, str::to_owned);
-            let name = ServerName::try_from(host).map_err(|error| wrong(&error.to_string()))?;
-            let stream = TlsConnector::from(tls).connect(name, socket).await.map_err(explain)?;
-            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let who = shown.and_then(|certificate| Identity::from_certificate(certificate).ok());
-            if let Some((role, name)) = holder
-                && who.as_ref().is_none_or(|who| who.role != role || who.name != *name)
-            {
-                let who = who.map_or_else(|| "nobody".to_owned(), |who| who.to_string());
-                return Err(wrong(&format!("{who} answers there, not {role} `{name}`")));
-            }
-            let Some(who) = who else { return Ok(TokioIo::new(Box::new(stream) as Box<dyn Socket>)) };
-            revoked.check(&who).map_err(|why| wrong(&why.to_string()))?;
-            Ok(TokioIo::new(Box::new(revoked.guard(stream, who)) as Box<dyn Socket>))
+            let port = uri.port_u16().unwrap_or(if connector.tls.is_some() { 443 } else { 80 });
+            let socket = connector.dial.dial(host.clone(), port).await?;
+            Ok(TokioIo::new(connector.handshake(socket, &host).await?.0))
         })
     }
 }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     snapshot::{self, CheckpointSchedule},
-    training::{MetricsFile, STATE, SimulationError, SimulationSetup, remove_state},
+    training::{MetricsFile, STATE, SimulationError, SimulationSetup, remove_state, save_with_buffers},
 };
 use engine::save_safetensors;
 use gossip::machine::{Envelope, MessageBody, PeerAction, PeerEvent, TransferKind, TransferVerdict};
@@ -255,8 +255,11 @@ impl PeerEventLoop<'_, '_> {
         metadata.extend(self.setup.spec.model_metadata_with(self.setup.train.schema()));
         let base = self.setup.spec.external().map(|model| serde_json::json!(model.frozen).to_string());
         metadata.extend(base.map(|digests| ("frozen".to_owned(), digests)));
-        let model = save_safetensors(&self.fleet.model, &self.clock.consensus, &metadata)
-            .map_err(|error| SimulationError::Failed(error.to_string()))?;
+        let model = match self.setup.spec.external().filter(|layout| !layout.buffers.is_empty()) {
+            Some(layout) => save_with_buffers(layout, &self.clock.consensus, metadata),
+            None => save_safetensors(&self.fleet.model, &self.clock.consensus, &metadata),
+        };
+        let model = model.map_err(|error| SimulationError::Failed(error.to_string()))?;
         let mut peers: Vec<(usize, PeerOutcome)> = (0..self.fleet.len())
             .map(|at| {
                 let node = self.fleet.node(at);

@@ -3,8 +3,8 @@
 use crate::{
     parallel::parallel_map,
     training::{
-        ClientRows, ClientShards, CustomModelInfo, CustomModelPool, STEP_MS, SimulationError,
-        SimulationSetup, client_name,
+        ByzantineClients, ClientRows, ClientShards, CustomModelInfo, CustomModelPool, STEP_MS,
+        SimulationError, SimulationSetup, client_name,
     },
 };
 use algorithms::Vector;
@@ -21,7 +21,7 @@ use gossip::{
 use proto::{
     peers::peer_id,
     spec::{
-        MixingSpec, RunSpec,
+        MachineStart, MixingSpec, RunSpec,
         plan::{RunKind, RunPlan, Target},
     },
 };
@@ -32,10 +32,12 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use training::{
-    EvaluateJob, EvaluationScores, LocalResult, TrainError, TrainJob, local_run, model_for, packing_seed,
-    scores, steps_due,
+    EvaluateJob, EvaluationResult, LocalResult, TrainError, TrainJob, local_run, model_for, scores, steps_due,
 };
-use worker::peer::{CustomPeerRound, PeerRound, WireFormat, answer, difference_seed};
+use worker::peer::{
+    WireFormat,
+    step::{PeerStep, StepOutcome, StepRequest, UpdateStatus, check_buffer_names, train_with_buffers},
+};
 
 /// Number of rounds before an evaluation in which large models are sketched, to predict the consensus
 /// distance.
@@ -50,8 +52,8 @@ pub(super) struct SimulatedPeer {
     pub(super) name: String,
     /// Index of the peer's data shard.
     pub(super) share: usize,
-    /// Weights after the peer's last local training, used for relaxed initialisation.
-    last_end: Option<Vec<f32>>,
+    /// The opaque state that the peer's last step returned.
+    step_state: Option<Vec<f32>>,
     /// Sketch of the last local update, and its mean loss.
     pub(super) trained: (Vec<f32>, f64),
 }
@@ -60,7 +62,7 @@ pub(super) struct SimulatedPeer {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PeerSnapshot<M = PeerState<f32>> {
     machine: M,
-    last_end: Option<Vec<f32>>,
+    step_state: Option<Vec<f32>>,
     trained: (Vec<f32>, f64),
 }
 
@@ -79,7 +81,7 @@ pub(super) enum PeerTask {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PeerTaskResult {
     pub(super) done: TrainResult<f32>,
-    /// Sketch of the update, mean loss, and the final weights if relaxed initialisation needs them.
+    /// Sketch of the update, mean loss, and the state for the next step.
     facts: Option<(Vec<f32>, f64, Option<Vec<f32>>)>,
 }
 
@@ -90,15 +92,28 @@ pub(super) struct SimulatedPeers {
     pub(super) mixing: MixingSpec,
     pub(super) schedule: MixingSchedule,
     pub(super) model: Model,
-    /// The processes that train a pretrained model, for which `model` has only the layout.
+    /// The processes that train a custom or pretrained model, for which `model` has only the layout.
     pub(super) processes: Option<Arc<(CustomModelPool, CustomModelInfo)>>,
     pub(super) shares: ClientShards,
     pub(super) threads: usize,
     nodes: Vec<Mutex<SimulatedPeer>>,
     places: BTreeMap<u64, usize>,
     form: WireFormat,
+    attackers: Option<ByzantineClients>,
     /// The initial model of every peer.
     origin: Vector,
+}
+
+/// Returns the name of each shard's peer. A graph with names of its own assigns them in alphabetical order.
+fn peer_names(mixing: &MixingSpec) -> Vec<String> {
+    let mut names: Vec<String> = (0..mixing.nodes).map(client_name).collect();
+    if let Some(given) =
+        mixing.config.topology.names().filter(|given| given.iter().any(|name| !names.contains(name)))
+    {
+        names = given.to_vec();
+        names.sort();
+    }
+    names
 }
 
 impl SimulatedPeers {
@@ -118,28 +133,38 @@ impl SimulatedPeers {
             return Err(wrong(format!("{} clients, expected the {n} of `topology.nodes`", setup.clients)));
         }
 
-        let shares = ClientShards::from_spec(spec, train, n)?;
+        let mut shares = ClientShards::from_spec(spec, train, n)?;
+        let attackers = ByzantineClients::from_spec(spec, n, train)?;
+        if let Some(attackers) = &attackers {
+            if (0..n).all(|shard| attackers.contains(shard)) {
+                return Err(wrong(format!(
+                    "attack.fraction: all {n} peers would attack; lower the fraction"
+                )));
+            }
+            shares.flip(attackers.flipped());
+        }
+        if let Some(layout) = spec.external() {
+            check_buffer_names(spec, &layout.buffers).map_err(wrong)?;
+        }
         let model = model_for(spec, train).map_err(|error| wrong(error.to_string()))?;
         let model = model.with_placement(&setup.placement);
         let shapes: Vec<Vec<usize>> = model.tensors().iter().map(|tensor| tensor.shape.clone()).collect();
         let form = WireFormat::new(&mixing, &shapes).map_err(|error| wrong(error.to_string()))?;
-        let given = setup.own.as_ref().map(|own| Arc::clone(&own.1.initial));
+        let given = setup.own.as_ref().map(|own| Arc::new([&own.1.initial[..], &own.1.buffers].concat()));
         let origin = given.unwrap_or_else(|| Arc::new(model.initial_weights(spec.seed)));
         let mut nodes = Vec::with_capacity(n);
-        let member = |share: usize| Member { id: peer_id(&client_name(share)), incarnation: 0 };
+        let names = peer_names(&mixing);
+        let member = |share: usize| Member { id: peer_id(&names[share]), incarnation: 0 };
         let mut members = Membership::new((0..n).map(member));
         if mixing.config.weighted {
             (0..n).for_each(|share| members.set_examples(member(share), shares.size(share) as u64));
         }
-        for share in 0..n {
-            let config = mixing.config.clone();
-            let model = origin.as_ref().clone();
-            let machine = PeerMachine::begin(config, member(share), members.clone(), 0, model);
-            let machine = machine.map_err(|error| wrong(error.to_string()))?;
-            let machine = machine.from_origin(&origin).with_custom_algorithm(mixing.extra_vectors());
-            let name = client_name(share);
+        for (share, name) in names.iter().cloned().enumerate() {
+            let (me, membership, model) = (member(share), members.clone(), origin.to_vec().into());
+            let start = MachineStart::New { me, membership, round: 0, model, origin: &origin };
+            let machine = mixing.machine(spec, start).map_err(|error| wrong(error.to_string()))?;
             let trained = (Vec::new(), 0.0);
-            nodes.push(SimulatedPeer { machine, name, share, last_end: None, trained });
+            nodes.push(SimulatedPeer { machine, name, share, step_state: None, trained });
         }
         nodes.sort_by_key(|node| node.machine.me().id);
         let places = nodes.iter().enumerate().map(|(at, node)| (node.machine.me().id, at)).collect();
@@ -154,6 +179,7 @@ impl SimulatedPeers {
             nodes: nodes.into_iter().map(Mutex::new).collect(),
             places,
             form,
+            attackers,
             origin,
         })
     }
@@ -161,21 +187,21 @@ impl SimulatedPeers {
     /// Calls `write` with the durable state of all peers.
     pub(super) fn with_snapshots<T>(&self, write: impl FnOnce(&[PeerSnapshot<&PeerState<f32>>]) -> T) -> T {
         let nodes: Vec<MutexGuard<'_, SimulatedPeer>> = (0..self.len()).map(|at| self.node(at)).collect();
-        let memory = |node: &'_ SimulatedPeer| (node.last_end.clone(), node.trained.clone());
+        let memory = |node: &'_ SimulatedPeer| (node.step_state.clone(), node.trained.clone());
         let all = nodes.iter().map(|node| {
-            let (last_end, trained) = memory(node);
-            PeerSnapshot { machine: node.machine.state(), last_end, trained }
+            let (step_state, trained) = memory(node);
+            PeerSnapshot { machine: node.machine.state(), step_state, trained }
         });
         write(&all.collect::<Vec<_>>())
     }
 
     /// Restores all peers from a checkpoint.
     pub(super) fn restore(&mut self, memories: Vec<PeerSnapshot>) -> Result<(), SimulationError> {
-        for (node, PeerSnapshot { machine, last_end, trained }) in self.nodes.iter_mut().zip(memories) {
+        for (node, PeerSnapshot { machine, step_state, trained }) in self.nodes.iter_mut().zip(memories) {
             let node = node.get_mut().unwrap_or_else(PoisonError::into_inner);
-            let machine = PeerMachine::resume(self.mixing.config.clone(), machine);
+            let machine = self.mixing.machine(&self.spec, MachineStart::Resumed(machine.into()));
             node.machine = machine.map_err(|error| SimulationError::Failed(error.to_string()))?;
-            (node.last_end, node.trained) = (last_end, trained);
+            (node.step_state, node.trained) = (step_state, trained);
         }
         Ok(())
     }
@@ -239,33 +265,31 @@ impl SimulatedPeers {
     }
 
     fn one(&self, at: usize, work: PeerTask) -> Result<PeerTaskResult, TrainError> {
-        let (round, mut request) = match work {
+        let (round, request) = match work {
             PeerTask::Idle => {
                 return Ok(PeerTaskResult { done: vec![0.0; self.origin.len()].into(), facts: None });
             }
-            PeerTask::Own(round, request) => return self.own(at, round, &request),
-            PeerTask::Local(round, request) => (round, request),
+            PeerTask::Own(round, request) => (round, StepRequest::Custom(*request)),
+            PeerTask::Local(round, request) => (round, StepRequest::BuiltIn(*request)),
         };
-        let (name, share, last_end) = {
+        let (name, share, stored) = {
             let node = self.node(at);
-            (node.name.clone(), node.share, node.last_end.clone())
+            (node.name.clone(), node.share, node.step_state.clone())
         };
-        let spec = &self.spec;
-        let local = &self.mixing.local;
-        let model = std::mem::take(&mut request.model);
-        let peer_round = PeerRound { spec, local, round, last_end: last_end.as_deref() };
-        let job = peer_round.job(&model, request.shift.clone());
-        let LocalResult { run, loss, .. } = self.train(share, &name, &job)?;
-        let mut change: Vec<f32> = run.end.iter().zip(model.iter()).map(|(end, z)| end - z).collect();
-        request.weigh(&mut change);
-        let sketch = self.sketch(round, &change);
-        let seed = difference_seed(packing_seed(spec.seed, &name), round);
-        let pack = |off: Vec<f32>| self.form.pack(&off, seed);
-        let step = spec.lr(round).into();
-        let steps = run.steps.into();
-        let done = answer(*request, &model, change, step, steps, &self.origin, pack)?;
-        let end = (local.relax != 0.0).then_some(run.end);
-        Ok(PeerTaskResult { done, facts: Some((sketch, loss, end)) })
+        let mut train = |job: &TrainJob| {
+            train_with_buffers(job, self.model.parameters(), |job| {
+                let result = self.train(share, &name, job);
+                match self.attackers.as_ref().filter(|attackers| attackers.contains(share)) {
+                    Some(attackers) => attackers.forge_local_run(job, result),
+                    None => result,
+                }
+            })
+        };
+        let step = PeerStep::new(&self.spec, &self.mixing, &self.form, &self.origin, &name);
+        let StepOutcome { done, state, loss, .. } =
+            step.run(round, request, stored.as_deref(), &mut train)?;
+        let sketch = self.sketch(round, &done.change[..self.origin.len()]);
+        Ok(PeerTaskResult { done, facts: Some((sketch, loss, state)) })
     }
 
     fn train(&self, shard: usize, name: &str, job: &TrainJob) -> Result<LocalResult, TrainError> {
@@ -280,31 +304,24 @@ impl SimulatedPeers {
     }
 
     /// Evaluates weights on the held-out examples.
-    pub(super) fn evaluate(&self, weights: &[f32], test: &Dataset) -> Result<EvaluationScores, TrainError> {
+    pub(super) fn evaluate(&self, weights: &[f32], test: &Dataset) -> Result<EvaluationResult, TrainError> {
         let Some((pool, info)) = self.processes.as_deref() else {
-            return scores(&self.model, test, weights, &mut |_| ControlFlow::Continue(()));
+            return Ok(scores(&self.model, test, weights, &mut |_| ControlFlow::Continue(()))?.into());
         };
-        let job =
-            EvaluateJob { spec: Arc::clone(&self.spec), model: Arc::new(weights.to_vec()), buffers: None };
-        Ok(pool.evaluate(info, &job, None)?.scores)
+        let (weights, buffers) = weights.split_at(info.initial.len());
+        let (model, buffers) = (Arc::new(weights.to_vec()), Some(Arc::new(buffers.to_vec())));
+        pool.evaluate(info, &EvaluateJob { spec: Arc::clone(&self.spec), model, buffers }, None)
     }
 
-    /// Runs one round of a custom algorithm.
-    fn own(&self, at: usize, round: u64, request: &CustomRequest<f32>) -> Result<PeerTaskResult, TrainError> {
-        let program = self.mixing.own.as_ref();
-        let program = program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
-        let (name, share) = {
-            let node = self.node(at);
-            (node.name.clone(), node.share)
-        };
-        let own = CustomPeerRound { program, request, spec: &self.spec, round };
-        let start = own.start();
-        let job = PeerRound { spec: &self.spec, local: &self.mixing.local, round, last_end: None };
-        let job = job.job(&start, None);
-        let LocalResult { run, loss, .. } = self.train(share, &name, &job)?;
-        let done = own.answer(&start, run.end, run.steps);
-        let sketch = self.sketch(round, &done.change[..request.parameters]);
-        Ok(PeerTaskResult { done, facts: Some((sketch, loss, None)) })
+    /// Returns false for a Byzantine peer.
+    pub(super) fn is_honest(&self, at: usize) -> bool {
+        self.attackers.as_ref().is_none_or(|attackers| !attackers.contains(self.node(at).share))
+    }
+
+    /// Counts the peers whose last step had this status.
+    pub(super) fn count(&self, status: UpdateStatus) -> usize {
+        let last = |at| UpdateStatus::from_state(&self.spec.vetting, self.node(at).step_state.as_deref());
+        (0..self.len()).filter(|at| last(*at) == status).count()
     }
 
     /// Returns true if models are evaluated after `round`.
@@ -330,7 +347,7 @@ impl SimulatedPeers {
         let mut node = self.node(at);
         if let Some((sketch, loss, end)) = finished.facts {
             node.trained = (sketch, loss);
-            node.last_end = end.or_else(|| node.last_end.take());
+            node.step_state = end.or_else(|| node.step_state.take());
         }
         finished.done
     }

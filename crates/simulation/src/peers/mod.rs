@@ -44,7 +44,7 @@ pub struct PeerSimulationOutcome {
     pub lines: Vec<PeerRoundMetrics>,
     /// Digest of the consensus model.
     pub digest: Digest,
-    /// The consensus model, `Σ w z / Σ w`, in the safetensors format.
+    /// The consensus model, `Σ w z / Σ w` or the robust mean, in the safetensors format.
     pub model: Vec<u8>,
     /// Number of model parameters.
     pub parameters: usize,

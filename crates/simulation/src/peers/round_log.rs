@@ -10,7 +10,8 @@ use gossip::{
 use proto::{digest::Digest, event::RoundMetrics, spec::ModelSpec};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, thread};
-use training::EvaluationScores;
+use training::{EvaluationResult, EvaluationScores, UPDATE_WARNINGS};
+use worker::peer::step::UpdateStatus;
 
 /// One peer's results for a round.
 #[derive(Debug, Serialize, Deserialize)]
@@ -26,8 +27,44 @@ struct PeerReport {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct OpenRound {
     told: BTreeMap<usize, PeerReport>,
-    /// `Σ w z`.
-    sum: Vec<f64>,
+    /// `Σ w z`, or the concatenated models of all peers if the run needs a robust mean.
+    models: Vec<f64>,
+}
+
+impl OpenRound {
+    fn add(&mut self, fleet: &SimulatedPeers, ends: &[PeerRoundEnd]) {
+        if !fleet.spec.needs_robust_mean() {
+            return add(&mut self.models, ends, fleet.threads);
+        }
+        for PeerRoundEnd { at, z, .. } in ends {
+            self.models.resize(fleet.len() * z.len(), 0.0);
+            self.models[at * z.len()..].iter_mut().zip(z.iter()).for_each(|(slot, z)| *slot = f64::from(*z));
+        }
+    }
+
+    /// Returns the consensus model, once all peers have been added.
+    fn consensus(&self, fleet: &SimulatedPeers, round: u64) -> Vec<f32> {
+        let parameters = self.models.len() / fleet.len();
+        let Some(mut mean) = fleet.spec.robust_mean(parameters) else {
+            let mass: f64 = self.told.values().map(|report| report.w).sum();
+            return self.models.iter().map(|sum| (sum / mass) as f32).collect();
+        };
+        loop {
+            let models = self.models.chunks(parameters).enumerate();
+            let outliers: Vec<usize> =
+                models.filter_map(|(at, model)| (!mean.add(model)).then_some(at)).collect();
+            if let Some(model) = mean.finish_pass() {
+                for at in outliers.into_iter().filter(|_| round + 1 == fleet.spec.rounds) {
+                    let name = &fleet.node(at).name;
+                    tracing::warn!(
+                        target: UPDATE_WARNINGS,
+                        "the consensus model leaves out `{name}`, whose model is far from the others"
+                    );
+                }
+                return model;
+            }
+        }
+    }
 }
 
 /// Per-round bookkeeping of a decentralised simulation.
@@ -52,7 +89,7 @@ struct PeerRoundEnd {
     w: f64,
     z: Arc<Vec<f32>>,
     sketch: Vec<f32>,
-    scores: Option<EvaluationScores>,
+    scores: Option<EvaluationResult>,
 }
 
 impl RoundLog {
@@ -82,26 +119,34 @@ impl RoundLog {
             parallel_map(fleet.threads, peers.len(), |index| inspect_peer(fleet, peers[index], round, test));
         let open = self.open.entry(round).or_default();
         let ends: Vec<PeerRoundEnd> = ends.into_iter().collect::<Result<_, _>>()?;
-        add(&mut open.sum, &ends, fleet.threads);
+        open.add(fleet, &ends);
         for PeerRoundEnd { at, w, sketch, scores, .. } in ends {
-            self.accuracies[at] = scores.and_then(|scores| share(fleet, scores)).or(self.accuracies[at]);
+            self.accuracies[at] =
+                scores.as_ref().and_then(|found| accuracy(fleet, found)).or(self.accuracies[at]);
+            let scores = scores.map(|found| found.scores).filter(|scores| scores.predictions > 0);
             let (change, loss) = fleet.node(at).trained.clone();
             open.told.insert(at, PeerReport { w, model: sketch, change, loss, scores });
         }
         if open.told.len() < fleet.len() {
             return Ok(None);
         }
-        let Some(OpenRound { told: reports, sum }) = self.open.remove(&round) else { return Ok(None) };
-        let reports: Vec<PeerReport> = reports.into_values().collect();
-        let mass: f64 = reports.iter().map(|reports| reports.w).sum();
-        let model: Vec<f32> = sum.iter().map(|sum| (sum / mass) as f32).collect();
+        if fleet.count(UpdateStatus::Quarantined) == fleet.len() {
+            let text = "every peer is quarantined; raise `vetting.max_norm`, or lower the learning rate";
+            return Err(SimulationError::Failed(text.into()));
+        }
+        let Some(open) = self.open.remove(&round) else { return Ok(None) };
+        let model = open.consensus(fleet, round);
+        let reports: Vec<PeerReport> = open.told.into_values().collect();
         let mut line = self.line(fleet, round, now, &reports);
         line.metrics.model_digest = Digest::hash_vector(&model);
         if let Some(test) = test {
             if fleet.model.predicts_numbers() || fleet.processes.is_some() {
                 let found = fleet.evaluate(&model, test).map_err(failed)?;
-                (line.consensus_accuracy, line.consensus_loss) =
-                    (share(fleet, found), Some(mean_loss(&found)));
+                (line.consensus_accuracy, line.consensus_loss) = (accuracy(fleet, &found), found.loss());
+                line.metrics.eval_metrics = found.metrics.others();
+                if found.loss().is_none() {
+                    line.metrics.eval_loss = None;
+                }
             } else {
                 let found = assess(&fleet.model, &model, test, 1, fleet.threads).map_err(failed)?;
                 (line.consensus_accuracy, line.consensus_loss) = (found.accuracy(), found.loss());
@@ -117,16 +162,18 @@ impl RoundLog {
         now: u64,
         reports: &[PeerReport],
     ) -> PeerRoundMetrics {
-        let n = reports.len() as f64;
-        let sketches: Vec<Vec<f32>> = reports.iter().map(|reports| reports.model.clone()).collect();
+        let honest = || (0..reports.len()).filter(|at| fleet.is_honest(*at)).map(|at| &reports[at]);
+        let sketches: Vec<Vec<f32>> = honest().map(|reports| reports.model.clone()).collect();
         let measured = fleet.is_measured(round);
         let changes = measured.then(|| reports.iter().map(|reports| reports.change.clone()).collect());
-        let predicted = self.predicted(fleet, round, changes).filter(|_| measured);
+        let predicted =
+            self.predicted(fleet, round, changes).filter(|_| measured && fleet.spec.attack.is_none());
         let evaluations: Vec<EvaluationScores> =
             reports.iter().filter_map(|reports| reports.scores).collect();
         let mean =
             |values: Vec<f64>| (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64);
-        let accuracies = || evaluations.iter().filter_map(|scores| share(fleet, *scores));
+        let classified = if self.accuracies.iter().any(Option::is_some) { &evaluations[..] } else { &[] };
+        let accuracies = || classified.iter().map(|scores| scores.correct as f64 / scores.predictions as f64);
         let losses = evaluations.iter().map(mean_loss);
         let masses = || reports.iter().map(|reports| reports.w);
         let before = std::mem::replace(&mut self.closed, now);
@@ -135,7 +182,8 @@ impl RoundLog {
             metrics: RoundMetrics {
                 seconds: (now - before) as f64 / 1e3,
                 participants: reports.len(),
-                train_loss: Some(reports.iter().map(|reports| reports.loss).sum::<f64>() / n),
+                rejected: fleet.count(UpdateStatus::Rejected),
+                train_loss: mean(honest().map(|report| report.loss).filter(|loss| !loss.is_nan()).collect()),
                 eval_loss: mean(losses.collect()),
                 eval_accuracy: mean(accuracies().collect()),
                 bytes_up: bytes,
@@ -175,9 +223,9 @@ impl RoundLog {
     }
 }
 
-/// Returns the accuracy, or `None` for a regression model.
-fn share(fleet: &SimulatedPeers, scores: EvaluationScores) -> Option<f64> {
-    (!fleet.model.predicts_numbers()).then(|| scores.correct as f64 / scores.predictions as f64)
+/// Returns the accuracy, or `None` if the model has none.
+fn accuracy(fleet: &SimulatedPeers, result: &EvaluationResult) -> Option<f64> {
+    result.accuracy().filter(|_| !fleet.model.predicts_numbers())
 }
 
 fn mean_loss(scores: &EvaluationScores) -> f64 {
@@ -188,7 +236,7 @@ fn failed(error: impl std::fmt::Display) -> SimulationError {
     SimulationError::Failed(format!("evaluation: {error}"))
 }
 
-/// Captures a peer's current model, and evaluates it if `test` is given.
+/// Captures a peer's current model, and evaluates it if `test` is given and the peer is honest.
 fn inspect_peer(
     fleet: &SimulatedPeers,
     at: usize,
@@ -200,6 +248,7 @@ fn inspect_peer(
         (node.machine.mass().value(), node.machine.model())
     };
     let z = z.ok_or_else(|| SimulationError::Failed("a peer has no push-sum weight".into()))?;
+    let test = test.filter(|_| fleet.is_honest(at));
     let scores = test.map(|test| fleet.evaluate(&z, test)).transpose().map_err(failed)?;
     Ok(PeerRoundEnd { at, w, sketch: fleet.sketch(round, &z), z, scores })
 }

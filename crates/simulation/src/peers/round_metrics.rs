@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct PeerRoundMetrics {
     /// The standard metrics. `participants` counts peers, and `bytes_up` is their total traffic. Evaluation
     /// metrics are means over the peers' models on the whole held-out set. `model_digest` is that of the
-    /// consensus model, and `seconds` is virtual time.
+    /// consensus model, as are `eval_metrics`. `seconds` is virtual time. `rejected` counts the peers whose
+    /// latest update was rejected. Losses, accuracies and the consensus distance leave out Byzantine peers.
     #[serde(flatten)]
     pub metrics: RoundMetrics,
     /// Accuracy of the worst peer's model.

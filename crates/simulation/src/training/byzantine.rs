@@ -5,14 +5,20 @@
 //! updates stay in memory until then.
 
 use super::{SimulationError, client_index, client_name};
-use algorithms::{Vectors, cohort, combine::attacks::ByzantineAttack, seed};
+use algorithms::{
+    LocalRun, Vectors, axpy, cohort, combine::attacks::ByzantineAttack, model_buffers::BUFFERS, seed,
+};
 use data::Dataset;
 use proto::spec::{AttackKind, RunSpec};
 use std::{collections::BTreeSet, sync::Arc};
+use training::{LocalResult, TrainError, TrainJob};
+
+/// Magnitude above which a forged weight counts as diverged. Mixing smaller weights cannot overflow.
+const DIVERGED: f32 = 1e30;
 
 /// The Byzantine clients of a run, and their knowledge of the open round.
 #[derive(Debug)]
-pub(super) struct ByzantineClients {
+pub(crate) struct ByzantineClients {
     kind: AttackKind,
     who: BTreeSet<usize>,
     round: u64,
@@ -23,7 +29,7 @@ pub(super) struct ByzantineClients {
 
 impl ByzantineClients {
     /// Selects the Byzantine clients, or returns `None` if the run has no attack.
-    pub(super) fn from_spec(
+    pub(crate) fn from_spec(
         spec: &RunSpec,
         clients: usize,
         train: &Dataset,
@@ -42,8 +48,39 @@ impl ByzantineClients {
     }
 
     /// Returns the clients that train on flipped labels.
-    pub(super) fn flipped(&self) -> BTreeSet<usize> {
+    pub(crate) fn flipped(&self) -> BTreeSet<usize> {
         if self.kind == AttackKind::LabelFlip { self.who.clone() } else { BTreeSet::new() }
+    }
+
+    pub(crate) fn contains(&self, client: usize) -> bool {
+        self.who.contains(&client)
+    }
+
+    /// Returns the local run that a Byzantine peer passes on, given its honest `result`.
+    ///
+    /// A peer trains from its own forged model, which can diverge. It then has no update, and keeps sending that model.
+    pub(crate) fn forge_local_run(
+        &self,
+        job: &TrainJob,
+        result: Result<LocalResult, TrainError>,
+    ) -> Result<LocalResult, TrainError> {
+        let AttackKind::Forge(attack) = self.kind else { return result };
+        match result {
+            Ok(mut result) => {
+                let end = &mut result.run.end;
+                axpy(end, -1.0, &job.model);
+                *end = attack.forge(end, &[], self.who.len());
+                axpy(end, 1.0, &job.model);
+                if end.iter().all(|value| value.abs() < DIVERGED) {
+                    return Ok(result);
+                }
+            }
+            Err(TrainError::Training(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let mut run = LocalRun::new(Arc::clone(&job.model), job.model.to_vec(), 0, job.lr);
+        run.carried.extend(job.buffers.clone().map(|buffers| (BUFFERS.to_owned(), buffers)));
+        Ok(LocalResult { run, examples: 0, loss: f64::NAN })
     }
 
     fn conspire(&self) -> bool {

@@ -4,9 +4,11 @@
 //! pool size.
 
 use algorithms::{Vector, evaluation::Metrics};
-use data::{Dataset, Split};
-use proto::spec::{ModelSpec, PartitionSpec, RunSpec};
+use data::{DataInfo, Dataset, Split};
+use engine::{EngineError, Model, save_safetensors};
+use proto::spec::{ExternalModel, ModelSpec, PartitionSpec, RunSpec};
 use std::{
+    collections::BTreeMap,
     ops::ControlFlow,
     sync::{Condvar, Mutex, PoisonError},
 };
@@ -171,6 +173,20 @@ impl CustomModelInfo {
     pub(super) fn has_own_data(&self) -> bool {
         self.natural.is_some()
     }
+}
+
+/// Serialises a custom model's weights, followed by its buffers, as safetensors.
+pub(crate) fn save_with_buffers(
+    layout: &ExternalModel,
+    values: &[f32],
+    mut metadata: BTreeMap<String, String>,
+) -> Result<Vec<u8>, EngineError> {
+    let names: Vec<&str> = layout.buffers.iter().map(|(name, _)| name.as_str()).collect();
+    metadata.insert("buffers".to_owned(), serde_json::json!(names).to_string());
+    let whole = ExternalModel { tensors: [&layout.tensors[..], &layout.buffers].concat(), ..layout.clone() };
+    // Only tensor names and shapes matter here, so the input shape is arbitrary.
+    let info = DataInfo::Features { dimension: 1, classes: 2 };
+    save_safetensors(&Model::new(&ModelSpec::External(whole), &info)?, values, &metadata)
 }
 
 /// Returns `spec` completed with the model's tensor layout.

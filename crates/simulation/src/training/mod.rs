@@ -38,9 +38,10 @@ mod stragglers;
 
 pub use crate::compat::in_training::*;
 pub use best::BestModel;
+pub(crate) use byzantine::ByzantineClients;
 pub use client_thread::{LocalWork, train_locally};
 pub use clients_at_end::FinalClientMetrics;
-pub(crate) use custom_model::ClientRows;
+pub(crate) use custom_model::{ClientRows, save_with_buffers};
 pub use custom_model::{CustomModelInfo, CustomModelPool};
 pub use error::SimulationError;
 pub use round::{StartOverrides, run, run_from};

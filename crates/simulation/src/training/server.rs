@@ -26,12 +26,12 @@ use coordinator::{
     private::PrivateAggregator,
     store::{RunRecord, Store},
 };
-use data::{DataInfo, Dataset};
+use data::Dataset;
 use engine::{Model, save_safetensors};
 use privacy::ClipNorm;
 use proto::{
     digest::Digest,
-    spec::{ExternalModel, ModelSpec, RunSpec, plan::RunPlan},
+    spec::{ModelSpec, RunSpec, plan::RunPlan},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -406,14 +406,8 @@ impl SimulatedCoordinator<'_> {
         let Some((own, buffers)) = self.spec.external().zip(self.vectors.get(BUFFERS)) else {
             return save_safetensors(self.model, &self.vectors[vector], &metadata).map_err(failed);
         };
-        let names: Vec<&str> = own.buffers.iter().map(|(name, _)| name.as_str()).collect();
-        metadata.insert("buffers".to_owned(), serde_json::json!(names).to_string());
-        let whole = ExternalModel { tensors: [&own.tensors[..], &own.buffers].concat(), ..own.clone() };
-        // Only tensor names and shapes matter here, so the input shape is arbitrary.
-        let info = DataInfo::Features { dimension: 1, classes: 2 };
-        let model = Model::new(&ModelSpec::External(whole), &info).map_err(failed)?;
         let values = [self.vectors[vector].as_slice(), buffers].concat();
-        save_safetensors(&model, &values, &metadata).map_err(failed)
+        super::save_with_buffers(own, &values, metadata).map_err(failed)
     }
 
     /// Serialises each weight average of the model as safetensors.

@@ -102,7 +102,7 @@ impl ClientShards {
     }
 
     /// Flips the labels of these clients.
-    pub(super) fn flip(&mut self, clients: BTreeSet<usize>) {
+    pub(crate) fn flip(&mut self, clients: BTreeSet<usize>) {
         self.flipped = clients;
     }
 

@@ -143,7 +143,12 @@ fn every_rule_keeps_its_mass_and_learns() {
             _ if row.mode == gossip::report::MixingMode::Push => "kind='directed-ring'",
             _ => "kind='ring'",
         };
-        let outcome = go(|setup| setup.threads = 2, spec(&format!("'{}'", row.name), topology));
+        let mut spec = spec(&format!("'{}'", row.name), topology);
+        if spec.peer_outer_optimizer().is_some() {
+            // AdamW needs a smaller rate than SGD.
+            spec.local.lr = 0.0005;
+        }
+        let outcome = go(|setup| setup.threads = 2, spec);
         let last = &outcome.lines[4];
         assert!((last.mass - 8.0).abs() < 1e-6, "{}: {}", row.name, last.mass);
         let learnt = last.consensus_loss < outcome.lines[1].consensus_loss;

@@ -52,6 +52,13 @@ pub(crate) fn check_features(spec: &RunSpec) -> Result<(), SpecError> {
 
 /// Rejects features that `target` does not support.
 pub(crate) fn check_target(spec: &RunSpec, target: Target) -> Result<(), SpecError> {
+    let (quorum, nodes) = (spec.cohort.min_updates, spec.topology.as_ref().map(|topology| topology.nodes));
+    if let Some(nodes) = nodes.filter(|nodes| target == Target::Peer && quorum > *nodes) {
+        return Err(SpecError::new(
+            "cohort.min_updates",
+            format!("a quorum of {quorum} is more than the {nodes} peers of `topology.nodes`"),
+        ));
+    }
     let problem = match (spec.mode, target) {
         (RunMode::Decentralised, Target::Coordinator | Target::Relay) => {
             "a decentralised run needs no coordinator: start `starling peer --config FILE` on each machine"

@@ -117,11 +117,23 @@ impl RunPlan {
         let spec = spec.into();
         spec.check()?;
         let plan = Self::from_validated(spec, target)?;
-        let is_new = plan.pipeline.post_processes_noise() || plan.added != AddedKeys::default();
+        let is_new = plan.pipeline.post_processes_noise()
+            || plan.is_new_to_peers()
+            || plan.added != AddedKeys::default();
         match is_new.then(|| unused::on_every_target(&plan)).into_iter().flatten().next() {
             Some(unused) => Err(unused.into()),
             None => Ok(plan),
         }
+    }
+
+    /// Returns whether the run uses a feature that peers of every earlier release refuse.
+    fn is_new_to_peers(&self) -> bool {
+        let RunKind::Gossip(mixing) = &self.kind else { return false };
+        mixing.has_bf16_transfers()
+            || mixing.config.topology.names().is_some()
+            || self.spec.needs_robust_mean()
+            || self.spec.peer_outer_optimizer().is_some()
+            || self.pipeline.noise() == Some(Noise::Records)
     }
 
     /// Compiles a run that was validated before, such as a stored one. Stricter validation in a later release therefore

@@ -164,11 +164,18 @@ fn report(plan: &RunPlan) -> KeyReport {
 }
 
 fn gossip(spec: &RunSpec, mixing: &MixingSpec, report: &mut KeyReport) {
-    report.add(true, &["cohort"], "every peer takes part in every round, under the timeouts of `[topology]`");
-    report.add(true, &["vetting"], "peers do not validate the models that they receive");
+    report.add_where(
+        |key| is_within(key, "cohort") && key != "cohort.min_updates",
+        "every peer takes part in every round, under the timeouts of `[topology]`",
+    );
+    report.add(
+        spec.vetting.max_norm.is_none(),
+        &["vetting"],
+        "peers reject no update without `vetting.max_norm`",
+    );
     report.add_where(
         |key| is_within(key, "evaluation") && key != "evaluation.every",
-        "each peer evaluates its own model on its own held-out set",
+        "peers evaluate on their own held-out sets, and pool only the final model's metrics",
     );
     let asked = spec.topology.as_ref().map(|topology| topology.barrier);
     let used = match mixing.config.barrier {
@@ -295,8 +302,6 @@ fn real_sites(plan: &RunPlan, report: &mut KeyReport) {
         &["evaluation.matched"],
         "a worker evaluates a custom or pretrained model on its whole held-out set",
     );
-    let has_size = spec.data.size.is_some() || spec.data.schema.is_some();
-    report.add(plan.target() == Target::Peer && !has_size, &["data.fit"], "`data.size` is not set");
     let is_random = matches!(plan.kind(), RunKind::Analysis(analyses::AnalysisSettings::Trees(_)));
     report.add(
         plan.pipeline().is_analysis() && !is_random,
@@ -318,6 +323,7 @@ fn simulator(plan: &RunPlan, report: &mut KeyReport) {
         ],
         "simulated clients never disconnect or lose a message",
     );
+    report.add(plan.pipeline().is_gossip(), &["cohort.min_updates"], "simulated peers never disconnect");
     report.add(plan.pipeline().is_analysis(), &["cohort.deadline_s"], "a simulated analysis has no clock");
     report.add(spec.history.is_some(), &["history"], "only a coordinator keeps these checkpoints");
 }

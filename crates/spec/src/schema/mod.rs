@@ -8,6 +8,7 @@
 mod conflict;
 mod exact_sums;
 mod images;
+mod merge;
 mod negotiation;
 mod normalise;
 mod public_scale;
@@ -19,6 +20,7 @@ pub use crate::compat::in_schema::*;
 pub use conflict::{SchemaConflict, SchemaConflicts};
 pub use exact_sums::Moments;
 pub use images::{ImageDescription, ImageFit, ImageSchema, ImageSize};
+pub use merge::{merge_sent_descriptions, merge_valid_descriptions};
 pub use negotiation::{
     ColumnSummary, MIN_REPORTED_ROWS, NegotiatedSchema, ReportedColumn, TableDescription,
     negotiate_table_schema,

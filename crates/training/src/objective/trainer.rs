@@ -94,6 +94,11 @@ impl<O: Objective> ObjectiveTrainer<O> {
         if !is_open {
             self.opened = None;
             let anatomy = self.objective.open(asked, spec.seed)?;
+            // In a federated run, the coordinator compares the capabilities before it assigns a round.
+            if spec.pipeline().is_gossip() {
+                let can = self.objective.abilities().names();
+                spec.check_abilities(&can).map_err(|error| TrainError::Model(error.to_string()))?;
+            }
             self.opened = Some(OpenModel {
                 asked: asked.clone(),
                 seed: spec.seed,
@@ -269,8 +274,20 @@ impl<O: Objective> ObjectiveTrainer<O> {
         client: ClientData<'_>,
     ) -> Result<EvaluationResult, TrainError> {
         self.open_model(&job.spec)?;
+        // Peers evaluate by default, so the lack of `evaluate` or of held-out data is not an error for them.
+        let is_optional = job.spec.pipeline().is_gossip();
+        if is_optional && !self.objective.abilities().evaluate {
+            return Ok(EvaluationResult::default());
+        }
         self.put_buffers(job.buffers.as_ref(), client)?;
-        Ok(self.objective.evaluate(&job.model, client, Split::Test)?.into())
+        match self.objective.evaluate(&job.model, client, Split::Test) {
+            Err(ObjectiveError::Model(_))
+                if is_optional && matches!(self.objective.examples(client.number, Split::Test), Ok(0)) =>
+            {
+                Ok(EvaluationResult::default())
+            }
+            result => Ok(result?.into()),
+        }
     }
 
     /// Sets the open model's buffers for a client. If none are given, a worker keeps those from its last run.

@@ -3,11 +3,13 @@
 
 #![allow(clippy::unwrap_used, dead_code, unreachable_pub, reason = "tests, each of which uses a part of it")]
 
+mod audit;
+
 use gossip::{
     Mass, Params,
     machine::{
         Envelope, Member, Membership, MessageBody, MixingMethod, PeerAction, PeerEvent, PeerMachine,
-        PeerMachineConfig, RoundBarrier, RoundPhase, TrainResult, TransferKind,
+        PeerMachineConfig, RoundBarrier, RoundPhase, TrainResult,
     },
     make,
     report::MixingMode,
@@ -95,6 +97,16 @@ pub struct Net {
     pub tracked: u64,
     /// The largest number of missed rounds that each node has detected. See `PeerMachine::missed`.
     pub missed: BTreeMap<u64, u64>,
+    /// Additional training time of each node, in milliseconds.
+    pub delays: BTreeMap<u64, u64>,
+    /// The velocity of each node whose driver applies outer Nesterov momentum, as in DiLoCo.
+    pub velocities: BTreeMap<u64, [f64; 3]>,
+    /// Number of trainings that each node has delivered.
+    pub trained: BTreeMap<u64, u64>,
+    /// Every sender and receiver of a transfer.
+    pub edges: BTreeSet<(u64, u64)>,
+    /// The rounds and mixing steps per round of a run with recovery.
+    length: Option<(u64, u64)>,
     config: PeerMachineConfig,
     stream: RandomStream,
     queue: BTreeMap<(u64, u64), Due>,
@@ -142,6 +154,35 @@ impl Net {
         Self::made(config, nodes, seed, 0, Some(1))
     }
 
+    /// Creates a run with recovery that ends after `rounds`. Each site is an id and the number that it learns.
+    pub fn mean_test(config: PeerMachineConfig, sites: &[(u64, f64)], rounds: u64, repeats: u64) -> Self {
+        let mut net = Self::new(config, 0, 1);
+        net.length = Some((rounds, repeats));
+        net.tasks = sites.iter().map(|(id, value)| (*id, (vec![1.0, 0.5, 1.5], vec![*value; 3]))).collect();
+        let members = Membership::new(sites.iter().map(|(id, _)| Member { id: *id, incarnation: 0 }));
+        for member in members.live() {
+            net.start(member, members.clone(), 0, ORIGIN.to_vec());
+        }
+        net
+    }
+
+    /// Starts a [`Self::mean_test`] again, with gradient tracking as a custom algorithm.
+    pub fn switch_to_custom_tracking(&mut self) {
+        self.own = Some(1);
+        let members = self.up().next().unwrap().membership().clone();
+        members.live().into_iter().for_each(|member| self.start(member, members.clone(), 0, ORIGIN.to_vec()));
+    }
+
+    /// Runs a [`Self::mean_test`] until it has ended and settled, and returns Σx/Σw.
+    pub fn finish(&mut self) -> Vec<f64> {
+        let (rounds, repeats) = self.length.unwrap();
+        assert!(self.run_to_round(rounds * repeats), "stuck in round {}", self.lowest_round());
+        self.run_until(self.now + 1_000);
+        assert!(self.up().all(|node| node.round() == rounds * repeats), "a node passed the last step");
+        let mass = self.up().map(Node::holding).sum::<Mass>().value();
+        (0..3).map(|k| self.up().map(|node| node.numerator()[k]).sum::<f64>() / mass).collect()
+    }
+
     fn made(config: PeerMachineConfig, nodes: u64, seed: u64, sizes: u64, own: Option<usize>) -> Self {
         let members = Membership::new((0..nodes).map(|id| Member { id, incarnation: 0 }));
         let mut net = Self {
@@ -160,6 +201,11 @@ impl Net {
             counted: 0,
             tracked: 0,
             missed: BTreeMap::new(),
+            delays: BTreeMap::new(),
+            velocities: BTreeMap::new(),
+            trained: BTreeMap::new(),
+            edges: BTreeSet::new(),
+            length: None,
             config,
             stream: RandomStream::new(seed, "network", &[]),
             queue: BTreeMap::new(),
@@ -280,8 +326,12 @@ impl Net {
         self.install(node.from_origin(&ORIGIN).with_custom_algorithm(self.own));
     }
 
-    fn install(&mut self, node: Node) {
+    fn install(&mut self, mut node: Node) {
         let id = node.me().id;
+        if let Some((rounds, repeats)) = self.length {
+            node = node.with_recovery(rounds, repeats);
+            self.queue.retain(|_, due| !matches!(due, Due::Trained { member, .. } if member.id == id));
+        }
         self.peers.insert(id, Peer { node, down: false, left: false, wake: None });
         self.event(id, PeerEvent::Start);
     }
@@ -356,8 +406,19 @@ impl Net {
             PeerAction::Send(envelope) => self.transmit(&envelope),
             PeerAction::Train { round } => {
                 let node = &self.peers[&id].node;
-                let (member, done) = (node.me(), self.train(node));
-                let after = 1 + self.stream.below(self.training) as u64;
+                let member = node.me();
+                let (mut done, after) = match self.length {
+                    Some((rounds, repeats)) if round >= rounds * repeats => return,
+                    Some((_, repeats)) if round % repeats > 0 => (vec![0.0; 3].into(), 0),
+                    _ => {
+                        let delay = self.delays.get(&id).unwrap_or(&0);
+                        (self.train(node), delay + 1 + self.stream.below(self.training) as u64)
+                    }
+                };
+                for (v, change) in self.velocities.get_mut(&id).into_iter().flatten().zip(&mut done.change) {
+                    *v = 0.9 * *v + *change;
+                    *change = 0.7 * (*change + 0.9 * *v);
+                }
                 self.schedule(after, Due::Trained { member, round, done });
             }
             PeerAction::WakeAt(at) => {
@@ -389,6 +450,9 @@ impl Net {
     }
 
     fn transmit(&mut self, envelope: &Envelope<f64>) {
+        if let MessageBody::Transfer(_) = envelope.body {
+            self.edges.insert((envelope.from.id, envelope.to.id));
+        }
         let copies = 1 + usize::from(self.stream.unit() < self.faults.duplicate);
         for _ in 0..copies {
             let after = 1 + self.stream.below(self.faults.delay) as u64;
@@ -417,11 +481,11 @@ impl Net {
             Due::Message(_) => {}
             Due::Trained { member, round, done } => {
                 let training = |peer: &Peer| {
-                    peer.node.me() == member
-                        && peer.node.round() == round
-                        && peer.node.phase() == RoundPhase::Training
+                    let is_open = peer.node.round() == round && peer.node.phase() == RoundPhase::Training;
+                    peer.node.me() == member && (is_open || self.length.is_some())
                 };
                 if self.peers.get(&member.id).is_some_and(training) {
+                    *self.trained.entry(member.id).or_default() += 1;
                     self.event(member.id, PeerEvent::Trained { round, done });
                 }
             }
@@ -463,98 +527,6 @@ impl Net {
             self.step();
         }
         self.lowest_round() >= round
-    }
-
-    /// Returns the mass that `from` has sent and `to` has not yet accepted.
-    pub fn on_link(from: &Node, to: &Node) -> Mass {
-        match from.in_flight(to.me()) {
-            Some(transfer) if !to.has_taken(from.me(), transfer.seq) => match transfer.content {
-                TransferKind::Share { mass } => mass,
-                TransferKind::Offer { .. } => Mass::ZERO,
-            },
-            _ => Mass::ZERO,
-        }
-    }
-
-    /// Returns the first coordinate of the numerator that `from` has sent and `to` has not yet accepted.
-    pub fn payload_on_link(from: &Node, to: &Node) -> f64 {
-        let under_way = from.in_flight(to.me()).filter(|transfer| !to.has_taken(from.me(), transfer.seq));
-        under_way.map_or(0.0, |transfer| transfer.payload[0])
-    }
-
-    /// Returns the mass that `nodes` hold plus the mass in flight between them.
-    pub fn physical(nodes: &[&Node]) -> Mass {
-        let held: Mass = nodes.iter().map(|node| node.holding()).sum();
-        let links = nodes.iter().flat_map(|from| nodes.iter().map(|to| Self::on_link(from, to)));
-        held + links.sum()
-    }
-
-    /// Returns the nodes of `membership` if all of them agree on it.
-    fn settled(&self, membership: &Membership) -> Option<Vec<&Node>> {
-        let node = |member: Member| {
-            let peer = self.peers.get(&member.id).filter(|peer| peer.node.me() == member)?;
-            (peer.node.membership() == membership).then_some(&peer.node)
-        };
-        membership.live().into_iter().map(node).collect()
-    }
-
-    /// Asserts that each node's account balances. When all nodes agree on the membership, also asserts that
-    /// the total mass equals the total published when they first agreed.
-    fn check(&mut self) {
-        for peer in self.peers.values() {
-            assert!(peer.node.balanced(), "{:?}", peer.node.me());
-            assert!(peer.node.mass() >= Mass::ZERO);
-            if !peer.left && peer.node.phase() != RoundPhase::Leaving {
-                self.lowest_mass = self.lowest_mass.min(peer.node.mass().value());
-            }
-        }
-        let Some(membership) = self.up().next().map(|node| node.membership().clone()) else { return };
-        let Some(nodes) = self.settled(&membership) else { return };
-        let accounts: Mass = nodes.iter().map(|node| node.account()).sum();
-        let physical = Self::physical(&nodes);
-        let published = match &self.published {
-            Some((known, sum)) if *known == membership => *sum,
-            _ => accounts,
-        };
-        assert_eq!((physical, accounts), (published, published), "at {} ms", self.now);
-        let tracking_error = Self::tracked_gap(&nodes);
-        if let Some((tracking_error, size)) = tracking_error {
-            assert!(
-                tracking_error <= 1e-11 * size,
-                "Σ y is {tracking_error} from Σ g, of {size}, at {} ms",
-                self.now
-            );
-            self.tracked += 1;
-        }
-        self.published = Some((membership, published));
-        self.counted += 1;
-    }
-
-    /// Returns the gap between Σ y (over nodes and links) and Σ g, and their magnitude. Returns `None` while
-    /// only one end of an exchange has been applied.
-    pub fn tracked_gap(nodes: &[&Node]) -> Option<(f64, f64)> {
-        let (mut off, mut size) = ([0.0; 3], 0.0);
-        let mut count = |sign: f64, vector: &[f64]| {
-            for (off, value) in off.iter_mut().zip(vector) {
-                *off += sign * value;
-                size += value.abs();
-            }
-        };
-        for node in nodes {
-            count(-1.0, node.tracked()?);
-            count(1.0, &node.numerator()[3..]);
-        }
-        for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (from, to))) {
-            let Some(transfer) = from.in_flight(to.me()) else { continue };
-            match (transfer.content, to.has_taken(from.me(), transfer.seq)) {
-                (TransferKind::Offer { .. }, true) => return None,
-                (TransferKind::Share { .. }, false) if transfer.epoch == from.membership().epoch() => {
-                    count(1.0, &transfer.payload[3..]);
-                }
-                _ => {}
-            }
-        }
-        Some((off.iter().map(|off| off.abs()).sum(), size))
     }
 
     /// Returns the last published total mass.

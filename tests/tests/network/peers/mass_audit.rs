@@ -16,6 +16,14 @@ struct Record {
     _run: [u8; 32],
     machine: PeerState<f32>,
     _last_end: Option<Vec<f32>>,
+    /// The contents of the machine's vectors, which are stored apart from it.
+    vectors: Vec<StoredVector>,
+}
+
+/// The scenarios' vectors are short enough to be stored in the state file.
+#[derive(Deserialize)]
+enum StoredVector {
+    Inline(Vec<f32>),
 }
 
 /// Every peer's stored state, and the published total mass of each epoch.
@@ -60,7 +68,12 @@ impl MassAudit {
                 continue;
             }
             let body = bytes.get(16..bytes.len() - 32).ok_or("a record is cut off")?;
-            let record: Record = postcard::from_bytes(body).map_err(|error| error.to_string())?;
+            let mut record: Record = postcard::from_bytes(body).map_err(|error| error.to_string())?;
+            for (vector, StoredVector::Inline(values)) in
+                record.machine.vectors().into_iter().zip(record.vectors)
+            {
+                *vector = values.into();
+            }
             match PeerMachine::resume(self.config.clone(), record.machine) {
                 Ok(node) => drop(self.nodes.insert(index, node)),
                 // The stored state of an evicted incarnation belongs to no membership.

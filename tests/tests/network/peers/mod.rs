@@ -32,6 +32,7 @@ fn run_and_check(schedule: &Schedule) -> Outcome {
 
 /// Returns the largest distance of any parameter from the remaining peers' joint optimum.
 fn distance(outcome: &Outcome) -> f64 {
+    assert!(outcome.models.values().all(|model| !model.is_empty()), "the models were not loaded");
     let wanted = outcome.models.keys().map(|peer| f64::from(centre(*peer))).sum::<f64>();
     let mean = wanted / outcome.models.len() as f64;
     let off = |(k, x): (usize, &f32)| (f64::from(*x) - mean * (1.0 + (k % 7) as f64 * 0.1)).abs();
@@ -100,7 +101,7 @@ fn an_isolated_peer_waits_for_the_network_instead_of_continuing_alone() {
 
 #[test]
 #[ignore = "slow: runs fault schedules"]
-fn a_peer_that_was_down_rejoins_in_the_current_round() {
+fn a_peer_that_was_down_continues_in_the_current_round() {
     let outcome = run_and_check(&Schedule::long(Fault::Crash, 3));
     assert!(left_out(&outcome, 3) > 50, "{} rounds", left_out(&outcome, 3));
 }
@@ -109,6 +110,21 @@ fn a_peer_that_was_down_rejoins_in_the_current_round() {
 #[ignore = "slow: runs fault schedules"]
 fn both_sides_of_a_partition_keep_their_training_progress() {
     let outcome = run_and_check(&Schedule::long(Fault::Sides, 2));
-    let left_out: Vec<usize> = (0..FOUNDERS).map(|peer| left_out(&outcome, peer)).collect();
-    assert_eq!(left_out, [0; FOUNDERS]);
+    assert_eq!(outcome.epochs, 1, "a peer gave up its model and rejoined");
+    assert!(distance(&outcome) < CLOSE, "{}", distance(&outcome));
+}
+
+#[test]
+#[ignore = "slow: runs fault schedules"]
+fn a_slow_peer_keeps_its_weight_and_its_influence() {
+    // Synchronous push, asynchronous push and symmetric mixing.
+    for way in [0, 1, 3] {
+        let outcome = run_and_check(&Schedule::with_slow_peer(way));
+        let mean = outcome.models.values().map(|model| model[0]).sum::<f32>() / FOUNDERS as f32;
+        let (off, skipped) = (distance(&outcome), left_out(&outcome, FOUNDERS - 1));
+        println!("way {way}: mean {mean:.3}, {off:.3} from the optimum, {skipped} rounds skipped");
+        // Without the slow peer, the mean would be 1.5.
+        assert!((mean - 2.0).abs() < 0.2 && off < CLOSE && skipped > 30, "way {way}");
+        assert_eq!(outcome.epochs, 1, "way {way}: a peer was evicted");
+    }
 }

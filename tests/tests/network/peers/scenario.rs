@@ -160,6 +160,7 @@ impl PeerScenario<'_> {
             final_model: None,
         };
         let spec = RunSpec::from_toml(&self.schedule.spec()).map_err(|error| error.to_string())?;
+        let pace = if self.schedule.slow_peer == Some(peer) { 10 * PACE } else { PACE };
         self.sim.host(name(peer), move || {
             let (config, spec) = (config.clone(), spec.clone());
             async move {
@@ -170,7 +171,7 @@ impl PeerScenario<'_> {
                     address: config.listen,
                     dial: Arc::new(SimDialer),
                     wall,
-                    pace: PACE,
+                    pace,
                 };
                 let bowl = QuadraticTrainer { centre: centre(peer), pause: Duration::ZERO };
                 let running =

@@ -12,8 +12,12 @@ use crate::{
     client_state::{
         AssignmentAction, ClientStateStore, DurableClientState, PendingUpload, StateError, UpdateMetadata,
     },
-    message::{Assignment, FinalModel, decline_reason},
+    message::{Assignment, FinalModel},
     results::{ModelVectors, ResultRecorder, ResultsError, SiteMetrics},
+    site::{
+        jobs::{self, begin_job},
+        spec_error,
+    },
 };
 use algorithms::{
     MODEL, Vector, Vectors,
@@ -23,7 +27,7 @@ use analyses::Question;
 use data::Split;
 use proto::{
     names::RunId,
-    spec::{RunSpec, SpecError, plan::RunPlan},
+    spec::{RunSpec, plan::RunPlan},
     v1::DeclineReason,
 };
 use std::{
@@ -35,8 +39,8 @@ use std::{
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use training::{
-    EvaluateJob, InitialModel, StepProgress, Train, TrainError, TrainJob, WorkerEvaluation, buffers,
-    lookahead_job, personal_model,
+    EvaluateJob, InitialModel, StepProgress, Train, TrainJob, WorkerEvaluation, buffers, lookahead_job,
+    personal_model,
 };
 
 /// Next step for an assignment.
@@ -61,11 +65,6 @@ struct JobContext {
 }
 
 impl JobContext {
-    /// Returns the minimum record count for a run's results. Noise added by this worker replaces the minimum.
-    fn min_records_for(&self, spec: &RunSpec) -> u64 {
-        if spec.charges_workers() { 1 } else { self.min_records }
-    }
-
     /// Builds the evaluation job for this worker's personalised model, if the run has one.
     fn personal(&mut self, run: &RunId, job: &EvaluateJob) -> Result<Option<EvaluateJob>, JobError> {
         let spec = &job.spec;
@@ -112,16 +111,6 @@ impl JobContext {
 
 /// Owns the `JobContext` and lends it to one blocking job at a time.
 pub(in crate::driver) struct BlockingTrainer(Option<JobContext>);
-
-impl From<TrainError> for JobError {
-    fn from(error: TrainError) -> Self {
-        if let TrainError::Source { text, .. } = &error {
-            // Log the full text locally only, because it may quote a cell.
-            tracing::warn!("the data cannot be read: {text}");
-        }
-        decline_reason(&error).map_or(Self::Cancelled, |reason| Self::Failed(reason, error.without_cells()))
-    }
-}
 
 impl From<StateError> for JobError {
     fn from(error: StateError) -> Self {
@@ -200,17 +189,7 @@ impl BlockingTrainer {
     ) -> Result<usize, JobError> {
         let (run, spec) = (run.clone(), Arc::clone(spec));
         self.run_blocking(move |context| {
-            begin_job(context.trainer.acquire(), &run, &spec)?;
-            let length = context.trainer.acquire().prepare(&spec)?;
-            let minimum = context.min_records_for(&spec);
-            if minimum > 1
-                && let Some(records) = context.trainer.acquire().count_records(&spec, split)?
-            {
-                match split {
-                    Split::Train => limits::check_records(records, minimum, "training")?,
-                    Split::Test => limits::check_held_out_records(records, minimum)?,
-                }
-            }
+            let length = jobs::load_data(context.trainer.acquire(), &run, &spec, split, context.min_records)?;
             context.results.begin(&run, &spec, length, split == Split::Train);
             Ok(length)
         })
@@ -234,7 +213,7 @@ impl BlockingTrainer {
         length: usize,
     ) -> Result<(), JobError> {
         let order = order.clone();
-        self.run_blocking(move |context| context.account.admit(&order, &plan, length)).await
+        self.run_blocking(move |context| context.account.admit(&order.run, order.round, &plan, length)).await
     }
 
     /// Frees a run's reserved budget after one of its jobs has failed, because the run may never continue.
@@ -262,7 +241,7 @@ impl BlockingTrainer {
                 context.trainer.acquire().begin_job(order.run.as_str(), &order.spec)?;
                 context.trainer.acquire().prepare(&order.spec)?
             };
-            context.account.charge(&order, &plan, length, &pending)
+            context.account.charge(&order.run, order.round, &plan, length, pending.digest)
         })
         .await
     }
@@ -311,7 +290,7 @@ impl BlockingTrainer {
             let length = task.down[MODEL].len();
             let private = context.account.local_noise(&plan, length)?;
             let worker = context.states.worker().clone();
-            let minimum = context.min_records_for(&task.order.spec);
+            let minimum = jobs::min_records_for(&task.order.spec, context.min_records);
             let (order, algorithm) = (task.order.clone(), Arc::clone(&task.algorithm));
             let (pending, local) =
                 local_run(context.trainer.acquire(), task, &worker, private.as_ref(), &mut report)?;
@@ -328,7 +307,7 @@ impl BlockingTrainer {
             if stateful && private.is_some() {
                 // The coordinator could confirm this round without ever taking its upload. The next upload would then
                 // carry this one's state, such as the compression residual, so it is charged now.
-                context.account.charge(&order, &plan, length, &pending)?;
+                context.account.charge(&order.run, order.round, &plan, length, pending.digest)?;
             }
             context.results.record(&run, &local);
             Ok(pending)
@@ -394,9 +373,7 @@ impl BlockingTrainer {
             let report = &mut |_| check_cancelled(&cancel);
             let shared = context.trainer.acquire().measure(&job, report)?;
             let minimum = context.min_records;
-            if minimum > 1 && context.trainer.acquire().count_records(&job.spec, Split::Test)?.is_none() {
-                limits::check_held_out_records(shared.scores.predictions, minimum)?;
-            }
+jobs::check_scores(context.trainer.acquire(), &job.spec, &shared, minimum)?;
             let asked = job.spec.evaluation.details;
             let mut details = asked.then(|| context.trainer.acquire().details(&job, report)).transpose()?;
             if details.take_if(|details| !limits::has_enough_per_class(details, minimum)).is_some() {
@@ -497,19 +474,6 @@ fn must_persist_state(spec: &RunSpec, stateful: bool) -> bool {
     stateful || spec.has_local_noise() || spec.has_noise_shares() || spec.pipeline().is_masked()
 }
 
-/// Announces a job to the trainer. A pretrained model is also opened, which reads no data. Every site can therefore
-/// report a missing or different base model, even if it hides the causes of failures.
-fn begin_job(trainer: &mut dyn Train, run: &RunId, spec: &RunSpec) -> Result<(), JobError> {
-    trainer.begin_job(run.as_str(), spec)?;
-    if !spec::pretrained::is_pretrained(spec) {
-        return Ok(());
-    }
-    match trainer.prepare(spec) {
-        Err(TrainError::Model(text)) => Err(JobError::Declined(DeclineReason::Model, text)),
-        other => Ok(other.map(drop)?),
-    }
-}
-
 fn check_cancelled(cancel: &CancellationToken) -> ControlFlow<()> {
     if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
 }
@@ -529,11 +493,6 @@ fn lost_state_message(ours: Option<u64>, counted: Option<u64>) -> String {
         round(counted),
         round(ours)
     )
-}
-
-#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
-pub(super) fn spec_error(error: SpecError) -> JobError {
-    JobError::Declined(DeclineReason::Spec, error.to_string())
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]

@@ -1,10 +1,11 @@
 //! Computes a worker's pending upload for one round, on a blocking thread.
 
-use super::{JobError, blocking_trainer::spec_error, lookahead::TimedResult};
+use super::{JobError, lookahead::TimedResult};
 use crate::{
     client_state::{PendingUpload, UpdateMetadata},
     message::Assignment,
     results::SiteMetrics,
+    site::{jobs::is_covered_by_noise, spec_error},
 };
 use algorithms::{Algorithm, MODEL, Vectors, compress::UploadCodec, personal::PersonalLayers};
 use proto::{digest::Digest, names::WorkerName, spec::RunSpec};
@@ -84,7 +85,7 @@ pub(super) fn local_run(
     let mut trained_in = Duration::ZERO;
     let mut local = SiteMetrics::default();
     let is_dp_sgd = private.is_some_and(|noise| noise.plan().noises_steps());
-    let hides_failure = spec.charges_workers() && !is_dp_sgd;
+
     let mut train = |job: &TrainJob| {
         let started = Instant::now();
         let (result, duration) = match precomputed.take() {
@@ -97,13 +98,7 @@ pub(super) fn local_run(
         // DP-SGD does not measure the loss.
         local.train_loss = local.train_loss.filter(|_| !is_dp_sgd);
         match result {
-            // Noise on the whole update also covers a failure, which is sent as an update of zero.
-            Err(error @ (TrainError::Data(_) | TrainError::Source { .. } | TrainError::Training(_)))
-                if hides_failure =>
-            {
-                tracing::warn!(%error, "training failed, so this round's update is noise alone");
-                Err(TrainError::Training(error.to_string()))
-            }
+            Err(error) if is_covered_by_noise(&spec, &error) => Err(TrainError::Training(error.to_string())),
             result => result,
         }
     };

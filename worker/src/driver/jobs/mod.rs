@@ -7,14 +7,10 @@
 mod analysed_tables;
 mod analysis;
 mod blocking_trainer;
-mod data_description;
 mod final_model;
-mod gateway;
-mod limits;
 mod local_round;
 mod lookahead;
 mod masked_upload;
-mod privacy_account;
 mod run_setup;
 
 use super::{TaggedEvent, progress::ProgressReporter, secure::MaskingHandle};
@@ -26,6 +22,13 @@ use crate::{
     message::{self, Assignment, EvaluationAssignment, RemoteVector, RunSetupRequest},
     policy::SitePolicy,
     session::{JobId, JobSpec, SessionEvent},
+    site::{
+        JobError,
+        data_description::{self, DataDescriber},
+        gateway::{self, DisclosureGateway, JobPermit, PendingDisclosure},
+        limits,
+        privacy_account::{PrivacyAccount, PrivacySpent},
+    },
     transfer::{SessionWatch, TransferError, UploadOutcome, VectorCache, download, upload_bytes},
 };
 use algorithms::{Algorithm, MODEL, Vector, Vectors};
@@ -34,22 +37,17 @@ pub(super) use blocking_trainer::BlockingTrainer;
 use blocking_trainer::NextStep;
 use bytes::Bytes;
 use data::Split;
-pub(super) use data_description::{DataDescriber, DescribableDatasets};
-use gateway::{DisclosureGateway, JobPermit, PendingDisclosure};
-pub(super) use privacy_account::PrivacyAccount;
-use privacy_account::PrivacySpent;
 use proto::{
     chunk::bytes_of,
     current::{WorkerMessage, worker_message::Body},
     digest::Digest,
     names::{RunId, WorkerName},
-    spec::{ExternalModel, RunSpec},
+    spec::{ExternalModel, RunSpec, plan::Target},
     v1::{self, DeclineReason, ElementType, Phase},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::SystemTime,
 };
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -60,18 +58,6 @@ pub(super) struct JobRequest {
     pub(super) id: JobId,
     pub(super) work: JobSpec,
     pub(super) cancel: CancellationToken,
-}
-
-/// Reason why a job did not complete.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum JobError {
-    /// The job is obsolete or the worker is stopping.
-    Cancelled,
-    /// The job is declined for a reason that does not depend on the site's records.
-    Declined(DeclineReason, String),
-    /// The job failed in a way that may depend on the site's records. It may only be reported through
-    /// [`JobPermit::disclose`].
-    Failed(DeclineReason, String),
 }
 
 impl From<TransferError> for JobError {
@@ -131,7 +117,7 @@ impl JobRunner {
             cache: VectorCache::default(),
             trainer,
             descriptions,
-            gateway: DisclosureGateway::new(config),
+            gateway: DisclosureGateway::new(config, Target::Coordinator),
             policy: config.effective_policy(),
             reported: BTreeSet::new(),
             masking,
@@ -575,8 +561,4 @@ fn check_length(vector: &RemoteVector, length: usize) -> Result<(), JobError> {
 /// Returns the payload digest from a header that this worker built.
 fn digest_of(header: &v1::UploadHeader) -> Digest {
     Digest::from_bytes(&header.digest).expect("the header was made from a digest")
-}
-
-fn unix_time() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }

@@ -243,7 +243,13 @@ impl RoundLog {
             let line = PeerRoundMetrics { consensus_predicted, ..self.build_record(round, &own) };
             self.file.append(&line);
             self.written = Some(round);
-            self.last = Some(Box::new(line));
+            let mut line = Box::new(line);
+            // The status keeps the latest scores between evaluations.
+            if let Some(last) = self.last.take().filter(|_| own.scores.is_none()) {
+                (line.eval_loss, line.eval_accuracy, line.eval_metrics) =
+                    (last.eval_loss, last.eval_accuracy, last.eval_metrics);
+            }
+            self.last = Some(line);
             let oldest = round.saturating_sub(KEPT);
             self.reports = self.reports.split_off(&oldest);
         }

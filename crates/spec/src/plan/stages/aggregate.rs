@@ -7,6 +7,10 @@ use algorithms::combine::Combiner;
 pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
     let pipeline = spec.pipeline();
     if pipeline.is_gossip() {
+        if let Some(norm) = spec.vetting.max_norm {
+            let step = steps.add_key(Aggregate, "vetting.max_norm");
+            step.describe(format!("each peer rejects its own updates with a norm above {norm}"));
+        }
         let graph = spec.topology.as_ref().map_or("", |topology| &topology.kind);
         steps
             .add(Aggregate, "mode", "a decentralised run")
@@ -14,7 +18,6 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
             .removes(Property::Coordinator, "has only peers")
             .remedy("remove the setting, or use a coordinator");
     } else {
-        // Peers report these keys as unused.
         inspection(spec, steps);
     }
     let description = match pipeline.aggregation() {

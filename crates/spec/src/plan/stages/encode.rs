@@ -37,9 +37,11 @@ fn compress(compression: CompressionSpec, steps: &mut Steps) {
         kind_name(&compressor),
         if feedback { " with error feedback" } else { "" }
     ));
-    step.needs(Property::Coordinator, "belongs to federated runs")
-        .not_built()
-        .remedy("remove the section, or use `choco-sgd`");
+    if compressor != (Compressor::Bf16 {}) {
+        step.needs(Property::Coordinator, "belongs to federated runs, except for `bf16`")
+            .not_built()
+            .remedy("use `bf16`, or remove the section and use `choco-sgd`");
+    }
     if feedback {
         step.needs(Property::SynchronousRounds, "keeps its error feedback as per-round client state")
             .not_built()

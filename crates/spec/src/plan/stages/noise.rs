@@ -45,10 +45,10 @@ pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
     };
     let step = steps.add(stage, MECHANISM, &name).describe(description);
     step.needs(Property::BoundedNorm, "relies on the norm of each clipped update").not_built();
-    if noise != Noise::Local {
+    if stage == Stage::Aggregate {
         let need = step
             .needs(Property::Coordinator, "belongs to federated runs")
-            .remedy("expected `local_gaussian`");
+            .remedy("expected `local_gaussian` or `dp_sgd`");
         if noise != Noise::Central {
             need.not_built();
         }

@@ -1,7 +1,7 @@
 //! Declarations of the first stage: which sites take part, and what they compute.
 
 use super::{Property, Stage::Train, Steps};
-use crate::{AttackKind, PartitionSpec, RunSpec, buffers, pretrained::is_pretrained};
+use crate::{AttackKind, PartitionSpec, RunSpec, buffers};
 use algorithms::{cohort::sampler::CohortSampler, combine::attacks::ByzantineAttack};
 
 pub(super) fn declare(spec: &RunSpec, steps: &mut Steps) {
@@ -99,13 +99,6 @@ fn model(spec: &RunSpec, steps: &mut Steps) {
             .add(Train, "model", "a custom or pretrained model")
             .removes(Property::BuiltInLoss, "computes its own loss");
     }
-    if is_gossip && spec.external().is_some() && !is_pretrained(spec) {
-        steps
-            .add(Train, "model", "a custom model")
-            .needs(Property::RealSites, "needs real peers")
-            .not_built()
-            .remedy("train with `starling peer`");
-    }
     // Peers learn of buffers only when they open the model, and check them then.
     let is_shared = !is_gossip && buffers::are_shared(spec) == Ok(true);
     if let Some((first, _)) = buffers::lengths(spec).next().filter(|_| is_shared) {
@@ -169,7 +162,9 @@ fn simulation(spec: &RunSpec, steps: &mut Steps) {
         if is_set {
             let step = steps.add_key(Train, key);
             step.needs(Property::Simulation, "is for simulations only");
-            step.needs(Property::Coordinator, "belongs to federated runs").not_built();
+            if key != "attack" {
+                step.needs(Property::Coordinator, "belongs to federated runs").not_built();
+            }
         }
     }
     if spec.evaluation.held_out_clients > 0.0 {
@@ -190,5 +185,8 @@ fn simulation(spec: &RunSpec, steps: &mut Steps) {
         attack.kind
     {
         step.needs(Property::SynchronousRounds, "has colluders that need every honest update of a round");
+        step.needs(Property::Coordinator, "has colluders that need every honest update of a round")
+            .not_built()
+            .remedy("use `sign-flip`, `scaled` or `label-flip`");
     }
 }

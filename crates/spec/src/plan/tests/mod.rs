@@ -60,7 +60,7 @@ fn a_relay_carries_masks_but_not_central_noise() {
 fn peers_report_the_sections_that_they_ignore() {
     for target in [Target::Peer, Target::Simulator] {
         let spec = run_with(&["peers", "federated evaluation"], "vetting.max_norm=1e-9\ncohort.fraction=7.0");
-        assert_eq!(unused(spec, target), ["cohort.fraction", "vetting.max_norm", "evaluation.federated"]);
+        assert_eq!(unused(spec, target), ["cohort.fraction", "evaluation.federated"]);
         assert_eq!(unused(run_with(&["peers"], "evaluation.every=2"), target), [""; 0]);
     }
 }

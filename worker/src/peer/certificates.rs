@@ -1,0 +1,44 @@
+//! What a peer knows about its callers' certificates, across runs.
+
+use super::log_limiter::LogLimiter;
+use identity::{Identity, IdentityError, RevocationList, Role, SharedRevocations};
+use rustls::pki_types::CertificateDer;
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+};
+
+pub(super) struct PeerCertificates {
+    pub(super) refusals: LogLimiter,
+    pub(super) revoked: SharedRevocations,
+    /// Certificate of the authority that signs lists of revoked certificates.
+    authority: CertificateDer<'static>,
+    /// Issue time of the newest certificate that each peer has presented, by name.
+    issued: Mutex<BTreeMap<String, u64>>,
+}
+
+impl PeerCertificates {
+    pub(super) fn new(authority: CertificateDer<'static>, revoked: SharedRevocations) -> Self {
+        Self { refusals: LogLimiter::default(), revoked, authority, issued: Mutex::default() }
+    }
+
+    /// Verifies and applies a revocation list. Returns false if it is not newer than the current one.
+    pub(super) fn apply_revocations(&self, text: &str) -> Result<bool, IdentityError> {
+        Ok(self.revoked.take(RevocationList::read(text, &self.authority)?))
+    }
+
+    pub(super) fn record_certificate(&self, who: &Identity) {
+        let mut issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        match issued.get_mut(&who.name) {
+            Some(at) => *at = who.issued.max(*at),
+            None => drop(issued.insert(who.name.clone(), who.issued)),
+        }
+    }
+
+    /// Returns whether the named peer's certificate is revoked and no newer one has been seen.
+    pub(super) fn is_revoked(&self, name: &str) -> bool {
+        let Some(until) = self.revoked.list().until(Role::Peer, name) else { return false };
+        let issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        issued.get(name).is_none_or(|at| *at <= until)
+    }
+}

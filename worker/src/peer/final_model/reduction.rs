@@ -1,0 +1,144 @@
+//! Computes the mean `Σ x / Σ w` of the members' last models over a tree.
+//!
+//! A member downloads its children's partial means one at a time, so its memory does not depend on their number. In a
+//! custom graph, a model travels only along the graph's edges.
+
+use crate::peer::{
+    downloads,
+    host::{ActiveRun, PeerHost},
+    net::ConnectionKind,
+};
+use proto::{
+    current::{ModelRequest, PeerStatusReply},
+    limits::CALL,
+    v1::PeerStatusRequest,
+};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tokio::time::timeout;
+
+/// The parent of each member other than the root.
+#[derive(Debug, Clone, PartialEq)]
+pub(in crate::peer) struct ReductionTree(pub(in crate::peer) BTreeMap<String, String>);
+
+impl ReductionTree {
+    /// Builds the shallowest tree in which each member may send to its parent. A member without a path is left out.
+    pub(super) fn new(root: &str, members: &BTreeSet<String>, may_send: impl Fn(&str, &str) -> bool) -> Self {
+        let mut outside: Vec<&str> =
+            members.iter().map(String::as_str).filter(|name| *name != root).collect();
+        let (mut parents, mut queue) = (BTreeMap::new(), VecDeque::from([root]));
+        while let Some(parent) = queue.pop_front() {
+            for child in outside.extract_if(.., |child| may_send(child, parent)) {
+                parents.insert(child.to_owned(), parent.to_owned());
+                queue.push_back(child);
+            }
+        }
+        Self(parents)
+    }
+
+    /// Returns the path from a member to the root.
+    fn path(&self, member: &String) -> Self {
+        let edges =
+            std::iter::successors(self.0.get_key_value(member), |(_, parent)| self.0.get_key_value(*parent));
+        Self(edges.map(|(child, parent)| (child.clone(), parent.clone())).collect())
+    }
+}
+
+/// Computes the final model at the root. Also returns the total push-sum weight, and the members that were clipped.
+pub(super) async fn final_mean(
+    host: &PeerHost,
+    active: &ActiveRun,
+    tree: &ReductionTree,
+) -> Result<(Vec<f32>, f64, BTreeSet<String>), String> {
+    let Some(mut robust) = active.run.spec.robust_mean(active.shared.parameters()) else {
+        return reduce(host, active, tree).await.map(|(mean, mass)| (mean, mass, BTreeSet::new()));
+    };
+    loop {
+        let (mut total, mut outliers) = (0.0, BTreeSet::new());
+        for member in std::iter::once(&host.name).chain(tree.0.keys()) {
+            let (model, mass) = reduce(host, active, &tree.path(member)).await?;
+            total += mass;
+            outliers.extend((!robust.add(&model)).then(|| member.clone()));
+        }
+        if let Some(model) = robust.finish_pass() {
+            return Ok((model, total, outliers));
+        }
+    }
+}
+
+/// Returns the weighted mean of the models in this peer's subtree, and their total push-sum weight. A robust mean needs
+/// single models, so its tree is a path and the result is the model at the end.
+pub(in crate::peer) async fn reduce(
+    host: &PeerHost,
+    active: &ActiveRun,
+    tree: &ReductionTree,
+) -> Result<(Vec<f32>, f64), String> {
+    let _only = active.reducing.try_lock().map_err(|_| "it is busy with another request")?;
+    let children: Vec<&String> =
+        tree.0.iter().filter(|(_, parent)| **parent == host.name).map(|(child, _)| child).collect();
+    if let Some(child) = children.first().filter(|_| active.run.spec.needs_robust_mean()) {
+        return partial_mean(host, active, child, tree).await.map_err(|why| format!("`{child}`: {why}"));
+    }
+    let length = active.shared.parameters();
+    let own = active.inspect(move |machine| {
+        (
+            machine.numerator()[..length].iter().map(|x| f64::from(*x)).collect::<Vec<_>>(),
+            machine.holding().value(),
+        )
+    });
+    let (mut sum, mut total) = own.await.map_err(|status| status.message().to_owned())?;
+    for child in children {
+        let (mean, mass) =
+            partial_mean(host, active, child, tree).await.map_err(|why| format!("`{child}`: {why}"))?;
+        sum.iter_mut().zip(mean).for_each(|(sum, z)| *sum += mass * f64::from(z));
+        total += mass;
+    }
+    if total <= 0.0 {
+        return Err("it has handed over its model".to_owned());
+    }
+    Ok((sum.iter().map(|sum| (sum / total) as f32).collect(), total))
+}
+
+async fn partial_mean(
+    host: &PeerHost,
+    active: &ActiveRun,
+    child: &str,
+    tree: &ReductionTree,
+) -> Result<(Vec<f32>, f64), String> {
+    let request = ModelRequest {
+        run: active.run.id.to_string(),
+        reduction_tree: tree.0.clone(),
+        ..ModelRequest::default()
+    };
+    let (mean, mass) =
+        downloads::fetch(host.client(child, ConnectionKind::Vectors)?, request, active.shared.parameters())
+            .await?;
+    let mass = match mass {
+        Some(mass) => mass,
+        // A peer of an older release ignores the tree and sends its own model.
+        None => status_of(host, child).await?.w,
+    };
+    if mass > 0.0 && mass < 1e9 { Ok((mean, mass)) } else { Err(format!("its push-sum weight is {mass}")) }
+}
+
+pub(super) async fn status_of(host: &PeerHost, name: &str) -> Result<PeerStatusReply, String> {
+    let reply =
+        timeout(CALL, host.client(name, ConnectionKind::Small)?.peer_status(PeerStatusRequest {})).await;
+    Ok(reply.map_err(|_| "it does not answer")?.map_err(|status| status.message().to_owned())?.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tree_uses_only_the_edges_of_a_custom_graph() {
+        let members = ["a", "b", "c", "d"].map(str::to_owned).into();
+        let tree = ReductionTree::new("a", &members, |from, to| {
+            [("a", "b"), ("b", "c"), ("c", "a"), ("a", "d")].contains(&(from, to))
+        });
+        assert_eq!(
+            tree.0,
+            [("b", "c"), ("c", "a")].map(|(child, parent)| (child.to_owned(), parent.to_owned())).into()
+        );
+    }
+}

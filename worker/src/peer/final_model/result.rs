@@ -1,0 +1,191 @@
+//! The result of a decentralised run: its final model, who contributed to it, and its pooled metrics.
+
+use crate::{peer::host::listed, results::SiteMetrics};
+use algorithms::evaluation::{Metric, MetricTransform, Metrics};
+use proto::{digest::Digest, spec::escape_control_characters};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use training::{EvaluationResult, EvaluationScores};
+
+/// How much one member has trained.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(in crate::peer) struct Contribution {
+    pub(in crate::peer) rounds: u64,
+    /// The rounds among those whose update `[vetting]` rejected.
+    pub(in crate::peer) rejected: u64,
+}
+
+/// The final model, or a candidate for it, without its weights.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(in crate::peer) struct FinalModel {
+    pub(super) digest: Digest,
+    /// The total push-sum weight of `members`.
+    pub(super) mass: f64,
+    /// The members whose last models were averaged.
+    pub(in crate::peer) members: BTreeMap<String, Contribution>,
+    /// All other peers that have been members, are in the members file or were offered the run.
+    pub(in crate::peer) missing: BTreeSet<String>,
+    /// The members that run an older release, which has no final step.
+    pub(super) older: BTreeSet<String>,
+    /// The members whose models a robust mean has left out.
+    pub(super) outliers: BTreeSet<String>,
+    /// How the custom graph was broken when the run ended.
+    pub(super) graph_problem: Option<String>,
+}
+
+/// One site's sums over its held-out records, or the reason why it sends none.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum SiteScores {
+    Sums { scores: EvaluationScores, metrics: BTreeMap<String, (f64, f64, MetricTransform)> },
+    Withheld(String),
+}
+
+impl From<&EvaluationResult> for SiteScores {
+    fn from(result: &EvaluationResult) -> Self {
+        let metrics = result
+            .metrics
+            .iter()
+            .map(|(name, metric)| (name.to_owned(), (metric.sum, metric.weight, metric.function)));
+        Self::Sums { scores: result.scores, metrics: metrics.collect() }
+    }
+}
+
+/// The final model's metrics on the held-out records of all sites.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct PooledMetrics {
+    predictions: u64,
+    pub(super) metrics: BTreeMap<String, f64>,
+    sites: BTreeSet<String>,
+    /// The reason for each site that is not included.
+    withheld: BTreeMap<String, String>,
+}
+
+impl PooledMetrics {
+    /// Adds up the sites' sums in the order of their names.
+    pub(super) fn new(sites: &BTreeMap<String, SiteScores>) -> Self {
+        let (mut pooled, mut total) = (Self::default(), EvaluationResult::default());
+        for (site, scores) in sites {
+            match scores {
+                SiteScores::Withheld(reason) => drop(pooled.withheld.insert(site.clone(), reason.clone())),
+                SiteScores::Sums { scores, metrics } => {
+                    let mut named = Metrics::default();
+                    let read = metrics.iter().try_for_each(|(name, &(sum, weight, function))| {
+                        named.insert(name, Metric { sum, weight, function })
+                    });
+                    if let Err(error) = read {
+                        pooled.withheld.insert(site.clone(), error.to_string());
+                        continue;
+                    }
+                    total.metrics.add(&named);
+                    total.scores.predictions = total.scores.predictions.saturating_add(scores.predictions);
+                    total.scores.correct = total.scores.correct.saturating_add(scores.correct);
+                    total.scores.loss_sum += scores.loss_sum;
+                    pooled.sites.insert(site.clone());
+                }
+            }
+        }
+        Self {
+            predictions: total.scores.predictions,
+            metrics: SiteMetrics::from_evaluation(0, &total, None).shared,
+            ..pooled
+        }
+    }
+}
+
+/// The content of `result.json`. A run is finished once that file exists.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(in crate::peer) struct RunResult {
+    #[serde(flatten)]
+    pub(in crate::peer) model: FinalModel,
+    /// `None` until the members have sent their scores.
+    pub(super) pooled: Option<PooledMetrics>,
+}
+
+impl RunResult {
+    pub(in crate::peer) const FILE: &str = "result.json";
+
+    /// Returns the result for a reader who is not a member. The metrics of one or two sites could reveal a site's own.
+    pub(in crate::peer) fn without_small_pools(self) -> Self {
+        Self {
+            pooled: self
+                .pooled
+                .map(|pooled| if pooled.sites.len() > 2 { pooled } else { PooledMetrics::default() }),
+            ..self
+        }
+    }
+
+    /// Returns every way in which the result differs from that of all members in all `rounds`.
+    pub(in crate::peer) fn warnings(&self, rounds: u64) -> Vec<String> {
+        let FinalModel { members, missing, older, outliers, .. } = &self.model;
+        let mut warnings = Vec::new();
+        if !missing.is_empty() {
+            warnings.push(format!(
+                "INCOMPLETE RESULT: the final model lacks {}, which left the run, never joined it or could not be reached; it has only {}",
+                listed(missing), listed(members.keys())
+            ));
+        }
+        warnings.extend(
+            self.model
+                .graph_problem
+                .iter()
+                .map(|problem| format!("the final model may be biased, because {problem}")),
+        );
+        for (name, Contribution { rounds: trained, rejected }) in members {
+            if *trained < rounds {
+                warnings.push(format!(
+                    "`{name}` trained in only {trained} of the {rounds} rounds, so the final model may underweight its data; the site was \
+                     absent, out of privacy budget, or not waited for (`topology.deadline_s`, `topology.barrier`)"
+                ));
+            }
+            if *rejected > 0 {
+                warnings.push(format!("`[vetting]` rejected {rejected} of the {trained} updates of `{name}`, so the final model lacks them; check that site's data"));
+            }
+        }
+        if !outliers.is_empty() {
+            warnings.push(format!(
+                "the final model leaves out {}, whose models are far from the others; check their data",
+                listed(outliers)
+            ));
+        }
+        if !older.is_empty() {
+            warnings.push(format!(
+                "members with an older release keep their own models instead of the final one: {}",
+                listed(older)
+            ));
+        }
+        if let Some(pooled) = self.pooled.as_ref().filter(|pooled| !pooled.sites.is_empty()) {
+            warnings.extend(
+                pooled
+                    .withheld
+                    .iter()
+                    .map(|(name, reason)| format!("the pooled metrics lack `{name}`: {reason}")),
+            );
+        }
+        warnings.iter().map(|warning| escape_control_characters(warning)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_are_pooled_over_records_and_not_averaged_over_sites() {
+        let site = |predictions, correct, loss_sum, squares| SiteScores::Sums {
+            scores: EvaluationScores { predictions, correct, loss_sum },
+            metrics: [("rmse".to_owned(), (squares, predictions as f64, MetricTransform::Sqrt))].into(),
+        };
+        let sites = [
+            ("a", site(10, 10, 1.0, 10.0)),
+            ("b", site(90, 40, 24.0, 390.0)),
+            ("c", SiteScores::Withheld("policy".into())),
+        ];
+        let pooled = PooledMetrics::new(&sites.map(|(name, scores)| (name.to_owned(), scores)).into());
+        assert_eq!(["accuracy", "loss", "rmse"].map(|name| pooled.metrics[name]), [0.5, 0.25, 2.0]);
+        assert_eq!(
+            (pooled.predictions, pooled.sites.len(), pooled.withheld["c"].as_str()),
+            (100, 2, "policy")
+        );
+    }
+}

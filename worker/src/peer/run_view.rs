@@ -1,0 +1,92 @@
+//! What the tasks of one run know about it: its members, this site's contribution, and what the owner should be told.
+
+use super::{final_model::Contribution, host::listed, schema_negotiation::AgreedSchema};
+use crate::site::privacy_account::PrivacySpent;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+/// A snapshot of a run. Peers are named, and the sets include this one.
+#[derive(Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent facts")]
+pub(super) struct RunView {
+    /// Peers with this run file that the failure detector reports as alive, whether or not they are members.
+    pub(super) detected: BTreeMap<String, SocketAddr>,
+    /// The current members. It is empty until the run has started.
+    pub(super) live: BTreeSet<String>,
+    /// The current members that can be reached.
+    pub(super) present: BTreeSet<String>,
+    /// Members that have announced that they leave.
+    pub(super) departing: BTreeSet<String>,
+    /// Former members, which have left or were evicted.
+    pub(super) departed: BTreeSet<String>,
+    /// This peer's contribution, once it has done all rounds and has no transfer in flight.
+    pub(super) settled: Option<Contribution>,
+    /// Whether the run has a final model.
+    pub(super) is_decided: bool,
+    /// Whether the other members need nothing more from this peer.
+    pub(super) is_closed: bool,
+    /// The description of this site's data, while a schema is being negotiated.
+    pub(super) description: Option<String>,
+    pub(super) schema: Option<AgreedSchema>,
+    /// The total of this site's ledger, in a private run.
+    pub(super) spent: Option<PrivacySpent>,
+    /// Whether the privacy budget did not cover the last round.
+    pub(super) is_exhausted: bool,
+    /// Whether the policy lets the status show the last held-out scores to others.
+    pub(super) may_show_scores: bool,
+    /// What keeps the run from progressing, by topic.
+    pub(super) blockers: BTreeMap<&'static str, String>,
+    /// What else the owner should know, by topic.
+    pub(super) warnings: BTreeMap<&'static str, String>,
+}
+
+impl RunView {
+    pub(super) fn has_started(&self) -> bool {
+        !self.live.is_empty()
+    }
+
+    pub(super) fn has_been_member(&self, name: &str) -> bool {
+        self.live.contains(name) || self.departed.contains(name)
+    }
+
+    /// Reports the members that are absent. Returns false if the run must pause, because fewer than `quorum` are present.
+    pub(super) fn assess_members(&mut self, quorum: usize) -> bool {
+        let has_quorum = self.is_decided || self.present.len().max(1) >= quorum;
+        let mut unreachable: Vec<&String> = self.live.difference(&self.present).collect();
+        let blocker = if has_quorum {
+            unreachable.retain(|name| !self.departing.contains(*name));
+            (!unreachable.is_empty()).then(|| format!("{} cannot be reached", listed(unreachable)))
+        } else {
+            Some(format!(
+                "paused below the quorum: `cohort.min_updates` is {quorum}, but only {} can be reached; waiting for {} (`starling worker refuse RUN_ID` gives up the run)",
+                listed(&self.present),
+                listed(unreachable.into_iter().chain(&self.departed))
+            ))
+        };
+        self.set_blocker("members", blocker);
+        let is_reduced = has_quorum && !self.is_decided && !self.departed.is_empty();
+        self.set_warning(
+            "members",
+            is_reduced.then(|| format!("the run continues without {}", listed(&self.departed))),
+        );
+        has_quorum
+    }
+
+    /// Returns the notes of the schema negotiation, such as columns that differ between the sites.
+    pub(super) fn schema_notes(&self) -> Vec<String> {
+        let notes = self.schema.iter().flat_map(|schema| &schema.notes);
+        notes.map(|note| spec::escape_control_characters(note.trim_start_matches("warning: "))).collect()
+    }
+
+    pub(super) fn set_warning(&mut self, topic: &'static str, text: Option<String>) {
+        self.warnings.remove(topic);
+        self.warnings.extend(text.map(|text| (topic, text)));
+    }
+
+    pub(super) fn set_blocker(&mut self, topic: &'static str, text: Option<String>) {
+        self.blockers.remove(topic);
+        self.blockers.extend(text.map(|text| (topic, text)));
+    }
+}

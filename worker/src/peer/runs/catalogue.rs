@@ -1,0 +1,306 @@
+//! The runs that a peer knows, each in a folder `STATE_DIR/runs/ID`.
+//!
+//! The working files of the current run, such as `state` and `metrics.jsonl`, are in the state directory itself. They
+//! move into the run's folder when another run starts, and back if it is resumed.
+
+use crate::{
+    Config, WorkerError,
+    consent::{self, ConsentVerdict},
+    peer::{
+        SEEN, Settings, config::requiring_consent, final_model::RunResult, host::lock, review_config,
+        store::stored_run,
+    },
+    site::{gateway::DisclosureGateway, unix_time},
+};
+use proto::{
+    digest::Digest,
+    names::RunId,
+    spec::{RunSpec, plan::Target},
+    v1::RunSignature,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, ErrorKind},
+    os::unix::fs::{MetadataExt, chown},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, Weak},
+    time::SystemTime,
+};
+
+const RUNS: &str = "runs";
+const RUN_FILE: &str = "run.json";
+/// The file that names the run to which the working files belong.
+const CURRENT: &str = "current-run.json";
+/// Marks a run that a release without run ids started. Its ledger entries carry the run's name.
+const ADOPTED: &str = "adopted.json";
+
+/// Returns the id of a decentralised run, which is the same at every peer: its name and a prefix of its digest.
+///
+/// # Panics
+/// If the run's name has not been validated.
+pub fn run_id(spec: &RunSpec) -> RunId {
+    let digest = Digest::hash(spec.to_json().as_bytes()).to_string();
+    format!("{}-{}", spec.name, &digest[..12]).parse().expect("a run's name leaves room for a suffix")
+}
+
+/// Returns the folder that holds a run's files once the peer has gone on to another run.
+pub fn run_folder(state_dir: &Path, run: &RunId) -> PathBuf {
+    state_dir.join(RUNS).join(run.as_str())
+}
+
+/// Proposes a run to the other members, and approves it at this site. The peer passes it on when it is running.
+///
+/// # Errors
+/// Fails if this site's own policy refuses the run, if it has finished already, or if it cannot be stored.
+pub fn propose(
+    settings: &Settings,
+    spec: &RunSpec,
+    signature: Option<RunSignature>,
+) -> Result<RunId, WorkerError> {
+    super::check_run(spec)?;
+    let (config, id) = (review_config(settings), run_id(spec));
+    let folder = run_folder(&config.state_dir, &id);
+    let review_error = |error: consent::ReviewError| unusable(&config.state_dir, error);
+    consent::list(&config).map_err(review_error)?;
+    if folder.join(RunResult::FILE).exists() {
+        return Err(WorkerError::Run(format!(
+            "run {id} has finished; to repeat it, change its `name` or `seed`"
+        )));
+    }
+    if let ConsentVerdict::Refused(reason) = consent::offer_to_peer(&config, &id, spec, signature.clone()) {
+        return Err(WorkerError::Run(reason));
+    }
+    for review in consent::list(&config).map_err(review_error)?.iter().filter(|review| review.run == id) {
+        consent::approve(&config, &review.id).map_err(review_error)?;
+    }
+    let file = RunFile {
+        spec: spec.to_json(),
+        signature,
+        proposer: Some(settings.name.to_string()),
+        time: unix_time(),
+    };
+    write_json(&folder.join(RUN_FILE), &file)?;
+    // The owner may run this as root, and the peer must be able to write into the folder. Other users cannot and need
+    // not change the ownership.
+    let owner = fs::metadata(&config.state_dir).map_err(|error| unusable(&config.state_dir, error))?;
+    for path in folder.join(RUN_FILE).ancestors().take(3) {
+        let _ = chown(path, Some(owner.uid()), Some(owner.gid()));
+    }
+    Ok(id)
+}
+
+/// A run file as it is stored and sent.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(in crate::peer) struct RunFile {
+    pub(in crate::peer) spec: String,
+    pub(in crate::peer) signature: Option<RunSignature>,
+    /// The member that proposed the run, or `None` if it came from a configuration.
+    pub(in crate::peer) proposer: Option<String>,
+    /// Unix time of the proposal.
+    pub(in crate::peer) time: u64,
+}
+
+/// One run and its folder.
+pub(in crate::peer) struct KnownRun {
+    pub(in crate::peer) id: RunId,
+    pub(in crate::peer) spec: Arc<RunSpec>,
+    pub(in crate::peer) file: RunFile,
+    pub(in crate::peer) folder: PathBuf,
+    /// Whether this is the run in the peer's configuration.
+    pub(in crate::peer) is_configured: bool,
+    /// The site's settings for this run.
+    pub(in crate::peer) site: Arc<Config>,
+    pub(in crate::peer) gateway: DisclosureGateway,
+    /// The final model that is being sent, which concurrent downloads share.
+    pub(in crate::peer) served: Mutex<Option<(Digest, Weak<Vec<f32>>)>>,
+    modified: SystemTime,
+}
+
+impl KnownRun {
+    /// Returns the digest that identifies the run in gossip messages.
+    pub(in crate::peer) fn digest(&self) -> [u8; 32] {
+        *blake3::hash(self.spec.to_json().as_bytes()).as_bytes()
+    }
+
+    pub(in crate::peer) fn nodes(&self) -> usize {
+        self.spec.topology.as_ref().map_or(1, |topology| topology.nodes)
+    }
+
+    pub(in crate::peer) fn is_finished(&self) -> bool {
+        self.folder.join(RunResult::FILE).exists()
+    }
+
+    /// Returns the id under which the run is charged to the privacy ledger.
+    pub(in crate::peer) fn ledger_id(&self) -> RunId {
+        self.spec
+            .name
+            .parse()
+            .ok()
+            .filter(|_| self.folder.join(ADOPTED).exists())
+            .unwrap_or_else(|| self.id.clone())
+    }
+
+    pub(in crate::peer) fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, WorkerError> {
+        read_json(&self.folder.join(name))
+    }
+
+    /// Replaces a file in the run's folder, atomically and durably.
+    pub(in crate::peer) fn write(&self, name: &str, value: &impl Serialize) -> Result<(), WorkerError> {
+        write_json(&self.folder.join(name), value)
+    }
+}
+
+/// The runs in a state directory, whose lock the caller holds.
+pub(in crate::peer) struct RunCatalogue {
+    site: Arc<Config>,
+    gateway: DisclosureGateway,
+    configured: (RunId, Arc<RunSpec>),
+    known: Mutex<BTreeMap<RunId, Arc<KnownRun>>>,
+}
+
+impl RunCatalogue {
+    /// Opens the catalogue and adds the configured run to it.
+    pub(in crate::peer) fn open(site: Config, spec: RunSpec) -> Result<Self, WorkerError> {
+        let (id, gateway) = (run_id(&spec), DisclosureGateway::new(&site, Target::Peer));
+        let file = RunFile { spec: spec.to_json(), signature: None, proposer: None, time: unix_time() };
+        let catalogue = Self {
+            site: Arc::new(site),
+            gateway,
+            configured: (id.clone(), Arc::new(spec)),
+            known: Mutex::default(),
+        };
+        if !run_folder(&catalogue.site.state_dir, &id).join(RUN_FILE).exists() {
+            catalogue.add(&id, &file)?;
+        }
+        for run in catalogue.reload()?.iter().filter(|run| !run.is_configured && run.file.proposer.is_none())
+        {
+            consent::withdraw_offer(&run.site, &run.id);
+        }
+        Ok(catalogue)
+    }
+
+    pub(in crate::peer) fn add(&self, id: &RunId, file: &RunFile) -> Result<(), WorkerError> {
+        write_json(&run_folder(&self.site.state_dir, id).join(RUN_FILE), file)
+    }
+
+    pub(in crate::peer) fn get(&self, id: &RunId) -> Option<Arc<KnownRun>> {
+        lock(&self.known).get(id).cloned()
+    }
+
+    /// Reads new and changed run files. Returns all runs, oldest first.
+    pub(in crate::peer) fn reload(&self) -> Result<Vec<Arc<KnownRun>>, WorkerError> {
+        let parent = self.site.state_dir.join(RUNS);
+        for entry in fs::read_dir(&parent).map_err(|error| unusable(&parent, error))?.flatten() {
+            let (folder, path) = (entry.path(), entry.path().join(RUN_FILE));
+            let Some(id) = entry.file_name().to_str().and_then(|name| name.parse::<RunId>().ok()) else {
+                continue;
+            };
+            let Ok(modified) = fs::metadata(&path).and_then(|metadata| metadata.modified()) else { continue };
+            if self.get(&id).is_some_and(|run| run.modified == modified) {
+                continue;
+            }
+            let Some(file) = read_json::<RunFile>(&path)? else { continue };
+            let is_configured = id == self.configured.0;
+            let spec = if is_configured {
+                Arc::clone(&self.configured.1)
+            } else {
+                Arc::new(RunSpec::from_json(&file.spec).map_err(|error| unusable(&path, error))?)
+            };
+            let is_owners = is_configured || file.proposer.is_none();
+            let site = if is_owners {
+                Arc::clone(&self.site)
+            } else {
+                Arc::new(requiring_consent((*self.site).clone()))
+            };
+            let gateway = self.gateway.with_config(Arc::clone(&site));
+            let run = KnownRun {
+                id: id.clone(),
+                spec,
+                file,
+                folder,
+                is_configured,
+                site,
+                gateway,
+                served: Mutex::default(),
+                modified,
+            };
+            lock(&self.known).insert(id, Arc::new(run));
+        }
+        let mut runs: Vec<_> = lock(&self.known).values().cloned().collect();
+        runs.sort_by_key(|run| run.file.time);
+        Ok(runs)
+    }
+
+    /// Returns the run whose mixing state is in the state directory.
+    pub(in crate::peer) fn started(&self) -> Result<Option<RunId>, WorkerError> {
+        let dir = &self.site.state_dir;
+        Ok(read_json(&dir.join(CURRENT))?.filter(|_| dir.join("state").exists()))
+    }
+
+    /// Makes the working files those of `run`. After a crash, any later call completes or undoes the change.
+    pub(in crate::peer) fn activate(&self, run: &KnownRun) -> Result<(), WorkerError> {
+        let dir = &self.site.state_dir;
+        let mut current: Option<RunId> = read_json(&dir.join(CURRENT))?;
+        let earlier = |digest| {
+            format!("earlier-{:.12}", Digest(digest).to_string()).parse::<RunId>().expect("a valid id")
+        };
+        if current.is_none() {
+            current = stored_run(dir).map_err(|problem| unusable(dir, problem))?.map(earlier);
+            current.iter().try_for_each(|id| write_json(&dir.join(CURRENT), id))?;
+        }
+        let unnamed = earlier(run.digest());
+        if current.as_ref() == Some(&unnamed) || run_folder(dir, &unnamed).exists() {
+            run.write(ADOPTED, &true)?;
+        }
+        if let Some(other) = current.filter(|id| ![&run.id, &unnamed].contains(&id)) {
+            let folder = run_folder(dir, &other);
+            if dir.join("state").exists() && !folder.join(RunResult::FILE).exists() {
+                tracing::warn!(run = %other, folder = %folder.display(), "setting aside a run that has no final model; it resumes with its own run file");
+            }
+            move_working_files(dir, &folder).map_err(|error| unusable(&folder, error))?;
+        }
+        write_json(&dir.join(CURRENT), &run.id)?;
+        let mut sources =
+            [run_folder(dir, &unnamed), run.folder.clone()].into_iter().filter(|folder| folder.exists());
+        sources
+            .try_for_each(|folder| move_working_files(&folder, dir).map_err(|error| unusable(&folder, error)))
+    }
+}
+
+fn move_working_files(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_vector = name.strip_prefix("vector-").is_some_and(|number| number.parse::<u32>().is_ok());
+        if is_vector || ["state", "metrics.jsonl", "metrics.pending", SEEN].contains(&name.as_str()) {
+            fs::rename(entry.path(), to.join(name))?;
+        }
+    }
+    files::sync_folder(to).and_then(|()| files::sync_folder(from))
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, WorkerError> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        bytes => serde_json::from_slice(&bytes.map_err(|error| unusable(path, error))?)
+            .map(Some)
+            .map_err(|error| unusable(path, format!("it is damaged ({error}); restore it from a backup"))),
+    }
+}
+
+fn write_json(path: &Path, value: &impl Serialize) -> Result<(), WorkerError> {
+    let write = || {
+        if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
+            fs::create_dir_all(folder)?;
+            folder.ancestors().skip(1).take(2).try_for_each(files::sync_folder)?;
+        }
+        files::replace_file(path, files::SECRET, |out| Ok(serde_json::to_writer(out, value)?))
+    };
+    write().map_err(|error| unusable(path, error))
+}
+
+pub(in crate::peer) fn unusable(path: &Path, problem: impl std::fmt::Display) -> WorkerError {
+    WorkerError::StateDir { path: path.to_owned(), problem: problem.to_string() }
+}

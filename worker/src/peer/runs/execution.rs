@@ -1,0 +1,358 @@
+//! Executes one run: settles its schema, opens its model, meets the other peers, trains, and agrees on the final model.
+
+use super::{KnownRun, unusable};
+use crate::{
+    WorkerError,
+    admission::JobKind,
+    peer::{
+        PeerExit, ReceiptEntry, SEEN, WireFormat,
+        bootstrap::PeerBootstrap,
+        buffers::{BufferedTrainer, check_buffer_names},
+        clock::PeerClock,
+        context::PeerContext,
+        failure_detector::{DetectorConfig, FailureDetector},
+        final_model::FinalStep,
+        host::{ActiveRun, PeerHost, lock},
+        initial_hashes::InitialTensorHashes,
+        local_training::LocalTraining,
+        node::PeerNode,
+        notices::TICK,
+        outbox::Outbox,
+        participation::Participation,
+        partition_recovery::PartitionRecovery,
+        reachability::Reachability,
+        receipt_log::ReceiptLog,
+        round_log::RoundLog,
+        schema_negotiation::{self, AgreedSchema, SchemaState},
+        serve::{NodeInput, SharedPeerState},
+        site_trainer::{SharedTrainer, SiteJobs, SiteTrainer, fatal},
+        status::RunDescription,
+        store::{PeerStateRecord, PeerStore},
+    },
+};
+use gossip::machine::{Member, PeerMachine};
+use proto::{peers::peer_id, v1};
+use spec::{
+    MachineStart, MixingSpec, RunSpec,
+    plan::{RunKind, RunPlan, Target},
+};
+use std::{
+    collections::BTreeSet,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+use tokio::{
+    sync::mpsc,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+use tokio_util::sync::CancellationToken;
+use training::{InitialModel, Train};
+
+/// Capacity of the node's event queue.
+const EVENTS: usize = 64;
+/// Time that a stopping peer waits for the current training step.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// What a process lends to each of its runs.
+pub(in crate::peer) struct RunResources {
+    pub(in crate::peer) store: Arc<PeerStore>,
+    pub(in crate::peer) trainer: SharedTrainer,
+    /// Unix time in milliseconds at the instant `started`.
+    pub(in crate::peer) wall: u64,
+    pub(in crate::peer) started: Instant,
+    /// Minimum duration of a local run.
+    pub(in crate::peer) pace: Duration,
+}
+
+/// Compiles a run for a peer, and checks that its topology leads to consensus.
+pub(in crate::peer) fn check_run(spec: &RunSpec) -> Result<(RunPlan, MixingSpec), WorkerError> {
+    let plan = RunPlan::from_validated(spec.clone(), Target::Peer)
+        .map_err(|error| WorkerError::Run(error.to_string()))?;
+    let RunKind::Gossip(mixing) = plan.kind().clone() else {
+        return Err(WorkerError::Run(format!(
+            "peers cannot execute a run of the kind `{}`",
+            plan.kind().name()
+        )));
+    };
+    let report = mixing.report(spec.rounds);
+    if !report.accepted() {
+        return Err(WorkerError::Run(format!(
+            "the topology does not let the peers reach consensus\n{}",
+            report.to_string().trim_end()
+        )));
+    }
+    Ok((plan, mixing))
+}
+
+/// Returns when `stop` is cancelled, when the peer leaves, or with `until_done` when the run is over.
+pub(super) async fn execute(
+    host: &PeerHost,
+    resources: &RunResources,
+    run: &Arc<KnownRun>,
+    stop: &CancellationToken,
+) -> Result<PeerExit, WorkerError> {
+    host.runs.activate(run)?;
+    let store = &resources.store;
+    let stored = store.load(run.digest()).map_err(|problem| unusable(&run.site.state_dir, problem))?;
+    let clock = PeerClock::new(resources.wall, resources.started);
+    let bootstrap = host.settings.bootstrap.clone();
+    let detector = DetectorConfig {
+        name: host.name.clone(),
+        generation: clock.now(),
+        run: run.digest(),
+        address: host.network.address,
+        bootstrap,
+    };
+    let (detector, inbox) = FailureDetector::start(detector, host.network.connections.clone())
+        .await
+        .map_err(WorkerError::Internal)?;
+    let (node, mut inputs) = mpsc::channel(EVENTS);
+    let shared = Arc::new(SharedPeerState::new(run.digest(), Arc::clone(&host.certificates)));
+    let active = Arc::new(ActiveRun {
+        run: Arc::clone(run),
+        shared,
+        node,
+        inbox,
+        header: OnceLock::new(),
+        reducing: tokio::sync::Mutex::default(),
+    });
+    *lock(&host.active) = Some(Arc::clone(&active));
+    let setup = RunSetup { host, resources, active: &active, detector: &detector, is_new: stored.is_none() };
+    let me = Member { id: peer_id(&host.name), incarnation: clock.now() };
+    let StartedRun { machine, training, evaluator, description, site, participation } = tokio::select! {
+        biased;
+        () = stop.cancelled() => return Ok(PeerExit::Stopped),
+        // The schedule starts the run again, and this peer then adopts the other schema.
+        () = setup.until_outranked() => return Ok(PeerExit::Stopped),
+        started = setup.start(me, stored, &mut inputs) => started?,
+    };
+    host.notices.publish(|notice| notice.progress.has_started = true);
+    let context = Arc::clone(&description.context);
+    let final_step =
+        FinalStep::open(host, &active, Arc::clone(&site), run.spec.rounds * context.mixing.repeats)?;
+    let node = PeerNode {
+        machine,
+        clock,
+        outbox: Outbox::new(context.net.clone(), &context.shared),
+        training,
+        round_log: RoundLog::new(
+            context.mixing.clone(),
+            Arc::clone(&context.spec),
+            store.path("metrics.jsonl"),
+        ),
+        reachability: Reachability::new(detector, Duration::from_secs_f64(context.mixing.evict_after_s)),
+        revocations: host.read_revocations()?,
+        recovery: PartitionRecovery::default(),
+        description,
+        site: Arc::clone(&site),
+        participation,
+        leaving: false,
+        departing: BTreeSet::new(),
+        store: Arc::clone(store),
+        context,
+    };
+    let stop = stop.child_token();
+    let finishing = async {
+        final_step.run(evaluator, &stop).await?;
+        site.release_budget();
+        active.shared.view().is_closed = true;
+        if !host.settings.until_done {
+            std::future::pending::<()>().await;
+        }
+        Ok(PeerExit::Done)
+    };
+    let mut mixing = pin!(run_node(node, inputs, &stop));
+    tokio::select! {
+        biased;
+        ended = &mut mixing => ended,
+        Some(finished) = stop.run_until_cancelled(finishing) => {
+            stop.cancel();
+            mixing.await.and(finished)
+        }
+    }
+}
+
+async fn run_node(
+    node: PeerNode,
+    inputs: mpsc::Receiver<NodeInput>,
+    stop: &CancellationToken,
+) -> Result<PeerExit, WorkerError> {
+    tokio::select! {
+        biased;
+        ended = node.run(inputs, stop.clone()) => ended,
+        () = async { stop.cancelled().await; sleep(SHUTDOWN_TIMEOUT).await } => {
+            tracing::warn!("a training step did not end within {} s", SHUTDOWN_TIMEOUT.as_secs());
+            Ok(PeerExit::Stopped)
+        }
+    }
+}
+
+struct RunSetup<'a> {
+    host: &'a PeerHost,
+    resources: &'a RunResources,
+    active: &'a ActiveRun,
+    detector: &'a FailureDetector,
+    /// Whether the peer has no stored state of the run.
+    is_new: bool,
+}
+
+struct StartedRun {
+    machine: PeerMachine<f32>,
+    training: LocalTraining,
+    /// Evaluates the final model.
+    evaluator: Box<dyn Train>,
+    description: RunDescription,
+    site: Arc<SiteJobs>,
+    participation: Participation,
+}
+
+impl RunSetup<'_> {
+    /// Tracks the peers with this run file, until one of them has a schema that takes precedence.
+    async fn until_outranked(&self) {
+        while !(self.is_new && schema_negotiation::is_outranked(self.host, self.active)) {
+            let live = self.detector.live().await;
+            self.active.shared.view().detected = live;
+            sleep(TICK).await;
+        }
+    }
+
+    async fn start(
+        &self,
+        me: Member,
+        stored: Option<PeerStateRecord>,
+        inputs: &mut mpsc::Receiver<NodeInput>,
+    ) -> Result<StartedRun, WorkerError> {
+        let Self { host, resources, active, .. } = self;
+        let (run, shared) = (&active.run, &active.shared);
+        let (plan, mixing) = check_run(&run.spec)?;
+        plan.warnings().iter().for_each(|unused| tracing::warn!("{unused}"));
+        let report = mixing.report(run.spec.rounds);
+        tracing::info!(run = %run.id, "topology of the run\n{}", report.to_string().trim_end());
+        if !mixing.config.weighted {
+            tracing::info!("all sites have equal weight, whatever their size; see `topology.weighting`");
+        }
+        let spec = self.settle_schema().await?;
+        let ledgers = host.settings.ledger_dir.as_ref().unwrap_or(&host.settings.state_dir);
+        let site = Arc::new(SiteJobs::new(
+            Arc::clone(run),
+            Arc::clone(&spec),
+            ledgers,
+            Arc::clone(&resources.trainer),
+            Arc::clone(shared),
+        )?);
+        let mut opened = self.open_model(&site).await?;
+        let evaluator = BufferedTrainer::wrap(Box::new(SiteTrainer(Arc::clone(&site))), &mut opened.clone());
+        let trainer = BufferedTrainer::wrap(Box::new(SiteTrainer(Arc::clone(&site))), &mut opened);
+        let InitialModel { tensors, initial, examples, frozen, .. } = opened;
+        let shapes: Vec<Vec<usize>> =
+            tensors.iter().map(|(_, shape)| shape.iter().map(|side| *side as usize).collect()).collect();
+        let _ = shared
+            .form
+            .set(WireFormat::new(&mixing, &shapes).map_err(|error| WorkerError::Run(error.to_string()))?);
+        if spec.pipeline().is_private() {
+            let ledgers = std::path::absolute(ledgers).unwrap_or_else(|_| ledgers.clone());
+            let started = ReceiptEntry::Started { peer: host.name.clone(), run: spec.name.clone(), ledgers };
+            *lock(&shared.receipts) =
+                Some(ReceiptLog::open(resources.store.path(SEEN), &started, mixing.config.barrier)?);
+        }
+        let initial = Arc::new(initial);
+        let context = Arc::new(PeerContext {
+            name: host.name.clone(),
+            net: host.network.connections.clone(),
+            shared: Arc::clone(shared),
+            examples: if mixing.config.weighted { examples } else { 0 },
+            origin: if mixing.sends_differences() { Arc::clone(&initial) } else { Arc::default() },
+            spec: Arc::clone(&spec),
+            mixing,
+        });
+        let description = RunDescription {
+            context: Arc::clone(&context),
+            tensors: tensors.into_iter().map(|(name, shape)| v1::Tensor { name, shape }).collect(),
+            base: if spec::pretrained::is_pretrained(&spec) { frozen } else { Vec::new() },
+            topology: serde_json::to_string(&report).unwrap_or_default(),
+        };
+        let _ = active
+            .header
+            .set(v1::ExportHeader { name: spec.name.clone(), ..description.header(spec.rounds) });
+        let (start, last_end, is_sponsored) = if let Some(record) = stored {
+            tracing::info!("resuming from the stored state");
+            (MachineStart::Resumed(record.machine.into()), record.last_end.map(|end| end.shared()), false)
+        } else {
+            let first = InitialTensorHashes::new(&description.tensors, &initial).with_base(&description.base);
+            let start = PeerBootstrap { context: &context, first }.begin(me, self.detector, inputs).await?;
+            let is_sponsored = start.model.is_some();
+            if is_sponsored {
+                shared.record_receipt(|receipts| receipts.record_sponsor(start.round))?;
+            }
+            let mut view = shared.view();
+            view.blockers.clear();
+            run.write(AgreedSchema::FILE, &view.schema)?;
+            (start.with_initial_model(&initial), None, is_sponsored)
+        };
+        let machine = context.machine(start)?;
+        let participation = Participation::open(
+            run,
+            if self.is_new {
+                0
+            } else {
+                context.rounds_done(machine.round())
+                    + u64::from(machine.phase() != gossip::machine::RoundPhase::Training)
+            },
+        );
+        let training = LocalTraining::new(context, trainer, resources.pace, last_end, is_sponsored);
+        Ok(StartedRun { machine, training, evaluator, description, site, participation })
+    }
+
+    /// Returns the run file with its negotiated schema, if it has one.
+    async fn settle_schema(&self) -> Result<Arc<RunSpec>, WorkerError> {
+        let Self { host, active, .. } = self;
+        let run = &active.run;
+        let schema: Option<AgreedSchema> = if self.is_new {
+            schema_negotiation::negotiate(host, active).await?
+        } else {
+            run.read(AgreedSchema::FILE)?.flatten()
+        };
+        let spec = schema
+            .as_ref()
+            .map(|schema| schema.complete(&run.spec))
+            .transpose()?
+            .map_or_else(|| Arc::clone(&run.spec), Arc::new);
+        let source = run
+            .site
+            .datasets
+            .get(&spec.data.name)
+            .filter(|_| spec.external().is_none() && spec.data.schema.is_none());
+        let is_unscaled = source.is_some_and(data::DataSource::needs_schema) && run.site.share.is_none();
+        let state = SchemaState::Settled(schema.as_ref().map(AgreedSchema::digest));
+        let mut view = active.shared.view();
+        if is_unscaled {
+            let text = "the sites have no common schema, so each one encodes and scales its data in its own way; a private run, given \
+                        `weights` and older releases cannot negotiate one, so add `[data.schema]` to the run file";
+            view.warnings.insert("schema", text.to_owned());
+        }
+        (view.schema, view.description) = (schema, None);
+        host.notices.publish(|notice| notice.progress.schema = state);
+        Ok(spec)
+    }
+
+    async fn open_model(&self, site: &Arc<SiteJobs>) -> Result<InitialModel, WorkerError> {
+        let run = &self.active.run;
+        let has_weights = run.is_configured && self.host.settings.weights.is_some();
+        // Several founders must have equal weights already. A single one supplies them to all who join.
+        if self.is_new && run.nodes() == 1 && run.spec.external().is_some() && !has_weights {
+            site.permit(0, JobKind::InitialWeights).map_err(fatal)?;
+        }
+        let (site, is_new) = (Arc::clone(site), self.is_new);
+        let open = move || {
+            let opened = SiteTrainer(Arc::clone(&site))
+                .open(&site.spec)
+                .map_err(|error| WorkerError::Training(error.to_string()))?;
+            check_buffer_names(&site.spec, &opened.buffers).map_err(WorkerError::Run)?;
+            site.begin(is_new).map_err(fatal)?;
+            Ok(opened)
+        };
+        spawn_blocking(open).await.map_err(|error| WorkerError::Internal(error.to_string()))?
+    }
+}

@@ -1,0 +1,246 @@
+//! Chooses the run that a peer executes, and follows proposals and the owner's decisions.
+
+use super::{KnownRun, RunFile, RunResources, execution::execute, run_id};
+use crate::{
+    WorkerError,
+    admission::JobKind,
+    consent::{self, ConsentVerdict},
+    peer::{
+        PeerExit, documents,
+        host::{PeerHost, lock},
+        notices::{RunProgress, RunStanding, Verdict},
+    },
+    site::JobError,
+};
+use proto::{current::PeerDocumentKind, names::RunId, spec::RunSpec, v1::DeclineReason};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use tokio::time::sleep;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+/// Interval between checks for proposals and decisions.
+const POLL: Duration = Duration::from_millis(500);
+/// Maximum number of one member's proposals that wait for the owner.
+const PENDING_MAX: usize = 16;
+
+/// What the choice of a run depends on.
+#[derive(Debug, Clone, PartialEq)]
+struct RunOption {
+    verdict: Verdict,
+    is_configured: bool,
+    /// Whether the run is a proposal that enough members have accepted, and that none has finished.
+    is_agreed: bool,
+    /// `Some` if the peer has this run's mixing state. The flag is whether the others still need it in the run.
+    started: Option<bool>,
+}
+
+/// Returns the index of the run to execute or wait for. `options` is ordered by age.
+fn choose(options: &[RunOption], until_done: bool) -> Option<usize> {
+    let first = |fits: &dyn Fn(&RunOption) -> bool| options.iter().position(fits);
+    first(&|run| run.started == Some(true) && matches!(run.verdict, Verdict::Accepted | Verdict::Finished))
+        .or_else(|| first(&|run| run.is_agreed && run.verdict == Verdict::Accepted))
+        .or_else(|| {
+            first(&|run| {
+                run.is_configured
+                    && (until_done || matches!(run.verdict, Verdict::Accepted | Verdict::Pending))
+            })
+        })
+        .or_else(|| first(&|run| run.started.is_some() && run.verdict == Verdict::Finished))
+        .or_else(|| first(&|run| run.is_configured))
+}
+
+struct RunSchedule<'a> {
+    host: &'a Arc<PeerHost>,
+    /// The proposed runs that have failed here since the process started, with the reason that others may see.
+    failed: BTreeMap<RunId, String>,
+}
+
+impl RunSchedule<'_> {
+    fn verdict(&self, run: &KnownRun) -> Verdict {
+        if run.is_finished() {
+            return Verdict::Finished;
+        }
+        match consent::offer_to_peer(&run.site, &run.id, &run.spec, run.file.signature.clone()) {
+            ConsentVerdict::Accepted { .. } => {
+                self.failed.get(&run.id).cloned().map_or(Verdict::Accepted, Verdict::Refused)
+            }
+            ConsentVerdict::Pending => Verdict::Pending,
+            ConsentVerdict::Refused(reason) => Verdict::Refused(reason),
+        }
+    }
+
+    /// Publishes this site's verdicts. Returns the chosen run, and whether the site may execute it.
+    fn review(&self) -> Result<(Arc<KnownRun>, bool), WorkerError> {
+        let host = self.host;
+        let (others, started) = (host.notices.others(), host.runs.started()?);
+        let is_closing = host.active().is_some_and(|active| !active.shared.view().is_closed);
+        let (mut standings, mut runs, mut options) = (BTreeMap::new(), Vec::new(), Vec::new());
+        for run in host.runs.reload()? {
+            let is_offered = run.is_configured || run.file.proposer.is_some();
+            if !is_offered && !run.is_finished() {
+                continue;
+            }
+            let verdict = self.verdict(&run);
+            let proposed = (run.file.proposer.as_ref() == Some(&host.name)).then_some(run.file.time);
+            standings.insert(run.id.clone(), RunStanding { verdict: verdict.clone(), proposed });
+            let count = |wanted: Verdict| {
+                others.values().filter(|notice| notice.verdict(&run.id) == Some(&wanted)).count()
+            };
+            let is_running = host.notices.in_run(&run.id).values().any(|notice| notice.progress.has_started);
+            let is_agreed = run.file.proposer.is_some()
+                && (is_running || count(Verdict::Accepted) + 1 >= run.nodes())
+                && count(Verdict::Finished) == 0;
+            if is_offered {
+                let started =
+                    (started.as_ref() == Some(&run.id)).then_some(verdict != Verdict::Finished || is_closing);
+                options.push(RunOption { verdict, is_configured: run.is_configured, is_agreed, started });
+                runs.push(run);
+            }
+        }
+        host.notices.publish(|notice| notice.runs = standings);
+        let at = choose(&options, host.settings.until_done).expect("the configured run is an option");
+        Ok((runs.swap_remove(at), matches!(options[at].verdict, Verdict::Accepted | Verdict::Finished)))
+    }
+
+    /// Completes when `run` is no longer the one to execute.
+    async fn superseded(&self, run: &KnownRun) -> Result<(), WorkerError> {
+        loop {
+            sleep(POLL).await;
+            if !matches!(self.review()?, (chosen, true) if chosen.id == run.id) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Gives up a proposed run. One member's run file must not stop the other members' processes.
+    async fn give_up(&mut self, run: &KnownRun, error: WorkerError) {
+        tracing::error!(run = %run.id, %error, "this site cannot take part in the run; restart the peer to try again");
+        let failure = match error {
+            WorkerError::Run(reason) => JobError::Declined(DeclineReason::Spec, reason),
+            _ => JobError::Failed(
+                DeclineReason::Training,
+                "its data or its training failed; its log has the cause".into(),
+            ),
+        };
+        let reason = match run.gateway.admit(&run.id, 0, &run.spec, JobKind::Training) {
+            Ok(permit) => permit.disclose(failure).await,
+            Err(refusal) => refusal,
+        };
+        self.failed.insert(run.id.clone(), reason.to_string());
+    }
+}
+
+/// Executes one run after another, until the peer stops, leaves or is done.
+pub(in crate::peer) async fn serve_runs(
+    host: &Arc<PeerHost>,
+    resources: &RunResources,
+    stop: &CancellationToken,
+) -> Result<PeerExit, WorkerError> {
+    let _collecting = AbortOnDropHandle::new(tokio::spawn(collect_proposals(Arc::clone(host))));
+    let mut schedule = RunSchedule { host, failed: BTreeMap::new() };
+    while !stop.is_cancelled() {
+        if host.left.is_cancelled() {
+            // Let the reply to the request go out.
+            sleep(POLL).await;
+            return Ok(PeerExit::Left);
+        }
+        let (run, may_execute) = schedule.review()?;
+        host.notices
+            .publish(|notice| (notice.current, notice.progress) = (run.id.clone(), RunProgress::default()));
+        if !may_execute {
+            stop.run_until_cancelled(sleep(POLL)).await;
+            continue;
+        }
+        let interrupt = stop.child_token();
+        let ended = {
+            let mut execution = pin!(execute(host, resources, &run, &interrupt));
+            tokio::select! {
+                biased;
+                ended = &mut execution => ended,
+                reviewed = host.left.run_until_cancelled(schedule.superseded(&run)) => {
+                    interrupt.cancel();
+                    let ended = execution.await;
+                    reviewed.transpose().and(ended)
+                }
+            }
+        };
+        *lock(&host.active) = None;
+        match (ended, schedule.verdict(&run)) {
+            // A job fails if the owner has just withdrawn the approval.
+            (Ok(PeerExit::Stopped), _) | (Err(_), Verdict::Pending | Verdict::Refused(_)) => {}
+            (
+                Err(error @ (WorkerError::Run(_) | WorkerError::Training(_) | WorkerError::Model(_))),
+                Verdict::Accepted,
+            ) if !run.is_configured => {
+                schedule.give_up(&run, error).await;
+            }
+            (ended, _) => return ended,
+        }
+    }
+    Ok(PeerExit::Stopped)
+}
+
+/// Fetches each proposal from the member that made it.
+async fn collect_proposals(host: Arc<PeerHost>) {
+    loop {
+        sleep(POLL).await;
+        let own = host.notices.own();
+        for (name, notice) in host.notices.others() {
+            let is_theirs =
+                |id: &RunId| host.runs.get(id).is_some_and(|run| run.file.proposer.as_ref() == Some(&name));
+            let pending =
+                own.runs.iter().filter(|(id, run)| run.verdict == Verdict::Pending && is_theirs(id)).count();
+            let new = notice.runs.iter().find(|(id, standing)| {
+                let known =
+                    host.runs.get(id).filter(|run| run.file.proposer.is_some()).map(|run| run.file.time);
+                standing.verdict == Verdict::Accepted && standing.proposed > known
+            });
+            if let Some((id, _)) = new.filter(|_| pending < PENDING_MAX)
+                && let Err(why) = fetch_proposal(&host, &name, id).await
+            {
+                host.certificates.refusals.log(&name, &format!("its proposal {id} cannot be used: {why}"));
+            }
+        }
+    }
+}
+
+async fn fetch_proposal(host: &PeerHost, proposer: &str, id: &RunId) -> Result<(), String> {
+    let file: RunFile = documents::fetch(host, proposer, id, PeerDocumentKind::RunFile).await?;
+    if run_id(&RunSpec::from_json(&file.spec).map_err(|error| error.to_string())?) != *id {
+        return Err("the run file has another digest".to_owned());
+    }
+    let signature = file.signature.clone().or_else(|| host.runs.get(id)?.file.signature.clone());
+    let added = host.runs.add(id, &RunFile { proposer: Some(proposer.to_owned()), signature, ..file });
+    added.and_then(|()| host.runs.reload()).map_err(|error| error.to_string())?;
+    tracing::info!(run = %id, proposer, "received a proposal");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Verdict::{Accepted, Finished, Pending, Refused};
+
+    #[test]
+    fn a_proposal_starts_once_it_is_agreed_and_the_current_run_is_over() {
+        let configured =
+            |verdict, started| RunOption { verdict, is_configured: true, is_agreed: false, started };
+        let proposal =
+            |verdict, is_agreed| RunOption { verdict, is_configured: false, is_agreed, started: None };
+        for (options, expected) in [
+            (vec![configured(Accepted, Some(true)), proposal(Accepted, true)], 0),
+            (vec![configured(Finished, Some(true)), proposal(Accepted, true)], 0),
+            (vec![configured(Finished, Some(false)), proposal(Pending, true)], 0),
+            (vec![configured(Finished, Some(false)), proposal(Accepted, false), proposal(Accepted, true)], 2),
+            (vec![configured(Refused(String::new()), Some(true)), proposal(Accepted, true)], 1),
+            (
+                vec![
+                    configured(Finished, None),
+                    RunOption { started: Some(false), ..proposal(Finished, false) },
+                ],
+                1,
+            ),
+        ] {
+            assert_eq!(choose(&options, false), Some(expected), "{options:?}");
+        }
+    }
+}

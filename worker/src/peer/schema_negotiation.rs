@@ -1,0 +1,233 @@
+//! Schema negotiation between peers.
+//!
+//! Once enough peers have offered a description of their data, the one with the first name merges the descriptions as a
+//! coordinator would. All others, including those that join later, adopt its schema. If two groups settle at the same
+//! time, the peers that have not started give way.
+
+use super::{
+    documents,
+    host::{ActiveRun, PeerHost},
+    notices::TICK,
+    site_trainer::fatal,
+};
+use crate::{
+    WorkerError,
+    admission::JobKind,
+    disclosures::DisclosureKind,
+    site::{data_description::DataDescriber, gateway::PendingDisclosure},
+};
+use proto::{
+    current::PeerDocumentKind,
+    digest::Digest,
+    limits::MESSAGE_BYTES,
+    spec::{
+        RunSpec, escape_control_characters,
+        plan::unused_with_schema,
+        schema::{NegotiatedSchema, Schema, merge_sent_descriptions},
+    },
+};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{task::spawn_blocking, time::sleep};
+
+/// Time for which a conflict is published before this peer gives up the run.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// A peer's part in the negotiation.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum SchemaState {
+    #[default]
+    Unknown,
+    /// The peer has a description. Text in the default alphabet needs no schema of its own.
+    Offered {
+        is_needed: bool,
+    },
+    /// The digest of the negotiated schema, or `None` if the run uses none.
+    Settled(Option<Digest>),
+    Conflict(String),
+}
+
+/// A negotiated schema, with the notes about columns and differences between the sites.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct AgreedSchema {
+    schema: Schema,
+    pub(super) notes: Vec<String>,
+}
+
+impl AgreedSchema {
+    pub(super) const FILE: &str = "schema.json";
+
+    pub(super) fn digest(&self) -> Digest {
+        Digest::hash(&serde_json::to_vec(&self.schema).expect("a schema has string keys only"))
+    }
+
+    /// Returns the run file with this schema.
+    pub(super) fn complete(&self, spec: &RunSpec) -> Result<RunSpec, WorkerError> {
+        let mut spec = spec.clone();
+        spec.data.schema = Some(self.schema.clone());
+        spec.check().map_err(|error| WorkerError::Training(error.to_string()))?;
+        Ok(spec)
+    }
+}
+
+/// Waits until the run's schema is known. Returns `None` if it has its own, needs none, or cannot negotiate one.
+pub(super) async fn negotiate(
+    host: &PeerHost,
+    active: &ActiveRun,
+) -> Result<Option<AgreedSchema>, WorkerError> {
+    let run = &active.run;
+    if !run.spec.asks_for_schema() {
+        return Ok(None);
+    }
+    let offer = describe(host, active).await?;
+    host.notices.publish(|notice| notice.progress.schema = offer.clone());
+    loop {
+        let others = host.notices.in_run(&run.id);
+        let mut needs = BTreeMap::new();
+        for (name, state) in
+            others.iter().map(|(name, notice)| (name, &notice.progress.schema)).chain([(&host.name, &offer)])
+        {
+            match state {
+                SchemaState::Offered { is_needed } => drop(needs.insert(name, *is_needed)),
+                SchemaState::Conflict(why) => {
+                    return Err(WorkerError::Training(escape_control_characters(why)));
+                }
+                _ => {}
+            }
+        }
+        let attempt = match precedent(host, active) {
+            Some((_, _, None)) => return Ok(None),
+            Some((_, name, Some(_))) => documents::fetch(host, &name, &run.id, PeerDocumentKind::Schema)
+                .await
+                .map_err(|why| format!("`{name}` has not sent the schema: {why}")),
+            None if offer == SchemaState::Unknown => return Ok(None),
+            None if needs.len() < run.nodes() || needs.keys().next() != Some(&&host.name) => {
+                sleep(TICK).await;
+                continue;
+            }
+            None if !needs.values().any(|is_needed| *is_needed) => return Ok(None),
+            None => match collect(host, active, needs.into_keys().cloned().collect()).await {
+                Ok(descriptions) => Ok(merge(host, active, descriptions).await?),
+                Err(why) => Err(why),
+            },
+        };
+        active.shared.view().set_blocker("schema", attempt.as_ref().err().cloned());
+        if let Ok(schema) = attempt {
+            return Ok(Some(schema));
+        }
+        sleep(5 * TICK).await;
+    }
+}
+
+/// Returns the rank, name and schema of the peer to follow. Peers that have started come first, and then those of an
+/// older release, which cannot negotiate.
+fn precedent(host: &PeerHost, active: &ActiveRun) -> Option<(u8, String, Option<Digest>)> {
+    let settled = host.notices.in_run(&active.run.id).into_iter().filter_map(|(name, notice)| {
+        let SchemaState::Settled(digest) = notice.progress.schema else { return None };
+        Some((if notice.progress.has_started { 0 } else { 2 }, name, digest))
+    });
+    let detected = active.shared.view().detected.clone();
+    settled
+        .chain(detected.into_keys().filter(|name| host.notices.is_older(name)).map(|name| (1, name, None)))
+        .min()
+}
+
+/// Returns whether this peer, which has not started, must give up its schema for another one.
+pub(super) fn is_outranked(host: &PeerHost, active: &ActiveRun) -> bool {
+    let SchemaState::Settled(own) = host.notices.own().progress.schema else { return false };
+    active.run.spec.asks_for_schema()
+        && precedent(host, active)
+            .is_some_and(|(rank, name, theirs)| theirs != own && (rank, &name) < (2, &host.name))
+}
+
+/// Returns whether the named peer reads its data in the same way as this one, so that the two may mix.
+pub(super) fn agrees(host: &PeerHost, active: &ActiveRun, name: &str) -> bool {
+    let theirs = host.notices.in_run(&active.run.id).get(name).map(|notice| notice.progress.schema.clone());
+    match host.notices.own().progress.schema {
+        SchemaState::Settled(None) => !matches!(theirs, Some(SchemaState::Settled(Some(_)))),
+        own => theirs == Some(own),
+    }
+}
+
+/// Describes this site's data, if they can be described.
+async fn describe(host: &PeerHost, active: &ActiveRun) -> Result<SchemaState, WorkerError> {
+    let run = Arc::clone(&active.run);
+    // Given weights already fix the model's inputs.
+    let has_weights = run.is_configured && host.settings.weights.is_some();
+    let source = run
+        .site
+        .datasets
+        .get(&run.spec.data.name)
+        .filter(|source| source.negotiates_schema() && !has_weights);
+    let Some(source) = source.cloned() else { return Ok(SchemaState::Unknown) };
+    let shared = Arc::clone(&active.shared);
+    let describing = spawn_blocking(move || {
+        let is_needed = source.needs_schema();
+        if !is_needed && !run.site.describes_data {
+            return Ok(SchemaState::Unknown);
+        }
+        run.gateway.admit(&run.id, 0, &run.spec, JobKind::Schema).map_err(fatal)?;
+        let description = DataDescriber::new(&run.site).describe(&run.spec.data_to_read(), None);
+        let description = description.map_err(|error| WorkerError::Training(error.to_string()))?;
+        if description.len() > MESSAGE_BYTES / 2 {
+            return Err(WorkerError::Training(
+                "the description of the data is too large to send; give `[data.schema]` in the run file"
+                    .to_owned(),
+            ));
+        }
+        shared.view().description = Some(description);
+        Ok(SchemaState::Offered { is_needed })
+    });
+    describing.await.map_err(|error| WorkerError::Internal(error.to_string()))?
+}
+
+async fn collect(
+    host: &PeerHost,
+    active: &ActiveRun,
+    names: Vec<String>,
+) -> Result<BTreeMap<String, String>, String> {
+    let mut descriptions = BTreeMap::new();
+    for name in names.into_iter().filter(|name| *name != host.name) {
+        let fetched = documents::fetch(host, &name, &active.run.id, PeerDocumentKind::Description).await;
+        descriptions.insert(
+            name.clone(),
+            fetched.map_err(|why| format!("`{name}` has not described its data: {why}"))?,
+        );
+    }
+    Ok(descriptions)
+}
+
+async fn merge(
+    host: &PeerHost,
+    active: &ActiveRun,
+    mut descriptions: BTreeMap<String, String>,
+) -> Result<AgreedSchema, WorkerError> {
+    let run = &active.run;
+    // This site's description leaves it as a part of the schema.
+    let own = active.shared.view().description.clone().unwrap_or_default();
+    let permit = run.gateway.admit(&run.id, 0, &run.spec, JobKind::Schema).map_err(fatal)?;
+    permit.record(PendingDisclosure::text(DisclosureKind::Statistics, &own)).await.map_err(fatal)?;
+    descriptions.insert(host.name.clone(), own);
+    let merged = spawn_blocking(|| merge_sent_descriptions(descriptions)).await;
+    let agreed = merged
+        .map_err(|error| WorkerError::Internal(error.to_string()))?
+        .map_err(|why| {
+            WorkerError::Training(format!(
+                "the sites' data `{}` do not fit together: {why}",
+                run.spec.data.name
+            ))
+        })
+        .and_then(|NegotiatedSchema { schema, mut notes }| {
+            notes.extend(
+                unused_with_schema(&run.spec, &schema).iter().map(|unused| format!("warning: {unused}")),
+            );
+            let agreed = AgreedSchema { schema, notes };
+            agreed.complete(&run.spec).map(|_| agreed)
+        });
+    if let Err(error) = &agreed {
+        host.notices.publish(|notice| notice.progress.schema = SchemaState::Conflict(error.to_string()));
+        sleep(LINGER).await;
+    }
+    agreed
+}

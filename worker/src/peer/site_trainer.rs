@@ -1,0 +1,316 @@
+//! Runs a peer's jobs through the site layer.
+//!
+//! Everything that other peers receive derives from the final weights of local runs. Each local run is therefore
+//! admitted, noised, charged and recorded here, before the gossip node sees its result. The privacy guarantee then holds
+//! against an observer of all messages. A round that is repeated after a crash is charged again. Once the budget is
+//! exhausted, the peer stops training but continues to mix.
+
+use super::{
+    host::lock,
+    runs::{KnownRun, unusable},
+    serve::SharedPeerState,
+};
+use crate::{
+    Config, WorkerError,
+    admission::JobKind,
+    client_state,
+    disclosures::DisclosureKind,
+    results::{ResultRecorder, SiteMetrics},
+    site::{
+        JobError,
+        gateway::{JobPermit, PendingDisclosure},
+        jobs, limits,
+        privacy_account::PrivacyAccount,
+    },
+};
+use algorithms::{LocalRun, MODEL, Vectors};
+use data::Split;
+use proto::{digest::Digest, spec::RunSpec};
+use std::{
+    fs::File,
+    ops::ControlFlow,
+    path::Path,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+use training::{
+    EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult, OfferedModel,
+    ProgressCallback, Train, TrainError, TrainJob, clips_layers,
+};
+
+/// The trainer of a process, which serves one run after another.
+pub(super) type SharedTrainer = Arc<Mutex<Box<dyn Train>>>;
+
+/// The site's controls and records for one run.
+pub(super) struct SiteJobs {
+    run: Arc<KnownRun>,
+    /// The run file, with its negotiated schema.
+    pub(super) spec: Arc<RunSpec>,
+    trainer: SharedTrainer,
+    shared: Arc<SharedPeerState>,
+    /// The ledgers of a private run.
+    account: Mutex<Option<PrivacyAccount>>,
+    /// The lock of a `ledger_dir`, which other processes may share.
+    _ledger_lock: Option<File>,
+    pub(super) results: Mutex<ResultRecorder>,
+}
+
+/// Converts a job's failure into the error that ends the run at this site.
+pub(super) fn fatal(error: JobError) -> WorkerError {
+    match error {
+        JobError::Declined(_, reason) => WorkerError::Run(reason),
+        other => WorkerError::Training(other.to_string()),
+    }
+}
+
+impl SiteJobs {
+    pub(super) fn new(
+        run: Arc<KnownRun>,
+        spec: Arc<RunSpec>,
+        ledger_dir: &Path,
+        trainer: SharedTrainer,
+        shared: Arc<SharedPeerState>,
+    ) -> Result<Self, WorkerError> {
+        let (mut account, mut ledger_lock) = (None, None);
+        if spec.charges_workers() {
+            if ledger_dir != run.site.state_dir {
+                std::fs::create_dir_all(ledger_dir).map_err(|error| unusable(ledger_dir, error))?;
+                ledger_lock = Some(client_state::lock(ledger_dir)?);
+            }
+            account = Some(PrivacyAccount::open(&Config {
+                state_dir: ledger_dir.to_owned(),
+                ..(*run.site).clone()
+            })?);
+        }
+        shared.view().spent = account.as_ref().and_then(|account| account.spent(&spec));
+        let results = Mutex::new(ResultRecorder::new(&run.site, || 0));
+        Ok(Self {
+            run,
+            spec,
+            trainer,
+            shared,
+            account: Mutex::new(account),
+            _ledger_lock: ledger_lock,
+            results,
+        })
+    }
+
+    pub(super) fn permit(&self, round: u64, kind: JobKind) -> Result<JobPermit, JobError> {
+        self.run.gateway.admit(&self.run.id, round, &self.spec, kind)
+    }
+
+    /// Returns whether others may see this site's loss and scores in its status.
+    pub(super) fn tells_scores(&self) -> bool {
+        self.run.site.tells_scores && !self.spec.pipeline().is_private()
+    }
+
+    fn min_records(&self) -> u64 {
+        self.run.site.effective_policy().min_records
+    }
+
+    /// Checks the open model's data against the policy, and reserves the budget of a run that `is_new`.
+    pub(super) fn begin(&self, is_new: bool) -> Result<(), JobError> {
+        let Self { run, spec, .. } = self;
+        if run.is_finished() {
+            return Ok(());
+        }
+        let permit = self.permit(0, JobKind::Training)?;
+        let length =
+            jobs::load_data(lock(&self.trainer).as_mut(), &run.id, spec, Split::Train, self.min_records())?;
+        if let Some(account) = lock(&self.account).as_mut().filter(|_| is_new) {
+            account.admit(&run.ledger_id(), 0, &permit.plan, length)?;
+        }
+        if is_new && self.tells_scores() && permit.discloses() {
+            let text = "each round's loss and scores, in this peer's status (`tells_scores`)";
+            permit.record_blocking(
+                PendingDisclosure::vectors(DisclosureKind::Scores, 0, Digest::hash(&[]), None)
+                    .described(text.to_owned()),
+            )?;
+        }
+        lock(&self.results).begin(&run.id, spec, length, true);
+        Ok(())
+    }
+
+    /// Frees the budget that the run has reserved and not spent.
+    pub(super) fn release_budget(&self) {
+        if let Some(Err(error)) =
+            lock(&self.account).as_mut().map(|account| account.release(&self.run.ledger_id()))
+        {
+            tracing::warn!(%error, "the run's unspent privacy budget stays reserved for a day");
+        }
+    }
+
+    /// Adds the held-out scores of a round's model to the site's own results.
+    pub(super) fn record_scores(&self, round: u64, scores: &EvaluationResult) {
+        lock(&self.results).record(&self.run.id, &SiteMetrics::from_evaluation(round, scores, None));
+    }
+
+    /// Checks that the policy lets these scores leave the site.
+    pub(super) fn check_scores(&self, scores: &EvaluationResult) -> Result<(), JobError> {
+        jobs::check_scores(lock(&self.trainer).as_mut(), &self.spec, scores, self.min_records())
+    }
+
+    fn train(&self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, JobError> {
+        let Self { run, spec, .. } = self;
+        let (round, length) = (job.round, job.model.len());
+        let permit = self.permit(round, JobKind::Training)?;
+        let mut account = lock(&self.account);
+        let refusal = account
+            .as_mut()
+            .and_then(|account| account.admit(&run.ledger_id(), round, &permit.plan, length).err());
+        self.shared.view().is_exhausted = refusal.is_some();
+        if let Some(reason) = refusal {
+            let text = format!(
+                "the privacy budget is used up, so this peer has stopped training but continues to mix: {reason}"
+            );
+            self.shared.view().warnings.insert("budget", text);
+            return Ok(no_update(job, 0));
+        }
+        let private =
+            account.as_mut().map(|account| account.local_noise(&permit.plan, length)).transpose()?.flatten();
+        let job = TrainJob { private, ..job.clone() };
+        let mut trainer = lock(&self.trainer);
+        jobs::load_data(trainer.as_mut(), &run.id, spec, Split::Train, self.min_records())?;
+        let mut result = self.within_time_limit(report, |report| match trainer.train(&job, report) {
+            Err(error) if jobs::is_covered_by_noise(spec, &error) => {
+                Ok(no_update(&job, spec.local.steps.unwrap_or(1)))
+            }
+            result => result,
+        })?;
+        limits::check_records(result.examples, jobs::min_records_for(spec, self.min_records()), "training")?;
+        if job.noisy_steps().is_some() {
+            // DP-SGD does not measure the loss.
+            result.loss = f64::NAN;
+        } else if let Some(noise) = &job.private {
+            let layers = if clips_layers(spec) { trainer.layers(spec)? } else { Vec::new() };
+            result.run.end = with_noise(std::mem::take(&mut result.run.end), &job.model, noise, &layers)?;
+        }
+        if permit.discloses() || account.is_some() {
+            let digest = Digest::hash_vector(&result.run.end);
+            let charge = |account: &mut PrivacyAccount| {
+                account.charge(&run.ledger_id(), round, &permit.plan, length, digest)
+            };
+            let spent = account.as_mut().map(charge).transpose()?.flatten();
+            self.shared.view().spent = spent;
+            permit.record_blocking(PendingDisclosure::vectors(
+                DisclosureKind::Update,
+                length as u64 * 4,
+                digest,
+                spent,
+            ))?;
+        }
+        let mut results = lock(&self.results);
+        results.begin(&run.id, spec, length, false);
+        results.record(&run.id, &SiteMetrics::from_training(round, Some(&result)));
+        Ok(result)
+    }
+
+    /// Runs `work`, and stops it after `policy.round_seconds`.
+    fn within_time_limit<T>(
+        &self,
+        report: ProgressCallback<'_>,
+        work: impl FnOnce(ProgressCallback<'_>) -> Result<T, TrainError>,
+    ) -> Result<T, TrainError> {
+        let (limit, started) = (self.run.site.effective_policy().round_seconds, Instant::now());
+        let exceeded = || limit.filter(|seconds| started.elapsed() > Duration::from_secs(seconds.get()));
+        match (
+            work(&mut |progress| {
+                if exceeded().is_some() { ControlFlow::Break(()) } else { report(progress) }
+            }),
+            exceeded(),
+        ) {
+            (Err(TrainError::Cancelled), Some(seconds)) => {
+                Err(train_error(limits::time_limit_error(seconds, limits::TRAINING_ADVICE)))
+            }
+            (result, _) => result,
+        }
+    }
+}
+
+impl Drop for SiteJobs {
+    /// Frees the run's reserved budget and its data. A run that resumes reserves its remaining rounds again.
+    fn drop(&mut self) {
+        self.release_budget();
+        if let Ok(mut trainer) = self.trainer.try_lock() {
+            trainer.release_run(self.run.id.as_str());
+        }
+    }
+}
+
+fn no_update(job: &TrainJob, steps: u32) -> LocalResult {
+    LocalResult {
+        run: LocalRun::new(Arc::clone(&job.model), job.model.to_vec(), steps, job.lr),
+        examples: 0,
+        loss: f64::NAN,
+    }
+}
+
+/// Clips and noises the change from `model` to `end`, and returns the weights that it leads to.
+fn with_noise(
+    mut end: Vec<f32>,
+    model: &[f32],
+    noise: &LocalNoise,
+    layers: &[usize],
+) -> Result<Vec<f32>, TrainError> {
+    end.iter_mut().zip(model).for_each(|(end, start)| *end -= start);
+    let mut update = Vectors::from([(MODEL.to_owned(), Arc::new(end))]);
+    noise.protection(layers).apply(&mut update)?;
+    Ok(update[MODEL].iter().zip(model).map(|(change, start)| start + change).collect())
+}
+
+fn train_error(error: JobError) -> TrainError {
+    match error {
+        JobError::Cancelled => TrainError::Cancelled,
+        JobError::Declined(_, detail) | JobError::Failed(_, detail) => TrainError::Training(detail),
+    }
+}
+
+/// The only trainer that the gossip node can reach.
+pub(super) struct SiteTrainer(pub(super) Arc<SiteJobs>);
+
+impl Train for SiteTrainer {
+    fn offers(&self) -> Vec<OfferedModel> {
+        lock(&self.0.trainer).offers()
+    }
+
+    fn prepare(&mut self, spec: &RunSpec) -> Result<usize, TrainError> {
+        lock(&self.0.trainer).prepare(spec)
+    }
+
+    fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
+        let mut trainer = lock(&self.0.trainer);
+        trainer.begin_job(self.0.run.id.as_str(), spec)?;
+        trainer.open(spec)
+    }
+
+    fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
+        self.0.train(job, report).map_err(train_error)
+    }
+
+    fn reuse(&mut self, vector: Vec<f32>) {
+        // The event loop calls this, and must not wait for the evaluation of the final model.
+        if let Ok(mut trainer) = self.0.trainer.try_lock() {
+            trainer.reuse(vector);
+        }
+    }
+
+    fn evaluate(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationScores, TrainError> {
+        Ok(self.measure(job, report)?.scores)
+    }
+
+    fn measure(
+        &mut self,
+        job: &EvaluateJob,
+        report: ProgressCallback<'_>,
+    ) -> Result<EvaluationResult, TrainError> {
+        let site = &self.0;
+        let result = site.within_time_limit(report, |report| lock(&site.trainer).measure(job, report))?;
+        let may_show = site.tells_scores() && site.check_scores(&result).is_ok();
+        site.shared.view().may_show_scores = may_show;
+        Ok(result)
+    }
+}

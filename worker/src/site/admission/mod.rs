@@ -1,0 +1,300 @@
+//! Decides whether this worker accepts a job, before any data file is opened.
+//!
+//! The decision depends only on the run file, the worker's configuration and the site owner's approvals. A
+//! refusal therefore reveals nothing about the site's records and can be sent in full. [`crate::budget`]
+//! checks afterwards whether enough privacy budget remains.
+
+use crate::{Config, consent, memory, policy::SitePolicy, pretrained, secure};
+use analyses::AnalysisSettings;
+use privacy::spec::MechanismKind;
+use proto::{names::RunId, v1::DeclineReason};
+use spec::{
+    ColumnSelection, ExternalModel, PartitionSpec, RunSpec,
+    plan::{RunPlan, Target},
+    pretrained::is_pretrained,
+};
+
+/// Kinds of job that a coordinator can ask for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobKind {
+    /// Send column names, classes and sums, from which the coordinator derives a schema.
+    Schema,
+    /// Send the weights that a run starts from.
+    InitialWeights,
+    /// Train and send an update.
+    Training,
+    /// Evaluate a model and send its scores.
+    Evaluation,
+}
+
+impl JobKind {
+    /// Returns the kind of job that a coordinator's request before the first round needs.
+    pub fn before_first_round(spec: &RunSpec) -> Self {
+        if spec.external().is_none() && !spec.pipeline().is_private() {
+            Self::Schema
+        } else {
+            Self::InitialWeights
+        }
+    }
+}
+
+/// Why a job is declined. It never depends on the site's records.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{detail}")]
+pub struct JobRefusal {
+    /// Category that is reported to the coordinator.
+    pub reason: DeclineReason,
+    /// Message that states the problem and the next step.
+    pub detail: String,
+}
+
+impl JobRefusal {
+    fn new(reason: DeclineReason, detail: impl std::fmt::Display) -> Self {
+        Self { reason, detail: detail.to_string() }
+    }
+}
+
+/// The result of admitting a job.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AdmittedJob {
+    /// Public key that signed the run file, if the policy requires a signature.
+    pub submitter: Option<String>,
+}
+
+/// Decides whether to accept a job.
+///
+/// # Errors
+/// Returns the refusal from the first check that fails.
+pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<AdmittedJob, JobRefusal> {
+    admit_on(Target::Coordinator, config, run, spec, kind)
+}
+
+/// Like [`admit`], for the jobs of a worker or of a peer.
+pub(crate) fn admit_on(
+    target: Target,
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+    kind: JobKind,
+) -> Result<AdmittedJob, JobRefusal> {
+    check_run_on(target, config, spec)?;
+    if target != Target::Peer {
+        config.rules.check(spec, run).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
+    }
+    require(kind == JobKind::Evaluation || !spec.pipeline().is_evaluation(), || {
+        "the run file sets `evaluation.only`, so this worker sends nothing but scores".to_owned()
+    })?;
+    match kind {
+        JobKind::Schema => check_schema_request(config, spec)?,
+        JobKind::InitialWeights => {
+            require(!spec.pipeline().is_analysis(), || "an analysis has no initial weights".to_owned())?;
+            check_initial_weights(config, spec)?;
+        }
+        JobKind::Training => {}
+        JobKind::Evaluation => check_evaluation(config, spec)?,
+    }
+    // Check consent last, so that the owner is not asked about a run that would be refused anyway.
+    let consented = consent::check(config, run, spec);
+    Ok(AdmittedJob { submitter: consented.map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))? })
+}
+
+/// Runs the checks of [`admit`] that apply to every job of a run, regardless of who submitted or approved it.
+///
+/// # Errors
+/// Returns the refusal from the first check that fails.
+pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    check_run_on(Target::Coordinator, config, spec)
+}
+
+/// Like [`check_run`], for a worker or a peer.
+pub(crate) fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    RunPlan::from_validated(spec.clone(), target)
+        .map_err(|error| JobRefusal::new(DeclineReason::Spec, error))?;
+    if target == Target::Peer {
+        config.rules.check_peer(spec).map_err(|error| JobRefusal::new(DeclineReason::Rule, error))?;
+    }
+    secure::admit(spec, config.secure.as_ref()).map_err(|why| JobRefusal::new(DeclineReason::Secure, why))?;
+    let policy = config.effective_policy();
+    if let Some(settings) = &spec.analysis {
+        check_analysis(config, spec, settings)?;
+    } else if let Some(model) = spec.external().filter(|_| is_pretrained(spec)) {
+        pretrained::admit(config.pretrained.as_ref(), model)
+            .map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
+    } else if let Some(model) = spec.external() {
+        check_options(&policy, model)?;
+    } else if let Some(source) = config.datasets.get(&spec.data.name) {
+        source.check_columns(&spec.data).map_err(|error| JobRefusal::new(DeclineReason::Data, error))?;
+    }
+    if let Some(ledger) = config.budgeted_ledger(spec) {
+        check_budgeted(config, spec, &ledger)?;
+    }
+    check_records_per_update(&policy, spec)?;
+    let limit =
+        memory::limit_bytes(&policy.memory).map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
+    training::memory::check_run(spec, limit).map_err(|error| JobRefusal::new(DeclineReason::Model, error))
+}
+
+fn require(holds: bool, detail: impl FnOnce() -> String) -> Result<(), JobRefusal> {
+    if holds { Ok(()) } else { Err(JobRefusal::new(DeclineReason::Privacy, detail())) }
+}
+
+/// Checks that the owner allows an analysis of this kind on these columns.
+fn check_analysis(config: &Config, spec: &RunSpec, settings: &AnalysisSettings) -> Result<(), JobRefusal> {
+    let policy = config.effective_policy();
+    let kind = settings.kind();
+    require(policy.analyses.contains(&kind), || {
+        format!(
+            "this site does not allow `{kind}`; ask its owner to add it to `policy.analyses`, or choose other sites \
+             with `cohort.workers`"
+        )
+    })?;
+    secure::admit_analysis(spec, config.secure.as_ref())
+        .map_err(|why| JobRefusal::new(DeclineReason::Privacy, why))?;
+    if spec.pipeline().is_private() {
+        // Noise replaces the rules for small counts, so the submitter alone must not decide how much there is.
+        require(
+            policy.analysis_rules(spec).allows_small_counts || config.budgeted_ledger(spec).is_some(),
+            || {
+                "this site has no privacy budget for the data set, so too little noise could reveal small counts; add \
+             [secure] to the run file, or ask the site's owner to set `[budgets]`"
+                .to_owned()
+            },
+        )?;
+    } else {
+        require(config.budgeted_ledger(spec).is_none(), || {
+            format!(
+                "this site has a privacy budget for `{}`, so it answers only `describe` and `trees` with [privacy]; use \
+                 one of those, or choose other sites with `cohort.workers`",
+                spec.data.name
+            )
+        })?;
+        let checked = policy.analysis_rules(spec).check_settings(settings);
+        checked.map_err(|error| JobRefusal::new(DeclineReason::Privacy, error))?;
+    }
+    let Some(source) = config.datasets.get(&spec.data.name) else { return Ok(()) };
+    let agreed =
+        ColumnSelection::for_run(spec).map(|selection| selection.in_schema(&spec.data)).unwrap_or_default();
+    let names = settings.named_columns().into_iter().chain(agreed.iter().map(|column| column.name.as_str()));
+    data::AnalysisTables::check_names(source, names)
+        .map_err(|error| JobRefusal::new(DeclineReason::Data, error))
+}
+
+fn check_options(policy: &SitePolicy, model: &ExternalModel) -> Result<(), JobRefusal> {
+    let Some(allowed) = policy.model(&model.name).and_then(|limits| limits.options.as_ref()) else {
+        return Ok(());
+    };
+    for (key, value) in &model.options {
+        let detail = match allowed.get(key) {
+            Some(values) if values.iter().any(|known| is_same_value(known, value)) => continue,
+            Some(values) => format!("only {}", serde_json::Value::from(values.clone())),
+            None if allowed.is_empty() => "no options".to_owned(),
+            None => format!("only the options {}", allowed.keys().cloned().collect::<Vec<_>>().join(", ")),
+        };
+        let detail =
+            format!("`model.options` sets {key:?} to {value}, but this site's policy allows {detail}");
+        return Err(JobRefusal::new(DeclineReason::Privacy, detail));
+    }
+    Ok(())
+}
+
+/// Compares option values, treating `1` and `1.0` as equal.
+fn is_same_value(a: &serde_json::Value, b: &serde_json::Value) -> bool {
+    a == b || (a.is_f64() != b.is_f64() && a.as_f64().is_some_and(|number| Some(number) == b.as_f64()))
+}
+
+/// Checks a run on data with a privacy budget. Noise added by this worker must cover every result that the
+/// data influences.
+fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), JobRefusal> {
+    require(spec.charges_workers(), || {
+        format!(
+            "this worker's owner has set a privacy budget for `{ledger}`, so that it takes part only in runs whose \
+             noise holds against the coordinator: `dp_sgd`, `local_gaussian`, or noise shares with [secure]"
+        )
+    })?;
+    let source = config.datasets.get(&spec.data.name).filter(|_| spec.external().is_none());
+    require(
+        spec.data.schema.is_some() || !source.is_some_and(data::DataSource::measures_normalisation),
+        || {
+            format!(
+                "`{ledger}` has a privacy budget, so its classes and scale cannot be measured; give `[data.schema]` in \
+             the run file (`starling schema` writes one)"
+            )
+        },
+    )?;
+    let is_per_record =
+        spec.privacy.as_ref().is_some_and(|privacy| privacy.mechanism() == MechanismKind::DpSgd);
+    let depends_on_records = matches!(
+        spec.data.partition,
+        Some(
+            PartitionSpec::Dirichlet { .. } | PartitionSpec::Pathological { .. } | PartitionSpec::Natural {}
+        )
+    );
+    require(!(is_per_record && depends_on_records), || {
+        format!(
+            "`{ledger}` has a privacy budget, and with this `data.partition` one record affects the shards of others; \
+             use `iid`, or leave the key out"
+        )
+    })
+}
+
+/// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
+/// after loading.
+fn check_records_per_update(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
+    let Some(steps) =
+        spec.local.steps.filter(|_| !spec.charges_workers() && !spec.pipeline().is_evaluation())
+    else {
+        return Ok(());
+    };
+    // Batches never shrink, so the first round has the fewest records.
+    let records = u64::from(steps).saturating_mul(spec.batch(0) as u64);
+    require(records >= policy.min_records, || {
+        format!(
+            "`local.steps` times `local.batch` is {records}, but this site sends only updates of at least {} records \
+             (`policy.min_records`); raise one of the two",
+            policy.min_records
+        )
+    })
+}
+
+fn check_schema_request(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    let name = &spec.data.name;
+    require(spec.asks_for_schema(), || "the run needs no statistics of this worker's data".to_owned())?;
+    if config.describes_data {
+        return Ok(());
+    }
+    let detail = format!(
+        "this worker sends no statistics of `{name}` (`describes_data = false`); give `[data.schema]` in the run file"
+    );
+    Err(JobRefusal::new(DeclineReason::Data, detail))
+}
+
+fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    // The initial weights of a pretrained model follow from the run's seed and the base, and never from records.
+    let cause = match config.budgeted_ledger(spec).filter(|_| !is_pretrained(spec)) {
+        Some(ledger) => format!("`{ledger}` has a privacy budget and they may depend on its records"),
+        None if config.effective_policy().initial_weights => return Ok(()),
+        None => "its owner has set `policy.initial_weights = false`".to_owned(),
+    };
+    let detail = format!(
+        "this worker sends no initial weights, because {cause}; submit the run with `--weights FILE`"
+    );
+    Err(JobRefusal::new(DeclineReason::Privacy, detail))
+}
+
+/// Checks an evaluation job. Data with a privacy budget never passes, because private runs have no federated
+/// evaluation.
+fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), JobRefusal> {
+    if spec.pipeline().is_gossip() {
+        return require(spec.evaluation.every > 0 && !spec.pipeline().is_private(), || {
+            "the run is private or has no evaluation, so scores stay at each site".to_owned()
+        });
+    }
+    let masked = secure::admit_evaluation(spec, config.secure.as_ref());
+    masked.map_err(|why| JobRefusal::new(DeclineReason::Secure, why))?;
+    require(spec.evaluation.federated && !spec.pipeline().is_private(), || {
+        "the run file does not set `evaluation.federated`, so this worker sends no scores".to_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests;

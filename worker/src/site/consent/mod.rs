@@ -1,0 +1,170 @@
+//! The site owner's consent to runs. `policy.submitters` requires a signature, and `policy.runs = "approved"`
+//! requires the owner's approval.
+//!
+//! [`check`] enforces both for every job, whether or not the coordinator sent an offer. The submodules are:
+//!
+//! * `verdict`: the consent rules.
+//! * `store`: requests and decisions in the state directory.
+//! * `offers`: answers to the coordinator.
+//! * `review`: the owner's commands.
+//! * `summary`: a description of a run for the owner.
+
+mod offers;
+mod review;
+mod store;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+pub(crate) use offers::RunOffers;
+pub use review::{ConsentReview, ReviewError, ReviewState, Submitter, approve, list, refuse};
+pub use store::StoreError;
+pub use summary::RunSummary;
+pub(crate) use verdict::{ConsentVerdict, unplanned_job};
+
+use crate::{Config, policy::AllowedRuns};
+use identity::SubmitterKey;
+use proto::{approval::covers, names::RunId, spec::RunSpec, v1::RunSignature};
+use store::{ConsentRequest, ConsentStore};
+use verdict::decide;
+
+/// Sent instead of a [`StoreError`], which names paths of the site.
+const STORE_FAILED: &str = "this worker cannot read or write its owner's approvals; its log has the details";
+
+/// Returns whether the owner requires approval or a signature.
+pub fn is_required(config: &Config) -> bool {
+    let policy = config.policy.as_ref();
+    policy.is_some_and(|policy| policy.runs == AllowedRuns::Approved || !policy.submitters.is_empty())
+}
+
+/// Checks the entries of `policy.submitters`.
+///
+/// # Errors
+/// Names the first entry that is not a public key, and what was expected.
+pub fn check_submitters(keys: &[String]) -> Result<(), String> {
+    for (position, key) in (1..).zip(keys) {
+        key.parse::<SubmitterKey>()
+            .map_err(|error| format!("entry {position} is not a public key: {error}"))?;
+    }
+    Ok(())
+}
+
+/// Decides whether the owner consents to a job of a run, and returns the listed key that has signed the run, if any.
+///
+/// A run that needs a decision is stored for `starling worker pending`. This blocks on the state directory and opens
+/// no other file.
+///
+/// # Errors
+/// The refusal to send to the coordinator.
+pub fn check(config: &Config, run: &RunId, spec: &RunSpec) -> Result<Option<String>, String> {
+    if !is_required(config) {
+        return Ok(None);
+    }
+    let stored = ConsentStore::new(&config.state_dir).request(run);
+    let signature = stored.and_then(|request| request.signature);
+    match decide_and_store(config, run, spec, signature, RequestOrigin::Job) {
+        ConsentVerdict::Accepted { submitter } => Ok(submitter.map(|key| key.to_string())),
+        ConsentVerdict::Pending => Err(format!(
+            "run {run} waits for the approval of this site's owner, who can review it with `starling worker pending`"
+        )),
+        ConsentVerdict::Refused(reason) => Err(reason),
+    }
+}
+
+/// Decides on a run that a peer could take part in, and stores it for the owner's review.
+pub(crate) fn offer_to_peer(
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+    signature: Option<RunSignature>,
+) -> ConsentVerdict {
+    if let Err(refusal) = crate::admission::check_run_on(spec::plan::Target::Peer, config, spec) {
+        return ConsentVerdict::Refused(refusal.detail);
+    }
+    if is_required(config) {
+        return decide_and_store(config, run, spec, signature, RequestOrigin::Offer);
+    }
+    let accepted = ConsentVerdict::Accepted { submitter: None };
+    let stored = store_request(
+        &ConsentStore::unreviewed(&config.state_dir),
+        ConsentRequest::new(run, spec, signature, true),
+        &accepted,
+    );
+    match stored.and_then(|()| ConsentStore::new(&config.state_dir).decision(run)) {
+        Ok(Some(decision)) if !decision.is_approved => {
+            ConsentVerdict::Refused("the site's owner has refused the run".to_owned())
+        }
+        Ok(_) => accepted,
+        Err(error) => {
+            tracing::error!(%run, %error, "the run is refused");
+            ConsentVerdict::Refused(STORE_FAILED.to_owned())
+        }
+    }
+}
+
+/// Removes the request of a run that is no longer on offer. The owner's decision stays.
+pub(crate) fn withdraw_offer(config: &Config, run: &RunId) {
+    if let Err(error) = ConsentStore::new(&config.state_dir).remove_request(run) {
+        tracing::warn!(%run, %error, "a request cannot be removed");
+    }
+}
+
+/// The message in which a worker learns of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RequestOrigin {
+    Offer,
+    Job,
+}
+
+/// Decides on a run, and stores the request unless its signature rules it out.
+fn decide_and_store(
+    config: &Config,
+    run: &RunId,
+    spec: &RunSpec,
+    signature: Option<RunSignature>,
+    origin: RequestOrigin,
+) -> ConsentVerdict {
+    let policy = config.effective_policy();
+    let submitter = match verdict::check_signature(&policy, spec, signature.as_ref()) {
+        Ok(submitter) => submitter,
+        Err(reason) => return ConsentVerdict::Refused(reason),
+    };
+    let store = ConsentStore::new(&config.state_dir);
+    let decided = store.decision(run).and_then(|decision| {
+        let verdict = decide(&policy, spec, submitter, decision.as_ref());
+        if origin == RequestOrigin::Offer || verdict == ConsentVerdict::Pending {
+            store_request(
+                &store,
+                ConsentRequest::new(run, spec, signature, origin == RequestOrigin::Offer),
+                &verdict,
+            )?;
+        }
+        Ok(verdict)
+    });
+    decided.unwrap_or_else(|error| {
+        tracing::error!(%run, %error, "the run is refused");
+        ConsentVerdict::Refused(STORE_FAILED.to_owned())
+    })
+}
+
+/// Stores a request. If the coordinator has only filled in derived settings, the request keeps its id,
+/// because the owner may be reviewing it.
+fn store_request(
+    store: &ConsentStore,
+    new: ConsentRequest,
+    verdict: &ConsentVerdict,
+) -> Result<(), StoreError> {
+    let Some(old) = store.request(&new.run).filter(|old| covers(&old.spec, &new.spec)) else {
+        store.save_request(&new)?;
+        if *verdict == ConsentVerdict::Pending {
+            tracing::warn!(run = %new.run, "a run waits for your approval: see `starling worker pending`");
+        }
+        return Ok(());
+    };
+    let is_offered = old.is_offered || new.is_offered;
+    if old.signature == new.signature && old.is_offered == is_offered {
+        return Ok(());
+    }
+    store.save_request(&ConsentRequest { signature: new.signature, is_offered, ..old })
+}

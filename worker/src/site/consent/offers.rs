@@ -1,0 +1,131 @@
+//! Answers the coordinator's run offers: immediately, and again whenever the owner decides. Every method does
+//! blocking I/O on the state directory.
+
+use super::{
+    RequestOrigin, decide_and_store,
+    store::{ConsentStore, FileVersion, StoreError},
+    verdict::{ConsentVerdict, check_signature},
+};
+use crate::{
+    Config, admission,
+    message::RunOffer,
+    session::{ConsentWork, SessionEvent},
+};
+use proto::{
+    names::RunId,
+    v1::{ApprovalState, OfferAnswer},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// Maximum number of tracked offers, equal to the limit on stored requests.
+const OFFERS_MAX: usize = super::store::REQUESTS_MAX;
+
+/// The offers of the current session.
+#[derive(Debug)]
+pub(crate) struct RunOffers {
+    config: Arc<Config>,
+    store: ConsentStore,
+    /// The version of each run's offer, if the owner's decision can change the answer to it.
+    versions: BTreeMap<RunId, u64>,
+    /// Last observed version of each decision file.
+    decisions: BTreeMap<RunId, FileVersion>,
+}
+
+impl RunOffers {
+    pub(crate) fn new(config: Arc<Config>) -> Self {
+        let store = ConsentStore::new(&config.state_dir);
+        let decisions = store.decision_versions().unwrap_or_default();
+        Self { config, store, versions: BTreeMap::new(), decisions }
+    }
+
+    /// Handles one consent work item and returns the resulting session events.
+    pub(crate) fn handle(&mut self, work: ConsentWork) -> Vec<SessionEvent> {
+        match work {
+            ConsentWork::Connected => self.versions.clear(),
+            ConsentWork::Offered(offer) => return vec![SessionEvent::Answered(self.answer(*offer))],
+            // An older coordinator fails a run that is declined. Keep the request, so that the run can be
+            // approved and resumed.
+            ConsentWork::Ended(run) if !self.versions.contains_key(&run) => {}
+            ConsentWork::Ended(run) => self.drop_request(&run),
+        }
+        Vec::new()
+    }
+
+    fn answer(&mut self, offer: RunOffer) -> OfferAnswer {
+        let RunOffer { run, spec, signature, version } = offer;
+        let allowed = spec.and_then(|spec| {
+            check_signature(&self.config.effective_policy(), &spec, signature.as_ref())?;
+            admission::check_run(&self.config, &spec).map_err(|refusal| refusal.detail)?;
+            if self.versions.len() >= OFFERS_MAX && !self.versions.contains_key(&run) {
+                return Err(format!("this worker has {OFFERS_MAX} offers of active runs already"));
+            }
+            Ok(spec)
+        });
+        let verdict = match allowed {
+            Ok(spec) => {
+                self.versions.insert(run.clone(), version);
+                decide_and_store(&self.config, &run, &spec, signature, RequestOrigin::Offer)
+            }
+            // The configuration forbids the run, so do not ask the owner.
+            Err(reason) => {
+                tracing::warn!(%run, reason, "the run is refused");
+                self.drop_request(&run);
+                ConsentVerdict::Refused(reason)
+            }
+        };
+        to_offer_answer(&run, version, verdict)
+    }
+
+    fn drop_request(&mut self, run: &RunId) {
+        self.versions.remove(run);
+        super::withdraw_offer(&self.config, run);
+    }
+
+    /// Returns the events that follow from the owner's decisions since the last call.
+    pub(crate) fn poll(&mut self) -> Vec<SessionEvent> {
+        // Ignore an unreadable folder here. Jobs and offers report it.
+        let Ok(current) = self.store.decision_versions() else { return Vec::new() };
+        let before = std::mem::replace(&mut self.decisions, current);
+        let runs = before.keys().chain(self.decisions.keys());
+        let changed: BTreeSet<_> = runs.filter(|run| before.get(run) != self.decisions.get(run)).collect();
+        changed.into_iter().flat_map(|run| self.follow_decision(run)).collect()
+    }
+
+    fn follow_decision(&self, run: &RunId) -> Vec<SessionEvent> {
+        let is_approved = matches!(self.store.decision(run), Ok(Some(decision)) if decision.is_approved);
+        let mut events = Vec::from_iter((!is_approved).then(|| SessionEvent::Withdrawn(run.clone())));
+        let Some(request) = self.store.request(run) else { return events };
+        if let Some(version) = self.versions.get(run) {
+            let verdict =
+                decide_and_store(&self.config, run, &request.spec, request.signature, RequestOrigin::Offer);
+            events.push(SessionEvent::Answered(to_offer_answer(run, *version, verdict)));
+        } else if is_approved && !request.is_offered {
+            // Force a reconnect, which makes a coordinator that sends no offers repeat its job.
+            events.push(SessionEvent::Lost(format!(
+                "run {run} was approved, and the coordinator has to ask again"
+            )));
+        }
+        events
+    }
+
+    /// Removes the requests of runs that have ended while the worker was away. To be called once the coordinator has
+    /// had time to repeat its offers.
+    pub(crate) fn prune(&self) -> Result<(), StoreError> {
+        let requests = self.store.requests()?;
+        let mut ended =
+            requests.iter().filter(|request| request.is_offered && !self.versions.contains_key(&request.run));
+        ended.try_for_each(|request| self.store.remove_request(&request.run))
+    }
+}
+
+fn to_offer_answer(run: &RunId, version: u64, verdict: ConsentVerdict) -> OfferAnswer {
+    let (state, detail) = match verdict {
+        ConsentVerdict::Accepted { .. } => (ApprovalState::Accepted, String::new()),
+        ConsentVerdict::Pending => (ApprovalState::Pending, String::new()),
+        ConsentVerdict::Refused(reason) => (ApprovalState::Refused, reason),
+    };
+    OfferAnswer { run: run.to_string(), version, state: state.into(), detail }
+}

@@ -1,0 +1,375 @@
+//! Describes a run in plain language for the site owner: the data it would read and what would leave the
+//! site.
+//!
+//! The text depends only on the run file and the configuration, and no data file is opened. Strings from the
+//! run file are quoted and escaped, so that they cannot be mistaken for Starling's own output.
+
+use super::verdict::{asks_for_scores, asks_for_weights};
+use crate::Config;
+use data::{DataSource, TableOptions};
+use privacy::{
+    PrivacySpec, PrivacyUnit,
+    spec::{MechanismKind, NoiseLevel},
+};
+use proto::spec::{
+    ColumnSelection, ModelSpec, RunSpec,
+    plan::{RunPlan, Target},
+    pretrained::is_pretrained,
+    schema::SchemaContent,
+};
+
+/// Maximum characters shown of a name and of a custom model's options.
+const NAME_CHARS: usize = 100;
+const OPTIONS_CHARS: usize = 2_000;
+
+/// A description of a run's effect on this site, in sentences that are safe to print on a terminal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunSummary {
+    /// The model and the algorithm.
+    pub trains: String,
+    /// Data that the run would read.
+    pub reads: Vec<String>,
+    /// Information that would leave the site.
+    pub sends: Vec<String>,
+}
+
+impl RunSummary {
+    /// Describes a run at the site with this configuration.
+    pub fn new(config: &Config, spec: &RunSpec) -> Self {
+        Self { trains: trains(spec), reads: reads(config, spec), sends: sends(config, spec) }
+    }
+
+    /// Describes a run at a site that has the default policy, and data of a kind whose schema is negotiated. `reads` is
+    /// empty, because it depends on the site.
+    pub fn for_any_site(spec: &RunSpec) -> Self {
+        let mut config = Config::new("site".parse().expect("a valid name"));
+        config.datasets.insert(spec.data.name.clone(), DataSource::Table(data::TableSource::default()));
+        let Self { trains, sends, .. } = Self::new(&config, spec);
+        // The reader is the run's author, and not a site's owner.
+        let reword = |line: &String| {
+            line.replace("This worker", "Each worker")
+                .replace("this site", "a site")
+                .replace("your ", "the site's ")
+                .replace("Your ", "The site's ")
+        };
+        Self { trains: reword(&trains), reads: Vec::new(), sends: sends.iter().map(reword).collect() }
+    }
+}
+
+fn trains(spec: &RunSpec) -> String {
+    if let Some(settings) = &spec.analysis {
+        return format!("no neural network: it runs the analysis {}", quote(&settings.kind().to_string()));
+    }
+    let model = if let Some(model) = spec.external().and_then(spec::ExternalModel::pretrained) {
+        format!("LoRA adapters for the pretrained model {}", quote(&model.base))
+    } else if let Some(model) = spec.external() {
+        format!("your custom model {}", quote(&model.name))
+    } else {
+        let fields = serde_json::to_value(&spec.model).unwrap_or_default();
+        format!("the built-in model {}", quote(fields["kind"].as_str().unwrap_or_default()))
+    };
+    if spec.pipeline().is_evaluation() {
+        return format!("nothing: it only evaluates {model}");
+    }
+    let origin = if spec.algorithm.is_custom() { "the submitter's own algorithm" } else { "the algorithm" };
+    format!("{model} with {origin} {}", quote(&spec.algorithm.label()))
+}
+
+fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
+    if let Some(model) = spec.external().filter(|_| !is_pretrained(spec)) {
+        let mut lines = vec![format!("Whatever your program for the model {} loads.", quote(&model.name))];
+        if !model.options.is_empty() {
+            let options = serde_json::Value::from(model.options.clone()).to_string();
+            let options = escape(&options, OPTIONS_CHARS).replace("\\\"", "\"");
+            lines.push(format!("The run passes these options to the program: {options}"));
+        }
+        return lines;
+    }
+    if matches!(spec.model, ModelSpec::Flat { .. }) && !spec.pipeline().is_analysis() {
+        return vec!["No data set: the model is a plain vector for benchmarks.".to_owned()];
+    }
+    let name = quote(&spec.data.name);
+    let Some(source) = config.datasets.get(&spec.data.name) else {
+        return vec![format!("The data set {name}, which this worker does not have.")];
+    };
+    let paths: Vec<String> = source.paths().iter().map(|path| path.display().to_string()).collect();
+    let place = if paths.is_empty() {
+        "which is generated".to_owned()
+    } else {
+        format!("in {}", paths.join(" and "))
+    };
+    let mut lines = vec![format!("The data set {name}, {place}.")];
+    if let Some(selection) = ColumnSelection::for_run(spec) {
+        lines.push(analysed_columns(&selection, spec, source));
+        return lines;
+    }
+    if is_pretrained(spec) {
+        lines.push(
+            "Its free text or images, and their labels. A language model can memorise text.".to_owned(),
+        );
+        return lines;
+    }
+    match (spec.data.schema.as_ref().map(proto::spec::schema::Schema::content), source) {
+        (Some(SchemaContent::Table(table)), _) => {
+            let keys = if let DataSource::Table(table) = source { Some(&table.keys) } else { None };
+            let columns: Vec<String> =
+                table.columns.iter().map(|column| column_name(&column.name, keys)).collect();
+            lines.push(format!("Input columns: {}.", columns.join(", ")));
+            lines.push(format!("Label column: {}.", column_name(&table.label.name, keys)));
+        }
+        (Some(SchemaContent::Images(_)), _) => lines.push("The images and their classes.".to_owned()),
+        (Some(SchemaContent::Text(_)), _) => lines.push("The whole text.".to_owned()),
+        (None, DataSource::Table(table)) => lines.extend(open_columns(&table.keys)),
+        (None, DataSource::Csv { label, .. }) => {
+            lines.push(format!("All columns. Label column: {}.", quote(label)));
+        }
+        (None, _) => lines.push("All examples and their labels.".to_owned()),
+    }
+    lines
+}
+
+fn analysed_columns(selection: &ColumnSelection, spec: &RunSpec, source: &DataSource) -> String {
+    let keys = if let DataSource::Table(table) = source { Some(&table.keys) } else { None };
+    let names: Vec<String> = if spec.data.schema.is_some() {
+        selection.in_schema(&spec.data).iter().map(|column| column_name(&column.name, keys)).collect()
+    } else if selection.all_others {
+        return "All rows of every column that your `leave_out`, `use` and `key` allow.".to_owned();
+    } else {
+        selection.named.iter().map(|column| column_name(&column.name, keys)).collect()
+    };
+    format!("All rows of the columns {}.", names.join(", "))
+}
+
+/// Describes the answers of an analysis and their protection.
+fn answers(spec: &RunSpec, min_count: u64) -> [String; 2] {
+    let masks = if spec.pipeline().is_masked() {
+        format!(
+            "Answers are masked: the coordinator sees only their sum over all sites, at least {}.",
+            spec.required_updates()
+        )
+    } else {
+        "Answers are not masked: the coordinator sees each one.".to_owned()
+    };
+    let noise = if spec.has_local_noise() {
+        "This worker adds noise before an answer leaves.".to_owned()
+    } else {
+        format!(
+            "No noise is added. The result hides counts below {min_count}, but the operator may be able to reconstruct records."
+        )
+    };
+    [
+        "Counts and sums over the rows, in answer to each question of the analysis.".to_owned(),
+        format!("{masks} {noise}"),
+    ]
+}
+
+/// Formats a schema column, adding its local name if the owner has mapped it.
+fn column_name(name: &str, keys: Option<&TableOptions>) -> String {
+    match keys.and_then(|keys| keys.columns.get(name)) {
+        Some(local) => format!("{} (your {})", quote(name), quote(local)),
+        None => quote(name),
+    }
+}
+
+/// Describes the table columns that a run without a schema can read.
+fn open_columns(keys: &TableOptions) -> [String; 2] {
+    let list = |names: &[String]| names.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ");
+    let allowed =
+        if keys.only.is_empty() { "any column".to_owned() } else { format!("any of {}", list(&keys.only)) };
+    let except =
+        if keys.leave_out.is_empty() { String::new() } else { format!(" except {}", list(&keys.leave_out)) };
+    let label = keys
+        .label
+        .as_deref()
+        .map_or_else(|| "your configuration sets none, so the run can choose one".to_owned(), quote);
+    [
+        format!("Input columns: the run file lists none, so it may use {allowed}{except}."),
+        format!("Label column: {label}."),
+    ]
+}
+
+fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
+    if spec.pipeline().is_evaluation() {
+        return vec![scores(config, spec)];
+    }
+
+    let policy = config.effective_policy();
+    let ledger = config.budgeted_ledger(spec).unwrap_or_default();
+    let budget = config.budgets.get(&ledger);
+    let can_describe = config.describes_data
+        && config.datasets.get(&spec.data.name).is_some_and(DataSource::negotiates_schema);
+    let mut lines = Vec::new();
+    if spec.asks_for_schema() && can_describe && budget.is_none() {
+        lines.push(
+            "Statistics, without noise: the number of records, the names of columns and classes, and sums over the \
+             records."
+                .to_owned(),
+        );
+    }
+    let charge = budget.map(|budget| {
+        format!("The run is charged to your budget of ε = {} for {}.", budget.epsilon(), quote(&ledger))
+    });
+    if spec.pipeline().is_gossip() {
+        return lines.into_iter().chain(peer_messages(config, spec)).chain(charge).collect();
+    }
+    if is_pretrained(spec) {
+        lines.push(
+            "Random initial adapters and digests of the base model, if this site is asked for them."
+                .to_owned(),
+        );
+    } else if asks_for_weights(spec) && policy.initial_weights && budget.is_none() {
+        lines.push(
+            "Initial weights, without noise, if this site is asked for them: the model as your program creates or \
+             loads it."
+                .to_owned(),
+        );
+    }
+    lines.extend(match &spec.analysis {
+        Some(settings) => answers(spec, settings.min_count()),
+        None => [updates(spec), protection(spec)],
+    });
+    if !spec.pipeline().is_analysis()
+        && !spec.pipeline().is_masked()
+        && !spec.pipeline().is_private()
+        && spec.local.steps.is_none()
+    {
+        lines.push("Progress reports with step counts, which reveal the number of records.".to_owned());
+    }
+    lines.extend(spec.privacy.as_ref().map(|privacy| guarantee(spec, privacy)));
+    lines.extend(charge);
+    if asks_for_scores(spec) && !spec.pipeline().is_masked() && budget.is_none() {
+        lines.push(scores(config, spec));
+    }
+    if let Some(provider) = spec.provider() {
+        lines
+            .push(format!("Your examples themselves, as queries to the model provider {}.", quote(provider)));
+    }
+    lines
+}
+
+/// Describes what a peer sends in a decentralised run.
+fn peer_messages(config: &Config, spec: &RunSpec) -> Vec<String> {
+    let mut lines = vec![format!(
+        "The peer's model and any vectors that the algorithm mixes with it, to its neighbours, in each of {}.",
+        count(spec.rounds, "round")
+    )];
+    lines.extend(match &spec.privacy {
+        Some(privacy) => [
+            "The peer adds noise to its update before anything is sent.".to_owned(),
+            guarantee(spec, privacy),
+        ],
+        None => [
+            "Messages are not masked and no noise is added. A neighbour may be able to reconstruct records."
+                .to_owned(),
+            "Sketches of the model and its changes, to the other peers.".to_owned(),
+        ],
+    });
+    lines.push("The peer's model, to a member that joins late and to the member that computes the final model. Every member receives the final model.".to_owned());
+    if !spec.pipeline().is_private() && spec.evaluation.every > 0 {
+        lines.push("Scores of the final model on your held-out records, without noise, to the other members: their number, loss and metrics.".to_owned());
+    }
+    if !spec.pipeline().is_private() && config.tells_scores {
+        lines.push("Each round's loss and scores, to members, operators and observers.".to_owned());
+    }
+    if spec.mixing().is_ok_and(|mixing| mixing.config.weighted) {
+        lines.push("The number of training records, to the other peers.".to_owned());
+    }
+    lines
+}
+
+fn updates(spec: &RunSpec) -> String {
+    let work = match spec.local.steps {
+        Some(steps) if spec.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd) => {
+            format!("{} on sampled records", count(steps.into(), "step"))
+        }
+        Some(steps) => format!("{} on batches of {}", count(steps.into(), "step"), spec.local.batch),
+        None => format!("{} over the records", count(spec.local.epochs.into(), "epoch")),
+    };
+    let rounds = count(spec.rounds, "round");
+    if spec.pipeline().is_asynchronous() {
+        return format!("Model updates for up to {rounds}, possibly several a round, each from {work}.");
+    }
+    format!("A model update in each of up to {rounds}, from {work}.")
+}
+
+/// Describes how a single update is protected from the coordinator.
+fn protection(spec: &RunSpec) -> String {
+    let noise = if spec.has_local_noise() {
+        "This worker adds noise before an update leaves."
+    } else if spec.has_noise_shares() && spec.pipeline().is_masked() {
+        "This worker adds a share of the noise, which protects only the sum."
+    } else if spec.has_noise_shares() {
+        "This worker adds only a share of the noise, which does not protect its update from the coordinator."
+    } else if spec.has_central_noise() {
+        "No noise is added at this site. The coordinator is trusted to add it later."
+    } else {
+        "No noise is added."
+    };
+    let masks = if spec.pipeline().is_masked() {
+        format!("Updates are masked: the coordinator sees only sums of at least {}.", spec.required_updates())
+    } else if spec.has_local_noise() {
+        "Updates are not masked.".to_owned()
+    } else {
+        "Updates are not masked: the coordinator sees each one, with the number of records and the training loss."
+            .to_owned()
+    };
+    let risk = if spec.charges_workers() { "" } else { " The operator may be able to reconstruct records." };
+    format!("{masks} {noise}{risk}")
+}
+
+fn guarantee(spec: &RunSpec, privacy: &PrivacySpec) -> String {
+    let unit = match privacy.unit() {
+        PrivacyUnit::Record => "each record",
+        PrivacyUnit::Client => "this site's data as a whole",
+    };
+    let amount = match privacy.noise() {
+        NoiseLevel::Epsilon(epsilon) => format!("ε = {epsilon}"),
+        NoiseLevel::Multiplier(multiplier) => match epsilon_of_multiplier(spec, privacy) {
+            Some(epsilon) => format!("ε = {:.2}", (epsilon * 100.0).ceil() / 100.0),
+            None => format!("noise multiplier {} (the run file sets no limit on ε)", multiplier.get()),
+        },
+    };
+    format!("Differential privacy for {unit}: {amount} at δ = {:e} over the whole run.", privacy.delta())
+}
+
+/// Computes the ε of a whole run, for mechanisms in which it does not depend on the model's size.
+fn epsilon_of_multiplier(spec: &RunSpec, privacy: &PrivacySpec) -> Option<f64> {
+    use MechanismKind::{CentralGaussian, DpSgd, LocalGaussian};
+    if !matches!(privacy.mechanism(), CentralGaussian | DpSgd | LocalGaussian) {
+        return None;
+    }
+    let plan = RunPlan::from_validated(spec.clone(), Target::for_mode(spec.mode)).ok()?;
+    Some(privacy.plan(plan.privacy_dimensions(1)).ok()?.whole.epsilon)
+}
+
+fn scores(config: &Config, spec: &RunSpec) -> String {
+    let details = if spec.evaluation.details {
+        ", a confusion matrix and histograms of the model's outputs"
+    } else {
+        ""
+    };
+    let shown = if config.tells_scores { " They are shown under this worker's name." } else { "" };
+    let when = match spec.evaluation.every {
+        _ if spec.pipeline().is_evaluation() => "once".to_owned(),
+        1 => "after every round".to_owned(),
+        every => format!("every {every} rounds and after the last"),
+    };
+    format!(
+        "Scores on your held-out records, without noise, {when}: their number, loss and metrics{details}.{shown}"
+    )
+}
+
+fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+fn quote(text: &str) -> String {
+    format!("\"{}\"", escape(text, NAME_CHARS))
+}
+
+/// Escapes quotes and every character that is not printable, and cuts the text after `limit` characters.
+fn escape(text: &str, limit: usize) -> String {
+    let shown: String = text.chars().take(limit).collect();
+    let rest = if shown.len() < text.len() { "… (cut; --json has all of it)" } else { "" };
+    format!("{}{rest}", shown.escape_debug())
+}

@@ -1,0 +1,113 @@
+//! Consent rules, as pure functions of the policy, the run and the owner's decision.
+
+use super::store::ConsentDecision;
+use crate::{
+    message::CoordinatorCommand,
+    policy::{AllowedRuns, SitePolicy},
+};
+use identity::SubmitterKey;
+use proto::{approval::covers, limits::SIGNED_SPEC_BYTES, spec::RunSpec, v1::RunSignature};
+
+/// Whether the site takes part in a run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ConsentVerdict {
+    /// The site takes part. `submitter` is the listed key that signed the run.
+    Accepted { submitter: Option<SubmitterKey> },
+    /// The owner has to decide.
+    Pending,
+    /// The site does not take part. The reason is sent to the coordinator.
+    Refused(String),
+}
+
+/// Returns the key that signed `spec`, or that signed the run file from which `spec` was completed.
+pub(super) fn signer(spec: &RunSpec, signature: &RunSignature) -> Option<SubmitterKey> {
+    let key: SubmitterKey = signature.key.parse().ok()?;
+    let is_valid =
+        signature.spec.len() <= SIGNED_SPEC_BYTES && key.verifies(&signature.spec, &signature.signature);
+    (is_valid && covers(&RunSpec::from_json(&signature.spec).ok()?, spec)).then_some(key)
+}
+
+pub(super) fn is_listed(policy: &SitePolicy, key: SubmitterKey) -> bool {
+    policy.submitters.iter().any(|listed| listed.parse() == Ok(key))
+}
+
+/// Applies `policy.submitters`, and returns the listed key that has signed the run.
+pub(super) fn check_signature(
+    policy: &SitePolicy,
+    spec: &RunSpec,
+    signature: Option<&RunSignature>,
+) -> Result<Option<SubmitterKey>, String> {
+    if policy.submitters.is_empty() {
+        return Ok(None);
+    }
+    let Some(signature) = signature else {
+        if spec.pipeline().is_gossip() {
+            return Err(
+                "this site takes part only in signed runs; use `starling peer propose --signing-key`"
+                    .to_owned(),
+            );
+        }
+        return Err("this site takes part only in signed runs and has received no signature; use `starling run submit \
+                    --signing-key` or `starling run sign`, and upgrade an older coordinator or relay"
+            .to_owned());
+    };
+    match signer(spec, signature) {
+        Some(key) if is_listed(policy, key) => Ok(Some(key)),
+        Some(key) => Err(format!(
+            "the run is signed by {key}, which this site's owner has not listed under `policy.submitters`"
+        )),
+        None => Err(
+            "the signature is not valid for the run's current settings; sign them with `starling run sign`"
+                .to_owned(),
+        ),
+    }
+}
+
+/// Applies the owner's decision to a run that has passed the signature check.
+pub(super) fn decide(
+    policy: &SitePolicy,
+    spec: &RunSpec,
+    submitter: Option<SubmitterKey>,
+    decision: Option<&ConsentDecision>,
+) -> ConsentVerdict {
+    let needs_approval = policy.runs == AllowedRuns::Approved;
+    // Where runs need no approval, a changed run must not escape its refusal.
+    let applies = |decision: &&ConsentDecision| !needs_approval || covers(&decision.request.spec, spec);
+    match decision.filter(applies) {
+        Some(ConsentDecision { is_approved: false, .. }) => {
+            ConsentVerdict::Refused("this site's owner has refused the run".to_owned())
+        }
+        None if needs_approval => ConsentVerdict::Pending,
+        _ => ConsentVerdict::Accepted { submitter },
+    }
+}
+
+/// Returns whether the run file allows the coordinator to request scores from workers.
+pub(super) fn asks_for_scores(spec: &RunSpec) -> bool {
+    spec.evaluation.federated && spec.evaluation.every > 0
+}
+
+/// Returns whether the run file allows the coordinator to request initial weights from a worker.
+pub(super) fn asks_for_weights(spec: &RunSpec) -> bool {
+    spec.external().is_some_and(|model| model.tensors.is_empty())
+}
+
+/// Returns a refusal if the job's own run file does not call for the job. Such a job would release something
+/// that the owner was not shown and the submitter did not sign.
+pub(crate) fn unplanned_job(command: &CoordinatorCommand) -> Option<CoordinatorCommand> {
+    let (run, round, what) = match command {
+        CoordinatorCommand::Assign(job) if job.round >= job.spec.rounds => {
+            (&job.run, job.round, "this round")
+        }
+        CoordinatorCommand::Evaluate(job) if !asks_for_scores(&job.spec) || job.round >= job.spec.rounds => {
+            (&job.run, job.round, "this evaluation")
+        }
+        CoordinatorCommand::Open(job) if !job.spec.asks_for_schema() && !asks_for_weights(&job.spec) => {
+            (&job.run, 0, "statistics or initial weights")
+        }
+        _ => return None,
+    };
+    let detail =
+        format!("the run file does not call for {what}, so the owner's consent does not cover the job");
+    Some(CoordinatorCommand::Unusable { run: run.clone(), round, detail })
+}

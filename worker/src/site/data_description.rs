@@ -1,0 +1,187 @@
+//! Describes a worker's data before the first round of a run without a schema. The description has names,
+//! kinds and exact sums, but never a cell.
+//!
+//! The difference between two sums can reveal a single added record. The worker therefore stores each
+//! column's description and repeats it until more than a few values have changed. Data with a privacy budget
+//! is never described, because exact sums are not private.
+
+use crate::Config;
+use data::{AnalysisTables, DataSource, DescriptionHistory};
+use proto::{
+    names::WorkerName,
+    spec::{ColumnSelection, DataSpec, schema::SiteDescription},
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, Write},
+    path::{Path, PathBuf},
+};
+use training::TrainError;
+
+/// Maximum number of variants of one image data set that are described. Differences between more variants
+/// could reveal single images.
+const FORMS_MAX: usize = 64;
+/// File in the state directory that stores the descriptions sent so far.
+const FILE: &str = "told.json";
+/// File in the same directory with the [`DescriptionHistory`] of each data set.
+const HISTORY_FILE: &str = "description-history.json";
+
+/// Produces descriptions of a worker's data sets.
+#[derive(Debug, Clone)]
+pub(crate) struct DataDescriber {
+    worker: WorkerName,
+    sources: BTreeMap<String, DataSource>,
+    file: PathBuf,
+}
+
+/// Names of the data sets that a worker can describe.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct DescribableDatasets {
+    /// Data sets that need a schema to be read correctly.
+    pub(crate) needy: Vec<String>,
+    /// Data sets that are described only if those of other workers need a schema.
+    pub(crate) others: Vec<String>,
+}
+
+/// Descriptions sent so far, by data set.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct SentDescriptions(BTreeMap<String, Vec<SiteDescription>>);
+
+impl DataDescriber {
+    pub(crate) fn new(config: &Config) -> Self {
+        let mut sources = if config.describes_data { config.datasets.clone() } else { BTreeMap::new() };
+        sources.retain(|name, _| !config.budgets.contains_key(name));
+        Self { worker: config.name.clone(), sources, file: config.state_dir.join(FILE) }
+    }
+
+    /// Lists the data sets that can be described. Reads text sources, because their characters determine
+    /// whether they need a schema.
+    pub(crate) fn names(&self) -> DescribableDatasets {
+        let sources = self.sources.iter().filter(|(_, source)| source.negotiates_schema());
+        let (needy, others): (Vec<_>, Vec<_>) = sources.partition(|(_, source)| source.needs_schema());
+        let names = |sources: Vec<(&String, &DataSource)>| {
+            sources.into_iter().map(|(name, _)| name.clone()).collect()
+        };
+        DescribableDatasets { needy: names(needy), others: names(others) }
+    }
+
+    /// Reads a run's data and describes it as JSON. For an analysis, only its `columns` are described.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read or the description cannot be stored.
+    pub(crate) fn describe(
+        &self,
+        run: &DataSpec,
+        columns: Option<&ColumnSelection>,
+    ) -> Result<String, TrainError> {
+        let source =
+            self.sources.get(&run.name).filter(|source| source.negotiates_schema()).ok_or_else(|| {
+                TrainError::Data(format!("this worker does not describe data set `{}`", run.name))
+            })?;
+        let mut sent: SentDescriptions = read(&self.file)?;
+        let before = sent.0.entry(run.name.clone()).or_default();
+        let history_file = self.file.with_file_name(HISTORY_FILE);
+        let mut histories: BTreeMap<String, DescriptionHistory> = read(&history_file)?;
+        let history = histories.entry(run.name.clone()).or_default();
+        if let Some(columns) = columns {
+            let sites = history.describe_columns(
+                &AnalysisTables::open(source)?,
+                columns,
+                self.worker.as_str(),
+                before,
+            )?;
+            write(&history_file, &histories)?;
+            return serde_json::to_string(&sites).map_err(|error| history_file_error(&self.file, &error));
+        }
+        let sites = history.describe(source, run, self.worker.as_str(), before)?;
+        let mut known = sites.clone();
+        known.extend(before.iter().filter(|old| !sites.iter().any(|site| site.replaces(old))).cloned());
+        if *before != known {
+            if known.len() > FORMS_MAX && known.len() > sites.len() {
+                let text = format!("this worker has already described `{}` in {FORMS_MAX} forms", run.name);
+                return Err(TrainError::Data(text));
+            }
+            *before = known;
+            write(&self.file, &sent)?;
+        }
+        write(&history_file, &histories)?;
+        serde_json::to_string(&sites).map_err(|error| history_file_error(&self.file, &error))
+    }
+}
+
+pub(crate) fn read<T: Default + DeserializeOwned>(file: &Path) -> Result<T, TrainError> {
+    match fs::read(file) {
+        Ok(text) => serde_json::from_slice(&text).map_err(|error| history_file_error(file, &error)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) => Err(history_file_error(file, &error)),
+    }
+}
+
+pub(crate) fn write(file: &Path, content: &impl Serialize) -> Result<(), TrainError> {
+    let text = serde_json::to_vec(content).map_err(|error| history_file_error(file, &error))?;
+    files::replace_file(file, files::SECRET, |out| out.write_all(&text))
+        .map_err(|error| history_file_error(file, &error))
+}
+
+/// Builds the error for an unusable history file. Without the earlier descriptions, a new one could reveal
+/// single rows.
+fn history_file_error(file: &Path, error: &dyn std::fmt::Display) -> TrainError {
+    TrainError::Source {
+        text: format!("{}: {error}", file.display()),
+        without_cells: "this worker cannot read or write its record of earlier descriptions and analyses"
+            .to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn describe(folder: &std::path::Path, rows: usize) -> String {
+        let line = |row: usize| format!("{},{}\n", row % 7, row % 2);
+        let table: String = std::iter::once("x,ill\n".to_owned()).chain((0..rows).map(line)).collect();
+        fs::write(folder.join("t.csv"), table).unwrap();
+        let source = serde_json::json!({"kind": "table", "path": folder.join("t.csv"), "label": "ill"});
+        let descriptions = DataDescriber {
+            worker: "w".parse().unwrap(),
+            sources: BTreeMap::from([("t".to_owned(), serde_json::from_value(source).unwrap())]),
+            file: folder.join(FILE),
+        };
+        assert_eq!(descriptions.names().needy, ["t"]);
+        descriptions.describe(&DataSpec { name: "t".into(), ..DataSpec::default() }, None).unwrap()
+    }
+
+    #[test]
+    fn a_text_needs_a_schema_only_for_characters_outside_the_default_alphabet() {
+        let folder = tempfile::tempdir().unwrap();
+        let source = |name: &str, text: &str| {
+            fs::write(folder.path().join(name), text.repeat(20)).unwrap();
+            let source = serde_json::json!({"kind": "text", "path": folder.path().join(name), "key": "none"});
+            (name.to_owned(), serde_json::from_value(source).unwrap())
+        };
+        let descriptions = DataDescriber {
+            worker: "w".parse().unwrap(),
+            sources: BTreeMap::from([source("en", "a bee\n"), source("ru", "щука\n")]),
+            file: folder.path().join(FILE),
+        };
+        assert_eq!(
+            descriptions.names(),
+            DescribableDatasets { needy: vec!["ru".into()], others: vec!["en".into()] }
+        );
+        let describe_data =
+            |name: &str| descriptions.describe(&DataSpec { name: name.into(), ..DataSpec::default() }, None);
+        assert_eq!(describe_data("ru").unwrap(), r#"[{"site":"w","characters":"\nакущ"}]"#);
+        assert_eq!(describe_data("en").unwrap(), r#"[{"site":"w","characters":"\n abe"}]"#);
+    }
+
+    #[test]
+    fn one_more_row_reveals_nothing_new() {
+        let folder = tempfile::tempdir().unwrap();
+        let first = describe(folder.path(), 40);
+        assert_eq!(describe(folder.path(), 41), first);
+        assert_ne!(describe(folder.path(), 60), first);
+        assert_eq!(describe(folder.path(), 41), first, "older versions count too");
+    }
+}

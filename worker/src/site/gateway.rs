@@ -1,0 +1,209 @@
+//! Controls what leaves the site.
+//!
+//! Everything that depends on the site's records is written to the disclosure record before a job sends it.
+//! Failure messages are reduced to what the owner allows.
+
+use super::{JobError, privacy_account::PrivacySpent, spec_error};
+use crate::{
+    Config,
+    admission::{AdmittedJob, JobKind, admit_on},
+    disclosures::{Disclosure, DisclosureKind, DisclosureLog},
+};
+use proto::{
+    digest::Digest,
+    names::RunId,
+    spec::{
+        ModelSpec, RunSpec,
+        plan::{RunPlan, Target},
+    },
+    v1::{self, DeclineReason},
+};
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::task::spawn_blocking;
+
+/// The only message that a site which hides failures sends about a failure that may depend on its data.
+pub(crate) const HIDDEN_FAILURE: &str =
+    "this site cannot do the job; its owner finds the cause in the worker's log";
+
+/// Admits jobs and records what they disclose.
+#[derive(Clone)]
+pub(crate) struct DisclosureGateway {
+    target: Target,
+    config: Arc<Config>,
+    log: Arc<Mutex<DisclosureLog>>,
+}
+
+/// Proof that a job was admitted. A job needs it to record, and therefore to send, anything.
+#[derive(Clone)]
+pub(crate) struct JobPermit {
+    config: Arc<Config>,
+    log: Arc<Mutex<DisclosureLog>>,
+    run: RunId,
+    /// `None` before the first round.
+    round: Option<u64>,
+    pub(crate) plan: RunPlan,
+    submitter: Option<String>,
+    /// The coordinator's address, or the peers or the identity that a peer sends to.
+    recipient: String,
+}
+
+/// A disclosure that is about to be sent.
+#[derive(Debug)]
+pub(crate) struct PendingDisclosure {
+    kind: DisclosureKind,
+    bytes: u64,
+    digest: Digest,
+    spent: Option<PrivacySpent>,
+    text: Option<String>,
+}
+
+impl PendingDisclosure {
+    /// Describes a release of vectors by their size and digest.
+    pub(crate) fn vectors(
+        kind: DisclosureKind,
+        bytes: u64,
+        digest: Digest,
+        spent: Option<PrivacySpent>,
+    ) -> Self {
+        Self { kind, bytes, digest, spent, text: None }
+    }
+
+    /// Describes the release of an evaluation report.
+    pub(crate) fn scores(report: &v1::EvaluationReport) -> Self {
+        let v1::EvaluationReport { predictions, correct, loss_sum, .. } = report;
+        let mut parts = vec![format!("{predictions} predictions, {correct} correct, summed loss {loss_sum}")];
+        parts.extend(report.metrics.iter().map(|metric| metric.name.clone()));
+        let others = [
+            (report.personal.is_some(), "scores of the personal model"),
+            (!report.confusion.is_empty(), "confusion matrix"),
+            (!report.calibration.is_empty(), "calibration sums"),
+            (!report.scores.is_empty(), "score histograms"),
+        ];
+        parts.extend(others.into_iter().filter(|(is_sent, _)| *is_sent).map(|(_, name)| name.to_owned()));
+        let encoded = proto::metrics::encode_report(report);
+        let text = Some(parts.join("; "));
+        let digest = Digest::hash(&encoded);
+        Self { kind: DisclosureKind::Scores, bytes: encoded.len() as u64, digest, spent: None, text }
+    }
+
+    /// Adds a description of the content for the owner.
+    pub(crate) fn described(self, text: String) -> Self {
+        Self { text: Some(text), ..self }
+    }
+
+    /// Describes a release of text. The disclosure record keeps a copy.
+    pub(crate) fn text(kind: DisclosureKind, text: &str) -> Self {
+        let digest = Digest::hash(text.as_bytes());
+        Self { kind, bytes: text.len() as u64, digest, spent: None, text: Some(text.to_owned()) }
+    }
+}
+
+impl DisclosureGateway {
+    pub(crate) fn new(config: &Config, target: Target) -> Self {
+        let log = Arc::new(Mutex::new(DisclosureLog::new(&config.state_dir)));
+        Self { target, config: Arc::new(config.clone()), log }
+    }
+
+    /// Returns a gateway that writes to the same record, but admits jobs under another configuration.
+    pub(crate) fn with_config(&self, config: Arc<Config>) -> Self {
+        Self { config, ..self.clone() }
+    }
+
+    /// Admits a job or returns the refusal.
+    pub(crate) fn admit(
+        &self,
+        run: &RunId,
+        round: u64,
+        spec: &Arc<RunSpec>,
+        kind: JobKind,
+    ) -> Result<JobPermit, JobError> {
+        let AdmittedJob { submitter } = admit_on(self.target, &self.config, run, spec, kind)
+            .map_err(|refusal| JobError::Declined(refusal.reason, refusal.detail))?;
+        let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
+        Ok(JobPermit {
+            config: Arc::clone(&self.config),
+            log: Arc::clone(&self.log),
+            run: run.clone(),
+            round: is_in_round.then_some(round),
+            plan: RunPlan::from_validated(Arc::clone(spec), self.target).map_err(spec_error)?,
+            submitter,
+            recipient: self.config.coordinator.clone(),
+        })
+    }
+}
+
+impl JobPermit {
+    /// Returns the kind of disclosure that the job's upload is.
+    pub(crate) fn upload_kind(&self) -> DisclosureKind {
+        if self.plan.pipeline().is_analysis() { DisclosureKind::Answer } else { DisclosureKind::Update }
+    }
+
+    /// Names the one recipient of the job's releases.
+    pub(crate) fn sending_to(self, recipient: String) -> Self {
+        Self { recipient, ..self }
+    }
+
+    /// Returns false for a benchmark's `flat` model at a site without data, which discloses nothing.
+    pub(crate) fn discloses(&self) -> bool {
+        !(matches!(self.plan.spec().model, ModelSpec::Flat { .. }) && self.config.datasets.is_empty())
+    }
+
+    /// Writes a release to the disclosure record. It must not be sent if that fails.
+    pub(crate) async fn record(&self, release: PendingDisclosure) -> Result<(), JobError> {
+        if !self.discloses() {
+            return Ok(());
+        }
+        let permit = self.clone();
+        spawn_blocking(move || permit.record_blocking(release)).await.map_err(|_| JobError::Cancelled)?
+    }
+
+    /// Like [`Self::record`], on a thread that may block.
+    pub(crate) fn record_blocking(&self, release: PendingDisclosure) -> Result<(), JobError> {
+        self.write(release).map_err(|error| {
+            let folder = self.config.state_dir.display();
+            tracing::error!(%error, "cannot write the disclosure record in {folder}; nothing is sent until it can");
+            JobError::Declined(DeclineReason::State, "this worker cannot write its disclosure record".to_owned())
+        })
+    }
+
+    /// Converts a failure that may depend on the data into the refusal that the owner allows, and records
+    /// that refusal.
+    pub(crate) async fn disclose(&self, ended: JobError) -> JobError {
+        let JobError::Failed(reason, detail) = ended else { return ended };
+        let (reason, detail) = if self.config.hides_failures() {
+            tracing::warn!(run = %self.run, cause = detail, "the job failed; the cause stays at this site");
+            (DeclineReason::Data, HIDDEN_FAILURE.to_owned())
+        } else {
+            (reason, detail)
+        };
+        let recorded = self.record(PendingDisclosure::text(DisclosureKind::Failure, &detail)).await;
+        recorded.err().unwrap_or(JobError::Declined(reason, detail))
+    }
+
+    fn write(&self, release: PendingDisclosure) -> std::io::Result<()> {
+        let PendingDisclosure { kind, bytes, digest, spent, mut text } = release;
+        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let run_file = self.plan.spec().to_json();
+        log.store(&run_file)?;
+        if let Some(statistics) = text.take_if(|_| kind == DisclosureKind::Statistics) {
+            log.store(&statistics)?;
+        }
+        log.append(&Disclosure {
+            time: super::unix_time(),
+            coordinator: self.recipient.clone(),
+            run: self.run.to_string(),
+            round: self.round,
+            kind,
+            data: self.config.ledger_name(self.plan.spec()),
+            run_file: Digest::hash(run_file.as_bytes()),
+            submitter: self.submitter.clone(),
+            bytes,
+            digest,
+            masked: matches!(kind, DisclosureKind::Update | DisclosureKind::Answer)
+                && self.plan.pipeline().is_masked(),
+            epsilon: spent.map(|spent| spent.epsilon),
+            delta: spent.map(|spent| spent.delta),
+            message: text,
+        })
+    }
+}

@@ -1,0 +1,58 @@
+//! The site layer: the owner's controls on what a job may read and send, and the site's own records.
+//!
+//! It knows no transport. The coordinator session (`driver`) and the gossip node (`peer`) both run their jobs through it.
+//! A job is admitted by `gateway`, checked against the data by `jobs`, charged by `privacy_account`, and written to
+//! `disclosures` before anything is sent.
+
+pub mod admission;
+pub mod budget;
+pub mod consent;
+pub(crate) mod data_description;
+pub mod disclosures;
+pub(crate) mod gateway;
+pub(crate) mod jobs;
+pub mod ledger;
+pub(crate) mod limits;
+pub mod policy;
+pub(crate) mod privacy_account;
+pub mod results;
+mod settings;
+
+use crate::message::decline_reason;
+use proto::{spec::SpecError, v1::DeclineReason};
+use std::time::SystemTime;
+use training::TrainError;
+
+/// Reason why a job did not complete.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum JobError {
+    /// The job is obsolete or the process is stopping.
+    #[error("cancelled")]
+    Cancelled,
+    /// The job is declined for a reason that does not depend on the site's records.
+    #[error("{1}")]
+    Declined(DeclineReason, String),
+    /// The job failed in a way that may depend on the site's records. It may only be reported through
+    /// [`gateway::JobPermit::disclose`].
+    #[error("{1}")]
+    Failed(DeclineReason, String),
+}
+
+impl From<TrainError> for JobError {
+    fn from(error: TrainError) -> Self {
+        if let TrainError::Source { text, .. } = &error {
+            // Log the full text locally only, because it may quote a cell.
+            tracing::warn!("the data cannot be read: {text}");
+        }
+        decline_reason(&error).map_or(Self::Cancelled, |reason| Self::Failed(reason, error.without_cells()))
+    }
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+pub(crate) fn spec_error(error: SpecError) -> JobError {
+    JobError::Declined(DeclineReason::Spec, error.to_string())
+}
+
+pub(crate) fn unix_time() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}

@@ -1,0 +1,148 @@
+//! Privacy accounting for rounds in which the worker adds noise itself.
+//!
+//! The worker stores the noised upload, never the noise key. The key comes from the operating system and
+//! exists only in memory during the local run. The upload is first made durable, then charged to the ledger
+//! under its digest, and only then sent. A crash before the first step repeats the training with new noise at
+//! no cost, because nothing was released. After a later crash the same bytes are resent and charged only
+//! once.
+//!
+//! The coordinator is not trusted to choose the noise. The plan, the noise and the cost derive from the run
+//! file and the model.
+
+use super::JobError;
+use crate::{
+    Config,
+    budget::{PrivacyBudgets, RunCost},
+    ledger::{LedgerError, PrivacyCharge},
+};
+use proto::{
+    digest::Digest,
+    names::RunId,
+    spec::{RunSpec, plan::RunPlan},
+    v1::DeclineReason,
+};
+use std::sync::Arc;
+use training::{LocalNoise, PrivacyPlan, generate_key};
+
+/// Smallest noise multiplier that exempts an update from the minimum number of records. One step at this
+/// multiplier costs an ε of about 90. Without a floor, negligible noise would bypass the minimum.
+const MIN_NOISE_MULTIPLIER: f64 = 0.1;
+
+/// Ledgers, budgets, and the privacy plan of the last run.
+pub(crate) struct PrivacyAccount {
+    config: Config,
+    budgets: PrivacyBudgets,
+    last: Option<(Arc<RunSpec>, usize, Option<Arc<PrivacyPlan>>)>,
+}
+
+/// A ledger's total privacy spending after a release.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PrivacySpent {
+    pub(crate) epsilon: f64,
+    pub(crate) delta: f64,
+}
+
+impl From<LedgerError> for JobError {
+    fn from(error: LedgerError) -> Self {
+        Self::Declined(DeclineReason::Privacy, error.to_string())
+    }
+}
+
+impl PrivacyAccount {
+    pub(crate) fn open(config: &Config) -> Result<Self, LedgerError> {
+        Ok(Self { config: config.clone(), budgets: PrivacyBudgets::open(config)?, last: None })
+    }
+
+    fn plan(&mut self, run: &RunPlan, length: usize) -> Result<Option<Arc<PrivacyPlan>>, JobError> {
+        let spec = run.spec();
+        if let Some((_, _, plan)) = self.last.as_ref().filter(|(of, l, _)| of == spec && *l == length) {
+            return Ok(plan.clone());
+        }
+        let made = PrivacyPlan::from_plan(run, length);
+        let made = made.map_err(|error| JobError::Declined(DeclineReason::Spec, error.to_string()))?;
+        let plan = made.map(Arc::new);
+        self.last = Some((Arc::clone(spec), length, plan.clone()));
+        Ok(plan)
+    }
+
+    /// Generates the noise key for one local run, if this worker adds local noise in it.
+    pub(crate) fn local_noise(
+        &mut self,
+        run: &RunPlan,
+        length: usize,
+    ) -> Result<Option<LocalNoise>, JobError> {
+        let plan = self.plan(run, length)?.filter(|plan| plan.is_local());
+        let Some(plan) = plan else { return Ok(None) };
+        Ok(Some(LocalNoise::new(plan, generate_key()?)))
+    }
+
+    /// Checks that the whole run fits the remaining budget and reserves it. The model has `length`
+    /// parameters.
+    pub(crate) fn admit(
+        &mut self,
+        id: &RunId,
+        round: u64,
+        run: &RunPlan,
+        length: usize,
+    ) -> Result<(), JobError> {
+        let Some(plan) = self.plan(run, length)? else { return Ok(()) };
+        let multiplier = plan.numbers().noise_multiplier.get();
+        if multiplier < MIN_NOISE_MULTIPLIER && self.config.effective_policy().min_records > 1 {
+            let detail = format!(
+                "a noise multiplier of {multiplier} hides no record, and this site has a minimum number of records \
+                 (`policy.min_records`); use at least {MIN_NOISE_MULTIPLIER}, or leave [privacy] out"
+            );
+            return Err(JobError::Declined(DeclineReason::Privacy, detail));
+        }
+        let cost = self.cost(id, round, run.spec(), &plan);
+        self.budgets.reserve(&cost, super::unix_time())?;
+        Ok(self.budgets.admit_round(&cost.round)?)
+    }
+
+    /// Charges an upload before it is sent. Resending it costs nothing more. Returns `None` if the run does
+    /// not charge this worker.
+    pub(crate) fn charge(
+        &mut self,
+        id: &RunId,
+        round: u64,
+        run: &RunPlan,
+        length: usize,
+        digest: Digest,
+    ) -> Result<Option<PrivacySpent>, JobError> {
+        let Some(plan) = self.plan(run, length)? else { return Ok(None) };
+        let cost = self.cost(id, round, run.spec(), &plan);
+        let delta = plan.spec().delta();
+        let epsilon = self.budgets.charge(&cost, &digest.to_string(), delta, super::unix_time())?;
+        Ok(Some(PrivacySpent { epsilon, delta }))
+    }
+
+    /// Returns the total of a private run's ledger so far.
+    pub(crate) fn spent(&self, spec: &RunSpec) -> Option<PrivacySpent> {
+        let delta = spec.privacy.as_ref()?.delta();
+        Some(PrivacySpent { epsilon: self.budgets.epsilon(&self.config.ledger_name(spec), delta), delta })
+    }
+
+    /// Frees the budget that a run has reserved and not spent.
+    pub(crate) fn release(&mut self, run: &RunId) -> Result<(), JobError> {
+        Ok(self.budgets.release(run.as_str())?)
+    }
+
+    fn cost(&self, id: &RunId, round: u64, spec: &RunSpec, plan: &PrivacyPlan) -> RunCost {
+        let privacy = plan.spec();
+        let round = PrivacyCharge {
+            dataset: self.config.ledger_name(spec),
+            run: id.to_string(),
+            round: round + 1,
+            unit: privacy.unit(),
+            adjacency: privacy.adjacency(),
+            event: plan.cost().clone(),
+            gates: plan.numbers().gate.into_iter().collect(),
+        };
+        let cap = privacy.participation().map_or(u64::MAX, |cap| cap.most.get());
+        RunCost {
+            round,
+            rounds: spec.rounds.min(cap),
+            is_custom: spec.external().is_some() && !spec::pretrained::is_pretrained(spec),
+        }
+    }
+}
