@@ -30,7 +30,7 @@ const DATABASE: &str = "starling.redb";
 /// The backup is a data directory. To restore it, start a coordinator with the backup as `data_dir`. Later
 /// backups to the same folder are incremental. A backup contains models and token digests, so protect it like
 /// the original. Do not copy a running coordinator's files in any other way, except with a snapshot of the
-/// whole volume.
+/// whole volume. After a restore, private runs wait for the sites: see `starling privacy ledger reconcile`.
 ///
 /// JSON fields: folder, runs, vectors, new_vectors, bytes.
 #[derive(Debug, clap::Args)]

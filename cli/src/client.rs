@@ -276,10 +276,13 @@ impl OperatorConnection {
         Err(CommandError::new(FailureCode::NotFound, format!("no worker `{worker}`; {known}")))
     }
 
-    pub(crate) async fn ledgers(&mut self, dataset: &str) -> Result<Vec<v1::Ledger>, CommandError> {
+    pub(crate) async fn ledgers(
+        &mut self,
+        dataset: &str,
+    ) -> Result<proto::current::LedgerList, CommandError> {
         let request = v1::ReadLedgersRequest { dataset: dataset.to_owned() };
         let reply = self.client.read_ledgers(request_with_deadline(request)).await;
-        reply.map(|reply| reply.into_inner().ledgers).map_err(|status| self.failure(&status))
+        reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
     pub(crate) async fn reset_ledger(
@@ -346,7 +349,7 @@ pub(crate) fn failure(url: &str, status: &Status) -> CommandError {
 }
 
 /// Wraps a message in a unary request with the protocol's standard deadline.
-fn request_with_deadline<T>(message: T) -> Request<T> {
+pub(crate) fn request_with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limits::CALL);
     request

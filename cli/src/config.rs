@@ -78,6 +78,11 @@ impl ConfigLayers {
         self.extract().map(::worker::Settings::into_released)
     }
 
+    /// Returns the folder of a peer's ledgers, if it is not the state directory.
+    pub(crate) fn ledger_dir(&self) -> Option<std::path::PathBuf> {
+        self.0.extract_inner("ledger_dir").ok()
+    }
+
     /// Deserialises the keys in `own` into `A` and all other keys into `B`. Both must deny unknown fields,
     /// which rules out `#[serde(flatten)]`.
     pub(crate) fn extract_split<A, B>(&self, own: &[&'static str]) -> Result<(A, B), CommandError>

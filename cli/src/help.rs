@@ -218,6 +218,9 @@ starling privacy ledger show ward --state-dir state
 starling privacy ledger export ward --out ledger.jsonl
 [privacy ledger reset]
 starling privacy ledger reset ward --reason 'all records were replaced'
+[privacy ledger reconcile]
+starling privacy ledger reconcile
+starling privacy ledger reconcile --override 'the site north has closed'
 [privacy release]
 starling privacy release --data ward.csv --state-dir state --name n --what records --deviation 10
 [doctor]

@@ -121,6 +121,11 @@ pub(crate) fn configure(
             "a relay has no dashboard, because its upstream coordinator shows the runs; remove [page]",
         ));
     }
+    if !config.added_keys().budgets().is_empty() {
+        return Err(CommandError::usage(
+            "a relay keeps no privacy ledger; move [budgets] to the coordinator or the workers",
+        ));
+    }
     let RelaySettings { name, identity, token, token_file, listen, data_dir, plaintext, insecure, .. } =
         settings;
     let serving = coordinator::CoordinatorSettings {

@@ -1,8 +1,10 @@
 //! The coordinator's configuration and its defaults.
 
+use privacy::PrivacyBudget;
+use proto::spec::{RunSpec, SpecError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf};
+use std::{collections::BTreeMap, net::SocketAddr, num::NonZeroU64, path::PathBuf};
 
 /// All settings of a coordinator, or of the part of a relay that serves workers. Deserialise them, or convert a [`Config`].
 pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
@@ -11,7 +13,30 @@ pub type Settings = proto::spec::added_keys::ExtendedConfig<Config, AddedKeys>;
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct AddedKeys {}
+pub struct AddedKeys {
+    /// The privacy budget of each data set, which all runs on it share. A data set with a budget accepts only runs
+    /// with `[privacy]`. Not allowed on a relay. Default: none.
+    budgets: BTreeMap<String, PrivacyBudget>,
+}
+
+impl AddedKeys {
+    /// Returns the standing privacy budgets, by data set.
+    pub fn budgets(&self) -> &BTreeMap<String, PrivacyBudget> {
+        &self.budgets
+    }
+
+    /// Rejects a run without noise on a data set that has a budget, because its cost has no bound.
+    pub(crate) fn check_budgeted(&self, spec: &RunSpec) -> Result<(), SpecError> {
+        let name = &spec.data.name;
+        if !spec.pipeline().is_private() && self.budgets.contains_key(name) {
+            let problem = format!(
+                "the coordinator has a privacy budget for `{name}`; add a [privacy] section with `run_epsilon`"
+            );
+            return Err(SpecError::new("privacy", problem));
+        }
+        Ok(())
+    }
+}
 
 /// The coordinator's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]

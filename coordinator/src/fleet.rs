@@ -11,7 +11,7 @@ use crate::{
     store::{Store, StoreError, StoreSnapshot},
 };
 use proto::{
-    current::CoordinatorMessage,
+    current::{CoordinatorMessage, coordinator_message::Body},
     digest::Digest,
     event::RunEvent,
     limits,
@@ -303,11 +303,31 @@ impl Fleet {
         self.has_capability(worker, proto::RELAYED)
     }
 
+    /// Returns the workers among `names` that did not support an optional feature when they were last connected.
+    pub(crate) fn lacking<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a String>,
+        feature: &str,
+    ) -> Vec<String> {
+        let workers = lock(&self.workers);
+        let lacks = |name: &&String| {
+            workers.get(*name).is_some_and(|known| known.offers.capabilities.iter().all(|has| has != feature))
+        };
+        names.into_iter().filter(lacks).cloned().collect()
+    }
+
     /// Returns whether a worker is connected and supports an optional feature.
     pub(crate) fn has_capability(&self, worker: &str, feature: &str) -> bool {
         let workers = lock(&self.workers);
         let session = workers.get(worker).and_then(|known| known.session.as_ref());
         session.is_some_and(|session| session.offers.capabilities.iter().any(|name| name == feature))
+    }
+
+    /// Returns whether a worker lacked an optional feature in its latest session, even if that has just ended.
+    pub(crate) fn lacks_capability(&self, worker: &str, feature: &str) -> bool {
+        lock(&self.workers)
+            .get(worker)
+            .is_some_and(|known| known.offers.capabilities.iter().all(|name| name != feature))
     }
 
     /// Returns whether a connected worker must approve a run before it gets a job of that run.
@@ -403,7 +423,7 @@ impl Fleet {
             "released from quarantine"
         };
         let notice = v1::Notice { text: text.to_owned() };
-        self.send(worker, CoordinatorMessage { body: Some(v1::coordinator_message::Body::Notice(notice)) });
+        self.send(worker, CoordinatorMessage { body: Some(Body::Notice(notice)) });
         for run in self.runs() {
             let event = Event::Quarantine { worker: worker.to_owned(), on };
             // A run's own task also calls this method, so waiting for its queue could deadlock.

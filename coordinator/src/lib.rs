@@ -26,6 +26,7 @@ pub mod json;
 pub mod machine;
 mod memory;
 pub mod private;
+mod reconciliation;
 mod relay;
 mod retrain;
 mod run;

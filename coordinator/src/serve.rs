@@ -10,6 +10,7 @@ use crate::{
     disk,
     fleet::Fleet,
     health::{Health, SERVICES},
+    reconciliation::LedgerReconciler,
     relay::{self, Relay, Upstream},
     run::RunContext,
     service::{CoordinatorService, FleetRoutes, enforce_retention, restart_run, sweep_deleted_vectors},
@@ -166,7 +167,7 @@ fn audit_start(store: &Store) -> Result<(), ServeError> {
         tracing::warn!(
             made,
             "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
-             the privacy ledgers are too low by those releases"
+             the privacy ledgers are too low until the sites have reported those releases"
         );
         store.access().note(
             AuditNote::by_coordinator(AuditAction::Restored, format!("backup of {made}")),
@@ -187,7 +188,7 @@ async fn serve_until(
     let store = tokio::select! {
         biased;
         () = &mut shutdown => return Ok(()),
-        store = open(&config.data_dir) => Arc::new(store?),
+        store = open(&config.data_dir) => Arc::new(store?.with_budgets(config.added_keys().budgets().clone())),
     };
     let health_listener = bind_health(&config).await?;
     let clock = Clock::new();
@@ -203,8 +204,10 @@ async fn serve_until(
     let mut access = AccessControl::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
     access.is_relay = above.is_some();
     let access = Arc::new(access);
+    let reconciler = Arc::new(LedgerReconciler::open(Arc::clone(&store), access.is_relay)?);
     audit_start(&store)?;
     let parts = RunContext {
+        reconciler,
         store: Arc::clone(&store),
         fleet,
         host,

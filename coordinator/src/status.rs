@@ -32,7 +32,13 @@ pub(crate) fn summary(
         }
         StoredRunState::Failed { reason } => (RunState::Failed, reason.clone()),
         StoredRunState::Exhausted { reason } => (RunState::Exhausted, reason.clone()),
-        StoredRunState::Paused {} => (RunState::Paused, "paused by an operator".to_owned()),
+        StoredRunState::Paused {} => {
+            let alert = record.alerts.iter().find(|alert| alert.is(proto::alert::AlertKind::AnalysisPaused));
+            (
+                RunState::Paused,
+                alert.map_or_else(|| "paused by an operator".to_owned(), |alert| alert.detail.clone()),
+            )
+        }
         StoredRunState::Active {} => match machine.phase() {
             RunPhase::Waiting => (RunState::Waiting, waiting_reason(record, machine, unfit)),
             RunPhase::Training => (RunState::Running, awaited_owners(machine)),

@@ -68,6 +68,8 @@ pub(crate) struct Dataset {
     pub(crate) test: Vec<Item>,
     /// Whether the source has its own test records, so that none were held out.
     pub(crate) has_own_test: bool,
+    /// The columns that were read, with the label last, if the format has columns.
+    pub(crate) columns: Option<Vec<String>>,
     /// Lines for the data owner, which must not leave the site.
     pub(crate) report: Vec<String>,
 }
@@ -77,11 +79,17 @@ impl Dataset {
     pub(crate) fn load(source: &DataSource, checkpoint: &Checkpoint, mode: ReadMode) -> Result<Self> {
         let keys = records::as_table_source(source).map(|table| table.keys).unwrap_or_default();
         let encoder = RecordEncoder::new(checkpoint, &keys)?;
-        let SourceRecords { mut main, test, notes } = records::read(source, checkpoint, mode)?;
+        let (SourceRecords { mut main, test, notes }, columns) = records::read(source, checkpoint, mode)?;
         let (has_own_test, first_test) = (test.is_some(), main.len());
         main.extend(test.into_iter().flatten());
         let encoded: Vec<_> = main.par_iter().map(|record| encoder.encode(record)).collect();
-        let mut data = Self { train: Vec::new(), test: Vec::new(), has_own_test, report: Vec::new() };
+        let mut data = Self {
+            train: Vec::new(),
+            test: Vec::new(),
+            has_own_test,
+            columns: columns.into_used(),
+            report: Vec::new(),
+        };
         let mut problems: BTreeMap<Problem, (usize, &Record, Unusable)> = BTreeMap::new();
         let mut truncated = 0;
         for (index, (record, encoded)) in main.iter().zip(encoded).enumerate() {

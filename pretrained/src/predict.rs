@@ -82,7 +82,15 @@ impl InputTable {
         let mut notes = Vec::new();
         let has_columns = !keys.only.is_empty() || keys.separator.is_some() || keys.header.is_some();
         let table = if records::is_json(path, ReadMode::Prediction) {
-            Self::from_texts(records::json_records(path, &keys, task, ReadMode::Prediction, &mut notes)?)
+            let columns = &mut records::SourceColumns::default();
+            Self::from_texts(records::json_records(
+                path,
+                &keys,
+                task,
+                ReadMode::Prediction,
+                &mut notes,
+                columns,
+            )?)
         } else if path.is_dir() || records::is_table_file(path) || has_columns {
             Self::read_table(&TableSource { path: path.to_owned(), test: None, keys }, task, &mut notes)?
         } else {
@@ -144,7 +152,14 @@ impl InputTable {
         let mut start = [0; 3];
         let has_start = File::open(&table.path).and_then(|mut file| file.read_exact(&mut start)).is_ok();
         Ok(Self {
-            records: records::table_records(&table, &source.keys, task, ReadMode::Prediction, notes)?,
+            records: records::table_records(
+                &table,
+                &source.keys,
+                task,
+                ReadMode::Prediction,
+                notes,
+                &mut records::SourceColumns::default(),
+            )?,
             is_table: true,
             separator: table.separator.filter(|_| table.names.len() > 1).unwrap_or(b','),
             // Spreadsheets separate with semicolons where the comma is the decimal mark.

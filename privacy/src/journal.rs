@@ -2,7 +2,8 @@
 //! accounts for, and any tool can read it.
 //!
 //! The first line opens the ledger of a dataset. Each later line records a release or a reset by an operator.
-//! A reset does not delete earlier lines, and [`PrivacyJournal::resets`] counts the resets.
+//! A reset does not delete earlier lines, and [`PrivacyJournal::resets`] counts the resets. While nothing is charged, as
+//! after a reset, a further header may change the unit or the adjacency.
 
 pub use crate::compat::in_journal::*;
 use std::num::NonZeroU64;
@@ -129,6 +130,11 @@ impl PrivacyJournal {
                         expected: "expected `opened` as the first entry",
                     });
                 }
+                (Some(journal), JournalEntry::Opened { version: VERSION, dataset, unit, adjacency })
+                    if dataset == journal.dataset && journal.ledger.events().is_empty() =>
+                {
+                    journal.reopen(unit, adjacency);
+                }
                 (Some(_), JournalEntry::Opened { .. }) => {
                     return Err(JournalError::Order { line, expected: "expected `opened` only once" });
                 }
@@ -180,6 +186,31 @@ impl PrivacyJournal {
         self.last_line()
     }
 
+    /// Prepares the journal for a release with this guarantee. Returns the line to write first, if the guarantee changes.
+    ///
+    /// # Errors
+    /// Returns [`Self::guarantee_mismatch_message`] if releases with another guarantee are charged.
+    pub fn adopt_guarantee(
+        &mut self,
+        unit: PrivacyUnit,
+        adjacency: Adjacency,
+    ) -> Result<Option<String>, String> {
+        if (self.ledger.unit(), self.ledger.adjacency()) == (unit, adjacency) {
+            return Ok(None);
+        }
+        if !self.ledger.events().is_empty() {
+            return Err(self.guarantee_mismatch_message());
+        }
+        self.reopen(unit, adjacency);
+        Ok(Some(self.last_line()))
+    }
+
+    fn reopen(&mut self, unit: PrivacyUnit, adjacency: Adjacency) {
+        let opened = Self::open(&self.dataset, unit, adjacency);
+        self.ledger = opened.ledger;
+        self.entries.extend(opened.entries);
+    }
+
     fn append(&mut self, entry: JournalEntry) -> Result<(), LedgerError> {
         match &entry {
             JournalEntry::Released { event, .. } => self.ledger.record(event.clone())?,
@@ -203,7 +234,7 @@ impl PrivacyJournal {
         let adjacency = self.ledger.adjacency().name();
         format!(
             "the ledger of `{}` counts unit `{unit}` and adjacency `{adjacency}`; state the same in `[privacy]`: \
-             different guarantees cannot be added up",
+             different guarantees cannot be added up, so only `starling privacy ledger reset` allows another",
             self.dataset
         )
     }
@@ -313,6 +344,18 @@ mod tests {
         let read = PrivacyJournal::parse(&journal.export()).unwrap();
         assert_eq!((read.resets(), read.entries().len(), read.ledger().events().len()), (1, 4, 1));
         assert_eq!(read, journal);
+    }
+
+    #[test]
+    fn the_guarantee_changes_only_while_nothing_is_charged() {
+        let mut journal = PrivacyJournal::open("d", PrivacyUnit::Record, Adjacency::ReplaceOne);
+        journal.release("a", 1, event(1.0)).unwrap();
+        assert!(journal.adopt_guarantee(PrivacyUnit::Record, Adjacency::ZeroOut).is_err());
+        journal.reset("the records were replaced");
+        let mut text = journal.export();
+        text.extend(journal.adopt_guarantee(PrivacyUnit::Record, Adjacency::ZeroOut).unwrap());
+        assert_eq!(journal.ledger().adjacency(), Adjacency::ZeroOut);
+        assert_eq!(PrivacyJournal::parse(&text).unwrap(), journal);
     }
 
     #[test]

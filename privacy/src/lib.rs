@@ -9,6 +9,7 @@
 //! * [`parameters`]: validated numeric parameters.
 //! * [`ledger`]: the record of releases.
 //! * [`accountants`]: the privacy cost of a ledger.
+//! * [`budget`]: the budget that all runs on a data set share.
 //! * [`spec`]: the `[privacy]` section of a run file.
 //! * [`grid`] and [`sampler`]: exact sums and exact noise.
 //! * [`correlated`]: correlated noise for DP-FTRL.
@@ -18,6 +19,7 @@
 pub mod accountants;
 pub mod adaptive;
 pub mod audit;
+pub mod budget;
 pub mod clip;
 mod compat;
 pub mod correlated;

@@ -18,6 +18,8 @@ pub enum AlertKind {
     EmptyUpdate,
     /// Sites seem to record a column in different units or codes.
     DataMismatch,
+    /// A masked private analysis has paused itself, to keep the answers that were already charged.
+    AnalysisPaused,
 }
 
 impl AlertKind {
@@ -34,6 +36,7 @@ impl AlertKind {
             Self::ShardConflict => "shard_conflict",
             Self::EmptyUpdate => "empty_update",
             Self::DataMismatch => "data_mismatch",
+            Self::AnalysisPaused => "analysis_paused",
         }
     }
 }

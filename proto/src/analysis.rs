@@ -9,6 +9,11 @@ use std::sync::Arc;
 
 /// Worker capability required by analyses.
 pub const CAPABILITY: &str = "analyses";
+/// Capability of a worker that answers screening questions.
+pub const SCREENING: &str = "analysis-screening";
+/// Name of an empty vector in each question of an exact analysis. It shows that the coordinator can read counts of people.
+/// Unlike a capability of the session, it passes through every relay.
+pub const COUNTS_PEOPLE: &str = "counts-people";
 /// The `algorithm` in the summary of an analysis. Its `model` is the kind of analysis.
 pub const ALGORITHM: &str = "analysis";
 /// Name of the vector of 64-bit integers in an answer.

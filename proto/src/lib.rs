@@ -10,6 +10,7 @@ pub mod approval;
 pub mod build_info;
 pub mod chunk;
 mod compat;
+pub mod confirmation;
 pub mod digest;
 pub mod download;
 pub mod event;
@@ -109,9 +110,22 @@ pub const PRETRAINED: &str = "pretrained";
 pub const RELAYED_MASKS: &str = "relayed-masks";
 /// Worker capability required by runs that combine DP-SGD or local noise with upload compression or a combiner.
 pub const NOISE_POST_PROCESSING: &str = "noise-post-processing";
+/// Capability of a worker that reports all of its private runs after `Welcome`.
+pub const RELEASE_REPORTS: &str = "release-reports";
+/// Capability that a relay adds to those of its workers if it forwards their reports of private runs.
+pub const RELAYED_RELEASE_REPORTS: &str = "relayed-release-reports";
+/// Capability of a worker that knows the run file key `privacy.run_epsilon`.
+pub const RUN_EPSILON: &str = "run_epsilon";
 /// The capabilities that every worker of this build has in addition to [`CAPABILITIES`].
-pub const ADDED_CAPABILITIES: &[&str] =
-    &[EVALUATION_ONLY, PRETRAINED, DILOCO, analysis::CAPABILITY, NOISE_POST_PROCESSING];
+pub const ADDED_CAPABILITIES: &[&str] = &[
+    EVALUATION_ONLY,
+    PRETRAINED,
+    DILOCO,
+    analysis::CAPABILITY,
+    analysis::SCREENING,
+    RUN_EPSILON,
+    NOISE_POST_PROCESSING,
+];
 /// Optional features that this build supports. The length is part of the type, so new ones go into
 /// [`ADDED_CAPABILITIES`].
 pub const CAPABILITIES: [&str; 9] = [

@@ -32,6 +32,8 @@ pub const PACE_BYTES: u64 = CHUNK_BYTES as u64;
 pub const CALL: Duration = Duration::from_secs(20);
 /// Number of messages queued for a slow session before it is closed.
 pub const SESSION_QUEUE: usize = 64;
+/// Number of most recent runs that a worker lists in `Hello`.
+pub const RECENT_RUNS: usize = 32;
 /// Maximum number of datasets that one worker may offer.
 pub const DATASETS_MAX: usize = 256;
 /// Timeout for the TLS handshake and the first HTTP/2 bytes, so that slow clients cannot hold handshake

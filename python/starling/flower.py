@@ -43,7 +43,8 @@ class Flower(NumPy):
     """Wraps a Flower `NumPyClient`, `Client` or `ClientApp` for `starling.work` and `starling.simulate`.
 
     The client's `config` holds the run's `[model.options]` and `server-round`, which counts from 1. The client chooses
-    its own learning rate, batch size and epochs, so the run's `[local]` table has no effect.
+    its own learning rate, batch size and epochs, so the run's `[local]` table has no effect. For the site's
+    `policy.min_records`, return the number of distinct records that a round trained on as the metric `records-used`.
 
     Args:
         client: The Flower client or app.
@@ -153,7 +154,8 @@ class _Node:
     def fit(self, config: FitConfig) -> Mapping[str, Any]:
         self._server_round = config.round + 1
         self._weights, examples, metrics = self._train()
-        return {"examples": examples, "loss": _rename_metrics(metrics, "train").get("loss")}
+        used = metrics.get("records-used", metrics.get("records_used"))
+        return {"examples": examples, "records_used": used, "loss": _rename_metrics(metrics, "train").get("loss")}
 
     def evaluate(self) -> Mapping[str, Metric]:
         examples, metrics = self._evaluate()

@@ -17,9 +17,10 @@ from starling.wire import Json
 with needs_extra("huggingface"):
     from transformers import Trainer, TrainerCallback
 
+    from starling.torch.attributes import override_attributes
     from starling.torch.batch_stream import BatchStream, SizedStreamView, StreamView, length
     from starling.torch.custom_loop import select
-    from starling.torch.trainer_model import TrainerModel, override_attributes
+    from starling.torch.trainer_model import TrainerModel
 
 __all__ = ["HuggingFaceModel", "federate"]
 
@@ -111,6 +112,8 @@ class HuggingFaceModel(TrainerModel):
                 model._resume([optimizer], [(scheduler, steps)], settings, cleanup)
 
             def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+                while stream.delivered:  # The trainer fetches exactly the batches of one step.
+                    model._records.add(stream.delivered.popleft())
                 if not model.report_progress(state.global_step, state.max_steps):
                     control.should_training_stop = True
 

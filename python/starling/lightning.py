@@ -8,6 +8,7 @@ optimisers keep their state, and each round continues the data where the previou
 from __future__ import annotations
 
 import importlib
+import inspect
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,8 +22,10 @@ from starling.wire import Json
 with needs_extra("lightning"):
     from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, Subset
 
+    from starling.torch.attributes import override_attributes
     from starling.torch.batch_stream import BatchStream, SizedStreamView, StreamView, length
-    from starling.torch.trainer_model import TrainerModel, override_attributes
+    from starling.torch.record_counting import BatchRecords
+    from starling.torch.trainer_model import TrainerModel
 
 if TYPE_CHECKING:
     from lightning import LightningDataModule, LightningModule, Trainer
@@ -183,7 +186,7 @@ class LightningModel(TrainerModel):
                 schedulers.append((config.scheduler, earlier[config.interval] if is_regular else None))
             self._resume(trainer.optimizers, schedulers, settings, cleanup)
 
-        callback = _round_callback(self._pl.Callback, self, resume, earlier["epoch"] + epochs, steps)
+        callback = _round_callback(self._pl.Callback, self, stream, resume, earlier["epoch"] + epochs, steps)
         trainer.callbacks.append(callback)
         cleanup.callback(lambda: trainer.callbacks.remove(callback))
         loader = StreamView(stream, is_endless=False) if batches is None else SizedStreamView(stream, batches)
@@ -212,8 +215,12 @@ class _WholeLoader:
         yield from self._loader
 
 
-def _round_callback(base: Any, model: TrainerModel, resume: Any, end_epoch: int, total_steps: int | None) -> Any:
-    """Returns a Lightning callback that restores the state, records steps and loss, and ends the round."""
+def _round_callback(
+    base: Any, model: TrainerModel, stream: BatchStream, resume: Any, end_epoch: int, total_steps: int | None
+) -> Any:
+    """Returns a Lightning callback that restores the state, counts steps, loss and records, and ends the round."""
+    # The records of the batches whose gradients await the next optimiser step.
+    accumulated: list[BatchRecords] = []
 
     class RoundCallback(base):  # type: ignore[misc]
         steps = losses = 0
@@ -227,8 +234,15 @@ def _round_callback(base: Any, model: TrainerModel, resume: Any, end_epoch: int,
             if loss is not None:  # Lightning has divided it by the number of accumulated batches.
                 self.loss_sum = self.loss_sum + loss.detach().float() * trainer.accumulate_grad_batches
                 self.losses += 1
+            # A step that takes `dataloader_iter` fetches any number of batches itself.
+            takes_iterator = "dataloader_iter" in inspect.signature(module.training_step).parameters
+            records = stream.delivered.popleft() if stream.delivered and not takes_iterator else None
+            is_skipped = loss is None and module.automatic_optimization
+            accumulated.append([] if is_skipped else records)
             if (index + 1) % trainer.accumulate_grad_batches == 0 or trainer.is_last_batch:
                 self.steps += 1
+                while accumulated:
+                    model._records.add(accumulated.pop())
                 if not model.report_progress(self.steps, total_steps):
                     trainer.should_stop = True
 

@@ -309,7 +309,8 @@ class Model(ABC):
             report: A function to call after each step, as in `run`.
 
         Returns:
-            A mapping with the optional keys `steps` (the number of steps taken) and `loss` (their mean loss).
+            A mapping with the optional keys `steps` (the number of steps taken), `loss` (their mean loss) and
+            `records_used` (the number of distinct records in those steps, for the site's `policy.min_records`).
 
         Raises:
             Unsupported: If the model does not implement this method.

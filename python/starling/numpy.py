@@ -97,7 +97,9 @@ class NumPyModel(Protocol):
             config: The settings of the round.
 
         Returns:
-            A mapping with `examples`, the number of training examples, and optionally `loss` and `steps`.
+            A mapping with `examples`, the number of training examples, and optionally `loss`, `steps` and
+            `records_used`. The last is the number of distinct records that this call trained on. Without it, the
+            worker cannot check the update against the site's `policy.min_records`.
         """
 
     def evaluate(self) -> Mapping[str, Metric]:
@@ -262,7 +264,11 @@ class NumPy(Model):
         self._layout.write(model.get_weights(), self._vector)
         self._has_trained = True
         loss, steps = result.get("loss"), result.get("steps")
-        return {"steps": None if steps is None else int(steps), **({} if loss is None else {"loss": float(loss)})}
+        return {
+            "steps": None if steps is None else int(steps),
+            "records_used": result.get("records_used"),
+            **({} if loss is None else {"loss": float(loss)}),
+        }
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None) -> Mapping[str, Metric]:
         if split != "held_out" or examples is not None:

@@ -18,8 +18,9 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from numbers import Real
 from typing import IO, Any
 
 from starling.errors import ErrorLog, ExitError, summarise
@@ -252,9 +253,7 @@ class Responder:
                 model.set_lr_scale(request.get("lr_scale"))
                 model.describe_round(request)
                 report = self.report_progress if request.get("progress") else self._check_cancelled
-                fitted = model.fit(request["round"], request["lr"], report)
-                loss_entry = {"loss": finite(fitted["loss"])} if "loss" in fitted else {}
-                return {"steps": fitted.get("steps"), **loss_entry}
+                return fit_response(model.fit(request["round"], request["lr"], report))
             case "evaluate":
                 metrics = model.evaluate(client, request["split"], request.get("examples"))
                 return {
@@ -283,6 +282,18 @@ class Responder:
 def finite(number: float) -> float | None:
     """Returns `None` for a non-finite number, which JSON cannot represent. The binary reads `null` as divergence."""
     return float(number) if math.isfinite(number) else None
+
+
+def fit_response(result: Mapping[str, Any]) -> Json:
+    """Converts the result of `Model.fit` to the response for the binary."""
+    response = {"steps": result.get("steps")}
+    if "loss" in result:
+        response["loss"] = finite(result["loss"])
+    if (count := result.get("records_used")) is not None:
+        if isinstance(count, bool) or not isinstance(count, Real) or count < 0 or not float(count).is_integer():
+            raise Failure("`records_used` must be a whole number: the distinct records that the round used", "model")
+        response["records_used"] = int(float(count))
+    return response
 
 
 def _handshake(model: Model, protocols: list[int]) -> Json:

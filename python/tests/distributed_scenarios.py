@@ -7,6 +7,7 @@
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -17,7 +18,7 @@ from torch.utils.data import TensorDataset
 
 from loop_fixtures import EXAMPLES, RECORDS, Classifier, X, Y, run_text, weights
 from starling import Failure, huggingface, lightning
-from starling.torch import Own, Torch, rounds
+from starling.torch import Own, Torch, custom_loop, rounds
 from trainer_fixtures import hugging_face, lightning_module, lightning_trainer, loader
 
 # `run_rank` sets these in each process of the launcher.
@@ -40,6 +41,7 @@ def loop(net, flags):
             loss = net(X[batch[RANK::SIZE]], Y[batch[RANK::SIZE]])["loss"]
             loss.backward()
             optimizer.step()
+            own.report_records(batch[RANK::SIZE])
             own.loss += loss.item() / 3
     return net
 
@@ -118,7 +120,11 @@ def run_rank(coordinator):
     global RANK, SIZE
     dist.init_process_group("gloo")
     RANK, SIZE = dist.get_rank(), dist.get_world_size()
-    results = {scenario.__name__: train(scenario, coordinator) for scenario in [*SCENARIOS, *FAILING]}
+    results = {"records_used": {}}
+    for scenario in [*SCENARIOS, *FAILING]:
+        with patch.object(custom_loop, "fit_response", wraps=custom_loop.fit_response) as spy:
+            results[scenario.__name__] = train(scenario, coordinator)
+        results["records_used"][scenario.__name__] = {call.args[0]["records_used"] for call in spy.call_args_list}
     torch.save(results, f"rank-{RANK}.pt")
     dist.destroy_process_group()
 

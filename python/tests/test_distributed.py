@@ -46,6 +46,11 @@ def test_the_export_loads_into_the_unwrapped_module(two_ranks, name):
     assert distributed_scenarios.weights(net).equal(results[1][name])
 
 
+def test_the_records_of_all_ranks_are_counted_once(two_ranks):
+    expected = {"ddp": {24}, "fsdp": {24}, "hugging_face_trainer": {16}, "lightning_fit": {24}}
+    assert {name: two_ranks[1][0]["records_used"][name] for name in expected} == expected
+
+
 def test_ranks_whose_gradients_are_not_synchronised_get_an_error(two_ranks):
     assert all("differs between rank 0 and rank 1" in result["unsynchronised"] for result in two_ranks[1])
 

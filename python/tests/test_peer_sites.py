@@ -244,7 +244,8 @@ def test_proposed_runs_need_approval_and_share_one_budget(sites):
     assert sites.model("ab").read_bytes() != sites.model("ab", "second").read_bytes()
     # The PLD accountant of dp-accounting gives these for 12 and 24 steps at rate 0.2 and multiplier 2.
     first, both = 1.754, 2.422
-    assert sites.records("b", "worker", "history")[-1]["epsilon"] == pytest.approx(both, abs=0.01)
+    # The budget's filter charges a little more, because the second run could depend on the first.
+    assert both < sites.records("b", "worker", "history")[-1]["epsilon"] < 1.1 * both
     for flags in [], ["--peers", "a", "b"]:
         pairs = json.loads(sites.processes.run("starling", "privacy", "pairwise", "run.toml", "--json", *flags))
         assert pairs["mean"] == pytest.approx(first, abs=0.01)

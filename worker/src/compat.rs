@@ -206,7 +206,6 @@ pub(crate) mod in_message {
     };
 
     /// Parses a coordinator message. Returns `None` if this version does not know its kind.
-    #[allow(clippy::useless_conversion, reason = "the types differ once the message gains a field")]
     pub fn read(message: proto::v1::CoordinatorMessage) -> Result<Option<CoordinatorCommand>, MessageError> {
         crate::message::parse(message.into())
     }

@@ -239,6 +239,10 @@ impl Config {
         {
             return wrong("share", format!("index {index} of {of}"), "an index below `of`");
         }
+        let exact = self.effective_policy().added_keys().exact_analysis_data;
+        if let Some(name) = exact.iter().find(|name| !self.datasets.contains_key(*name)) {
+            return wrong("policy.exact_analysis_data", format!("`{name}`"), "names of `[data]` sections");
+        }
         for (name, budget) in &self.budgets {
             if name.parse::<proto::names::RunId>().is_err() {
                 return wrong(

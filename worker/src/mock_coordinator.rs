@@ -286,11 +286,12 @@ async fn say(reply: &mpsc::Sender<RpcResult<UploadReply>>, body: Reply) {
 }
 
 fn welcome() -> CoordinatorBody {
-    CoordinatorBody::Welcome(v1::Welcome {
+    CoordinatorBody::Welcome(proto::current::Welcome {
         protocol_version: PROTOCOL_VERSION,
         capabilities: Vec::new(),
         heartbeat_ms: 200,
         silence_ms: 15_000,
         history: 0,
+        incarnation: 0,
     })
 }

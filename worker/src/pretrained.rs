@@ -123,6 +123,16 @@ mod tests {
     }
 
     #[test]
+    fn a_data_set_with_a_person_column_is_declined() {
+        let text = "name='w'\n[pretrained]\n[data.notes]\nkind='table'\npath='notes.csv'\nperson='patient'";
+        let (config, spec) = (toml::from_str::<Config>(text).unwrap(), run("org/model"));
+        let refusal = crate::admission::check_run(&config, &spec).unwrap_err();
+        assert!(refusal.detail.contains("`person` column"), "{refusal}");
+        let simulated = serve_pretrained(&spec, &config.datasets["notes"], u64::MAX).unwrap_err();
+        assert_eq!(simulated.to_string(), refusal.detail);
+    }
+
+    #[test]
     fn a_pretrained_model_is_charged_to_its_data_set() {
         let config: Config = toml::from_str("name='w'\npolicy.model.'*'.data='other'").unwrap();
         assert_eq!(config.ledger_name(&run("org/model")), "notes");

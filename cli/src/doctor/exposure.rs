@@ -16,8 +16,10 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
     for name in config.datasets.keys() {
         report.ok(&format!("exposure of data `{name}`"), exposure(config, &policy, name, Some(name)));
     }
+    check_shared_files(report, config);
+    check_person_ledgers(report, config);
     let models =
-        config.models.keys().chain(policy.models.keys().filter(|name| !config.models.contains_key(*name)));
+        config.models.keys().chain(policy.model_names().filter(|name| !config.models.contains_key(*name)));
     for name in models {
         let ledger = policy.ledger_of_model(name);
         let what = format!("exposure of model `{name}`");
@@ -32,6 +34,9 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
             report.warn(&what, detail, &advice);
         }
     }
+    if let Some(detail) = ::worker::describe_record_counting(config, None) {
+        report.ok("exposure through custom loops", detail);
+    }
     let ledgers = config.ledger_names();
     for name in config.budgets.keys().filter(|name| !ledgers.contains(*name)) {
         let advice =
@@ -45,6 +50,44 @@ pub(super) fn check(report: &mut DoctorReport, config: &Config) {
          or [secure] replaces them with one fixed sentence"
     };
     report.ok("exposure through failures", failures);
+}
+
+/// Warns if a data set with a budget shares a file with another data set, whose runs that budget does not cover.
+fn check_shared_files(report: &mut DoctorReport, config: &Config) {
+    let files = |source: &::data::DataSource| -> Vec<_> {
+        source.paths().iter().filter_map(|path| path.canonicalize().ok()).collect()
+    };
+    for (name, source) in config.datasets.iter().filter(|(name, _)| config.budgets.contains_key(*name)) {
+        let own = files(source);
+        for (other, source) in config.datasets.iter().filter(|(other, _)| *other != name) {
+            if files(source).iter().any(|a| own.iter().any(|b| a.starts_with(b) || b.starts_with(a))) {
+                let detail = format!(
+                    "data set `{other}` reads the same file, and this budget does not cover its runs"
+                );
+                report.warn(
+                    &format!("budget `{name}`"),
+                    detail,
+                    "offer the same records under one name only",
+                );
+            }
+        }
+    }
+}
+
+/// Warns if a ledger's charges protect something other than the data set's `person` setting now does.
+fn check_person_ledgers(report: &mut DoctorReport, config: &Config) {
+    let Ok(ledgers) = ::worker::ledger::PrivacyLedgers::open(&config.state_dir) else { return };
+    for (name, source) in &config.datasets {
+        if let Some(journal) = ledgers.journal(name)
+            && journal.ledger().unit() == ::privacy::PrivacyUnit::Record
+            && !journal.ledger().events().is_empty()
+            && ledgers.status(journal).is_ok_and(|status| status.person.as_deref() != source.person_column())
+        {
+            let detail = "its charges were made with another `person` setting, so they do not bound the loss under this one";
+            let advice = "private runs are declined until you restore the setting, or accept that loss with `starling privacy ledger reset`";
+            report.warn(&format!("ledger `{name}`"), detail, advice);
+        }
+    }
 }
 
 fn submitters(policy: &SitePolicy) -> String {
@@ -63,17 +106,32 @@ fn submitters(policy: &SitePolicy) -> String {
 /// Describes what is disclosed about the records charged to `ledger`. `dataset` names their data set, if one
 /// is configured.
 fn exposure(config: &Config, policy: &SitePolicy, ledger: &str, dataset: Option<&String>) -> String {
+    let source = dataset.and_then(|name| config.datasets.get(name));
+    let has_people = source.is_some_and(|source| source.person_column().is_some());
+    let (one, many) = if has_people { ("person", "people") } else { ("record", "records") };
     if let Some(budget) = config.budgets.get(ledger) {
-        return format!(
-            "only updates with noise added here leave, up to ε = {} at δ = {:e} over all runs; no statistics, scores or \
-             initial weights. The number of records and the duration of a round are not protected.",
+        let limit = format!(
+            "up to ε = {} at δ = {:e} over all runs, for each {one}",
             budget.epsilon(),
             budget.delta()
         );
+        let text = if policy.allows_exact_analyses(ledger) {
+            format!(
+                "noised runs are allowed {limit}. Exact analyses also leave (`policy.exact_analysis_data`), so an operator \
+                 may be able to reconstruct records."
+            )
+        } else {
+            format!(
+                "only updates with noise added here leave, {limit}; no exact statistics, scores or initial weights. The \
+                 number of {many} and the duration of a round are not protected."
+            )
+        };
+        return std::iter::once(text).chain(source.and_then(columns)).collect::<Vec<_>>().join(" ");
     }
     let records = match policy.min_records {
-        1 => "as little as one record".to_owned(),
-        minimum => format!("at least {minimum} records"),
+        1 => format!("as little as one {one}"),
+        minimum if dataset.is_none() => format!("at least {minimum} records where their number is known"),
+        minimum => format!("at least {minimum} {many}"),
     };
     let mut sentences = vec![match config.secure.as_ref().filter(|secure| secure.required) {
         Some(secure) => format!(
@@ -86,9 +144,7 @@ fn exposure(config: &Config, policy: &SitePolicy, ledger: &str, dataset: Option<
              made from {records}, and the number of records."
         ),
     }];
-    if let Some(source) =
-        dataset.and_then(|name| config.datasets.get(name)).filter(|source| source.negotiates_schema())
-    {
+    if let Some(source) = source.filter(|source| source.negotiates_schema()) {
         if config.describes_data {
             sentences.push("It also gets column names, classes and exact sums.".to_owned());
         }
@@ -111,7 +167,12 @@ fn columns(source: &::data::DataSource) -> Option<String> {
         let names: Vec<&str> = keys[key].as_array()?.iter().filter_map(|name| name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
-    Some(match (listed("use"), listed("leave_out")) {
+    let excluded = listed("leave_out")
+        .into_iter()
+        .chain(source.person_column().map(str::to_owned))
+        .reduce(|a, b| format!("{a}, {b}"));
+    Some(match (listed("use"), excluded) {
+        (Some(only), _) if keys["label"].is_null() => format!("Runs can use only {only}."),
         (Some(only), _) => format!("Runs can use the label and {only}."),
         (None, Some(excluded)) => format!("Runs can use every column except {excluded}."),
         (None, None) => "Runs can use every column; `leave_out` or `use` restricts that.".to_owned(),

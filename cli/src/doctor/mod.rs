@@ -6,6 +6,7 @@ mod clock;
 mod connectivity;
 mod disk;
 mod exposure;
+mod people;
 mod providers;
 mod secure;
 #[cfg(test)]
@@ -240,6 +241,7 @@ async fn worker(file: &Path, beside_coordinator: bool) -> Vec<CheckResult> {
     let bundle = if config.is_encrypted() { certificates::worker(&mut report, &config, now) } else { None };
     disk::folder(&mut report, "state directory", &config.state_dir);
     disk::data_sets(&mut report, &config.datasets);
+    people::check(&mut report, &config.datasets);
     let advice = "the worker does not start until this is fixed";
     if let Err(error) = ::worker::ledger::PrivacyLedgers::open(&config.state_dir) {
         report.fail("privacy ledger", error, advice);

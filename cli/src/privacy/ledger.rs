@@ -1,18 +1,25 @@
 //! `starling privacy ledger`: reads the record of releases from each data set, on a coordinator or on a
 //! worker that adds its own noise. A ledger stores releases rather than ε, so anyone can recompute ε from it.
 
-use super::{accounting_args::serialised_name, verify::releases};
+use super::{accounting_args::serialised_name, shared_args::merge_objects, verify::releases};
 use crate::{
     client::{OperatorConnection, RemoteArgs},
     exit::{CommandError, FailureCode},
     lifecycle, output, table,
 };
 use clap::Subcommand;
-use privacy::{Accountant, PrivacyJournal, accountants::report};
+use privacy::{
+    Accountant, PrivacyJournal,
+    accountants::report,
+    budget::{BudgetStatus, round_up},
+};
 use proto::v1;
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
-use worker::ledger::PrivacyLedgers;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+use worker::{budget::LedgerStatus, ledger::PrivacyLedgers};
 
 /// Shows, exports or resets the privacy ledgers of a coordinator or worker.
 ///
@@ -27,8 +34,12 @@ pub(crate) struct LedgerArgs {
 enum LedgerCommand {
     /// Shows the releases from each data set and their total privacy cost.
     ///
+    /// For a data set with a budget, a second table shows what the budget's rule has charged, and the largest
+    /// `run_epsilon` that one further analysis could have.
+    ///
     /// JSON fields (one object per data set): dataset, unit, adjacency, releases, resets, delta, epsilon,
-    /// accountant, accountants.
+    /// accountant, accountants, person (the column, if all charges are per person), budget (null, or epsilon,
+    /// delta, rule, charged, remaining).
     Show {
         /// Data set to show [default: all]
         dataset: Option<String>,
@@ -71,6 +82,7 @@ enum LedgerCommand {
         #[command(flatten)]
         remote: RemoteArgs,
     },
+    Reconcile(super::reconcile::ReconcileArgs),
 }
 
 /// Selects between a worker's ledgers and the coordinator's.
@@ -82,18 +94,22 @@ struct LedgerSource {
 }
 
 impl LedgerSource {
-    /// Returns the ledger of `dataset`, or all ledgers if it is `None`.
+    /// Returns the ledger of `dataset`, or all ledgers if it is `None`, and the status of each data set.
     async fn journals(
         &self,
         dataset: Option<&str>,
         remote: &RemoteArgs,
-    ) -> Result<Vec<PrivacyJournal>, CommandError> {
+    ) -> Result<(Vec<PrivacyJournal>, BTreeMap<String, LedgerStatus>), CommandError> {
         let Some(dir) = &self.state_dir else {
-            let ledgers = OperatorConnection::connect(&remote.target)
-                .await?
-                .ledgers(dataset.unwrap_or_default())
-                .await?;
-            return ledgers.iter().map(read).collect();
+            let mut connection = OperatorConnection::connect(&remote.target).await?;
+            super::reconcile::warn_if_pending(&mut connection).await;
+            let list = connection.ledgers(dataset.unwrap_or_default()).await?;
+            let mut statuses = BTreeMap::<String, LedgerStatus>::new();
+            for (dataset, json) in list.budgets {
+                statuses.entry(dataset).or_default().budget = serde_json::from_str(&json)
+                    .map_err(|error| CommandError::new(FailureCode::Data, error))?;
+            }
+            return Ok((list.ledgers.iter().map(read).collect::<Result<_, _>>()?, statuses));
         };
         if !dir.is_dir() {
             let text = format!("{}: no such directory; expected `state_dir` of a worker", dir.display());
@@ -103,10 +119,19 @@ impl LedgerSource {
             PrivacyLedgers::open(dir).map_err(|error| CommandError::new(FailureCode::Data, error))?;
         let wanted = |journal: &&PrivacyJournal| dataset.is_none_or(|dataset| journal.dataset() == dataset);
         let found: Vec<PrivacyJournal> = ledgers.journals().filter(wanted).cloned().collect();
-        match dataset.filter(|_| found.is_empty()) {
-            Some(dataset) => Err(missing_ledger(dir, dataset)),
-            None => Ok(found),
+        if let Some(dataset) = dataset.filter(|_| found.is_empty()) {
+            return Err(missing_ledger(dir, dataset));
         }
+        // The ledgers must stay readable when the stored budgets are damaged.
+        let status = |journal: &PrivacyJournal| {
+            let status = ledgers
+                .status(journal)
+                .inspect_err(|error| output::note(format!("warning: {error}")))
+                .ok()?;
+            Some((journal.dataset().to_owned(), status))
+        };
+        let statuses = found.iter().filter_map(status).collect();
+        Ok((found, statuses))
     }
 
     async fn reset(
@@ -145,12 +170,13 @@ pub(crate) fn main(args: LedgerArgs) -> Result<(), CommandError> {
 
 async fn answer(what: LedgerCommand) -> Result<(), CommandError> {
     match what {
+        LedgerCommand::Reconcile(args) => super::reconcile::run(args).await,
         LedgerCommand::Show { dataset, delta, place, remote } => {
             show(dataset.as_deref(), delta, &place, &remote).await
         }
         LedgerCommand::Export { dataset, to, force, place, remote } => {
             output::refuse_existing(&to, force)?;
-            let journals = place.journals(Some(&dataset), &remote).await?;
+            let (journals, _) = place.journals(Some(&dataset), &remote).await?;
             let text = journals.first().map(PrivacyJournal::export).unwrap_or_default();
             output::write_file(&to, force, &[text.as_bytes()])?;
             let entries = text.lines().count();
@@ -178,16 +204,41 @@ async fn show(
     place: &LedgerSource,
     remote: &RemoteArgs,
 ) -> Result<(), CommandError> {
-    let journals = place.journals(dataset, remote).await?;
+    let (journals, statuses) = place.journals(dataset, remote).await?;
+    let status = |journal: &PrivacyJournal| statuses.get(journal.dataset()).cloned().unwrap_or_default();
     if remote.json {
-        return journals.iter().try_for_each(|journal| output::line(as_json(journal, delta)));
+        return journals.iter().try_for_each(|journal| {
+            let LedgerStatus { person, budget, .. } = status(journal);
+            output::line(merge_objects(as_json(journal, delta), json!({"person": person, "budget": budget})))
+        });
     }
     if journals.is_empty() {
-        return output::line("nothing was released under a privacy guarantee yet");
+        output::line("nothing was released under a privacy guarantee yet")?;
+    } else {
+        let heading = ["data set", "unit", "adjacency", "releases", "resets", "ε", "at δ", "accountant"];
+        let rows: Vec<_> = journals.iter().map(|journal| row(journal, &status(journal), delta)).collect();
+        output::line(table::table(&heading, &rows))?;
     }
-    let heading = ["data set", "unit", "adjacency", "releases", "resets", "ε", "at δ", "accountant"];
-    let rows: Vec<Vec<String>> = journals.iter().map(|journal| row(journal, delta)).collect();
-    output::line(table::table(&heading, &rows))
+    let rows: Vec<_> = statuses
+        .iter()
+        .filter_map(|(dataset, status)| Some(budget_row(dataset, status.budget.as_ref()?)))
+        .collect();
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let heading = ["data set", "budget", "at δ", "rule", "charged", "run_epsilon that still fits"];
+    output::line(format!("\n{}", table::table(&heading, &rows)))
+}
+
+fn budget_row(dataset: &str, budget: &BudgetStatus) -> Vec<String> {
+    vec![
+        dataset.to_owned(),
+        budget.epsilon.to_string(),
+        format!("{:e}", budget.delta),
+        budget.rule.clone(),
+        round_up(budget.charged.unwrap_or(f64::INFINITY)).to_string(),
+        budget.remaining.to_string(),
+    ]
 }
 
 fn read(ledger: &v1::Ledger) -> Result<PrivacyJournal, CommandError> {
@@ -197,11 +248,11 @@ fn read(ledger: &v1::Ledger) -> Result<PrivacyJournal, CommandError> {
     PrivacyJournal::parse(&ledger.journal).map_err(damaged)
 }
 
-fn row(journal: &PrivacyJournal, delta: f64) -> Vec<String> {
+fn row(journal: &PrivacyJournal, status: &LedgerStatus, delta: f64) -> Vec<String> {
     let best = report::epsilon(journal.ledger(), delta, 1);
     vec![
         journal.dataset().to_owned(),
-        serialised_name(journal.ledger().unit()),
+        if status.person.is_some() { "person".to_owned() } else { serialised_name(journal.ledger().unit()) },
         serialised_name(journal.ledger().adjacency()),
         releases(journal.ledger()).to_string(),
         journal.resets().to_string(),

@@ -11,6 +11,7 @@ mod ledger;
 mod long_run;
 mod noise;
 mod pairwise;
+mod reconcile;
 mod release;
 mod rounds;
 mod shared_args;

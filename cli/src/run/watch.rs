@@ -69,7 +69,10 @@ fn analysis_outcome(run: &str, last: &RunEvent, is_private: bool) -> Result<(), 
     match last {
         RunEvent::Failed { reason } if !reason.contains("`starling run ") => {
             let advice = if is_private {
-                "a private analysis cannot be resumed, so fix the cause and submit it again".to_owned()
+                format!(
+                    "if a site can fix the cause, `starling run resume {run}` reuses the answers that were paid for, but a new \
+                     submission is charged again"
+                )
             } else {
                 format!(
                     "submit a corrected run file, or fix the cause at the site and use `starling run resume {run}`"

@@ -32,6 +32,13 @@ impl ApprovalArgs {
         let layers = ConfigLayers::read(&self.config)?.flag("name", Some("worker"));
         layers.flag("state_dir", self.state_dir.as_ref()).extract_site()
     }
+
+    /// Returns the configuration with the folder of the ledgers as its state directory.
+    fn at_ledgers(&self, config: &Config) -> Result<Config, CommandError> {
+        let state_dir =
+            ConfigLayers::read(&self.config)?.ledger_dir().unwrap_or_else(|| config.state_dir.clone());
+        Ok(Config { state_dir, ..config.clone() })
+    }
 }
 
 /// Prints the requests that wait for a decision, or `all` of them.
@@ -39,6 +46,7 @@ pub(super) fn pending(site: &ApprovalArgs, all: bool) -> Result<(), CommandError
     let config = site.load()?;
     let mut reviews = consent::list(&config).map_err(|error| failure(&error, FailureCode::Data))?;
     reviews.retain(|review| all || review.state == ReviewState::Pending);
+    let config = site.at_ledgers(&config)?;
     if site.json {
         return reviews.iter().try_for_each(|review| output::line(as_json(&config, review)));
     }
@@ -66,7 +74,7 @@ fn print_decision(
 ) -> Result<(), CommandError> {
     let review = decided.map_err(|error| failure(&error, FailureCode::Create))?;
     if site.json {
-        return output::line(as_json(config, &review));
+        return output::line(as_json(&site.at_ledgers(config)?, &review));
     }
     output::line(format!("{} run {}", review.state.label(), review.run))
 }
@@ -81,7 +89,7 @@ fn failure(error: &ReviewError, of_store: FailureCode) -> CommandError {
 }
 
 fn as_json(config: &Config, review: &ConsentReview) -> Value {
-    let RunSummary { trains, reads, sends } = RunSummary::new(config, &review.spec);
+    let RunSummary { trains, reads, sends } = RunSummary::for_review(config, review);
     json!({
         "id": review.id, "run": review.run, "state": review.state.label(), "received": review.received,
         "submitter": review.submitter, "trains": trains, "reads": reads, "sends": sends,
@@ -91,7 +99,7 @@ fn as_json(config: &Config, review: &ConsentReview) -> Value {
 }
 
 fn as_text(site: &ApprovalArgs, config: &Config, review: &ConsentReview) -> String {
-    let RunSummary { trains, reads, sends } = RunSummary::new(config, &review.spec);
+    let RunSummary { trains, reads, sends } = RunSummary::for_review(config, review);
     let ConsentReview { id, run, state, received, submitter, .. } = review;
     let signed = match submitter {
         Some(Submitter { key, listed: true }) => format!("Signed by {key}, one of your submitters."),

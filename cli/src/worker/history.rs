@@ -5,24 +5,17 @@ use crate::{
     exit::{CommandError, FailureCode},
     output, table,
 };
-use ::worker::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
-use proto::{
-    digest::Digest,
-    spec::{
-        ColumnSelection, RunSpec,
-        schema::{SchemaContent, SiteDescription, placeholder_label},
-    },
-};
+use ::worker::disclosures::{Description, Disclosure, DisclosureEntry, DisclosureKind, DisclosureLog};
 use serde_json::json;
-use std::collections::BTreeMap;
 
 /// Maximum number of column names per line of text. `--json` lists all of them.
-const COLUMNS_SHOWN: usize = 8;
+const COLUMNS_SHOWN: usize = 24;
 
 /// Shows everything that the local worker has sent that depends on its records, oldest first.
 ///
 /// JSON fields (one object per disclosure): time, coordinator, run, round, kind, data, columns, run_file,
-/// run_file_path, statistics_path, submitter, bytes, digest, masked, epsilon, delta, message.
+/// run_file_path, statistics_path, submitter, bytes, digest, masked, epsilon, delta, budget, remaining, message,
+/// person_column, people, notes.
 #[derive(Debug, clap::Args)]
 pub(super) struct HistoryArgs {
     /// Shows only this run, by its id or its name
@@ -40,35 +33,27 @@ pub(super) fn main(args: &HistoryArgs) -> Result<(), CommandError> {
     let log = DisclosureLog::new(&args.place.existing_state_dir()?);
     let unreadable =
         |error| CommandError::new(FailureCode::Data, format!("{}: {error}", log.path().display()));
-    let mut columns: BTreeMap<Digest, Option<Vec<String>>> = BTreeMap::new();
     let mut rows = Vec::new();
     let mut damage = None;
-    for line in log.read().map_err(unreadable)? {
+    for line in log.entries().map_err(unreadable)? {
         let entry = match line {
-            Ok(entry) if args.run.as_ref().is_none_or(|run| is_of_run(&entry, run)) => entry,
+            Ok(entry) if args.run.as_ref().is_none_or(|run| is_of_run(&entry.disclosure, run)) => entry,
             Ok(_) => continue,
             Err(error) => {
                 damage.get_or_insert(error);
                 continue;
             }
         };
-        let is_statistics = entry.kind == DisclosureKind::Statistics;
-        let document = if is_statistics { entry.digest } else { entry.run_file };
-        let columns = columns.entry(document).or_insert_with(|| read_columns(&log, &document, is_statistics));
+        let description = log.describe(&entry).unwrap_or_default();
         if args.json {
-            let mut object = serde_json::to_value(&entry).map_err(CommandError::internal)?;
-            object["columns"] = json!(columns);
-            object["run_file_path"] = json!(log.document(&entry.run_file).to_string_lossy());
-            object["statistics_path"] =
-                json!(is_statistics.then(|| log.document(&document).display().to_string()));
-            output::line(object)?;
+            output::line(as_json(&log, &entry, &description))?;
         } else {
-            rows.push(row(&entry, columns.as_deref()));
+            rows.push(row(&entry, &description));
         }
     }
     if !rows.is_empty() {
         output::line(table::table(
-            &["time", "run", "round", "sent", "data", "size", "protection", "content"],
+            &["time", "run", "round", "sent", "data", "size", "based on", "protection", "content"],
             &rows,
         ))?;
     } else if !args.json && damage.is_none() {
@@ -86,30 +71,57 @@ fn is_of_run(entry: &Disclosure, run: &str) -> bool {
     entry.run == run || entry.run.rsplit_once('-').is_some_and(|(name, _)| name == run)
 }
 
-/// Returns the columns in a stored run file or statistics document, with the label last. Returns `None` if
-/// the data is not a table.
-fn read_columns(log: &DisclosureLog, document: &Digest, is_statistics: bool) -> Option<Vec<String>> {
-    let text = std::fs::read_to_string(log.document(document)).ok()?;
-    if is_statistics {
-        let mut names = Vec::new();
-        for site in serde_json::from_str::<Vec<SiteDescription>>(&text).ok()? {
-            let SiteDescription::Table(table) = site else { return None };
-            names.extend(table.columns.into_iter().chain([table.label]).map(|column| column.name));
-        }
-        let mut seen = std::collections::BTreeSet::new();
-        names.retain(|name| *name != placeholder_label().name && seen.insert(name.clone()));
-        return Some(names);
-    }
-    let spec = RunSpec::from_json(&text).ok()?;
-    if let Some(selection) = ColumnSelection::for_run(&spec) {
-        return Some(selection.in_schema(&spec.data).into_iter().map(|column| column.name).collect());
-    }
-    let schema = spec.data.schema?;
-    let SchemaContent::Table(table) = schema.content() else { return None };
-    Some(table.columns.iter().chain([&table.label]).map(|column| column.name.clone()).collect())
+fn as_json(log: &DisclosureLog, entry: &DisclosureEntry, description: &Description) -> serde_json::Value {
+    let DisclosureEntry { disclosure, budget, remaining, .. } = entry;
+    let path = |digest| log.document(digest).display().to_string();
+    let mut object = json!(disclosure);
+    object["columns"] = json!(description.columns);
+    object["person_column"] = json!(description.person_column);
+    object["people"] = json!(description.people);
+    object["notes"] = json!(description.notes);
+    object["budget"] = json!(budget);
+    object["remaining"] = json!(remaining);
+    object["run_file_path"] = json!(path(&disclosure.run_file));
+    object["statistics_path"] =
+        json!((disclosure.kind == DisclosureKind::Statistics).then(|| path(&disclosure.digest)));
+    object
 }
 
-fn row(entry: &Disclosure, columns: Option<&[String]>) -> Vec<String> {
+/// Formats the range of the numbers of people behind a disclosure's figures.
+fn people(description: &Description) -> String {
+    let (counts, unit) = (|| description.people.values(), description.unit());
+    table::or_dash(counts().min().zip(counts().max()), |(fewest, most)| {
+        if *most == 1 {
+            format!("1 {}", if description.person_column.is_some() { "person" } else { "record" })
+        } else if fewest == most {
+            format!("{most} {unit}")
+        } else {
+            format!("{fewest} to {most} {unit}")
+        }
+    })
+}
+
+fn content(entry: &Disclosure, description: &Description) -> String {
+    match entry.kind {
+        DisclosureKind::StepCounts => return "progress reports reveal the number of records".to_owned(),
+        DisclosureKind::Failure => return entry.message.clone().unwrap_or_default(),
+        _ => {}
+    }
+    let columns = description.columns.as_ref().map(|columns| match columns.split_at_checked(COLUMNS_SHOWN) {
+        Some((shown, others @ [_, ..])) => format!("{} and {} more columns", shown.join(", "), others.len()),
+        _ => columns.join(", "),
+    });
+    let parts: Vec<&str> =
+        entry.message.iter().chain(&columns).chain(&description.notes).map(String::as_str).collect();
+    parts.join("; ")
+}
+
+fn row(entry: &DisclosureEntry, description: &Description) -> Vec<String> {
+    let budget = entry
+        .budget
+        .zip(entry.remaining)
+        .map(|(budget, remaining)| format!("the budget of {budget} still covers a run of ε {remaining}"));
+    let entry = &entry.disclosure;
     let sent = match entry.kind {
         DisclosureKind::Statistics => "statistics",
         DisclosureKind::InitialWeights => "initial weights",
@@ -124,21 +136,7 @@ fn row(entry: &Disclosure, columns: Option<&[String]>) -> Vec<String> {
         .zip(entry.delta)
         .map(|(epsilon, delta)| format!("noise, total ε {epsilon:.3} at δ {delta:e}"));
     let protection: Vec<String> =
-        entry.masked.then(|| "masked".to_owned()).into_iter().chain(noise).collect();
-    let content = match (&entry.message, columns) {
-        (Some(message), _) => message.clone(),
-        (None, _) if entry.kind == DisclosureKind::StepCounts => {
-            "progress reports reveal the number of records".to_owned()
-        }
-        (None, Some(columns)) if columns.len() > COLUMNS_SHOWN => {
-            format!(
-                "{} and {} more columns",
-                columns[..COLUMNS_SHOWN].join(", "),
-                columns.len() - COLUMNS_SHOWN
-            )
-        }
-        (None, columns) => columns.unwrap_or_default().join(", "),
-    };
+        entry.masked.then(|| "masked".to_owned()).into_iter().chain(noise).chain(budget).collect();
     vec![
         table::instant(entry.time),
         entry.run.clone(),
@@ -146,9 +144,10 @@ fn row(entry: &Disclosure, columns: Option<&[String]>) -> Vec<String> {
         sent.to_owned(),
         entry.data.clone(),
         if entry.bytes == 0 { "–".to_owned() } else { table::bytes(entry.bytes) },
+        people(description),
         if protection.is_empty() { "none".to_owned() } else { protection.join(", ") },
         // Escape control characters, because column names come from an untrusted run file.
-        content
+        content(entry, description)
             .chars()
             .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
             .collect(),

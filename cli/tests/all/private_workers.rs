@@ -113,7 +113,7 @@ fn a_worker_charges_each_round_once_despite_crashes() {
         log.contains("this worker's ledger of `digits` holds").then_some(log)
     });
     assert!(declined.contains("above the budget of 8"), "{declined}");
-    fleet.run_json(&["run", "cancel", &again]).unwrap();
+    assert_eq!(end(&fleet, &again)["state"], "failed");
     wait_until("the end of the watch", || watching.try_wait().unwrap());
     let reported = fleet.watched();
     let why: BTreeSet<String> =
@@ -221,7 +221,8 @@ fn the_owners_budget_applies_regardless_of_the_run_file() {
     let further = submit(&fleet, "further", 12, 2, local).unwrap();
     let dir = fleet.path("worker-1");
     let shown = fleet.run_json(&["privacy", "ledger", "show", "--state-dir", dir.to_str().unwrap()]).unwrap();
-    let spent = format!("holds ε = {:.6} at δ = 1e-5", shown[0]["epsilon"].as_f64().unwrap());
+    let charged = privacy::budget::round_up(shown[0]["budget"]["charged"].as_f64().unwrap());
+    let spent = format!("holds ε = {charged} at δ = 1e-5");
     let reported = fleet.events(&further);
     let declined = |event: &&Value| event["reason"] == "privacy" && event["worker"] == "worker-1";
     let event = reported.iter().find(declined).unwrap_or_else(|| panic!("{reported:?}"));
@@ -256,13 +257,15 @@ fn sites_with_budgets_train_with_dp_sgd_int8_and_a_median_despite_crashes() {
     fs::write(&file, text + "[compression]\nkind = 'int8'\n[combiner]\nkind = 'median'\n").unwrap();
     fleet.start();
     wait_until("the workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
-    // A stopped worker keeps round 0 open, so the others must send their uploads again after the crashes.
-    crate::fleet::signal(fleet.workers[2].as_ref().unwrap(), rustix::process::Signal::STOP);
+    // A worker that cannot record its upload keeps round 0 open, so the others must send theirs again after the crashes.
+    let obstacle = fleet.path("worker-3/disclosures.jsonl");
+    fs::create_dir(&obstacle).unwrap();
     let made = fleet.run_json(&["run", "submit", file.to_str().unwrap()]).unwrap();
     let run = made[0]["id"].as_str().unwrap();
     wait_until("the first upload", || fleet.log("worker-1").contains("uploaded").then_some(()));
     fleet.kill_coordinator();
     (0..3).for_each(|index| fleet.kill_worker(index));
+    fs::remove_dir(obstacle).unwrap();
     fleet.start();
     let shown = end(&fleet, run);
     assert_eq!(shown["state"], "finished", "{shown}");

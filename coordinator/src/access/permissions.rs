@@ -47,6 +47,8 @@ const RULES: &[(&str, AllowedCallers)] = &[
     ("/starling.v1.Operator/ListWorkers", READERS),
     ("/starling.v1.Operator/ReadLedgers", READERS),
     ("/starling.v1.Operator/ResetLedger", OPERATORS),
+    ("/starling.v1.Operator/ReadReconciliation", READERS),
+    ("/starling.v1.Operator/OverrideReconciliation", OPERATORS),
     ("/starling.v1.Operator/Backup", OPERATORS),
     ("/grpc.reflection.v1.ServerReflection/", AllowedCallers::Known),
     ("/grpc.reflection.v1alpha.ServerReflection/", AllowedCallers::Known),

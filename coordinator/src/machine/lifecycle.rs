@@ -2,8 +2,8 @@
 //! closes. `after_commit` continues from there.
 
 use super::{
-    AcceptedUpdate, Action, MemberState, RoundMachine, RunOutcome, RunPhase, StoredUpdate, UpdateRejection,
-    UpdateStats, UploadDecision,
+    AcceptedUpdate, Action, MemberState, OperatorCommand, RoundMachine, RunOutcome, RunPhase, StoredUpdate,
+    UpdateRejection, UpdateStats, UploadDecision,
     attempts::RoundAttempts,
     open_round::MAX_ATTEMPTS,
     relay_sum,
@@ -98,6 +98,11 @@ impl RoundMachine {
     /// Returns whether the next round waits for site owners to approve the run.
     pub fn awaits_approvals(&self) -> bool {
         self.gathering.awaits_approvals()
+    }
+
+    /// Returns the workers from which the next cohort would be sampled.
+    pub(crate) fn candidates(&self) -> Vec<String> {
+        self.roster.eligible(self.open.round, &self.rules).into_iter().map(str::to_owned).collect()
     }
 
     /// Returns the workers that would take part if they were not quarantined.
@@ -214,7 +219,7 @@ impl RoundMachine {
         }
         if self.rules.fixed_members && reason.is_fault() && self.awaits(worker, round) {
             let reason = format!("the answer of site `{worker}` is invalid: {detail}");
-            return self.end(RunOutcome::Failed(reason), out);
+            return self.interrupt_analysis(reason, out);
         }
         if reason.ends_participation() && self.awaits(worker, round) {
             self.settle(worker, MemberState::Rejected(reason));
@@ -238,7 +243,7 @@ impl RoundMachine {
                 "site `{worker}` declined, and an analysis needs all of its sites: {}",
                 decline.detail
             );
-            return self.end(RunOutcome::Failed(reason), out);
+            return self.interrupt_analysis(reason, out);
         }
         if self.search.as_mut().is_some_and(|search| search.record_decline(worker, decline, out)) {
             self.open_if_waiting(out);
@@ -258,6 +263,25 @@ impl RoundMachine {
             out.push(decline.published(worker, round));
             self.try_close(out);
         }
+    }
+
+    /// Makes a masked analysis pause when a site cannot answer. A failure would erase the masking keys, without which
+    /// the answers that other sites were charged for cannot be sent again.
+    pub(crate) fn keep_charged_answers(&mut self) {
+        self.keeps_answers = self.rules.secure && self.rules.fixed_members;
+    }
+
+    /// Returns, once, why the run has paused itself.
+    pub(crate) fn take_pause_reason(&mut self) -> Option<String> {
+        self.pause_reason.take()
+    }
+
+    fn interrupt_analysis(&mut self, reason: String, out: &mut Vec<Action>) {
+        if !self.keeps_answers {
+            return self.end(RunOutcome::Failed(reason), out);
+        }
+        self.pause_reason = Some(reason);
+        self.command(OperatorCommand::Pause, out);
     }
 
     /// Handles a failed secure-aggregation check that the site owner can fix while the round is open.
@@ -463,8 +487,11 @@ impl RoundMachine {
         }
         self.open.attempt += 1;
         self.open.shortfalls += 1;
-        if self.unmasking().void_if_out_of_attempts(out) {
-            return;
+        if let Some(reason) = self.unmasking().out_of_attempts() {
+            if self.keeps_answers && self.open.updates() > 0 {
+                return self.interrupt_analysis(reason, out);
+            }
+            return self.unmasking().void_incomplete(reason, out);
         }
         let substitutes = self.attempts().substitutes();
         if late.is_empty() && substitutes.is_empty() && self.open.shortfalls >= MAX_ATTEMPTS {

@@ -51,6 +51,7 @@ mod types;
 pub use crate::compat::in_machine::*;
 pub use evaluation::{FederatedEvaluation, MissingScores, PredictionTotals, WorkerReport};
 pub use initial_model::ModelSearch;
+pub(crate) use open_round::masked_updates_needed;
 pub use sampling::{WorkerProfile, needs_profiles};
 pub use schedule::{AsyncState, BufferedUpdate};
 pub use schema_negotiation::SchemaNegotiation;
@@ -110,6 +111,12 @@ pub struct RoundMachine {
     /// The set of masked updates that is being unmasked. Not used in simulations.
     #[serde(skip)]
     closing: Option<Box<masks::UnmaskingPhase>>,
+    /// Whether the run pauses when a site cannot answer, instead of failing. Not used in simulations.
+    #[serde(skip)]
+    keeps_answers: bool,
+    /// Why the run has paused itself, until the driver takes the reason.
+    #[serde(skip)]
+    pause_reason: Option<String>,
 }
 
 impl RoundMachine {
@@ -140,6 +147,8 @@ impl RoundMachine {
             census: restored.needs_schema.then(SchemaNegotiation::default),
             gathering: StartBarrier::new(restored.awaited),
             closing: None,
+            keeps_answers: false,
+            pause_reason: None,
         }
     }
 

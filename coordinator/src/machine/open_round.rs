@@ -330,11 +330,8 @@ impl OpenRound {
         if !rules.secure {
             return rules.needed();
         }
-        let members = self.cohort.len();
-        let enough =
-            GroupSizes::for_members(members).map_or(members, |sizes| sizes.updates_to_wait_for(members));
         let more = if self.gaps > 0 { self.gaps + 1 } else { 0 };
-        enough.max(rules.min_updates).max(more)
+        masked_updates_needed(self.cohort.len(), rules).max(more)
     }
 
     /// Returns whether waiting longer cannot bring another update.
@@ -406,6 +403,13 @@ impl OpenRound {
             if voids == 1 { "its one round is".to_owned() } else { format!("{voids} rounds in a row are") };
         Some(format!("{count} void; the last one: {reason}"))
     }
+}
+
+/// Returns how many updates a masking group of `members` needs.
+pub(crate) fn masked_updates_needed(members: usize, rules: &MachineSettings) -> usize {
+    GroupSizes::for_members(members)
+        .map_or(members, |sizes| sizes.updates_to_wait_for(members))
+        .max(rules.min_updates)
 }
 
 fn is_awaited(member: &MemberState) -> bool {

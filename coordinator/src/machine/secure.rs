@@ -130,8 +130,8 @@ impl Unmasking<'_> {
         self.open.commit(self.phase, self.pace, self.roster, out);
     }
 
-    /// Voids a secure round that has used up its attempts without enough updates. Returns whether it did.
-    pub(super) fn void_if_out_of_attempts(&mut self, out: &mut Vec<Action>) -> bool {
+    /// Returns why a secure round cannot finish, if it has used up its attempts without enough updates.
+    pub(super) fn out_of_attempts(&mut self) -> Option<String> {
         // With fixed members, the next round would lack the same worker, and a private analysis cannot repeat one.
         let is_absent = |(worker, member): (&String, &MemberState)| {
             !matches!(member, MemberState::Counted(_)) && !self.roster.is_connected(worker)
@@ -141,12 +141,16 @@ impl Unmasking<'_> {
             self.open.shortfalls = 0;
         }
         if !self.rules.secure || self.open.shortfalls < MAX_ATTEMPTS {
-            return false;
+            return None;
         }
         let updates = self.open.updates();
         let needed = self.open.needed(self.rules);
         let last = self.open.last_refusal();
-        let reason = format!("{updates} of at least {needed} updates after {MAX_ATTEMPTS} tries{last}");
+        Some(format!("{updates} of at least {needed} updates after {MAX_ATTEMPTS} tries{last}"))
+    }
+
+    /// Voids a secure round that is out of attempts.
+    pub(super) fn void_incomplete(&mut self, reason: String, out: &mut Vec<Action>) {
         let voids = self.open.voids;
         let is_counted = !self.open.lost_member_with_objections(self.roster);
         self.void(reason, None, out);
@@ -155,7 +159,6 @@ impl Unmasking<'_> {
             // count as a failure.
             self.open.voids = voids;
         }
-        true
     }
 
     /// Records a member's claim that it has taken part up to round `last`, which this coordinator has not

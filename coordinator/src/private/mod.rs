@@ -13,6 +13,7 @@ mod redact;
 mod secret;
 
 pub use crate::compat::in_private::*;
+pub(crate) use admission::BUDGET_SOURCE;
 pub use admission::{ActiveRun, AdmissionError, OverBudget, RemainingRounds};
 pub use aggregator::{AggregationError, PrivacyState, PrivateAggregator, QuantisedSum};
 pub use redact::{redact, redact_metrics};

@@ -4,7 +4,7 @@
 use super::{Relay, connections::SessionSlot, lock};
 use crate::{access::check_behind_relay, fleet::Session};
 use proto::{
-    RELAYED, RELAYED_MASKS, RELAYED_OFFERS, SUMS,
+    RELAYED, RELAYED_MASKS, RELAYED_OFFERS, RELAYED_RELEASE_REPORTS, SUMS,
     current::{
         CoordinatorMessage, ErrorCode, Heartbeat, Hello, WorkerMessage, coordinator_message::Body,
         worker_message::Body as WorkerBody,
@@ -42,6 +42,8 @@ pub(crate) struct UpstreamSession {
     seat: SessionSlot,
     /// The id of the coordinator's history, to which its runs belong.
     pub(crate) history: u64,
+    /// The id of the coordinator's current start.
+    pub(crate) incarnation: u64,
 }
 
 /// A guard that keeps forwarding an upstream session until it is dropped.
@@ -69,7 +71,7 @@ impl Relay {
             let why = format!("`{}` is a relay, and cannot be the upstream of another relay", self.name);
             return Err((ErrorCode::Forbidden, why));
         }
-        let relayed = [RELAYED, RELAYED_OFFERS, RELAYED_MASKS]
+        let relayed = [RELAYED, RELAYED_OFFERS, RELAYED_MASKS, RELAYED_RELEASE_REPORTS]
             .map(str::to_owned)
             .into_iter()
             .chain(hello.capabilities.iter().cloned());
@@ -93,7 +95,13 @@ impl Relay {
             (messages, Some(Body::Welcome(welcome))) => {
                 let takes_sums = welcome.capabilities.iter().any(|capability| capability == SUMS);
                 self.takes_sums.store(takes_sums, Ordering::Relaxed);
-                Ok(UpstreamSession { out, messages, seat, history: welcome.history })
+                Ok(UpstreamSession {
+                    out,
+                    messages,
+                    seat,
+                    history: welcome.history,
+                    incarnation: welcome.incarnation,
+                })
             }
             (_, Some(Body::Refusal(refusal))) => Err((refusal.code(), refusal.detail)),
             _ => Err(absent("it sent an unexpected reply")),

@@ -18,6 +18,7 @@ use super::{
     background::BackgroundJobs,
     busy_workers::PendingJobs,
     commit_lock::CommitLock,
+    confirmation::SiteConfirmations,
     decision_in,
     display::RunDisplay,
     event_log::EventLog,
@@ -26,6 +27,7 @@ use super::{
     messages,
     metrics::PendingMetrics,
     missing_metrics,
+    persistence::charge_open_round,
     privacy_policy::PrivacyPolicy,
     reset::PendingReset,
     resume::{self, ResumeError},
@@ -39,7 +41,7 @@ use crate::{
     memory,
     private::{PrivateAggregator, RoundSecret},
     status,
-    store::{InitialModelError, RunRecord, begin_run},
+    store::{InitialModelError, ReleaseOutcome, RunRecord, begin_run},
 };
 use algorithms::MODEL;
 use proto::{
@@ -66,6 +68,11 @@ pub(crate) struct RunActor {
     pub(super) log: EventLog,
     pub(super) aggregator: Aggregator,
     pub(super) approvals: RunApprovals,
+    pub(super) confirmations: SiteConfirmations,
+    /// Whether the machine has not started, because the privacy ledgers are not reconciled.
+    pub(super) is_start_deferred: bool,
+    /// The last round that was charged before its assignments were sent.
+    charged_round: Option<u64>,
     pub(super) introductions: KeyExchange,
     /// For each worker, the last secure round whose masking group was sent to it since it connected.
     pub(super) groups_sent: BTreeMap<String, u64>,
@@ -100,6 +107,9 @@ impl RunActor {
             log: EventLog::new(next_sequence, record.has_ended()),
             aggregator: Aggregator::new(&shared),
             approvals: RunApprovals::new(&record),
+            confirmations: SiteConfirmations::default(),
+            is_start_deferred: false,
+            charged_round: None,
             introductions: KeyExchange::default(),
             groups_sent: BTreeMap::new(),
             metrics: PendingMetrics::default(),
@@ -173,7 +183,7 @@ impl RunActor {
                     }
                 }
             }
-            self.await_approvals().await;
+            self.update_start_barrier().await;
             self.reset_if_due().await;
         }
         self.flush();
@@ -187,6 +197,7 @@ impl RunActor {
                 if let Event::Joined { worker } = &event {
                     self.display.note_ineligible(worker, None);
                     self.approvals.reconnected(worker);
+                    self.confirmations.reconnected(worker);
                     self.jobs.note_progress(worker, None);
                 }
                 if matches!(event, Event::Joined { .. }) && self.choose_schema().await {
@@ -194,6 +205,11 @@ impl RunActor {
                     Box::pin(self.start()).await;
                 } else {
                     self.handle_session_event(event).await;
+                }
+            }
+            ActorCommand::ReconciliationChanged => {
+                if self.is_start_deferred && !self.record.has_ended() {
+                    Box::pin(self.start()).await;
                 }
             }
             ActorCommand::Delete(request) => return super::deletion::delete(self, request).await,
@@ -301,6 +317,16 @@ impl RunActor {
                 Action::Publish(event) => self.publish(event),
                 Action::Arm { token, at } => drop(self.timers.insert((at, token))),
                 Action::Assign { worker, round, committed, remaining_ms } => {
+                    if self.shared.spec.charges_workers() && self.charged_round != Some(round) {
+                        match charge_open_round(&self.parts, &self.shared, &self.record, round).await {
+                            Some(ReleaseOutcome::Done { .. }) => self.charged_round = Some(round),
+                            Some(ReleaseOutcome::Refused(reason)) => {
+                                due = self.decide(Event::Spent { round, reason }).into();
+                                continue;
+                            }
+                            None => continue,
+                        }
+                    }
                     let mut order =
                         messages::assignment(&self.shared, &self.record, round, committed, remaining_ms);
                     if self.parts.fleet.is_relayed(&worker) {
@@ -398,6 +424,14 @@ impl RunActor {
 
     /// Starts the machine and reports the connected workers to it.
     pub(super) async fn start(&mut self) {
+        self.is_start_deferred = self.reconciliation_hold().is_some();
+        if self.is_start_deferred {
+            self.machine.hold_start();
+            return self.update_start_barrier().await;
+        }
+        if self.shared.spec.charges_workers() {
+            self.machine.keep_charged_answers();
+        }
         self.choose_schema().await;
         self.display.set_ineligible(self.parts.fleet.ineligible(&self.shared));
         self.machine.hold_start();
@@ -411,7 +445,7 @@ impl RunActor {
         for worker in self.parts.fleet.eligible(&self.shared) {
             self.offer_or_join(worker).await;
         }
-        self.await_approvals().await;
+        self.update_start_barrier().await;
         self.handle(Event::Gathered).await;
     }
 

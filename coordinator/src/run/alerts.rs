@@ -128,7 +128,27 @@ impl AlertBoard {
 
 /// Returns the alerts that cannot be derived again, and are therefore stored while the run is active.
 pub(super) fn permanent(record: &RunRecord) -> Vec<RunAlert> {
-    record.alerts.iter().filter(|alert| alert.is(AlertKind::DataMismatch)).cloned().collect()
+    let is_stored =
+        |alert: &&RunAlert| alert.is(AlertKind::DataMismatch) || alert.is(AlertKind::AnalysisPaused);
+    record.alerts.iter().filter(is_stored).cloned().collect()
+}
+
+/// Keeps the reason why an analysis has paused itself in its record, until it is resumed.
+pub(super) fn track_pause(record: &mut RunRecord, machine: &mut RoundMachine) {
+    if let Some(reason) = machine.take_pause_reason() {
+        let remedy = format!(
+            "the analysis is paused; after the fix, `starling run resume {}` reuses the answers that were charged",
+            record.id
+        );
+        record.alerts.push(RunAlert::new(
+            AlertKind::AnalysisPaused,
+            "",
+            reason.replace(char::is_control, " "),
+            remedy,
+        ));
+    } else if !machine.is_paused() {
+        record.alerts.retain(|alert| !alert.is(AlertKind::AnalysisPaused));
+    }
 }
 
 fn identity(alert: &RunAlert) -> (String, String, String) {

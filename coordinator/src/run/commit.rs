@@ -42,6 +42,8 @@ pub(crate) struct CommitJob {
     pub(crate) metrics: RoundMetrics,
     /// Whether the coordinator evaluates this round's model, and so needs it in memory.
     pub(crate) is_evaluated: bool,
+    /// The members of an analysis that cannot answer screening questions.
+    pub(crate) outdated: Vec<String>,
 }
 
 /// The result of a successful commit.
@@ -139,7 +141,7 @@ impl CommitJob {
             return Some(Err("a round of the analysis lacks the answers of some of its sites".to_owned()));
         }
         let noise = context.shared.privacy.mechanism().map(crate::private::PrivateAggregator::plan);
-        let next = match AnalysisCheckpoint::after_round(record, server, sum, noise) {
+        let next = match AnalysisCheckpoint::after_round(record, server, sum, noise, &self.outdated) {
             Ok(next) => next,
             Err(reason) => return Some(Err(reason)),
         };

@@ -6,6 +6,7 @@ use crate::{
     access::AccessControl,
     fleet::Fleet,
     health::{Health, HealthComponent},
+    reconciliation::LedgerReconciler,
     store::{RunRecord, Store, StoreError},
 };
 use algorithms::Vector;
@@ -33,6 +34,7 @@ pub(crate) struct RunContext {
     pub(crate) host: Arc<dyn ModelHost>,
     pub(crate) health: Health,
     pub(crate) access: Arc<AccessControl>,
+    pub(crate) reconciler: Arc<LedgerReconciler>,
     pub(crate) clock: Clock,
     pub(crate) stop: CancellationToken,
     pub(crate) config: Arc<crate::Settings>,

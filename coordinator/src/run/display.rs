@@ -31,6 +31,8 @@ pub(super) struct RunDisplay {
     /// The number of void rounds since the coordinator started. `None` unless the run is secure.
     void_rounds: Option<u64>,
     open: OpenUpdates,
+    /// Why a private run may not open its next round, apart from approvals.
+    pub(super) privacy_hold: Option<String>,
 }
 
 /// The workers with an accepted update in the open round. If the round is void, these updates do not count.
@@ -65,6 +67,7 @@ impl RunDisplay {
             commit_seconds: None,
             void_rounds: record.spec.secure.map(|_| 0),
             open: OpenUpdates::default(),
+            privacy_hold: None,
         }
     }
 
@@ -95,7 +98,11 @@ impl RunDisplay {
         let mut summary = status::summary(record, machine, &self.unfit);
         if !record.has_ended() {
             let is_held = machine.awaits_approvals() && *machine.phase() == RunPhase::Waiting;
-            summary.reason = extend_reason(approvals.explain(summary.reason, is_held), alerts);
+            let reason = match self.privacy_hold.clone().filter(|_| is_held) {
+                Some(hold) => approvals.explain(hold, false),
+                None => approvals.explain(summary.reason, is_held),
+            };
+            summary.reason = extend_reason(reason, alerts);
         }
         self.summary.send_if_modified(|old| {
             let changed = *old != summary;

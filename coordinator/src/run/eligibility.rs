@@ -45,6 +45,7 @@ pub(crate) fn check_eligibility(
     check_relay(&run.spec, offers).map_err(|error| Ineligibility::Lacks(error.detail))?;
     let pipeline = run.plan.pipeline();
     let needed = [
+        (serde_json::json!(spec.privacy).get(proto::RUN_EPSILON).is_some(), proto::RUN_EPSILON),
         (pipeline.post_processes_noise(), proto::NOISE_POST_PROCESSING),
         (pipeline.is_analysis(), proto::analysis::CAPABILITY),
         (is_pretrained(spec), proto::PRETRAINED),

@@ -1,11 +1,20 @@
 //! How a worker joins a run: its site owner's approval, if required, the check of its shard, and the key exchange of a
 //! secure run. The state machine learns of the worker only after all three. Workers that cannot join, or that keep the
-//! run waiting, are reported as alerts.
+//! run waiting, are reported as alerts. A private run may also wait for its sites' confirmations, or for the
+//! reconciliation of the privacy ledgers.
 
-use super::{actor::RunActor, alerts::AlertSources, key_exchange::key_exchange_timeout_ms};
+use super::{
+    actor::RunActor,
+    alerts::{AlertSources, track_pause},
+    confirmation::StartDecision,
+    key_exchange::key_exchange_timeout_ms,
+    messages,
+};
 use crate::machine::{Event, MachineTimer};
 use proto::{
-    current::coordinator_message::Body,
+    confirmation,
+    current::{CoordinatorMessage, coordinator_message::Body},
+    event::RunEvent,
     v1::{self, DeclineReason},
 };
 
@@ -13,7 +22,18 @@ impl RunActor {
     /// Passes a session's event to the machine, unless the worker must first approve the run or send its
     /// keys.
     pub(super) async fn handle_session_event(&mut self, event: Event) {
+        if self.is_start_deferred && !matches!(event, Event::Failed { .. }) {
+            // `start` reports the connected workers later.
+            return;
+        }
+        if self.record_confirmation(&event) {
+            return self.flush();
+        }
         let is_for_machine = match &event {
+            Event::Quarantine { .. } => {
+                self.hold_for_confirmation().await;
+                true
+            }
             Event::Joined { worker } => return self.offer_or_join(worker.clone()).await,
             Event::Left { worker } => {
                 self.approvals.left(worker, self.parts.clock.now());
@@ -60,16 +80,92 @@ impl RunActor {
         self.flush();
     }
 
-    /// Delays the start of the run while approvals are pending.
-    pub(super) async fn await_approvals(&mut self) {
+    /// Delays the next round while approvals, confirmations or the reconciliation of the ledgers are pending.
+    pub(super) async fn update_start_barrier(&mut self) {
         let now = self.parts.clock.now();
         let until = self.approvals.awaited_until(self.machine.phase(), now);
         self.timers.extend(until.map(|at| (at, MachineTimer::Approvals)));
         // The last worker to accept a secure run must still send its keys.
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
-        if on != self.machine.awaits_approvals() {
+        let mut hold = self.reconciliation_hold();
+        if hold.is_none() && !on && self.needs_confirmations() {
+            hold = self.confirm_sites().await;
+        }
+        let on = on || hold.is_some();
+        if on != self.machine.awaits_approvals() || hold != self.display.privacy_hold {
+            self.display.privacy_hold = hold;
             self.handle(Event::AwaitApprovals { on }).await;
         }
+    }
+
+    /// Returns why this run must wait after a restore, if it is private.
+    pub(super) fn reconciliation_hold(&self) -> Option<String> {
+        self.shared.privacy.mechanism().and_then(|_| self.parts.reconciler.reason_to_wait())
+    }
+
+    /// Returns whether the next round is the first for which sites are charged.
+    fn needs_confirmations(&self) -> bool {
+        self.shared.spec.charges_workers()
+            && self.machine.members().is_empty()
+            && self.record.has_model()
+            && !self.record.has_ended()
+    }
+
+    /// Prevents a new candidate from opening the first round before it has confirmed the run.
+    async fn hold_for_confirmation(&mut self) {
+        if self.needs_confirmations() && !self.machine.awaits_approvals() {
+            self.handle(Event::AwaitApprovals { on: true }).await;
+        }
+    }
+
+    /// Asks the sites to confirm the run once enough are connected, and acts on their replies. Returns why the first
+    /// round must wait for them.
+    async fn confirm_sites(&mut self) -> Option<String> {
+        let (sites, now) = (self.machine.candidates(), self.parts.clock.now());
+        if sites.len() < self.machine.needed_workers() {
+            return None;
+        }
+        let timeout = self.machine.rules().deadline_ms;
+        let fleet = &self.parts.fleet;
+        for site in &sites {
+            if self.confirmations.has_asked(site)
+                || !self.machine.is_connected(site)
+                || self.machine.is_paused()
+            {
+                continue;
+            }
+            // Releases without analyses do not check a whole run against the budget.
+            if fleet.lacks_capability(site, proto::analysis::CAPABILITY) {
+                self.confirmations.exempt(site);
+                continue;
+            }
+            self.timers.insert((self.confirmations.ask(site, now + timeout), MachineTimer::Approvals));
+            let request =
+                confirmation::request(messages::assignment(&self.shared, &self.record, 0, None, timeout));
+            fleet.send(site, CoordinatorMessage { body: Some(Body::Assignment(request)) });
+        }
+        match self.confirmations.decide(&sites, self.machine.rules(), now) {
+            StartDecision::Wait(reason) => return Some(reason),
+            StartDecision::Fail(reason) => self.handle(Event::Failed { reason }).await,
+            StartDecision::Start { without } => {
+                for worker in without {
+                    self.handle(Event::Withdrawn { worker }).await;
+                }
+            }
+        }
+        None
+    }
+
+    /// Records an event that replies to a request for confirmation. Returns false for any other event.
+    fn record_confirmation(&mut self, event: &Event) -> bool {
+        let Event::Declined { worker, round: 0, reason, detail } = event else { return false };
+        let was_pending = self.needs_confirmations() && self.confirmations.record(worker, *reason, detail);
+        if was_pending && *reason != DeclineReason::Transfer {
+            let (worker, reason, detail) = (worker.clone(), reason.label().to_owned(), detail.clone());
+            self.publish(RunEvent::WorkerDeclined { round: 0, worker, reason, detail });
+        }
+        // A late or repeated confirmation must not count as declining the first round.
+        was_pending || confirmation::is_reply(*reason, detail)
     }
 
     /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
@@ -84,6 +180,7 @@ impl RunActor {
         // Log an overlap before this worker can open the first round.
         self.refresh_alerts();
         if !self.shared.plan.pipeline().is_masked() {
+            self.hold_for_confirmation().await;
             return self.handle(Event::Joined { worker }).await;
         }
         self.groups_sent.remove(&worker);
@@ -115,6 +212,7 @@ impl RunActor {
     /// Recomputes the run's alerts and logs the new ones.
     pub(super) fn refresh_alerts(&mut self) {
         let Self { record, machine, approvals, shards, jobs, display, alerts, .. } = self;
+        track_pause(record, machine);
         let ineligible = display.ineligible();
         for event in alerts.refresh(&AlertSources { record, machine, approvals, shards, jobs, ineligible }) {
             self.publish(event);
@@ -163,6 +261,7 @@ impl RunActor {
         let Some(ready) = self.introductions.take_ready() else { return };
         self.timers.retain(|(_, token)| *token != MachineTimer::Introductions);
         if !ready.is_empty() {
+            self.hold_for_confirmation().await;
             self.machine.hold_start();
             for worker in ready {
                 self.handle(Event::Joined { worker }).await;

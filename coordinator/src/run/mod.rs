@@ -16,6 +16,7 @@ mod busy_workers;
 pub(crate) mod combine;
 mod commit;
 mod commit_lock;
+mod confirmation;
 mod context;
 mod decompression;
 mod deletion;
@@ -135,6 +136,8 @@ pub(crate) enum ActorCommand {
     /// Marks this run as replaced by a retrained one. The reply is false while the run is still active or
     /// committing.
     GiveWay { to: ReplacementRun, reply: oneshot::Sender<bool> },
+    /// The reconciliation of the privacy ledgers has started, advanced or ended.
+    ReconciliationChanged,
     /// Deletes the run. On success the actor exits.
     Delete(DeletionRequest),
     /// Asks for the run's full status.

@@ -1,16 +1,30 @@
 //! Writes a run's record between commits, and retries while the store fails.
 
 use super::{
-    RunContext,
-    context::{RETRY_FIRST, RETRY_MAX},
+    RunContext, SharedRun,
+    context::{BlockingContext, RETRY_FIRST, RETRY_MAX},
 };
 use crate::{
     Clock,
     access::audit::AuditNote,
     health::HealthComponent,
-    store::{RunRecord, StoredEvent},
+    store::{ReleaseOutcome, RunRecord, StoredEvent},
 };
 use std::sync::Arc;
+
+/// Charges a round to the ledger before it is assigned, because sites that add their own noise are charged even if the
+/// round is never committed. The commit does not charge it again. Returns `None` if the coordinator stops first.
+pub(super) async fn charge_open_round(
+    parts: &RunContext,
+    shared: &Arc<SharedRun>,
+    record: &RunRecord,
+    round: u64,
+) -> Option<ReleaseOutcome> {
+    let charge = shared.privacy.payment(&shared.spec.data.name, round, false)?;
+    let (context, record) = (BlockingContext::new(parts, shared), Box::new(record.clone()));
+    let write = move || context.retry(|| context.store.release(&record, &[], None, &charge));
+    tokio::task::spawn_blocking(write).await.ok()?
+}
 
 /// Writes a record with its events and an optional audit entry. Retries until the store works or the
 /// coordinator stops.

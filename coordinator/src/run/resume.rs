@@ -47,9 +47,9 @@ pub(crate) enum ResumeError {
     /// An analysis ends with its result.
     #[error("is an analysis, which has no more rounds to run; submit a new run file instead")]
     Analysed,
-    /// The noise of a private analysis is calibrated for one answer to each question.
+    /// Workers never mask their answer to one question twice, and the noise is calibrated for one answer.
     #[error(
-        "is a private analysis and cannot be resumed after a failure; submit it again, if the privacy budget allows"
+        "is a private analysis whose masked answers can no longer be unmasked; submit it again, if the privacy budget allows"
     )]
     PrivateAnalysis,
     /// The run has no client state to reset.
@@ -80,10 +80,15 @@ pub(super) async fn resumed_record(
         return Err(ResumeError::Evaluated { run: record.id.clone() });
     }
     if record.spec.pipeline().is_private() && !is_damage(reason) {
-        if record.spec.pipeline().is_analysis() {
+        // Sites keep their noised answers, and sending one again is free.
+        let is_analysis = record.spec.pipeline().is_analysis();
+        let is_uncharged = record.spec.charges_workers() && record.members.is_empty();
+        if is_analysis && record.may_be_unmasked() {
             return Err(ResumeError::PrivateAnalysis);
         }
-        return Err(ResumeError::PaidAndFailed { run: record.id.clone() });
+        if !is_analysis && !is_uncharged {
+            return Err(ResumeError::PaidAndFailed { run: record.id.clone() });
+        }
     }
     let mut record = RunRecord { state: StoredRunState::Active {}, ..record.clone() };
     // This has not happened yet if the run failed at startup because of a missing file.

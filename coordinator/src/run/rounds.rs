@@ -180,6 +180,7 @@ impl RunActor {
                 round,
                 is_void && !self.record.may_be_unmasked(),
             ),
+            outdated: self.parts.fleet.lacking(&record.members, proto::analysis::SCREENING),
             record,
             events: self.log.take_unwritten(),
             metrics,
@@ -509,7 +510,8 @@ impl RunActor {
         self.persist().await;
         let run = self.shared.id.clone();
         let round = self.record.round;
-        let offered = self.approvals.reset(&self.record);
+        let mut offered = self.approvals.reset(&self.record);
+        offered.extend(self.confirmations.reset());
         for worker in &(self.machine.members() | &offered) {
             final_model::announce(&self.parts.fleet, &self.record, worker);
             let body = Body::Abandon(v1::Abandon { run: run.clone(), round, reason: reason.into() });

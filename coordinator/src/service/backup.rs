@@ -41,6 +41,10 @@ pub(super) fn back_up(
     let store = Arc::clone(&parts.store);
     let now_ms = Clock::unix_ms();
     tokio::task::spawn_blocking(move || {
+        // A restored coordinator waits for the workers in this list, which is otherwise written with a delay.
+        if let Err(error) = crate::store::set_last_seen(&store, &fleet.last_seen_times(), now_ms) {
+            tracing::warn!(%error, "the backup may not list the newest workers");
+        }
         let sent = fleet.with_snapshot(|snapshot| send(&store, snapshot, &known, now_ms, &sender));
         if let Err(BackupError::Failed(error)) = sent.unwrap_or_else(|error| Err(error.into())) {
             tracing::error!(error, "a backup failed");

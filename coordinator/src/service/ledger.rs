@@ -17,7 +17,7 @@ use proto::{
 use std::sync::Arc;
 use tonic::Status;
 
-/// The maximum length of the reason for a reset, in characters.
+/// The maximum length of the reason for a reset or an override, in characters.
 const REASON_MAX: usize = 500;
 
 fn store_error(error: &StoreError) -> Status {
@@ -36,25 +36,27 @@ pub(super) fn admit_private_run(
     spec: &RunSpec,
 ) -> Result<PrivacyState, Status> {
     let refuse = |detail: String| ErrorCode::Spec.status(format!("privacy: {detail}"));
+    // Read this before the ledger, which is complete only once the wait is over.
+    let wait = parts.reconciler.reason_to_wait();
     let privacy = aggregator.spec();
     // List the runs before reading the ledger, so that a concurrent charge is counted twice instead of
     // missed.
     let runs: Vec<_> = active_private_runs(&parts.fleet, &spec.data.name).collect();
     let known = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
-    if let Some(journal) = &known
-        && (journal.ledger().unit(), journal.ledger().adjacency()) != (privacy.unit(), privacy.adjacency())
-    {
-        return Err(refuse(journal.guarantee_mismatch_message()));
-    }
-    let journal = known
-        .unwrap_or_else(|| PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency()).into());
+    let empty = || PrivacyJournal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
+    let mut journal = known.map_or_else(empty, Arc::unwrap_or_clone);
+    journal.adopt_guarantee(privacy.unit(), privacy.adjacency()).map_err(refuse)?;
     let active = runs.iter().filter_map(|run| {
         let aggregator = run.shared.privacy.mechanism()?;
         Some(ActiveRun { run: &run.shared.id, aggregator, rounds: run.shared.spec.rounds })
     });
-    aggregator
-        .admit(&journal, spec.rounds, &active.collect::<Vec<_>>())
-        .map_err(|error| refuse(error.to_string()))?;
+    let active: Vec<_> = active.collect();
+    let account = parts.store.budget_account(&journal).map_err(|error| store_error(&error))?;
+    aggregator.admit_to_budget(account, &journal, spec.rounds, &active).map_err(refuse)?;
+    aggregator.admit(&journal, spec.rounds, &active).map_err(|error| refuse(error.to_string()))?;
+    if let Some(reason) = wait {
+        return Err(ErrorCode::State.status(reason));
+    }
     aggregator.start().map_err(|error| ErrorCode::Store.status(error.to_string()))
 }
 
@@ -88,11 +90,13 @@ fn active_private_runs(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = Run
 pub(super) async fn ledgers(
     store: &Arc<Store>,
     request: v1::ReadLedgersRequest,
-) -> Result<v1::LedgerList, Status> {
+) -> Result<proto::current::LedgerList, Status> {
     let store = Arc::clone(store);
-    let journals = tokio::task::spawn_blocking(move || store.journals());
+    let dataset = request.dataset.clone();
+    let journals =
+        tokio::task::spawn_blocking(move || Ok((store.journals()?, store.budget_reports(&dataset)?)));
     let journals = journals.await.map_err(|error| ErrorCode::Store.status(error.to_string()))?;
-    let journals = journals.map_err(|error| store_error(&error))?;
+    let (journals, budgets) = journals.map_err(|error: StoreError| store_error(&error))?;
     let wanted =
         |journal: &&PrivacyJournal| request.dataset.is_empty() || journal.dataset() == request.dataset;
     let ledgers: Vec<v1::Ledger> = journals.iter().filter(wanted).map(ledger).collect();
@@ -100,7 +104,7 @@ pub(super) async fn ledgers(
         let known: Vec<&str> = journals.iter().map(PrivacyJournal::dataset).collect();
         return Err(no_ledger(&request.dataset, &known));
     }
-    Ok(v1::LedgerList { ledgers })
+    Ok(proto::current::LedgerList { ledgers, budgets })
 }
 
 pub(super) async fn reset(
@@ -109,12 +113,7 @@ pub(super) async fn reset(
     request: v1::ResetLedgerRequest,
 ) -> Result<v1::Ledger, Status> {
     let v1::ResetLedgerRequest { dataset, reason } = request;
-    let reason = reason.trim().to_owned();
-    if reason.is_empty() || reason.chars().count() > REASON_MAX {
-        let text =
-            format!("a reset needs a reason of 1 to {REASON_MAX} characters, which is stored permanently");
-        return Err(ErrorCode::Malformed.status(text));
-    }
+    let reason = checked_reason("a reset", &reason)?;
     // Block submissions during the reset.
     let _one_at_a_time = service.submission.lock().await;
     if let Some(run) = active_private_runs(service.fleet(), &dataset).next() {
@@ -137,6 +136,32 @@ pub(super) async fn reset(
     };
     service.parts.access.audit(audit_note(peer, AuditAction::LedgerReset, format!("{dataset}: {reason}")));
     Ok(ledger(journal))
+}
+
+/// Validates the reason that an operator gives for `action`.
+pub(super) fn checked_reason(action: &str, reason: &str) -> Result<String, Status> {
+    let reason = reason.trim();
+    if reason.is_empty() || reason.chars().count() > REASON_MAX {
+        let text =
+            format!("{action} needs a reason of 1 to {REASON_MAX} characters, which is stored permanently");
+        return Err(ErrorCode::Malformed.status(text));
+    }
+    Ok(reason.to_owned())
+}
+
+/// Checks that the uncharged rounds of a failed private run still fit the budget, because other runs may have used it
+/// since. Call on a blocking thread.
+pub(super) fn readmit_private_run(parts: &RunContext, run: &RunHandle) -> Result<(), Status> {
+    let (id, spec) = (&run.shared.id, &run.shared.spec);
+    let Some(aggregator) = run.shared.privacy.mechanism().filter(|_| spec.charges_workers()) else {
+        return Ok(());
+    };
+    let journal = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
+    let charged = journal.map_or(0, |journal| journal.rounds(id)).max(run.summary.borrow().committed);
+    match spec.rounds.saturating_sub(charged) {
+        0 => Ok(()),
+        rounds => admit_private_run(parts, aggregator, &RunSpec { rounds, ..spec.clone() }).map(drop),
+    }
 }
 
 fn no_ledger(dataset: &str, known: &[&str]) -> Status {

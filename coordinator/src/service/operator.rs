@@ -10,6 +10,7 @@ use super::{
     initial_model::InitialWeights,
     ledger::{ledgers, reset},
     peer_of,
+    rollback::override_reconciliation,
     signature::sign,
     submit::{extend, resume_failed, submit},
     unlearning::forget,
@@ -23,7 +24,7 @@ use crate::{
 };
 use futures::Stream;
 use proto::{
-    current::operator_server::Operator,
+    current::{self, operator_server::Operator},
     v1::{self, ErrorCode, Event, ExportMessage, RunState, RunSummary},
 };
 use std::{pin::Pin, sync::Arc};
@@ -225,7 +226,7 @@ impl Operator for CoordinatorService {
     async fn read_ledgers(
         &self,
         request: Request<v1::ReadLedgersRequest>,
-    ) -> Result<Response<v1::LedgerList>, Status> {
+    ) -> Result<Response<proto::current::LedgerList>, Status> {
         ledgers(&self.parts.store, request.into_inner()).await.map(Response::new)
     }
 
@@ -235,6 +236,21 @@ impl Operator for CoordinatorService {
     ) -> Result<Response<v1::Ledger>, Status> {
         let peer = peer_of(&request)?;
         reset(self, &peer, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_reconciliation(
+        &self,
+        _: Request<current::ReadReconciliationRequest>,
+    ) -> Result<Response<current::Reconciliation>, Status> {
+        Ok(Response::new(self.parts.reconciler.status()))
+    }
+
+    async fn override_reconciliation(
+        &self,
+        request: Request<current::OverrideReconciliationRequest>,
+    ) -> Result<Response<current::Reconciliation>, Status> {
+        let peer = peer_of(&request)?;
+        override_reconciliation(self, &peer, &request.into_inner().reason).await.map(Response::new)
     }
 
     async fn release_worker(

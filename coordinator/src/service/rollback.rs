@@ -1,65 +1,206 @@
 //! Handles workers that know more rounds than the coordinator, which means that its data directory was
 //! restored from an older copy.
 
-use super::CoordinatorService;
+use super::{CoordinatorService, ledger::checked_reason, submit::store_failed};
 use crate::{
-    access::audit::{AuditAction, AuditNote},
+    access::{
+        audit::{AuditAction, AuditNote},
+        audit_note,
+    },
     machine::Event,
+    reconciliation::ReportCoverage,
     run::{ActorCommand, RunHandle, payment},
-    store::{LedgerCharge, MissingRounds, RoundsClaim, StoreError, detect_rollback},
+    store::{
+        AssignedRounds, ClaimContext, LedgerCharge, MissingRounds, RoundsClaim, StoreError, is_new_claim,
+        record_claim,
+    },
+    transport::RemotePeer,
 };
-use proto::{digest::Digest, names::RunId, spec::RunSpec, v1::HeardRun};
+use proto::{
+    current::{ErrorCode, HeardRun, Hello, ObservedRounds, Reconciliation, ReleaseReport},
+    digest::Digest,
+    limits::RECENT_RUNS,
+    names::RunId,
+    spec::RunSpec,
+};
+use tonic::Status;
 
-/// The maximum number of runs that are compared when a worker connects.
-const RUNS_MAX: usize = 32;
-/// The maximum number of runs whose comparison is cached.
+/// The maximum number of claims whose comparison is cached.
 const COMPARED_MAX: usize = 10_000;
 
-/// Compares the rounds that a worker knows with the store, before the worker joins any run.
-pub(super) async fn check_for_rollback(service: &CoordinatorService, worker: &str, claimed: Vec<HeardRun>) {
+/// Compares the recent rounds that a worker knows with the store, before the worker joins any run.
+pub(super) async fn check_for_rollback(service: &CoordinatorService, worker: &str, hello: Hello) {
+    let has = |capability: &str| hello.capabilities.iter().any(|name| name == capability);
+    let will_report =
+        has(proto::RELEASE_REPORTS) && (!has(proto::RELAYED) || has(proto::RELAYED_RELEASE_REPORTS));
     let history = service.parts.store.history();
-    let newer = |claimed: &HeardRun| {
-        claimed.history == history
-            && claimed.run.parse::<RunId>().is_ok()
-            && service.compared().get(&name(claimed)).is_none_or(|compared| claimed.rounds > *compared)
+    let recent: Vec<HeardRun> =
+        hello.heard.into_iter().take(RECENT_RUNS).filter(|run| run.history == history).collect();
+    let coverage = if will_report {
+        ReportCoverage::Awaited
+    } else {
+        ReportCoverage::Recent(recent.iter().map(|run| run.run.clone()).collect())
     };
-    let claimed: Vec<HeardRun> = claimed.into_iter().take(RUNS_MAX).filter(newer).collect();
-    if claimed.is_empty() {
-        return;
+    let claims = recent.into_iter().map(|run| ObservedRounds { run: Some(run), ..ObservedRounds::default() });
+    compare_all(service, worker, claims.collect(), coverage).await;
+}
+
+/// Receives the parts of one session's report of private runs.
+#[derive(Debug, Default)]
+pub(super) struct ReportReceiver {
+    /// Set once a part could not be charged, so that the last part does not complete the report.
+    failure: Option<String>,
+}
+
+impl ReportReceiver {
+    pub(super) async fn receive(
+        &mut self,
+        service: &CoordinatorService,
+        worker: &str,
+        report: ReleaseReport,
+    ) {
+        let coverage = match self.failure.take() {
+            Some(why) => ReportCoverage::Failed(why),
+            None if !report.is_last => ReportCoverage::Awaited,
+            None if report.is_damaged => ReportCoverage::Failed(
+                "its record of private runs is damaged; its log names the file".to_owned(),
+            ),
+            None if report.complete_since.is_empty() => ReportCoverage::Complete,
+            None => ReportCoverage::Since(report.complete_since),
+        };
+        self.failure = compare_all(service, worker, report.runs, coverage).await;
     }
-    let service = service.clone();
-    let worker = worker.to_owned();
+}
+
+/// Charges a worker's claims, and then records how much they cover. Returns why they were not all charged.
+async fn compare_all(
+    service: &CoordinatorService,
+    worker: &str,
+    claims: Vec<ObservedRounds>,
+    mut coverage: ReportCoverage,
+) -> Option<String> {
+    let (service, worker) = (service.clone(), worker.to_owned());
     let compared = tokio::task::spawn_blocking(move || {
-        claimed.into_iter().try_for_each(|claimed| compare(&service, &worker, claimed))
+        for claim in claims {
+            if let Err(error) = compare(&service, &worker, claim) {
+                tracing::warn!(worker, %error, "a worker's report of earlier rounds cannot be recorded");
+                coverage = ReportCoverage::Failed(error.to_string());
+            }
+        }
+        let recorded = service.parts.reconciler.record_report(&worker, &coverage);
+        let recorded =
+            recorded.inspect_err(|error| tracing::error!(worker, %error, "cannot save the reconciliation"));
+        if recorded.unwrap_or(true) {
+            notify_private_runs(&service);
+        }
+        if let ReportCoverage::Failed(why) = coverage { Some(why) } else { None }
     });
-    let compared = compared.await.map_err(|error| error.to_string());
-    if let Err(error) = compared.and_then(|compared| compared.map_err(|error| error.to_string())) {
-        tracing::error!(error, "cannot check whether workers know later rounds than this data directory");
+    compared.await.unwrap_or_else(|error| Some(error.to_string()))
+}
+
+/// Lets private runs start although reports are missing. Returns what was missing.
+pub(super) async fn override_reconciliation(
+    service: &CoordinatorService,
+    peer: &RemotePeer,
+    reason: &str,
+) -> Result<Reconciliation, Status> {
+    let subject = format!("reconciliation overridden: {}", checked_reason("an override", reason)?);
+    let (service, note) = (service.clone(), audit_note(peer, AuditAction::Restored, subject));
+    let overridden = tokio::task::spawn_blocking(move || {
+        let before = service.parts.reconciler.status();
+        if !service.parts.reconciler.override_wait(note).map_err(store_failed)? {
+            return Err(ErrorCode::State
+                .status("the privacy ledgers wait for no site, so there is nothing to override"));
+        }
+        notify_private_runs(&service);
+        Ok(before)
+    });
+    overridden.await.map_err(|error| ErrorCode::Store.status(error.to_string()))?
+}
+
+/// Call on a blocking thread.
+fn notify_private_runs(service: &CoordinatorService) {
+    for run in service.fleet().runs() {
+        if run.shared.plan.pipeline().is_private() && !run.has_ended() {
+            run.send_blocking(ActorCommand::ReconciliationChanged);
+        }
     }
+}
+
+/// Why a worker's claim was not recorded.
+#[derive(Debug, thiserror::Error)]
+enum ClaimError {
+    #[error("{0}; restart its worker when that is fixed")]
+    Store(#[from] StoreError),
+    #[error("its report of `{0}` is not that of a valid private run in this release")]
+    Invalid(String),
 }
 
 /// Records the rounds that the store lacks, and charges their releases to the ledger. Call on a blocking
 /// thread.
-fn compare(service: &CoordinatorService, worker: &str, claimed: HeardRun) -> Result<(), StoreError> {
+fn compare(service: &CoordinatorService, worker: &str, observed: ObservedRounds) -> Result<(), ClaimError> {
+    let (store, reconciler) = (&service.parts.store, &service.parts.reconciler);
+    let ObservedRounds { run: Some(claimed), incarnation, first, assigned: end } = observed else {
+        return Ok(());
+    };
     let name = name(&claimed);
-    let HeardRun { run, rounds, spec, length, .. } = claimed;
-    let payments = payments(&spec, length, rounds);
-    let dataset = payments.as_ref().map(|[payment, _]| payment.dataset.clone());
-    let is_correlated = payments.as_ref().is_some_and(|[before, _]| before.event.is_some());
-    if payments.is_none() && !spec.is_empty() {
-        tracing::warn!(run, worker, rounds, "ignoring a worker's report of an invalid private run");
+    let key = format!("{name} {incarnation} {first} {end}");
+    let HeardRun { history, run, rounds, spec, length, .. } = claimed;
+    let is_compared = service.compared().get(&key).is_some_and(|compared| rounds <= *compared);
+    if is_compared
+        || history != store.history()
+        || incarnation == reconciler.incarnation()
+        || run.parse::<RunId>().is_err()
+    {
         return Ok(());
     }
-    let claimed = RoundsClaim { run, name, rounds, payments };
-    let lost = detect_rollback(&service.parts.store, &claimed)?;
-    {
-        let mut compared = service.compared();
-        if compared.len() >= COMPARED_MAX {
-            compared.clear();
+    let context = ClaimContext {
+        planned_rounds: RunSpec::from_json(&spec).map_or(0, |spec| spec.rounds),
+        assigned: (incarnation != 0).then_some(AssignedRounds { incarnation, first, end }),
+        is_id_reused: service
+            .fleet()
+            .run(&run)
+            .is_some_and(|stored| is_other_run(&stored.shared.spec, &spec)),
+    };
+    let mut claim = RoundsClaim { run, name, rounds, payments: None };
+    if is_new_claim(store, &claim, context)? {
+        claim.payments = payments(&spec, length, rounds.max(end));
+        if claim.payments.is_none() && !spec.is_empty() {
+            return Err(ClaimError::Invalid(claim.run));
         }
-        compared.insert(claimed.name.clone(), claimed.rounds);
+        // The wait must be durable first, because a recorded claim is not detected again.
+        reconciler.record_rollback(worker)?;
+        if let Some(lost) = record_claim(store, &claim, context)? {
+            handle_loss(service, worker, claim, lost)?;
+        }
     }
-    let Some(MissingRounds { known, paid }) = lost else { return Ok(()) };
+    let mut compared = service.compared();
+    if compared.len() >= COMPARED_MAX {
+        compared.clear();
+    }
+    compared.insert(key, rounds);
+    Ok(())
+}
+
+/// Returns whether a claimed private run differs from the stored run that has its id.
+fn is_other_run(stored: &RunSpec, claimed: &str) -> bool {
+    let identity = |json: &str| {
+        RunSpec::from_json(json).map(|spec| (spec.data.name, spec.seed, spec.rounds, spec.privacy))
+    };
+    identity(claimed)
+        .is_ok_and(|claimed| identity(&stored.to_job_json()).is_ok_and(|stored| stored != claimed))
+}
+
+/// Reports newly found missing rounds to their run and to the operator.
+fn handle_loss(
+    service: &CoordinatorService,
+    worker: &str,
+    claimed: RoundsClaim,
+    lost: MissingRounds,
+) -> Result<(), StoreError> {
+    let (MissingRounds { known, paid }, rounds) = (lost, claimed.rounds);
+    let dataset = claimed.payments.as_ref().map(|[payment, _]| payment.dataset.clone());
+    let is_correlated = known.is_some() && claimed.payments.is_some_and(|[before, _]| before.event.is_some());
     let run = claimed.run;
     let active = |handle: &RunHandle| handle.shared.id == run && !handle.has_ended();
     if let Some(handle) = service.fleet().run(&run).filter(|handle| is_correlated && active(handle)) {
@@ -83,10 +224,13 @@ fn compare(service: &CoordinatorService, worker: &str, claimed: HeardRun) -> Res
         Some(dataset) if paid => {
             format!("; the privacy ledger of `{dataset}` was charged for the releases that it lacks")
         }
-        Some(dataset) => format!(
-            "; the privacy ledger of `{dataset}` lacks their releases and tracks a different kind of guarantee: \
-             do not start a private run on it"
-        ),
+        Some(dataset) => {
+            let why = format!(
+                "the privacy ledger of `{dataset}` lacks its releases and tracks a different kind of guarantee"
+            );
+            service.parts.reconciler.record_uncharged(&run, why.clone())?;
+            format!("; {why}")
+        }
     };
     tracing::warn!(
         run,

@@ -4,7 +4,7 @@ use super::{
     CoordinatorService,
     download::{self, VectorDownload},
     draining, peer_of,
-    rollback::check_for_rollback,
+    rollback::{ReportReceiver, check_for_rollback},
 };
 use crate::{
     access::check_acts_for,
@@ -110,6 +110,9 @@ async fn serve_session(
         heartbeat_ms: limits::HEARTBEAT.as_millis() as u32,
         silence_ms: limits::SILENCE.as_millis() as u32,
         history,
+        incarnation: joined
+            .as_ref()
+            .map_or_else(|| service.parts.reconciler.incarnation(), |above| above.incarnation),
     };
     let _ = outbox.send(Ok(to_message(Body::Welcome(welcome)))).await;
     // The guard ends the upstream session together with this one.
@@ -122,7 +125,7 @@ async fn serve_session(
     if service.relay.is_none() {
         notify_ended_runs(&service.parts, &worker, &hello.heard);
         request_final_models(&service.parts, &worker, &hello.heard).await;
-        check_for_rollback(service, &worker, hello.heard).await;
+        check_for_rollback(service, &worker, hello).await;
     }
     service.fleet().notify_runs(&worker, &session, true).await;
     let why = listen(service, &worker, &session, &mut inbound).await;
@@ -247,6 +250,7 @@ async fn listen(
     inbound: &mut Streaming<WorkerMessage>,
 ) -> &'static str {
     let mut observed = session.last_seen.load(Ordering::Relaxed);
+    let mut reports = ReportReceiver::default();
     loop {
         let silence = Duration::from_millis(service.fleet().idle_ms(session));
         let wait_limit =
@@ -283,6 +287,9 @@ async fn listen(
                 let echo = CoordinatorMessage { body: Some(Body::Heartbeat(beat)) };
                 // If the queue is full, its messages already show that the session is alive.
                 let _ = session.outbox.try_send(Ok(echo));
+            }
+            Some(WorkerBody::Releases(report)) if service.relay.is_none() => {
+                reports.receive(service, worker, report).await;
             }
             Some(incoming) => forward(service, worker, incoming).await,
             // A newer worker may send messages that this version does not know.
@@ -334,7 +341,7 @@ async fn forward(service: &CoordinatorService, worker: &str, incoming: WorkerBod
             let answer = HelperAnswer::Shares(shares);
             (run, helper_command(worker, round, answer, &objection))
         }
-        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) => return,
+        WorkerBody::Hello(_) | WorkerBody::Heartbeat(_) | WorkerBody::Releases(_) => return,
     };
     if let Some(run) = service.fleet().run(&run) {
         run.send(command).await;

@@ -6,7 +6,7 @@ use super::{
     cohort_checks::check_connected_workers,
     draining, find_run,
     initial_model::{InitialWeights, check_model_to_evaluate, initial_model},
-    ledger::{admit_private_run, save_new_run},
+    ledger::{admit_private_run, readmit_private_run, save_new_run},
     server_step,
     signature::check_submission,
     unlearning::{check_not_replaced, retire_replaced_run},
@@ -65,6 +65,7 @@ pub(super) async fn submit(
     if let Some(signature) = &signature {
         check_submission(signature, &spec)?;
     }
+    service.parts.config.added_keys().check_budgeted(&spec).map_err(invalid_spec)?;
     service.fleet().check_model(&spec).map_err(invalid_spec)?;
     service.fleet().check_relays(&spec).map_err(invalid_spec)?;
     let mut notes = check_connected_workers(service.fleet(), &spec).map_err(invalid_spec)?;
@@ -109,6 +110,9 @@ pub(super) async fn resume_failed(
     let _one_at_a_time = service.submission.lock().await;
     check_not_replaced(service.fleet(), run)?;
     check_run_limit(&service.parts)?;
+    let (parts, failed) = (service.parts.clone(), run.clone());
+    let readmitted = tokio::task::spawn_blocking(move || readmit_private_run(&parts, &failed));
+    readmitted.await.map_err(|error| ErrorCode::Store.status(error.to_string()))??;
     let revived = run.ask(|reply| ActorCommand::Revive { reply }).await.ok_or_else(draining)?;
     let summary = revived.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
     service.parts.access.audit(audit_note(peer, AuditAction::Resumed, summary.id.as_str()));

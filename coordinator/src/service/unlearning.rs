@@ -162,6 +162,7 @@ fn prepare_from_checkpoint(
 /// exceeds the budget.
 fn privacy_cost(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option<f64>, Option<f64>), Status> {
     let handle = find_run(&parts.fleet, run)?;
+    parts.config.added_keys().check_budgeted(spec).map_err(invalid_spec)?;
     let Some(aggregator) = handle.shared.privacy.mechanism() else { return Ok((None, None)) };
     admit_private_run(parts, aggregator, spec)?;
     let privacy = aggregator.spec();

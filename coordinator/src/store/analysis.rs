@@ -8,7 +8,7 @@ use algorithms::{MODEL, Vectors};
 use analyses::{Report, State, Step};
 use privacy::{NoisePlan, PrivacySpec};
 use proto::{
-    analysis::{MalformedVector, pack, parse_question, question_vectors, unpack},
+    analysis::{COUNTS_PEOPLE, MalformedVector, pack, parse_question, question_vectors, unpack},
     digest::Digest,
     spec::{PlannedAnalysis, SpecError},
 };
@@ -17,6 +17,9 @@ use std::collections::BTreeMap;
 
 /// Name of the vector with the state that only the coordinator sees.
 const RETAINED: &str = "retained";
+/// Start of the note about skipped screening questions.
+const NOT_SCREENED: &str =
+    "The result may reveal an outlier. The check for that needs an upgrade of these workers";
 
 /// The progress of an analysis whose schema is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +30,7 @@ pub struct AnalysisProgress {
     pub rounds: u64,
     /// Whether the model vector holds the report.
     pub is_complete: bool,
-    /// Warnings from schema negotiation, which the report repeats.
+    /// Warnings from schema negotiation and about skipped checks, which the report repeats.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The workers that had the data but could not take part in the first round, with their reasons.
@@ -51,12 +54,16 @@ impl AnalysisCheckpoint {
         let answer_length = plan.analysis.answer_length(&state.question)?;
         let mut vectors = question_vectors(&state.question);
         vectors.insert(RETAINED.to_owned(), pack(&state.retained));
+        if plan.context.privacy.is_none() {
+            vectors.insert(COUNTS_PEOPLE.to_owned(), pack(&[]));
+        }
         let progress = AnalysisProgress { answer_length, rounds: plan.round_limit, ..earlier };
         Ok(Self { vectors, progress })
     }
 
     /// Computes the state after the record's open round. `server` holds the record's vectors, and `sum` is the sum of
-    /// all members' answers, to which a private run has added `noise`.
+    /// all members' answers, to which a private run has added `noise`. Screening questions are skipped if there are
+    /// `outdated` members, which cannot answer them.
     ///
     /// # Errors
     /// Returns the reason why the analysis has no result.
@@ -65,13 +72,26 @@ impl AnalysisCheckpoint {
         server: &Vectors,
         sum: &[i64],
         noise: Option<&NoisePlan>,
+        outdated: &[String],
     ) -> Result<Self, String> {
         let multiplier = noise.map(|noise| noise.noise_multiplier);
         let plan = PlannedAnalysis::for_sums(&record.spec, multiplier, record.members.len());
         let plan = plan.map_err(|error| error.to_string())?;
         let state = parse_state(server).map_err(|error| error.to_string())?;
-        let earlier = record.analysis.clone().unwrap_or_default();
-        match plan.analysis.step(&state, sum).map_err(|error| error.to_string())? {
+        let mut earlier = record.analysis.clone().unwrap_or_default();
+        let mut step = plan.analysis.step(&state, sum);
+        while let Ok(Step::Ask(next)) = &step
+            && !outdated.is_empty()
+            && plan.analysis.is_screening(&next.question)
+        {
+            step = plan
+                .analysis
+                .answer_length(&next.question)
+                .and_then(|words| plan.analysis.step(next, &vec![0; words]));
+            earlier.notes.retain(|note| !note.starts_with(NOT_SCREENED));
+            earlier.notes.push(format!("{NOT_SCREENED}: {}.", outdated.join(", ")));
+        }
+        match step.map_err(|error| error.to_string())? {
             Step::Ask(_) if record.round + 1 >= plan.round_limit => {
                 Err(format!("the analysis has no result after its limit of {} rounds", plan.round_limit))
             }
@@ -79,7 +99,10 @@ impl AnalysisCheckpoint {
             Step::Done(report) => {
                 let (sites, privacy) =
                     (record.members.iter().cloned().collect(), record.spec.privacy.as_ref().zip(noise));
-                let mut report = complete_report(*report, sites, earlier.notes, privacy);
+                let (skipped, notes): (Vec<_>, _) =
+                    earlier.notes.into_iter().partition(|note| note.starts_with(NOT_SCREENED));
+                let mut report = complete_report(*report, sites, notes, privacy);
+                report.notes.extend(skipped);
                 report.notes.extend(
                     earlier.excluded.iter().map(|(site, why)| format!("Site {site} is not included: {why}.")),
                 );

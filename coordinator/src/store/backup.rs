@@ -2,14 +2,14 @@
 
 use super::{
     EVENTS, META, METRICS, QUARANTINE, RUNS, RunRecord, Store, StoreError, access, decode, deletion,
-    handle::CACHE_BYTES, last_seen, ledger, rollback,
+    handle::CACHE_BYTES, incarnations, last_seen, ledger, reconciliation, rollback,
 };
 use proto::digest::Digest;
 use redb::{Key, ReadTransaction, ReadableTable, TableDefinition, TableError, Value, WriteTransaction};
 use std::{collections::BTreeSet, path::Path};
 
 /// The key of the backup time, in milliseconds since 1970. Only backups have it.
-const COPIED: &str = "copied";
+pub(super) const COPIED: &str = "copied";
 
 /// A consistent view of the store at one moment.
 pub struct StoreSnapshot {
@@ -72,6 +72,8 @@ impl StoreSnapshot {
         ledger::copy(&copying)?;
         last_seen::copy(&copying)?;
         rollback::copy(&copying)?;
+        incarnations::copy(&copying)?;
+        reconciliation::copy(&copying)?;
         deletion::copy(&copying)?;
         transaction.open_table(META)?.insert(COPIED, now_ms)?;
         transaction.commit()?;

@@ -1,7 +1,7 @@
 //! The privacy ledgers: one append-only journal per dataset, with one row per entry. A round's entry is
 //! written in the transaction that commits the round, so a model is never released without being charged.
 
-use super::{RunRecord, Store, StoreError, StoredEvent, backup::TableCopier};
+use super::{RunRecord, Store, StoreError, StoredEvent, backup::TableCopier, budget};
 use privacy::{Adjacency, BudgetGate, PrivacyEvent, PrivacyJournal, PrivacyUnit};
 use proto::event::RoundMetrics;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
@@ -50,10 +50,12 @@ pub enum ReleaseOutcome {
 }
 
 pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
+    copying.table(budget::STATES)?;
     copying.table(LEDGER)
 }
 
 pub(super) fn prepare(transaction: &WriteTransaction) -> Result<(), StoreError> {
+    transaction.open_table(budget::STATES)?;
     transaction.open_table(LEDGER)?;
     Ok(())
 }
@@ -114,6 +116,10 @@ impl Store {
             Ok(opened) => opened,
             Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
         };
+        let state = match self.budget_state_for(&journal, record, payment)? {
+            Ok(state) => state,
+            Err(refusal) => return Ok(ReleaseOutcome::Refused(refusal)),
+        };
         if let Some(event) = event.as_ref().filter(|_| !journal.is_charged(&record.id, *round)) {
             if let Some(Err(error)) = gate.as_ref().map(|gate| gate.admit(journal.ledger(), event)) {
                 return Ok(ReleaseOutcome::Refused(error.to_string()));
@@ -132,7 +138,10 @@ impl Store {
             metrics.epsilon = Some(epsilon).filter(|epsilon| epsilon.is_finite());
             &*metrics
         });
-        self.save_with(record, events, line, |transaction| append(transaction, dataset, &lines))?;
+        self.save_with(record, events, line, |transaction| {
+            budget::save(transaction, &journal, state.as_ref())?;
+            append(transaction, dataset, &lines)
+        })?;
         let next = gate.as_ref().zip(event.as_ref());
         let last = next.and_then(|(gate, event)| gate.admit(journal.ledger(), event).err());
         ledgers.insert(dataset.clone(), Arc::new(journal));
@@ -166,13 +175,14 @@ pub(super) fn open(
     known: Option<Arc<PrivacyJournal>>,
     LedgerCharge { dataset, unit, adjacency, .. }: &LedgerCharge,
 ) -> Result<(PrivacyJournal, Vec<(u64, String)>), String> {
-    let Some(journal) = known.map(Arc::unwrap_or_clone) else {
+    let Some(mut journal) = known.map(Arc::unwrap_or_clone) else {
         let journal = PrivacyJournal::open(dataset, *unit, *adjacency);
         let first = journal.export();
         return Ok((journal, vec![(0, first)]));
     };
-    let is_same = (journal.ledger().unit(), journal.ledger().adjacency()) == (*unit, *adjacency);
-    if is_same { Ok((journal, Vec::new())) } else { Err(journal.guarantee_mismatch_message()) }
+    let sequence = journal.entries().len() as u64;
+    let header = journal.adopt_guarantee(*unit, *adjacency)?;
+    Ok((journal, header.map(|line| (sequence, line)).into_iter().collect()))
 }
 
 pub(super) fn append(

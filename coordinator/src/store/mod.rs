@@ -11,15 +11,18 @@ mod analysis;
 mod backup;
 mod best_round;
 mod blobs;
+mod budget;
 mod chunk_pool;
 mod damage;
 mod deletion;
 mod directory;
 mod handle;
 mod history;
+mod incarnations;
 mod initial_model;
 mod last_seen;
 mod ledger;
+mod reconciliation;
 mod record;
 mod rollback;
 mod secure;
@@ -39,10 +42,13 @@ pub(crate) use deletion::{
 };
 pub use directory::check_database_present;
 pub use history::{ReplacedRun, RunHistory, ServerState};
+pub(crate) use incarnations::{AssignedRounds, begin_incarnation};
 pub use initial_model::{InitialModelError, begin_run, newest_model};
 pub use last_seen::{last_seen, set_last_seen};
 pub use ledger::{LedgerCharge, ReleaseOutcome};
+pub(crate) use reconciliation::{read_origin, save_reconciliation};
 pub use record::{ModelFile, RunRecord, StoredEvent, StoredRunState};
+pub(crate) use rollback::{ClaimContext, is_new_claim, record_claim, run_number};
 pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
 pub use secure::{SecureState, StoredMaskedSet};
 pub(crate) use slices::{SliceReader, SliceWriter};
@@ -144,6 +150,7 @@ pub struct Store {
     folder: PathBuf,
     database: DatabaseHandle,
     blobs: BlobStore,
+    budgets: BTreeMap<String, privacy::PrivacyBudget>,
     ledgers: ledger::JournalCache,
     history: u64,
     /// The number of rounds of each run when the store was opened.
@@ -189,6 +196,7 @@ impl Store {
             folder: dir.to_owned(),
             database,
             blobs,
+            budgets: BTreeMap::new(),
             ledgers: ledger::JournalCache::default(),
             history,
             begun,

@@ -1,21 +1,28 @@
 //! Detects rollbacks: rounds that workers know about but that this store lacks, because it was restored from
 //! an older copy.
 //!
-//! A copied directory cannot tell that it is a copy, but workers remember how many rounds of each run were
+//! A copied directory cannot know what happened after the copy, but workers remember how many rounds of each run were
 //! committed. Missing rounds are recorded once, and a missing run's number is never reused. For a private
 //! run, the missing releases are charged, because a rollback must not refund privacy budget.
 
 use super::{
-    LedgerCharge, META, RUNS, RunRecord, Store, StoreError, backup::TableCopier, decode, ledger, tombstone,
+    LedgerCharge, META, RUNS, RunRecord, Store, StoreError,
+    backup::TableCopier,
+    budget, decode, encode,
+    incarnations::{AssignedRounds, LostRounds, lost_rounds},
+    ledger, tombstone,
 };
-use privacy::{LedgerError, PrivacyEvent, PrivacyJournal};
+use privacy::{LedgerError, PrivacyEvent, PrivacyJournal, budget::BudgetState};
 use redb::{ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, num::NonZeroU64, sync::Arc};
 
 const LOST: TableDefinition<&str, u64> = TableDefinition::new("lost");
-/// The maximum number of recorded runs, so that workers' claims cannot fill the disk.
-const RUNS_MAX: u64 = 10_000;
+/// The [`LostReleases`] of each claim's name.
+const LOST_RELEASES: TableDefinition<&str, &[u8]> = TableDefinition::new("lost-releases");
+/// The maximum number of recorded runs, and of incarnations in each, so that workers' claims cannot fill the disk.
+const RUNS_MAX: u64 = 100_000;
+const INCARNATIONS_MAX: usize = 1_000;
 /// The key of the history id, which a store shares with its copies.
 const HISTORY: &str = "history";
 
@@ -42,6 +49,53 @@ pub struct MissingRounds {
     pub paid: bool,
 }
 
+/// What is known about a claim besides its number of rounds.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ClaimContext {
+    /// `None` if the worker did not learn the coordinator's incarnation.
+    pub(crate) assigned: Option<AssignedRounds>,
+    /// Whether the store's run with this id has another run file.
+    pub(crate) is_id_reused: bool,
+    /// The `rounds` of a private run's file, or 0 if they are unknown.
+    pub(crate) planned_rounds: u64,
+}
+
+/// The releases of a run that the store lacks. Workers of different releases report the same loss in two ways, so the
+/// larger count applies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct LostReleases {
+    /// The rounds beyond the store's number of rounds.
+    beyond: u64,
+    /// Whether the store had no such run at all.
+    is_unknown: bool,
+    by_incarnation: BTreeMap<u64, LostRounds>,
+}
+
+impl LostReleases {
+    /// Returns the numbers of lost submissions and of lost rounds.
+    fn counts(&self) -> [u64; 2] {
+        let lost = self.by_incarnation.values();
+        let submissions = lost.clone().filter(|lost| lost.has_submission).count() as u64;
+        let rounds = lost.map(|lost| lost.end - lost.first).fold(0, u64::saturating_add);
+        [submissions.max(self.is_unknown.into()), rounds.max(self.beyond)]
+    }
+
+    fn add(&mut self, incarnation: u64, lost: LostRounds) {
+        let known = self.by_incarnation.entry(incarnation).or_insert(lost);
+        known.first = known.first.min(lost.first);
+        known.end = known.end.max(lost.end);
+        known.has_submission |= lost.has_submission;
+    }
+}
+
+/// What a claim adds to the recorded losses.
+struct NewLoss {
+    /// As in [`MissingRounds`].
+    known: Option<u64>,
+    /// How often each of [`RoundsClaim::payments`] is due.
+    counts: [u64; 2],
+}
+
 /// Creates the table, and generates the store's history id if it has none.
 pub(super) fn prepare(transaction: &WriteTransaction) -> Result<u64, StoreError> {
     transaction.open_table(LOST)?;
@@ -55,7 +109,8 @@ pub(super) fn prepare(transaction: &WriteTransaction) -> Result<u64, StoreError>
 }
 
 pub(super) fn copy(copying: &TableCopier<'_>) -> Result<(), StoreError> {
-    copying.table(LOST)
+    copying.table(LOST)?;
+    copying.table(LOST_RELEASES)
 }
 
 /// Returns the number of rounds of each stored run, for use at startup.
@@ -92,10 +147,8 @@ pub fn charge_missing_rounds(
     event: &PrivacyEvent,
     missing: NonZeroU64,
 ) -> Result<String, LedgerError> {
-    // Use a different label, because the run may continue and be charged for the same round numbers again.
-    let label = format!("{run} (not in this copy)");
     let count = event.count.saturating_mul(missing);
-    journal.release(&label, round, PrivacyEvent { count, ..event.clone() })
+    journal.release(&lost_label(run), round, PrivacyEvent { count, ..event.clone() })
 }
 
 /// Compares a worker's claim with the store. Returns `None` if nothing is missing that was not already
@@ -104,33 +157,42 @@ pub fn charge_missing_rounds(
 /// # Errors
 /// Fails if the store does. Nothing is written then.
 pub fn detect_rollback(store: &Store, heard: &RoundsClaim) -> Result<Option<MissingRounds>, StoreError> {
-    let RoundsClaim { run, payments, .. } = heard;
+    record_claim(store, heard, ClaimContext::default())
+}
+
+/// Returns whether [`record_claim`] would change the store. It needs no payments, which are expensive to compute.
+pub(crate) fn is_new_claim(
+    store: &Store,
+    claim: &RoundsClaim,
+    context: ClaimContext,
+) -> Result<bool, StoreError> {
+    let uncommitted = store.database.begin_write()?;
+    Ok(note_loss(store, &uncommitted, claim, context)?.is_some())
+}
+
+/// Like [`detect_rollback`], and also finds repeated rounds and runs whose id was reused.
+pub(crate) fn record_claim(
+    store: &Store,
+    claim: &RoundsClaim,
+    context: ClaimContext,
+) -> Result<Option<MissingRounds>, StoreError> {
+    let RoundsClaim { run, payments, .. } = claim;
     let journal = match payments {
         Some([payment, _]) => store.journal(&payment.dataset)?,
         None => None,
     };
     let mut ledgers = store.ledgers();
     let transaction = store.database.begin_write()?;
-    let record = match transaction.open_table(RUNS)?.get(run.as_str())? {
-        Some(bytes) => Some(decode::<RunRecord>(run, bytes.value())?),
-        None => None,
-    };
-    let progress = match record {
-        Some(record) => Some((record.round, record.spec.pipeline().is_asynchronous())),
-        None => tombstone(store, run)?.map(|deleted| (deleted.rounds, deleted.is_asynchronous)),
-    };
-    let known = progress.map(|(rounds, _)| rounds);
-    // In an asynchronous run, an update is acknowledged before its version is committed.
-    let reported_rounds = progress.map(|(rounds, is_asynchronous)| rounds + u64::from(is_asynchronous));
-    let Some(missing) = note(&transaction, heard, reported_rounds, store.begun.get(run).copied().or(known))?
-    else {
+    let Some(NewLoss { known, counts }) = note_loss(store, &transaction, claim, context)? else {
         return Ok(None);
     };
     skip_number(&transaction, run)?;
     let known_journal = payments.as_ref().and_then(|[payment, _]| ledgers.get(&payment.dataset).cloned());
-    let payments = payments.as_ref().map(|payments| (payments, known_journal.or(journal)));
-    let paid = payments.and_then(|(payments, journal)| pay(journal, payments, heard, known, missing));
-    if let Some((journal, lines)) = &paid {
+    let before = known_journal.or(journal);
+    let paid = payments.as_ref().and_then(|payments| pay(before.clone(), payments, claim, counts));
+    if let (Some((journal, lines)), Some(payments)) = (&paid, payments) {
+        let state = budget_state(store, before, payments, run, counts, context.planned_rounds)?;
+        budget::save(&transaction, journal, state.as_ref())?;
         ledger::append(&transaction, journal.dataset(), lines)?;
     }
     transaction.commit()?;
@@ -138,31 +200,90 @@ pub fn detect_rollback(store: &Store, heard: &RoundsClaim) -> Result<Option<Miss
     if let Some((journal, _)) = paid {
         ledgers.insert(journal.dataset().to_owned(), Arc::new(journal));
     }
-    Ok(Some(lost))
+    Ok((counts != [0, 0]).then_some(lost))
 }
 
-/// Records the last missing round of a run, and returns the number of newly missing rounds.
-fn note(
+/// Names a run's lost releases in the ledger. The run may continue, and be charged for the same round numbers again.
+fn lost_label(run: &str) -> String {
+    format!("{run} (not in this copy)")
+}
+
+/// Returns the budget's state with a claim's losses. A lost run was charged its whole schedule at its first release, even
+/// if it stopped early.
+fn budget_state(
+    store: &Store,
+    before: Option<Arc<PrivacyJournal>>,
+    [first, each]: &[LedgerCharge; 2],
+    run: &str,
+    [submissions, rounds]: [u64; 2],
+    planned_rounds: u64,
+) -> Result<Option<BudgetState>, StoreError> {
+    let Ok((journal, _)) = ledger::open(before, each) else { return Ok(None) };
+    let is_new = rounds > 0 && !journal.has_run(run) && !journal.has_run(&lost_label(run));
+    let rounds = if is_new || submissions > 0 { rounds.max(planned_rounds) } else { rounds };
+    let mut account = store.budget_account(&journal)?;
+    let added = [(first, submissions), (each, rounds)]
+        .into_iter()
+        .filter_map(|(charge, count)| charge.event.as_ref()?.repeated(count))
+        .try_for_each(|event| account.add(event));
+    Ok(added.ok().map(|()| account.into_state()))
+}
+
+/// Adds a claim to the recorded losses. Returns `None` if that changes nothing.
+fn note_loss(
+    store: &Store,
     transaction: &WriteTransaction,
-    heard: &RoundsClaim,
-    known: Option<u64>,
-    begun: Option<u64>,
-) -> Result<Option<NonZeroU64>, StoreError> {
-    let mut table = transaction.open_table(LOST)?;
-    let noted = table.get(heard.name.as_str())?.map(|rounds| rounds.value());
-    if noted.is_none() && table.len()? >= RUNS_MAX {
+    claim: &RoundsClaim,
+    context: ClaimContext,
+) -> Result<Option<NewLoss>, StoreError> {
+    let (run, name) = (claim.run.as_str(), claim.name.as_str());
+    let progress = match transaction.open_table(RUNS)?.get(run)? {
+        Some(_) if context.is_id_reused => None,
+        Some(bytes) => {
+            let record = decode::<RunRecord>(run, bytes.value())?;
+            Some((record.round, record.spec.pipeline().is_asynchronous()))
+        }
+        None => tombstone(store, run)?.map(|deleted| (deleted.rounds, deleted.is_asynchronous)),
+    };
+    let known = progress.map(|(rounds, _)| rounds);
+    // In an asynchronous run, an update is acknowledged before its version is committed.
+    let committed = progress.map_or(0, |(rounds, is_asynchronous)| rounds + u64::from(is_asynchronous));
+    let begun = known.map_or(0, |known| store.begun.get(run).copied().unwrap_or(known));
+    let (mut highest, mut table) = (transaction.open_table(LOST)?, transaction.open_table(LOST_RELEASES)?);
+    let noted = highest.get(name)?.map_or(0, |rounds| rounds.value());
+    let before = table.get(name)?.map(|bytes| decode::<LostReleases>(run, bytes.value())).transpose()?;
+    let before = before.unwrap_or_default();
+    let mut after = before.clone();
+    let beyond = missing(claim.rounds, committed, begun, noted);
+    if beyond > 0 {
+        highest.insert(name, claim.rounds)?;
+        after.beyond = after.beyond.saturating_add(beyond);
+        after.is_unknown |= known.is_none() && noted == 0;
+    }
+    if let Some(assigned) = context.assigned
+        && let Some(lost) = lost_rounds(transaction, run, claim.rounds, assigned)?
+    {
+        after.add(assigned.incarnation, lost);
+    }
+    if after == before {
         return Ok(None);
     }
-    let missing = missing(heard.rounds, known.unwrap_or(0), begun.unwrap_or(0), noted.unwrap_or(0));
-    if missing > 0 {
-        table.insert(heard.name.as_str(), heard.rounds)?;
+    table.insert(name, encode(&after).as_slice())?;
+    if table.len()? > RUNS_MAX || after.by_incarnation.len() > INCARNATIONS_MAX {
+        let detail = "workers report more lost runs than it can record".to_owned();
+        return Err(StoreError::Directory { path: store.folder.clone(), detail });
     }
-    Ok(NonZeroU64::new(missing))
+    Ok(Some(NewLoss { known, counts: [0, 1].map(|index| after.counts()[index] - before.counts()[index]) }))
+}
+
+/// Returns the number at the end of a run id, or 0 if there is none.
+pub(crate) fn run_number(run: &str) -> u64 {
+    run.rsplit_once('-').and_then(|(_, number)| number.parse::<u32>().ok()).map_or(0, u64::from)
 }
 
 /// Prevents later runs from reusing the number, and so the id, of a run that workers know.
 fn skip_number(transaction: &WriteTransaction, run: &str) -> Result<(), StoreError> {
-    let number = run.rsplit_once('-').and_then(|(_, number)| number.parse::<u32>().ok()).map_or(0, u64::from);
+    let number = run_number(run);
     let mut meta = transaction.open_table(META)?;
     let last = meta.get("run")?.map_or(0, |number| number.value());
     if last < number {
@@ -171,21 +292,18 @@ fn skip_number(transaction: &WriteTransaction, run: &str) -> Result<(), StoreErr
     Ok(())
 }
 
-/// Returns the journal with the missing rounds charged, and its new rows. Returns `None` if the journal is
-/// for a different kind of guarantee.
+/// Returns the journal with each payment charged as often as `counts` says, and its new rows. Returns `None` if the
+/// journal is for a different kind of guarantee.
 fn pay(
     known: Option<Arc<PrivacyJournal>>,
     payments: &[LedgerCharge; 2],
     heard: &RoundsClaim,
-    committed: Option<u64>,
-    missing: NonZeroU64,
+    counts: [u64; 2],
 ) -> Option<(PrivacyJournal, Vec<(u64, String)>)> {
-    let [before, each] = payments;
+    let [_, each] = payments;
     let (mut journal, mut lines) = ledger::open(known, each).ok()?;
-    // Charge the advance cost only if the run is entirely unknown and was not recorded before.
-    let is_new = committed.is_none() && missing.get() == heard.rounds;
-    let once = before.event.iter().filter(|_| is_new).map(|event| (event, NonZeroU64::MIN));
-    for (event, count) in once.chain(each.event.iter().map(|event| (event, missing))) {
+    for (payment, count) in payments.iter().zip(counts) {
+        let Some((event, count)) = payment.event.as_ref().zip(NonZeroU64::new(count)) else { continue };
         let sequence = journal.entries().len() as u64;
         let line = charge_missing_rounds(&mut journal, &heard.run, heard.rounds, event, count).ok()?;
         lines.push((sequence, line));

@@ -1,15 +1,16 @@
 //! Summarises a private run's guarantee and its cost so far. The ε matches `starling privacy ledger show` at
-//! the run's δ, unless the run file names another accountant.
+//! the run's δ, unless the run file names another accountant. A standing budget replaces these figures with its own.
 
 use crate::private::PrivateAggregator;
 use page::view::PrivacyView;
-use privacy::{PrivacyJournal, accountants::report};
+use privacy::{PrivacyJournal, accountants::report, budget::BudgetStatus};
 
 /// Builds the summary from a run's privacy mechanism and its dataset's ledger.
 pub(super) fn summarise(
     aggregator: &PrivateAggregator,
     dataset: &str,
     journal: Option<&PrivacyJournal>,
+    standing: Option<BudgetStatus>,
 ) -> PrivacyView {
     let spec = aggregator.spec();
     let plan = aggregator.plan();
@@ -26,7 +27,7 @@ pub(super) fn summarise(
         None => report::epsilon(ledger, spec.delta(), 1),
     };
     let word = serde_json::to_value(spec.mechanism()).unwrap_or_default();
-    PrivacyView {
+    let view = PrivacyView {
         dataset: dataset.to_owned(),
         unit: ledger.unit(),
         adjacency: ledger.adjacency(),
@@ -39,5 +40,7 @@ pub(super) fn summarise(
         budget: plan.gate.map(|gate| gate.budget.epsilon()),
         releases: ledger.events().iter().fold(0, |sum, event| sum.saturating_add(event.count.get())),
         resets: journal.resets(),
-    }
+    };
+    let Some(BudgetStatus { epsilon, delta, rule, charged, .. }) = standing else { return view };
+    PrivacyView { delta, epsilon: charged, accountant: rule, budget: Some(epsilon), ..view }
 }

@@ -133,5 +133,8 @@ fn privacy_summary(
     if known.as_ref().is_some_and(|known| known.0 == entries) {
         return Ok(known);
     }
-    Ok(Some((entries, privacy_cost::summarise(aggregator, dataset, journal.as_deref()))))
+    Ok(Some((
+        entries,
+        privacy_cost::summarise(aggregator, dataset, journal.as_deref(), store.budget_status(dataset)?),
+    )))
 }

@@ -4,9 +4,9 @@ use std::{any::Any, fmt::Debug, sync::Arc};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{AnalysisError, Column, Columns, Report, SiteRules, columns::same_name};
+use crate::{AnalysisError, Column, Columns, Report, SiteRules, columns::same_name, disclosure::Figure};
 
-/// The most that one row adds to the magnitude of one word of an answer.
+/// The most that one row adds to the magnitude of one word of an answer, at a site without a person column.
 pub const ROW_BOUND: i64 = 1 << 30;
 /// The most rows of all sites together. With [`ROW_BOUND`], a sum then fits in 63 bits.
 pub const MAX_ROWS: u64 = 1 << 32;
@@ -32,7 +32,25 @@ pub trait Analysis: Debug + Send + Sync {
     /// Applies the disclosure rules that depend on a site's rows. A site calls this before its first answer.
     ///
     /// Under record-level privacy it always succeeds, because a refusal would depend on single rows.
-    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError>;
+    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
+        rules.check_all(&self.figures(rows)?, rows.people().is_some())
+    }
+
+    /// Validates a site's rows, and describes the figures that its answers contain.
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
+        Ok(vec![Figure::total("usable rows", rows.count(|_| true).people())])
+    }
+
+    /// Returns whether each row enters the result. `rows` must have passed [`Self::check_site`].
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        vec![true; rows.rows()]
+    }
+
+    /// Returns whether a question only screens the pooled rows for values that the result would reveal. Workers of earlier
+    /// releases cannot answer it. A sum of zeros skips the check.
+    fn is_screening(&self, _question: &Question) -> bool {
+        false
+    }
 
     /// Validates a question and computes one site's answer. `rows` has the columns of the [`Context`].
     fn answer(

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AnalysisError, MAX_ROWS};
+use crate::{AnalysisError, MAX_ROWS, people::People};
 
 /// The code of an empty cell in a categorical or yes/no column.
 pub const MISSING: u16 = u16::MAX;
@@ -127,6 +127,7 @@ impl Values {
 pub struct Columns {
     values: Vec<Values>,
     rows: usize,
+    pub(crate) people: Option<People>,
 }
 
 impl Columns {
@@ -152,7 +153,21 @@ impl Columns {
                 return Err(AnalysisError::Rows(format!("column `{name}` does not match the run's schema")));
             }
         }
-        Ok(Self { values, rows })
+        Ok(Self { values, rows, people: None })
+    }
+
+    /// Identifies the person of each row, so that the disclosure rules of exact analyses count people.
+    pub fn with_people(mut self, people: Vec<u64>) -> Result<Self, AnalysisError> {
+        if people.len() != self.rows {
+            return Err(AnalysisError::Rows("the person column does not match the other columns".to_owned()));
+        }
+        self.people = Some(People::new(people, &self.values));
+        Ok(self)
+    }
+
+    /// Returns the person of each row, if the site has a person column.
+    pub fn people(&self) -> Option<&[u64]> {
+        self.people.as_ref().map(|people| people.ids.as_slice())
     }
 
     /// Does the same as [`Self::new`] for levels that are given as numbers. NaN is a missing value, and a negative
@@ -187,6 +202,9 @@ impl Columns {
             Values::Numbers(numbers) => Values::Numbers(rows.iter().map(|&row| numbers[row]).collect()),
             Values::Codes(codes) => Values::Codes(rows.iter().map(|&row| codes[row]).collect()),
         };
-        Self { values: self.values.iter().map(select).collect(), rows: rows.len() }
+        let values: Vec<Values> = self.values.iter().map(select).collect();
+        let people =
+            self.people().map(|ids| People::new(rows.iter().map(|&row| ids[row]).collect(), &values));
+        Self { values, rows: rows.len(), people }
     }
 }

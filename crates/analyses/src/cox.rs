@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Analysis, AnalysisError, AnalysisKind, Columns, Context, Report, SiteRules,
     cholesky::dot,
+    disclosure::Figure,
     distributions::chi_squared_tail,
     regression::{
         Derivatives, Design, Fit, Inference, Likelihood, Point, Regression, Scale, SiteRows, Totals,
@@ -123,7 +124,7 @@ impl PartialLikelihood {
 }
 
 fn total_events(totals: &Totals) -> u64 {
-    libm::round(totals.responses[0].centre * totals.used as f64) as u64
+    libm::round(totals.responses[0].centre * totals.used.rows() as f64) as u64
 }
 
 impl Likelihood for PartialLikelihood {
@@ -148,11 +149,13 @@ impl Likelihood for PartialLikelihood {
         Ok(())
     }
 
-    fn check_site(&self, site: &SiteRows, rules: &SiteRules) -> Result<(), AnalysisError> {
-        let events = site.complete.iter().filter(|&&row| self.is_event(site.rows, row)).count() as u64;
+    fn figures(&self, site: &SiteRows) -> Result<Vec<Figure>, AnalysisError> {
+        let [events, censored] =
+            [true, false].map(|wanted| site.people(|row| self.is_event(site.rows, row) == wanted));
         SiteRules::check_parameters(site.design.terms.len(), events, "events")?;
-        rules.check_count(events, || "events".to_owned())?;
-        rules.check_count(site.complete.len() as u64 - events, || "censored rows".to_owned())
+        // The pooled number of events does not tell how many people had them.
+        let figure = if site.rows.has_repeated_people() { Figure::total } else { Figure::part };
+        Ok(vec![figure("events", events), Figure::part("censored rows", censored)])
     }
 
     fn initialise(&self, totals: &Totals) -> Result<(f64, Scale), AnalysisError> {
@@ -212,7 +215,7 @@ impl Likelihood for PartialLikelihood {
     fn report(&self, fit: &Fit) -> Report {
         let events = total_events(fit.totals);
         let is_small = |count| crate::disclosure::is_small(count, fit.min_count);
-        let is_hidden = is_small(events) || is_small(fit.totals.used.saturating_sub(events));
+        let is_hidden = is_small(events) || is_small(fit.totals.used.rows().saturating_sub(events));
         let ratio = 2.0 * (fit.log_likelihood - fit.initial_log_likelihood);
         let statistics = vec![
             ("events", if is_hidden { Cell::Hidden } else { Cell::Count(events) }),

@@ -30,6 +30,21 @@ pub enum AnalysisError {
 }
 
 impl AnalysisError {
+    pub(crate) fn nearly_constant_outcome(name: &str, min_count: u64, used: crate::count::Count) -> Self {
+        let unit = if used.repeats() > 0 { "people" } else { "complete rows" };
+        Self::NoResult(format!(
+            "the outcome `{name}` differs from its usual value in fewer than {min_count} {unit}, and the model would \
+             describe those rows: add rows, or choose another analysis.outcome"
+        ))
+    }
+
+    pub(crate) fn dominated_outcome(name: &str) -> Self {
+        Self::NoResult(format!(
+            "one value dominates the outcome `{name}`, and the model would reveal it: choose another analysis.outcome, \
+             such as a column with its logarithm"
+        ))
+    }
+
     pub(crate) fn setting(key: &'static str, problem: impl Into<String>) -> Self {
         Self::Setting { key, problem: problem.into() }
     }

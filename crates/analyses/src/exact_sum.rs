@@ -3,6 +3,8 @@
 //! Each term is truncated to a fixed-point number and added to 30-bit limbs. Limbs add like ordinary integers,
 //! so they can be masked and summed across sites.
 
+use crate::count::Count;
+
 const LIMB_BITS: u32 = 30;
 const LIMB_MASK: u128 = (1 << LIMB_BITS) - 1;
 
@@ -89,8 +91,13 @@ impl<'a> SumReader<'a> {
         self.take(1)[0].clamp(0, crate::MAX_ROWS as i64) as u64
     }
 
-    pub(crate) fn counts(&mut self, length: usize) -> Vec<u64> {
-        (0..length).map(|_| self.count()).collect()
+    /// Reads a count of rows and of their people.
+    pub(crate) fn tally(&mut self) -> Count {
+        Count::from_word(self.take(1)[0])
+    }
+
+    pub(crate) fn tallies(&mut self, length: usize) -> Vec<Count> {
+        (0..length).map(|_| self.tally()).collect()
     }
 
     pub(crate) fn narrow(&mut self) -> f64 {

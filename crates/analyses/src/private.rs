@@ -38,7 +38,7 @@ fn sampler(sensitivity: f64, multiplier: NoiseMultiplier) -> Result<GaussianSamp
         variance.ok_or_else(|| AnalysisError::Message(format!("the sensitivity is {sensitivity}")))?;
     GaussianSampler::new(GaussianKind::Rounded, variance).map_err(|_| {
         AnalysisError::Message(format!(
-            "the noise multiplier {} is too large for this analysis: raise `privacy.epsilon`",
+            "the noise multiplier {} is too large for this analysis: raise `privacy.run_epsilon`",
             multiplier.get()
         ))
     })

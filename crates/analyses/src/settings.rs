@@ -167,11 +167,21 @@ impl AnalysisSettings {
         self.inner().private_releases()
     }
 
+    /// Explains why these settings cannot run with `[privacy]`, or returns `None` if they can.
+    pub fn privacy_refusal(&self) -> Option<String> {
+        let (name, alternative) = match self {
+            _ if self.private_releases().is_some() => return None,
+            Self::Glm(_) => ("Poisson regression".to_owned(), "use the family `linear` or `logistic`, or "),
+            Self::Cox(_) => ("`cox`".to_owned(), "compare groups with `kaplan-meier`, or "),
+            _ => (format!("`{}`", self.kind()), ""),
+        };
+        Some(format!("{name} has no differentially private form: {alternative}remove [privacy]"))
+    }
+
     /// Validates the settings against the agreed columns and creates the analysis.
     pub fn build(&self, context: &Context) -> Result<Box<dyn Analysis>, AnalysisError> {
         self.validate()?;
-        if context.privacy.is_some() && self.private_releases().is_none() {
-            let problem = format!("`{}` has no differentially private form: remove [privacy]", self.kind());
+        if let Some(problem) = context.privacy.and_then(|_| self.privacy_refusal()) {
             return Err(AnalysisError::setting("kind", problem));
         }
         let analysis = match self {

@@ -1,6 +1,6 @@
 //! Character frequencies of a text, and the mapping from characters to token ids.
 
-use spec::schema::{ALPHABET_MAX, MIN_REPORTED_ROWS, TextSchema};
+use spec::schema::{ALPHABET_MAX, TextSchema};
 
 /// Counts of the characters in a text, by code point up to the largest one.
 #[derive(Debug)]
@@ -37,14 +37,14 @@ impl CharacterCounts {
         100 * self.unknown(schema) <= self.total()
     }
 
-    /// Returns the characters that occur at least [`MIN_REPORTED_ROWS`] times, sorted by code point. If there are too
+    /// Returns the characters that occur at least `minimum` times, sorted by code point. If there are too
     /// many for an alphabet, the most frequent are kept.
-    pub(crate) fn frequent(&self) -> String {
+    pub(crate) fn frequent(&self, minimum: u64) -> String {
         let occurs = |code: u32| {
             let character =
                 char::from_u32(code).filter(|character| *character != char::REPLACEMENT_CHARACTER)?;
             let count = self.0[code as usize];
-            (u64::from(count) >= MIN_REPORTED_ROWS).then_some((character, count))
+            (u64::from(count) >= minimum).then_some((character, count))
         };
         let mut found: Vec<(char, u32)> = (0..self.0.len() as u32).filter_map(occurs).collect();
         // The sort is stable, so ties stay in code point order.
@@ -100,7 +100,7 @@ mod tests {
         let characters = CharacterCounts::from_text(
             &("ab\r\n".repeat(5) + "cccc\u{fffd}\u{fffd}\u{fffd}\u{fffd}\u{fffd}"),
         );
-        assert_eq!(characters.frequent(), "\nab");
+        assert_eq!(characters.frequent(5), "\nab");
         assert_eq!((characters.total(), characters.unknown(&TextSchema::plain())), (24, 5));
     }
 }

@@ -136,6 +136,8 @@ pub struct Dataset {
     view: Option<Arc<[u32]>>,
     /// Whether each stored record is blank; `None` if none is.
     blanks: Option<Arc<[bool]>>,
+    /// A hash of each stored record's person, if the table has a `person` column.
+    people: Option<Arc<[u64]>>,
     flipped: bool,
     /// Noise on the inputs.
     noise: Option<FeatureNoise>,
@@ -151,6 +153,7 @@ impl Dataset {
             parts: Arc::new(parts),
             view: None,
             blanks: None,
+            people: None,
             flipped: false,
             noise: None,
             line: None,
@@ -185,6 +188,16 @@ impl Dataset {
             return self.clone();
         }
         self.subset(&(0..self.len()).filter(|index| !self.is_blank(*index)).collect::<Vec<_>>())
+    }
+
+    pub(crate) fn with_people(self, people: Vec<u64>) -> Self {
+        Self { people: (!people.is_empty()).then(|| people.into()), ..self }
+    }
+
+    /// Returns a hash of each example's person, if the table has a `person` column. The hashes must stay at the site.
+    pub fn people(&self) -> Option<Vec<u64>> {
+        let people = self.people.as_ref()?;
+        Some((0..self.len()).map(|index| people[self.row(index)]).collect())
     }
 
     pub(crate) fn with_summary(self, line: String) -> Self {
@@ -320,10 +333,13 @@ impl Dataset {
     }
 
     /// Returns a BLAKE3 hash of what [`Self::digest`] omits: the schema, which determines the input scale,
-    /// and the client of each example.
+    /// and the client and person of each example.
     pub fn context_digest(&self) -> String {
         let mut hash = blake3::Hasher::new();
         hash.update(self.schema().map(Schema::to_json).unwrap_or_default().as_bytes());
+        for person in self.people.as_deref().unwrap_or_default() {
+            hash.update(&person.to_le_bytes());
+        }
         if let Some(KeyColumn { names, of }) = &self.parts.keys {
             for name in names {
                 hash.update(&(name.len() as u64).to_le_bytes()).update(name.as_bytes());

@@ -31,6 +31,8 @@ use std::{
 const PRECISION: u32 = 4;
 /// Bytes per record in addition to its inputs: label, client and index in a partition.
 const RECORD: u64 = 32;
+/// Additional bytes per record with a `person` column: its hash, and the lists that group the rows by person.
+const PERSON: u64 = 96;
 /// Bytes per row in addition to its text, while a table is parsed.
 const PARSED_ROW: u64 = 24;
 /// Bytes per distinct non-numeric cell, such as an identifier, while a table is parsed.
@@ -245,9 +247,10 @@ fn tables(
     };
     // The inputs of several parts, or tolerantly read rows, are appended to a vector that grows by doubling.
     let appended = if is_tolerant || source.paths().iter().any(|path| path.is_dir()) { inputs } else { 0 };
+    let record = RECORD + keys.person_column().map_or(0, |_| PERSON);
     MemoryFootprint {
         records,
-        stored: inputs.saturating_add(records.saturating_mul(RECORD)),
+        stored: inputs.saturating_add(records.saturating_mul(record)),
         loading: parsed.saturating_add(records.saturating_mul(PARSED_ROW)).saturating_add(appended),
     }
 }

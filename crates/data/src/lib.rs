@@ -27,6 +27,7 @@ mod leaf;
 mod noise;
 mod parquet_file;
 mod partition;
+mod people;
 mod random;
 mod size_limits;
 mod source;
@@ -40,7 +41,7 @@ use spec::schema::{ImageSchema, Schema, SchemaContent};
 pub use crate::compat::in_root::*;
 pub use dataset::{ClientKeys, Dataset, Normalisation};
 pub use detect::{detect, detect_plain};
-pub use disclosure::{DescriptionHistory, RowFingerprint, describe_site};
+pub use disclosure::{DataDescription, DescriptionHistory, RowFingerprint, describe_site};
 pub use error::DataError;
 pub use footprint::MemoryFootprint;
 pub use inference::{InferenceData, InferenceImages, InferenceLines};
@@ -50,9 +51,10 @@ pub use partition::{
     ClientPartition, named_clients, partition, partition_file_digest, partition_held_out,
     partition_with_names, sample_matching_labels,
 };
+pub use people::{bound_contributions, group_by_person, several_clients_warning};
 pub use random::{Rng, epoch_order, stream};
 pub use source::{DataSource, FolderKey, TextKey, TrainTestSplit};
-pub use table::{AnalysisTables, TableColumns};
+pub use table::{AnalysisTables, TableColumns, without_class_name};
 pub use table::{
     ColumnType, DateOrder, InferenceTable, ParsedTable, PredictionCell, PredictionTarget, RawTable,
     TableDescriptions, TableOptions, TableReadError, TableSource, TypedTable, escape_formula, format_summary,

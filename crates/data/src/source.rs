@@ -22,7 +22,8 @@ use super::{DataError, DataInfo, Split};
 use super::{digits, folder, tolerant};
 use spec::DataSpec;
 use spec::schema::{
-    ImageDescription, ImageSize, NegotiatedSchema, Schema, SchemaContent, SiteDescription, TextSchema,
+    ImageDescription, ImageSize, MIN_REPORTED_ROWS, NegotiatedSchema, Schema, SchemaContent, SiteDescription,
+    TextSchema,
 };
 
 /// A data set in the configuration of a worker or coordinator.
@@ -310,12 +311,10 @@ impl DataSource {
         self.load_as(run, split)
     }
 
-    /// Checks that a run's schema uses no column that `leave_out`, `use`, `label` or `key` excludes. Opens no
-    /// file.
+    /// Checks that a run's schema uses no column that `leave_out`, `use`, `label`, `key` or `person` excludes.
+    /// Opens no file.
     ///
-    /// Two cases need the table's header and are only rejected during loading. One is a label outside `use`
-    /// that is not the site's default label. The other is a label that names a different column than `label`
-    /// does.
+    /// A label that names a different column than `label` does is only rejected during loading, which has the header.
     ///
     /// # Errors
     /// Names the first excluded column and the key that excludes it.
@@ -424,8 +423,9 @@ impl DataSource {
         }
         let data = tables.into_dataset(schema, RowSelection::Of(Split::Test))?;
         let line = data.summary().unwrap_or_default();
+        let part = source.keys.held_out_part();
         let note =
-            "the model was trained on this table: evaluated on every tenth row, which training left out";
+            &format!("the model was trained on this table: evaluated on {part}, which training left out");
         Ok(data.clone().with_summary(crate::table::add_summary_note(line, note)))
     }
 
@@ -478,7 +478,7 @@ impl DataSource {
         let Self::Table(source) = self else { return Ok(None) };
         let mut described = TableDescriptions { sites: Vec::new(), notes: Vec::new() };
         let tables = SourceTables::open(source, None)?;
-        for Disclosure { site, notes, .. } in tables.disclose()? {
+        for Disclosure { site, notes, .. } in tables.disclose(MIN_REPORTED_ROWS)? {
             described.notes.extend(notes);
             if let SiteDescription::Table(table) = site {
                 described.sites.push(table);
@@ -490,7 +490,7 @@ impl DataSource {
 
     /// Describes a site's folder or Parquet files of images as [`Self::describe_for_schema`] does; `None` for other sources.
     pub fn describe_images(&self, run: &DataSpec, site: &str) -> Result<Option<ImageDescription>, DataError> {
-        match disclosure::disclose_images(self, run, site)? {
+        match disclosure::disclose_images(self, run, site, MIN_REPORTED_ROWS)? {
             Some(Disclosure { site: SiteDescription::Images(images), .. }) => Ok(Some(images)),
             _ => Ok(None),
         }

@@ -106,8 +106,8 @@ impl TextCorpus {
     }
 
     /// Describes the text for schema negotiation.
-    pub(crate) fn describe(&self, site: &str) -> TextDescription {
-        TextDescription { site: site.to_owned(), characters: self.characters.frequent() }
+    pub(crate) fn describe(&self, site: &str, minimum: u64) -> TextDescription {
+        TextDescription { site: site.to_owned(), characters: self.characters.frequent(minimum) }
     }
 
     /// Derives a schema from the text. Returns `None` if the plain alphabet is sufficient.
@@ -116,7 +116,7 @@ impl TextCorpus {
         if self.characters.is_covered_by(&plain) {
             return None;
         }
-        let schema = negotiate_text_schema(&[self.describe("")]).schema;
+        let schema = negotiate_text_schema(&[self.describe("", spec::schema::MIN_REPORTED_ROWS)]).schema;
         (*schema.content() != SchemaContent::Text(plain)).then_some(schema)
     }
 
@@ -182,7 +182,8 @@ impl TextCorpus {
         if !self.characters.is_covered_by(schema) {
             let share = 100.0 * self.characters.unknown(schema) as f64 / total as f64;
             let is_missing = |character: char| !schema.alphabet.contains(character);
-            let can_grow = known < ALPHABET_MAX && self.characters.frequent().chars().any(is_missing);
+            let can_grow = known < ALPHABET_MAX
+                && self.characters.frequent(spec::schema::MIN_REPORTED_ROWS).chars().any(is_missing);
             let advice = if can_grow { ": a `[data.schema]` from `starling schema` has them" } else { "" };
             notes.push(format!("warning: {share:.1} % of the characters are unknown{advice}"));
         }

@@ -59,11 +59,19 @@ pub fn simulate(
     options: AnalysisOptions,
 ) -> Result<SimulatedAnalysis, AnalysisFailure> {
     let tables = AnalysisTables::open(source)?;
-    let (spec, notes) = with_schema(spec, &tables)?;
+    let (spec, mut notes) = with_schema(spec, &tables)?;
     let mut sites = tables.sites()?;
+    let people = tables.people()?;
     if let Some(count) = options.sites {
-        sites = random_sites(sites.of.len(), count, spec.seed)?;
+        sites = match &people {
+            Some(people) => random_sites_by_person(people, count, spec.seed)?,
+            None => random_sites(sites.of.len(), count, spec.seed)?,
+        };
     }
+    notes.extend(data::several_clients_warning(
+        people.iter().flatten().copied().zip(sites.of.iter().copied()),
+    ));
+    let people = split(Vec::from_iter(people), &sites).into_iter().map(|mut column| column.pop());
     let run = RunPlan::from_validated(spec, Target::Simulator)?;
     let spec = run.spec();
     check_members(&run, sites.names.len())?;
@@ -75,10 +83,11 @@ pub fn simulate(
     // A simulation has no site policies, so it applies only the rules that secure aggregation cannot lift.
     let min_count = spec.analysis.as_ref().map_or(1, analyses::AnalysisSettings::min_count);
     let rules = SiteRules { min_count, allows_small_counts: true };
-    let open = |(name, values): (&String, Vec<Vec<f64>>)| {
-        SiteAnalysis::new(Arc::clone(&plan), values, &rules).map_err(|error| refusal(name, &error))
+    let open = |((name, values), people): ((&String, _), _)| {
+        open_site(spec, &plan, values, people, &rules).map_err(|error| refusal(name, &error))
     };
-    let mut sites: Vec<SiteAnalysis> = names.iter().zip(values).map(open).collect::<Result<_, _>>()?;
+    let mut sites: Vec<SiteAnalysis> =
+        names.iter().zip(values).zip(people).map(open).collect::<Result<_, _>>()?;
     let mut state = plan.analysis.start();
     for round in 0..plan.round_limit {
         let noise = |site: usize| {
@@ -112,6 +121,20 @@ pub fn simulate(
         "the analysis has no result after its limit of {} rounds",
         plan.round_limit
     )))
+}
+
+/// Prepares a site's rows. A private analysis bounds the rows of each person, and an exact one counts people.
+fn open_site(
+    spec: &RunSpec,
+    plan: &Arc<PlannedAnalysis>,
+    mut values: Vec<Vec<f64>>,
+    mut people: Option<Vec<u64>>,
+    rules: &SiteRules,
+) -> Result<SiteAnalysis, TrainError> {
+    if let Some(people) = people.take_if(|_| spec.pipeline().is_private()) {
+        data::bound_contributions(&mut values, &people, proto::spec::rows_per_person(spec));
+    }
+    SiteAnalysis::with_people(Arc::clone(plan), values, people, rules)
 }
 
 fn refusal(site: &str, error: &TrainError) -> AnalysisFailure {
@@ -154,7 +177,7 @@ fn with_schema(spec: &RunSpec, tables: &AnalysisTables) -> Result<(RunSpec, Vec<
 /// Assigns the rows to `count` sites of nearly equal size.
 fn random_sites(rows: usize, count: usize, seed: u64) -> Result<KeyColumn, DataError> {
     if !(1..=rows).contains(&count) {
-        let problem = "each site needs at least one row".to_owned();
+        let problem = "each site needs at least one row or person".to_owned();
         return Err(DataError::Partition { kind: "iid", examples: rows, clients: count, problem });
     }
     Ok(KeyColumn {
@@ -163,8 +186,21 @@ fn random_sites(rows: usize, count: usize, seed: u64) -> Result<KeyColumn, DataE
     })
 }
 
+/// Assigns whole people to `count` sites.
+fn random_sites_by_person(people: &[u64], count: usize, seed: u64) -> Result<KeyColumn, DataError> {
+    let groups = data::group_by_person(people);
+    let by_person = random_sites(groups.len(), count, seed)?;
+    let mut of = vec![0; people.len()];
+    for (rows, site) in groups.into_iter().zip(by_person.of) {
+        for row in rows {
+            of[row] = site;
+        }
+    }
+    Ok(KeyColumn { names: by_person.names, of })
+}
+
 /// Splits each column among the sites. A column is freed before the next one is copied.
-fn split(columns: Vec<Vec<f64>>, sites: &KeyColumn) -> Vec<Vec<Vec<f64>>> {
+fn split<T: Clone>(columns: Vec<Vec<T>>, sites: &KeyColumn) -> Vec<Vec<Vec<T>>> {
     if sites.names.len() == 1 {
         return vec![columns];
     }
@@ -172,7 +208,7 @@ fn split(columns: Vec<Vec<f64>>, sites: &KeyColumn) -> Vec<Vec<Vec<f64>>> {
     sites.of.iter().for_each(|site| sizes[*site as usize] += 1);
     let mut tables = vec![Vec::new(); sizes.len()];
     for column in columns {
-        let mut parts: Vec<Vec<f64>> = sizes.iter().map(|size| Vec::with_capacity(*size)).collect();
+        let mut parts: Vec<Vec<T>> = sizes.iter().map(|size| Vec::with_capacity(*size)).collect();
         sites.of.iter().zip(column).for_each(|(site, value)| parts[*site as usize].push(value));
         tables.iter_mut().zip(parts).for_each(|(table, part)| table.push(part));
     }

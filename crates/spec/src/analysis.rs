@@ -76,7 +76,9 @@ struct AnalysisFile {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct AnalysisPrivacy {
-    /// Total ε of the analysis for each record. Set either this key or `noise_multiplier`.
+    /// The ε of this analysis alone. Set one of this key, `epsilon` and `noise_multiplier`.
+    run_epsilon: Option<f64>,
+    /// Like `run_epsilon`, but also limits the total of all runs on the data set to this value.
     epsilon: Option<f64>,
     /// Standard deviation of each answer's noise, divided by the most that one record contributes.
     noise_multiplier: Option<f64>,
@@ -94,13 +96,15 @@ pub fn analysis_file_schema(generator: &mut schemars::SchemaGenerator) -> schema
 /// Expands `[privacy]`. For the ledgers, a noised answer is one full-batch step of DP-SGD: a Gaussian mechanism on a sum
 /// to which each record contributes a bounded vector.
 fn record_privacy<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PrivacySpec>, D::Error> {
-    let AnalysisPrivacy { epsilon, noise_multiplier, delta, adjacency } = AnalysisPrivacy::deserialize(from)?;
+    let AnalysisPrivacy { run_epsilon, epsilon, noise_multiplier, delta, adjacency } =
+        AnalysisPrivacy::deserialize(from)?;
     let section = json!({
         "unit": "record",
         "adjacency": adjacency.unwrap_or(Adjacency::ZeroOut),
         "mechanism": MechanismKind::DpSgd,
         "clip_norm": 1.0,
         "sampling": Sampling::Everyone,
+        "run_epsilon": run_epsilon,
         "epsilon": epsilon,
         "noise_multiplier": noise_multiplier,
         "delta": delta,
@@ -181,7 +185,9 @@ pub fn remove_training_keys(spec: &mut Value) {
     retain("/data", &|key| ["name", "schema", "predicts"].contains(&key));
     retain("/data/schema", &|key| key != "label" || has_label);
     retain("/cohort", &|key| key != "min_updates");
-    retain("/privacy", &|key| ["epsilon", "noise_multiplier", "delta", "adjacency"].contains(&key));
+    retain("/privacy", &|key| {
+        ["run_epsilon", "epsilon", "noise_multiplier", "delta", "adjacency"].contains(&key)
+    });
 }
 
 pub(super) fn check(spec: &RunSpec, settings: &AnalysisSettings) -> Result<(), SpecError> {
@@ -237,9 +243,9 @@ fn check_privacy(
     settings: &AnalysisSettings,
     privacy: &PrivacySpec,
 ) -> Result<(), SpecError> {
-    require(settings.private_releases().is_some(), "privacy", || {
-        format!("`{}` has no differentially private form; remove the section", settings.kind())
-    })?;
+    if let Some(problem) = settings.privacy_refusal() {
+        return Err(SpecError::new("privacy", problem));
+    }
     require(spec.data.schema.is_some(), "data.schema", || {
         "a private analysis cannot measure its columns; declare their ranges and values (`starling schema DATA \
          --template` prints a schema to fill in)"
@@ -358,12 +364,12 @@ impl PlannedAnalysis {
         let is_complete = selection.named.iter().all(|request| is_known(&request.name));
         let columns = if is_complete { selection.in_schema(&spec.data) } else { everything };
         let noise_multiplier = noise.map_or(1.0, NoiseMultiplier::get) * (sites as f64).sqrt();
-        let context = Context {
+        let mut context = Context {
             columns: columns.iter().map(analysis_column).collect(),
             seed: spec.seed,
             privacy: spec.privacy.as_ref().map(|_| RecordPrivacy { noise_multiplier }),
         };
-        let analysis = settings.build(&context)?;
+        let analysis = crate::person_bound::build(settings, &mut context, crate::rows_per_person(spec))?;
         let round_limit = spec.rounds.min(u64::from(analysis.limits().rounds) + SPARE_ROUNDS);
         Ok(Self { columns, context, analysis, round_limit })
     }
@@ -427,7 +433,7 @@ mod tests {
     fn a_private_analysis_has_one_charged_round_per_release() {
         assert!(error(PRIVATE).starts_with("data.schema:"));
         assert!(
-            error(&format!("{GLM}[privacy]\nepsilon = 1\ndelta = 1e-5\n"))
+            error(&format!("{GLM}[privacy]\nepsilon = 1\ndelta = 1e-5\n").replace("logistic", "poisson"))
                 .contains("no differentially private")
         );
         let spec = RunSpec::from_toml(&format!("{PRIVATE}{SCHEMA}")).unwrap();

@@ -98,6 +98,7 @@ impl RunSpec {
     pub fn check(&self) -> Result<(), SpecError> {
         self.name.parse::<RunId>().map_err(|error| SpecError::new("name", error.to_string()))?;
         require(self.name.len() <= 48, "name", || "expected at most 48 characters".into())?;
+        crate::person_bound::check(self)?;
         if let Some(settings) = &self.analysis {
             analysis::check(self, settings)?;
             worker_selection::check(self)?;

@@ -44,6 +44,7 @@ mod optimizer;
 
 mod peer_algorithm;
 mod peer_machine;
+mod person_bound;
 mod personal;
 pub mod plan;
 mod prediction_target;
@@ -79,6 +80,7 @@ pub use noise_shares::SHARES;
 pub use omitted_lr::OmittedLr;
 pub use optimizer::Optimizer;
 pub use peer_machine::MachineStart;
+pub use person_bound::rows_per_person;
 pub use personal::{PersonalSpec, TrainingOrder};
 pub use prediction_target::PredictionTarget;
 pub use printable::escape_control_characters;

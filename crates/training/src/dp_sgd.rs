@@ -3,6 +3,10 @@
 //! Records are sampled in secret and each record's gradient is clipped. Exactly sampled noise is added to the
 //! sum, which is divided by the expected batch size so that the actual size stays hidden.
 //!
+//! In a table with a `person` column, people are sampled instead, and each contributes the gradient of one of their rows,
+//! chosen anew for each step. For any fixed choice this is DP-SGD with one record per person, so the same accounting
+//! covers all rows of a person.
+//!
 //! Summing gradients exactly on the grid would need one pass per example. Instead, clipped gradients are
 //! summed in `f32` within groups, the groups are summed in `f64`, and the total is rounded to the grid. The
 //! noise is increased to cover the rounding difference between two neighbouring sums
@@ -17,7 +21,7 @@ use crate::{
     thread_limit::ThreadLimit,
 };
 use algorithms::local::{LocalSteps, Probe, StepExecutor, StepTask};
-use data::Dataset;
+use data::{Dataset, group_by_person};
 use engine::{GradientClip, Model};
 use privacy::{
     QuantisationGrid, Sampling,
@@ -32,6 +36,8 @@ use std::sync::Arc;
 const GROUP: usize = 64;
 /// Index of the random stream that samples records. The noise uses stream 0.
 const SAMPLING_STREAM: u32 = 1;
+/// Index of the random stream that chooses a row of each sampled person.
+const ROW_STREAM: u32 = 2;
 
 /// Sampler for the noise of one step.
 #[derive(Debug, Clone)]
@@ -58,6 +64,12 @@ pub trait ClippedGradients {
 
     /// Returns the number of records.
     fn records(&self) -> usize;
+
+    /// Returns the usable records of each person, or `None` if each record is a different person. A person without any
+    /// is still listed, because the number of people must not depend on their cells.
+    fn records_by_person(&self) -> Option<Vec<Vec<usize>>> {
+        None
+    }
 
     /// Returns the thread limit for adding noise and taking steps.
     fn cores(&self) -> ThreadLimit;
@@ -90,6 +102,14 @@ impl ClippedGradients for EngineRecords<'_> {
 
     fn records(&self) -> usize {
         self.examples.len()
+    }
+
+    fn records_by_person(&self) -> Option<Vec<Vec<usize>>> {
+        let mut people = group_by_person(&self.examples.people()?);
+        for records in &mut people {
+            records.retain(|record| !self.examples.is_blank(*record));
+        }
+        Some(people)
     }
 
     fn cores(&self) -> ThreadLimit {
@@ -142,7 +162,6 @@ pub(crate) fn run_dp_sgd(
         let kind = &spec.algorithm.kind;
         return Err(TrainError::Training(format!("`{kind}` needs values that `dp_sgd` does not protect")));
     }
-    let examples = gradients.records();
     let cores = gradients.cores();
     let mut steps = NoisySteps::over(private, gradients)?;
     let mut local_steps = LocalSteps::new(&job.model, plan, step_size(job));
@@ -152,7 +171,7 @@ pub(crate) fn run_dp_sgd(
             return Err(TrainError::Cancelled);
         }
     }
-    finished(job, local_steps.finish(), examples, 0.0)
+    finished(job, local_steps.finish(), steps.population, 0.0)
 }
 
 /// Produces the noisy gradient for each step of one DP-SGD local run.
@@ -160,6 +179,10 @@ pub(crate) fn run_dp_sgd(
 pub struct NoisySteps<'a, G = EngineRecords<'a>> {
     private: &'a LocalNoise,
     gradients: G,
+    /// The records of each person, if people are sampled instead of records.
+    people: Option<Vec<Vec<usize>>>,
+    /// Number of records or people to sample from.
+    population: usize,
     grid: QuantisationGrid,
     bound: RecordBound,
     noise: StepNoise,
@@ -193,7 +216,8 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
     /// Fails if the noise is outside the sampler's range.
     pub fn over(private: &'a LocalNoise, gradients: G) -> Result<Self, TrainError> {
         let plan = private.plan();
-        let n = gradients.records();
+        let people = gradients.records_by_person();
+        let population = people.as_ref().map_or_else(|| gradients.records(), Vec::len);
         let rate = match plan.spec().sampling() {
             Sampling::Everyone => 1.0,
             Sampling::Poisson { rate } => rate.get(),
@@ -201,7 +225,7 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
         };
         let grid =
             QuantisationGrid::new(plan.spec().clip_norm(), plan.dimensions()).map_err(privacy_error)?;
-        let expected = rate * n as f64;
+        let expected = rate * population as f64;
         // Round up to a power of two, so that clients with similar record counts share a sampler.
         let most = ((expected + 14.0 * expected.sqrt() + 100.0) as usize).next_power_of_two();
         let slack = grouped_float_slack(most as u64, GROUP as u64);
@@ -216,6 +240,8 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
         Ok(Self {
             private,
             gradients,
+            people,
+            population,
             grid,
             bound,
             noise: plan.step_noise(variance.map_err(privacy_error)?)?,
@@ -237,8 +263,15 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
         self.step += 1;
         let mut coins = release.stream(SAMPLING_STREAM, 0);
         let mut drawn: Vec<usize> =
-            (0..self.gradients.records()).filter(|_| u128::from(coins.next_u64()) < self.below).collect();
+            (0..self.population).filter(|_| u128::from(coins.next_u64()) < self.below).collect();
         drawn.truncate(self.most);
+        if let Some(people) = &self.people {
+            let mut choices = release.stream(ROW_STREAM, 0);
+            let choose = |records: &Vec<usize>| {
+                Some(records[choices.next_u64().checked_rem(records.len() as u64)? as usize])
+            };
+            drawn = drawn.iter().map(|person| &people[*person]).filter_map(choose).collect();
+        }
         self.sum_up(w, &drawn, grad)?;
         let noise = Perturbation {
             release: &release,

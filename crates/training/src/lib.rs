@@ -223,10 +223,20 @@ pub trait Train: Send {
     fn release_run(&mut self, _run: &str) {}
 
     /// Counts the records in this worker's part of a split. Returns `None` if the trainer cannot count them.
+    /// With a `person` column, all rows of a person count as one record.
     ///
     /// # Errors
     /// Same as [`Self::prepare`].
     fn count_records(&mut self, _spec: &RunSpec, _split: Split) -> Result<Option<u64>, TrainError> {
+        Ok(None)
+    }
+
+    /// Counts the held-out people of each class. Returns `None` if the data have no classes, or if the trainer cannot
+    /// count them.
+    ///
+    /// # Errors
+    /// Same as [`Self::prepare`].
+    fn held_out_per_class(&mut self, _spec: &RunSpec) -> Result<Option<Vec<u64>>, TrainError> {
         Ok(None)
     }
 
@@ -250,6 +260,20 @@ pub trait Train: Send {
     /// # Errors
     /// Fails if the loss or the weights become non-finite, or if `report` cancels.
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError>;
+
+    /// Returns the number of distinct records that entered the last call of [`Self::train`], or `None` if that is
+    /// unknown. A record that was used in several epochs counts once.
+    ///
+    /// Under DP-SGD this is the number of records that the steps sample from, because the sample must stay secret.
+    fn records_used(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the columns or fields that the run reads from this worker's data, with the label last. Returns `None`
+    /// if they are unknown, or if the data have no named columns or cannot be read.
+    fn columns_used(&mut self, _spec: &RunSpec) -> Option<Vec<String>> {
+        None
+    }
 
     /// Builds the run's initial model. Peers use this because they have no coordinator to send them one.
     ///

@@ -51,9 +51,38 @@ impl SiteAnalysis {
         values: Vec<Vec<f64>>,
         rules: &SiteRules,
     ) -> Result<Self, TrainError> {
-        let rows = Columns::from_numbers(&plan.context.columns, values).map_err(failure)?;
+        Self::with_people(plan, values, None, rules)
+    }
+
+    /// Like [`Self::new`], with the person of each row. The disclosure rules of an exact analysis then count people.
+    ///
+    /// # Errors
+    /// The same as for [`Self::new`].
+    pub fn with_people(
+        plan: Arc<PlannedAnalysis>,
+        values: Vec<Vec<f64>>,
+        people: Option<Vec<u64>>,
+        rules: &SiteRules,
+    ) -> Result<Self, TrainError> {
+        let mut rows = Columns::from_numbers(&plan.context.columns, values).map_err(failure)?;
+        if let Some(people) = people.filter(|_| plan.context.privacy.is_none()) {
+            rows = rows.with_people(people).map_err(failure)?;
+        }
         plan.analysis.check_site(&rows, rules).map_err(failure)?;
         Ok(Self { plan, rows, cache: Cache::default() })
+    }
+
+    /// Returns the site's rows.
+    pub fn rows(&self) -> &Columns {
+        &self.rows
+    }
+
+    /// Describes the figures that the site's answers contain.
+    ///
+    /// # Errors
+    /// Fails if the rows do not fit the analysis.
+    pub fn figures(&self) -> Result<Vec<analyses::disclosure::Figure>, TrainError> {
+        self.plan.analysis.figures(&self.rows).map_err(failure)
     }
 
     /// Returns the plan of the analysis.

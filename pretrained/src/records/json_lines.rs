@@ -3,8 +3,10 @@
 //! The keys `use`, `label`, `leave_out` and `columns` apply to fields as they do to the columns of a table.
 
 use super::{
-    Content, Position, Problem, ReadMode, Record, Unusable, extension, plain_text,
-    table::{configured_text_column, is_left_out, is_table_file},
+    Content, Position, Problem, ReadMode, Record, Unusable,
+    columns::{SourceColumns, is_allowed, is_left_out, no_label_in_use},
+    extension, plain_text,
+    table::{configured_text_column, is_table_file},
     text_content,
 };
 use crate::{
@@ -19,7 +21,7 @@ use minijinja::{Value, value::ValueKind};
 use serde_json::value::RawValue;
 use spec::{pretrained::PretrainedTask, schema::normalise_name};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     io::{BufRead, BufReader, Read},
     path::{Path, PathBuf},
@@ -95,43 +97,59 @@ fn is_split(file: &Path) -> bool {
 struct FieldNames {
     input: Vec<String>,
     label: Vec<String>,
+    tools: Option<String>,
     is_chat: bool,
-    reads_tools: bool,
 }
 
 impl FieldNames {
-    fn new(keys: &TableOptions, task: PretrainedTask) -> Result<Self> {
+    fn new(keys: &TableOptions, task: PretrainedTask, mode: ReadMode) -> Result<Self> {
         let is_chat = task == PretrainedTask::Chat;
         let allowed = |names: &[&str]| -> Vec<String> {
-            names.iter().filter(|name| !is_left_out(keys, name)).map(|name| normalise_name(name)).collect()
+            names.iter().filter(|name| is_allowed(keys, name)).map(|name| normalise_name(name)).collect()
         };
         let input = match configured_text_column(keys)? {
             Some(name) => allowed(&[name]),
             None if is_chat => allowed(&["messages", "conversation", "conversations"]),
             None => allowed(&TEXT_COLUMNS),
         };
-        let label =
-            keys.label.as_ref().map_or_else(|| allowed(LABEL_COLUMNS), |name| vec![normalise_name(name)]);
-        Ok(Self { input, label, is_chat, reads_tools: keys.only.is_empty() && !is_left_out(keys, "tools") })
+        let label = match &keys.label {
+            _ if !mode.needs_label(task) => Vec::new(),
+            Some(name) => vec![normalise_name(name)],
+            None => allowed(LABEL_COLUMNS).into_iter().filter(|name| !input.contains(name)).collect(),
+        };
+        if mode.needs_label(task) && label.is_empty() && !keys.only.is_empty() {
+            return Err(no_label_in_use());
+        }
+        let reads_tools = keys.only.is_empty() && !is_left_out(keys, "tools");
+        Ok(Self { input, label, tools: reads_tools.then(|| "tools".to_owned()), is_chat })
     }
 
-    fn parse(&self, object: &str) -> (std::result::Result<Content, Unusable>, Option<String>) {
+    fn parse(
+        &self,
+        object: &str,
+        columns: &mut SourceColumns,
+    ) -> (std::result::Result<Content, Unusable>, Option<String>) {
         let fields: BTreeMap<String, &RawValue> = match serde_json::from_str(object) {
             Ok(fields) => fields,
             Err(error) => return (Err(Problem::InvalidJson.with_detail(error)), None),
         };
-        let fields: BTreeMap<String, &str> =
-            fields.into_iter().map(|(name, value)| (normalise_name(&name), value.get())).collect();
-        let first = |names: &[String]| names.iter().find_map(|name| fields.get(name).copied());
+        columns.present.extend(fields.keys().cloned());
+        let fields: BTreeMap<String, (String, &str)> =
+            fields.into_iter().map(|(name, value)| (normalise_name(&name), (name, value.get()))).collect();
+        let read_first = |names: &[String], read: &mut BTreeSet<String>| {
+            let (name, value) = names.iter().find_map(|name| fields.get(name))?;
+            read.insert(name.clone());
+            Some(*value)
+        };
+        let input = read_first(&self.input, &mut columns.inputs);
         let content = if self.is_chat {
-            let tools = fields.get("tools").filter(|_| self.reads_tools).copied();
-            conversation(first(&self.input), tools)
+            conversation(input, read_first(self.tools.as_slice(), &mut columns.inputs))
                 .map(Content::Chat)
                 .ok_or_else(|| Problem::NoMessages.into())
         } else {
-            text_content(&first(&self.input).and_then(scalar).unwrap_or_default())
+            text_content(&input.and_then(scalar).unwrap_or_default())
         };
-        (content, first(&self.label).and_then(scalar))
+        (content, read_first(&self.label, &mut columns.labels).and_then(scalar))
     }
 }
 
@@ -165,13 +183,14 @@ pub(crate) fn json_records(
     task: PretrainedTask,
     mode: ReadMode,
     notes: &mut Vec<String>,
+    columns: &mut SourceColumns,
 ) -> Result<Vec<Record>> {
-    let names = FieldNames::new(keys, task)?;
+    let names = FieldNames::new(keys, task, mode)?;
     let (text, note) = plain_text::decode(path, keys.encoding.as_deref(), mode)?;
     notes.extend(note);
     let file: Arc<Path> = path.into();
-    let record = |object: &str, position: Position| {
-        let (content, label) = names.parse(object);
+    let mut record = |object: &str, position: Position| {
+        let (content, label) = names.parse(object, columns);
         Record { file: Arc::clone(&file), position, content, label }
     };
     if (extension(path) == "json" || mode != ReadMode::Private) && text.trim_start().starts_with('[') {

@@ -1,12 +1,15 @@
 //! Reads the records of a data source: table rows, JSON lines, pieces of a text, or image files.
 //!
 //! A record that cannot be used is returned with its problem, so that it keeps its position. In private mode, the
-//! format and the columns are chosen without looking at any record.
+//! format and the columns are chosen without looking at any record. JSON has no header, so the names in `leave_out`
+//! and `key` are checked against the field names of all records.
 
+mod columns;
 mod json_lines;
 mod plain_text;
 mod table;
 
+pub(crate) use columns::SourceColumns;
 pub(crate) use json_lines::{is_json, json_records};
 pub(crate) use plain_text::decode;
 pub(crate) use table::{is_table_file, table_records};
@@ -156,6 +159,16 @@ pub(crate) enum ReadMode {
     Prediction,
 }
 
+impl ReadMode {
+    fn is_training(self) -> bool {
+        matches!(self, Self::Training | Self::Private)
+    }
+
+    fn needs_label(self, task: PretrainedTask) -> bool {
+        task.is_classification() && self != Self::Prediction
+    }
+}
+
 /// The records of a source.
 #[derive(Debug, Default)]
 pub(crate) struct SourceRecords {
@@ -211,7 +224,26 @@ pub(crate) fn as_table_source(source: &DataSource) -> Option<TableSource> {
     Some(TableSource { path, test, keys })
 }
 
-pub(crate) fn read(source: &DataSource, checkpoint: &Checkpoint, mode: ReadMode) -> Result<SourceRecords> {
+/// Returns the records of a source, and the columns that they were read from.
+pub(crate) fn read(
+    source: &DataSource,
+    checkpoint: &Checkpoint,
+    mode: ReadMode,
+) -> Result<(SourceRecords, SourceColumns)> {
+    let mut columns = SourceColumns::default();
+    let records = read_any_format(source, checkpoint, mode, &mut columns)?;
+    if let Some(table) = as_table_source(source).filter(|_| mode.is_training()) {
+        columns.check_exclusions(&table.keys)?;
+    }
+    Ok((records, columns))
+}
+
+fn read_any_format(
+    source: &DataSource,
+    checkpoint: &Checkpoint,
+    mode: ReadMode,
+    columns: &mut SourceColumns,
+) -> Result<SourceRecords> {
     let task = checkpoint.settings.task;
     let mismatch = |expected: &str| Failure::usage(format!("the run's task needs {expected}")).into_public();
     if task == PretrainedTask::ClassifyImages {
@@ -231,7 +263,8 @@ pub(crate) fn read(source: &DataSource, checkpoint: &Checkpoint, mode: ReadMode)
     let mut notes = Vec::new();
     if let Some((main, test)) = json_lines::find_files(&table, mode)? {
         let mut read_all = |files: Vec<PathBuf>| {
-            let each = files.iter().map(|file| json_records(file, &table.keys, task, mode, &mut notes));
+            let each =
+                files.iter().map(|file| json_records(file, &table.keys, task, mode, &mut notes, columns));
             each.collect::<Result<Vec<_>>>().map(|each| each.into_iter().flatten().collect())
         };
         return Ok(SourceRecords { main: read_all(main)?, test: test.map(read_all).transpose()?, notes });
@@ -248,7 +281,7 @@ pub(crate) fn read(source: &DataSource, checkpoint: &Checkpoint, mode: ReadMode)
             let mut read_split = |split: Split| {
                 let mut records = Vec::new();
                 for found in raw::read_tables(&table, split)? {
-                    records.extend(table_records(&found, &table.keys, task, mode, &mut notes)?);
+                    records.extend(table_records(&found, &table.keys, task, mode, &mut notes, columns)?);
                 }
                 Ok::<_, Failure>(records)
             };

@@ -1,27 +1,22 @@
 //! Chooses the text and label columns of a table, and converts its rows to records.
 
-use super::{Position, Problem, ReadMode, Record, extension, text_content};
+use super::{
+    Position, Problem, ReadMode, Record,
+    columns::{SourceColumns, is_allowed, is_left_out, is_same, no_label_in_use},
+    extension, text_content,
+};
 use crate::error::{Failure, Result};
 use data::{
     ColumnType, TableOptions,
     raw::{LABEL_COLUMNS, RawRow, RawTable, TEXT_COLUMNS},
 };
-use spec::{pretrained::PretrainedTask, schema::normalise_name};
+use spec::pretrained::PretrainedTask;
 use std::{path::Path, sync::Arc};
 
 /// Returns whether a file's name is that of a table.
 pub(crate) fn is_table_file(path: &Path) -> bool {
     ["csv", "tsv", "tab", "xlsx", "xlsm", "xls", "xlsb", "ods", "parquet", "zip"]
         .contains(&extension(path).as_str())
-}
-
-fn is_same(one: &str, other: &str) -> bool {
-    normalise_name(one) == normalise_name(other)
-}
-
-/// Returns whether the data owner has excluded a column from the inputs.
-pub(super) fn is_left_out(keys: &TableOptions, name: &str) -> bool {
-    keys.leave_out.iter().chain(&keys.key).any(|excluded| is_same(excluded, name))
 }
 
 /// Returns the text column that the configuration determines, if any.
@@ -84,7 +79,7 @@ impl ColumnChooser<'_> {
     /// Returns the columns that have a name and are not excluded.
     fn allowed(&self) -> Vec<usize> {
         let names = &self.table.names;
-        (0..names.len()).filter(|at| !names[*at].is_empty() && !is_left_out(self.keys, &names[*at])).collect()
+        (0..names.len()).filter(|at| !names[*at].is_empty() && is_allowed(self.keys, &names[*at])).collect()
     }
 
     fn conventional(&self, names: &[&str], except: Option<usize>) -> Option<usize> {
@@ -138,6 +133,9 @@ impl ColumnChooser<'_> {
         }
         let label =
             named.filter(|at| *at != text).or_else(|| self.allowed().into_iter().rfind(|at| *at != text));
+        if label.is_none() && !self.keys.only.is_empty() {
+            return Err(no_label_in_use());
+        }
         let label =
             label.ok_or_else(|| self.refuse("has no label column", "add one, and name it with `label`"))?;
         Ok((text, Some(label)))
@@ -150,13 +148,17 @@ pub(crate) fn table_records(
     task: PretrainedTask,
     mode: ReadMode,
     notes: &mut Vec<String>,
+    columns: &mut SourceColumns,
 ) -> Result<Vec<Record>> {
     let chooser = ColumnChooser { table, keys, mode };
-    if matches!(mode, ReadMode::Training | ReadMode::Private) {
+    if mode.is_training() {
         // A misspelled name would leave the intended column unprotected.
         keys.leave_out.iter().try_for_each(|name| chooser.require("leave_out", name).map(drop))?;
     }
-    let (text, label) = chooser.choose(task.is_classification() && mode != ReadMode::Prediction)?;
+    let (text, label) = chooser.choose(mode.needs_label(task))?;
+    columns.present.extend(table.names.iter().cloned());
+    columns.inputs.insert(table.names[text].clone());
+    columns.labels.extend(label.map(|label| table.names[label].clone()));
     let labelled = label.map(|label| format!(", label in `{}`", table.names[label])).unwrap_or_default();
     let note = format!("text in column `{}`{labelled}", table.names[text]);
     if !notes.contains(&note) {

@@ -46,6 +46,8 @@ enum Request {
     },
     Examples,
     Labels,
+    /// Returns the columns that are read, for the site's history.
+    Columns,
     Batches {
         batches: Vec<Vec<usize>>,
         seed: u64,
@@ -80,7 +82,9 @@ impl Request {
         match self {
             Self::Hello { .. } => "protocol",
             Self::Open { .. } | Self::Memory { .. } | Self::Initial { .. } => "model",
-            Self::Examples | Self::Labels | Self::Batches { .. } | Self::Inspect { .. } => "data",
+            Self::Examples | Self::Labels | Self::Columns | Self::Batches { .. } | Self::Inspect { .. } => {
+                "data"
+            }
             Self::Unknown => "unsupported",
             _ => "training",
         }
@@ -193,7 +197,7 @@ impl Server {
         let tensors = session.checkpoint.plan.trainable().iter();
         let tensors: Vec<Value> =
             tensors.map(|tensor| json!([tensor.name, tensor.shape, "trained"])).collect();
-        let response = json!({"tensors": tensors, "frozen": session.digests, "can": CAPABILITIES});
+        let response = json!({"tensors": tensors, "frozen": session.digests, "can": CAPABILITIES, "names_columns": true});
         self.session = Some(session);
         Ok(response)
     }
@@ -249,6 +253,9 @@ impl Session {
                 return Ok(
                     json!({"train": self.items(Split::Train).len(), "test": self.items(Split::Test).len()}),
                 );
+            }
+            Request::Columns => {
+                return Ok(json!({"columns": self.data.as_ref().and_then(|data| data.columns.as_ref())}));
             }
             Request::Labels => {
                 return Ok(

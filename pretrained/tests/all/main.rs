@@ -1,6 +1,8 @@
 //! Tests of the `starling-pretrained` binary, with the tiny checkpoints in `tests/fixtures`.
 
 #[cfg(test)]
+mod columns;
+#[cfg(test)]
 mod commands;
 #[cfg(test)]
 mod hub;

@@ -94,10 +94,14 @@ fn the_text_and_label_are_found_in_each_layout() {
         ("a.csv", "\u{feff}Label;Review\r\n GOOD ;good, film\r\n", json!({})),
         ("a.tsv", "mood\tid\tnotes\ngood\tr1\tgood, film\n", json!({"label": "mood"})),
         ("a.csv", "notes,mood\n\"good,\nfilm\",good\n", json!({})),
-        ("a.csv", "text,notes,label\nno,\"good, film\",good\n", json!({"use": ["notes"]})),
+        ("a.csv", "text,notes,label\nno,\"good, film\",good\n", json!({"use": ["notes"], "label": "label"})),
         ("a.csv", "text,notes,label\nno,\"good, film\",good\n", json!({"leave_out": ["text"]})),
         ("a.csv", "text,y\n\"good, film\",1.0\n", json!({"classes": {"good": "1", "bad": "0"}})),
-        ("a.tsv", "good\tgood, film\n", json!({"header": false, "separator": "\t", "use": ["1"]})),
+        (
+            "a.tsv",
+            "good\tgood, film\n",
+            json!({"header": false, "separator": "\t", "use": ["1"], "label": "0"}),
+        ),
         (
             "a.jsonl",
             "\n{\"Sentence\": \"good, film\", \"label\": true}\r\n",

@@ -80,8 +80,27 @@ pub fn delta(ledger: &PrivacyLedger, epsilon: f64, group: u32) -> Result<f64, Ac
     composition.directions().iter().try_fold(0.0, |worst: f64, direction| {
         let saddle = SaddlePoint::for_epsilon(&composition, *direction, epsilon);
         let grid = LossGrid::new(&composition, *direction, saddle, 10.0 * FINE)?;
-        Ok(worst.max(grid.delta(epsilon) + composition.lost))
+        Ok(worst.max(grid.deltas(&[epsilon])[0] + composition.lost))
     })
+}
+
+/// Returns an upper bound on `δ(ε)` at each of the ascending `epsilons`. Tails of mass `lost` are truncated and added to δ.
+pub(crate) fn profile(
+    ledger: &PrivacyLedger,
+    epsilons: &[f64],
+    lost: f64,
+) -> Result<Vec<f64>, AccountingError> {
+    let composition = Composition::from_ledger(ledger, 1, lost).ok_or(AccountingError::NoDominatingPair)?;
+    let mut worst = vec![0.0_f64; epsilons.len()];
+    for direction in composition.directions() {
+        // With the tilt for ε = 0, the rounding error only shrinks as ε grows.
+        let saddle = SaddlePoint::for_epsilon(&composition, *direction, 0.0);
+        let grid = LossGrid::new(&composition, *direction, saddle, 10.0 * FINE)?;
+        for (worst, delta) in worst.iter_mut().zip(grid.deltas(epsilons)) {
+            *worst = worst.max(delta + composition.lost);
+        }
+    }
+    Ok(worst)
 }
 
 /// The tilted, discretised privacy loss distribution of the whole ledger.
@@ -173,12 +192,21 @@ impl LossGrid {
         Ok(found.unwrap_or(0.0))
     }
 
-    fn delta(&self, epsilon: f64) -> f64 {
-        let found = self.scan(|index, mass, weighted| {
+    /// Returns `δ(ε)` at each of the ascending `epsilons`.
+    fn deltas(&self, epsilons: &[f64]) -> Vec<f64> {
+        let mut deltas = vec![1.0; epsilons.len()];
+        let mut pending = epsilons.iter().zip(&mut deltas).rev().peekable();
+        self.scan(|index, mass, weighted| {
             let loss = self.loss(index);
-            (loss <= epsilon).then(|| mass - (epsilon - loss - self.spacing).exp() * weighted)
+            while let Some((epsilon, delta)) = pending.next_if(|(epsilon, _)| loss <= **epsilon) {
+                // The exponent is positive only above the grid, where it could overflow and `weighted` is 0.
+                let found = mass - (epsilon - loss - self.spacing).min(0.0).exp() * weighted;
+                let bound = found + self.missing_mass_bound(*epsilon);
+                *delta = if bound.is_nan() { 1.0 } else { bound.clamp(0.0, 1.0) };
+            }
+            pending.peek().is_none().then_some(())
         });
-        (found.unwrap_or(1.0) + self.missing_mass_bound(epsilon)).clamp(0.0, 1.0)
+        deltas
     }
 }
 

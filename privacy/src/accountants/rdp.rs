@@ -97,6 +97,25 @@ pub fn delta(ledger: &PrivacyLedger, epsilon: f64, group: u32) -> Result<f64, Ac
     Ok(curve.least(|divergence, order| to_ln_delta(divergence, order, epsilon)).1.exp())
 }
 
+/// Returns an upper bound on `δ(ε)` at each of `epsilons`, from orders up to `max_order`.
+pub(crate) fn profile(
+    ledger: &PrivacyLedger,
+    epsilons: &[f64],
+    max_order: f64,
+) -> Result<Vec<f64>, AccountingError> {
+    let curve = RdpCurve::new(ledger, 1)?;
+    let orders = (0..48).map(|step| 1.0 + (max_order - 1.0) * 0.9_f64.powi(step));
+    let known: Vec<_> = orders.map(|order| (curve.sum(order), order)).collect();
+    let bound = |epsilon: &f64| {
+        known
+            .iter()
+            .map(|(divergence, order)| to_ln_delta(*divergence, *order, *epsilon))
+            .fold(0.0, f64::min)
+            .exp()
+    };
+    Ok(epsilons.iter().map(bound).collect())
+}
+
 /// A ledger's Rényi divergence as a function of the order.
 pub(crate) struct RdpCurve {
     parts: Vec<(DivergenceSource, f64)>,

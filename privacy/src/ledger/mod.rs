@@ -210,6 +210,13 @@ pub struct PrivacyEvent {
     pub count: NonZeroU64,
 }
 
+impl PrivacyEvent {
+    /// Returns `times` repetitions of this event, or `None` if `times` is 0.
+    pub fn repeated(&self, times: u64) -> Option<Self> {
+        Some(Self { count: self.count.saturating_mul(NonZeroU64::new(times)?), ..self.clone() })
+    }
+}
+
 /// Why an event cannot be recorded in a ledger.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LedgerError {

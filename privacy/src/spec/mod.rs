@@ -158,6 +158,8 @@ pub struct PrivacySpec {
     pub(crate) clip_norm: ClipNorm,
     pub(crate) clipping: Clipping,
     pub(crate) noise: NoiseLevel,
+    /// Whether the target ε also limits the ledger's total, as `epsilon` does and `run_epsilon` does not.
+    pub(crate) limits_ledger: bool,
     pub(crate) delta: f64,
     pub(crate) sampling: Sampling,
     pub(crate) participation: Option<ParticipationCap>,
@@ -187,12 +189,15 @@ struct RawSpec {
     #[serde(default, skip_serializing_if = "Clipping::is_flat")]
     #[schemars(!skip_serializing_if)]
     clipping: Clipping,
-    /// Standard deviation of the noise divided by `clip_norm`, from 1e-3 to 1e9. Set either this or
-    /// `epsilon`.
+    /// Standard deviation of the noise divided by `clip_norm`, from 1e-3 to 1e9. Set one of this key,
+    /// `run_epsilon` and `epsilon`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     noise_multiplier: Option<NoiseMultiplier>,
-    /// Target ε for the whole run, above 0. The noise is calibrated to meet it. Set either this or
-    /// `noise_multiplier`.
+    /// The ε of this run alone, above 0. The noise is calibrated to it from the rounds, steps and sampling.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    run_epsilon: Option<f64>,
+    /// Like `run_epsilon`, but also limits the total of all runs on the data set to this value. It therefore suits
+    /// only the first run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     epsilon: Option<f64>,
     /// The δ of the (ε, δ) guarantee: above 0 and below 1.
@@ -257,10 +262,20 @@ impl TryFrom<RawSpec> for PrivacySpec {
     type Error = PrivacySpecError;
 
     fn try_from(raw: RawSpec) -> Result<Self, PrivacySpecError> {
-        let noise = match (raw.noise_multiplier, raw.epsilon) {
-            (Some(multiplier), None) => NoiseLevel::Multiplier(multiplier),
-            (None, Some(epsilon)) => NoiseLevel::Epsilon(PrivacyBudget::new(epsilon, raw.delta)?.epsilon()),
-            _ => return wrong("noise_multiplier", "give either `noise_multiplier` or `epsilon`, not both"),
+        let noise = match (raw.noise_multiplier, raw.epsilon, raw.run_epsilon) {
+            (Some(multiplier), None, None) => NoiseLevel::Multiplier(multiplier),
+            (None, None, Some(epsilon)) if !(epsilon.is_finite() && epsilon > 0.0) => {
+                return wrong("run_epsilon", "expected a finite number above 0");
+            }
+            (None, Some(epsilon), None) | (None, None, Some(epsilon)) => {
+                NoiseLevel::Epsilon(PrivacyBudget::new(epsilon, raw.delta)?.epsilon())
+            }
+            _ => {
+                return wrong(
+                    "noise_multiplier",
+                    "give exactly one of `run_epsilon`, `epsilon` and `noise_multiplier`",
+                );
+            }
         };
         PrivacyBudget::new(1.0, raw.delta)?;
         if raw.delta == 0.0 {
@@ -283,6 +298,7 @@ impl TryFrom<RawSpec> for PrivacySpec {
             clip_norm: raw.clip_norm,
             clipping: raw.clipping,
             noise,
+            limits_ledger: raw.epsilon.is_some(),
             delta: raw.delta,
             sampling,
             participation: raw.participation,
@@ -315,7 +331,8 @@ impl From<PrivacySpec> for RawSpec {
             clip_norm: spec.clip_norm,
             clipping: spec.clipping,
             noise_multiplier,
-            epsilon,
+            run_epsilon: epsilon.filter(|_| !spec.limits_ledger),
+            epsilon: epsilon.filter(|_| spec.limits_ledger),
             delta: spec.delta,
             accountant: spec.accountant,
             stop: spec.stop,

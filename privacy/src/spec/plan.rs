@@ -51,7 +51,7 @@ pub struct NoisePlan {
     pub strategy: Option<NoiseStrategy>,
     /// The grid, modulus and variance of the noise shares. Distributed mechanisms only.
     pub shares: Option<NoiseShares>,
-    /// The gate that enforces the budget, or `None` if the section sets no target ε.
+    /// The gate that limits the ledger's total, or `None` if the section does not set `epsilon`.
     pub gate: Option<BudgetGate>,
     /// The ε of the whole run at the section's δ, starting from an empty ledger.
     pub whole: EpsilonReport,
@@ -108,10 +108,10 @@ impl PrivacySpec {
         };
         let [before, each_round] = self.events(noise_multiplier, grid, dimensions)?;
         let gate = match self.noise {
-            NoiseLevel::Epsilon(epsilon) => {
+            NoiseLevel::Epsilon(epsilon) if self.limits_ledger => {
                 Some(self.gate(PrivacyBudget::new(epsilon, self.delta)?, &ledger)?)
             }
-            NoiseLevel::Multiplier(_) => None,
+            _ => None,
         };
         let shares = self.shares(noise_multiplier, dimensions).map(NoiseShares::checked).transpose()?;
         let strategy = (self.mechanism == MechanismKind::DpFtrl).then(|| self.correlation(dimensions));

@@ -159,10 +159,11 @@ class GRPO(Adapter):
         if self._keep_state:
             self._states[plan.client] = optimizer.state_dict()
         self._warn_about_steps(steps)
+        result = {"steps": len(steps), "records_used": len(local.trained)}
         if len(local.trained) < self._min_prompts:
             self._warn("a round used fewer than `min_prompts` prompts, so it reports no loss; raise `local.batch`")
-            return {"steps": len(steps)}
-        return {"steps": len(steps), "loss": -fmean(local.rewards)}
+            return result
+        return {**result, "loss": -fmean(local.rewards)}
 
     def save_state(self, file: IO[bytes]) -> None:
         torch.save(self._states, file)

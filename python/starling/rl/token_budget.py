@@ -4,8 +4,8 @@ Paper: Ling Team, "Every Step Evolves: Scaling Reinforcement Learning for Trilli
 (arXiv:2510.18855). Only the abstract and short summaries were available. Here, generation and training alternate in one
 process, new prompts enter once per step, and a group waits for its last rollout, because advantages need all rewards.
 
-No group is dropped or outlives its round. The worker checks `policy.min_records` against the prompts that it assigns
-to a round, so the round must train on all of them.
+No group is dropped or outlives its round. A round must train on all prompts that the worker assigns to it, or it
+could fall below `policy.min_records`.
 """
 
 from __future__ import annotations

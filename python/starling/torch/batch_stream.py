@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from collections.abc import Iterator, Sized
 from typing import Any
 
 from starling.torch.data import preserve_generators, seed_generators
+from starling.torch.record_counting import BatchRecords, start_epoch
 
 
 class BatchStream:
@@ -16,13 +18,15 @@ class BatchStream:
         loader: The data loader.
         epoch_length: The number of batches in an epoch, or `None` if the loader has no length.
         position: The current epoch, and the number of its batches that have been taken.
+        delivered: The records of each batch that the trainer has fetched, but not yet trained on.
     """
 
     def __init__(self, loader: Any, seed: int) -> None:
         self.loader, self.epoch_length = loader, length(loader)
         self.position = (0, 0)
+        self.delivered: deque[BatchRecords] = deque()
         self._seed = seed
-        self._batches: Iterator[Any] | None = None
+        self._batches: Iterator[tuple[Any, BatchRecords]] | None = None
 
     def seek(self, position: tuple[int, int]) -> None:
         """Moves to a position. The earlier batches of its epoch are loaded again and discarded."""
@@ -34,7 +38,8 @@ class BatchStream:
         epoch, taken = self.position
         if self._batches is None:
             self._batches = itertools.islice(self._start(epoch), taken, None)
-        for batch in self._batches:
+        for batch, records in self._batches:
+            self.delivered.append(records)
             taken += 1
             self.position = (epoch, taken)
             if taken == self.epoch_length:
@@ -52,7 +57,7 @@ class BatchStream:
         while True:
             yield from self.rest_of_epoch()
 
-    def _start(self, epoch: int) -> Iterator[Any]:
+    def _start(self, epoch: int) -> Iterator[tuple[Any, BatchRecords]]:
         batch_sampler = getattr(self.loader, "batch_sampler", None)
         nested = [getattr(batch_sampler, name, None) for name in ("sampler", "batch_sampler")]
         for part in [self.loader, getattr(self.loader, "sampler", None), batch_sampler, *nested]:
@@ -60,9 +65,7 @@ class BatchStream:
                 set_epoch(epoch)
         with preserve_generators():
             seed_generators(self._seed + epoch)
-            batches = iter(self.loader)
-            first = list(itertools.islice(batches, 1))  # A sampler shuffles when the first batch is requested.
-        return itertools.chain(first, batches)
+            return start_epoch(self.loader)
 
 
 class StreamView:
@@ -73,6 +76,7 @@ class StreamView:
         self.dataset = getattr(stream.loader, "dataset", None)
 
     def __iter__(self) -> Iterator[Any]:
+        self._stream.delivered.clear()  # The trainer has dropped any batches that it fetched ahead.
         return self._stream.endless() if self._is_endless else self._stream.rest_of_epoch()
 
 

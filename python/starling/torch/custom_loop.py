@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, cast
@@ -21,10 +21,11 @@ from starling.torch.data import Collate, Data, DataSets, LoaderSettings
 from starling.torch.loop_state import LoopState, Stateful
 from starling.torch.metrics import format_metrics, means
 from starling.torch.ranks import Ranks, world_size
+from starling.torch.record_counting import RecordCounter, identifiers, start_epoch
 from starling.torch.safetensors import decode
 from starling.torch.sharded import FullCopy, is_sharded, unwrap
 from starling.torch.weights import Weights
-from starling.wire import Json, finite
+from starling.wire import Json, fit_response
 
 # Reports the number of completed steps and, if it is known, their total. Raises `Cancelled` if the round has ended.
 ReportProgress = Callable[[int, int | None], None]
@@ -94,6 +95,7 @@ class Own(Adapter):
         self.loss: float | None = None
         self._state, self._train = LoopState(state), train
         self._ranks = Ranks()
+        self._records = RecordCounter()
         self._request: Mapping[str, Any] = {}
         self._report: ReportProgress | None = None
         # Whether the loop has asked for its client's data, and whether it reports its own progress.
@@ -115,6 +117,31 @@ class Own(Adapter):
     def train_data(self) -> Any:
         """The training examples of this round: the data set, or a simulated client's part of it."""
         return select(self.data(self.client, "train"), self.indices)
+
+    def track(self, loader: Iterable[Any]) -> Iterator[Any]:
+        """Iterates over a data loader, and counts the records of each batch as used in this round.
+
+        The worker compares the number of distinct records with the site's `policy.min_records`. Without this method or
+        `report_records`, that number is unknown.
+
+        Args:
+            loader: A `DataLoader` of training data. Call this method again for each epoch.
+
+        Yields:
+            The loader's batches, unchanged. The loop must train on every batch that it takes.
+        """
+        for batch, records in start_epoch(loader):
+            self._records.add(records)
+            yield batch
+
+    def report_records(self, records: Iterable[Hashable]) -> None:
+        """Counts records as used in this round, for a loop that forms its own batches.
+
+        Args:
+            records: The indices or other identifiers of the records, in a list, an array or a tensor. An identifier
+                counts once, across all calls and ranks. The worker receives only their number.
+        """
+        self._records.add(identifiers(records))
 
     def report_progress(self, done: int, total: int | None = None) -> bool:
         """Reports the progress of the current round. Without this call, each optimiser step is reported.
@@ -201,13 +228,14 @@ class Own(Adapter):
     def begin(self) -> None:
         """Loads the global weights into the module. `rounds` calls this at the start of each round."""
         self.loss = None  # Discards the loss of the previous round.
+        self._records = RecordCounter()
         self._load_global_weights()
 
     def finish(self) -> Json:
         """Writes the module's weights to shared memory. `rounds` calls this at the end of each round.
 
         Returns:
-            The `steps` and `loss` to report to the binary.
+            The `steps`, `loss` and `records_used` to report to the binary.
 
         Raises:
             Failure: If a frozen parameter has changed, because the change would be missing from the run's model.
@@ -222,7 +250,8 @@ class Own(Adapter):
         self._ranks.run_on_leader(self.weights.check_fixed_state)
         if self._ranks.is_leader:
             self.weights.store()
-        return {"steps": self.steps, **({} if self.loss is None else {"loss": finite(self.loss)})}
+        result = {"steps": self.steps, "records_used": self._records.total(self._ranks)}
+        return fit_response(result if self.loss is None else {**result, "loss": self.loss})
 
     def alone(self, rounds: int = 1) -> Iterator[Json]:
         """Replaces `rounds` for a local test without a federation, and prints the test metrics after each round.

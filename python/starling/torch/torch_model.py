@@ -308,7 +308,8 @@ class Torch(Adapter):
         weights.store_buffers()
         weights.check_fixed_state()
         self._end_optimizer_round(optimizer)
-        return {"steps": steps, "loss": total / steps}
+        records = {index for batch in self._reader.batches.examples for index in batch}
+        return {"steps": steps, "loss": total / steps, "records_used": len(records)}
 
     def _optimizer_for_round(self, round: int) -> CustomOptimizer:
         """Returns the optimiser with the state that this worker or simulated client carries into the round."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 import zlib
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
 from typing import Any
 
 from torch import nn
@@ -123,19 +123,6 @@ class TrainerModel(Own):
         with preserve_generators():
             values, count = self._validate(examples)
         return {name: (float(value) * count, count) for name, value in values.items()}
-
-
-@contextmanager
-def override_attributes(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Sets attributes of one object for the duration of the block. They may hide methods of its class."""
-    previous = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
-    vars(owner).update(attributes)
-    try:
-        yield
-    finally:
-        for name in attributes:
-            vars(owner).pop(name, None)
-        vars(owner).update(previous)
 
 
 def _derive_seed(*parts: int | None) -> int:

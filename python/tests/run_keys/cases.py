@@ -379,17 +379,21 @@ def differential_privacy():
     for name, given in {"": CENTRAL, "local": at_worker, "dp-sgd": RECORDS}.items():
         yield from (Case(f"privacy.{key}", value, given, when=name) for key, value in common.items())
         yield Case("privacy.epsilon", 1.0, given, {"privacy.noise_multiplier": None}, when=name)
+        yield Case("privacy.run_epsilon", 1.0, given, {"privacy.noise_multiplier": None}, when=name)
         yield Case("privacy.clipping", "per_layer", {**given, "model": {"kind": "mlp", "hidden": [3]}}, when=name)
     for key, value in {"accountant": "rdp", "stop": "filter"}.items():
         yield Case(f"privacy.{key}", value, {**CENTRAL, "privacy.noise_multiplier": None, "privacy.epsilon": 3.0})
         yield Case(f"privacy.{key}", value, CENTRAL, when="fixed-noise")
     for key, value in {"epsilon": 2.0, "delta": 1e-7, "adjacency": "replace_one"}.items():
         yield Case(f"privacy.{key}", value, {"privacy": {"epsilon": 9.0, "delta": 1e-5}}, when="analysis")
+    yield Case("privacy.run_epsilon", 2.0, {"privacy": {"run_epsilon": 9.0, "delta": 1e-5}}, when="analysis")
     yield Case("privacy.hidden_state", True, at_worker, when="local")
     shares = {**CENTRAL, "privacy": privacy("skellam"), "cohort.min_updates": CLIENTS}
     yield from table("privacy", shares, least_shares=3)
     yield Case("privacy.modulus_bits", 8, {**shares, "privacy.noise_multiplier": 50.0}, fails=True)
     yield Case("privacy.modulus_bits", 16, CENTRAL, when="no-shares")
+    yield Case("privacy.rows_per_person", 3, {"privacy": {"epsilon": 9.0, "delta": 1e-5}}, when="analysis")
+    yield Case("privacy.rows_per_person", 3, at_worker, when="local")
 
     yield Case("privacy.sampling.kind", "poisson", CENTRAL, {"privacy.sampling.rate": 0.5})
     yield from table("privacy.sampling", CENTRAL, kind="poisson", rate=(0.5, 0.9))

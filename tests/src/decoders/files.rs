@@ -212,7 +212,11 @@ pub(super) fn table(data: &[u8]) -> bool {
     let source = DataSource::Table(TableSource {
         path,
         test: None,
-        keys: TableOptions { only, ..TableOptions::default() },
+        keys: TableOptions {
+            only,
+            label: has_dates.then(|| "diagnosis".to_owned()),
+            ..TableOptions::default()
+        },
     });
     let Ok(TrainTestSplit { train, .. }) = source.load_both(&DataSpec::default()) else { return false };
     let schema = train.schema().cloned();

@@ -1,6 +1,6 @@
 //! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
-use super::{TaggedEvent, rollback_detection::RoundHistory};
+use super::{TaggedEvent, private_runs::PrivateRunLog, rollback_detection::RoundHistory};
 use crate::site::data_description::DescribableDatasets;
 use crate::{
     Config,
@@ -28,12 +28,13 @@ use tokio_stream::wrappers::ReceiverStream;
 pub(super) async fn run_connection(
     route: CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
+    out: mpsc::WeakSender<WorkerMessage>,
     events: mpsc::Sender<TaggedEvent>,
     round_history: Arc<RoundHistory>,
     is_arriving: Arc<AtomicBool>,
     id: u64,
 ) {
-    let why = match read_session(&route, queue, &events, &round_history, &is_arriving, id).await {
+    let why = match read_session(&route, queue, &out, &events, &round_history, &is_arriving, id).await {
         Ok(()) => "the coordinator closed the session".to_owned(),
         Err(why) => why,
     };
@@ -43,6 +44,7 @@ pub(super) async fn run_connection(
 async fn read_session(
     route: &CoordinatorRoute,
     queue: mpsc::Receiver<WorkerMessage>,
+    out: &mpsc::WeakSender<WorkerMessage>,
     events: &mpsc::Sender<TaggedEvent>,
     round_history: &Arc<RoundHistory>,
     is_arriving: &Arc<AtomicBool>,
@@ -58,6 +60,22 @@ async fn read_session(
         if round_history.observe(&message) {
             let round_history = Arc::clone(round_history);
             spawn_blocking(move || round_history.save());
+        }
+        if round_history.adopt_moved_runs(&message) {
+            return Err(
+                "the coordinator had another address before; reconnecting to report its earlier runs"
+                    .to_owned(),
+            );
+        }
+        if let Some(body) = message.body.as_ref().filter(|body| PrivateRunLog::is_relevant(body)).cloned() {
+            // A private round must be on disk before its job starts.
+            let round_history = Arc::clone(round_history);
+            let reports = spawn_blocking(move || round_history.private_runs().observe(&body)).await;
+            for report in reports.map_err(|error| error.to_string())? {
+                if let Some(out) = out.upgrade() {
+                    let _ = out.send(WorkerMessage { body: Some(Body::Releases(report)) }).await;
+                }
+            }
         }
         let command = match message::parse(message) {
             Ok(Some(command)) => command,
@@ -138,6 +156,7 @@ fn capabilities(config: &Config) -> Vec<String> {
     CAPABILITIES
         .into_iter()
         .chain(proto::ADDED_CAPABILITIES.iter().copied())
+        .chain([proto::RELEASE_REPORTS])
         .chain(masks)
         .chain(offers)
         .chain(models)

@@ -8,7 +8,9 @@ mod connection;
 mod consent;
 mod credentials;
 mod health;
+mod job_channel;
 mod jobs;
+mod private_runs;
 mod progress;
 mod rollback_detection;
 mod secure;
@@ -131,6 +133,7 @@ async fn run_until(
     let config = Config::clone(&settings)
         .bind_models(&trainer.offers().into_iter().map(|offer| offer.name).collect::<Vec<_>>())?;
     let states = ClientStateStore::open(&config.state_dir, &config.name)?;
+    crate::site::people::record(&config.state_dir, &config.datasets)?;
     let account = PrivacyAccount::open(&config)?;
     let (line, listening) = watch::channel(None);
     let secure = secure::open(&config, &SessionWatch(listening.clone()))?;
@@ -168,15 +171,14 @@ async fn run_until(
     let results = ResultRecorder::new(&config, move || history.history());
     let history = Arc::clone(&round_history);
     let tables = jobs::AnalysedTables::new(&config, move || history.history());
-    let trainer = BlockingTrainer::new(
+    let trainer = BlockingTrainer::new(trainer, states, account, results, tables);
+    let jobs = JobRunner::new(
+        &config,
+        job_channel::JobChannel::new(SessionWatch(listening)),
         trainer,
-        states,
-        account,
-        results,
-        tables,
-        config.effective_policy().min_records,
+        descriptions,
+        masking,
     );
-    let jobs = JobRunner::new(&config, SessionWatch(listening), trainer, descriptions, masking);
     tasks.spawn(jobs.serve(received, events.clone()));
     let mut driver = SessionDriver {
         config,
@@ -381,6 +383,7 @@ impl SessionDriver {
         let task = self.tasks.spawn(connection::run_connection(
             self.credentials.route.clone(),
             queue,
+            out.downgrade(),
             self.events.clone(),
             Arc::clone(&self.round_history),
             Arc::clone(&is_arriving),

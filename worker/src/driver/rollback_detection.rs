@@ -3,12 +3,13 @@
 //!
 //! A coordinator restored from an old backup does not know what happened afterwards. Its workers do, and in a
 //! private run those rounds have already spent privacy budget. Only runs with the same history id are
-//! compared, because a new coordinator at the same address starts its own history.
+//! compared, because a new coordinator at the same address starts its own history. The hello lists only recent runs, so
+//! `private_runs` keeps the private ones permanently.
 
+use super::private_runs::{PrivateRunLog, is_private};
 use proto::{
     current::{CoordinatorMessage, coordinator_message::Body},
     limits,
-    spec::RunSpec,
     v1::HeardRun,
 };
 use serde::{Deserialize, Serialize};
@@ -22,14 +23,14 @@ use std::{
 /// File in the state directory.
 const FILE: &str = "runs/heard.json";
 /// Number of most recently seen runs to remember.
-const RUNS: usize = 32;
+const RUNS: usize = limits::RECENT_RUNS;
 /// Minimum interval between writes. A crash may lose a run's latest rounds, but not the run itself.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// A run that the worker has seen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ObservedRun {
-    /// Address of the coordinator. Its runs are never reported to another coordinator.
+    /// Latest address of the coordinator. Its runs are never reported to another coordinator.
     coordinator: String,
     history: u64,
     run: String,
@@ -41,6 +42,13 @@ struct ObservedRun {
     /// Number of parameters in the run's model.
     #[serde(default)]
     length: u64,
+}
+
+impl ObservedRun {
+    fn to_message(&self) -> HeardRun {
+        let Self { history, run, rounds, spec, length, .. } = self.clone();
+        HeardRun { history, run, rounds, spec, length, has_keys: false, wants_model: false }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +67,7 @@ pub(super) struct RoundHistory {
     file: PathBuf,
     coordinator: String,
     memory: Mutex<HistoryState>,
+    private_runs: Mutex<PrivateRunLog>,
 }
 
 impl RoundHistory {
@@ -68,7 +77,27 @@ impl RoundHistory {
         let file = state_dir.join(FILE);
         let runs = std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let memory = HistoryState { runs: runs.unwrap_or_default(), ..HistoryState::default() };
-        Self { file, coordinator: coordinator.to_owned(), memory: Mutex::new(memory) }
+        let recent: Vec<HeardRun> = memory.runs.iter().map(ObservedRun::to_message).collect();
+        let private_runs = Mutex::new(PrivateRunLog::open(state_dir, &recent));
+        Self { file, coordinator: coordinator.to_owned(), memory: Mutex::new(memory), private_runs }
+    }
+
+    /// Locks the permanent record of private runs. Call on a blocking thread.
+    pub(super) fn private_runs(&self) -> MutexGuard<'_, PrivateRunLog> {
+        self.private_runs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Moves the runs of a welcoming coordinator's history to its current address. Returns whether the hello lacked any.
+    pub(super) fn adopt_moved_runs(&self, message: &CoordinatorMessage) -> bool {
+        let Some(Body::Welcome(welcome)) = &message.body else { return false };
+        let mut memory = self.memory();
+        let mut has_moved = false;
+        for observed in memory.runs.iter_mut().filter(|observed| observed.history == welcome.history) {
+            has_moved |= observed.coordinator != self.coordinator;
+            observed.coordinator.clone_from(&self.coordinator);
+        }
+        memory.is_new |= has_moved;
+        has_moved
     }
 
     fn memory(&self) -> MutexGuard<'_, HistoryState> {
@@ -88,6 +117,7 @@ impl RoundHistory {
             Some(Body::Assignment(order)) => {
                 let length = order.vectors.iter().find(|vector| vector.name == algorithms::MODEL);
                 let length = length.map_or(0, |vector| vector.length);
+                memory.forget_if_reused(&order.run, &order.spec);
                 memory.record_rounds(&self.coordinator, &order.run, order.round);
                 memory.describe(&order.run, &order.spec, length);
             }
@@ -104,15 +134,6 @@ impl RoundHistory {
     /// Returns the runs to report to the coordinator: the newest ones whose run files fit into half a
     /// message.
     pub(super) fn observed_runs(&self) -> Vec<HeardRun> {
-        let reported = |observed: &ObservedRun| HeardRun {
-            history: observed.history,
-            run: observed.run.clone(),
-            rounds: observed.rounds,
-            spec: observed.spec.clone(),
-            length: observed.length,
-            has_keys: false,
-            wants_model: false,
-        };
         let memory = self.memory();
         let mut room = limits::MESSAGE_BYTES / 2;
         let fits = |observed: &&ObservedRun| {
@@ -121,7 +142,7 @@ impl RoundHistory {
             left.is_some()
         };
         let newest = memory.runs.iter().rev().filter(|observed| observed.coordinator == self.coordinator);
-        let mut runs: Vec<HeardRun> = newest.filter(fits).map(reported).collect();
+        let mut runs: Vec<HeardRun> = newest.filter(fits).map(ObservedRun::to_message).collect();
         runs.reverse();
         runs
     }
@@ -174,20 +195,22 @@ impl HistoryState {
     fn describe(&mut self, run: &str, spec: &str, length: u64) {
         let Some(at) = self.position(run).filter(|at| self.runs[*at].length == 0) else { return };
         self.runs[at].length = length;
-        self.runs[at].spec = spec_if_private(spec);
+        self.runs[at].spec = if is_private(spec) { spec.to_owned() } else { String::new() };
     }
-}
 
-/// Returns the run file if the run is private, and an empty string otherwise.
-fn spec_if_private(spec: &str) -> String {
-    let is_private = RunSpec::from_json(spec).is_ok_and(|spec| spec.pipeline().is_private());
-    if is_private { spec.to_owned() } else { String::new() }
+    /// Forgets a private run whose id now belongs to another run, whose rounds would otherwise be added to it.
+    fn forget_if_reused(&mut self, run: &str, spec: &str) {
+        let is_other = |at: &usize| !self.runs[*at].spec.is_empty() && self.runs[*at].spec != spec;
+        if let Some(at) = self.position(run).filter(is_other) {
+            self.runs.remove(at);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{RoundClosed, Welcome};
+    use proto::current::{RoundClosed, Welcome};
 
     fn said(body: Body) -> CoordinatorMessage {
         CoordinatorMessage { body: Some(body) }

@@ -71,6 +71,14 @@ impl Train for BufferedTrainer {
         train_with_buffers(job, self.trained, |job| self.trainer.train(job, report))
     }
 
+    fn records_used(&self) -> Option<u64> {
+        self.trainer.records_used()
+    }
+
+    fn columns_used(&mut self, spec: &RunSpec) -> Option<Vec<String>> {
+        self.trainer.columns_used(spec)
+    }
+
     fn evaluate(
         &mut self,
         job: &EvaluateJob,

@@ -46,12 +46,13 @@ pub(super) async fn serve(
             &together.ok_or_else(absent)?.shared.view().schema.as_ref().ok_or_else(absent)?,
         ),
         PeerDocumentKind::Description => {
-            let description =
+            let (description, contents) =
                 together.and_then(|active| active.shared.view().description.clone()).ok_or_else(absent)?;
             let permit = run.gateway.admit(&run.id, 0, &run.spec, JobKind::Schema).map_err(withheld)?;
             let release = PendingDisclosure::text(DisclosureKind::Statistics, &description);
-            permit.sending_to(format!("peer {caller}")).record(release).await.map_err(withheld)?;
-            serde_json::to_string(&description)
+            let checked =
+                permit.sending_to(format!("peer {caller}")).release(description, release, contents).await;
+            serde_json::to_string(&checked.map_err(withheld)?.into_inner())
         }
         PeerDocumentKind::Result => {
             let result = run.read::<RunResult>(RunResult::FILE).ok().flatten();

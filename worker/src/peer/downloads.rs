@@ -8,7 +8,10 @@ use super::{
     runs::KnownRun,
     serve::NodeRequest,
 };
-use crate::{admission::JobKind, disclosures::DisclosureKind, site::gateway::PendingDisclosure};
+use crate::{
+    admission::JobKind, disclosures::DisclosureKind, site::description::Contents,
+    site::gateway::PendingDisclosure,
+};
 use futures::{
     StreamExt,
     stream::{self, BoxStream},
@@ -56,7 +59,9 @@ pub(super) async fn serve(
         host.active().filter(|active| active.run.id == run.id).and_then(|active| active.shared.view().spent);
     let release = PendingDisclosure::vectors(DisclosureKind::Update, values.len() as u64 * 4, digest, spent)
         .described(format!("{what}, downloaded by {recipient}"));
-    permit.sending_to(recipient).record(release).await.map_err(withheld)?;
+    let contents = Contents::without_figures("mixed from updates that were checked and recorded");
+    let values =
+        permit.sending_to(recipient).release(values, release, contents).await.map_err(withheld)?.into_inner();
 
     let offset = if request.digest == digest.0 { request.offset } else { 0 };
     let model = VectorRef {

@@ -28,7 +28,7 @@ pub(super) struct RunView {
     /// Whether the other members need nothing more from this peer.
     pub(super) is_closed: bool,
     /// The description of this site's data, while a schema is being negotiated.
-    pub(super) description: Option<String>,
+    pub(super) description: Option<(String, crate::site::description::Contents)>,
     pub(super) schema: Option<AgreedSchema>,
     /// The total of this site's ledger, in a private run.
     pub(super) spent: Option<PrivacySpent>,

@@ -170,7 +170,7 @@ async fn describe(host: &PeerHost, active: &ActiveRun) -> Result<SchemaState, Wo
         run.gateway.admit(&run.id, 0, &run.spec, JobKind::Schema).map_err(fatal)?;
         let description = DataDescriber::new(&run.site).describe(&run.spec.data_to_read(), None);
         let description = description.map_err(|error| WorkerError::Training(error.to_string()))?;
-        if description.len() > MESSAGE_BYTES / 2 {
+        if description.0.len() > MESSAGE_BYTES / 2 {
             return Err(WorkerError::Training(
                 "the description of the data is too large to send; give `[data.schema]` in the run file"
                     .to_owned(),
@@ -205,10 +205,15 @@ async fn merge(
 ) -> Result<AgreedSchema, WorkerError> {
     let run = &active.run;
     // This site's description leaves it as a part of the schema.
-    let own = active.shared.view().description.clone().unwrap_or_default();
-    let permit = run.gateway.admit(&run.id, 0, &run.spec, JobKind::Schema).map_err(fatal)?;
-    permit.record(PendingDisclosure::text(DisclosureKind::Statistics, &own)).await.map_err(fatal)?;
-    descriptions.insert(host.name.clone(), own);
+    let own = active.shared.view().description.clone();
+    if let Some((own, contents)) = own {
+        let permit = run.gateway.admit(&run.id, 0, &run.spec, JobKind::Schema).map_err(fatal)?;
+        let disclosure = PendingDisclosure::text(DisclosureKind::Statistics, &own);
+        descriptions.insert(
+            host.name.clone(),
+            permit.release(own, disclosure, contents).await.map_err(fatal)?.into_inner(),
+        );
+    }
     let merged = spawn_blocking(|| merge_sent_descriptions(descriptions)).await;
     let agreed = merged
         .map_err(|error| WorkerError::Internal(error.to_string()))?

@@ -18,9 +18,11 @@ use crate::{
     results::{ResultRecorder, SiteMetrics},
     site::{
         JobError,
+        description::Contents,
         gateway::{JobPermit, PendingDisclosure},
         jobs, limits,
         privacy_account::PrivacyAccount,
+        scores,
     },
 };
 use algorithms::{LocalRun, MODEL, Vectors};
@@ -35,7 +37,7 @@ use std::{
 };
 use training::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalNoise, LocalResult, OfferedModel,
-    ProgressCallback, Train, TrainError, TrainJob, clips_layers,
+    ProgressCallback, Train, TrainError, TrainJob, WorkerEvaluation, clips_layers,
 };
 
 /// The trainer of a process, which serves one run after another.
@@ -77,6 +79,7 @@ impl SiteJobs {
                 std::fs::create_dir_all(ledger_dir).map_err(|error| unusable(ledger_dir, error))?;
                 ledger_lock = Some(client_state::lock(ledger_dir)?);
             }
+            crate::site::people::record(ledger_dir, &run.site.datasets)?;
             account = Some(PrivacyAccount::open(&Config {
                 state_dir: ledger_dir.to_owned(),
                 ..(*run.site).clone()
@@ -104,10 +107,6 @@ impl SiteJobs {
         self.run.site.tells_scores && !self.spec.pipeline().is_private()
     }
 
-    fn min_records(&self) -> u64 {
-        self.run.site.effective_policy().min_records
-    }
-
     /// Checks the open model's data against the policy, and reserves the budget of a run that `is_new`.
     pub(super) fn begin(&self, is_new: bool) -> Result<(), JobError> {
         let Self { run, spec, .. } = self;
@@ -115,16 +114,17 @@ impl SiteJobs {
             return Ok(());
         }
         let permit = self.permit(0, JobKind::Training)?;
-        let length =
-            jobs::load_data(lock(&self.trainer).as_mut(), &run.id, spec, Split::Train, self.min_records())?;
+        let length = jobs::load_data(lock(&self.trainer).as_mut(), &permit, Split::Train)?;
         if let Some(account) = lock(&self.account).as_mut().filter(|_| is_new) {
             account.admit(&run.ledger_id(), 0, &permit.plan, length)?;
         }
         if is_new && self.tells_scores() && permit.discloses() {
             let text = "each round's loss and scores, in this peer's status (`tells_scores`)";
-            permit.record_blocking(
+            permit.release_blocking(
+                (),
                 PendingDisclosure::vectors(DisclosureKind::Scores, 0, Digest::hash(&[]), None)
                     .described(text.to_owned()),
+                Contents::without_figures("each round is checked before it is shown"),
             )?;
         }
         lock(&self.results).begin(&run.id, spec, length, true);
@@ -145,9 +145,17 @@ impl SiteJobs {
         lock(&self.results).record(&self.run.id, &SiteMetrics::from_evaluation(round, scores, None));
     }
 
-    /// Checks that the policy lets these scores leave the site.
-    pub(super) fn check_scores(&self, scores: &EvaluationResult) -> Result<(), JobError> {
-        jobs::check_scores(lock(&self.trainer).as_mut(), &self.spec, scores, self.min_records())
+    /// Returns the scores that the policy lets leave the site, with their description.
+    pub(super) fn disclosable_scores(
+        &self,
+        shared: EvaluationResult,
+    ) -> Result<(WorkerEvaluation, Contents), JobError> {
+        let permit = self.permit(0, JobKind::Evaluation)?;
+        scores::disclosable(
+            lock(&self.trainer).as_mut(),
+            &permit,
+            WorkerEvaluation { shared, ..WorkerEvaluation::default() },
+        )
     }
 
     fn train(&self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, JobError> {
@@ -170,14 +178,15 @@ impl SiteJobs {
             account.as_mut().map(|account| account.local_noise(&permit.plan, length)).transpose()?.flatten();
         let job = TrainJob { private, ..job.clone() };
         let mut trainer = lock(&self.trainer);
-        jobs::load_data(trainer.as_mut(), &run.id, spec, Split::Train, self.min_records())?;
+        jobs::load_data(trainer.as_mut(), &permit, Split::Train)?;
         let mut result = self.within_time_limit(report, |report| match trainer.train(&job, report) {
             Err(error) if jobs::is_covered_by_noise(spec, &error) => {
                 Ok(no_update(&job, spec.local.steps.unwrap_or(1)))
             }
             result => result,
         })?;
-        limits::check_records(result.examples, jobs::min_records_for(spec, self.min_records()), "training")?;
+        let used = trainer.records_used();
+        let contents = jobs::describe_update(trainer.as_mut(), &permit, result.examples, used)?;
         if job.noisy_steps().is_some() {
             // DP-SGD does not measure the loss.
             result.loss = f64::NAN;
@@ -192,12 +201,9 @@ impl SiteJobs {
             };
             let spent = account.as_mut().map(charge).transpose()?.flatten();
             self.shared.view().spent = spent;
-            permit.record_blocking(PendingDisclosure::vectors(
-                DisclosureKind::Update,
-                length as u64 * 4,
-                digest,
-                spent,
-            ))?;
+            let disclosure =
+                PendingDisclosure::vectors(DisclosureKind::Update, length as u64 * 4, digest, spent);
+            result = permit.release_blocking(result, disclosure, contents)?.into_inner();
         }
         let mut results = lock(&self.results);
         results.begin(&run.id, spec, length, false);
@@ -287,6 +293,14 @@ impl Train for SiteTrainer {
         self.0.train(job, report).map_err(train_error)
     }
 
+    fn records_used(&self) -> Option<u64> {
+        lock(&self.0.trainer).records_used()
+    }
+
+    fn columns_used(&mut self, spec: &RunSpec) -> Option<Vec<String>> {
+        lock(&self.0.trainer).columns_used(spec)
+    }
+
     fn reuse(&mut self, vector: Vec<f32>) {
         // The event loop calls this, and must not wait for the evaluation of the final model.
         if let Ok(mut trainer) = self.0.trainer.try_lock() {
@@ -309,7 +323,8 @@ impl Train for SiteTrainer {
     ) -> Result<EvaluationResult, TrainError> {
         let site = &self.0;
         let result = site.within_time_limit(report, |report| lock(&site.trainer).measure(job, report))?;
-        let may_show = site.tells_scores() && site.check_scores(&result).is_ok();
+        let may_show = site.tells_scores()
+            && site.disclosable_scores(result.clone()).is_ok_and(|(_, contents)| contents.notes.is_empty());
         site.shared.view().may_show_scores = may_show;
         Ok(result)
     }

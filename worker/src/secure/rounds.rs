@@ -246,6 +246,32 @@ impl SecureRounds {
         }
     }
 
+    /// Records what a round sums, and warns the owner if its difference from an earlier sum may expose one site.
+    ///
+    /// Unrelated analyses ask equal questions, so an analysis is compared by its settings and its sites instead. A private
+    /// analysis needs no warning, because each site adds its own noise.
+    pub(crate) fn note_sum(
+        &self,
+        run: &RunId,
+        round: u64,
+        spec: &proto::spec::RunSpec,
+        model: &proto::digest::Digest,
+    ) -> Result<(), SecureAggregationError> {
+        let Some(settings) = &spec.analysis else { return self.note_model(run, round, model) };
+        if spec.pipeline().is_private() {
+            return Ok(());
+        }
+        let analysis = serde_json::json!([spec.data.name, settings]).to_string();
+        if let Some(before) = self.models.record_analysis(&analysis, &self.member_names(run, round)?, run)? {
+            tracing::warn!(
+                %run,
+                "this analysis repeats `{before}` with other sites; the difference between the two results may reveal one \
+                 site's answers"
+            );
+        }
+        Ok(())
+    }
+
     /// Records a round's model and warns the owner if the worker has trained it before.
     ///
     /// # Errors

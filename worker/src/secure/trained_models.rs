@@ -31,6 +31,19 @@ impl TrainedModels {
         &self.file
     }
 
+    /// Records an analysis and its sites. If it ran before, but never with these sites, returns the latest such run.
+    pub(super) fn record_analysis(
+        &self,
+        analysis: &str,
+        sites: &[String],
+        run: &RunId,
+    ) -> Result<Option<String>, KeyFileError> {
+        let with_any = self.record(&Digest::hash(analysis.as_bytes()), run, 0)?;
+        let with_same =
+            self.record(&Digest::hash(format!("{analysis} {}", sites.join(" ")).as_bytes()), run, 0)?;
+        Ok(with_any.filter(|_| with_same.is_none()).map(|(run, _)| run))
+    }
+
     /// Records a round's model. If it was trained in another round before, returns the latest such run and
     /// round.
     pub(super) fn record(

@@ -5,8 +5,10 @@
 //! column's description and repeats it until more than a few values have changed. Data with a privacy budget
 //! is never described, because exact sums are not private.
 
+use super::description::{Contents, Description};
 use crate::Config;
-use data::{AnalysisTables, DataSource, DescriptionHistory};
+use analyses::disclosure::Figure;
+use data::{AnalysisTables, DataDescription, DataSource, DescriptionHistory};
 use proto::{
     names::WorkerName,
     spec::{ColumnSelection, DataSpec, schema::SiteDescription},
@@ -26,7 +28,7 @@ const FORMS_MAX: usize = 64;
 /// File in the state directory that stores the descriptions sent so far.
 const FILE: &str = "told.json";
 /// File in the same directory with the [`DescriptionHistory`] of each data set.
-const HISTORY_FILE: &str = "description-history.json";
+pub(super) const HISTORY_FILE: &str = "description-history.json";
 
 /// Produces descriptions of a worker's data sets.
 #[derive(Debug, Clone)]
@@ -34,6 +36,8 @@ pub(crate) struct DataDescriber {
     worker: WorkerName,
     sources: BTreeMap<String, DataSource>,
     file: PathBuf,
+    /// The site's `policy.min_records`.
+    min_records: u64,
 }
 
 /// Names of the data sets that a worker can describe.
@@ -52,8 +56,15 @@ struct SentDescriptions(BTreeMap<String, Vec<SiteDescription>>);
 impl DataDescriber {
     pub(crate) fn new(config: &Config) -> Self {
         let mut sources = if config.describes_data { config.datasets.clone() } else { BTreeMap::new() };
-        sources.retain(|name, _| !config.budgets.contains_key(name));
-        Self { worker: config.name.clone(), sources, file: config.state_dir.join(FILE) }
+        sources.retain(|name, _| {
+            !config.budgets.contains_key(name) || config.effective_policy().allows_exact_analyses(name)
+        });
+        Self {
+            worker: config.name.clone(),
+            sources,
+            file: config.state_dir.join(FILE),
+            min_records: config.effective_policy().min_records,
+        }
     }
 
     /// Lists the data sets that can be described. Reads text sources, because their characters determine
@@ -67,7 +78,8 @@ impl DataDescriber {
         DescribableDatasets { needy: names(needy), others: names(others) }
     }
 
-    /// Reads a run's data and describes it as JSON. For an analysis, only its `columns` are described.
+    /// Reads a run's data and describes it as JSON. For an analysis, only its `columns` are described. Also
+    /// returns the columns, each with the fewest people behind any of its sums or values.
     ///
     /// # Errors
     /// Fails if the data cannot be read or the description cannot be stored.
@@ -75,7 +87,7 @@ impl DataDescriber {
         &self,
         run: &DataSpec,
         columns: Option<&ColumnSelection>,
-    ) -> Result<String, TrainError> {
+    ) -> Result<(String, Contents), TrainError> {
         let source =
             self.sources.get(&run.name).filter(|source| source.negotiates_schema()).ok_or_else(|| {
                 TrainError::Data(format!("this worker does not describe data set `{}`", run.name))
@@ -86,16 +98,19 @@ impl DataDescriber {
         let mut histories: BTreeMap<String, DescriptionHistory> = read(&history_file)?;
         let history = histories.entry(run.name.clone()).or_default();
         if let Some(columns) = columns {
-            let sites = history.describe_columns(
+            let description = history.describe_columns_with_minimum(
                 &AnalysisTables::open(source)?,
                 columns,
                 self.worker.as_str(),
                 before,
+                self.min_records,
             )?;
             write(&history_file, &histories)?;
-            return serde_json::to_string(&sites).map_err(|error| history_file_error(&self.file, &error));
+            return self.encode(description);
         }
-        let sites = history.describe(source, run, self.worker.as_str(), before)?;
+        let description =
+            history.describe_with_minimum(source, run, self.worker.as_str(), before, self.min_records)?;
+        let sites = &description.sites;
         let mut known = sites.clone();
         known.extend(before.iter().filter(|old| !sites.iter().any(|site| site.replaces(old))).cloned());
         if *before != known {
@@ -107,7 +122,30 @@ impl DataDescriber {
             write(&self.file, &sent)?;
         }
         write(&history_file, &histories)?;
-        serde_json::to_string(&sites).map_err(|error| history_file_error(&self.file, &error))
+        self.encode(description)
+    }
+
+    fn encode(&self, description: DataDescription) -> Result<(String, Contents), TrainError> {
+        let json = serde_json::to_string(&description.sites)
+            .map_err(|error| history_file_error(&self.file, &error))?;
+        let mut contents = Contents::new(Vec::new());
+        let mut without_figures = Vec::new();
+        for (column, people) in description.columns {
+            match people {
+                Some(people) => contents.figures.push(Figure::total(format!("values of `{column}`"), people)),
+                None => without_figures.push(column),
+            }
+        }
+        for site in &description.sites {
+            if let SiteDescription::Images(images) = site {
+                contents.figures.push(Figure::total("images", images.count));
+            }
+        }
+        if !without_figures.is_empty() {
+            contents.notes.push(format!("no sums or values were sent for {}", without_figures.join(", ")));
+        }
+        contents.columns = Description::from_statistics(&description.sites).columns;
+        Ok((json, contents))
     }
 }
 
@@ -148,9 +186,10 @@ mod tests {
             worker: "w".parse().unwrap(),
             sources: BTreeMap::from([("t".to_owned(), serde_json::from_value(source).unwrap())]),
             file: folder.join(FILE),
+            min_records: 1,
         };
         assert_eq!(descriptions.names().needy, ["t"]);
-        descriptions.describe(&DataSpec { name: "t".into(), ..DataSpec::default() }, None).unwrap()
+        descriptions.describe(&DataSpec { name: "t".into(), ..DataSpec::default() }, None).unwrap().0
     }
 
     #[test]
@@ -165,6 +204,7 @@ mod tests {
             worker: "w".parse().unwrap(),
             sources: BTreeMap::from([source("en", "a bee\n"), source("ru", "щука\n")]),
             file: folder.path().join(FILE),
+            min_records: 1,
         };
         assert_eq!(
             descriptions.names(),
@@ -172,8 +212,8 @@ mod tests {
         );
         let describe_data =
             |name: &str| descriptions.describe(&DataSpec { name: name.into(), ..DataSpec::default() }, None);
-        assert_eq!(describe_data("ru").unwrap(), r#"[{"site":"w","characters":"\nакущ"}]"#);
-        assert_eq!(describe_data("en").unwrap(), r#"[{"site":"w","characters":"\n abe"}]"#);
+        assert_eq!(describe_data("ru").unwrap().0, r#"[{"site":"w","characters":"\nакущ"}]"#);
+        assert_eq!(describe_data("en").unwrap().0, r#"[{"site":"w","characters":"\n abe"}]"#);
     }
 
     #[test]

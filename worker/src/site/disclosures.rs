@@ -4,7 +4,8 @@
 //! arrived, but it never omits something that did. Run files and statistics are stored once, by digest, in a
 //! folder next to it.
 
-use proto::digest::Digest;
+pub use super::description::Description;
+use proto::{digest::Digest, spec::RunSpec};
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{self, File},
@@ -15,6 +16,8 @@ use std::{
 
 const FILE: &str = "disclosures.jsonl";
 const FOLDER: &str = "disclosures";
+/// A longer description is stored once by digest, instead of in every line.
+const INLINE_BYTES: usize = 1_024;
 
 /// Kind of information that was disclosed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +72,24 @@ pub struct Disclosure {
     pub message: Option<String>,
 }
 
+/// One line of the record, with the fields that are newer than [`Disclosure`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DisclosureEntry {
+    /// What was sent, when and to whom.
+    #[serde(flatten)]
+    pub disclosure: Disclosure,
+    /// ε of the owner's budget at the time, if the disclosure was charged to one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub budget: Option<f64>,
+    /// The largest ε of one further run that the budget still covered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remaining: Option<f64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    description: Option<Description>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    description_file: Option<Digest>,
+}
+
 /// The disclosure record of one worker.
 #[derive(Debug)]
 pub struct DisclosureLog {
@@ -113,7 +134,48 @@ impl DisclosureLog {
     /// # Errors
     /// If it cannot be written; the disclosure must then not be sent.
     pub fn append(&mut self, disclosure: &Disclosure) -> io::Result<()> {
-        let mut line = serde_json::to_vec(disclosure)?;
+        self.append_line(disclosure)
+    }
+
+    /// Appends a line with its description, and with the total and the remainder of its budget.
+    pub(crate) fn append_described(
+        &mut self,
+        disclosure: Disclosure,
+        description: Description,
+        budget: Option<(f64, f64)>,
+    ) -> io::Result<()> {
+        let json = serde_json::to_string(&description)?;
+        let (description, description_file) = if json.len() > INLINE_BYTES {
+            self.store(&json)?;
+            (None, Some(Digest::hash(json.as_bytes())))
+        } else {
+            (Some(description), None)
+        };
+        let (budget, remaining) = budget.unzip();
+        self.append_line(&DisclosureEntry { disclosure, budget, remaining, description, description_file })
+    }
+
+    /// Returns what an entry was computed from, unless a stored document is missing. An entry of an earlier release has
+    /// only columns.
+    pub fn describe(&self, entry: &DisclosureEntry) -> Option<Description> {
+        let read = |digest| fs::read_to_string(self.document(digest)).ok();
+        if let Some(digest) = &entry.description_file {
+            serde_json::from_str(&read(digest)?).ok()
+        } else if entry.description.is_some() {
+            entry.description.clone()
+        } else if entry.disclosure.kind == DisclosureKind::Statistics {
+            Some(Description::from_statistics(
+                &serde_json::from_str::<Vec<_>>(&read(&entry.disclosure.digest)?).ok()?,
+            ))
+        } else {
+            Some(Description::from_run_file(
+                &serde_json::from_str::<RunSpec>(&read(&entry.disclosure.run_file)?).ok()?,
+            ))
+        }
+    }
+
+    fn append_line(&mut self, entry: &impl Serialize) -> io::Result<()> {
+        let mut line = serde_json::to_vec(entry)?;
         line.push(b'\n');
         let mut file = match self.file.take().filter(|file| self.is_current(file)) {
             Some(file) => file,
@@ -130,6 +192,14 @@ impl DisclosureLog {
     /// # Errors
     /// Fails if the file cannot be opened. An individual item fails if its line is corrupt.
     pub fn read(&self) -> io::Result<impl Iterator<Item = io::Result<Disclosure>> + use<>> {
+        Ok(self.entries()?.map(|entry| entry.map(|entry| entry.disclosure)))
+    }
+
+    /// Like [`Self::read`], with all fields.
+    ///
+    /// # Errors
+    /// The same as for [`Self::read`].
+    pub fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<DisclosureEntry>> + use<>> {
         let mut reader = match File::open(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             file => Some(BufReader::new(file?)),

@@ -1,13 +1,23 @@
 //! Controls what leaves the site.
 //!
-//! Everything that depends on the site's records is written to the disclosure record before a job sends it.
+//! A job describes each result to [`JobPermit::release`], which applies the owner's policy, writes the disclosure record
+//! and returns the result as [`Checked`]. Nothing else can create that type.
 //! Failure messages are reduced to what the owner allows.
 
-use super::{JobError, privacy_account::PrivacySpent, spec_error};
+use super::{
+    JobError,
+    description::{Contents, Description},
+    privacy_account::PrivacySpent,
+    spec_error,
+};
 use crate::{
     Config,
     admission::{AdmittedJob, JobKind, admit_on},
     disclosures::{Disclosure, DisclosureKind, DisclosureLog},
+};
+use analyses::{
+    SiteRules,
+    disclosure::{Figure, Violation},
 };
 use proto::{
     digest::Digest,
@@ -15,6 +25,7 @@ use proto::{
     spec::{
         ModelSpec, RunSpec,
         plan::{RunPlan, Target},
+        schema::MIN_REPORTED_ROWS,
     },
     v1::{self, DeclineReason},
 };
@@ -38,13 +49,25 @@ pub(crate) struct DisclosureGateway {
 pub(crate) struct JobPermit {
     config: Arc<Config>,
     log: Arc<Mutex<DisclosureLog>>,
-    run: RunId,
+    pub(crate) run: RunId,
+    /// The rules for the job's figures. `None` if the owner has no minimum, or if noise replaces it.
+    rules: Option<SiteRules>,
     /// `None` before the first round.
     round: Option<u64>,
     pub(crate) plan: RunPlan,
     submitter: Option<String>,
     /// The coordinator's address, or the peers or the identity that a peer sends to.
     recipient: String,
+}
+
+/// A payload that has passed the disclosure check and is in the disclosure record.
+#[derive(Debug)]
+pub(crate) struct Checked<T>(T);
+
+impl<T> Checked<T> {
+    pub(crate) fn into_inner(self) -> T {
+        self.0
+    }
 }
 
 /// A disclosure that is about to be sent.
@@ -120,7 +143,17 @@ impl DisclosureGateway {
         let AdmittedJob { submitter } = admit_on(self.target, &self.config, run, spec, kind)
             .map_err(|refusal| JobError::Declined(refusal.reason, refusal.detail))?;
         let is_in_round = matches!(kind, JobKind::Training | JobKind::Evaluation);
+        let policy = self.config.effective_policy();
+        // Only the answers of an analysis are checked again after pooling.
+        let is_answer = kind == JobKind::Training && spec.pipeline().is_analysis();
+        let rules = if is_answer {
+            policy.analysis_rules(spec)
+        } else {
+            SiteRules { min_count: policy.min_records, allows_small_counts: false }
+        };
+        let is_exempt = kind == JobKind::Training && policy.is_exempt_by_noise(spec);
         Ok(JobPermit {
+            rules: (policy.min_records > 1 && !is_exempt).then_some(rules),
             config: Arc::clone(&self.config),
             log: Arc::clone(&self.log),
             run: run.clone(),
@@ -148,18 +181,59 @@ impl JobPermit {
         !(matches!(self.plan.spec().model, ModelSpec::Flat { .. }) && self.config.datasets.is_empty())
     }
 
-    /// Writes a release to the disclosure record. It must not be sent if that fails.
-    pub(crate) async fn record(&self, release: PendingDisclosure) -> Result<(), JobError> {
-        if !self.discloses() {
-            return Ok(());
-        }
-        let permit = self.clone();
-        spawn_blocking(move || permit.record_blocking(release)).await.map_err(|_| JobError::Cancelled)?
+    /// Returns whether any figure of this job can break the policy.
+    pub(crate) fn has_minimum(&self) -> bool {
+        self.rules.is_some()
     }
 
-    /// Like [`Self::record`], on a thread that may block.
-    pub(crate) fn record_blocking(&self, release: PendingDisclosure) -> Result<(), JobError> {
-        self.write(release).map_err(|error| {
+    pub(crate) fn allows(&self, figure: &Figure) -> bool {
+        self.check(std::slice::from_ref(figure)).is_ok()
+    }
+
+    /// Applies the owner's policy to figures. The message does not reveal their counts.
+    pub(crate) fn check(&self, figures: &[Figure]) -> Result<(), JobError> {
+        let Some(rules) = self.rules else { return Ok(()) };
+        let found = figures.iter().find_map(|figure| Some((figure.label(), rules.check(figure).err()?)));
+        let problem = match found {
+            None => return Ok(()),
+            Some((what, Violation::TooFewPeople)) => {
+                let has_people = Description::planned(&self.config, self.plan.spec()).person_column.is_some();
+                format!(
+                    "this worker has fewer than {} {}{what}",
+                    rules.min_count,
+                    if has_people { "people with " } else { "" }
+                )
+            }
+            Some((what, _)) => format!("single {what} could be read off"),
+        };
+        Err(JobError::Failed(DeclineReason::Data, format!("{problem} (`policy.min_records`)")))
+    }
+
+    /// Checks a result's contents and writes them to the disclosure record. Only then can the payload be sent.
+    pub(crate) async fn release<T: Send + 'static>(
+        &self,
+        payload: T,
+        disclosure: PendingDisclosure,
+        contents: Contents,
+    ) -> Result<Checked<T>, JobError> {
+        if !self.discloses() {
+            return Ok(Checked(payload));
+        }
+        let permit = self.clone();
+        spawn_blocking(move || permit.release_blocking(payload, disclosure, contents))
+            .await
+            .map_err(|_| JobError::Cancelled)?
+    }
+
+    /// Like [`Self::release`], on a thread that may block.
+    pub(crate) fn release_blocking<T>(
+        &self,
+        payload: T,
+        disclosure: PendingDisclosure,
+        contents: Contents,
+    ) -> Result<Checked<T>, JobError> {
+        self.check(&contents.figures)?;
+        self.write(disclosure, contents).map(|()| Checked(payload)).map_err(|error| {
             let folder = self.config.state_dir.display();
             tracing::error!(%error, "cannot write the disclosure record in {folder}; nothing is sent until it can");
             JobError::Declined(DeclineReason::State, "this worker cannot write its disclosure record".to_owned())
@@ -173,14 +247,20 @@ impl JobPermit {
         let (reason, detail) = if self.config.hides_failures() {
             tracing::warn!(run = %self.run, cause = detail, "the job failed; the cause stays at this site");
             (DeclineReason::Data, HIDDEN_FAILURE.to_owned())
+        } else if self.config.effective_policy().min_records > MIN_REPORTED_ROWS
+            && let Some(general) = data::without_class_name(&detail)
+        {
+            (reason, general)
         } else {
             (reason, detail)
         };
-        let recorded = self.record(PendingDisclosure::text(DisclosureKind::Failure, &detail)).await;
+        let contents = Contents::without_figures("only this message was sent");
+        let recorded =
+            self.release((), PendingDisclosure::text(DisclosureKind::Failure, &detail), contents).await;
         recorded.err().unwrap_or(JobError::Declined(reason, detail))
     }
 
-    fn write(&self, release: PendingDisclosure) -> std::io::Result<()> {
+    fn write(&self, release: PendingDisclosure, contents: Contents) -> std::io::Result<()> {
         let PendingDisclosure { kind, bytes, digest, spent, mut text } = release;
         let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
         let run_file = self.plan.spec().to_json();
@@ -188,7 +268,7 @@ impl JobPermit {
         if let Some(statistics) = text.take_if(|_| kind == DisclosureKind::Statistics) {
             log.store(&statistics)?;
         }
-        log.append(&Disclosure {
+        let disclosure = Disclosure {
             time: super::unix_time(),
             coordinator: self.recipient.clone(),
             run: self.run.to_string(),
@@ -204,6 +284,8 @@ impl JobPermit {
             epsilon: spent.map(|spent| spent.epsilon),
             delta: spent.map(|spent| spent.delta),
             message: text,
-        })
+        };
+        let description = Description::planned(&self.config, self.plan.spec()).with(contents);
+        log.append_described(disclosure, description, spent.and_then(|spent| spent.budget))
     }
 }

@@ -1,14 +1,13 @@
 //! The steps of an admitted job that apply the site's policy to its data.
 
-use super::{JobError, limits};
+use super::{JobError, description::Contents, gateway::JobPermit, scores};
+use analyses::disclosure::Figure;
 use data::Split;
+use privacy::Sampling;
 use proto::{names::RunId, spec::RunSpec, v1::DeclineReason};
-use training::{EvaluationResult, Train, TrainError};
+use training::{Train, TrainError};
 
-/// Returns the minimum record count for a run's results. Noise added at this site replaces the policy's minimum.
-pub(crate) fn min_records_for(spec: &RunSpec, minimum: u64) -> u64 {
-    if spec.charges_workers() { 1 } else { minimum }
-}
+const TRAINING_RECORDS: &str = "training records";
 
 /// Announces a job to the trainer. A pretrained model is also opened, which reads no data. Every site can therefore
 /// report a missing or different base model, even if it hides the causes of failures.
@@ -26,37 +25,56 @@ pub(crate) fn begin_job(trainer: &mut dyn Train, run: &RunId, spec: &RunSpec) ->
 /// Loads a job's data, checks that `split` has enough records, and returns the model's length.
 pub(crate) fn load_data(
     trainer: &mut dyn Train,
-    run: &RunId,
-    spec: &RunSpec,
+    permit: &JobPermit,
     split: Split,
-    minimum: u64,
 ) -> Result<usize, JobError> {
-    begin_job(trainer, run, spec)?;
+    let spec = permit.plan.spec();
+    begin_job(trainer, &permit.run, spec)?;
     let length = trainer.prepare(spec)?;
-    let minimum = min_records_for(spec, minimum);
-    if minimum > 1
-        && let Some(records) = trainer.count_records(spec, split)?
+    if permit.has_minimum()
+        && let Some(people) = trainer.count_records(spec, split)?
     {
         match split {
-            Split::Train => limits::check_records(records, minimum, "training")?,
-            Split::Test => limits::check_held_out_records(records, minimum)?,
+            Split::Train => permit.check(&[Figure::total(TRAINING_RECORDS, people)])?,
+            Split::Test => drop(scores::check_held_out(permit, people)?),
         }
     }
     Ok(length)
 }
 
-/// Checks that scores are based on enough records. Predictions count as records if the trainer cannot count those.
-pub(crate) fn check_scores(
+/// Describes an update and checks it, before it is stored or charged. `examples` is the size of the training data as the
+/// local run reported it, and `used` is its [`Train::records_used`].
+pub(crate) fn describe_update(
     trainer: &mut dyn Train,
-    spec: &RunSpec,
-    result: &EvaluationResult,
-    minimum: u64,
-) -> Result<(), JobError> {
-    if minimum <= 1 {
-        return Ok(());
+    permit: &JobPermit,
+    examples: u64,
+    used: Option<u64>,
+) -> Result<Contents, JobError> {
+    let spec = permit.plan.spec();
+    // A failure to count must not decide whether a noised update is sent.
+    let people = trainer.count_records(spec, Split::Train).ok().flatten().unwrap_or(examples);
+    let mut contents = Contents::new(vec![Figure::total(TRAINING_RECORDS, people)]);
+    contents.columns = trainer.columns_used(spec);
+    if let Some(privacy) =
+        spec.privacy.as_ref().filter(|_| spec.pipeline().noise() == Some(spec::plan::Noise::Records))
+    {
+        // The sample of DP-SGD is secret, so only its expected size may decide anything.
+        if let Sampling::Poisson { rate } | Sampling::TruncatedPoisson { rate, .. } = privacy.sampling() {
+            let share = 1.0 - (1.0 - rate.get()).powf(spec.local.steps.unwrap_or(1).into());
+            contents.figures.push(Figure::total(
+                "records expected in a round's samples",
+                (share * people as f64).round() as u64,
+            ));
+        }
+    } else if examples == 0 && spec.charges_workers() {
+        return Ok(Contents::without_figures("training failed, so the update is noise alone"));
+    } else if let Some(used) = used {
+        contents.figures.push(Figure::total("records in this update", used.min(people)));
+    } else {
+        contents.notes.push("the model does not report how many of its records it used".to_owned());
     }
-    let records = trainer.count_records(spec, Split::Test)?.unwrap_or(result.scores.predictions);
-    limits::check_held_out_records(records, minimum)
+    permit.check(&contents.figures)?;
+    Ok(contents)
 }
 
 /// Returns whether a failed local run is sent as an update of zero, which noise on the whole update then covers.

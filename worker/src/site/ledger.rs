@@ -74,6 +74,12 @@ pub enum LedgerError {
     Refused(String),
 }
 
+impl LedgerError {
+    pub(crate) fn refused(reason: impl std::fmt::Display) -> Self {
+        Self::Refused(reason.to_string())
+    }
+}
+
 /// The privacy cost of one round of a run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PrivacyCharge {
@@ -89,7 +95,7 @@ pub struct PrivacyCharge {
     pub adjacency: Adjacency,
     /// The mechanism and sampling of the release.
     pub event: PrivacyEvent,
-    /// All budget limits that apply, from the run file and from the site owner.
+    /// Limits on the ledger's total, besides the owner's budget.
     pub gates: Vec<BudgetGate>,
 }
 
@@ -105,6 +111,8 @@ struct LedgerFile {
 pub struct PrivacyLedgers {
     folder: PathBuf,
     by_dataset: BTreeMap<String, LedgerFile>,
+    /// Whether new entries stay in memory.
+    is_dry_run: bool,
 }
 
 impl PrivacyLedgers {
@@ -150,7 +158,12 @@ impl PrivacyLedgers {
                 });
             }
         }
-        Ok(Self { folder, by_dataset })
+        Ok(Self { folder, by_dataset, is_dry_run: false })
+    }
+
+    /// Returns ledgers whose changes are never written.
+    pub(crate) fn into_dry_run(self) -> Self {
+        Self { is_dry_run: true, ..self }
     }
 
     /// Durably records the number of entries in each ledger. Requires the state directory's lock.
@@ -158,7 +171,7 @@ impl PrivacyLedgers {
         let count = |stored: &LedgerFile| stored.journal.entries().len();
         let counts: BTreeMap<_, _> =
             self.by_dataset.iter().map(|(dataset, stored)| (dataset, count(stored))).collect();
-        if counts.is_empty() {
+        if counts.is_empty() || self.is_dry_run {
             return Ok(());
         }
         let path = self.folder.with_file_name(COUNTS);
@@ -229,11 +242,22 @@ impl PrivacyLedgers {
         adjacency: Adjacency,
     ) -> (PrivacyJournal, String, u64) {
         if let Some(stored) = self.by_dataset.get(dataset) {
-            return (stored.journal.clone(), String::new(), stored.length);
+            let mut journal = stored.journal.clone();
+            // The callers report a guarantee that cannot change.
+            let header = journal.adopt_guarantee(unit, adjacency).ok().flatten();
+            return (journal, header.unwrap_or_default(), stored.length);
         }
         let journal = PrivacyJournal::open(dataset, unit, adjacency);
         let text = journal.export();
         (journal, text, 0)
+    }
+
+    /// Returns a copy of the journal that a release is charged to. Fails if it counts another unit or adjacency.
+    pub(crate) fn journal_for(&self, payment: &PrivacyCharge) -> Result<PrivacyJournal, LedgerError> {
+        let (mut journal, ..) = self.journal_for_append(&payment.dataset, payment.unit, payment.adjacency);
+        let adopted = journal.adopt_guarantee(payment.unit, payment.adjacency);
+        adopted.map_err(|mismatch| LedgerError::Refused(format!("this worker: {mismatch}")))?;
+        Ok(journal)
     }
 
     /// Checks that a release fits the budget.
@@ -241,17 +265,9 @@ impl PrivacyLedgers {
     /// # Errors
     /// Returns [`LedgerError::Refused`] with the release's cost and how many more would fit.
     pub fn admit(&self, payment: &PrivacyCharge) -> Result<(), LedgerError> {
-        let PrivacyCharge { dataset, unit, adjacency, event, gates, .. } = payment;
-        let journal = self.by_dataset.get(dataset).map(|stored| &stored.journal);
-        let empty = privacy::PrivacyLedger::new(*unit, *adjacency);
-        let ledger = journal.map_or(&empty, PrivacyJournal::ledger);
-        if let Some(journal) = journal.filter(|_| (ledger.unit(), ledger.adjacency()) != (*unit, *adjacency))
-        {
-            return Err(LedgerError::Refused(format!(
-                "this worker: {}",
-                journal.guarantee_mismatch_message()
-            )));
-        }
+        let PrivacyCharge { dataset, event, gates, .. } = payment;
+        let journal = self.journal_for(payment)?;
+        let ledger = journal.ledger();
         for gate in gates {
             if let Err(error) = gate.admit(ledger, event) {
                 let spent = describe_spent(dataset, ledger, gate.budget.delta());
@@ -295,6 +311,9 @@ impl PrivacyLedgers {
         let dataset = journal.dataset().to_owned();
         let path = self.folder.join(format!("{dataset}.{ENDING}"));
         let write = || {
+            if self.is_dry_run {
+                return Ok(());
+            }
             if length == 0 {
                 fs::create_dir_all(&self.folder)?;
                 files::replace_file(&path, files::SHARED, |out| out.write_all(text.as_bytes()))?;
@@ -316,14 +335,14 @@ impl PrivacyLedgers {
 }
 
 /// Describes a ledger's spending at `delta`, as `starling privacy ledger show` computes and prints it.
-pub(crate) fn describe_spent(dataset: &str, ledger: &PrivacyLedger, delta: f64) -> String {
+fn describe_spent(dataset: &str, ledger: &PrivacyLedger, delta: f64) -> String {
     let at = |delta: f64| format!("ε = {:.6} at δ = {delta:e}", report::epsilon(ledger, delta, 1).epsilon);
     let is_shown = delta == SHOWN_DELTA || ledger.events().is_empty();
     let shown = if is_shown { String::new() } else { format!(" ({})", at(SHOWN_DELTA)) };
     format!("this worker's ledger of `{dataset}` holds {}{shown}", at(delta))
 }
 
-fn since_reset(journal: &PrivacyJournal) -> &[JournalEntry] {
+pub(crate) fn since_reset(journal: &PrivacyJournal) -> &[JournalEntry] {
     journal.entries().rsplit(|entry| matches!(entry, JournalEntry::Reset { .. })).next().unwrap_or_default()
 }
 

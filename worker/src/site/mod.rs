@@ -1,21 +1,26 @@
 //! The site layer: the owner's controls on what a job may read and send, and the site's own records.
 //!
 //! It knows no transport. The coordinator session (`driver`) and the gossip node (`peer`) both run their jobs through it.
-//! A job is admitted by `gateway`, checked against the data by `jobs`, charged by `privacy_account`, and written to
-//! `disclosures` before anything is sent.
+//! A job is admitted by `gateway` and charged by `privacy_account`. It gives `gateway` a `description` of its result,
+//! which is checked against the policy and written to `disclosures` before the result can be sent.
 
 pub mod admission;
+pub(crate) mod analysed_rows;
 pub mod budget;
 pub mod consent;
 pub(crate) mod data_description;
+pub(crate) mod description;
 pub mod disclosures;
 pub(crate) mod gateway;
 pub(crate) mod jobs;
 pub mod ledger;
 pub(crate) mod limits;
+pub(crate) mod people;
 pub mod policy;
 pub(crate) mod privacy_account;
+pub(crate) mod record_counting;
 pub mod results;
+pub(crate) mod scores;
 mod settings;
 
 use crate::message::decline_reason;

@@ -13,7 +13,7 @@ use super::JobError;
 use crate::{
     Config,
     budget::{PrivacyBudgets, RunCost},
-    ledger::{LedgerError, PrivacyCharge},
+    ledger::LedgerError,
 };
 use proto::{
     digest::Digest,
@@ -35,11 +35,13 @@ pub(crate) struct PrivacyAccount {
     last: Option<(Arc<RunSpec>, usize, Option<Arc<PrivacyPlan>>)>,
 }
 
-/// A ledger's total privacy spending after a release.
+/// A ledger's total privacy spending after a release. With a budget, it is the enforced total at the owner's δ.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PrivacySpent {
     pub(crate) epsilon: f64,
     pub(crate) delta: f64,
+    /// The ε of the budget and what remains of it, if there is one.
+    pub(crate) budget: Option<(f64, f64)>,
 }
 
 impl From<LedgerError> for JobError {
@@ -86,15 +88,8 @@ impl PrivacyAccount {
         length: usize,
     ) -> Result<(), JobError> {
         let Some(plan) = self.plan(run, length)? else { return Ok(()) };
-        let multiplier = plan.numbers().noise_multiplier.get();
-        if multiplier < MIN_NOISE_MULTIPLIER && self.config.effective_policy().min_records > 1 {
-            let detail = format!(
-                "a noise multiplier of {multiplier} hides no record, and this site has a minimum number of records \
-                 (`policy.min_records`); use at least {MIN_NOISE_MULTIPLIER}, or leave [privacy] out"
-            );
-            return Err(JobError::Declined(DeclineReason::Privacy, detail));
-        }
-        let cost = self.cost(id, round, run.spec(), &plan);
+        check_noise(&self.config, &plan)?;
+        let cost = RunCost::new(&self.config, id.as_str(), round, run.spec(), &plan);
         self.budgets.reserve(&cost, super::unix_time())?;
         Ok(self.budgets.admit_round(&cost.round)?)
     }
@@ -110,39 +105,32 @@ impl PrivacyAccount {
         digest: Digest,
     ) -> Result<Option<PrivacySpent>, JobError> {
         let Some(plan) = self.plan(run, length)? else { return Ok(None) };
-        let cost = self.cost(id, round, run.spec(), &plan);
-        let delta = plan.spec().delta();
-        let epsilon = self.budgets.charge(&cost, &digest.to_string(), delta, super::unix_time())?;
-        Ok(Some(PrivacySpent { epsilon, delta }))
+        let cost = RunCost::new(&self.config, id.as_str(), round, run.spec(), &plan);
+        self.budgets.record(&cost, &digest.to_string(), super::unix_time())?;
+        Ok(self.spent(run.spec()))
     }
 
     /// Returns the total of a private run's ledger so far.
     pub(crate) fn spent(&self, spec: &RunSpec) -> Option<PrivacySpent> {
-        let delta = spec.privacy.as_ref()?.delta();
-        Some(PrivacySpent { epsilon: self.budgets.epsilon(&self.config.ledger_name(spec), delta), delta })
+        let (epsilon, delta) =
+            self.budgets.spent(&self.config.ledger_name(spec), spec.privacy.as_ref()?.delta());
+        Some(PrivacySpent { epsilon, delta, budget: self.budgets.remaining(&self.config.ledger_name(spec)) })
     }
 
     /// Frees the budget that a run has reserved and not spent.
     pub(crate) fn release(&mut self, run: &RunId) -> Result<(), JobError> {
         Ok(self.budgets.release(run.as_str())?)
     }
+}
 
-    fn cost(&self, id: &RunId, round: u64, spec: &RunSpec, plan: &PrivacyPlan) -> RunCost {
-        let privacy = plan.spec();
-        let round = PrivacyCharge {
-            dataset: self.config.ledger_name(spec),
-            run: id.to_string(),
-            round: round + 1,
-            unit: privacy.unit(),
-            adjacency: privacy.adjacency(),
-            event: plan.cost().clone(),
-            gates: plan.numbers().gate.into_iter().collect(),
-        };
-        let cap = privacy.participation().map_or(u64::MAX, |cap| cap.most.get());
-        RunCost {
-            round,
-            rounds: spec.rounds.min(cap),
-            is_custom: spec.external().is_some() && !spec::pretrained::is_pretrained(spec),
-        }
+/// Rejects noise that is too weak to stand in for the site's minimum number of records.
+pub(super) fn check_noise(config: &Config, plan: &PrivacyPlan) -> Result<(), LedgerError> {
+    let multiplier = plan.numbers().noise_multiplier.get();
+    if multiplier < MIN_NOISE_MULTIPLIER && config.effective_policy().min_records > 1 {
+        return Err(LedgerError::Refused(format!(
+            "a noise multiplier of {multiplier} hides no record, and this site has a minimum number of records \
+             (`policy.min_records`); use at least {MIN_NOISE_MULTIPLIER}, or leave [privacy] out"
+        )));
     }
+    Ok(())
 }

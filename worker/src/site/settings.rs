@@ -38,15 +38,17 @@ impl Config {
         if reads_budgeted && !is_named { spec.data.name.clone() } else { own.to_owned() }
     }
 
-    /// Returns the name of a run's ledger, if the ledger has a budget.
+    /// Returns the name of a run's ledger, if the ledger has a budget that applies to the run.
     pub fn budgeted_ledger(&self, spec: &RunSpec) -> Option<String> {
-        Some(self.ledger_name(spec)).filter(|name| self.budgets.contains_key(name))
+        let is_exact_analysis = spec.pipeline().is_analysis() && !spec.pipeline().is_private();
+        let is_exempt = is_exact_analysis && self.effective_policy().allows_exact_analyses(&spec.data.name);
+        Some(self.ledger_name(spec)).filter(|name| self.budgets.contains_key(name) && !is_exempt)
     }
 
     /// Returns the names of all ledgers that this configuration can charge.
     pub fn ledger_names(&self) -> BTreeSet<String> {
         let policy = self.effective_policy();
-        let models = self.models.keys().chain(policy.models.keys());
+        let models = self.models.keys().chain(policy.model_names());
         let of_models = models.map(|model| policy.ledger_of_model(model).to_owned());
         self.datasets.keys().cloned().chain(of_models).collect()
     }
@@ -59,13 +61,13 @@ impl Config {
     pub fn bind_models(mut self, offered: &[String]) -> Result<Self, ConfigError> {
         let mut policy = self.effective_policy();
         let has_unnamed = offered.iter().any(|name| name == ANY_MODEL);
-        let mut unbound = policy.models.keys().filter(|name| !offered.contains(name)).cloned();
-        let first = unbound.next().filter(|_| has_unnamed && !policy.models.contains_key(ANY_MODEL));
+        let unbound = policy.model_names().find(|name| !offered.contains(name)).cloned();
+        let first = unbound.filter(|_| has_unnamed && !policy.models.contains_key(ANY_MODEL));
         if let Some((name, mut limits)) = first.and_then(|name| policy.models.remove_entry(&name)) {
             limits.data.get_or_insert(name);
             policy.models.insert(ANY_MODEL.to_owned(), limits);
         }
-        if let Some(name) = policy.models.keys().find(|name| !offered.contains(name)) {
+        if let Some(name) = policy.model_names().find(|name| !offered.contains(name)) {
             let expected = format!("a custom model of this worker ({})", listed(offered));
             return Err(ConfigError { key: "policy.model", value: format!("for `{name}`"), expected });
         }

@@ -44,6 +44,8 @@ pub struct Trainers {
     first: Option<(Option<RunSpec>, InitialModelData)>,
     /// The thread that releases idle runs, which ends when the sender is dropped. The first job starts it.
     sweeper: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
+    /// Distinct records in the last local run, as reported by the trainer that performed it.
+    records_used: Option<u64>,
 }
 
 impl std::fmt::Debug for Trainers {
@@ -212,7 +214,7 @@ impl Trainers {
             runs: BTreeMap::new(),
             current: None,
         };
-        Ok(Self { pool: Arc::new(Mutex::new(pool)), first: None, sweeper: None })
+        Ok(Self { pool: Arc::new(Mutex::new(pool)), first: None, sweeper: None, records_used: None })
     }
 
     /// Replaces the initial weights of the model that a peer opens for `run`, or for any run if that is `None`.
@@ -276,6 +278,10 @@ impl Train for Trainers {
         lock(&self.pool).release_run(run);
     }
 
+    fn held_out_per_class(&mut self, spec: &RunSpec) -> Result<Option<Vec<u64>>, TrainError> {
+        self.with(spec, |trainer| trainer.held_out_per_class(spec))
+    }
+
     fn count_records(&mut self, spec: &RunSpec, split: Split) -> Result<Option<u64>, TrainError> {
         self.with(spec, |trainer| trainer.count_records(spec, split))
     }
@@ -289,8 +295,20 @@ impl Train for Trainers {
     }
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
+        self.records_used = None;
         lock(&self.pool).check_custom_loop(job)?;
-        self.with(&job.spec, |trainer| trainer.train(job, report))
+        let (result, records_used) =
+            self.with(&job.spec, |trainer| Ok((trainer.train(job, report)?, trainer.records_used())))?;
+        self.records_used = records_used;
+        Ok(result)
+    }
+
+    fn records_used(&self) -> Option<u64> {
+        self.records_used
+    }
+
+    fn columns_used(&mut self, spec: &RunSpec) -> Option<Vec<String>> {
+        self.with(spec, |trainer| Ok(trainer.columns_used(spec))).ok().flatten()
     }
 
     fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {

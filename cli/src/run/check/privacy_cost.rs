@@ -16,6 +16,8 @@ use std::{fmt::Display, path::Path};
 pub(super) struct PrivacyCost {
     /// The total of the data set's ledger, which is what a run reports.
     pub(super) epsilon: f64,
+    /// The cost of this run alone.
+    pub(super) run_epsilon: f64,
     pub(super) epsilon_before: f64,
     pub(super) delta: f64,
     pub(super) unit: PrivacyUnit,
@@ -75,6 +77,7 @@ impl PrivacyCost {
         }
         Ok(Some(Self {
             epsilon: aggregator.epsilon(&journal),
+            run_epsilon: aggregator.plan().whole.epsilon,
             epsilon_before,
             delta: privacy.delta(),
             unit: privacy.unit(),
@@ -85,15 +88,13 @@ impl PrivacyCost {
 }
 
 fn read_ledger(file: &Path, privacy: &PrivacySpec) -> Result<PrivacyJournal, CommandError> {
-    let journal = PrivacyJournal::parse(&output::read_text(file)?).map_err(|error| {
+    let mut journal = PrivacyJournal::parse(&output::read_text(file)?).map_err(|error| {
         CommandError::new(
             FailureCode::Data,
             format!("{}: {error}; expected a file from `starling privacy ledger export`", file.display()),
         )
     })?;
-    if (journal.ledger().unit(), journal.ledger().adjacency()) != (privacy.unit(), privacy.adjacency()) {
-        return Err(refusal(journal.guarantee_mismatch_message()));
-    }
+    journal.adopt_guarantee(privacy.unit(), privacy.adjacency()).map_err(refusal)?;
     Ok(journal)
 }
 

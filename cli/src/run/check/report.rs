@@ -90,6 +90,7 @@ fn privacy_lines(cost: &PrivacyCost) -> Vec<String> {
     )];
     if epsilon_before > 0.0 {
         lines.push(format!("This includes earlier runs, which have spent ε = {epsilon_before:.4}."));
+        lines.push(format!("This run alone costs ε = {:.4}.", cost.run_epsilon));
     }
     lines
 }

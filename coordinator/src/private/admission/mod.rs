@@ -2,8 +2,14 @@
 //! ledger has recorded and what the active runs have yet to release.
 
 use super::PrivateAggregator;
-use privacy::{BudgetGate, GateError, LedgerError, PrivacyEvent, PrivacyJournal, PrivacyLedger};
+use privacy::{
+    BudgetGate, GateError, LedgerError, PrivacyEvent, PrivacyJournal, PrivacyLedger,
+    budget::{BudgetAccount, round_up},
+};
 use std::{fmt, num::NonZeroU64};
+
+/// Names the origin of a standing budget in a refusal.
+pub(crate) const BUDGET_SOURCE: &str = "the coordinator's `[budgets]`";
 
 /// An active private run on the same dataset.
 #[derive(Debug, Clone, Copy)]
@@ -61,8 +67,7 @@ impl fmt::Display for OverBudget {
         write!(f, ")")?;
         if owner.is_none() && (*spent > 0.0 || !reserved.is_empty()) {
             f.write_str(
-                "; `privacy.epsilon` limits the whole ledger, so give a further run a `privacy.noise_multiplier` instead \
-                 (`starling privacy noise` computes one)",
+                "; `privacy.epsilon` limits the whole ledger, so give a further run a `privacy.run_epsilon` instead",
             )?;
         }
         Ok(())
@@ -137,6 +142,42 @@ impl PrivateAggregator {
             spent: gates().next().map_or(0.0, |(_, gate)| shown_epsilon(journal, gate)),
             reserved,
         })))
+    }
+
+    /// Checks that a whole run fits the data set's standing budget, together with the active runs' remaining rounds.
+    /// `account` holds `journal`.
+    pub(crate) fn admit_to_budget(
+        &self,
+        mut account: BudgetAccount,
+        journal: &PrivacyJournal,
+        rounds: u64,
+        active: &[ActiveRun<'_>],
+    ) -> Result<(), String> {
+        let guarantee = |aggregator: &Self| (aggregator.spec().unit(), aggregator.spec().adjacency());
+        if let Some(other) = active.iter().find(|other| guarantee(other.aggregator) != guarantee(self)) {
+            return Err(format!(
+                "the active run `{}` has another unit or adjacency, and different guarantees cannot be added up; state \
+                 the same in `[privacy]`, or cancel that run",
+                other.run
+            ));
+        }
+        let (Some(spent), Some((whole, each))) = (account.charged(), self.total_cost(rounds)) else {
+            return Ok(());
+        };
+        let mut active = active.to_vec();
+        active.sort_by_key(|other| !journal.has_run(other.run));
+        let mut used = vec![format!("the ledger of `{}` holds ε = {}", journal.dataset(), round_up(spent))];
+        for other in active {
+            let each = other.aggregator.plan().each_round.as_ref();
+            if let Some(rest) = each.and_then(|each| each.repeated(other.rest(journal)?.get())) {
+                account.add(rest).map_err(|error| error.to_string())?;
+                used.push(format!("more is reserved for `{}`", other.run));
+            }
+        }
+        let (event, times) = each.map_or((&whole, 1), |each| (each, rounds));
+        account
+            .refusal(event, times, BUDGET_SOURCE)
+            .map_or(Ok(()), |reason| Err(format!("{}; {reason}", used.join(", and "))))
     }
 
     /// Returns the ε that a whole run would add to the ledger, or `None` if that cannot be computed.

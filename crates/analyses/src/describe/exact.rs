@@ -1,4 +1,4 @@
-//! Exact summary statistics. The rounds ask for counts and sums, for squared deviations, for the order
+//! Exact summary statistics. The rounds ask for counts and sums, for squared deviations, for dominant values, for the order
 //! statistics behind the quantiles, and for histograms.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 use super::{
     Plan,
     quantiles::{MAX_DEPTH, PARTS, QuantileRanks, RankSearch},
-    questions::{Request, SPREAD_WORDS, Series, SiteCounts},
+    questions::{self, Request, SPREAD_WORDS, Series, SiteCounts},
     summary::{ColumnSummary, Statistics, Summary},
 };
 use crate::{
-    Analysis, AnalysisError, Cache, Columns, Limits, Question, Report, SiteRules, State, Step,
+    Analysis, AnalysisError, Cache, Columns, Limits, Question, Report, State, Step,
     analysis::{check_length, decode, encode},
-    disclosure::is_small,
+    count::Count,
+    disclosure::{Figure, Spread},
     exact_sum::{MAX_VALUE, SumReader},
     nearly_constant,
     report::Cell,
@@ -58,9 +59,43 @@ struct Progress {
     /// By numeric column and group.
     moments: Vec<Vec<Moments>>,
     searches: BTreeMap<(Series, u64), RankSearch>,
+    #[serde(skip)]
+    screening: Screening,
+}
+
+/// The state that is stored after [`Progress`]. It is absent from the state of an earlier release.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Screening {
+    /// The counts below and above the interval of each search.
+    outside: BTreeMap<(Series, u64), [Count; 2]>,
+    /// The numeric columns that one person dominates in some group.
+    dominated: BTreeSet<usize>,
 }
 
 impl Progress {
+    fn parse(bytes: &[u8]) -> Result<Self, AnalysisError> {
+        decode(bytes).map(|(progress, screening)| Self { screening, ..progress }).or_else(|_| decode(bytes))
+    }
+
+    /// Returns whether fewer than `min_count` people may have values on one side of a rank.
+    fn is_extreme(&self, series: Series, rank: u64, min_count: u64) -> bool {
+        let found = self.searches.get(&(series, rank)).zip(self.screening.outside.get(&(series, rank)));
+        self.counts.has_repeats()
+            && found.is_some_and(|(search, sides)| {
+                sides.iter().any(|&side| (side + search.count).is_small(min_count))
+            })
+    }
+
+    /// Returns the question about dominant values, unless every mean is already hidden.
+    fn dominance_request(&self) -> Option<Request> {
+        let spread = |&Moments { count, mean, squares, is_hidden }: &Moments| {
+            if is_hidden { Spread::default() } else { Spread { count, mean, squares } }
+        };
+        let spreads: Vec<Vec<Spread>> =
+            self.moments.iter().map(|groups| groups.iter().map(spread).collect()).collect();
+        spreads.iter().flatten().any(|spread| spread.squares > 0.0).then_some(Request::Dominance(spreads))
+    }
+
     fn moments(&self, series: Series) -> Vec<Moments> {
         let groups = series.group.as_ref().map_or(self.shown.as_slice(), std::slice::from_ref);
         groups.iter().map(|&group| self.moments[series.number][group]).collect()
@@ -104,23 +139,30 @@ impl ExactDescribe {
 
     fn read_counts(&self, reader: &mut SumReader) -> Result<Progress, AnalysisError> {
         let (plan, groups) = (&self.0, self.0.groups.names.len());
-        let (left_out, unlisted, sizes) = (reader.count(), reader.count(), reader.counts(groups));
-        let cells: Vec<Vec<Vec<u64>>> = plan
+        let (left_out, unlisted, sizes) = (reader.tally(), reader.tally(), reader.tallies(groups));
+        let cells: Vec<Vec<Vec<Count>>> = plan
             .summarised()
-            .map(|column| (0..groups).map(|_| reader.counts(Plan::cells(column))).collect())
+            .map(|column| (0..groups).map(|_| reader.tallies(Plan::cells(column))).collect())
             .collect();
-        let mut read_moments = |cells: &Vec<u64>| {
-            let mean = (reader.wide() / cells[0].max(1) as f64).clamp(-MAX_VALUE, MAX_VALUE);
-            Moments { count: cells[0], mean, squares: 0.0, is_hidden: is_small(cells[0], self.min_count()) }
+        let mut read_moments = |cells: &Vec<Count>| {
+            let mean = (reader.wide() / cells[0].rows().max(1) as f64).clamp(-MAX_VALUE, MAX_VALUE);
+            Moments {
+                count: cells[0].rows(),
+                mean,
+                squares: 0.0,
+                is_hidden: cells[0].is_small(self.min_count()),
+            }
         };
         let moments = plan
             .numbers
             .iter()
             .map(|(position, _)| cells[*position].iter().map(&mut read_moments).collect())
             .collect();
-        let shown = plan.groups.large_enough(&sizes, self.min_count())?;
+        let people: Vec<u64> = sizes.iter().map(|size| size.people()).collect();
+        let shown = plan.groups.large_enough(&people, self.min_count())?;
         let counts = SiteCounts { left_out, unlisted, sizes, cells };
-        let mut progress = Progress { counts, shown, moments, searches: BTreeMap::new() };
+        let mut progress =
+            Progress { counts, shown, moments, searches: BTreeMap::new(), screening: Screening::default() };
         for number in 0..plan.numbers.len() {
             for series in self.series(&progress, number) {
                 let count = progress.count(series);
@@ -137,8 +179,8 @@ impl ExactDescribe {
     }
 
     /// Returns the means that the sites may learn. A mean of very few rows is replaced by 0.
-    fn centres(&self, progress: &Progress) -> Vec<Vec<f64>> {
-        let centre = |moments: &Moments| if moments.count < self.min_count() { 0.0 } else { moments.mean };
+    fn centres(progress: &Progress) -> Vec<Vec<f64>> {
+        let centre = |moments: &Moments| if moments.is_hidden { 0.0 } else { moments.mean };
         progress.moments.iter().map(|groups| groups.iter().map(centre).collect()).collect()
     }
 
@@ -175,6 +217,11 @@ impl ExactDescribe {
         let quantile = |&share: &f64| match QuantileRanks::new(share, moments.count, self.min_count()) {
             None if moments.count == 0 => Cell::Empty,
             None => Cell::Hidden,
+            Some(found)
+                if found.ranks.iter().any(|&rank| progress.is_extreme(series, rank, self.min_count())) =>
+            {
+                Cell::Hidden
+            }
             Some(QuantileRanks { ranks, fraction }) => {
                 let [low, high] = ranks.map(|rank| progress.estimate(series, rank));
                 let exact = low + fraction * (high - low);
@@ -189,7 +236,7 @@ impl ExactDescribe {
     fn report(&self, progress: &Progress, edges: Vec<Vec<f64>>, reader: &mut SumReader) -> Report {
         let (plan, counts) = (&self.0, &progress.counts);
         let shown =
-            |by_group: &[Vec<u64>]| progress.shown.iter().map(|&group| by_group[group].clone()).collect();
+            |by_group: &[Vec<Count>]| progress.shown.iter().map(|&group| by_group[group].clone()).collect();
         let mut columns: Vec<ColumnSummary> = counts
             .cells
             .iter()
@@ -200,20 +247,33 @@ impl ExactDescribe {
             columns[*position].statistics = series.map(|series| self.statistics(progress, series)).collect();
         }
         for ((position, _), edges) in plan.numbers.iter().zip(edges) {
-            let bins: Vec<Vec<u64>> = counts.sizes.iter().map(|_| reader.counts(edges.len() + 1)).collect();
+            let bins: Vec<Vec<Count>> =
+                counts.sizes.iter().map(|_| reader.tallies(edges.len() + 1)).collect();
             (columns[*position].bins, columns[*position].edges) = (shown(&bins), edges);
         }
         let groups: Vec<(usize, u64)> =
-            progress.shown.iter().map(|&group| (group, counts.sizes[group])).collect();
-        let in_small_groups: u64 = counts.sizes.iter().filter(|&&size| size < self.min_count()).sum();
-        let left_out = counts.left_out + in_small_groups;
-        let mut report = Summary { groups, left_out, columns, min_count: self.min_count() }.report(plan);
-        if !plan.numbers.is_empty() && !plan.settings.quantiles.is_empty() && self.min_count() > 1 {
-            let ranks = self.min_count();
-            report.notes.push(format!("Quantiles are accurate to within {ranks} ranks."));
+            progress.shown.iter().map(|&group| (group, counts.sizes[group].rows())).collect();
+        let (min_count, has_repeats) = (self.min_count(), counts.has_repeats());
+        let small_groups = counts.sizes.iter().copied().filter(|size| size.is_small(min_count));
+        let left_out = Count::union(small_groups.chain([counts.left_out]), has_repeats);
+        let mut report = Summary { groups, left_out, has_repeats, columns, min_count }.report(plan);
+        if has_repeats {
+            report.note_repeated_people();
         }
-        plan.groups.note_left_out(&mut report, left_out, self.min_count());
-        if counts.unlisted > 0 {
+        for (_, variable) in
+            progress.screening.dominated.iter().filter_map(|&number| plan.numbers.get(number))
+        {
+            let name = &variable.name;
+            report.notes.push(format!(
+                "One value dominates {name}, so a mean and a deviation that would reveal it are hidden."
+            ));
+        }
+        if !plan.numbers.is_empty() && !plan.settings.quantiles.is_empty() && self.min_count() > 1 {
+            let unit = if has_repeats { "people" } else { "ranks" };
+            report.notes.push(format!("Quantiles are accurate to within {min_count} {unit}."));
+        }
+        plan.groups.note_left_out(&mut report, left_out.rows(), self.min_count());
+        if counts.unlisted.rows() > 0 {
             report.note_unlisted_values();
         }
         report
@@ -227,11 +287,11 @@ impl Analysis for ExactDescribe {
             (plan.groups.names.len(), plan.numbers.len(), plan.settings.bins as usize);
         let counts = Request::Counts.answer_length(plan).unwrap_or_default();
         Limits {
-            rounds: 3 + MAX_DEPTH,
+            rounds: 4 + MAX_DEPTH,
             answer_words: counts
                 .max(plan.max_intervals() * PARTS)
                 .max(numbers * groups * bins.max(SPREAD_WORDS)),
-            question_bytes: 128 + numbers * (8 * (groups + bins) + 4) + 20 * plan.max_intervals(),
+            question_bytes: 128 + numbers * (24 * groups + 8 * bins + 4) + 20 * plan.max_intervals(),
         }
     }
 
@@ -243,15 +303,17 @@ impl Analysis for ExactDescribe {
         Ok(self.parse(question)?.1)
     }
 
-    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
         self.0.validate(rows)?;
-        SiteCounts::new(&self.0, rows).check(&self.0, rules)?;
-        for (number, (_, variable)) in self.0.numbers.iter().enumerate() {
-            for values in self.0.grouped_values(rows, number) {
-                rules.check_nearly_constant(&variable.name, &values)?;
-            }
-        }
-        Ok(())
+        Ok(questions::figures(&self.0, rows))
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        (0..rows.rows()).map(|row| self.0.groups.get(rows, row).is_some()).collect()
+    }
+
+    fn is_screening(&self, question: &Question) -> bool {
+        matches!(self.parse(question), Ok((Request::Dominance(_), _)))
     }
 
     fn answer(
@@ -271,12 +333,12 @@ impl Analysis for ExactDescribe {
         let mut reader = SumReader(sum);
         let mut progress: Progress = match request {
             Request::Counts => self.read_counts(&mut reader)?,
-            _ => decode(&state.retained)?,
+            _ => Progress::parse(&state.retained)?,
         };
         let mut histogram_edges = Vec::new();
         let next = match request {
             Request::Counts => {
-                (!self.0.numbers.is_empty()).then(|| Request::Squares(self.centres(&progress)))
+                (!self.0.numbers.is_empty()).then(|| Request::Squares(Self::centres(&progress)))
             }
             Request::Squares(_) => {
                 for moments in progress.moments.iter_mut().flatten() {
@@ -286,14 +348,30 @@ impl Analysis for ExactDescribe {
                     *is_hidden |=
                         nearly_constant::read(&mut reader, *mean, *count, self.min_count()).is_some();
                 }
+                progress
+                    .dominance_request()
+                    .filter(|_| self.min_count() > 1)
+                    .or_else(|| self.next_request(&progress))
+            }
+            Request::Dominance(_) => {
+                for (number, groups) in progress.moments.iter_mut().enumerate() {
+                    for moments in groups {
+                        if reader.count() > 0 {
+                            moments.is_hidden = true;
+                            progress.screening.dominated.insert(number);
+                        }
+                    }
+                }
                 self.next_request(&progress)
             }
             Request::Search { intervals, .. } => {
                 let parts: BTreeMap<_, _> =
-                    intervals.into_iter().map(|asked| (asked, reader.counts(PARTS))).collect();
-                for (&(series, _), search) in &mut progress.searches {
+                    intervals.into_iter().map(|asked| (asked, reader.tallies(PARTS))).collect();
+                for (&(series, rank), search) in &mut progress.searches {
                     if let Some(counts) = parts.get(&(series, search.interval)) {
-                        search.narrow(counts);
+                        let sides = progress.screening.outside.entry((series, rank)).or_default();
+                        let [below, above] = search.narrow(counts);
+                        *sides = [sides[0] + below, sides[1] + above];
                     }
                 }
                 self.next_request(&progress)
@@ -304,9 +382,10 @@ impl Analysis for ExactDescribe {
             }
         };
         Ok(match next {
-            Some(request) => {
-                Step::Ask(State { question: Question::new(&request), retained: encode(&progress) })
-            }
+            Some(request) => Step::Ask(State {
+                question: Question::new(&request),
+                retained: encode(&(&progress, &progress.screening)),
+            }),
             None => Step::Done(Box::new(self.report(&progress, histogram_edges, &mut reader))),
         })
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Analysis, AnalysisError, Column, Columns, Context, Values,
+    people::Sample,
     settings::{KindSettings, listed},
     variables::{Groups, Variable, check_layout},
 };
@@ -127,13 +128,23 @@ impl Plan {
         (0..rows.rows()).filter_map(entry).filter(|(_, value)| !value.is_nan())
     }
 
+    /// Returns the group of a row that has a value in a numeric column.
+    fn group_with_value(&self, rows: &Columns, number: usize, row: usize) -> Option<usize> {
+        self.groups.get(rows, row).filter(|_| !self.numbers[number].1.get(rows, row).is_nan())
+    }
+
     /// Returns the values of a numeric column in each group.
-    fn grouped_values(&self, rows: &Columns, number: usize) -> Vec<Vec<f64>> {
+    fn samples(&self, rows: &Columns, number: usize) -> Vec<Sample> {
         let mut groups = vec![Vec::new(); self.groups.names.len()];
-        for (group, value) in self.values(rows, number) {
-            groups[group].push(value);
+        for row in 0..rows.rows() {
+            if let Some(group) = self.group_with_value(rows, number, row) {
+                groups[group].push(row);
+            }
         }
         groups
+            .iter()
+            .map(|members| rows.sample(members, |row| self.numbers[number].1.get(rows, row)))
+            .collect()
     }
 
     /// Returns the most intervals in one round of the search for quantiles and for the ends of histograms.

@@ -8,8 +8,10 @@ use super::{
     summary::{ColumnSummary, Statistics, Summary},
 };
 use crate::{
-    Analysis, AnalysisError, Cache, Column, Columns, Limits, Question, SiteRules, State, Step,
+    Analysis, AnalysisError, Cache, Column, Columns, Limits, Question, Report, SiteRules, State, Step,
     analysis::check_length,
+    distributions::student_975,
+    noised::{self, DOMINANT_SHARE, MAX_VARIANCE_NOISE, to_count},
     report::Cell,
     rounding::{significant, tidy},
     variables::check_layout,
@@ -63,15 +65,18 @@ impl PrivateDescribe {
     }
 
     /// Estimates the statistics from a numeric column's block. `noise` is the standard deviation of a count.
-    fn statistics(&self, range: [f64; 2], size: f64, block: &[f64], noise: f64) -> Statistics {
+    fn statistics(
+        &self,
+        range: [f64; 2],
+        size: f64,
+        block: &[f64],
+        noise: f64,
+    ) -> (Statistics, Option<Precision>) {
         let shares = &self.plan.settings.quantiles;
         let count = size - block[1];
         if count < (5.0 * noise).max(self.plan.settings.min_count as f64) {
-            return Statistics {
-                mean: Cell::Empty,
-                sd: Cell::Empty,
-                quantiles: vec![Cell::Empty; shares.len()],
-            };
+            let quantiles = vec![Cell::Empty; shares.len()];
+            return (Statistics { mean: Cell::Empty, sd: Cell::Empty, quantiles }, None);
         }
         let [low, high] = range;
         let mean = (block[2] / count).clamp(-1.0, 1.0);
@@ -90,16 +95,24 @@ impl PrivateDescribe {
             }
             Cell::Empty
         };
-        Statistics {
+        let statistics = Statistics {
             mean: (low + (high - low) * f64::midpoint(mean, 1.0)).into(),
             sd: if variance > 0.0 { ((high - low) / 2.0 * libm::sqrt(variance)).into() } else { Cell::Empty },
             quantiles: shares.iter().map(quantile).collect(),
-        }
+        };
+        (statistics, Some(Precision::new(range, count, [block[2] / count, block[3] / count], noise)))
     }
 
     /// `blocks` has the column's block in each group, and `sizes` the size of each group.
-    fn summarise(&self, column: &Column, sizes: &[f64], blocks: &[&[f64]], noise: f64) -> ColumnSummary {
-        let counts = |values: &[f64]| values.iter().map(|&value| to_count(value)).collect();
+    fn summarise(
+        &self,
+        column: &Column,
+        sizes: &[f64],
+        blocks: &[&[f64]],
+        noise: f64,
+        precisions: &mut Vec<Option<Precision>>,
+    ) -> ColumnSummary {
+        let counts = |values: &[f64]| values.iter().map(|&value| to_count(value).into()).collect();
         let Some(range) = column.declared_range() else {
             return ColumnSummary {
                 counts: blocks.iter().map(|block| counts(block)).collect(),
@@ -107,15 +120,19 @@ impl PrivateDescribe {
             };
         };
         let mut summary = ColumnSummary::default();
+        let mut record = |(statistics, precision)| {
+            summary.statistics.push(statistics);
+            precisions.push(precision);
+        };
         for (&size, block) in sizes.iter().zip(blocks) {
             summary.counts.push(counts(&[size - block[1].max(0.0), block[1]]));
-            summary.statistics.push(self.statistics(range, size, block, noise));
+            record(self.statistics(range, size, block, noise));
         }
         if self.plan.groups.by.is_some() {
             let total = |index: usize| blocks.iter().map(|block| block[index]).sum();
             let overall: Vec<f64> = (0..self.block_length(column)).map(total).collect();
             let noise = noise * libm::sqrt(sizes.len() as f64);
-            summary.statistics.push(self.statistics(range, sizes.iter().sum(), &overall, noise));
+            record(self.statistics(range, sizes.iter().sum(), &overall, noise));
         }
         if self.plan.settings.bins > 0 {
             summary.edges = self.edges(range);
@@ -125,8 +142,68 @@ impl PrivateDescribe {
     }
 }
 
-fn to_count(noisy: f64) -> u64 {
-    (libm::round(noisy) as u64).min(crate::MAX_ROWS)
+/// How precisely the mean and the standard deviation of one column are known in one group.
+#[derive(Debug)]
+struct Precision {
+    /// The 95% interval of the mean.
+    interval: [f64; 2],
+    noise_dominates_mean: bool,
+    has_noisy_deviation: bool,
+}
+
+impl Precision {
+    /// Applies the delta method. `means` has the unclamped means of z and 2z² − 1 over `count` rows.
+    fn new([low, high]: [f64; 2], count: f64, means: [f64; 2], noise: f64) -> Self {
+        let [mean, second] = means.map(|mean| mean.clamp(-1.0, 1.0));
+        let variance = f64::midpoint(second, 1.0) - mean * mean;
+        // The count is a difference of two noised words, so it has twice their variance.
+        let mean_noise = noise / count * libm::sqrt(1.0 + 2.0 * mean * mean);
+        let by_count = 2.0 * mean * mean - second / 2.0;
+        let variance_noise = noise / count * libm::sqrt(0.25 + 4.0 * mean * mean + 2.0 * by_count * by_count);
+        let degrees = (count - 1.0).max(1.0);
+        let total = variance.max(variance_noise) / degrees + mean_noise * mean_noise;
+        let margin = student_975(degrees) * libm::sqrt(total);
+        let unscale = |z: f64| low + (high - low) * f64::midpoint(z.clamp(-1.0, 1.0), 1.0);
+        Self {
+            interval: [mean - margin, mean + margin].map(unscale),
+            noise_dominates_mean: mean_noise * mean_noise > DOMINANT_SHARE * total,
+            has_noisy_deviation: variance_noise > MAX_VARIANCE_NOISE * variance,
+        }
+    }
+}
+
+/// Adds intervals and warnings. `precisions` has an entry for each row of the summary that describes numbers.
+fn add_intervals(report: &mut Report, precisions: &[Option<Precision>]) {
+    let table = &mut report.tables[0];
+    let (mut missing, mut means, mut deviations) = (Vec::new(), Vec::new(), Vec::new());
+    let numeric: Vec<usize> =
+        (0..table.rows.len()).filter(|&row| *table.cell(row, "level") == Cell::Empty).collect();
+    for (row, precision) in numeric.into_iter().zip(precisions) {
+        let name = table.cell(row, "column").text().unwrap_or_default().to_owned();
+        let Some(precision) = precision else {
+            missing.push(name);
+            continue;
+        };
+        table.rows[row].extend(precision.interval.map(Cell::from));
+        means.extend(precision.noise_dominates_mean.then(|| name.clone()));
+        deviations.extend(precision.has_noisy_deviation.then_some(name));
+    }
+    table.columns.extend(["mean_lower", "mean_upper"].map(str::to_owned));
+    for row in &mut table.rows {
+        row.resize(table.columns.len(), Cell::Empty);
+    }
+    let advice = "List fewer columns, declare narrower ranges, or raise ε.";
+    for (problem, mut names, advice) in [
+        ("a group has too few values to estimate the mean of", missing, "Use fewer groups, or raise ε."),
+        ("noise more than doubles the interval of a mean of", means, advice),
+        ("noise may change the SD, and any SMD, by over 20% for", deviations, advice),
+    ] {
+        names.dedup();
+        noised::warn_about(report, problem, &names, advice);
+    }
+    if !precisions.is_empty() {
+        noised::note_noised_intervals(report);
+    }
 }
 
 impl Analysis for PrivateDescribe {
@@ -187,22 +264,25 @@ impl Analysis for PrivateDescribe {
         let by_group: Vec<&[f64]> = sum[1..].chunks(self.group_length()).collect();
         let sizes: Vec<f64> = by_group.iter().map(|group| group[0]).collect();
         let noise = self.noise_multiplier * self.row_norm();
-        let (mut columns, mut offset) = (Vec::new(), 1);
+        let (mut columns, mut precisions, mut offset) = (Vec::new(), Vec::new(), 1);
         for column in self.plan.summarised() {
             let end = offset + self.block_length(column);
             let blocks: Vec<&[f64]> = by_group.iter().map(|group| &group[offset..end]).collect();
-            columns.push(self.summarise(column, &sizes, &blocks, noise));
+            columns.push(self.summarise(column, &sizes, &blocks, noise, &mut precisions));
             offset = end;
         }
         let groups = sizes.iter().map(|&size| to_count(size)).enumerate().collect();
         let left_out = if self.plan.groups.by.is_some() { to_count(sum[0]) } else { 0 };
         // The noise protects small counts, so none is hidden.
-        let mut report = Summary { groups, left_out, columns, min_count: 1 }.report(&self.plan);
+        let mut report =
+            Summary { groups, left_out: left_out.into(), has_repeats: false, columns, min_count: 1 }
+                .report(&self.plan);
         report.notes.push(format!(
             "All values are differentially private estimates. The noise in a group's count has a standard \
              deviation of {}, so counts need not add up. Numbers are clamped to their declared range.",
             significant(noise)
         ));
+        add_intervals(&mut report, &precisions);
         Ok(Step::Done(Box::new(report)))
     }
 

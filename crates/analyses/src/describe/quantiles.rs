@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::rounding::tidy;
+use crate::{count::Count, rounding::tidy};
 
 const BITS: u32 = 4;
 /// The number of parts into which a round cuts an interval.
@@ -50,12 +50,12 @@ impl Interval {
         (first as u64, (first + ((1 << free_bits) - 1)) as u64)
     }
 
-    /// Adds the number of keys in each part to `counts`.
-    pub(super) fn count_parts(self, sorted_keys: &[u64], counts: &mut [i64]) {
+    /// Adds `weight` for each key in a part to `counts`.
+    pub(super) fn count_parts(self, sorted_keys: &[u64], weight: i64, counts: &mut [i64]) {
         for (part, count) in counts.iter_mut().enumerate() {
             let (first, last) = self.part(part).keys();
             let below = sorted_keys.partition_point(|&key| key < first);
-            *count += (sorted_keys.partition_point(|&key| key <= last) - below) as i64;
+            *count += weight * (sorted_keys.partition_point(|&key| key <= last) - below) as i64;
         }
     }
 }
@@ -66,26 +66,28 @@ pub(super) struct RankSearch {
     pub(super) interval: Interval,
     /// The zero-based rank among the rows in the interval.
     rank: u64,
-    rows: u64,
+    pub(super) count: Count,
 }
 
 impl RankSearch {
     pub(super) fn new(rank: u64, rows: u64) -> Self {
-        Self { interval: Interval::default(), rank, rows }
+        Self { interval: Interval::default(), rank, count: rows.into() }
     }
 
     pub(super) fn is_active(&self, min_count: u64) -> bool {
-        self.interval.can_be_cut() && (self.interval.depth < MIN_DEPTH || self.rows >= min_count)
+        self.interval.can_be_cut() && (self.interval.depth < MIN_DEPTH || self.count.people() >= min_count)
     }
 
-    /// Moves to the part that holds the rank, given the pooled count of each part.
-    pub(super) fn narrow(&mut self, counts: &[u64]) {
+    /// Moves to the part that holds the rank, given the pooled count of each part. Returns the counts of the parts
+    /// below and above it.
+    pub(super) fn narrow(&mut self, counts: &[Count]) -> [Count; 2] {
         let mut part = 0;
-        while part + 1 < PARTS && self.rank >= counts[part] {
-            self.rank -= counts[part];
+        while part + 1 < PARTS && self.rank >= counts[part].rows() {
+            self.rank -= counts[part].rows();
             part += 1;
         }
-        (self.interval, self.rows) = (self.interval.part(part), counts[part]);
+        (self.interval, self.count) = (self.interval.part(part), counts[part]);
+        [&counts[..part], &counts[part + 1..]].map(|side| side.iter().copied().sum())
     }
 
     /// Interpolates within the interval, and keeps only the digits that the interval determines.
@@ -95,7 +97,7 @@ impl RankSearch {
         if first == last {
             return low;
         }
-        let interpolated = low + (high - low) * (self.rank as f64 + 0.5) / self.rows as f64;
+        let interpolated = low + (high - low) * (self.rank as f64 + 0.5) / self.count.rows() as f64;
         let coarsest = libm::ceil(libm::log10(high - low));
         let units = (0..3).map(|finer| libm::exp10(coarsest - f64::from(finer)));
         let mut rounded = units.map(|unit| tidy(libm::round(interpolated / unit) * unit));

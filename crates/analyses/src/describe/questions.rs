@@ -6,7 +6,13 @@ use super::{
     Plan,
     quantiles::{Interval, PARTS, key},
 };
-use crate::{AnalysisError, Cache, Columns, SiteRules, exact_sum::WideSum, nearly_constant};
+use crate::{
+    Cache, Columns,
+    count::Count,
+    disclosure::{Figure, Spread},
+    exact_sum::WideSum,
+    nearly_constant,
+};
 
 /// The words for one numeric column and group in the answer to [`Request::Squares`].
 pub(super) const SPREAD_WORDS: usize = WideSum::WORDS + nearly_constant::WORDS;
@@ -30,62 +36,78 @@ pub(super) enum Request {
     Search { shown: Vec<usize>, intervals: Vec<(Series, Interval)> },
     /// Histograms by group, with these inner edges for each numeric column.
     Histograms(Vec<Vec<f64>>),
+    /// The number of people who dominate each of these pooled spreads, by numeric column and group.
+    Dominance(Vec<Vec<Spread>>),
 }
 
 /// The counts of the first round, at one site or in the sum.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SiteCounts {
     /// Rows without a group.
-    pub(super) left_out: u64,
-    /// Rows with a value outside the schema.
-    pub(super) unlisted: u64,
-    pub(super) sizes: Vec<u64>,
+    pub(super) left_out: Count,
+    /// Rows with a value outside the schema. In place of their repeats, it counts the sites at which a person has several
+    /// rows.
+    pub(super) unlisted: Count,
+    pub(super) sizes: Vec<Count>,
     /// By column and group, the count of each level and then of missing values.
-    pub(super) cells: Vec<Vec<Vec<u64>>>,
+    pub(super) cells: Vec<Vec<Vec<Count>>>,
 }
 
 impl SiteCounts {
-    pub(super) fn new(plan: &Plan, rows: &Columns) -> Self {
+    fn new(plan: &Plan, rows: &Columns) -> Self {
         let groups = plan.groups.names.len();
-        let cells = plan.summarised().map(|column| vec![vec![0; Plan::cells(column)]; groups]).collect();
-        let mut counts = Self { left_out: 0, unlisted: 0, sizes: vec![0; groups], cells };
-        for row in 0..rows.rows() {
-            let mut read = plan.selected.iter().chain(plan.groups.by.iter().map(|(index, _)| index));
-            counts.unlisted += u64::from(read.any(|&index| rows.values()[index].is_unlisted(row)));
-            let Some(group) = plan.groups.get(rows, row) else {
-                counts.left_out += 1;
-                continue;
+        let count_cells = |&index: &usize| {
+            let cells = Plan::cells(&plan.columns[index]);
+            let cell = |row| {
+                Some(plan.groups.get(rows, row)? * cells + Plan::cell(&rows.values()[index], row, cells))
             };
-            counts.sizes[group] += 1;
-            for (&index, cells) in plan.selected.iter().zip(&mut counts.cells) {
-                let cells = &mut cells[group];
-                let cell = Plan::cell(&rows.values()[index], row, cells.len());
-                cells[cell] += 1;
-            }
+            rows.count_classes(groups * cells, cell).chunks(cells).map(<[Count]>::to_vec).collect()
+        };
+        Self {
+            left_out: rows.count(|row| plan.groups.get(rows, row).is_none()),
+            unlisted: Count::new(count_unlisted(plan, rows).rows(), rows.has_repeated_people().into()),
+            sizes: rows.count_classes(groups, |row| plan.groups.get(rows, row)),
+            cells: plan.selected.iter().map(count_cells).collect(),
         }
-        counts
     }
 
-    pub(super) fn check(&self, plan: &Plan, rules: &SiteRules) -> Result<(), AnalysisError> {
-        rules.check_rows(self.sizes.iter().sum())?;
-        rules.check_count(self.unlisted, || "rows with a value outside the schema".to_owned())?;
-        rules.check_count(self.left_out, || "rows without a group".to_owned())?;
-        for &size in &self.sizes {
-            rules.check_count(size, || "rows in one of the groups".to_owned())?;
-        }
-        for (column, cells) in plan.summarised().zip(&self.cells) {
-            for &count in cells.iter().flatten() {
-                rules.check_count(count, || {
-                    format!("rows for a value or missing value of `{}`", column.name)
-                })?;
-            }
-        }
-        Ok(())
+    pub(super) fn has_repeats(&self) -> bool {
+        self.unlisted.repeats() > 0
     }
 }
 
-/// The sorted keys of each numeric column in each group.
-struct SortedKeys(Vec<Vec<Vec<u64>>>);
+fn count_unlisted(plan: &Plan, rows: &Columns) -> Count {
+    let read = || plan.selected.iter().chain(plan.groups.by.iter().map(|(index, _)| index));
+    rows.count(|row| read().any(|&index| rows.values()[index].is_unlisted(row)))
+}
+
+/// Describes a site's counts and sums.
+pub(super) fn figures(plan: &Plan, rows: &Columns) -> Vec<Figure> {
+    let counts = SiteCounts::new(plan, rows);
+    let mut figures = vec![
+        Figure::total("usable rows", rows.count(|row| plan.groups.get(rows, row).is_some()).people()),
+        Figure::part("rows with a value outside the schema", count_unlisted(plan, rows).people()),
+        Figure::part("rows without a group", counts.left_out.people()),
+    ];
+    figures.extend(counts.sizes.iter().map(|size| Figure::part("rows in one of the groups", size.people())));
+    for (column, cells) in plan.summarised().zip(&counts.cells) {
+        let fewest = cells.iter().flatten().map(|count| count.people()).filter(|&people| people > 0).min();
+        let name = format!("rows for a value or missing value of `{}`", column.name);
+        figures.push(Figure::part(name, fewest.unwrap_or(0)));
+    }
+    for (number, (_, variable)) in plan.numbers.iter().enumerate() {
+        figures.extend(plan.samples(rows, number).iter().map(|sample| sample.figure(&variable.name)));
+    }
+    figures
+}
+
+/// The sorted keys of one numeric column in one group.
+#[derive(Default, Clone)]
+struct SortedKeys {
+    all: Vec<u64>,
+    /// The keys of the repeats within the group, and of the repeats within all groups.
+    repeats: [Vec<u64>; 2],
+}
 
 impl Request {
     /// Returns the length of the answer, or `None` if the settings do not allow this request.
@@ -103,6 +125,9 @@ impl Request {
                 (centres.len() == numbers && centres.iter().all(fits))
                     .then_some(numbers * groups * SPREAD_WORDS)
             }
+            Self::Dominance(spreads) => (spreads.len() == numbers
+                && spreads.iter().all(|spreads| spreads.len() == groups))
+            .then_some(numbers * groups),
             Self::Search { shown, intervals } => {
                 let fits = |(series, interval): &(Series, Interval)| {
                     series.number < numbers
@@ -150,7 +175,7 @@ impl Request {
                     .into_iter()
                     .chain(sizes)
                     .chain(cells.into_iter().flatten().flatten());
-                answer.extend(counts.map(|count| count as i64));
+                answer.extend(counts.map(Count::word));
                 write_sums(&mut answer, &|_, _, value| value);
             }
             Self::Squares(centres) => {
@@ -159,12 +184,19 @@ impl Request {
                     deviation * deviation
                 });
                 for (number, centres) in centres.iter().enumerate() {
-                    for (values, &centre) in plan.grouped_values(rows, number).iter().zip(centres) {
+                    for (sample, &centre) in plan.samples(rows, number).iter().zip(centres) {
                         answer.extend(nearly_constant::answer(
-                            &values.iter().copied(),
+                            sample.series(),
                             centre,
                             plan.settings.min_count,
                         ));
+                    }
+                }
+            }
+            Self::Dominance(spreads) => {
+                for (number, spreads) in spreads.iter().enumerate() {
+                    for (sample, &spread) in plan.samples(rows, number).iter().zip(spreads) {
+                        answer.push(sample.series().dominant_people(spread) as i64);
                     }
                 }
             }
@@ -173,7 +205,13 @@ impl Request {
                 answer.resize(intervals.len() * PARTS, 0);
                 for ((series, interval), counts) in intervals.iter().zip(answer.chunks_mut(PARTS)) {
                     for &group in series.group.as_ref().map_or(shown.as_slice(), std::slice::from_ref) {
-                        interval.count_parts(&keys.0[series.number][group], counts);
+                        let SortedKeys { all, repeats } = &keys[series.number][group];
+                        interval.count_parts(all, 1, counts);
+                        interval.count_parts(
+                            &repeats[usize::from(series.group.is_none())],
+                            Count::REPEAT,
+                            counts,
+                        );
                     }
                 }
             }
@@ -181,8 +219,12 @@ impl Request {
                 for (number, edges) in edges.iter().enumerate() {
                     let (start, bins) = (answer.len(), edges.len() + 1);
                     answer.resize(start + groups * bins, 0);
-                    for (group, value) in plan.values(rows, number) {
-                        answer[start + group * bins + edges.partition_point(|&edge| edge <= value)] += 1;
+                    let group_of = |row| plan.group_with_value(rows, number, row);
+                    for (row, is_repeat) in rows.repeats(groups, group_of).into_iter().enumerate() {
+                        let Some(group) = group_of(row) else { continue };
+                        let value = plan.numbers[number].1.get(rows, row);
+                        answer[start + group * bins + edges.partition_point(|&edge| edge <= value)] +=
+                            Count::one(is_repeat).word();
                     }
                 }
             }
@@ -191,12 +233,24 @@ impl Request {
     }
 }
 
-fn sorted_keys(plan: &Plan, rows: &Columns) -> SortedKeys {
-    let sorted = |values: Vec<f64>| {
-        let mut keys: Vec<u64> = values.into_iter().map(key).collect();
-        keys.sort_unstable();
-        keys
+/// Returns the keys by numeric column and group.
+fn sorted_keys(plan: &Plan, rows: &Columns) -> Vec<Vec<SortedKeys>> {
+    let of_column = |number: usize| {
+        let mut groups = vec![SortedKeys::default(); plan.groups.names.len()];
+        let group_of = |row| plan.group_with_value(rows, number, row);
+        let repeats = [rows.repeats(groups.len(), group_of), rows.repeats(1, |row| group_of(row).map(|_| 0))];
+        for row in 0..rows.rows() {
+            let Some(group) = group_of(row) else { continue };
+            let key = key(plan.numbers[number].1.get(rows, row));
+            groups[group].all.push(key);
+            for (keys, repeats) in groups[group].repeats.iter_mut().zip(&repeats) {
+                keys.extend(repeats[row].then_some(key));
+            }
+        }
+        for keys in groups.iter_mut().flat_map(|group| group.repeats.iter_mut().chain([&mut group.all])) {
+            keys.sort_unstable();
+        }
+        groups
     };
-    let of_column = |number: usize| plan.grouped_values(rows, number).into_iter().map(sorted).collect();
-    SortedKeys((0..plan.numbers.len()).map(of_column).collect())
+    (0..plan.numbers.len()).map(of_column).collect()
 }

@@ -3,8 +3,9 @@
 use super::Plan;
 use crate::{
     AnalysisKind, Report,
+    count::Count,
     disclosure::{hide_small_cells, merge_small_bins},
-    report::{Bin, Cell, Histogram, Table},
+    report::{Cell, Histogram, Table},
     rounding::tidy,
     variables::Groups,
 };
@@ -21,20 +22,22 @@ pub(super) struct Statistics {
 #[derive(Debug, Default)]
 pub(super) struct ColumnSummary {
     /// For each group, the count of each level and then of missing values. A numeric column has one level.
-    pub(super) counts: Vec<Vec<u64>>,
+    pub(super) counts: Vec<Vec<Count>>,
     /// For a numeric column, the statistics of each group and then, with `by`, of all groups together.
     pub(super) statistics: Vec<Statistics>,
     /// The inner edges of the histograms.
     pub(super) edges: Vec<f64>,
     /// For each group, the count of each bin. Empty if the column has no histogram.
-    pub(super) bins: Vec<Vec<u64>>,
+    pub(super) bins: Vec<Vec<Count>>,
 }
 
 #[derive(Debug)]
 pub(super) struct Summary {
     /// The index and the size of each group that the report shows.
     pub(super) groups: Vec<(usize, u64)>,
-    pub(super) left_out: u64,
+    pub(super) left_out: Count,
+    /// Whether any person has several rows.
+    pub(super) has_repeats: bool,
     pub(super) columns: Vec<ColumnSummary>,
     pub(super) min_count: u64,
 }
@@ -44,7 +47,8 @@ impl Summary {
         let by = plan.groups.by.as_ref().map(|(_, name)| format!(" by {name}"));
         let mut report = Report::new(AnalysisKind::Describe, format!("Summary{}", by.unwrap_or_default()));
         let used = self.groups.iter().map(|(_, size)| size).sum();
-        report.set_rows(used, self.left_out, self.min_count);
+        report.set_rows(used, 0, self.min_count);
+        report.rows_left_out = self.left_out.cell(self.min_count);
 
         let mut groups: Vec<(&str, u64)> =
             self.groups.iter().map(|&(group, size)| (plan.groups.names[group].as_str(), size)).collect();
@@ -61,12 +65,12 @@ impl Summary {
 
         let mut has_rounded_bins = false;
         for (column, summary) in plan.summarised().zip(&self.columns) {
-            let cells = hide_small_cells(&summary.counts, self.min_count);
+            let cells = hide_small_cells(&summary.counts, self.min_count, self.has_repeats);
             add_rows(&mut table, column, summary, &groups, &cells);
             let difference = largest_difference(summary, &cells);
             differences.rows.push(vec![column.name.as_str().into(), difference]);
             for ((counts, cells), (group, _)) in summary.bins.iter().zip(&cells).zip(&groups) {
-                let mut bins = merge_small_bins(bins(&summary.edges, counts), self.min_count);
+                let mut bins = merge_small_bins(&summary.edges, counts, self.min_count);
                 if cells[0] == Cell::Hidden {
                     // The exact counts would add up to the hidden number of values.
                     has_rounded_bins = true;
@@ -127,15 +131,6 @@ fn add_rows(
     }
 }
 
-fn bins(edges: &[f64], counts: &[u64]) -> Vec<Bin> {
-    let bin = |(index, &count): (usize, &u64)| Bin {
-        lower: index.checked_sub(1).map(|previous| edges[previous]),
-        upper: edges.get(index).copied(),
-        count,
-    };
-    counts.iter().enumerate().map(bin).collect()
-}
-
 /// Returns the largest standardised difference between two groups, without missing values.
 fn largest_difference(summary: &ColumnSummary, cells: &[Vec<Cell>]) -> Cell {
     let is_numeric = !summary.statistics.is_empty();
@@ -163,11 +158,11 @@ fn mean_difference(a: &Statistics, b: &Statistics) -> Option<f64> {
 ///
 /// With d the difference and m the mean of the shares, that covariance is diag(m) − mmᵀ − ddᵀ/4. The
 /// Sherman-Morrison formula then gives the distance without a matrix inverse.
-fn share_difference(a: &[u64], b: &[u64]) -> f64 {
-    let shares = |counts: &[u64]| -> Vec<f64> {
+fn share_difference(a: &[Count], b: &[Count]) -> f64 {
+    let shares = |counts: &[Count]| -> Vec<f64> {
         let present = &counts[..counts.len() - 1];
-        let total = present.iter().sum::<u64>() as f64;
-        present.iter().map(|&count| count as f64 / total).collect()
+        let total = present.iter().map(|count| count.rows()).sum::<u64>() as f64;
+        present.iter().map(|count| count.rows() as f64 / total).collect()
     };
     let term = |(p, q): (f64, f64)| if p == q { 0.0 } else { (p - q) * (p - q) / f64::midpoint(p, q) };
     let distance: f64 = shares(a).into_iter().zip(shares(b)).map(term).sum();

@@ -4,6 +4,7 @@ use super::{Family, GlmModel, GlmSettings};
 use crate::{
     AnalysisError, AnalysisKind, Columns, Context, Report, SiteRules,
     cholesky::dot,
+    disclosure::Figure,
     regression::{Derivatives, Design, Fit, Inference, Likelihood, Point, Scale, SiteRows, Totals},
     report::{Cell, Model},
     settings::quoted_list,
@@ -101,17 +102,18 @@ impl Likelihood for GlmLikelihood {
         }
     }
 
-    fn check_site(&self, site: &SiteRows, rules: &SiteRules) -> Result<(), AnalysisError> {
-        let rows = site.complete.len() as u64;
-        SiteRules::check_parameters(site.design.terms.len(), rows, "complete rows")?;
-        if self.family == Family::Linear {
-            return Ok(());
-        }
-        let positive =
-            site.complete.iter().filter(|&&row| self.outcome.get(site.rows, row) > 0.0).count() as u64;
-        let describe = || format!("rows for a value of `{}`", self.outcome.name);
-        rules.check_count(positive, describe)?;
-        if self.family == Family::Logistic { rules.check_count(rows - positive, describe) } else { Ok(()) }
+    fn figures(&self, site: &SiteRows) -> Result<Vec<Figure>, AnalysisError> {
+        let unit = if site.rows.people().is_some() { "people with complete rows" } else { "complete rows" };
+        SiteRules::check_parameters(site.design.terms.len(), site.people(|_| true), unit)?;
+        let figure = |is_positive: bool| {
+            let people = site.people(|row| (self.outcome.get(site.rows, row) > 0.0) == is_positive);
+            Figure::part(format!("rows for a value of `{}`", self.outcome.name), people)
+        };
+        Ok(match self.family {
+            Family::Linear => Vec::new(),
+            Family::Logistic => vec![figure(true), figure(false)],
+            Family::Poisson => vec![figure(true)],
+        })
     }
 
     fn initialise(&self, totals: &Totals) -> Result<(f64, Scale), AnalysisError> {
@@ -148,7 +150,7 @@ impl Likelihood for GlmLikelihood {
     }
 
     fn report(&self, fit: &Fit) -> Report {
-        let (rows, terms) = (fit.totals.used as f64, fit.design.terms.len() as f64);
+        let (rows, terms) = (fit.totals.used.rows() as f64, fit.design.terms.len() as f64);
         let degrees = (rows - terms).max(1.0);
         let name = &self.outcome.name;
         let (mut log_likelihood, mut dispersion) = (fit.log_likelihood, 1.0);

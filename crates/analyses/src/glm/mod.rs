@@ -2,6 +2,7 @@
 
 mod likelihood;
 mod model;
+mod private;
 
 use std::collections::BTreeMap;
 
@@ -89,6 +90,10 @@ impl KindSettings for GlmSettings {
     fn outcome(&self) -> Option<&str> {
         Some(&self.outcome)
     }
+
+    fn private_releases(&self) -> Option<u32> {
+        (self.family != Family::Poisson).then_some(private::ROUNDS)
+    }
 }
 
 pub(crate) fn build(settings: &GlmSettings, context: &Context) -> Result<Box<dyn Analysis>, AnalysisError> {
@@ -97,5 +102,9 @@ pub(crate) fn build(settings: &GlmSettings, context: &Context) -> Result<Box<dyn
     let likelihood = GlmLikelihood::new(settings, context, of_outcome.values().next().map(String::as_str))?;
     let responses = [&likelihood.outcome].into_iter().chain(&likelihood.exposure).cloned().collect();
     let design = Design::new(context, &settings.columns, &reference, responses, true)?;
-    Ok(Box::new(Regression { design, likelihood, min_count: settings.min_count }))
+    let min_count = settings.min_count;
+    Ok(match context.privacy {
+        None => Box::new(Regression { design, likelihood, min_count }),
+        Some(privacy) => Box::new(private::PrivateGlm::new(design, likelihood, min_count, privacy)?),
+    })
 }

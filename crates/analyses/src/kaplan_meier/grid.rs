@@ -4,9 +4,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{KaplanMeierSettings, MAX_INTERVALS, estimate};
 use crate::{
-    Analysis, AnalysisError, Cache, Column, Columns, Limits, Question, SiteRules, State, Step,
+    Analysis, AnalysisError, Cache, Column, Columns, Limits, Question, State, Step,
     analysis::{check_length, decode},
+    count::Count,
+    disclosure::Figure,
     exact_sum::SumReader,
+    people::People,
     rounding::{compact, tidy},
     variables::{Groups, Survival, check_layout},
 };
@@ -26,7 +29,7 @@ pub(super) struct Grid {
 
 impl Grid {
     /// Returns the slot of a time up to the end, and whether the time is a multiple of the step.
-    fn locate(self, time: f64) -> (usize, bool) {
+    pub(super) fn locate(self, time: f64) -> (usize, bool) {
         let position = time / self.step;
         let nearest = libm::round(position);
         // The tolerance covers times that were stored as `f32`.
@@ -47,15 +50,15 @@ impl Grid {
 /// The rows of one group whose time is in one slot.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slot {
-    pub(super) events: u64,
-    pub(super) censored_at_end: u64,
-    pub(super) censored_inside: u64,
+    pub(super) events: Count,
+    pub(super) censored_at_end: Count,
+    pub(super) censored_inside: Count,
 }
 
 /// The sum of the last round.
 #[derive(Debug)]
 pub(super) struct Counts {
-    pub(super) left_out: u64,
+    pub(super) left_out: Count,
     pub(super) unlisted: u64,
     /// Rows whose time is not on the grid.
     pub(super) rounded: u64,
@@ -103,18 +106,34 @@ impl KaplanMeier {
         self.survival.validate(rows)
     }
 
-    /// Returns the group, the time and whether there was an event, for each complete row.
-    fn observations<'a>(&'a self, rows: &'a Columns) -> impl Iterator<Item = (usize, f64, bool)> + 'a {
-        (0..rows.rows()).filter_map(|row| {
-            let (time, event) = (self.survival.time.get(rows, row), self.survival.event.get(rows, row));
-            let group = self.groups.get(rows, row)?;
-            (!time.is_nan() && !event.is_nan()).then_some((group, time, event > 0.0))
-        })
+    /// Returns the group, the time and whether there was an event, if the row is complete.
+    fn observation(&self, rows: &Columns, row: usize) -> Option<(usize, f64, bool)> {
+        let (time, event) = (self.survival.time.get(rows, row), self.survival.event.get(rows, row));
+        let group = self.groups.get(rows, row)?;
+        (!time.is_nan() && !event.is_nan()).then_some((group, time, event > 0.0))
+    }
+
+    /// Marks the repeats in each group. A person's last event, or else last row, represents them. The number of people
+    /// with events is then exact, and the number at risk is a lower bound.
+    fn repeats(&self, grid: Grid, rows: &Columns) -> Vec<bool> {
+        let mut repeats = vec![false; rows.rows()];
+        for own in rows.people.iter().flat_map(People::rows) {
+            let rank = |&row: &u32| {
+                let (group, time, is_event) = self.observation(rows, row as usize)?;
+                Some((group, is_event && time <= grid.end, time.to_bits(), row as usize))
+            };
+            let mut ranked: Vec<_> = own.iter().filter_map(rank).collect();
+            ranked.sort_unstable();
+            for pair in ranked.windows(2) {
+                repeats[pair[0].3] = pair[0].0 == pair[1].0;
+            }
+        }
+        repeats
     }
 
     fn survey(&self, rows: &Columns) -> Vec<i64> {
         let mut answer = vec![0; SURVEY_WORDS];
-        for (_, time, _) in self.observations(rows) {
+        for (_, time, _) in (0..rows.rows()).filter_map(|row| self.observation(rows, row)) {
             let exponent = if time > 0.0 { libm::frexp(time).1 + SURVEY_OFFSET } else { 0 };
             answer[exponent.clamp(0, SURVEY_WORDS as i32 - 1) as usize] += 1;
         }
@@ -127,14 +146,15 @@ impl KaplanMeier {
         let read = [self.survival.time.index, self.survival.event.index];
         let read = || read.iter().chain(self.groups.by.iter().map(|(index, _)| index));
         let is_unlisted = |&row: &usize| read().any(|&index| rows.values()[index].is_unlisted(row));
-        answer[0] = rows.rows() as i64;
+        answer[0] = rows.count(|row| self.observation(rows, row).is_none()).word();
         answer[1] = (0..rows.rows()).filter(is_unlisted).count() as i64;
-        for (group, time, is_event) in self.observations(rows) {
+        for (row, is_repeat) in self.repeats(grid, rows).into_iter().enumerate() {
+            let Some((group, time, is_event)) = self.observation(rows, row) else { continue };
             let (slot, is_on_grid) = if time > grid.end { (intervals + 1, true) } else { grid.locate(time) };
             let is_on_grid = is_on_grid || time == grid.end;
             let word = if is_event && time <= grid.end { 0 } else { 2 - usize::from(is_on_grid) };
-            answer[HEADER_WORDS + (group * (intervals + 2) + slot) * SLOT_WORDS + word] += 1;
-            answer[0] -= 1;
+            answer[HEADER_WORDS + (group * (intervals + 2) + slot) * SLOT_WORDS + word] +=
+                Count::one(is_repeat).word();
             answer[2] += i64::from(!is_on_grid);
         }
         answer
@@ -174,9 +194,15 @@ impl Analysis for KaplanMeier {
         Ok(self.parse(question)?.map_or(SURVEY_WORDS, |grid| self.grid_words(grid.intervals())))
     }
 
-    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
         self.validate(rows)?;
-        rules.check_rows(self.observations(rows).count() as u64)
+        let events = rows.count(|row| self.observation(rows, row).is_some_and(|(_, _, is_event)| is_event));
+        let usable = rows.count(|row| self.observation(rows, row).is_some());
+        Ok(vec![Figure::total("usable rows", usable.people()), Figure::part("events", events.people())])
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        (0..rows.rows()).map(|row| self.observation(rows, row).is_some()).collect()
     }
 
     fn answer(&self, question: &Question, rows: &Columns, _: &mut Cache) -> Result<Vec<i64>, AnalysisError> {
@@ -192,11 +218,11 @@ impl Analysis for KaplanMeier {
             return Ok(Step::Ask(State { question, retained: Vec::new() }));
         };
         let mut reader = SumReader(sum);
-        let (left_out, unlisted, rounded) = (reader.count(), reader.count(), reader.count());
+        let (left_out, unlisted, rounded) = (reader.tally(), reader.count(), reader.count());
         let mut read_slot = |_| Slot {
-            events: reader.count(),
-            censored_at_end: reader.count(),
-            censored_inside: reader.count(),
+            events: reader.tally(),
+            censored_at_end: reader.tally(),
+            censored_inside: reader.tally(),
         };
         let slots = self.groups.names.iter().map(|_| (0..grid.intervals() + 2).map(&mut read_slot).collect());
         let counts = Counts { left_out, unlisted, rounded, slots: slots.collect() };

@@ -2,6 +2,7 @@
 
 mod estimate;
 mod grid;
+mod private;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,8 @@ use crate::{
 
 /// The most intervals of the time grid.
 const MAX_INTERVALS: usize = 20_000;
+/// The valid values of `step` and `until`.
+const TIMES: std::ops::RangeInclusive<f64> = 1e-12..=1e18;
 
 /// Settings of `kind = "kaplan-meier"`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -30,10 +33,11 @@ pub struct KaplanMeierSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
     /// The spacing of the time grid. The result is exact if every time is a multiple of it. The default is
-    /// the smallest power of ten that gives at most 10,000 intervals.
+    /// the smallest power of ten that gives at most 10,000 intervals. With `[privacy]`, it gives at most 20.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<f64>,
     /// The end of follow-up. Later times count as censored at this time. The default covers all rows.
+    /// With `[privacy]`, it is the end of the declared range of `time`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<f64>,
     /// The smallest count that the result may show. A site declines if its policy requires more.
@@ -44,7 +48,7 @@ pub struct KaplanMeierSettings {
 impl KindSettings for KaplanMeierSettings {
     fn validate(&self) -> Result<(), AnalysisError> {
         for (key, value) in [("step", self.step), ("until", self.until)] {
-            if let Some(value) = value.filter(|value| !(1e-12..=1e18).contains(value)) {
+            if let Some(value) = value.filter(|value| !TIMES.contains(value)) {
                 return Err(AnalysisError::setting(key, format!("is {value}, expected 1e-12 to 1e18")));
             }
         }
@@ -78,16 +82,24 @@ impl KindSettings for KaplanMeierSettings {
     fn needs_secure_aggregation(&self) -> bool {
         true
     }
+
+    fn private_releases(&self) -> Option<u32> {
+        Some(1)
+    }
 }
 
 pub(crate) fn build(
     settings: &KaplanMeierSettings,
     context: &Context,
 ) -> Result<Box<dyn Analysis>, AnalysisError> {
-    Ok(Box::new(grid::KaplanMeier {
+    let exact = grid::KaplanMeier {
         survival: Survival::new(context, &settings.time, &settings.event, settings.event_value.as_deref())?,
         groups: Groups::new(context, settings.by.as_deref())?,
         columns: context.columns.clone(),
         settings: settings.clone(),
-    }))
+    };
+    Ok(match context.privacy {
+        None => Box::new(exact),
+        Some(privacy) => Box::new(private::PrivateKaplanMeier::new(exact, privacy)?),
+    })
 }

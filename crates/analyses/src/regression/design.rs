@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Point;
 use crate::{
-    AnalysisError, Column, Columns, Context, SiteRules,
-    disclosure::is_small,
+    AnalysisError, Column, Columns, Context,
+    count::Count,
+    disclosure::{Figure, Spread},
     exact_sum::{SumReader, WideSum},
     nearly_constant,
     variables::{Variable, check_layout, find_level},
@@ -64,15 +65,15 @@ impl Scale {
 /// The result of the first round, over the complete rows of all sites.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Totals {
-    pub(crate) used: u64,
-    pub(crate) left_out: u64,
+    pub(crate) used: Count,
+    pub(crate) left_out: Count,
     /// The rows among `left_out` that have a value outside the schema.
     pub(crate) unlisted: u64,
     /// The mean and standard deviation of each response variable.
     pub(crate) responses: Vec<Scale>,
     /// The scale of each term.
     pub(crate) scales: Vec<Scale>,
-    /// The number of rows that determine each coefficient.
+    /// The number of people who determine each coefficient.
     pub(crate) term_rows: Vec<u64>,
 }
 
@@ -168,42 +169,37 @@ impl Design {
         }
     }
 
-    fn level_counts(&self, rows: &Columns, complete: &[usize], column: usize) -> Vec<u64> {
-        let mut counts = vec![0; self.columns[column].levels().len()];
-        for &row in complete {
-            counts[rows.values()[column].get(row) as usize] += 1;
-        }
-        counts
+    fn level_counts(&self, rows: &Columns, is_complete: &[bool], column: usize) -> Vec<Count> {
+        let level = |row: usize| is_complete[row].then(|| rows.values()[column].get(row) as usize);
+        rows.count_classes(self.columns[column].levels().len(), level)
     }
 
-    fn unlisted_rows(&self, rows: &Columns) -> u64 {
-        let is_unlisted = |&row: &usize| self.needed().any(|index| rows.values()[index].is_unlisted(row));
-        (0..rows.rows()).filter(is_unlisted).count() as u64
+    /// Counts the complete rows, the other rows, and the rows with a value outside the schema.
+    fn row_counts(&self, rows: &Columns, is_complete: &[bool]) -> [Count; 3] {
+        let is_unlisted = |row: usize| self.needed().any(|index| rows.values()[index].is_unlisted(row));
+        [rows.count(|row| is_complete[row]), rows.count(|row| !is_complete[row]), rows.count(is_unlisted)]
     }
 
-    /// Applies the disclosure rules for rows and for the levels of regressors.
-    pub(crate) fn check_site(
-        &self,
-        rows: &Columns,
-        complete: &[usize],
-        rules: &SiteRules,
-    ) -> Result<(), AnalysisError> {
-        rules.check_rows(complete.len() as u64)?;
-        rules.check_count((rows.rows() - complete.len()) as u64, || "incomplete rows".to_owned())?;
-        rules.check_count(self.unlisted_rows(rows), || "rows with a value outside the schema".to_owned())?;
+    /// Describes a site's counts of rows and levels, and its sums of numeric columns.
+    pub(crate) fn figures(&self, rows: &Columns, complete: &[usize]) -> Vec<Figure> {
+        let is_complete = rows.mask(complete.iter().copied());
+        let [used, left_out, unlisted] = self.row_counts(rows, &is_complete).map(Count::people);
+        let mut figures = vec![
+            Figure::total("usable rows", used),
+            Figure::part("incomplete rows", left_out),
+            Figure::part("rows with a value outside the schema", unlisted),
+        ];
         for variable in self.responses.iter().chain(&self.numbers) {
             if self.columns[variable.index].levels().is_empty() {
-                let values: Vec<f64> = complete.iter().map(|&row| variable.get(rows, row)).collect();
-                rules.check_nearly_constant(&variable.name, &values)?;
+                figures.push(rows.sample(complete, |row| variable.get(rows, row)).figure(&variable.name));
             }
         }
         for &column in self.references.keys() {
-            for count in self.level_counts(rows, complete, column) {
-                rules
-                    .check_count(count, || format!("rows for a value of `{}`", self.columns[column].name))?;
-            }
+            let name = format!("rows for a value of `{}`", self.columns[column].name);
+            let counts = self.level_counts(rows, &is_complete, column);
+            figures.extend(counts.iter().map(|count| Figure::part(&name, count.people())));
         }
-        Ok(())
+        figures
     }
 
     /// Returns the outcome whose mean the model describes. A Cox model has neither that nor an intercept.
@@ -222,8 +218,53 @@ impl Design {
         regressors.chain(self.outcome().map(|outcome| (outcome, point.outcome.centre, None)))
     }
 
+    pub(crate) fn screened_count(&self) -> usize {
+        self.numbers.len() + usize::from(self.outcome().is_some())
+    }
+
     pub(crate) fn exceptions_length(&self) -> usize {
-        nearly_constant::WORDS * (self.numbers.len() + usize::from(self.outcome().is_some()))
+        nearly_constant::WORDS * self.screened_count()
+    }
+
+    /// Returns the pooled spread of each screened variable.
+    pub(crate) fn spreads(&self, point: &Point, totals: &Totals) -> Vec<Spread> {
+        let count = totals.used.rows();
+        let scales = self
+            .screened(point)
+            .map(|(_, _, term)| term.map_or(totals.responses[0], |term| totals.scales[term]));
+        scales
+            .map(|Scale { centre, spread }| Spread {
+                count,
+                mean: centre,
+                squares: spread * spread * count as f64,
+            })
+            .collect()
+    }
+
+    /// Counts a site's people who dominate each screened variable.
+    pub(crate) fn answer_dominance(
+        &self,
+        rows: &Columns,
+        complete: &[usize],
+        point: &Point,
+        spreads: &[Spread],
+    ) -> Vec<i64> {
+        let samples =
+            self.screened(point).map(|(variable, ..)| rows.sample(complete, |row| variable.get(rows, row)));
+        samples.zip(spreads).map(|(sample, &spread)| sample.series().dominant_people(spread) as i64).collect()
+    }
+
+    /// Records in `totals` which coefficients one person determines. Fails if one person dominates the outcome.
+    pub(crate) fn read_dominance(
+        &self,
+        reader: &mut SumReader,
+        point: &Point,
+        totals: &mut Totals,
+    ) -> Result<(), AnalysisError> {
+        for (variable, _, term) in self.screened(point).filter(|_| reader.count() > 0) {
+            totals.term_rows[term.ok_or_else(|| AnalysisError::dominated_outcome(&variable.name))?] = 1;
+        }
+        Ok(())
     }
 
     /// Returns a site's counts that detect nearly constant columns.
@@ -235,7 +276,11 @@ impl Design {
         min_count: u64,
     ) -> Vec<i64> {
         let words = self.screened(point).flat_map(|(variable, centre, _)| {
-            nearly_constant::answer(&complete.iter().map(|&row| variable.get(rows, row)), centre, min_count)
+            nearly_constant::answer(
+                rows.sample(complete, |row| variable.get(rows, row)).series(),
+                centre,
+                min_count,
+            )
         });
         words.collect()
     }
@@ -250,18 +295,16 @@ impl Design {
         min_count: u64,
     ) -> Result<(), AnalysisError> {
         for (variable, centre, term) in self.screened(point) {
-            let Some(found) = nearly_constant::read(reader, centre, totals.used, min_count) else { continue };
-            let Some(term) = term else {
-                return Err(AnalysisError::NoResult(format!(
-                    "the outcome `{}` differs from its usual value in fewer than {min_count} complete rows, and the \
-                     model would describe those rows: add rows, or choose another analysis.outcome",
-                    variable.name
-                )));
+            let Some(found) = nearly_constant::read(reader, centre, totals.used.rows(), min_count) else {
+                continue;
             };
-            totals.term_rows[term] = found.rows;
+            let Some(term) = term else {
+                return Err(AnalysisError::nearly_constant_outcome(&variable.name, min_count, totals.used));
+            };
+            totals.term_rows[term] = found.people;
             // The intercept is the prediction at 0, so it contains the usual value times the hidden coefficient.
             if found.usual != 0.0 && self.terms[0] == Term::Intercept {
-                totals.term_rows[0] = found.rows;
+                totals.term_rows[0] = found.people;
             }
         }
         Ok(())
@@ -274,8 +317,8 @@ impl Design {
 
     /// Returns a site's answer in the first round.
     pub(crate) fn answer_totals(&self, rows: &Columns, complete: &[usize]) -> Vec<i64> {
-        let left_out = rows.rows() - complete.len();
-        let mut answer = vec![complete.len() as i64, left_out as i64, self.unlisted_rows(rows) as i64];
+        let is_complete = rows.mask(complete.iter().copied());
+        let mut answer = self.row_counts(rows, &is_complete).map(Count::word).to_vec();
         for variable in self.responses.iter().chain(&self.numbers) {
             let (mut sum, mut squares) = (WideSum::ZERO, WideSum::ZERO);
             for value in complete.iter().map(|&row| variable.get(rows, row)) {
@@ -286,7 +329,7 @@ impl Design {
             squares.write(&mut answer);
         }
         for &column in self.references.keys() {
-            answer.extend(self.level_counts(rows, complete, column).iter().map(|&count| count as i64));
+            answer.extend(self.level_counts(rows, &is_complete, column).into_iter().map(Count::word));
         }
         answer
     }
@@ -294,18 +337,18 @@ impl Design {
     /// Reads the sum of the first round, and fails if a term cannot be estimated.
     pub(crate) fn read_totals(&self, sum: &[i64], min_count: u64) -> Result<Totals, AnalysisError> {
         let mut reader = SumReader(sum);
-        let (used, left_out, unlisted) = (reader.count(), reader.count(), reader.count());
+        let (used, left_out, unlisted) = (reader.tally(), reader.tally(), reader.tally().rows());
         let needed = min_count.max(self.terms.len() as u64 + 1);
-        if used < needed {
+        if used.people() < needed {
             return Err(AnalysisError::NoResult(format!(
                 "fewer than {needed} rows have a value in every column of the model: list fewer columns"
             )));
         }
-        let responses = self.responses.iter().map(|_| Scale::read(&mut reader, used)).collect();
+        let responses = self.responses.iter().map(|_| Scale::read(&mut reader, used.rows())).collect();
         let mut scales = vec![Scale::IDENTITY; self.terms.len()];
         for (term, scale) in self.terms.iter().zip(&mut scales) {
             if let Term::Number(column) = *term {
-                *scale = Scale::read(&mut reader, used);
+                *scale = Scale::read(&mut reader, used.rows());
                 if scale.spread == 0.0 {
                     return Err(constant_column(&self.columns[column].name));
                 }
@@ -313,13 +356,13 @@ impl Design {
         }
         let mut counts = BTreeMap::new();
         for (&column, &reference) in &self.references {
-            let levels = reader.counts(self.columns[column].levels().len());
+            let levels = reader.tallies(self.columns[column].levels().len());
             check_levels(&self.columns[column], &levels, reference, min_count)?;
             counts.insert(column, levels);
         }
         let rows = |term: &Term| match *term {
-            Term::Level { column, code } => counts[&column][code],
-            _ => used,
+            Term::Level { column, code } => counts[&column][code].people(),
+            _ => used.people(),
         };
         let term_rows = self.terms.iter().map(rows).collect();
         Ok(Totals { used, left_out, unlisted, responses, scales, term_rows })
@@ -328,22 +371,22 @@ impl Design {
 
 fn check_levels(
     column: &Column,
-    counts: &[u64],
+    counts: &[Count],
     reference: usize,
     min_count: u64,
 ) -> Result<(), AnalysisError> {
     let (name, levels) = (&column.name, column.levels());
-    if counts.iter().filter(|&&count| count > 0).count() < 2 {
+    if counts.iter().filter(|count| count.rows() > 0).count() < 2 {
         return Err(constant_column(name));
     }
-    if let Some(empty) = counts.iter().position(|&count| count == 0) {
+    if let Some(empty) = counts.iter().position(|count| count.rows() == 0) {
         return Err(AnalysisError::NoResult(format!(
             "no complete row has the value `{}` in column `{name}`: remove the value from [data.schema], or \
              the column from analysis.columns",
             levels[empty]
         )));
     }
-    if is_small(counts[reference], min_count) {
+    if counts[reference].is_small(min_count) {
         return Err(AnalysisError::NoResult(format!(
             "the reference value `{}` of column `{name}` has fewer than {min_count} complete rows: choose \
              another in analysis.reference",

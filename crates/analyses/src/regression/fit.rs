@@ -1,6 +1,6 @@
 //! A converged regression: estimates on the original scale, and the parts of the report that all models share.
 
-use super::{Design, Point, Term, Totals};
+use super::{Design, Point, Scale, Term, Totals};
 use crate::{
     AnalysisKind, Report,
     cholesky::{Cholesky, dot},
@@ -43,14 +43,8 @@ impl Fit<'_> {
     pub(crate) fn estimates(&self, dispersion: f64) -> Vec<Estimate> {
         let Point { scales, outcome, coefficients } = self.point;
         let estimate = |(index, term): (usize, &Term)| {
-            // Each original coefficient is a linear combination of the standardised ones.
-            let mut weights = vec![0.0; scales.len()];
-            let mut offset = 0.0;
-            if *term == Term::Intercept {
-                weights = scales.iter().map(|scale| -scale.centre / scale.spread).collect();
-                offset = outcome.centre;
-            }
-            weights[index] = 1.0 / scales[index].spread;
+            let weights = self.design.unscaling_weights(index, scales);
+            let offset = if *term == Term::Intercept { outcome.centre } else { 0.0 };
             Estimate {
                 value: offset + outcome.spread * dot(&weights, coefficients),
                 std_error: outcome.spread * libm::sqrt(dispersion * self.information.inverse_form(&weights)),
@@ -73,19 +67,14 @@ impl Fit<'_> {
         statistics: Vec<(&str, Cell)>,
     ) -> Report {
         let mut report = Report::new(kind, title);
-        report.set_rows(self.totals.used, self.totals.left_out, self.min_count);
-        report.tables = vec![coefficients, Table::single_row("fit", "Fit", statistics)];
-        let references = self.design.references.iter().map(|(&column, &code)| {
-            let column = &self.design.columns[column];
-            format!("{} = {}", column.name, column.levels()[code])
-        });
-        let references: Vec<String> = references.collect();
-        if !references.is_empty() {
-            report.notes.push(format!("Reference values: {}.", references.join(", ")));
+        report.rows_used = self.totals.used.cell(self.min_count);
+        report.rows_left_out = self.totals.left_out.cell(self.min_count);
+        if self.totals.used.repeats() > 0 {
+            report.note_repeated_people();
         }
-        let columns = self.design.terms.iter().filter_map(|term| term.column());
-        report.note_units(columns.map(|column| &self.design.columns[column]));
-        if self.totals.left_out > 0 {
+        report.tables = vec![coefficients, Table::single_row("fit", "Fit", statistics)];
+        self.design.note_terms(&mut report);
+        if self.totals.left_out.rows() > 0 {
             report
                 .notes
                 .push("Rows with a missing value in any column of the model are left out.".to_owned());
@@ -94,6 +83,43 @@ impl Fit<'_> {
             report.note_unlisted_values();
         }
         report
+    }
+
+    /// Returns the table of coefficients, and hides those that describe few rows.
+    pub(crate) fn coefficient_table(&self, estimates: &[Estimate], inference: Inference) -> Table {
+        let mut table = self.design.coefficient_table(estimates, inference);
+        for (cells, &rows) in table.rows.iter_mut().zip(&self.totals.term_rows) {
+            if is_small(rows, self.min_count) {
+                cells[1..].fill(Cell::Hidden);
+            }
+        }
+        table
+    }
+}
+
+impl Design {
+    /// Returns a term's original coefficient as a linear combination of the standardised ones.
+    pub(crate) fn unscaling_weights(&self, term: usize, scales: &[Scale]) -> Vec<f64> {
+        let mut weights = vec![0.0; scales.len()];
+        if self.terms[term] == Term::Intercept {
+            weights = scales.iter().map(|scale| -scale.centre / scale.spread).collect();
+        }
+        weights[term] = 1.0 / scales[term].spread;
+        weights
+    }
+
+    /// Notes the reference values and the units.
+    pub(crate) fn note_terms(&self, report: &mut Report) {
+        let references = self.references.iter().map(|(&column, &code)| {
+            let column = &self.columns[column];
+            format!("{} = {}", column.name, column.levels()[code])
+        });
+        let references: Vec<String> = references.collect();
+        if !references.is_empty() {
+            report.notes.push(format!("Reference values: {}.", references.join(", ")));
+        }
+        let columns = self.terms.iter().filter_map(|term| term.column());
+        report.note_units(columns.map(|column| &self.columns[column]));
     }
 
     pub(crate) fn coefficient_table(&self, estimates: &[Estimate], inference: Inference) -> Table {
@@ -106,8 +132,7 @@ impl Fit<'_> {
                 NORMAL_975
             }
         };
-        for ((&term, estimate), &rows) in self.design.terms.iter().zip(estimates).zip(&self.totals.term_rows)
-        {
+        for (&term, estimate) in self.terms.iter().zip(estimates) {
             let Estimate { value, std_error } = *estimate;
             let (lower, upper) = (value - critical * std_error, value + critical * std_error);
             let statistic = value / std_error;
@@ -119,20 +144,18 @@ impl Fit<'_> {
                     numbers.extend([value, lower, upper].map(libm::exp));
                 }
             }
-            let is_hidden = is_small(rows, self.min_count);
-            let cells =
-                numbers.into_iter().map(|number| if is_hidden { Cell::Hidden } else { number.into() });
+            let cells = numbers.into_iter().map(Cell::from);
             table.rows.push([Cell::Text(self.term_name(term))].into_iter().chain(cells).collect());
         }
         table
     }
 
-    fn term_name(&self, term: Term) -> String {
+    pub(crate) fn term_name(&self, term: Term) -> String {
         match term {
             Term::Intercept => crate::report::INTERCEPT.to_owned(),
-            Term::Number(column) => self.design.columns[column].name.clone(),
+            Term::Number(column) => self.columns[column].name.clone(),
             Term::Level { column, code } => {
-                let column = &self.design.columns[column];
+                let column = &self.columns[column];
                 format!("{} = {}", column.name, column.levels()[code])
             }
         }

@@ -1,6 +1,7 @@
 //! Maximum likelihood by Newton's method, shared by generalised linear models and Cox regression.
 //!
-//! The first round counts the complete rows and finds each column's scale. Each later round sums the
+//! The first round counts the complete rows and finds each column's scale. The second looks for dominant values.
+//! Each later round sums the
 //! log-likelihood, the score and the information matrix at one vector of coefficients. A step that lowers the
 //! likelihood or overflows is halved.
 
@@ -18,6 +19,7 @@ use crate::{
     Analysis, AnalysisError, Cache, Columns, Limits, Question, Report, SiteRules, State, Step,
     analysis::{check_length, decode, encode},
     cholesky::{Cholesky, Dependence},
+    disclosure::{Figure, Spread},
     exact_sum::{NarrowSum, SumReader},
     settings::quoted_list,
 };
@@ -33,8 +35,8 @@ pub(crate) trait Likelihood: Debug + Send + Sync {
     /// Validates the response variables, and puts the complete rows in the order that `accumulate` needs.
     fn prepare(&self, design: &Design, rows: &Columns, complete: &mut [usize]) -> Result<(), AnalysisError>;
 
-    /// Applies the disclosure rules for the response variables and the number of parameters.
-    fn check_site(&self, site: &SiteRows, rules: &SiteRules) -> Result<(), AnalysisError>;
+    /// Describes the counts of the response variables. Fails if the site has too few rows for the number of parameters.
+    fn figures(&self, site: &SiteRows) -> Result<Vec<Figure>, AnalysisError>;
 
     /// Returns the first coefficient's starting value and the scale of the outcome. Fails if the responses
     /// have no fit.
@@ -51,6 +53,23 @@ pub(crate) struct SiteRows<'a> {
     pub(crate) design: &'a Design,
     pub(crate) rows: &'a Columns,
     pub(crate) complete: &'a [usize],
+}
+
+impl SiteRows<'_> {
+    /// Counts the people who have a complete row that matches.
+    pub(crate) fn people(&self, matches: impl Fn(usize) -> bool) -> u64 {
+        let is_complete = self.rows.mask(self.complete.iter().copied());
+        self.rows.count(|row| is_complete[row] && matches(row)).people()
+    }
+}
+
+/// The body of a question.
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    Totals,
+    Derivatives(Point),
+    /// The counts that detect nearly constant columns and dominant values, at the starting point.
+    Screening(Point, Vec<Spread>),
 }
 
 /// Where the sites evaluate the likelihood.
@@ -129,9 +148,8 @@ pub(crate) struct Regression<L> {
 }
 
 impl<L: Likelihood> Regression<L> {
-    /// Returns the point of a Newton round, or `None` in the first round.
-    fn parse(&self, question: &Question) -> Result<Option<Point>, AnalysisError> {
-        let point: Option<Point> = decode(&question.body)?;
+    fn parse(&self, question: &Question) -> Result<Request, AnalysisError> {
+        let request: Request = decode(&question.body)?;
         let terms = self.design.terms.len();
         let is_valid = |point: &Point| {
             let is_scale = |scale: &Scale| scale.centre.is_finite() && scale.spread.is_normal();
@@ -140,8 +158,15 @@ impl<L: Likelihood> Regression<L> {
                 && point.scales.iter().chain([&point.outcome]).all(is_scale)
                 && point.coefficients.iter().all(|coefficient| coefficient.is_finite())
         };
-        if question.blocks.is_empty() && point.as_ref().is_none_or(is_valid) {
-            return Ok(point);
+        let fits = match &request {
+            Request::Totals => true,
+            Request::Derivatives(point) => is_valid(point),
+            Request::Screening(point, spreads) => {
+                is_valid(point) && spreads.len() == self.design.screened_count()
+            }
+        };
+        if question.blocks.is_empty() && fits {
+            return Ok(request);
         }
         Err(AnalysisError::Message(format!("expected {terms} finite coefficients and scales")))
     }
@@ -162,7 +187,13 @@ impl<L: Likelihood> Regression<L> {
         let mut coefficients = vec![0.0; self.design.terms.len()];
         coefficients[0] = first;
         let point = Point { scales: totals.scales.clone(), outcome, coefficients };
-        Ok(ask(&point, &Progress { totals, iterations: 0, accepted: None, initial_log_likelihood: 0.0 }))
+        let spreads = self.design.spreads(&point, &totals);
+        let request = if self.min_count > 1 && !spreads.is_empty() {
+            Request::Screening(point, spreads)
+        } else {
+            Request::Derivatives(point)
+        };
+        Ok(ask(&request, &Progress { totals, iterations: 0, accepted: None, initial_log_likelihood: 0.0 }))
     }
 
     fn newton_step(
@@ -190,7 +221,7 @@ impl<L: Likelihood> Regression<L> {
             if overflowed || fell {
                 point.coefficients =
                     accepted.iter().zip(&last_step).map(|(old, step)| old + step / 2.0).collect();
-                return Ok(ask(&point, &progress));
+                return Ok(ask(&Request::Derivatives(point), &progress));
             }
         } else if overflowed {
             let problem = "the outcome is too large to fit: divide it by a power of ten";
@@ -201,7 +232,7 @@ impl<L: Likelihood> Regression<L> {
 
         // At the start all rows have similar weights, so a singular matrix is a property of the columns. Later
         // it means that the weights of some rows have vanished.
-        let floor = 1e-9 + 1e-14 * progress.totals.used as f64;
+        let floor = 1e-9 + 1e-14 * progress.totals.used.rows() as f64;
         let factor = Cholesky::new(&information, floor).map_err(|dependence| match progress.accepted {
             None => self.collinearity(&dependence),
             Some(_) => self.separation(&last_step),
@@ -214,7 +245,7 @@ impl<L: Likelihood> Regression<L> {
             *coefficient += step;
         }
         if !converged {
-            return Ok(ask(&point, &progress));
+            return Ok(ask(&Request::Derivatives(point), &progress));
         }
         let fit = Fit {
             design: &self.design,
@@ -265,35 +296,54 @@ impl<L: Likelihood> Regression<L> {
     }
 }
 
-fn ask(point: &Point, progress: &Progress) -> Step {
-    Step::Ask(State { question: Question::new(&Some(point)), retained: encode(progress) })
+fn ask(request: &Request, progress: &Progress) -> Step {
+    Step::Ask(State { question: Question::new(request), retained: encode(progress) })
 }
 
 impl<L: Likelihood> Analysis for Regression<L> {
     fn limits(&self) -> Limits {
         Limits {
-            rounds: 1 + MAX_ITERATIONS,
+            rounds: 2 + MAX_ITERATIONS,
             answer_words: self.design.totals_length().max(self.derivatives_length()),
-            question_bytes: 64 + 24 * self.design.terms.len(),
+            question_bytes: 64 + 48 * self.design.terms.len(),
         }
     }
 
     fn start(&self) -> State {
-        State { question: Question::new(&None::<Point>), retained: Vec::new() }
+        State { question: Question::new(&Request::Totals), retained: Vec::new() }
     }
 
     fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
-        Ok(if self.parse(question)?.is_some() {
-            self.derivatives_length()
-        } else {
-            self.design.totals_length()
+        Ok(match self.parse(question)? {
+            Request::Totals => self.design.totals_length(),
+            Request::Derivatives(_) => self.derivatives_length(),
+            Request::Screening(_, spreads) => self.design.exceptions_length() + spreads.len(),
         })
     }
 
     fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
+        let (complete, has_people) = (self.prepare(rows)?, rows.people().is_some());
+        // This comes first, because fewer parameters do not help a site that is below the minimum.
+        rules.check_all(&self.design.figures(rows, &complete), has_people)?;
+        rules.check_all(
+            &self.likelihood.figures(&SiteRows { design: &self.design, rows, complete: &complete })?,
+            has_people,
+        )
+    }
+
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
         let complete = self.prepare(rows)?;
-        self.design.check_site(rows, &complete, rules)?;
-        self.likelihood.check_site(&SiteRows { design: &self.design, rows, complete: &complete }, rules)
+        let responses =
+            self.likelihood.figures(&SiteRows { design: &self.design, rows, complete: &complete })?;
+        Ok([self.design.figures(rows, &complete), responses].concat())
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        rows.mask(self.design.complete_rows(rows).unwrap_or_default())
+    }
+
+    fn is_screening(&self, question: &Question) -> bool {
+        matches!(self.parse(question), Ok(Request::Screening(..)))
     }
 
     fn answer(
@@ -302,10 +352,19 @@ impl<L: Likelihood> Analysis for Regression<L> {
         rows: &Columns,
         cache: &mut Cache,
     ) -> Result<Vec<i64>, AnalysisError> {
-        let point = self.parse(question)?;
+        let request = self.parse(question)?;
         let prepared = cache.get_or_insert_with(|| PreparedRows(self.prepare(rows)));
         let complete = prepared.0.as_ref().map_err(Clone::clone)?;
-        let Some(point) = point else { return Ok(self.design.answer_totals(rows, complete)) };
+        let point = match request {
+            Request::Totals => return Ok(self.design.answer_totals(rows, complete)),
+            Request::Screening(point, spreads) => {
+                let exceptions = self.design.answer_exceptions(rows, complete, &point, self.min_count);
+                return Ok(
+                    [exceptions, self.design.answer_dominance(rows, complete, &point, &spreads)].concat()
+                );
+            }
+            Request::Derivatives(point) => point,
+        };
         let terms = self.design.terms.len();
         let mut sums =
             Derivatives { sums: vec![NarrowSum::ZERO; Derivatives::sums(terms)], terms, overflowed: false };
@@ -316,10 +375,19 @@ impl<L: Likelihood> Analysis for Regression<L> {
 
     fn step(&self, state: &State, sum: &[i64]) -> Result<Step, AnalysisError> {
         check_length(sum, self.answer_length(&state.question)?)?;
-        let Some(point) = self.parse(&state.question)? else { return self.first_step(sum) };
-        let progress: Progress = decode(&state.retained)?;
+        let (Request::Derivatives(point) | Request::Screening(point, _)) = self.parse(&state.question)?
+        else {
+            return self.first_step(sum);
+        };
+        let mut progress: Progress = decode(&state.retained)?;
         if !self.design.matches(&progress.totals) {
             return Err(AnalysisError::Message("the stored state belongs to another model".to_owned()));
+        }
+        if self.is_screening(&state.question) {
+            let mut reader = SumReader(sum);
+            self.design.read_exceptions(&mut reader, &point, &mut progress.totals, self.min_count)?;
+            self.design.read_dominance(&mut reader, &point, &mut progress.totals)?;
+            return Ok(ask(&Request::Derivatives(point), &progress));
         }
         self.newton_step(point, progress, sum)
     }

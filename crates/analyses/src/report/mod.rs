@@ -72,6 +72,12 @@ impl Report {
         }
     }
 
+    pub(crate) fn note_repeated_people(&mut self) {
+        let note = "Some people have several rows. Counts are of rows, and any intervals and tests treat the rows as \
+                    independent. The minimum for showing a figure counts people.";
+        self.notes.push(note.to_owned());
+    }
+
     pub(crate) fn note_unlisted_values(&mut self) {
         let note = "Some categorical values are not in the schema and count as missing. The schema omits values \
                     that are rare at every site. To include them, list them in [data.schema].";

@@ -69,7 +69,9 @@ fn survival(report: &Report) -> String {
         canvas.area(&band, colour(index), 0.16);
         canvas.line(&steps(&curve.points, |point| point.survival, &x, &y), colour(index), 2.0);
         canvas.text([16.0, row_y(index)], Anchor::Start, colour(index), &label(&curve.group));
-        for &(_, time, count) in at_risk.iter().filter(|entry| entry.0 == curve.group) {
+        for &(_, time, count) in
+            at_risk.iter().filter(|entry| entry.0 == curve.group && *entry.2 != Cell::Empty)
+        {
             let count = count.number().map_or_else(|| "*".to_owned(), |count| count.to_string());
             canvas.text([x.at(time), row_y(index)], Anchor::Middle, colour(index), &count);
         }

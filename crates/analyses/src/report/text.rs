@@ -130,7 +130,7 @@ fn display_table(table: &Table) -> DisplayTable {
     let mut names: Vec<&str> = table.columns.iter().map(String::as_str).collect();
     if table.name == "coefficients" {
         names.retain(|&name| name != "statistic" && !(has_ratio && matches!(name, "lower" | "upper")));
-        names.sort_by_key(|&name| name == "p_value");
+        names.sort_by_key(|&name| (name == "noise_share", name == "p_value"));
     }
     for name in names {
         if name.strip_suffix("upper").is_some_and(|stem| has(&format!("{stem}lower"))) {
@@ -139,6 +139,7 @@ fn display_table(table: &Table) -> DisplayTable {
         let upper = name.strip_suffix("lower").map(|stem| format!("{stem}upper")).filter(|upper| has(upper));
         let format: fn(f64) -> String = match name {
             "p_value" => |p| if p < 0.001 { "<0.001".to_owned() } else { format!("{p:.3}") },
+            "noise_share" => |share| format!("{:.0}%", 100.0 * share),
             "log_likelihood" | "aic" => |value| format!("{value:.2}"),
             "time" | "median" | "median_lower" | "threshold" | "budget" => compact,
             _ => significant,
@@ -214,6 +215,11 @@ fn summary_lines(summary: &Table, blocks: &[usize], group_count: usize) -> Vec<V
     } else {
         let sd = |row| format!("({})", show(summary.cell(row, "sd"), significant));
         lines.push(line(format!("{name}, mean (SD)"), first, &|row| pair(row, "mean", sd(row))));
+        if summary.columns.iter().any(|column| column == "mean_lower") {
+            let cell =
+                |row| interval(summary.cell(row, "mean_lower"), summary.cell(row, "mean_upper"), precise);
+            lines.push(line(format!("{name}, 95% CI of mean"), first, &cell));
+        }
         let format = |value: f64| {
             to_spread(value, spread).unwrap_or_else(|| compact(significant(value).parse().unwrap_or(value)))
         };

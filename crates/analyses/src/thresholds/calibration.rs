@@ -17,9 +17,9 @@ use super::{
     gate::{Gate, Gates, ScoredRows},
 };
 use crate::{
-    Analysis, AnalysisError, AnalysisKind, Cache, Columns, Limits, Question, ROW_BOUND, Report, SiteRules,
-    State, Step,
+    Analysis, AnalysisError, AnalysisKind, Cache, Columns, Limits, Question, ROW_BOUND, Report, State, Step,
     analysis::{check_length, decode},
+    disclosure::Figure,
     exact_sum::SumReader,
     report::{Cell, Table},
 };
@@ -151,8 +151,19 @@ impl Analysis for Calibration {
         Ok(self.words(self.parse(question)?.chosen.len()))
     }
 
-    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
-        rules.check_rows((self.gates.score(rows)?.entries.len() / self.gates.list.len()) as u64)
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
+        let is_used = rows.mask(self.gates.score(rows)?.used);
+        let used = rows.count(|row| is_used[row]);
+        if used.repeats() > 0 {
+            let problem = "the guarantee of `thresholds` needs independent rows, but people at this site have several: \
+                           use a table with one row for each person";
+            return Err(AnalysisError::Rows(problem.to_owned()));
+        }
+        Ok(vec![Figure::total("usable rows", used.people())])
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        rows.mask(self.gates.score(rows).unwrap_or_default().used)
     }
 
     fn answer(

@@ -47,6 +47,8 @@ pub(super) struct GateEntry {
 /// A site's rows at all gates.
 #[derive(Debug, Default)]
 pub(super) struct ScoredRows {
+    /// The indices of the rows that have every score and cost.
+    pub(super) used: Vec<usize>,
     /// One entry for each gate, for each complete row.
     pub(super) entries: Vec<GateEntry>,
     /// The complete rows in which the model got a missing value in place of an unlisted category.
@@ -174,6 +176,7 @@ impl Gates {
             if self.list.iter().any(|gate| score(gate).is_nan() || gate.relative_cost(rows, row).is_nan()) {
                 continue;
             }
+            scored.used.push(row);
             scored.unlisted +=
                 u64::from(mappings.iter().any(|input| rows.values()[input.column].is_unlisted(row)));
             for (gate, invalid) in self.list.iter().zip(&mut scored.invalid_costs) {

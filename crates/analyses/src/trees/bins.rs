@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     invalid,
-    problem::{Problem, RowSelection},
+    problem::{Problem, RowSelection, repeats},
     tree::saturate,
 };
 use crate::{AnalysisError, Columns};
@@ -61,6 +61,12 @@ pub(super) fn max_words(problem: &Problem) -> usize {
 impl SortedKeys {
     pub(super) fn new(problem: &Problem, rows: &Columns) -> Self {
         let RowSelection { training, .. } = problem.select_rows(rows);
+        // One row represents each person, so that the search never isolates a person's values.
+        let training: Vec<u32> = training
+            .iter()
+            .zip(repeats(rows, &training))
+            .filter_map(|(&row, is_repeat)| (!is_repeat).then_some(row))
+            .collect();
         let sort = |feature: usize| {
             let values = problem.feature_values(rows, feature);
             let mut keys = Vec::with_capacity(training.len());

@@ -16,10 +16,11 @@ use super::{
     tree::{Setup, Tree, saturate, validate_iteration},
 };
 use crate::{
-    Analysis, AnalysisError, Cache, ColumnKind, Columns, Limits, MAX_ANSWER_WORDS, Question, SiteRules,
-    State, Step,
+    Analysis, AnalysisError, Cache, ColumnKind, Columns, Limits, MAX_ANSWER_WORDS, Question, State, Step,
     analysis::{check_length, decode, encode},
-    exact_sum::NarrowSum,
+    disclosure::{Figure, Spread},
+    exact_sum::{NarrowSum, SumReader},
+    nearly_constant,
 };
 
 /// The words of a summed loss.
@@ -51,6 +52,12 @@ enum Request {
     Losses {
         head: Head,
     },
+    /// The spread of a numeric outcome, and the counts that detect a nearly constant one.
+    Spread {
+        mean: f64,
+    },
+    /// The number of people who dominate a numeric outcome.
+    Dominance(Spread),
 }
 
 /// What the coordinator retains between rounds.
@@ -94,7 +101,7 @@ impl Progress {
         let iterations = history.head.iterations;
         self.trained = self.trained.max(iterations);
         if problem.settings.early_stopping.is_some() && iterations > 0 {
-            let loss = problem.objective.metric(words, self.rows.validation, history.setup.scale);
+            let loss = problem.objective.metric(words, self.rows.validation.rows(), history.setup.scale);
             if self.best.is_none_or(|(_, best)| loss < best) {
                 self.best = Some((iterations, loss));
             }
@@ -120,8 +127,8 @@ impl Boosting {
             return Err(AnalysisError::setting("bins", problem));
         }
         let limits = Limits {
-            // Two rounds precede the bins, and two evaluate the last and the best model.
-            rounds: 2 + bins::ROUNDS + settings.count * settings.depth + 2,
+            // Four rounds precede the bins, and two evaluate the last and the best model.
+            rounds: 4 + bins::ROUNDS + settings.count * settings.depth + 2,
             answer_words: words.max(summary::answer_length(&problem)),
             question_bytes: problem.question_bytes(),
         };
@@ -136,7 +143,9 @@ impl Boosting {
         let length = match &request {
             Request::Mean if is_regression => summary::MEAN_WORDS,
             Request::Summary { centre } if centre.is_finite() => summary::answer_length(problem),
-            Request::Mean | Request::Summary { .. } => {
+            Request::Spread { .. } if is_regression => summary::SPREAD_WORDS,
+            Request::Dominance(_) if is_regression => 1,
+            Request::Mean | Request::Summary { .. } | Request::Spread { .. } | Request::Dominance(_) => {
                 return Err(invalid("the question does not fit the outcome"));
             }
             Request::Intervals(intervals) => intervals.answer_length(problem)?,
@@ -260,7 +269,11 @@ impl Boosting {
         let fit = Fit {
             rows: progress.rows,
             trained: progress.trained,
-            training_loss: problem.objective.metric(training, progress.rows.training, history.setup.scale),
+            training_loss: problem.objective.metric(
+                training,
+                progress.rows.training.rows(),
+                history.setup.scale,
+            ),
             validation_loss: progress.best.map(|(_, loss)| loss),
         };
         Ok(Step::Done(Box::new(report::build(problem, history, Some(&fit))?)))
@@ -278,7 +291,7 @@ fn open_nodes<'a>(
     for (&(output, index), words) in requested.iter().zip(histograms) {
         let histogram = Sums::parse_all(words);
         let Some(parent) = parents.next().filter(|_| index > 0) else {
-            open.push(OpenNode { output, index, rows: progress.rows.training as i64, histogram });
+            open.push(OpenNode { output, index, rows: progress.rows.training.word(), histogram });
             continue;
         };
         let sibling =
@@ -308,8 +321,17 @@ impl Analysis for Boosting {
         Ok(self.parse(question)?.1)
     }
 
-    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
-        rules.check_rows(self.problem.select_rows(rows).training.len() as u64)
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
+        let outcome = summary::outcomes(&self.problem, rows).figure(&self.problem.outcome.name);
+        Ok(vec![Figure::total("usable rows", outcome.people()), outcome])
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        rows.mask(self.problem.select_rows(rows).training.into_iter().map(|row| row as usize))
+    }
+
+    fn is_screening(&self, question: &Question) -> bool {
+        matches!(decode(&question.body), Ok(Request::Spread { .. } | Request::Dominance(_)))
     }
 
     fn answer(
@@ -323,6 +345,10 @@ impl Analysis for Boosting {
         Ok(match request {
             Request::Summary { centre } => summary::answer(problem, rows, centre),
             Request::Mean => summary::sum_outcomes(problem, rows),
+            Request::Spread { mean } => summary::spread(problem, rows, mean),
+            Request::Dominance(spread) => {
+                vec![summary::outcomes(problem, rows).series().dominant_people(spread) as i64]
+            }
             Request::Intervals(intervals) => {
                 cache.get_or_insert_with(|| SortedKeys::new(problem, rows)).answer(&intervals)
             }
@@ -351,10 +377,36 @@ impl Analysis for Boosting {
         let (request, length) = self.parse(question)?;
         check_length(sum, length)?;
         let mut progress: Progress = decode(&state.retained)?;
+        let min_count = problem.settings.min_count;
         match request {
             Request::Summary { centre } => self.after_summary(progress, centre, sum),
             Request::Mean => {
-                Ok(progress.ask(Question::new(&Request::Summary { centre: summary::mean(sum) })))
+                let (count, mean) = summary::mean(sum);
+                progress.rows.training = count;
+                let next = if min_count > 1 {
+                    Request::Spread { mean }
+                } else {
+                    Request::Summary { centre: saturate(mean) }
+                };
+                Ok(progress.ask(Question::new(&next)))
+            }
+            Request::Spread { mean } => {
+                let (mut reader, count) = (SumReader(sum), progress.rows.training);
+                let spread = Spread { count: count.rows(), mean, squares: reader.wide() };
+                if nearly_constant::read(&mut reader, mean, count.rows(), min_count).is_some() {
+                    return Err(AnalysisError::nearly_constant_outcome(
+                        &problem.outcome.name,
+                        min_count,
+                        count,
+                    ));
+                }
+                Ok(progress.ask(Question::new(&Request::Dominance(spread))))
+            }
+            Request::Dominance(_) if sum[0] > 0 => {
+                Err(AnalysisError::dominated_outcome(&problem.outcome.name))
+            }
+            Request::Dominance(spread) => {
+                Ok(progress.ask(Question::new(&Request::Summary { centre: saturate(spread.mean) })))
             }
             Request::Intervals(intervals) => {
                 let next = progress.intervals.refine(&intervals, &parse_counts(sum)?, problem);

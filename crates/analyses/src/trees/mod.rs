@@ -153,7 +153,7 @@ fn invalid(problem: &str) -> AnalysisError {
 }
 
 /// Mixes a value into a 64-bit hash with the SplitMix64 finaliser. It is not cryptographic.
-fn mix(hash: u64, value: u64) -> u64 {
+pub(crate) fn mix(hash: u64, value: u64) -> u64 {
     let mut x = (hash ^ value).wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

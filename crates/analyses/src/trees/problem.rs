@@ -27,6 +27,13 @@ pub(super) struct RowSelection {
     pub(super) validation: Vec<u32>,
 }
 
+/// Returns whether each of the `selected` rows is a repeat among them.
+pub(super) fn repeats(rows: &Columns, selected: &[u32]) -> Vec<bool> {
+    let is_selected = rows.mask(selected.iter().map(|&row| row as usize));
+    let repeats = rows.repeats(1, |row| is_selected[row].then_some(0));
+    selected.iter().map(|&row| repeats[row as usize]).collect()
+}
+
 impl Problem {
     pub(super) fn new(settings: &TreesSettings, context: &Context) -> Result<Self, AnalysisError> {
         let outcome_index = context.find("outcome", &settings.outcome)?;
@@ -94,11 +101,15 @@ impl Problem {
     /// Divides the rows that have an outcome into training and validation rows.
     ///
     /// A hash of the features decides, so a row's role does not depend on its site or its position. The outcome
-    /// is not hashed, because that would separate equal rows by their outcome and bias both sets.
+    /// is not hashed, because that would separate equal rows by their outcome and bias both sets. With a
+    /// person column, the person decides.
     pub(super) fn select_rows(&self, rows: &Columns) -> RowSelection {
         let outcome = self.outcome_values(rows);
         let limit = (self.validation_share() * u64::MAX as f64) as u64;
         let hash = |row: usize| {
+            if let Some(people) = rows.people() {
+                return mix(self.seed, people[row]);
+            }
             let values = self.feature_indices.iter().map(|&index| rows.values()[index].get(row));
             values.fold(self.seed, |hash, value| mix(hash, value.to_bits()))
         };

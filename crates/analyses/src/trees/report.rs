@@ -41,7 +41,10 @@ pub(super) fn build(
         return Ok(report);
     };
     let RowCounts { training, validation, left_out, .. } = fit.rows;
-    report.set_rows(training + validation, left_out, problem.settings.min_count);
+    [report.rows_used, report.rows_left_out] =
+        [training + validation, left_out].map(|count| count.cell(problem.settings.min_count));
+    let has_repeats = training.repeats() > 0;
+    let (training, validation) = (training.rows(), validation.rows());
     let metric = if problem.objective == Objective::SquaredError { "rmse" } else { "log_loss" };
     let mut losses = Table::new("fit", "Fit", &["split", "rows", metric]);
     losses.rows.push(vec!["training".into(), Cell::Count(training), fit.training_loss.into()]);
@@ -50,6 +53,9 @@ pub(super) fn build(
     );
     report.tables = vec![importance(problem, &trees), losses, size];
     report.notes = notes(problem, fit, history.head.iterations);
+    if has_repeats {
+        report.note_repeated_people();
+    }
     Ok(report)
 }
 
@@ -85,19 +91,24 @@ fn notes(problem: &Problem, fit: &Fit, kept: u32) -> Vec<String> {
         );
     } else {
         notes.push(format!("Early stopping kept the first {kept} of {} iterations.", fit.trained));
-        let expected = problem.validation_share() * (training + validation) as f64;
-        if (validation as f64 - expected).abs() > (0.25 * expected).max(4.0 * libm::sqrt(expected)) {
+        let expected = problem.validation_share() * (training + validation).rows() as f64;
+        if (validation.rows() as f64 - expected).abs() > (0.25 * expected).max(4.0 * libm::sqrt(expected)) {
             notes.push(
-                "The share of validation rows is far from `validation`, because rows with equal features are held \
+                "The share of validation rows is far from `validation`, because rows with equal features, or of one person, are held \
                  out together. The model has not seen those rows, so consider removing `early_stopping`."
                     .to_owned(),
             );
         }
     }
-    if unlisted > 0 {
+    if unlisted.rows() > 0 {
         let min_count = problem.settings.min_count;
-        let count =
-            if unlisted < min_count { format!("Fewer than {min_count}") } else { unlisted.to_string() };
+        let count = if !unlisted.is_small(min_count) {
+            unlisted.rows().to_string()
+        } else if fit.rows.training.repeats() > 0 {
+            "Some".to_owned()
+        } else {
+            format!("Fewer than {min_count}")
+        };
         notes.push(format!(
             "{count} training rows have a category that the schema does not list, which counts as a missing value. \
              List the values in `[data.schema]` to use them."

@@ -6,10 +6,10 @@ use super::{
     invalid,
     objective::GradientPair,
     partition::{BinColumns, Partition},
-    problem::Problem,
+    problem::{Problem, repeats},
     tree::{Setup, Tree, saturate},
 };
-use crate::{AnalysisError, Cache, Columns, Values, exact_sum::NarrowSum};
+use crate::{AnalysisError, Cache, Columns, Values, count::Count, exact_sum::NarrowSum};
 
 /// A site's state after the finished iterations of a question.
 #[derive(Debug)]
@@ -18,6 +18,8 @@ pub(super) struct Site {
     head: Head,
     training: RowSet,
     validation: RowSet,
+    /// Whether each training row is a repeat, at a site with a person column.
+    repeats: Option<Vec<bool>>,
     /// Built on first use, because private trees need no histograms.
     matrix: Option<BinMatrix>,
     /// The pairs of the training rows for each output.
@@ -113,6 +115,7 @@ impl Site {
             head: Head::default(),
             training: RowSet::new(problem, setup, rows, &selection.training),
             validation: RowSet::new(problem, setup, rows, &selection.validation),
+            repeats: rows.people().map(|_| repeats(rows, &selection.training)),
             matrix: None,
             pairs: vec![vec![[0; 2]; selection.training.len()]; setup.base.len()],
             pairs_head: None,
@@ -155,6 +158,14 @@ impl Site {
             words.resize(start + length, 0);
             let rows = self.training.partitions[output].rows(node);
             matrix.accumulate(rows, &self.pairs[output], &mut words[start..]);
+            let Some(repeats) = &self.repeats else { continue };
+            let mut first = start;
+            for (bins, count) in bins.iter().zip(counts) {
+                for &row in rows.iter().filter(|&&row| repeats[row as usize]) {
+                    words[first + usize::from(bins[row as usize]) * BIN_WORDS + 2] += Count::REPEAT;
+                }
+                first += count * BIN_WORDS;
+            }
         }
     }
 

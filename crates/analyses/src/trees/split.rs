@@ -11,7 +11,7 @@ use super::{
     problem::Problem,
     tree::{Condition, Node, Setup, Split, saturate},
 };
-use crate::AnalysisError;
+use crate::{AnalysisError, count::Count};
 
 /// The smallest gain of a split, as in XGBoost. It is scaled down for an outcome in small units.
 const MIN_GAIN: f64 = 1e-6;
@@ -23,10 +23,15 @@ const MAX_LISTED_LEVELS: usize = 64;
 pub(super) struct Sums {
     gradient: i64,
     hessian: i64,
+    /// The word of a [`Count`].
     pub(super) rows: i64,
 }
 
 impl Sums {
+    fn count(self) -> Count {
+        Count::from_word(self.rows)
+    }
+
     pub(super) fn parse_all(words: &[i64]) -> Vec<Self> {
         words
             .chunks_exact(BIN_WORDS)
@@ -97,7 +102,8 @@ impl<'a> SplitFinder<'a> {
     /// Returns the sums of a node, after checking that its histogram covers exactly `rows` rows.
     pub(super) fn total(&self, histogram: &[Sums], rows: i64) -> Result<Sums, AnalysisError> {
         let total = self.by_feature(histogram).next().map(Sums::total).unwrap_or_default();
-        let is_possible = |bin: &Sums| (0..=rows).contains(&bin.rows) && bin.hessian >= bin.rows;
+        let is_possible =
+            |bin: &Sums| (0..=rows).contains(&bin.rows) && bin.hessian >= bin.count().rows() as i64;
         let is_consistent = histogram.len() == self.bins()
             && total.rows == rows
             && histogram.iter().all(is_possible)
@@ -167,8 +173,9 @@ impl<'a> SplitFinder<'a> {
         if self.problem.levels(feature).is_none() {
             return vec![(1..bins.len()).rev().collect()];
         }
-        let min_count = self.problem.settings.min_count as i64;
-        let mut order: Vec<usize> = (0..bins.len()).filter(|&level| bins[level].rows >= min_count).collect();
+        let min_count = self.problem.settings.min_count;
+        let mut order: Vec<usize> =
+            (0..bins.len()).filter(|&level| bins[level].count().people() >= min_count).collect();
         order.sort_by(|&a, &b| self.weight(bins[a]).total_cmp(&self.weight(bins[b])));
         let reversed = order.iter().rev().copied().take(MAX_LISTED_LEVELS).collect();
         order.truncate(MAX_LISTED_LEVELS);
@@ -187,7 +194,7 @@ impl<'a> SplitFinder<'a> {
     ) -> Option<(f64, usize, bool, Sums)> {
         let settings = &self.problem.settings;
         let is_allowed = |child: Sums| {
-            child.rows >= settings.min_count as i64
+            child.count().people() >= settings.min_count
                 && child.hessian as f64 >= settings.min_child_weight * UNIT
         };
         let parent = self.score(total);
@@ -199,7 +206,11 @@ impl<'a> SplitFinder<'a> {
                 let gain = self.score(left) + self.score(right) - parent;
                 if gain > to_beat && is_allowed(left) && is_allowed(right) {
                     // Without missing values in training, later ones follow the majority.
-                    let missing_left = if missing.rows == 0 { left.rows >= right.rows } else { missing_left };
+                    let missing_left = if missing.rows == 0 {
+                        left.count().rows() >= right.count().rows()
+                    } else {
+                        missing_left
+                    };
                     best = Some((gain, length, missing_left, right));
                     to_beat = gain;
                 }

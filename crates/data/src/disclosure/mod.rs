@@ -1,6 +1,6 @@
 //! Statistical disclosure control for the descriptions that a site sends when a schema is negotiated.
 //!
-//! `rules` decides which sums may leave the site. `history` prevents the difference between two descriptions
+//! `thresholds` decides which sums may leave the site. `history` prevents the difference between two descriptions
 //! from revealing a record. These thresholds stop a single cell from being read off, but they are not
 //! differential privacy. A simulation applies them only if each site has its own table.
 
@@ -8,9 +8,9 @@ mod history;
 mod rows;
 mod thresholds;
 
-pub use history::DescriptionHistory;
+pub use history::{DataDescription, DescriptionHistory};
 pub use rows::RowFingerprint;
-pub(crate) use thresholds::{Histogram, disclosable_moments, hash as hash_bytes};
+pub(crate) use thresholds::{Histogram, ReportBasis, ReportRule, hash as hash_bytes};
 
 use crate::{
     DataError, DataSource, Split,
@@ -30,9 +30,9 @@ use spec::{
 #[derive(Debug)]
 pub(crate) struct Disclosure {
     pub(crate) site: SiteDescription,
-    /// Value histograms. A table has one per input column and a last one for the label. Images have one, and
+    /// A table has one basis per input column and a last one for the label. Images have one, and
     /// text has none.
-    pub(crate) histograms: Vec<Histogram>,
+    pub(crate) bases: Vec<ReportBasis>,
     /// Notes that tell the data owner what was withheld.
     pub(crate) notes: Vec<String>,
 }
@@ -40,24 +40,27 @@ pub(crate) struct Disclosure {
 impl Disclosure {
     /// Wraps a description that needs no filtering, because it has no sums or does not leave the site.
     pub(crate) fn unfiltered(site: SiteDescription) -> Self {
-        Self { site, histograms: Vec::new(), notes: Vec::new() }
+        Self { site, bases: Vec::new(), notes: Vec::new() }
     }
 
     /// Wraps the description of an image set. Fails if there are so few distinct images that the sums could
     /// reveal them.
-    pub(crate) fn from_images(site: ImageDescription, pixels: &[u8]) -> Result<Self, DataError> {
+    pub(crate) fn from_images(
+        site: ImageDescription,
+        pixels: &[u8],
+        minimum: u64,
+    ) -> Result<Self, DataError> {
         let length = site.images.channels * site.images.height * site.images.width;
         let hashes: Vec<u64> = pixels.par_chunks(length.max(1)).map(thresholds::hash).collect();
-        if !thresholds::is_varied(hashes.iter().copied()) {
-            let value = format!(
-                "a set of images of which fewer than {MIN_REPORTED_ROWS} differ from the most common one"
-            );
+        if !(ReportRule { minimum, people: None }).is_varied(&hashes) {
+            let value =
+                format!("a set of images of which fewer than {minimum} differ from the most common one");
             let expected =
                 "more images, or `[data.schema]` in the run file: their sums would reveal single images";
             return Err(DataError::Config { key: "path", value, expected: expected.to_owned() });
         }
         Ok(Self {
-            histograms: vec![Histogram::new(hashes)],
+            bases: vec![ReportBasis { rows: Histogram::new(hashes), ..ReportBasis::default() }],
             ..Self::unfiltered(SiteDescription::Images(site))
         })
     }
@@ -72,25 +75,32 @@ pub fn describe_site(
     run: &DataSpec,
     site: &str,
 ) -> Result<(Vec<SiteDescription>, Vec<String>), DataError> {
-    let disclosures = disclose(source, run, site)?;
+    let disclosures = disclose(source, run, site, MIN_REPORTED_ROWS)?;
     let notes = disclosures.iter().flat_map(|disclosure| disclosure.notes.clone()).collect();
     Ok((disclosures.into_iter().map(|disclosure| disclosure.site).collect(), notes))
 }
 
-fn disclose(source: &DataSource, run: &DataSpec, site: &str) -> Result<Vec<Disclosure>, DataError> {
-    if let Some(images) = disclose_images(source, run, site)? {
+fn disclose(
+    source: &DataSource,
+    run: &DataSpec,
+    site: &str,
+    minimum: u64,
+) -> Result<Vec<Disclosure>, DataError> {
+    if let Some(images) = disclose_images(source, run, site, minimum)? {
         return Ok(vec![images]);
     }
     let table = match source.as_table() {
-        DataSource::Leaf { path } => return Ok(vec![LeafDataset::read(&path)?.disclose(run, site)?]),
+        DataSource::Leaf { path } => {
+            return Ok(vec![LeafDataset::read(&path)?.disclose(run, site, minimum)?]);
+        }
         DataSource::Text { path, encoding, .. } => {
-            let text = TextCorpus::read_all(&path, encoding.as_deref())?.describe(site);
+            let text = TextCorpus::read_all(&path, encoding.as_deref())?.describe(site, minimum);
             return Ok(vec![Disclosure::unfiltered(SiteDescription::Text(text))]);
         }
         DataSource::Table(table) => table.for_run(run),
         _ => return Ok(Vec::new()),
     };
-    let mut disclosures = SourceTables::open(&table, None)?.disclose()?;
+    let mut disclosures = SourceTables::open(&table, None)?.disclose(minimum)?;
     let is_one = disclosures.len() == 1;
     for disclosure in &mut disclosures {
         if let SiteDescription::Table(table) = &mut disclosure.site {
@@ -106,15 +116,17 @@ pub(crate) fn disclose_images(
     source: &DataSource,
     run: &DataSpec,
     site: &str,
+    minimum: u64,
 ) -> Result<Option<Disclosure>, DataError> {
     let Some(reader) = source.named_images(run, ReadPurpose::Split) else { return Ok(None) };
     let train = images::load(&*reader, NO_OVERRIDES, Split::Train)?;
     let InputStore::Pixels { shape, bytes } = &train.parts().store else { return Ok(None) };
     let mut images = reader.image_schema(train.normalisation())?;
     let classes = std::mem::take(&mut images.classes).into_iter().zip(train.class_histogram());
-    let (common, rare): (Vec<_>, Vec<_>) = classes.partition(|(_, count)| *count as u64 >= MIN_REPORTED_ROWS);
+    let rule = ReportRule { minimum, people: None };
+    let (common, rare): (Vec<_>, Vec<_>) = classes.partition(|(_, count)| rule.allows(*count as u64));
     if common.is_empty() {
-        let value = format!("a set without a class of at least {MIN_REPORTED_ROWS} training images");
+        let value = format!("a set without a class of at least {minimum} training images");
         let expected = "more images, or `[data.schema]` in the run file: rare classes are not reported";
         return Err(DataError::Config { key: "path", value, expected: expected.to_owned() });
     }
@@ -122,7 +134,7 @@ pub(crate) fn disclose_images(
     let (sums, squares) = images::channel_sums(*shape, bytes).into_iter().unzip();
     let site = ImageDescription { site: site.to_owned(), images, count: train.len() as u64, sums, squares };
     let notes = rare_classes_note(rare.iter().map(|(class, _)| class)).into_iter().collect();
-    Ok(Some(Disclosure { notes, ..Disclosure::from_images(site, bytes)? }))
+    Ok(Some(Disclosure { notes, ..Disclosure::from_images(site, bytes, minimum)? }))
 }
 
 /// Returns a warning for the data owner that lists the withheld classes, if there are any.

@@ -13,7 +13,8 @@ pub struct RowFingerprint {
 }
 
 impl RowFingerprint {
-    pub(crate) fn new(hashes: impl Iterator<Item = u64>) -> Self {
+    /// Summarises records, given a hash of each.
+    pub fn from_hashes(hashes: impl Iterator<Item = u64>) -> Self {
         let mut sum = 0_u64;
         let rows = Histogram::new(hashes.inspect(|hash| sum = sum.wrapping_add(*hash)));
         Self { rows, sum }
@@ -21,7 +22,17 @@ impl RowFingerprint {
 
     /// Returns whether the tables differ, but possibly in fewer than `minimum` rows.
     pub fn differs_slightly(&self, other: &Self, minimum: u64) -> bool {
-        self != other && self.rows.changed_records(&other.rows).max(1) < minimum
+        (1..minimum).contains(&self.changed_records(other))
+    }
+
+    /// Returns a lower bound on the number of records that were added, removed or edited.
+    pub fn changed_records(&self, other: &Self) -> u64 {
+        self.rows.changed_records(&other.rows).max((self != other).into())
+    }
+
+    /// Returns whether the records have so many distinct values that changes rarely cancel out.
+    pub fn is_varied(&self) -> bool {
+        self.rows.is_varied()
     }
 }
 
@@ -31,10 +42,11 @@ mod tests {
 
     #[test]
     fn only_a_change_of_fewer_rows_than_the_minimum_is_slight() {
-        let before = RowFingerprint::new(0..1000);
-        let is_slight = |rows: std::ops::Range<u64>| RowFingerprint::new(rows).differs_slightly(&before, 5);
+        let before = RowFingerprint::from_hashes(0..1000);
+        let is_slight =
+            |rows: std::ops::Range<u64>| RowFingerprint::from_hashes(rows).differs_slightly(&before, 5);
         assert!(!is_slight(0..1000) && !is_slight(0..1005) && !is_slight(5..1000));
         assert!(is_slight(0..1001) && is_slight(0..1004) && is_slight(4..1000) && is_slight(1..1001));
-        assert!(!RowFingerprint::new(1..1001).differs_slightly(&before, 1));
+        assert!(!RowFingerprint::from_hashes(1..1001).differs_slightly(&before, 1));
     }
 }

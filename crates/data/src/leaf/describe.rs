@@ -2,8 +2,8 @@
 
 use rayon::prelude::*;
 use spec::schema::{
-    COLUMNS_MAX, ColumnSummary, ImageDescription, ImageFit, ImageSchema, MIN_REPORTED_ROWS, Moments,
-    ReportedColumn, SiteDescription, TableDescription, TextDescription,
+    COLUMNS_MAX, ColumnSummary, ImageDescription, ImageFit, ImageSchema, Moments, ReportedColumn,
+    SiteDescription, TableDescription, TextDescription,
 };
 use spec::{DataSpec, PredictionTarget};
 
@@ -11,7 +11,7 @@ use super::{ANSWER, CLASSES, LeafDataset, StoredInputs};
 use crate::DataError;
 use crate::alphabet::CharacterCounts;
 use crate::augment::ImageShape;
-use crate::disclosure::{Disclosure, Histogram, disclosable_moments};
+use crate::disclosure::{Disclosure, ReportBasis, ReportRule};
 use crate::image_decoding::{DecodeFormat, DecodedImages};
 use crate::images::channel_sums;
 
@@ -27,25 +27,28 @@ impl LeafDataset {
 
     /// Describes the training examples for other machines, with disclosure control. Every integer up to the
     /// largest label is reported as a class, even if it has few examples.
-    pub(crate) fn disclose(&self, run: &DataSpec, site: &str) -> Result<Disclosure, DataError> {
-        match (self.describe(run, site)?, &self.train.inputs) {
+    pub(crate) fn disclose(&self, run: &DataSpec, site: &str, minimum: u64) -> Result<Disclosure, DataError> {
+        let rule = ReportRule { minimum, people: None };
+        match (self.describe(run, site, minimum)?, &self.train.inputs) {
             (SiteDescription::Images(images), StoredInputs::Pixels(pixels)) => {
-                Disclosure::from_images(images, pixels)
+                Disclosure::from_images(images, pixels, minimum)
             }
             (SiteDescription::Images(images), StoredInputs::Pictures(pictures)) => {
-                Disclosure::from_images(images, &pictures.decode_cached(&self.file, run)?.1.pixels)
+                Disclosure::from_images(images, &pictures.decode_cached(&self.file, run)?.1.pixels, minimum)
             }
             (SiteDescription::Table(mut table), inputs) => {
                 let numbers = inputs.numbers();
                 let input = |(at, column): (usize, &mut ReportedColumn)| {
-                    filter_sums(column, || {
-                        numbers.iter().skip(at).step_by(self.length).map(|x| f64::from(*x))
-                    })
+                    filter_sums(
+                        column,
+                        numbers.iter().skip(at).step_by(self.length).map(|x| f64::from(*x)),
+                        rule,
+                    )
                 };
-                let mut histograms: Vec<Histogram> =
+                let mut bases: Vec<ReportBasis> =
                     table.columns.par_iter_mut().enumerate().map(input).collect();
-                histograms.push(filter_sums(&mut table.label, || self.train.answers.iter().copied()));
-                Ok(Disclosure { histograms, ..Disclosure::unfiltered(SiteDescription::Table(table)) })
+                bases.push(filter_sums(&mut table.label, self.train.answers.iter().copied(), rule));
+                Ok(Disclosure { bases, ..Disclosure::unfiltered(SiteDescription::Table(table)) })
             }
             (site, _) => Ok(Disclosure::unfiltered(site)),
         }
@@ -53,13 +56,21 @@ impl LeafDataset {
 
     /// Describes the training examples for local use. Integer targets are classes unless the run specifies
     /// regression.
-    pub(super) fn describe(&self, run: &DataSpec, site: &str) -> Result<SiteDescription, DataError> {
+    pub(super) fn describe(
+        &self,
+        run: &DataSpec,
+        site: &str,
+        minimum: u64,
+    ) -> Result<SiteDescription, DataError> {
         let count = self.train.of.len() as u64;
         let site = site.to_owned();
-        if count < MIN_REPORTED_ROWS {
-            let expected =
-                format!("at least {MIN_REPORTED_ROWS}: a sum over fewer could reveal single examples");
-            return Err(DataError::Config { key: "path", value: format!("{count} examples"), expected });
+        if count < minimum {
+            let expected = format!("at least {minimum}: a sum over fewer could reveal single examples");
+            return Err(DataError::Config {
+                key: "path",
+                value: "a set of too few examples".to_owned(),
+                expected,
+            });
         }
         let classes = self.classes().filter(|_| run.predicts != Some(PredictionTarget::Number));
         let is_image = classes.is_some() && self.train.inputs.has_shades();
@@ -76,7 +87,7 @@ impl LeafDataset {
         Ok(match (&self.train.inputs, classes) {
             (StoredInputs::Texts(texts), _) => SiteDescription::Text(TextDescription {
                 site,
-                characters: CharacterCounts::from_text(texts).frequent(),
+                characters: CharacterCounts::from_text(texts).frequent(minimum),
             }),
             (StoredInputs::Pixels(bytes), Some(classes)) if is_image => {
                 let frame = DecodeFormat { shape: self.shape(), fit: ImageFit::default(), bits: 8 };
@@ -111,12 +122,17 @@ impl LeafDataset {
     }
 }
 
-/// Withholds a column's sums if they could reveal a value, and returns its histogram.
-fn filter_sums<I: Iterator<Item = f64>>(column: &mut ReportedColumn, values: impl Fn() -> I) -> Histogram {
+/// Withholds a column's sums if they could reveal a value.
+fn filter_sums(
+    column: &mut ReportedColumn,
+    values: impl Iterator<Item = f64>,
+    rule: ReportRule<'_>,
+) -> ReportBasis {
+    let (sums, basis) = rule.sums(values);
     if let ColumnSummary::Number { moments, .. } = &mut column.told {
-        *moments = disclosable_moments(&values);
+        *moments = sums;
     }
-    Histogram::from_numbers(values())
+    basis
 }
 
 /// Builds the description of a site's images.

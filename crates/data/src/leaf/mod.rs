@@ -392,7 +392,7 @@ impl LeafDataset {
 
     /// Derives a schema from the training examples.
     pub(crate) fn schema(&self, run: &DataSpec, path: &Path) -> Result<Schema, DataError> {
-        let agreed = negotiate_schema(vec![self.describe(run, "")?]);
+        let agreed = negotiate_schema(vec![self.describe(run, "", spec::schema::MIN_REPORTED_ROWS)?]);
         let NegotiatedSchema { schema, .. } = agreed
             .map_err(|faults| DataError::malformed(path, faults.to_string(), "examples to learn from"))?;
         Ok(schema)

@@ -22,7 +22,7 @@ use std::{cmp::Reverse, collections::BinaryHeap};
 
 use super::dataset::Dataset;
 use super::random::{Rng, shuffle, stream};
-use super::{ClientKeys, DataError};
+use super::{ClientKeys, DataError, group_by_person};
 
 /// The assignment of a data set's examples to clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,12 +72,46 @@ pub fn partition(
 /// Partitions `dataset` among `clients`.
 ///
 /// The same arguments give the same result on every machine. Only Dirichlet *with* replacement and a
-/// partition file can assign an example more than once.
+/// partition file can assign an example more than once. With a `person` column, the random partitions assign
+/// whole people, and a person's first row determines their class.
 ///
 /// # Errors
 /// If a client would be empty, a parameter is out of range, or the data lacks the labels or keys that the
 /// partition needs.
 pub fn partition_with_names(
+    dataset: &Dataset,
+    spec: &PartitionSpec,
+    clients: usize,
+    seed: u64,
+) -> Result<ClientPartition, DataError> {
+    let is_random = !matches!(spec, PartitionSpec::Natural {} | PartitionSpec::File { .. });
+    let Some(people) = dataset.people() else { return partition_examples(dataset, spec, clients, seed) };
+    let job = PartitionRequest { dataset, clients, kind: name(spec) };
+    if !is_random {
+        let division = partition_examples(dataset, spec, clients, seed)?;
+        // A natural client is a fact about the data, and the table's summary already warns about shared people.
+        if let PartitionSpec::File { .. } = spec {
+            let assigned: u64 = division.parts.iter().map(|part| dataset.subset(part).count_people()).sum();
+            let is_whole = assigned == dataset.subset(&division.parts.concat()).count_people();
+            job.require(
+                is_whole,
+                "the file assigns one person's rows to several clients; keep them together",
+            )?;
+        }
+        return Ok(division);
+    }
+    let groups = group_by_person(&people);
+    job.require(groups.len() >= clients, "every client needs at least one person")?;
+    let first_rows: Vec<usize> = groups.iter().map(|rows| rows[0]).collect();
+    let mut division = partition_examples(&dataset.subset(&first_rows), spec, clients, seed)?;
+    for part in &mut division.parts {
+        *part = part.iter().flat_map(|person| &groups[*person]).copied().collect();
+        part.sort_unstable();
+    }
+    Ok(division)
+}
+
+fn partition_examples(
     dataset: &Dataset,
     spec: &PartitionSpec,
     clients: usize,

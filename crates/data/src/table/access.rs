@@ -1,31 +1,31 @@
-//! Checks a run's schema against the columns that the data owner allows with `leave_out`, `use`, `label` and
-//! `key`.
+//! Checks a run's schema against the columns that the data owner allows with `leave_out`, `use`, `label`,
+//! `key` and `person`.
 //!
 //! [`check_names`] needs no file, so a worker can decline a run at admission. [`check_header`] repeats the
 //! check when the table is loaded. It also resolves what needs the header: which of two similar names is
-//! meant, and which column is the default label.
+//! meant.
 
-use super::{TableOptions, TableReadError, converted::is_element_of, header::TableHeader};
+use super::{TableOptions, TableReadError, header::TableHeader, people};
 use spec::schema::{TableSchema, normalise_name};
 
 /// Refuses a schema that names an excluded column.
 pub(crate) fn check_names(keys: &TableOptions, schema: &TableSchema) -> Result<(), TableReadError> {
     let is_named =
         |key: Option<&String>, name: &str| key.is_some_and(|key| normalise_name(key) == normalise_name(name));
-    let is_used = |name: &str| {
-        keys.only.iter().any(|used| normalise_name(used) == normalise_name(name) || is_element_of(name, used))
-    };
     for column in &schema.columns {
         let local = keys.local_name(&column.name);
         let reasons = [
+            ("person", keys.is_person(local)),
             ("leave_out", keys.leaves_out(local)),
-            ("use", !keys.only.is_empty() && !is_used(local)),
+            ("use", !keys.uses(local)),
             ("key", is_named(keys.key.as_ref(), local)),
             ("label", is_named(keys.label.as_ref(), local)),
         ];
         refuse_first(&reasons, &column.name, INPUT)?;
     }
     let local = keys.local_name(&schema.label.name);
+    let is_person = keys.is_person(local) || keys.label.as_ref().is_some_and(|label| keys.is_person(label));
+    refuse_first(&[("person", is_person)], &schema.label.name, LABEL)?;
     if is_named(keys.label.as_ref(), local) {
         return Ok(());
     }
@@ -33,18 +33,17 @@ pub(crate) fn check_names(keys: &TableOptions, schema: &TableSchema) -> Result<(
     let reasons = [
         ("leave_out", keys.leaves_out(local)),
         ("key", is_named(keys.key.as_ref(), local)),
-        ("label", keys.label.is_some() && is_used(local)),
+        ("label", keys.label.is_some() && !keys.only.is_empty() && keys.uses(local)),
+        ("use", keys.label.is_none() && !keys.uses(local)),
     ];
     refuse_first(&reasons, &schema.label.name, LABEL)
 }
 
-/// Rejects a schema that resolves to an excluded column of this table. `default_label` returns the label
-/// column to use if the owner configured none.
+/// Rejects a schema that resolves to an excluded column of this table.
 pub(super) fn check_header(
     header: TableHeader<'_>,
     keys: &TableOptions,
     schema: &TableSchema,
-    default_label: impl FnOnce() -> Result<usize, TableReadError>,
 ) -> Result<(), TableReadError> {
     check_names(keys, schema)?;
     let used: Vec<usize> = keys.only.iter().flat_map(|name| header.find_all(name)).collect();
@@ -57,16 +56,17 @@ pub(super) fn check_header(
         let local = keys.local_name(&schema.label.name);
         ("label", normalise_name(local) != normalise_name(owners) && header.find(local).is_some())
     } else {
-        ("use", is_unused(label) && default_label()? != label)
+        ("use", is_unused(label))
     };
     refuse_first(&[reason], &schema.label.name, LABEL)
 }
 
-/// Refuses a misspelled name in `leave_out`, which would leave the intended column unprotected.
+/// Refuses a misspelled name in `leave_out` or `person`, which would leave the intended column unprotected.
 pub(super) fn check_left_out_exist(
     header: TableHeader<'_>,
     keys: &TableOptions,
 ) -> Result<(), TableReadError> {
+    people::locate(header, keys)?;
     keys.leave_out.iter().try_for_each(|name| header.require("leave_out", name).map(drop))
 }
 
@@ -77,9 +77,10 @@ const LABEL: &str = "the label";
 /// is not already in the run file.
 fn refuse_first(reasons: &[(&'static str, bool)], column: &str, role: &str) -> Result<(), TableReadError> {
     let Some((key, _)) = reasons.iter().find(|(_, excludes)| *excludes) else { return Ok(()) };
+    let remedy = if (*key, role) == ("use", LABEL) { " to set `label`" } else { "" };
     let text = format!(
         "the run uses column `{}` as {role}, which this site's `{key}` does not allow: change `[data.schema]` in the \
-         run file, or ask the site's owner",
+         run file, or ask the site's owner{remedy}",
         column.escape_debug()
     );
     Err(TableReadError::new(key, text.clone()).with_public_message(text))

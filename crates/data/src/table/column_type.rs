@@ -70,6 +70,7 @@ impl<'a> ColumnInference<'a> {
         let values: Vec<Word<'a>> = self.words().filter(is_value).collect();
         match self.configured {
             Some(ColumnType::Text) => return Ok(left_out("text, as set in `types`")),
+            Some(ColumnType::Person) => return Ok(left_out("identifies the person")),
             _ if numbers == 0 && values.is_empty() => {
                 let words = vec![f64::NAN; self.raw().words.len() + 1];
                 return Ok(InferenceResult::Kept(InferredType::Empty, CellMapping { words, codes: None }));

@@ -5,27 +5,28 @@
 
 use super::{
     ParsedTable, SourceTables, TableOptions, TableReadError, TableSource, access,
-    converted::is_element_of,
     encode::CellReader,
     header::TableHeader,
     inference, label,
     listing::locate,
     packed::word_id,
+    people::{self, PersonReader},
     records::RecordTable,
     request::ReadRequest,
     schema_mapping::{CategoryIndices, column_values},
 };
 use crate::{
-    DataError, DataSource,
+    DataError, DataSource, bound_contributions,
     dataset::KeyColumn,
-    disclosure::{Disclosure, RowFingerprint, hash_bytes},
+    disclosure::{Disclosure, ReportRule, RowFingerprint, hash_bytes},
 };
 use algorithms::seed::mix;
 use rayon::prelude::*;
 use spec::{
     ColumnRequest, ColumnSelection,
     schema::{
-        Column, ColumnKind, SiteDescription, TableDescription, TableSchema, normalise_name, placeholder_label,
+        Column, ColumnKind, MIN_REPORTED_ROWS, SiteDescription, TableDescription, TableSchema,
+        normalise_name, placeholder_label,
     },
 };
 use std::{
@@ -55,28 +56,53 @@ impl TableColumns {
     }
 
     /// Reads columns for an analysis with differential privacy. No cell affects whether reading succeeds, or the values
-    /// of another row. A cell that cannot be read is missing.
+    /// of another row. A cell that cannot be read is missing. With a `person` column, one row of each person is kept.
     ///
     /// # Errors
     /// Fails if the source is not a table, or if its configuration or a header does not fit `columns`.
     pub fn read_tolerant(source: &DataSource, columns: &[Column]) -> Result<Self, DataError> {
+        Ok(Self::read_bounded(source, columns, 1)?.0)
+    }
+
+    /// Like [`Self::read_tolerant`], but keeps up to `rows_per_person` rows of each person. Rows without an identifier are
+    /// left out, and count as unmatched cells of the `person` column. Also returns the number of people.
+    ///
+    /// # Errors
+    /// Those of [`Self::read_tolerant`].
+    pub fn read_bounded(
+        source: &DataSource,
+        columns: &[Column],
+        rows_per_person: u32,
+    ) -> Result<(Self, u64), DataError> {
+        let mut people = Vec::new();
         let source = table_source(source)?;
         let mut read = Self::new(columns.len());
         let schema =
             columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() });
         for files in locate(&source, &source.path, false)? {
             let table = RecordTable::open(&files, ReadRequest::tolerant(&source.keys, schema.as_ref()))?;
-            read.add_records(&table, columns, &source.keys).map_err(DataError::table(&files.path))?;
+            people.extend(
+                read.add_records(&table, columns, &source.keys).map_err(DataError::table(&files.path))?,
+            );
         }
-        Ok(read)
+        if source.keys.person_column().is_some() {
+            if people.is_empty() {
+                return Err(DataError::table(&source.path)(people::no_identifiers()));
+            }
+            bound_contributions(&mut read.values, &people, rows_per_person);
+            return Ok((read, crate::people::distinct(people).len() as u64));
+        }
+        let rows = read.values.first().map_or(0, Vec::len);
+        Ok((read, rows as u64))
     }
 
+    /// Appends a table's rows, and returns their people if it has a `person` column.
     fn add_records(
         &mut self,
         table: &RecordTable,
         columns: &[Column],
         keys: &TableOptions,
-    ) -> Result<(), TableReadError> {
+    ) -> Result<Vec<u64>, TableReadError> {
         let header = TableHeader(&table.names);
         let label = keys
             .label
@@ -94,7 +120,16 @@ impl TableColumns {
             };
             bound.push((column, index, categories, 0));
         }
+        let person_reader = PersonReader::new(table, keys)?.zip(keys.person_column());
+        let mut people = Vec::new();
         for record in table.records() {
+            if let Some((reader, name)) = &person_reader {
+                let Some(person) = reader.read(&record) else {
+                    *self.unmatched.entry((*name).to_owned()).or_default() += 1;
+                    continue;
+                };
+                people.push(person);
+            }
             let is_shifted = record.exceeds(table.names.len());
             for ((column, index, categories, unmatched), values) in bound.iter_mut().zip(&mut self.values) {
                 let value = cells.unscaled(&column.kind, categories.as_ref(), record.cell(*index));
@@ -106,7 +141,7 @@ impl TableColumns {
         for (column, _, _, unmatched) in bound {
             self.count_unmatched(column, unmatched);
         }
-        Ok(())
+        Ok(people)
     }
 }
 
@@ -140,8 +175,7 @@ impl AnalysisTables {
         let keys = table_source(source)?.keys;
         for name in names {
             let local = keys.local_name(name);
-            // Without a configured `label`, only the header shows whether a column outside `use` is the label.
-            let is_label = keys.label.as_ref().is_none_or(|label| is_same(label, local));
+            let is_label = keys.label.as_ref().is_some_and(|label| is_same(label, local));
             refuse_excluded(&keys, local, is_label, name).map_err(DataError::Excluded)?;
         }
         Ok(())
@@ -153,7 +187,11 @@ impl AnalysisTables {
     /// # Errors
     /// Fails if a named column is absent, excluded or unusable.
     pub fn describe(&self, selection: &ColumnSelection) -> Result<Vec<SiteDescription>, DataError> {
-        Ok(self.disclose(selection, None)?.into_iter().map(|disclosure| disclosure.site).collect())
+        Ok(self
+            .disclose(selection, None, MIN_REPORTED_ROWS)?
+            .into_iter()
+            .map(|disclosure| disclosure.site)
+            .collect())
     }
 
     /// Describes the tables as those of the worker `site`, or else each under its own name.
@@ -161,6 +199,7 @@ impl AnalysisTables {
         &self,
         selection: &ColumnSelection,
         site: Option<&str>,
+        minimum: u64,
     ) -> Result<Vec<Disclosure>, DataError> {
         let disclose = |(path, name, sheet): &(PathBuf, String, ParsedTable)| {
             let site = match site {
@@ -168,14 +207,27 @@ impl AnalysisTables {
                 Some(site) if self.tables.len() == 1 => site.to_owned(),
                 Some(site) => format!("{site}/{name}"),
             };
-            disclose_table(sheet, &self.keys, selection, site).map_err(DataError::table(path))
+            disclose_table(sheet, &self.keys, selection, site, minimum).map_err(DataError::table(path))
         };
         self.tables.iter().map(disclose).collect()
     }
 
     /// Summarises all cells of all rows, independently of any schema and of the order of rows.
     pub fn fingerprint(&self) -> RowFingerprint {
-        RowFingerprint::new(self.tables.iter().flat_map(|(_, _, sheet)| row_hashes(sheet)))
+        RowFingerprint::from_hashes(self.tables.iter().flat_map(|(_, _, sheet)| row_hashes(sheet)))
+    }
+
+    /// Returns a hash of each row's person, in the row order of [`Self::into_columns`], or `None` without a `person`
+    /// column. A person has the same hash in every export. The hashes must stay at the site.
+    ///
+    /// # Errors
+    /// Fails if a table lacks the column, or if a row has no identifier.
+    pub fn people(&self) -> Result<Option<Vec<u64>>, DataError> {
+        let mut all = Vec::new();
+        for (path, _, sheet) in &self.tables {
+            all.extend(people::read(sheet, &self.keys).map_err(DataError::table(path))?.unwrap_or_default());
+        }
+        Ok(self.keys.person_column().map(|_| all))
     }
 
     /// Returns each row's site: the value of the `key` column, or else the name of its table.
@@ -236,18 +288,19 @@ fn refuse_excluded(
     is_label: bool,
     shown: &str,
 ) -> Result<(), TableReadError> {
-    let is_used = keys.only.is_empty()
-        || is_label
-        || keys.only.iter().any(|used| is_same(used, local) || is_element_of(local, used));
+    // A guessed label must not widen `use`.
+    let is_used = keys.uses(local) || is_label && keys.label.is_some();
     let reasons = [
+        ("person", keys.is_person(local)),
         ("leave_out", keys.leaves_out(local)),
         ("use", !is_used),
         ("key", keys.key.as_ref().is_some_and(|key| is_same(key, local))),
     ];
     let Some((key, _)) = reasons.into_iter().find(|(_, excludes)| *excludes) else { return Ok(()) };
+    let remedy = if key == "use" && keys.label.is_none() { " to add it to `use` or set `label`" } else { "" };
     let text = format!(
         "the analysis uses column `{}`, which this site's `{key}` does not allow: change the run file, or ask the \
-         site's owner",
+         site's owner{remedy}",
         shown.escape_debug()
     );
     Err(TableReadError::new(key, text.clone()).with_public_message(text))
@@ -270,6 +323,7 @@ fn disclose_table(
     keys: &TableOptions,
     selection: &ColumnSelection,
     site: String,
+    minimum: u64,
 ) -> Result<Disclosure, TableReadError> {
     let header = sheet.header();
     let label = label::find(sheet, keys).ok();
@@ -293,15 +347,17 @@ fn disclose_table(
             }
         }
     }
+    let people = people::read(sheet, keys)?;
+    let rule = ReportRule { minimum, people: people.as_deref() };
     let disclose = |(index, request): (usize, Option<&ColumnRequest>)| {
-        Ok(inference::disclose_alone(sheet, keys, index, request)?.map(|found| (index, found)))
+        Ok(inference::disclose_alone(sheet, keys, index, request, rule)?.map(|found| (index, found)))
     };
     let found: Vec<Result<_, TableReadError>> = wanted.into_par_iter().map(disclose).collect();
     let mut table =
         TableDescription { site, label: placeholder_label(), columns: Vec::new(), is_ordered: true };
-    let mut histograms = Vec::new();
+    let mut bases = Vec::new();
     for found in found {
-        let Some((index, (column, histogram))) = found? else { continue };
+        let Some((index, (column, basis))) = found? else { continue };
         // The owner's `classes` rename the values of the label only.
         let alone = TableDescription {
             site: String::new(),
@@ -311,9 +367,9 @@ fn disclose_table(
         };
         let mut renamed = keys.with_schema_names(alone);
         table.columns.push(if label == Some(index) { renamed.label } else { renamed.columns.remove(0) });
-        histograms.push(histogram);
+        bases.push(basis);
     }
-    Ok(Disclosure { site: SiteDescription::Table(table), histograms, notes: Vec::new() })
+    Ok(Disclosure { site: SiteDescription::Table(table), bases, notes: Vec::new() })
 }
 
 fn append(

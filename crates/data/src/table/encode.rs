@@ -9,7 +9,6 @@ use super::{
     dates, decoding,
     header::TableHeader,
     inference::NumberReader,
-    label,
     records::{RecordTable, TextRecord},
     rows::plain_number,
     schema_mapping::CategoryIndices,
@@ -52,7 +51,7 @@ impl<'a> RecordEncoder<'a> {
         keys: &'a TableOptions,
     ) -> Result<Self, TableReadError> {
         let header = TableHeader(&table.names);
-        access::check_header(header, keys, schema, || label::find_in_header(header, keys))?;
+        access::check_header(header, keys, schema)?;
         let bind = |column: &'a spec::schema::Column, index: usize, is_label: bool| {
             let values = match &column.kind {
                 ColumnKind::Category { values } => Some(CategoryIndices::new(values, keys, is_label)?),

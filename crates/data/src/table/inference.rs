@@ -5,11 +5,13 @@ use super::{
     column_type::{ColumnInference, InferenceResult},
     dates, identifiers, label,
     packed::word_id,
+    people,
 };
-use crate::disclosure::{Histogram, disclosable_moments};
+use crate::disclosure::{Histogram, ReportBasis, ReportRule, hash_bytes};
 use rayon::prelude::*;
 use spec::schema::{
     ColumnSummary, MIN_REPORTED_ROWS, Moments, ReportedColumn, TableDescription, normalise_name,
+    normalise_value,
 };
 use spec::{ColumnRequest, ColumnRole, PredictionTarget};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +81,7 @@ impl ParsedTable {
     /// Names the cell that is inconsistent with its column, or the configuration key that would resolve an
     /// ambiguity.
     pub fn infer_types(&self, keys: &TableOptions) -> Result<TypedTable<'_>, TableReadError> {
+        people::locate(self.header(), keys)?;
         let at = label::find(self, keys)?;
         let indices = |key: &'static str, names: &[String]| {
             let mut unknown = names.iter().filter(|name| self.header().find_all(name).is_empty());
@@ -99,7 +102,8 @@ impl ParsedTable {
             } else if is_excluded && !is_label {
                 return Ok(InferenceResult::LeftOut("as configured".to_owned()));
             }
-            let configured = types.get(&index).copied();
+            let is_person = keys.is_person(&self.names()[index]);
+            let configured = if is_person { Some(ColumnType::Person) } else { types.get(&index).copied() };
             let is_requested = only.contains(&index) || configured.is_some();
             ColumnInference { sheet: self, index, keys, is_label, configured, is_requested }.infer()
         };
@@ -249,60 +253,60 @@ impl TypedTable<'_> {
         ReportedColumn { name: self.sheet.names()[column.at].clone(), told: summary }
     }
 
-    /// Describes a table for other machines. Also returns a histogram of each input column, and then of the label.
-    pub(super) fn disclose(&self, site: &str) -> (TableDescription, Vec<Histogram>) {
-        let (columns, mut histograms): (_, Vec<_>) =
-            self.columns.par_iter().map(|column| self.disclose_column(column)).unzip();
-        let (label, histogram) = self.disclose_column(&self.label);
-        histograms.push(histogram);
-        (TableDescription { site: site.to_owned(), label, columns, is_ordered: false }, histograms)
+    /// Describes a table for other machines. Also returns the basis of each input column, and then of the label.
+    pub(super) fn disclose(&self, site: &str, rule: ReportRule<'_>) -> (TableDescription, Vec<ReportBasis>) {
+        let (columns, mut bases): (_, Vec<_>) =
+            self.columns.par_iter().map(|column| self.disclose_column(column, rule)).unzip();
+        let (label, basis) = self.disclose_column(&self.label, rule);
+        bases.push(basis);
+        (TableDescription { site: site.to_owned(), label, columns, is_ordered: false }, bases)
     }
 
-    fn disclose_column(&self, column: &TypedColumn) -> (ReportedColumn, Histogram) {
+    fn disclose_column(&self, column: &TypedColumn, rule: ReportRule<'_>) -> (ReportedColumn, ReportBasis) {
         let values = || self.sheet.column(column.at).cells.iter().map(|cell| column.meaning.value(cell));
-        let count = |values_of_kind: usize| {
-            let mut counts = vec![0; values_of_kind];
-            values().filter(|x| !x.is_nan()).for_each(|x| counts[x as usize] += 1);
-            counts
-        };
-        let (summary, histogram) = match &column.kind {
+        let indices = || values().map(|x| (!x.is_nan()).then_some(x as usize));
+        let (summary, mut basis, people) = match &column.kind {
             InferredType::Number { unit } => {
-                let unit = unit.clone().filter(|unit| self.is_common_unit(column.at, unit));
-                (
-                    ColumnSummary::Number { unit, moments: disclosable_moments(values) },
-                    Histogram::from_numbers(values()),
-                )
+                let is_declared = unit.as_deref() == Some(dates::UNIT) || *unit == self.sheet.unit(column.at);
+                let in_cells = unit.as_ref().filter(|_| !is_declared);
+                let people = in_cells.and_then(|unit| self.people_with_unit(column.at, unit, rule));
+                let unit = unit.clone().filter(|_| is_declared || people.is_some());
+                let (moments, basis) = rule.sums(values());
+                (ColumnSummary::Number { unit, moments }, basis, vec![people])
             }
             InferredType::YesNo { words } => {
-                let counts = count(2);
-                let is_common = |word: &&String| {
-                    counts[usize::from(cell::parse_bool(word) == Some(true))] >= MIN_REPORTED_ROWS
-                };
+                let people = rule.count_values(indices(), 2);
+                let is_common =
+                    |word: &&String| people[usize::from(cell::parse_bool(word) == Some(true))].is_some();
                 let common = words.iter().filter(is_common).cloned().collect();
-                let summary = ColumnSummary::YesNo { values: common, moments: disclosable_moments(values) };
-                (summary, Histogram::from_numbers(values()))
+                let (moments, basis) = rule.sums(values());
+                (ColumnSummary::YesNo { values: common, moments }, basis, people)
             }
             InferredType::Category { words } => {
-                let counted = words.iter().zip(count(words.len()));
-                let common = counted
-                    .clone()
-                    .filter(|(_, count)| *count >= MIN_REPORTED_ROWS)
-                    .map(|(word, _)| word.clone());
-                (ColumnSummary::Category { values: common.collect() }, Histogram::from_words(counted))
+                let people = rule.count_values(indices(), words.len());
+                let common =
+                    words.iter().zip(&people).filter_map(|(word, people)| people.map(|_| word.clone()));
+                let mut rows = vec![0; words.len()];
+                indices().flatten().for_each(|index| rows[index] += 1);
+                let hashes: Vec<u64> =
+                    words.iter().map(|word| hash_bytes(normalise_value(word).as_bytes())).collect();
+                let histogram = Histogram::from_words(words.iter().zip(rows));
+                let basis = rule.basis(histogram, indices().map(|index| Some(hashes[index?])));
+                (ColumnSummary::Category { values: common.collect() }, basis, people)
             }
-            InferredType::Empty => (ColumnSummary::Empty {}, Histogram::default()),
+            InferredType::Empty => (ColumnSummary::Empty {}, ReportBasis::default(), Vec::new()),
         };
-        (ReportedColumn { name: self.sheet.names()[column.at].clone(), told: summary }, histogram)
+        basis.behind_values = people.into_iter().flatten().min();
+        (ReportedColumn { name: self.sheet.names()[column.at].clone(), told: summary }, basis)
     }
 
-    /// Whether a unit belongs to the column as a whole, and is not just text from a few cells.
-    fn is_common_unit(&self, at: usize, unit: &str) -> bool {
+    /// Counts the people who have a unit in their cells. Returns `None` if it is just text from a few of them.
+    fn people_with_unit(&self, at: usize, unit: &str, rule: ReportRule<'_>) -> Option<u64> {
         let raw = self.sheet.column(at);
         let with_unit =
             raw.used_words().filter(|(_, word)| cell::split_unit(word).is_some_and(|bare| bare.unit == unit));
-        unit == dates::UNIT
-            || self.sheet.unit(at).is_some_and(|declared| declared == unit)
-            || with_unit.map(|(number, _)| raw.counts[number] as u64).sum::<u64>() >= MIN_REPORTED_ROWS
+        let with_unit: BTreeSet<usize> = with_unit.map(|(word, _)| word).collect();
+        rule.count_values(raw.cells.iter().map(|cell| with_unit.contains(&word_id(cell)?).then_some(0)), 1)[0]
     }
 }
 
@@ -313,7 +317,8 @@ pub(super) fn disclose_alone(
     keys: &TableOptions,
     at: usize,
     request: Option<&ColumnRequest>,
-) -> Result<Option<(ReportedColumn, Histogram)>, TableReadError> {
+    rule: ReportRule<'_>,
+) -> Result<Option<(ReportedColumn, ReportBasis)>, TableReadError> {
     let (is_label, predicts) = match request.map(|request| request.role) {
         Some(ColumnRole::Groups) => (true, Some(PredictionTarget::Classes)),
         Some(ColumnRole::Target(predicts)) => (true, predicts.or(keys.predicts)),
@@ -327,7 +332,7 @@ pub(super) fn disclose_alone(
         (InferenceResult::Kept(kind, meaning), _) => {
             let label = TypedColumn { at, kind, meaning };
             let table = TypedTable { sheet, label, columns: Vec::new(), left_out: Vec::new() };
-            Ok(Some(table.disclose_column(&table.label)))
+            Ok(Some(table.disclose_column(&table.label, rule)))
         }
         (InferenceResult::LeftOut(_), None) => Ok(None),
         (InferenceResult::LeftOut(why), Some(request)) => {

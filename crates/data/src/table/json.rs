@@ -91,7 +91,7 @@ pub(super) fn convert(
         decoding::decode(bytes, encoding)?.0
     };
     let text = replace_non_finite(text);
-    let columns = if request.is_tolerant() { referenced_columns(request)? } else { scan_columns(&text)? };
+    let columns = if request.is_tolerant() { referenced_columns(request) } else { scan_columns(&text)? };
     let fold = |name: &str| if request.is_tolerant() { normalise_name(name) } else { name.to_owned() };
     let positions: BTreeMap<String, usize> = columns.iter().map(|(name, _)| fold(name)).zip(0..).collect();
     let resolve = |(name, shape): (String, ColumnShape)| match shape {
@@ -236,12 +236,7 @@ fn merge_shapes(known: Option<ColumnShape>, next: Option<ColumnShape>) -> Option
 }
 
 /// Returns the columns that the schema and the options refer to.
-fn referenced_columns(request: ReadRequest<'_>) -> Result<Vec<(String, ColumnShape)>, TableReadError> {
-    if request.keys.label.is_none() && !request.keys.only.is_empty() {
-        // `use` permits the default label, which only the records could identify.
-        let message = "has no header: set `label` next to `use`, since a private run does not guess it from the records";
-        return Err(TableReadError::new("label", message));
-    }
+fn referenced_columns(request: ReadRequest<'_>) -> Vec<(String, ColumnShape)> {
     let mut columns: Vec<(String, ColumnShape)> = Vec::new();
     let mut seen = BTreeSet::new();
     for name in request.referenced_names() {
@@ -251,7 +246,7 @@ fn referenced_columns(request: ReadRequest<'_>) -> Result<Vec<(String, ColumnSha
             columns.push((name.to_owned(), shape));
         }
     }
-    Ok(columns)
+    columns
 }
 
 /// Returns the elements of a list. Any other value has none.

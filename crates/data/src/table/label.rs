@@ -73,7 +73,7 @@ fn guess(
     let TableHeader(names) = header;
     let client = keys.key.as_deref().and_then(|key| header.find(key));
     let used = (0..names.len()).filter(|at| !names[*at].is_empty() && Some(*at) != client && values(at) > 0);
-    let used: Vec<usize> = used.collect();
+    let used: Vec<usize> = used.filter(|at| !keys.is_person(&names[*at])).collect();
     let Some(&last) = used.iter().rfind(|at| values(at) > 1) else {
         return Err(TableReadError::new(
             "label",
@@ -104,6 +104,13 @@ fn guess(
         let text =
             format!("column {} would be predicted, but `leave_out` names it: set `label`", names[label]);
         return Err(TableReadError::new("label", text));
+    }
+    if !keys.only.is_empty() && !keys.only.iter().any(|name| header.find_all(name).contains(&label)) {
+        let text =
+            format!("column {} would be predicted, but `use` does not list it: set `label`", names[label]);
+        return Err(TableReadError::new("label", text).with_public_message(
+            "this site's `use` does not list the column to predict: ask the site's owner to set `label`",
+        ));
     }
     Ok(label)
 }

@@ -3,7 +3,7 @@
 //! Only the first rows are inspected. The best separator gives rows of equal width, and cells that contain no
 //! other separator.
 
-use super::{TableOptions, TableReadError, cell, chunks::RecordReader};
+use super::{TableOptions, TableReadError, cell, chunks::RecordReader, header::TableHeader};
 use spec::schema::COLUMNS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +30,8 @@ pub(super) struct TableLayout {
     pub(super) names: Vec<String>,
     pub(super) unit_of: Vec<String>,
     pub(super) origin: TextOrigin,
+    /// The `person` column. It is kept as text, because different long identifiers can round to one number.
+    pub(super) person: Option<usize>,
 }
 
 /// What a text was made from, which limits how irregular its rows can be.
@@ -150,6 +152,7 @@ pub(super) fn find(
     let units = header && body.has_units();
     let unit_of = if units { rows[1].clone() } else { Vec::new() };
     Ok(TableLayout {
+        person: keys.person_column().and_then(|name| TableHeader(&names).find(name)),
         separator: best.separator,
         above,
         header,

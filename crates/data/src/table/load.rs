@@ -1,9 +1,10 @@
 //! Loads one table, or a folder with one table per client, as a data set.
 
 use super::{
-    ParsedTable, TableOptions, TableReadError, TableSource, TypedTable, access, label,
+    ParsedTable, TableOptions, TableReadError, TableSource, TypedTable, access,
     listing::{TableFiles, locate},
     partitioned::{self, HoldOutCounter},
+    people,
     request::ReadRequest,
     schema_fit::InputMeans,
     schema_mapping::map_to_schema,
@@ -13,7 +14,8 @@ use crate::{
     DataError, DataInfo, Split,
     augment::Augmentation,
     dataset::{Dataset, DatasetParts, InputStore, KeyColumn, Normalisation},
-    disclosure::{Disclosure, rare_classes_note},
+    disclosure::{Disclosure, ReportRule, rare_classes_note},
+    several_clients_warning,
 };
 use spec::escape_control_characters;
 use spec::schema::{
@@ -78,8 +80,9 @@ pub(crate) enum RowSelection {
 }
 
 impl RowSelection {
-    pub(super) fn has(self, row: usize) -> bool {
-        let is_held_out = row % HELD_OUT == HELD_OUT - 1;
+    /// Whether a row is selected. A person's split depends only on their identifier, so it is the same in every export.
+    pub(super) fn has(self, row: usize, person: Option<u64>) -> bool {
+        let is_held_out = person.unwrap_or(row as u64) % HELD_OUT as u64 == HELD_OUT as u64 - 1;
         match self {
             Self::Of(Split::Train) => !is_held_out,
             Self::Of(Split::Test) => is_held_out,
@@ -130,16 +133,18 @@ impl<'a> SourceTables<'a> {
     }
 
     /// Describes the tables for other machines.
-    pub(crate) fn disclose(&self) -> Result<Vec<Disclosure>, DataError> {
+    pub(crate) fn disclose(&self, minimum: u64) -> Result<Vec<Disclosure>, DataError> {
         let disclose = |table: &NamedTable| {
             let (typed, mut notes) = self.infer_types(table)?;
             notes.extend(typed.label_note(self.keys()).map(|note| self.prefixed(table, &note)));
             let exact = typed.describe(&table.name);
-            let (description, histograms) = typed.disclose(&table.name);
+            let people = people::read(&table.sheet, self.keys()).map_err(DataError::table(&table.path))?;
+            let (description, bases) =
+                typed.disclose(&table.name, ReportRule { minimum, people: people.as_deref() });
             notes.extend(withheld(&exact, &description).map(|note| self.prefixed(table, &note)));
             Ok(Disclosure {
                 site: SiteDescription::Table(self.keys().with_schema_names(description)),
-                histograms,
+                bases,
                 notes,
             })
         };
@@ -201,7 +206,7 @@ impl<'a> SourceTables<'a> {
             return Ok(None);
         }
         let (sites, notes): (_, Vec<_>) =
-            self.disclose()?.into_iter().map(|one| (one.site, one.notes)).unzip();
+            self.disclose(MIN_REPORTED_ROWS)?.into_iter().map(|one| (one.site, one.notes)).unzip();
         Ok(Some((sites, notes.concat())))
     }
 
@@ -242,7 +247,7 @@ impl<'a> SourceTables<'a> {
     /// Refuses a schema that uses a column which the owner has excluded.
     fn check_access(&self, sheet: &ParsedTable, schema: &TableSchema) -> Result<(), TableReadError> {
         let keys = self.keys();
-        access::check_header(sheet.header(), keys, schema, || label::find(sheet, keys))?;
+        access::check_header(sheet.header(), keys, schema)?;
         if self.held_out { Ok(()) } else { access::check_left_out_exist(sheet.header(), keys) }
     }
 
@@ -290,11 +295,15 @@ impl<'a> SourceTables<'a> {
                 .map_err(DataError::table(&path))?;
         }
         if all.iter().any(|all| all.labels.is_empty()) {
-            let message = "has no row with a known label (every tenth row is held out)";
+            let message =
+                &format!("has no row with a known label ({} is held out)", self.source.keys.held_out_part());
             return Err(DataError::table(&self.source.path)(
                 TableReadError::new("label", message).with_public_message(message),
             ));
         }
+        load_report.notes.extend(several_clients_warning(
+            all[0].people.iter().copied().zip(all[0].clients.iter().copied()),
+        ));
         let line = load_report.summary(table);
         Ok(all.map(|all| all.into_dataset(schema, natural).with_summary(line.clone())))
     }
@@ -335,6 +344,7 @@ fn add<const N: usize>(
     let NamedTable { mut sheet, name, .. } = part;
     let fitted = map_to_schema(&sheet, schema, keys, true)?;
     let column = keys.key.as_deref().map(|key| sheet.require("key", key)).transpose()?;
+    let people = people::read(&sheet, keys)?;
     let mut chosen = [const { Vec::new() }; N];
     let mut classes = vec![0; schema.classes().len()];
     let mut labelled = 0;
@@ -345,8 +355,10 @@ fn add<const N: usize>(
             *count += 1;
         }
         let number = counter.number(row as usize);
-        for (all, chosen) in all.iter_mut().zip(&mut chosen).filter(|(all, _)| all.rows.has(number)) {
+        let person = people.as_ref().map(|people| people[row as usize]);
+        for (all, chosen) in all.iter_mut().zip(&mut chosen).filter(|(all, _)| all.rows.has(number, person)) {
             all.labels.push(label);
+            all.people.extend(person);
             chosen.push(row);
         }
         labelled += 1;
@@ -367,6 +379,7 @@ fn add<const N: usize>(
     for (class, count) in (0..).zip(classes).filter(|(_, count)| *count > 0) {
         *load_report.classes.entry(class).or_default() += count;
     }
+    load_report.people.extend(people.into_iter().flatten());
     load_report.rows += sheet.len();
     load_report.without_label += sheet.len() - labelled;
     load_report.cells.add(&fitted.counts);
@@ -389,6 +402,8 @@ pub(super) struct SelectedRows {
     pub(super) values: Vec<f32>,
     pub(super) labels: Vec<u32>,
     pub(super) clients: Vec<u32>,
+    /// Each row's person. Empty without a `person` column.
+    pub(super) people: Vec<u64>,
     names: Vec<String>,
     /// The index of each client, by name.
     index: BTreeMap<String, u32>,
@@ -400,7 +415,7 @@ impl SelectedRows {
         let labels = Vec::new();
         let clients = Vec::new();
         let names = Vec::new();
-        Self { rows, values, labels, clients, names, index: BTreeMap::new() }
+        Self { rows, values, labels, clients, people: Vec::new(), names, index: BTreeMap::new() }
     }
 
     /// Builds a data set from the rows. If `has_clients` is set, it records each row's natural client.
@@ -414,7 +429,7 @@ impl SelectedRows {
             normalisation: Normalisation { mean: vec![0.0; dimension], std: vec![1.0; dimension] },
             augment: Augmentation::NONE,
         });
-        dataset.with_schema(Some(schema.clone()))
+        dataset.with_people(self.people).with_schema(Some(schema.clone()))
     }
 
     /// Returns the index of a client, adding the client if it is new.

@@ -45,11 +45,14 @@ mod packed;
 mod parquet;
 mod parsed_table;
 mod partitioned;
+mod people;
+mod person_key;
 mod predictions;
 mod provenance;
 pub(crate) mod raw;
 mod recognition;
 mod records;
+mod repeated_identifiers;
 mod request;
 mod rows;
 mod schema_fit;
@@ -70,6 +73,7 @@ pub use load::TableDescriptions;
 pub use parsed_table::ParsedTable;
 pub use predictions::{InferenceTable, PredictionCell, RawTable};
 pub use recognition::holds_json_records;
+pub use schema_mapping::without_class_name;
 pub use spec::PredictionTarget;
 pub use summary::format_summary;
 
@@ -96,65 +100,65 @@ use spec::{
 };
 use std::{collections::BTreeMap, path::PathBuf};
 
-/// Options that control how a table is read. Anything not set is detected from the file.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct TableOptions {
-    /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
-    /// the last one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub label: Option<String>,
-    /// A column that identifies each row's natural client. It is not used as an input.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<String>,
-    /// Columns that no run may use as inputs. They can be the label only if `label` names them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub leave_out: Vec<String>,
-    /// The only columns that may be used as inputs. Default: all usable columns.
-    #[serde(default, rename = "use", skip_serializing_if = "Vec::is_empty")]
-    pub only: Vec<String>,
-    /// Sets the types of columns, as in `{ zip = "category" }`: `category`, `number`, `date` or `text`. A `text`
-    /// column is not an input. The run's schema takes precedence. Default: inferred from the cells.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub types: BTreeMap<String, ColumnType>,
-    /// Maps column names in the run's schema to this table's names, as in `{ crp = "CRP (mg/l)" }`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub columns: BTreeMap<String, String>,
-    /// Maps class names in the run's schema to this table's names, as in `{ malignant = "bösartig" }`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub classes: BTreeMap<String, String>,
-    /// Whether the first line names the columns. Default: detected.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub header: Option<bool>,
-    /// The text encoding, such as `windows-1250`. Default: detected among UTF-8, UTF-16 and Windows-1252.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub encoding: Option<String>,
-    /// The cell separator: a comma, semicolon, tab, vertical bar or space. Default: detected.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub separator: Option<char>,
-    /// The decimal mark, `.` or `,`. Default: detected.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub decimal: Option<char>,
-    /// How to read dates such as 03/04/2024: `day-first` or `month-first`. It applies to date columns listed
-    /// in `use` or `types`. Default: detected.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub dates: Option<DateOrder>,
-    /// Extra cell values to treat as missing, in addition to the usual ones such as `NA`. A number such as
-    /// `"-999"` also matches `-999.0`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub gaps: Vec<String>,
-    /// Cell values that are classes or categories although they usually mark a missing value, such as `NA` for North
-    /// America.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub not_missing: Vec<String>,
-    /// Whether an integer label column holds `classes` or a `number` for regression. Default: inferred from
-    /// its values.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub predicts: Option<PredictionTarget>,
-    /// The name of the sheet to read from a workbook, or of the file to read from a ZIP archive. Default: the
-    /// first visible sheet that holds a table.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sheet: Option<String>,
+person_key::with_person_key! {
+    /// Options that control how a table is read. Anything not set is detected from the file.
+    pub struct TableOptions {
+        /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
+        /// the last one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub label: Option<String>,
+        /// A column that identifies each row's natural client. It is not used as an input.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub key: Option<String>,
+        /// Columns that no run may use as inputs. They can be the label only if `label` names them.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub leave_out: Vec<String>,
+        /// The only columns that runs may use, apart from the one that `label` names. Default: all usable columns.
+        #[serde(default, rename = "use", skip_serializing_if = "Vec::is_empty")]
+        pub only: Vec<String>,
+        /// Sets the types of columns, as in `{ zip = "category" }`: `category`, `number`, `date` or `text`. A `text`
+        /// column is not an input. The run's schema takes precedence. Default: inferred from the cells.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub types: BTreeMap<String, ColumnType>,
+        /// Maps column names in the run's schema to this table's names, as in `{ crp = "CRP (mg/l)" }`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub columns: BTreeMap<String, String>,
+        /// Maps class names in the run's schema to this table's names, as in `{ malignant = "bösartig" }`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        pub classes: BTreeMap<String, String>,
+        /// Whether the first line names the columns. Default: detected.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub header: Option<bool>,
+        /// The text encoding, such as `windows-1250`. Default: detected among UTF-8, UTF-16 and Windows-1252.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub encoding: Option<String>,
+        /// The cell separator: a comma, semicolon, tab, vertical bar or space. Default: detected.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub separator: Option<char>,
+        /// The decimal mark, `.` or `,`. Default: detected.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub decimal: Option<char>,
+        /// How to read dates such as 03/04/2024: `day-first` or `month-first`. It applies to date columns listed
+        /// in `use` or `types`. Default: detected.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub dates: Option<DateOrder>,
+        /// Extra cell values to treat as missing, in addition to the usual ones such as `NA`. A number such as
+        /// `"-999"` also matches `-999.0`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub gaps: Vec<String>,
+        /// Cell values that are classes or categories although they usually mark a missing value, such as `NA` for North
+        /// America.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub not_missing: Vec<String>,
+        /// Whether an integer label column holds `classes` or a `number` for regression. Default: inferred from
+        /// its values.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub predicts: Option<PredictionTarget>,
+        /// The name of the sheet to read from a workbook, or of the file to read from a ZIP archive. Default: the
+        /// first visible sheet that holds a table.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub sheet: Option<String>,
+    }
 }
 
 /// The type of a column, as the data owner sets it.
@@ -171,6 +175,9 @@ pub enum ColumnType {
     Date,
     /// Free text, which is not an input.
     Text,
+    /// The identifier of each row's person. Configuration files set it with the key `person`.
+    #[schemars(skip)]
+    Person,
 }
 
 impl TryFrom<String> for ColumnType {
@@ -239,6 +246,14 @@ impl TableOptions {
         self.leave_out.iter().any(|excluded| {
             normalise_name(excluded) == normalise_name(name) || converted::is_element_of(name, excluded)
         })
+    }
+
+    /// Whether `use` is unset, or names a column of this table or its list.
+    fn uses(&self, name: &str) -> bool {
+        let names_it = |used: &String| {
+            normalise_name(used) == normalise_name(name) || converted::is_element_of(name, used)
+        };
+        self.only.is_empty() || self.only.iter().any(names_it)
     }
 
     /// Replaces local column and class names in a description with their configured schema names.

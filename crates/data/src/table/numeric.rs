@@ -196,7 +196,7 @@ impl NumericRows {
         let dimension = self.features.len();
         let mut parts = [Self::default(), Self::default()];
         for (index, &label) in self.labels.iter().enumerate() {
-            let part = &mut parts[usize::from(RowSelection::Of(Split::Test).has(index))];
+            let part = &mut parts[usize::from(RowSelection::Of(Split::Test).has(index, None))];
             part.labels.push(label);
             part.values.extend_from_slice(&self.values[index * dimension..][..dimension]);
             part.keys.extend(self.keys.get(index).cloned());

@@ -47,7 +47,10 @@ impl<'a> ReadRequest<'a> {
     pub(super) fn referenced_names(self) -> impl Iterator<Item = &'a str> {
         let keys = self.keys;
         let configured = keys.only.iter().chain(&keys.leave_out).chain(&keys.key).chain(&keys.label);
-        self.schema_columns().map(|(name, _)| name).chain(configured.map(String::as_str))
+        self.schema_columns()
+            .map(|(name, _)| name)
+            .chain(configured.map(String::as_str))
+            .chain(keys.person_column())
     }
 
     /// Returns whether the schema expects this duration column as the integers that the file stores.

@@ -466,6 +466,8 @@ impl<'a> ChunkRows<'a> {
         };
         if cell.is_empty() {
             self.columns[at].gap();
+        } else if self.layout.person == Some(at) {
+            self.columns[at].word(cell);
         } else if let Some(digits) = plain(cell, self.decimal) {
             self.number(at, digits, cell, line);
         } else if let Some(word) = self.columns[at].word(cell)
@@ -556,7 +558,7 @@ impl<'a> ChunkRows<'a> {
             while self.skip == 0 && self.sparse.is_empty() && at < width {
                 let (end, digits) = scan(line, next, separator, self.decimal);
                 filled += usize::from(end > next);
-                match digits {
+                match digits.filter(|_| self.layout.person != Some(at)) {
                     Some(digits) => self.number(at, digits, &line[next..end], place),
                     None => self.cell(at, &line[next..end], place),
                 }

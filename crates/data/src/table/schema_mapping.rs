@@ -8,8 +8,10 @@ use super::{
     identifiers::has_leading_zero,
     inference::{CellMapping, NumberReader},
     packed::word_id,
+    people,
     units::{self, RemovedUnits},
 };
+use crate::disclosure::ReportRule;
 use crate::encode_target;
 use rayon::prelude::*;
 use spec::schema::{
@@ -412,7 +414,10 @@ impl SchemaMapper<'_> {
         let cells = &self.sheet.column(at).cells;
         let wanted = cells.at(row).to_bits();
         let is_it = |cell: f64| cell.to_bits() == wanted;
-        let is_class = cells.iter().filter(|cell| is_it(*cell)).count() as u64 >= MIN_REPORTED_ROWS;
+        let is_class = people::read(self.sheet, self.keys).is_ok_and(|people| {
+            let rule = ReportRule { minimum: MIN_REPORTED_ROWS, people: people.as_deref() };
+            rule.count_values(cells.iter().map(|cell| is_it(cell).then_some(0)), 1)[0].is_some()
+        });
         let place = self.sheet.cell_location(at, is_it);
         let expected = format!("not one of {}: correct it or set `classes`", list(values));
         let public = if is_class {
@@ -428,4 +433,14 @@ impl SchemaMapper<'_> {
         TableReadError::new("classes", format!("{place}: class `{class}` is {expected}"))
             .with_public_message(public)
     }
+}
+
+/// Replaces the public message about an unknown class, for a site whose minimum is higher than the one that readers apply.
+/// Returns `None` for any other message.
+pub fn without_class_name(message: &str) -> Option<String> {
+    let (context, rest) = message.split_once("class `")?;
+    let (_, known) = rest.rsplit_once("` is not one of ")?;
+    Some(format!(
+        "{context}a class, which may be below `policy.min_records` and must then be listed in `[data.schema]`, is not one of {known}"
+    ))
 }

@@ -12,7 +12,7 @@ pub(crate) fn load_splits<'a>(
 ) -> Result<TrainTestSplit, DataError> {
     let mut tables = SourceTables::open(source, run.schema.as_ref())?;
     let given = run.schema.clone().map(|schema| NegotiatedSchema { schema, notes: Vec::new() });
-    let NegotiatedSchema { schema, notes } = given.map_or_else(|| derive(&mut tables), Ok)?;
+    let NegotiatedSchema { schema, mut notes } = given.map_or_else(|| derive(&mut tables), Ok)?;
     let [train, test] = match SourceTables::open_held_out(source, Some(&schema))? {
         Some(held_out) => [
             tables.into_dataset(&schema, RowSelection::All)?,
@@ -20,5 +20,6 @@ pub(crate) fn load_splits<'a>(
         ],
         None => tables.into_datasets(&schema, [Split::Train, Split::Test].map(RowSelection::Of))?,
     };
+    notes.extend(train.shared_people_warning(&test).map(|warning| format!("warning: {warning}")));
     Ok(TrainTestSplit { train: train.with_schema(Some(schema)), test, notes })
 }

@@ -5,7 +5,10 @@ use spec::{
     escape_control_characters,
     schema::{TableSchema, TargetScale},
 };
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 /// Maximum number of column or class names listed in the summary.
 const SHOWN: usize = 5;
@@ -18,6 +21,8 @@ pub(super) const WARNING: &str = "warning: ";
 #[derive(Default)]
 pub(super) struct LoadReport {
     pub(super) rows: usize,
+    /// The hashes of the people. Empty without a `person` column.
+    pub(super) people: BTreeSet<u64>,
     /// Number of rows per class. Empty if no class labels were read.
     pub(super) classes: BTreeMap<u32, usize>,
     pub(super) without_label: usize,
@@ -28,6 +33,12 @@ pub(super) struct LoadReport {
 /// Formats a number with the singular or plural of a noun.
 pub(super) fn count(number: usize, one: &str, many: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { many })
+}
+
+/// Formats a number of rows, with the number of their people unless that is 0.
+pub(super) fn count_rows(rows: usize, people: usize) -> String {
+    let rows = count(rows, "row", "rows");
+    if people == 0 { rows } else { format!("{rows} of {}", count(people, "person", "people")) }
 }
 
 /// Lists the first items.
@@ -97,7 +108,7 @@ impl LoadReport {
     fn headline(&self, schema: &TableSchema) -> String {
         let mut text = format!(
             "{}, {} ({}), predicts {}",
-            count(self.rows, "row", "rows"),
+            count_rows(self.rows, self.people.len()),
             count(schema.columns.len(), "column is the input", "columns are inputs"),
             shorten(schema.columns.iter().map(|column| column.name.clone())),
             schema.label.name

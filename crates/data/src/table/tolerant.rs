@@ -3,6 +3,8 @@
 //! Every row below the header is one record, and every tenth row is held out, whatever its cells hold. A row
 //! that cannot be encoded becomes a blank record. Errors depend only on the configuration, the schema, the
 //! header and the number of rows.
+//!
+//! With a `person` column, the identifiers take the place of the row numbers, and a row without one is left out.
 
 use super::{
     TableOptions, TableReadError, TableSource, access,
@@ -11,11 +13,13 @@ use super::{
     listing::{TableFiles, locate},
     load::{RowSelection, SelectedRows, table_schema},
     partitioned::{self, HoldOutCounter},
+    people::{self, PersonReader},
     records::RecordTable,
     request::ReadRequest,
     schema_fit::InputMeans,
+    summary::count_rows,
 };
-use crate::{DataError, Dataset, Split, blank::BLANK, error::plural};
+use crate::{DataError, Dataset, Split, blank::BLANK, error::plural, people::distinct};
 use spec::schema::{Column, ColumnKind, Schema, TableSchema};
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -41,6 +45,7 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
             RowSelection::Of(split)
         }),
         faults: BlankCounts::new(),
+        unidentified: Vec::new(),
     };
     let request = ReadRequest {
         held_out: held_out.is_some(),
@@ -53,15 +58,24 @@ pub(crate) fn load(source: &TableSource, schema: &Schema, split: Split) -> Resul
         has_clients |= by_partition;
         loader.add(&table, (!by_partition).then_some(&files.name)).map_err(DataError::table(&files.path))?;
     }
-    let TolerantLoader { selected, faults, .. } = loader;
+    let TolerantLoader { selected, faults, unidentified, .. } = loader;
     if selected.labels.is_empty() {
-        let text = "has too few rows (every tenth row is held out)";
+        if split == Split::Train && !unidentified.is_empty() {
+            return Err(DataError::table(&source.path)(people::no_identifiers()));
+        }
+        let text = &format!("has too few rows ({} is held out)", source.keys.held_out_part());
         return Err(DataError::table(&source.path)(
             TableReadError::new("path", text).with_public_message(text),
         ));
     }
     let means = InputMeans::new(table_schema, &selected.values, &selected.labels);
-    let mut parts = vec![summary(selected.labels.len(), table_schema, &faults)];
+    let mut parts = vec![summary(&selected, table_schema, &faults)];
+    parts.extend(unidentified.first().map(|line| {
+        format!(
+            "warning: {} without a person's identifier left out, like line {line}",
+            plural(unidentified.len(), "row")
+        )
+    }));
     parts.extend(means.category_warnings().chain(means.scale_warnings("this data set")));
     Ok(selected.into_dataset(schema, has_clients).with_summary(parts.join("; ")))
 }
@@ -72,6 +86,8 @@ struct TolerantLoader<'a> {
     is_held_out: bool,
     selected: SelectedRows,
     faults: BlankCounts<'a>,
+    /// The lines of the rows that belong to no known person.
+    unidentified: Vec<usize>,
 }
 
 impl TolerantLoader<'_> {
@@ -88,7 +104,17 @@ impl TolerantLoader<'_> {
         let selected = &mut self.selected;
         let rows = selected.rows;
         let mut counter = HoldOutCounter::new(&table.parts);
-        for (row, record) in table.records().enumerate().filter(|(row, _)| rows.has(counter.number(*row))) {
+        let person_reader = PersonReader::new(table, self.keys)?;
+        for (row, record) in table.records().enumerate() {
+            let person = person_reader.as_ref().and_then(|reader| reader.read(&record));
+            if person_reader.is_some() && person.is_none() {
+                self.unidentified.push(record.line);
+                continue;
+            }
+            if !rows.has(counter.number(row), person) {
+                continue;
+            }
+            selected.people.extend(person);
             let start = selected.values.len();
             selected.values.resize(start + dimension, 0.0);
             let inputs = &mut selected.values[start..];
@@ -106,10 +132,13 @@ impl TolerantLoader<'_> {
 }
 
 /// Formats a one-line summary for the site's log.
-fn summary(rows: usize, schema: &TableSchema, faults: &BlankCounts<'_>) -> String {
+fn summary(selected: &SelectedRows, schema: &TableSchema, faults: &BlankCounts<'_>) -> String {
     let label = schema.label.name.escape_debug();
     let inputs = plural(schema.columns.len(), "input column");
-    let mut line = format!("{}, {inputs}, predicts {label}", plural(rows, "row"));
+    let mut line = format!(
+        "{}, {inputs}, predicts {label}",
+        count_rows(selected.labels.len(), distinct(&selected.people).len())
+    );
     if faults.is_empty() {
         return line;
     }

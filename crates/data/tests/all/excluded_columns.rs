@@ -51,6 +51,7 @@ fn an_excluded_column_is_refused_without_a_file_and_by_every_loader() {
         ("leave_out = ['hiv']\nlabel = 'ill'", "age", "hiv", "leave_out"),
         ("use = ['age']", "hiv", "ill", "use"),
         ("use = ['age']\ncolumns = { age = 'hiv' }", "age", "ill", "use"),
+        ("use = ['age']", "age", "ill", "use"),
         ("key = 'patient id'", "patient id", "ill", "key"),
         ("key = 'patient id'", "age", "patient id", "key"),
         ("label = 'ill'", "ill", "outcome", "label"),
@@ -69,10 +70,9 @@ fn an_excluded_column_is_refused_without_a_file_and_by_every_loader() {
 #[test]
 fn exclusions_that_need_the_header_are_enforced_by_every_loader() {
     for (header, keys, input, label, expected) in [
-        (HEADER, "use = ['age']", "age", "hiv", "this site's `use`"),
         (HEADER, "label = 'ill'", "age", "hiv", "this site's `label`"),
-        ("cd4-,cd4+,ill", "use = ['cd4+']", "cd4-", "ill", "this site's `use`"),
-        ("cd4-,cd4+,ill", "use = ['cd4+']", "CD4", "ill", "this site's `use`"),
+        ("cd4-,cd4+,ill", "use = ['cd4+', 'ill']", "cd4-", "ill", "this site's `use`"),
+        ("cd4-,cd4+,ill", "use = ['cd4+', 'ill']", "CD4", "ill", "this site's `use`"),
         (HEADER, "leave_out = ['hvi']", "hiv", "ill", "no column `hvi` (`leave_out`)"),
     ] {
         let (_folder, source) = table(header, keys);
@@ -85,10 +85,9 @@ fn exclusions_that_need_the_header_are_enforced_by_every_loader() {
 #[test]
 fn a_measured_schema_is_allowed() {
     for keys in [
-        "use = ['age']",
         "use = ['age', 'ill']",
         "use = ['age']\nlabel = 'hiv'",
-        "use = ['age']\ncolumns = { years = 'age', sick = 'ill' }",
+        "use = ['age']\nlabel = 'ill'\ncolumns = { years = 'age', sick = 'ill' }",
         "leave_out = ['hiv']\nkey = 'patient id'",
         "leave_out = ['ill']\nlabel = 'ill'",
     ] {

@@ -160,7 +160,7 @@ fn lists_of_one_length_are_features() {
 #[test]
 fn use_and_leave_out_cover_all_elements_of_a_list() {
     let schema = schema_of("vectors.csv");
-    let used = try_read(&fixture("vectors.parquet"), "use = ['x']").unwrap();
+    let used = try_read(&fixture("vectors.parquet"), "use = ['x', 'y']").unwrap();
     assert_eq!(used.train.schema(), Some(&schema));
     for name in ["vectors.parquet", "vectors.jsonl"] {
         let allowed = source(&fixture(name), "use = ['x']\nlabel = 'y'").unwrap();
@@ -469,7 +469,7 @@ fn a_page_that_fails_its_checksum_is_refused() {
 
 #[test]
 fn dates_out_of_range_are_missing_values() {
-    let both = try_read(&fixture("far-dates.parquet"), "use = ['micros', 'day']").unwrap();
+    let both = try_read(&fixture("far-dates.parquet"), "use = ['micros', 'day', 'y']").unwrap();
     for name in ["micros", "day"] {
         assert_eq!(mean_and_unit(both.train.schema().unwrap(), name).0, 20.5);
     }

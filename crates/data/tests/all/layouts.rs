@@ -219,7 +219,10 @@ fn parquet_files_are_found_where_hugging_face_puts_them() {
 
 #[test]
 fn a_table_in_parquet_is_the_same_as_in_text() {
-    let with_dates = TableOptions { only: vec!["crp".into(), "seen".into()], ..TableOptions::default() };
+    let with_dates = TableOptions {
+        only: vec!["crp".into(), "seen".into(), "diagnosis".into()],
+        ..TableOptions::default()
+    };
     for keys in [TableOptions::default(), with_dates] {
         let expected = read_with(&fixture("tables/ward.csv"), &keys).unwrap();
         for writer in ["pandas", "gzip", "polars", "fastparquet", "duckdb", "kinds", "delta-1", "delta-2"] {
@@ -271,7 +274,7 @@ fn notes_of_two_cells_below_a_table_are_no_examples() {
 
 #[test]
 fn times_with_a_zone_have_the_same_days_in_text_and_in_parquet() {
-    let keys = TableOptions { only: vec!["seen".into()], ..TableOptions::default() };
+    let keys = TableOptions { only: vec!["seen".into(), "diagnosis".into()], ..TableOptions::default() };
     let [text, parquet] = ["csv", "parquet"]
         .map(|ending| read_with(&fixture(&format!("tables/zoned.{ending}")), &keys).unwrap());
     assert_eq!((digests(&text), text.train.schema()), (digests(&parquet), parquet.train.schema()));
@@ -401,7 +404,8 @@ fn dates_are_inputs_if_their_order_is_unambiguous_or_configured() {
         }
         let file = folder.path().join("ward.csv");
         put(&file, text);
-        let keys = TableOptions { only: vec!["seen".into()], dates, ..TableOptions::default() };
+        let keys =
+            TableOptions { only: vec!["seen".into(), "diagnosis".into()], dates, ..TableOptions::default() };
         read_with(&file, &keys).map(|both| (digests(&both), both.train.schema().cloned()))
     };
     let expected = read(&|day, month| format!("2024-{month:02}-{day:02}"), None).unwrap();

@@ -11,6 +11,7 @@ mod layouts;
 mod numeric_csv;
 mod parquet;
 mod partition;
+mod people;
 mod released_names;
 mod saved_images;
 mod sources;

@@ -78,6 +78,12 @@ pub fn run(options: &ReleaseOptions, asked: &ReleaseRequest) -> Result<ReleaseRe
     let drawn = if let Some(kept) = noise::load(&file, &asked.question, options.deviation)? {
         kept
     } else {
+        if worker::had_person_column(&options.state_dir, &dataset, &source).map_err(|error| failed(&error))? {
+            return Err(ExperimentError::usage(format!(
+                "the worker has a `person` column for `{dataset}`, but a release protects one row: run a private \
+                 analysis instead"
+            )));
+        }
         let exact = exact::exact_values(asked, &source)?;
         ledgers
             .admit(&payment(options, &dataset, &ledgers, &asked.question, exact.len())?)
@@ -125,6 +131,13 @@ fn payment(
             "the ledger of `{dataset}` counts by {}, but a release counts by record: give it a --dataset \
              of its own",
             json!(ledger.unit()).as_str().unwrap_or_default()
+        )));
+    }
+    if let Some(journal) = journal(ledgers, dataset)
+        && ledgers.status(journal).map_err(refused)?.person.is_some()
+    {
+        return Err(ExperimentError::usage(format!(
+            "the ledger of `{dataset}` counts per person, but a release protects one row: run a private analysis instead"
         )));
     }
     let gate = |epsilon: f64| -> Result<BudgetGate, ExperimentError> {

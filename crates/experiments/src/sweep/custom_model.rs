@@ -37,7 +37,8 @@ fn pretrained(
     let source = datasets.source(spec)?;
     let missing = |error: ObjectiveError| ExperimentError::new(FailureKind::NotFound, error.to_string());
     let request = PretrainedRequest {
-        action: serve_pretrained(spec, &source, u64::MAX).map_err(missing)?,
+        action: serve_pretrained(spec, &source, u64::MAX)
+            .map_err(|error| ExperimentError::usage(error.to_string()))?,
         sources: BaseModelSources::unrestricted(None),
         device: if options.placement.label().is_some() { "auto" } else { "cpu" }.to_owned(),
         threads: options.threads,
@@ -62,6 +63,10 @@ pub(super) fn open(
     let trainer = |process| ObjectiveTrainer::new(model, process, "");
     let (command, digest) = if is_pretrained(&point.spec) {
         pretrained(&point.spec, options).map(|(command, digest)| (Some(command), digest))?
+    } else if options.table_keys.person_column().is_some() {
+        return Err(ExperimentError::usage(
+            "--read person does not apply to a custom model, which reads its own records; use a built-in model",
+        ));
     } else {
         let parse = |line: &String| ProcessCommand {
             command: line.split_whitespace().map(str::to_owned).collect(),

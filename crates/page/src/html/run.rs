@@ -37,7 +37,7 @@ pub fn detail(detail: &RunDetailView) -> String {
         (alert_list(&run.alerts, usize::MAX, "../"))
         (summary_section(run, &detail.spec))
         @if let Some(report) = &run.report { (report_section(report)) }
-        @if let Some(privacy) = &run.privacy { (privacy_section(privacy)) }
+        @if let Some(privacy) = &run.privacy { (privacy_section(privacy, &detail.spec["privacy"])) }
         @if has_curves { h2 { "Curves" } (run_charts(&run.points)) }
         (result_sections(detail))
         (members(run))
@@ -112,10 +112,14 @@ fn summary_section(run: &RunView, spec: &serde_json::Value) -> Markup {
     }
 }
 
-fn privacy_section(privacy: &PrivacyView) -> Markup {
+fn privacy_section(privacy: &PrivacyView, section: &serde_json::Value) -> Markup {
+    let own = section["run_epsilon"].as_f64().or(section["epsilon"].as_f64()).zip(section["delta"].as_f64());
     html! {
         h2 { "Privacy" }
         dl {
+            @if let Some((epsilon, delta)) = own {
+                dt { "ε of this run" } dd { (format!("{epsilon} at δ = {delta:e}, after all rounds")) }
+            }
             dt { "ε spent" }
             dd {
                 @match privacy.epsilon {
@@ -135,7 +139,7 @@ fn privacy_section(privacy: &PrivacyView) -> Markup {
             dt { "accountant" } dd { (privacy.accountant) }
             dt { "ledger" } dd { (privacy.dataset) ": " (privacy.releases) " releases since the last of " (privacy.resets) " resets" }
         }
-        p class="dim" { "Total ε of all releases from this data set, across all runs." }
+        p class="dim" { "The ε spent is the total of all releases from this data set, across all runs." }
     }
 }
 

@@ -22,6 +22,7 @@ pub(crate) const ENTRY: &str = "$added";
 
 /// The dotted path of each key in [`AddedKeys`].
 pub(crate) const PATHS: &[&str] = &[
+    "privacy.rows_per_person",
     #[cfg(test)]
     "cohort.example",
 ];
@@ -32,6 +33,10 @@ pub(crate) const PATHS: &[&str] = &[
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AddedKeys {
+    /// For a private analysis, the most rows of one person that a site with a `person` column uses, from 1 to 1,000. The
+    /// noise at every site grows in proportion. Default: 1.
+    #[serde(rename = "privacy.rows_per_person", skip_serializing_if = "Option::is_none")]
+    pub(crate) rows_per_person: Option<u32>,
     #[cfg(test)]
     #[serde(rename = "cohort.example", skip_serializing_if = "Option::is_none")]
     example: Option<u32>,

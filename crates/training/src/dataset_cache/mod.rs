@@ -12,7 +12,7 @@ use data::{
 use engine::cuda::{DeviceSelection, Precision};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use spec::{DataSpec, PartitionSpec, RunSpec, nearest::nearest};
+use spec::{DataSpec, ModelSpec, PartitionSpec, RunSpec, nearest::nearest};
 use std::{collections::BTreeMap, time::Instant};
 
 /// Maximum number of cached partitions per data set. They are only index lists, but each run adds one.
@@ -141,18 +141,11 @@ impl DatasetCache {
         Ok(if spec.charges_workers() { examples.without_blanks() } else { examples })
     }
 
-    /// Counts the distinct records in this worker's part of a split.
+    /// Counts the distinct people in this worker's part of a split.
     pub(super) fn count(&mut self, spec: &RunSpec, split: Split) -> Result<usize, TrainError> {
         let examples =
             if split == Split::Train { self.training_examples(spec)? } else { self.held_out_examples(spec)? };
-        if self.share.is_none() {
-            return Ok(examples.len());
-        }
-        // A partition may repeat records.
-        let mut rows = examples.rows();
-        rows.sort_unstable();
-        rows.dedup();
-        Ok(rows.len())
+        Ok(examples.count_people() as usize)
     }
 
     fn load_shard(&mut self, spec: &RunSpec, split: Split, share: DataShard) -> Result<Dataset, TrainError> {
@@ -184,9 +177,30 @@ impl DatasetCache {
         Ok(part)
     }
 
+    /// Refuses DP-SGD on inputs that would be normalised by statistics of the data.
+    pub(super) fn check_normalisation(&self, spec: &RunSpec) -> Result<(), TrainError> {
+        let reads_data = !matches!(spec.model, ModelSpec::Flat { .. });
+        let Some(source) =
+            self.source_normalised_from_data(&spec.data).filter(|_| reads_data && has_dp_sgd(spec))
+        else {
+            return Ok(());
+        };
+        let name = &spec.data.name;
+        let advice = if matches!(source, DataSource::Table(_)) {
+            "add `[data.schema]` to the run file: `starling schema` writes one, and docs/guides/private-tables.md shows how to \
+             make it public".to_owned()
+        } else {
+            format!("set `mean` and `std` in `[data.{name}]`")
+        };
+        Err(TrainError::Data(format!(
+            "the inputs of `{name}` would be normalised with statistics of the data, which `dp_sgd` does not protect; \
+             {advice}"
+        )))
+    }
+
     /// Returns the source if the run has no schema and would normalise its inputs with statistics of the
     /// data. The privacy noise does not cover those statistics.
-    pub(super) fn source_normalised_from_data(&self, spec: &DataSpec) -> Option<&DataSource> {
+    fn source_normalised_from_data(&self, spec: &DataSpec) -> Option<&DataSource> {
         self.sources.get(&spec.name).filter(|source| spec.schema.is_none() && source.measures_normalisation())
     }
 
@@ -222,6 +236,11 @@ impl DatasetCache {
             } else {
                 tracing::info!("data set `{name}`: {line}");
             }
+        }
+        if let Some(warning) =
+            data.split(Split::Train).as_ref().and_then(|train| train.shared_people_warning(&loaded))
+        {
+            tracing::warn!("data set `{name}`: {warning}");
         }
         if loaded.is_empty() {
             return Err(TrainError::Data(format!("data set `{name}` has no examples ({split:?})")));

@@ -3,6 +3,8 @@
 //! Shuffling and augmentation derive from the run seed, round, worker and epoch. A worker that restarts
 //! during a round therefore uploads the same bytes.
 
+mod flat_model;
+
 use super::{
     EvaluateJob, EvaluationResult, EvaluationScores, InitialModel, LocalResult, ProgressCallback,
     StepProgress, Train, TrainError, TrainJob, TrainerResources,
@@ -13,7 +15,7 @@ use super::{
     device::scores_on_device,
     dp_sgd::{EngineRecords, run_dp_sgd},
     measure,
-    memory::{self, Workload, has_dp_sgd},
+    memory::{self, Workload},
 };
 use algorithms::{
     LocalRun, axpy,
@@ -23,17 +25,14 @@ use algorithms::{
     local::{LocalSteps, LocalUpdateRule, StepSettings},
     seed,
 };
-use data::{Batch, DataInfo, DataSource, Dataset, MemoryFootprint, Rng, Split, epoch_order, stream};
+use data::{Batch, DataInfo, Dataset, MemoryFootprint, Rng, Split, epoch_order, stream};
 use engine::{Model, ScoreProvider, TensorSpec};
+use flat_model::train_flat_model;
 use spec::{ClipMode, LocalSpec, ModelSpec, RunSpec, schema::Schema};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 /// Examples per evaluation batch. The value affects memory use but not the results.
 pub(super) const EVALUATION_BATCH: usize = 128;
-/// Block size of a `flat` model. One parameter per block changes in each round.
-const FLAT_BLOCK: usize = 4_096;
-/// Maximum change of a `flat` model's parameter in one round.
-const FLAT_CHANGE: f64 = 1e-3;
 
 /// Trains built-in models on the worker's configured data sets.
 #[derive(Debug)]
@@ -52,6 +51,8 @@ pub struct EngineTrainer {
     memory_limit: Option<u64>,
     /// Id of the run that announced the last job. `model` belongs to this run.
     run: Option<String>,
+    /// Distinct people in the batches of the last local run.
+    records_used: Option<u64>,
 }
 
 impl EngineTrainer {
@@ -68,6 +69,7 @@ impl EngineTrainer {
             providers: BTreeMap::new(),
             memory_limit: None,
             run: None,
+            records_used: None,
         }
     }
 
@@ -116,27 +118,6 @@ impl EngineTrainer {
         };
         self.reserve_memory(spec, Some(&examples))?;
         Ok(examples)
-    }
-
-    /// Refuses DP-SGD on inputs that would be normalised by statistics of the data.
-    fn check_normalisation(&self, spec: &RunSpec) -> Result<(), TrainError> {
-        let reads_data = !matches!(spec.model, ModelSpec::Flat { .. });
-        let Some(source) =
-            self.examples.source_normalised_from_data(&spec.data).filter(|_| reads_data && has_dp_sgd(spec))
-        else {
-            return Ok(());
-        };
-        let name = &spec.data.name;
-        let advice = if matches!(source, DataSource::Table(_)) {
-            "add `[data.schema]` to the run file: `starling schema` writes one, and docs/guides/private-tables.md shows how to \
-             make it public".to_owned()
-        } else {
-            format!("set `mean` and `std` in `[data.{name}]`")
-        };
-        Err(TrainError::Data(format!(
-            "the inputs of `{name}` would be normalised with statistics of the data, which `dp_sgd` does not protect; \
-             {advice}"
-        )))
     }
 
     fn provider(&self, name: &str) -> Result<Arc<dyn ScoreProvider>, TrainError> {
@@ -208,22 +189,6 @@ pub fn model_for(spec: &RunSpec, examples: &Dataset) -> Result<Model, TrainError
     Ok(model.with_class_weights(weights))
 }
 
-/// Simulates training of the `flat` benchmark model, which has no data and no gradient.
-///
-/// One parameter per block changes by a seeded amount. A round therefore costs only transfer and aggregation,
-/// and every round has a new model that workers cannot take from their cache.
-fn train_flat_model(job: &TrainJob, worker: u64, mut end: Vec<f32>) -> LocalResult {
-    end.clear();
-    end.reserve_exact(job.model.len());
-    end.extend_from_slice(&job.model);
-    let key = seed::derive(job.spec.seed, "flat", &[job.round, worker]);
-    for (block, values) in end.chunks_mut(FLAT_BLOCK).enumerate() {
-        values[0] += (FLAT_CHANGE * seed::unit_interval(seed::mix(key ^ block as u64))) as f32;
-    }
-    let run = LocalRun::new(Arc::clone(&job.model), end, 1, job.lr);
-    LocalResult { run, examples: 1, loss: 0.0 }
-}
-
 /// Performs one local run as the named worker, for drivers that manage their own data and models. The result
 /// is identical to that of [`EngineTrainer`] on the same examples.
 ///
@@ -278,7 +243,7 @@ impl Train for EngineTrainer {
         if let Some(limit) = self.memory_limit {
             memory::check_run(spec, limit)?;
         }
-        self.check_normalisation(spec)?;
+        self.examples.check_normalisation(spec)?;
         // Drop any other model with its engine buffers, which the memory estimate does not count.
         self.model.take_if(|built| built.spec != spec.model);
         self.run = Some(run.to_owned());
@@ -298,16 +263,23 @@ impl Train for EngineTrainer {
         if let ModelSpec::Flat { .. } = spec.model {
             return Ok(None);
         }
-        self.check_normalisation(spec)?;
+        self.examples.check_normalisation(spec)?;
         self.reserve_memory(spec, None)?;
         Ok(Some(self.examples.count(spec, split)? as u64))
+    }
+
+    fn held_out_per_class(&mut self, spec: &RunSpec) -> Result<Option<Vec<u64>>, TrainError> {
+        if let ModelSpec::Flat { .. } = spec.model {
+            return Ok(None);
+        }
+        Ok(self.load(spec, Split::Test)?.people_per_class())
     }
 
     fn prepare(&mut self, spec: &RunSpec) -> Result<usize, TrainError> {
         if let ModelSpec::Flat { parameters } = spec.model {
             return self.reserve_memory(spec, None).map(|()| parameters);
         }
-        self.check_normalisation(spec)?;
+        self.examples.check_normalisation(spec)?;
         let examples = self.load(spec, Split::Train)?;
         Ok(self.model(spec, &examples)?.parameters())
     }
@@ -321,6 +293,7 @@ impl Train for EngineTrainer {
     }
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
+        self.records_used = None;
         if let ModelSpec::Flat { .. } = job.spec.model {
             return Ok(train_flat_model(job, self.worker, std::mem::take(&mut self.spare)));
         }
@@ -331,7 +304,14 @@ impl Train for EngineTrainer {
         if let Some(limit) = limit.filter(|_| model.device().is_some() && job.noisy_steps().is_none()) {
             memory::check_planned_batches(&job.spec, job.round, examples.len(), limit)?;
         }
-        TrainingLoop { model, examples: &examples, job, worker }.run(report)
+        let training = TrainingLoop { model, examples: &examples, job, worker };
+        let result = training.run(report)?;
+        self.records_used = Some(training.people_in_batches());
+        Ok(result)
+    }
+
+    fn records_used(&self) -> Option<u64> {
+        self.records_used
     }
 
     fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {
@@ -347,7 +327,11 @@ impl Train for EngineTrainer {
         Ok(InitialModel {
             tensors: model.tensors().iter().map(tensor).collect(),
             initial: model.initial_weights(spec.seed),
-            examples: examples.len() as u64,
+            // DP-SGD hides how many rows a person has.
+            examples: examples
+                .people()
+                .filter(|_| memory::has_dp_sgd(spec))
+                .map_or(examples.len() as u64, |_| examples.count_people()),
             ..InitialModel::default()
         })
     }
@@ -504,6 +488,16 @@ impl TrainingLoop<'_> {
             loss += share * outcome.loss;
         }
         Ok(loss)
+    }
+
+    /// Counts the distinct people in the run's batches. The samples of DP-SGD are secret, so it counts all people.
+    fn people_in_batches(&self) -> u64 {
+        let TrainJob { spec, round, .. } = self.job;
+        let rows = (steps_due(spec, *round, self.examples.len()) as usize).saturating_mul(spec.batch(*round));
+        if rows >= self.examples.len() || self.job.noisy_steps().is_some() {
+            return self.examples.count_people();
+        }
+        self.examples.subset(&self.order(0)[..rows]).count_people()
     }
 
     fn new_local_steps(&self) -> LocalSteps {

@@ -5,6 +5,7 @@ use super::{
     PlannedStepsResult, RunMemory,
     micro_batches::{MicroBatches, StepRequest, gradient_of_parts},
     trainer::AttemptError,
+    used_records::UsedRecords,
 };
 use crate::{
     LocalResult, ProgressCallback, StepProgress, TrainError, TrainJob,
@@ -23,6 +24,13 @@ use std::sync::Arc;
 
 /// Maximum number of example indices sent in one request.
 const MAX_INDICES_PER_REQUEST: usize = 1 << 20;
+
+/// A completed local run.
+pub(super) struct CountedRun {
+    pub(super) result: LocalResult,
+    /// Number of distinct records that it trained on, if that is known.
+    pub(super) records_used: Option<u64>,
+}
 
 /// A local run of a custom model in progress.
 pub(super) struct ObjectiveRun<'a, O> {
@@ -110,7 +118,7 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
     }
 
     /// Takes the algorithm's local steps with the model's gradients.
-    pub(super) fn run(mut self, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
+    pub(super) fn run(mut self, report: ProgressCallback<'_>) -> Result<CountedRun, AttemptError> {
         let job = self.job;
         let total_steps = steps_due(&job.spec, job.round, self.epoch_length);
         let is_short = total_steps as usize * job.spec.batch(job.round) <= MAX_INDICES_PER_REQUEST;
@@ -133,9 +141,11 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         }
         let mut done = 0;
         let mut loss = 0.0;
+        let mut used = UsedRecords::default();
         for epoch in 0.. {
             let mut batches = self.epoch(epoch)?;
             batches.truncate((total_steps - done) as usize);
+            used.add(&batches);
             let parts = MicroBatches::new(&batches, job.spec.local.accumulate);
             self.begin(epoch, &parts.examples)?;
             for number in 0..parts.of_batch.len() {
@@ -158,7 +168,8 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
             }
         }
         let run = LocalRun { start_loss, ..local_steps.finish() };
-        Ok(finished(job, run, self.examples, loss / f64::from(total_steps))?)
+        let result = finished(job, run, self.examples, loss / f64::from(total_steps))?;
+        Ok(CountedRun { result, records_used: Some(used.count()) })
     }
 
     /// Returns the weights before the first step.
@@ -186,7 +197,7 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         mut self,
         total_steps: u32,
         report: ProgressCallback<'_>,
-    ) -> Result<LocalResult, AttemptError> {
+    ) -> Result<CountedRun, AttemptError> {
         let job = self.job;
         let is_moved = job.plan.offset.is_some();
         let start = if is_moved { Arc::new(self.start()) } else { Arc::clone(&job.model) };
@@ -213,12 +224,16 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         }
         let reach = job.plan.update.effective_steps(steps);
         let run = LocalRun { start_loss, carried, reach, ..LocalRun::new(start, end, steps, size.lr) };
-        Ok(finished(job, run, self.examples, loss)?)
+        let mut used = UsedRecords::default();
+        // A model that does not report its progress returns 0 steps.
+        let taken = batches.get(..steps as usize).filter(|taken| !taken.is_empty());
+        used.add(taken.unwrap_or(&batches));
+        Ok(CountedRun { result: finished(job, run, self.examples, loss)?, records_used: Some(used.count()) })
     }
 
     /// Runs the model's custom training loop. The algorithm only sets the initial weights and uses the final
     /// ones.
-    pub(super) fn fit(mut self, report: ProgressCallback<'_>) -> Result<LocalResult, AttemptError> {
+    pub(super) fn fit(mut self, report: ProgressCallback<'_>) -> Result<CountedRun, AttemptError> {
         let job = self.job;
         job.spec.check_custom_loop().map_err(|error| TrainError::Model(error.to_string()))?;
         let start = self.start();
@@ -235,7 +250,9 @@ impl<'a, O: Objective> ObjectiveRun<'a, O> {
         if loss.is_some_and(|loss| !loss.is_finite()) {
             return Err(diverged(job, "the loss", run.steps).into());
         }
-        Ok(finished(job, run, self.examples, loss.unwrap_or(f64::NAN))?)
+        let result = finished(job, run, self.examples, loss.unwrap_or(f64::NAN))?;
+        // The loop is free to ignore the announced batches.
+        Ok(CountedRun { result, records_used: self.objective.records_used() })
     }
 }
 

@@ -14,12 +14,13 @@ mod process;
 mod saved_state;
 mod tensor_order;
 mod trainer;
+mod used_records;
 
 pub use crate::compat::in_objective::*;
 #[cfg(feature = "candle")]
 pub use candle::{CandleObjective, ExampleCounts};
 pub use planned_steps::{PlannedSteps, PlannedStepsResult};
-pub use pretrained::{find_pretrained_binary, pretrained_command, serve_pretrained};
+pub use pretrained::{check_pretrained_data, find_pretrained_binary, pretrained_command, serve_pretrained};
 pub use process::{ModelProcess, ProcessCommand, ServerProcess, SharedVector, wait_until_closed};
 pub use saved_state::SavedModelState;
 pub use trainer::ObjectiveTrainer;
@@ -393,6 +394,17 @@ pub trait Objective: Send {
         _report: ProgressCallback<'_>,
     ) -> Result<FitResult, ObjectiveError> {
         self.fit(w, round.request)
+    }
+
+    /// Returns the number of distinct records that the last [`Self::fit`] trained on, or `None` if it is unknown. The
+    /// worker counts them itself for a model that provides gradients.
+    fn records_used(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the columns that the open model reads from its data, with the label last, or `None` if they are unknown.
+    fn columns_used(&mut self) -> Option<Vec<String>> {
+        None
     }
 
     /// Sets the buffers before the first step of a local run. Models without buffers ignore the call.

@@ -51,15 +51,30 @@ pub fn pretrained_command(request: &PretrainedRequest) -> Result<ProcessCommand,
     Ok(ProcessCommand { command: vec![binary, request], dir: None, env: BTreeMap::new() })
 }
 
+/// Refuses a data set with a person column, because pretrained models count, hold out and clip single records. Reads
+/// no data.
+///
+/// # Errors
+/// States the reason and the alternatives.
+pub fn check_pretrained_data(data: &DataSource) -> Result<(), ObjectiveError> {
+    if data.person_column().is_none() {
+        return Ok(());
+    }
+    let text = "the data set has a `person` column, but a pretrained model protects single records and not people; use \
+                a built-in model, or a data set with one record for each person and no `person` key";
+    Err(ObjectiveError::Data(text.into()))
+}
+
 /// Returns the action that serves a run's model on a data set, within `memory` bytes.
 ///
 /// # Errors
-/// Fails if a path is not valid UTF-8.
+/// Fails if the data set has a person column or a path is not valid UTF-8.
 pub fn serve_pretrained(
     spec: &RunSpec,
     data: &DataSource,
     memory: u64,
 ) -> Result<PretrainedAction, ObjectiveError> {
+    check_pretrained_data(data)?;
     let data = serde_json::to_value(data).map_err(|_| not_unicode())?;
     Ok(PretrainedAction::Serve { data, private: spec.charges_workers(), memory })
 }

@@ -2,7 +2,7 @@
 
 use super::{
     ClientData, ModelTensors, Objective, ObjectiveError, SavedModelState, TensorInfo,
-    local_run::{ObjectiveRun, thread_limit},
+    local_run::{CountedRun, ObjectiveRun, thread_limit},
     private_steps::PrivateRecords,
 };
 use crate::{
@@ -38,6 +38,8 @@ pub struct ObjectiveTrainer<O> {
     run: Option<String>,
     /// The model's state after the last completed local run of each run. A peer's only run has no id.
     states: BTreeMap<Option<String>, SavedModelState>,
+    /// Distinct records in the last local run.
+    records_used: Option<u64>,
 }
 
 /// The model that is open for the most recent run.
@@ -71,6 +73,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
             opened: None,
             run: None,
             states: BTreeMap::new(),
+            records_used: None,
         }
     }
 
@@ -230,6 +233,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
         }
         self.put_buffers(job.buffers.as_ref(), client)?;
         if let Some(private) = job.noisy_steps() {
+            self.records_used = Some(examples as u64);
             let cores = thread_limit(&self.objective, client);
             let records = PrivateRecords { objective: &mut self.objective, client, count: examples };
             return records.train(job, private, cores, report).map_err(|error| match error {
@@ -238,7 +242,9 @@ impl<O: Objective> ObjectiveTrainer<O> {
             });
         }
         let local = ObjectiveRun::new(&mut self.objective, job, client, examples)?;
-        let mut trained = if can_step { local.run(report) } else { local.fit(report) }?;
+        let CountedRun { result: mut trained, records_used } =
+            if can_step { local.run(report) } else { local.fit(report) }?;
+        self.records_used = records_used.map(|count| count.min(examples as u64));
         if has_buffers {
             let buffers = Arc::new(self.objective.take_buffers()?);
             trained.run.carried.insert(BUFFERS.to_owned(), buffers);
@@ -402,11 +408,21 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
     }
 
     fn train(&mut self, job: &TrainJob, report: ProgressCallback<'_>) -> Result<LocalResult, TrainError> {
+        self.records_used = None;
         self.open_model(&job.spec)?;
         let name = self.worker.clone();
         let part = self.part(&job.spec)?;
         let client = ClientData { name: &name, number: None, examples: part.as_deref() };
         self.train_client(job, client, report)
+    }
+
+    fn records_used(&self) -> Option<u64> {
+        self.records_used
+    }
+
+    fn columns_used(&mut self, spec: &RunSpec) -> Option<Vec<String>> {
+        self.open_model(spec).ok()?;
+        self.objective.columns_used()
     }
 
     fn open(&mut self, spec: &RunSpec) -> Result<InitialModel, TrainError> {

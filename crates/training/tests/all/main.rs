@@ -2,4 +2,7 @@
 
 mod buffers;
 mod own_model;
+#[cfg(test)]
+mod people;
 mod pfedpt;
+mod records_used;

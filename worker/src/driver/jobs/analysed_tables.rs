@@ -1,14 +1,13 @@
 //! The rows that this site's analyses work on, and the record that keeps them consistent.
 //!
 //! All rounds of an analysis must see the same rows, or the result would be silently wrong. The worker therefore stores a
-//! digest of them before its first answer, and compares it whenever it reads the table again. It also remembers the tables
-//! of earlier analyses, because two results whose rows differ only slightly would reveal those rows.
+//! digest of them before its first answer, and compares it whenever it reads the table again.
 //!
 //! Under secure aggregation, the worker also stores the sites of its first answer. The sums of two different groups over
 //! one question would reveal the answers of the sites in which they differ.
 
 use super::{
-    JobError,
+    Contents, JobError,
     data_description::{read, write},
 };
 use crate::{
@@ -16,12 +15,13 @@ use crate::{
     client_state::{PendingUpload, UpdateMetadata},
     memory::limit_bytes,
     message::Assignment,
+    site::analysed_rows::{AnalysedRows, check_descriptions},
 };
 use algorithms::Vectors;
-use analyses::{Limits, Question};
+use analyses::{Limits, Question, disclosure::Figure};
 use data::{AnalysisTables, DataSource, FileInventory, MemoryFootprint, RowFingerprint, TableColumns};
 use proto::{
-    analysis::ANSWER,
+    analysis::{ANSWER, COUNTS_PEOPLE},
     digest::Digest,
     names::RunId,
     spec::{PlannedAnalysis, RunSpec},
@@ -36,13 +36,11 @@ use training::{
 
 /// File in the state directory that holds the [`AnalysisRecord`].
 const FILE: &str = "analyses.json";
-/// Number of versions of each data set that are remembered.
-const VERSIONS: usize = 16;
 
 /// What the worker stores about its analyses. It is derived from the records, so it never leaves the site.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct AnalysisRecord {
-    /// The analysed versions of each data set, oldest first.
+    /// The versions of each data set that an earlier release analysed. [`AnalysedRows`] has all later ones.
     versions: BTreeMap<String, Vec<RowFingerprint>>,
     /// The rows of each unfinished analysis, by run id.
     pins: BTreeMap<String, PinnedRows>,
@@ -73,6 +71,15 @@ struct LoadedAnalysis {
     /// The estimate of its peak memory.
     bytes: u64,
     site: SiteAnalysis,
+    contents: Contents,
+}
+
+struct SiteTable {
+    columns: TableColumns,
+    people: Option<Vec<u64>>,
+    fingerprint: Option<RowFingerprint>,
+    /// The one figure of a private analysis.
+    noised: Option<Figure>,
 }
 
 impl AnalysedTables {
@@ -83,12 +90,20 @@ impl AnalysedTables {
 
     /// Reads and checks the rows of an assignment's analysis, unless they are in memory. Returns its limits.
     pub(super) fn load(&mut self, order: &Assignment) -> Result<Limits, JobError> {
+        let counts_people =
+            !order.spec.pipeline().is_private() && self.source(&order.spec)?.person_column().is_some();
+        if counts_people && order.vectors.iter().all(|vector| vector.name != COUNTS_PEOPLE) {
+            let detail =
+                "this site counts people rather than rows, which the coordinator cannot do: upgrade it";
+            return Err(JobError::Declined(DeclineReason::Privacy, detail.to_owned()));
+        }
         let identity = Digest::hash(format!("{}\n{}", (self.history)(), order.spec.to_json()).as_bytes());
         if self.loaded.get(&order.run).is_none_or(|loaded| loaded.identity != identity) {
             self.loaded.remove(&order.run);
             let bytes = self.reserve_memory(&order.spec)?;
-            let site = self.read_rows(order, identity)?;
-            self.loaded.insert(order.run.clone(), LoadedAnalysis { identity, bytes, site });
+            let (site, contents) = self.read_rows(order, identity)?;
+
+            self.loaded.insert(order.run.clone(), LoadedAnalysis { identity, bytes, site, contents });
         }
         let plan = self.loaded[&order.run].site.plan();
         if order.round >= plan.round_limit {
@@ -96,6 +111,11 @@ impl AnalysedTables {
             return Err(JobError::Declined(DeclineReason::Spec, detail));
         }
         Ok(plan.analysis.limits())
+    }
+
+    /// Describes the answers of an analysis whose rows are in memory.
+    pub(super) fn contents(&self, run: &RunId) -> Option<Contents> {
+        self.loaded.get(run).map(|loaded| loaded.contents.clone())
     }
 
     /// Checks that an analysis fits in `policy.memory`, and unloads others to make room. Returns its estimate.
@@ -119,11 +139,11 @@ impl AnalysedTables {
             .ok_or_else(|| TrainError::Data(format!("this worker has no data set `{name}`")))
     }
 
-    fn read_rows(&self, order: &Assignment, identity: Digest) -> Result<SiteAnalysis, JobError> {
+    fn read_rows(&self, order: &Assignment, identity: Digest) -> Result<(SiteAnalysis, Contents), JobError> {
         let spec = &order.spec;
         let plan = PlannedAnalysis::new(spec)
             .map_err(|error| JobError::Declined(DeclineReason::Spec, error.to_string()))?;
-        let (columns, fingerprint) = self.read_table(spec, &plan)?;
+        let SiteTable { columns, people, fingerprint, noised } = self.read_table(spec, &plan)?;
         for (column, cells) in &columns.unmatched {
             tracing::warn!(run = %order.run, column, cells, "values that do not match the run's schema count as missing");
         }
@@ -131,35 +151,52 @@ impl AnalysedTables {
         for values in &columns.values {
             hasher.update(bytemuck::cast_slice(values));
         }
+        hasher.update(bytemuck::cast_slice(people.as_deref().unwrap_or_default()));
         let pin = PinnedRows { run: identity, rows: Digest(*hasher.finalize().as_bytes()) };
         let stored: AnalysisRecord = read(&self.file)?;
         let mut record = stored.clone();
-        let rules = self.config.effective_policy().analysis_rules(spec);
-        if record.pin(order, pin)?
-            && let Some(fingerprint) = fingerprint
-        {
-            record.add_version(&spec.data.name, fingerprint, rules.min_count)?;
+        let policy = self.config.effective_policy();
+        let is_new = record.pin(order, pin)?;
+        let unit = if people.is_some() { "people" } else { "rows" };
+        let site =
+            SiteAnalysis::with_people(Arc::new(plan), columns.values, people, &policy.analysis_rules(spec))?;
+        if let Some(fingerprint) = fingerprint.filter(|_| is_new) {
+            let minimum = if policy.added_keys().compare_analyses { policy.min_records } else { 1 };
+            record.check_versions(&spec.data.name, &fingerprint, minimum)?;
+            let PlannedAnalysis { context, analysis, .. } = site.plan();
+            AnalysedRows::new(
+                order.run.to_string(),
+                &context.columns,
+                site.rows(),
+                &analysis.rows_used(site.rows()),
+            )
+            .remember(&self.config.state_dir, &spec.data.name, minimum, unit, || {
+                check_descriptions(&self.config, &spec.data.name, &context.columns, site.rows(), minimum)
+            })?;
         }
-        let site = SiteAnalysis::new(Arc::new(plan), columns.values, &rules)?;
         if record != stored {
             write(&self.file, &record)?;
         }
-        Ok(site)
+        let figures = noised.map_or_else(|| site.figures(), |figure| Ok(vec![figure]))?;
+        Ok((site, Contents::new(figures)))
     }
 
     /// Reads the columns. A private analysis has no fingerprint, because no refusal may depend on single rows.
-    fn read_table(
-        &self,
-        spec: &RunSpec,
-        plan: &PlannedAnalysis,
-    ) -> Result<(TableColumns, Option<RowFingerprint>), TrainError> {
+    fn read_table(&self, spec: &RunSpec, plan: &PlannedAnalysis) -> Result<SiteTable, TrainError> {
         let source = self.source(spec)?;
         if spec.pipeline().is_private() {
-            return Ok((TableColumns::read_tolerant(source, &plan.columns)?, None));
+            let (columns, people) =
+                TableColumns::read_bounded(source, &plan.columns, spec::rows_per_person(spec))?;
+            return Ok(SiteTable {
+                columns,
+                people: None,
+                fingerprint: None,
+                noised: Some(Figure::total("usable rows", people)),
+            });
         }
         let tables = AnalysisTables::open(source)?;
-        let fingerprint = tables.fingerprint();
-        Ok((tables.into_columns(&plan.columns)?, Some(fingerprint)))
+        let (people, fingerprint) = (tables.people()?, Some(tables.fingerprint()));
+        Ok(SiteTable { columns: tables.into_columns(&plan.columns)?, people, fingerprint, noised: None })
     }
 
     /// Answers a question of an analysis that [`Self::load`] has accepted.
@@ -201,6 +238,15 @@ impl AnalysedTables {
         Err(JobError::Declined(DeclineReason::Privacy, detail))
     }
 
+    /// Checks that the table has the columns of a private analysis. The rows are not pinned, so that a later change of
+    /// one row does not affect the next check.
+    pub(super) fn check_header(&mut self, spec: &RunSpec) -> Result<(), JobError> {
+        self.reserve_memory(spec)?;
+        let plan = PlannedAnalysis::new(spec).map_err(crate::site::spec_error)?;
+        self.read_table(spec, &plan)?;
+        Ok(())
+    }
+
     /// Frees the rows of a run that may be resumed later.
     pub(super) fn release(&mut self, run: &RunId) {
         self.loaded.remove(run);
@@ -237,23 +283,17 @@ impl AnalysisRecord {
         }
     }
 
-    /// Remembers a version of a data set, unless it is too close to one that was analysed before.
-    fn add_version(&mut self, dataset: &str, rows: RowFingerprint, minimum: u64) -> Result<(), JobError> {
-        let versions = self.versions.entry(dataset.to_owned()).or_default();
-        if versions.contains(&rows) {
-            return Ok(());
-        }
-        if versions.iter().any(|earlier| rows.differs_slightly(earlier, minimum)) {
+    /// Fails if a table is too close to one that an earlier release analysed.
+    fn check_versions(&self, dataset: &str, rows: &RowFingerprint, minimum: u64) -> Result<(), JobError> {
+        let versions = self.versions.get(dataset).map(Vec::as_slice).unwrap_or_default();
+        if !versions.contains(rows) && versions.iter().any(|earlier| rows.differs_slightly(earlier, minimum))
+        {
             let detail = format!(
                 "fewer than {minimum} of this site's rows have changed since an earlier analysis, and comparing the \
                  results would reveal them (`policy.min_records`): use the earlier table until more rows have changed"
             );
             return Err(JobError::Failed(DeclineReason::Data, detail));
         }
-        if versions.len() >= VERSIONS {
-            versions.remove(0);
-        }
-        versions.push(rows);
         Ok(())
     }
 }

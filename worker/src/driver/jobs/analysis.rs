@@ -1,6 +1,6 @@
 //! The job that answers one question of an analysis: it loads the rows, downloads the question and computes the sums.
 
-use super::{JobError, JobRunner, ProgressReporter, limits};
+use super::{JobError, JobRunner, confirmation, limits};
 use crate::{client_state::PendingUpload, memory::limit_bytes, message::Assignment};
 use algorithms::Vectors;
 use proto::{
@@ -24,8 +24,13 @@ impl JobRunner {
         let Assignment { run, round, spec, vectors, .. } = order;
         if spec.charges_workers() {
             self.trainer.admit(order, plan.clone(), 0).await?;
+            if let Err(confirmed) = vectors.iter().try_for_each(confirmation::stop_if_withheld) {
+                let spec = std::sync::Arc::clone(spec);
+                self.trainer.with_tables(move |tables| tables.check_header(&spec)).await?;
+                return Err(confirmed);
+            }
         }
-        let mut reporter = ProgressReporter::new(&self.line, run, *round, Phase::Training, self.began);
+        let mut reporter = self.line.reporter(run, *round, Phase::Training, self.began);
         let _clock = reporter.report_on_timer();
         let assignment = order.clone();
         let limit =

@@ -4,7 +4,7 @@
 //! run cannot take the worker down for the others.
 
 use super::{
-    AnalysedTables, JobError, PrivacyAccount, PrivacySpent, ProgressReporter, limits,
+    AnalysedTables, Contents, JobError, JobPermit, PrivacyAccount, PrivacySpent, ProgressReporter,
     local_round::{TrainingTask, local_run, personal_tensors},
     lookahead::{LookaheadTrainer, TimedResult},
 };
@@ -16,7 +16,7 @@ use crate::{
     results::{ModelVectors, ResultRecorder, ResultsError, SiteMetrics},
     site::{
         jobs::{self, begin_job},
-        spec_error,
+        scores, spec_error,
     },
 };
 use algorithms::{
@@ -26,11 +26,13 @@ use algorithms::{
 use analyses::Question;
 use data::Split;
 use proto::{
+    digest::Digest,
     names::RunId,
     spec::{RunSpec, plan::RunPlan},
     v1::DeclineReason,
 };
 use std::{
+    collections::BTreeMap,
     num::NonZeroU64,
     ops::ControlFlow,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -60,8 +62,8 @@ struct JobContext {
     account: PrivacyAccount,
     results: ResultRecorder,
     tables: AnalysedTables,
-    /// Minimum number of records behind a score or an update without noise.
-    min_records: u64,
+    /// The digest and the description of each run's last update.
+    updates: BTreeMap<RunId, (Digest, Contents)>,
 }
 
 impl JobContext {
@@ -125,10 +127,9 @@ impl BlockingTrainer {
         account: PrivacyAccount,
         results: ResultRecorder,
         tables: AnalysedTables,
-        min_records: u64,
     ) -> Self {
         let trainer = LookaheadTrainer::new(trainer);
-        Self(Some(JobContext { trainer, states, account, results, tables, min_records }))
+        Self(Some(JobContext { trainer, states, account, results, tables, updates: BTreeMap::new() }))
     }
 
     async fn run_blocking<T: Send + 'static>(
@@ -181,16 +182,11 @@ impl BlockingTrainer {
     }
 
     /// Loads the data of an admitted job, checks that `split` has enough records, and returns the model's length.
-    pub(super) async fn load_data(
-        &mut self,
-        run: &RunId,
-        spec: &Arc<RunSpec>,
-        split: Split,
-    ) -> Result<usize, JobError> {
-        let (run, spec) = (run.clone(), Arc::clone(spec));
+    pub(super) async fn load_data(&mut self, permit: &JobPermit, split: Split) -> Result<usize, JobError> {
+        let permit = permit.clone();
         self.run_blocking(move |context| {
-            let length = jobs::load_data(context.trainer.acquire(), &run, &spec, split, context.min_records)?;
-            context.results.begin(&run, &spec, length, split == Split::Train);
+            let length = jobs::load_data(context.trainer.acquire(), &permit, split)?;
+            context.results.begin(&permit.run, permit.plan.spec(), length, split == Split::Train);
             Ok(length)
         })
         .await
@@ -271,7 +267,7 @@ impl BlockingTrainer {
     /// With overlap, the next round then starts in the background, for at most `limit` seconds.
     pub(super) async fn train(
         &mut self,
-        plan: RunPlan,
+        permit: JobPermit,
         task: TrainingTask,
         limit: Option<NonZeroU64>,
         mut reporter: ProgressReporter,
@@ -288,14 +284,14 @@ impl BlockingTrainer {
             let stateful = task.order.spec.has_client_state(task.algorithm.as_ref());
             let keeps = must_persist_state(&task.order.spec, stateful);
             let length = task.down[MODEL].len();
-            let private = context.account.local_noise(&plan, length)?;
+            let private = context.account.local_noise(&permit.plan, length)?;
             let worker = context.states.worker().clone();
-            let minimum = jobs::min_records_for(&task.order.spec, context.min_records);
             let (order, algorithm) = (task.order.clone(), Arc::clone(&task.algorithm));
-            let (pending, local) =
+            let (pending, local, used) =
                 local_run(context.trainer.acquire(), task, &worker, private.as_ref(), &mut report)?;
-            // For trainers that could not count their records beforehand.
-            limits::check_records(local.examples.unwrap_or(0), minimum, "training")?;
+            let contents =
+                jobs::describe_update(context.trainer.acquire(), &permit, local.examples.unwrap_or(0), used)?;
+            context.updates.insert(run.clone(), (pending.digest, contents));
             let UpdateMetadata { steps, train_loss, seconds, .. } = pending.facts;
             tracing::info!(%run, round, steps, train_loss, seconds, "trained");
             if let Some(job) = lookahead_job(&order.spec, algorithm.as_ref(), round, &pending.next) {
@@ -307,10 +303,37 @@ impl BlockingTrainer {
             if stateful && private.is_some() {
                 // The coordinator could confirm this round without ever taking its upload. The next upload would then
                 // carry this one's state, such as the compression residual, so it is charged now.
-                context.account.charge(&order.run, order.round, &plan, length, pending.digest)?;
+                context.account.charge(&order.run, order.round, &permit.plan, length, pending.digest)?;
             }
             context.results.record(&run, &local);
             Ok(pending)
+        })
+        .await
+    }
+
+    /// Returns what a pending upload was computed from.
+    pub(super) async fn describe_upload(
+        &mut self,
+        order: &Assignment,
+        permit: &JobPermit,
+        pending: &PendingUpload,
+    ) -> Result<Contents, JobError> {
+        let known = self.0.as_ref().and_then(|context| context.updates.get(&order.run));
+        if let Some((_, contents)) = known.filter(|(digest, _)| *digest == pending.digest) {
+            return Ok(contents.clone());
+        }
+        let (order, permit) = (order.clone(), permit.clone());
+        self.run_blocking(move |context| {
+            let is_analysis = permit.plan.pipeline().is_analysis();
+            // The owner may have raised the minimum since a stored upload was checked.
+            if permit.has_minimum() && is_analysis {
+                context.tables.load(&order)?;
+            } else if permit.has_minimum() {
+                jobs::load_data(context.trainer.acquire(), &permit, Split::Train)?;
+            }
+            let stored =
+                || Contents::without_figures("a stored result that was checked when it was computed");
+            Ok(context.tables.contents(&order.run).unwrap_or_else(stored))
         })
         .await
     }
@@ -364,27 +387,30 @@ impl BlockingTrainer {
     /// Evaluates the committed model and, if there is one, the worker's personalised model.
     pub(super) async fn evaluate(
         &mut self,
-        run: RunId,
+        permit: JobPermit,
         round: u64,
         job: EvaluateJob,
         cancel: CancellationToken,
-    ) -> Result<WorkerEvaluation, JobError> {
+    ) -> Result<(WorkerEvaluation, Contents), JobError> {
         self.run_blocking(move |context| {
             let report = &mut |_| check_cancelled(&cancel);
             let shared = context.trainer.acquire().measure(&job, report)?;
-            let minimum = context.min_records;
-jobs::check_scores(context.trainer.acquire(), &job.spec, &shared, minimum)?;
-            let asked = job.spec.evaluation.details;
-            let mut details = asked.then(|| context.trainer.acquire().details(&job, report)).transpose()?;
-            if details.take_if(|details| !limits::has_enough_per_class(details, minimum)).is_some() {
-                tracing::info!(%run, "per-class results stay here: a class has fewer than {minimum} held-out records");
-            }
-            let personal = match context.personal(&run, &job)? {
+            let details = job
+                .spec
+                .evaluation
+                .details
+                .then(|| context.trainer.acquire().details(&job, report))
+                .transpose()?;
+            let personal = match context.personal(&permit.run, &job)? {
                 None => None,
                 Some(job) => Some(context.trainer.acquire().measure(&job, report)?),
             };
-            context.results.record(&run, &SiteMetrics::from_evaluation(round, &shared, personal.as_ref()));
-            Ok(WorkerEvaluation { shared, personal: personal.map(|result| result.scores), details })
+            context
+                .results
+                .record(&permit.run, &SiteMetrics::from_evaluation(round, &shared, personal.as_ref()));
+            let evaluation =
+                WorkerEvaluation { shared, personal: personal.map(|result| result.scores), details };
+            scores::disclosable(context.trainer.acquire(), &permit, evaluation)
         })
         .await
     }
@@ -452,6 +478,7 @@ jobs::check_scores(context.trainer.acquire(), &job.spec, &shared, minimum)?;
         let forgotten = self.run_blocking(move |context| {
             context.trainer.discard(&run);
             context.trainer.acquire().release_run(run.as_str());
+            context.updates.remove(&run);
             context.results.end(&run, finished);
             let released = context.account.release(&run).and(context.tables.forget(&run));
             forget(&mut context.states, &run)?;

@@ -3,16 +3,15 @@
 //! The job sends nothing, and the coordinator does not wait for it. If it fails, the worker asks for the model
 //! again in its next session.
 
-use super::{BlockingTrainer, JobError, unless_cancelled};
+use super::{BlockingTrainer, JobChannel, JobError, unless_cancelled};
 use crate::{
     message::{FinalModel, RemoteVector},
     results::ModelVectors,
-    transfer::{self, SessionWatch, TransferError, VectorCache},
+    transfer::{TransferError, VectorCache},
 };
 use algorithms::Vector;
 use proto::{names::RunId, v1::DeclineReason};
 use std::{sync::Arc, time::Duration};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Time without a session after which the download is given up. A coordinator may be shut down as soon as its
@@ -22,7 +21,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps an announced model, or logs why that is not possible.
 pub(super) async fn keep(
     trainer: &mut BlockingTrainer,
-    line: &mut SessionWatch,
+    line: &mut JobChannel,
     cache: &mut VectorCache,
     announced: FinalModel,
     cancel: &CancellationToken,
@@ -39,7 +38,7 @@ pub(super) async fn keep(
 }
 
 async fn download_model(
-    line: &mut SessionWatch,
+    line: &mut JobChannel,
     cache: &mut VectorCache,
     announced: &FinalModel,
 ) -> Result<ModelVectors, JobError> {
@@ -55,7 +54,7 @@ async fn download_model(
 }
 
 async fn download(
-    line: &mut SessionWatch,
+    line: &mut JobChannel,
     cache: &mut VectorCache,
     run: &RunId,
     wanted: &RemoteVector,
@@ -63,13 +62,11 @@ async fn download(
     if let Some(held) = cache.get(&wanted.digest) {
         return Ok(held);
     }
-    let gone = coordinator_gone(line.clone());
+    let gone = line.clone().disconnected_for(RECONNECT_TIMEOUT);
     let fetching = async {
-        match transfer::download(line, cache, run, wanted, &mut |_, _| {}).await {
+        match line.download(cache, run, wanted, &mut |_, _| {}).await {
             // A relay may have dropped its copy just now. It forwards the next request to the coordinator.
-            Err(TransferError::Refused(_)) => {
-                transfer::download(line, cache, run, wanted, &mut |_, _| {}).await
-            }
+            Err(TransferError::Refused(_)) => line.download(cache, run, wanted, &mut |_, _| {}).await,
             fetched => fetched,
         }
     };
@@ -79,15 +76,6 @@ async fn download(
         () = gone => {
             let detail = format!("no connection to the coordinator for {} s", RECONNECT_TIMEOUT.as_secs());
             Err(JobError::Declined(DeclineReason::Transfer, detail))
-        }
-    }
-}
-
-/// Completes once there has been no session for [`RECONNECT_TIMEOUT`].
-async fn coordinator_gone(mut line: SessionWatch) {
-    while line.0.wait_for(Option::is_none).await.is_ok() {
-        if timeout(RECONNECT_TIMEOUT, line.live()).await.is_err() {
-            return;
         }
     }
 }

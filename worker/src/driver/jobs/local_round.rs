@@ -50,14 +50,14 @@ pub(super) fn personal_tensors(
     spec.personal_tensors(&tensors).map_err(spec_error)
 }
 
-/// Trains and builds the upload. Also returns the exact metrics, which stay at the site.
+/// Trains and builds the upload. Also returns the exact metrics and the number of records used, which stay at the site.
 pub(super) fn local_run(
     engine: &mut dyn Train,
     task: TrainingTask,
     worker: &WorkerName,
     private: Option<&LocalNoise>,
     report: &mut dyn FnMut(StepProgress) -> ControlFlow<()>,
-) -> Result<(PendingUpload, SiteMetrics), JobError> {
+) -> Result<(PendingUpload, SiteMetrics, Option<u64>), JobError> {
     let TrainingTask { order, algorithm, down, state, mut precomputed } = task;
     let basis = order.basis();
     let packing = packing(engine, &order.spec, algorithm.as_ref())?;
@@ -84,17 +84,19 @@ pub(super) fn local_run(
     };
     let mut trained_in = Duration::ZERO;
     let mut local = SiteMetrics::default();
+    let mut used = None;
     let is_dp_sgd = private.is_some_and(|noise| noise.plan().noises_steps());
 
     let mut train = |job: &TrainJob| {
         let started = Instant::now();
-        let (result, duration) = match precomputed.take() {
-            Some((result, duration)) => (Ok(result), duration),
-            None => (engine.train(job, report), started.elapsed()),
+        let (result, duration, records) = match precomputed.take() {
+            Some((result, duration, records)) => (Ok(result), duration, records),
+            None => (engine.train(job, report), started.elapsed(), engine.records_used()),
         };
         trained_in += duration;
         // The last local run trains the shared model.
         local = SiteMetrics::from_training(round, result.as_ref().ok());
+        used = records;
         // DP-SGD does not measure the loss.
         local.train_loss = local.train_loss.filter(|_| !is_dp_sgd);
         match result {
@@ -110,5 +112,5 @@ pub(super) fn local_run(
     let ReportedMetadata { examples, steps, train_loss } = reported;
     let metadata = UpdateMetadata { examples, steps, lr, train_loss, seconds };
     let digest = Digest(*hasher.finalize().as_bytes());
-    Ok((PendingUpload { round, basis, facts: metadata, digest, upload: payload, next }, local))
+    Ok((PendingUpload { round, basis, facts: metadata, digest, upload: payload, next }, local, used))
 }

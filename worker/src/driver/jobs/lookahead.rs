@@ -25,8 +25,8 @@ use training::{LocalResult, ProgressCallback, StepProgress, Train, TrainError, T
 /// Longest time between two checks for cancellation while waiting for a background run.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A completed local run and its duration.
-pub(super) type TimedResult = (LocalResult, Duration);
+/// A completed local run, its duration and the number of records that it used.
+pub(super) type TimedResult = (LocalResult, Duration, Option<u64>);
 
 /// A trainer that can run one local run in the background.
 pub(super) struct LookaheadTrainer {
@@ -86,8 +86,9 @@ impl LookaheadTrainer {
                     ControlFlow::Continue(())
                 }
             };
-            match trainer.lock().unwrap_or_else(PoisonError::into_inner).train(&job, &mut report) {
-                Ok(result) => Some(Ok((result, started.elapsed()))),
+            let mut trainer = trainer.lock().unwrap_or_else(PoisonError::into_inner);
+            match trainer.train(&job, &mut report) {
+                Ok(result) => Some(Ok((result, started.elapsed(), trainer.records_used()))),
                 Err(TrainError::Cancelled) => {
                     exceeded().map(|limit| Err(time_limit_error(limit, TRAINING_ADVICE)))
                 }

@@ -3,7 +3,7 @@
 //! The coordinator cannot validate a masked update, and the header's metadata is constant. The pending upload
 //! on disk is the unmasked update. The masks are derived from its integers, so a retry sends the same bytes.
 
-use super::{EncodedUpload, JobError, JobPermit, JobRunner, unless_cancelled};
+use super::{Contents, EncodedUpload, JobError, JobPermit, JobRunner, unless_cancelled};
 use crate::{
     client_state::{PendingUpload, UpdateMetadata},
     message::Assignment,
@@ -27,8 +27,8 @@ impl JobRunner {
     pub(super) async fn upload_masked(
         &mut self,
         order: &Assignment,
-
         pending: &PendingUpload,
+        contents: Contents,
         permit: &JobPermit,
         cancel: &CancellationToken,
     ) -> Result<(), JobError> {
@@ -39,8 +39,7 @@ impl JobRunner {
             self.masking.clone().ok_or_else(|| refuse("this worker has no secret to mask with"))?;
         let task = order.task.ok_or_else(|| refuse("the assignment names no task"))?;
         let is_analysis = permit.plan.pipeline().is_analysis();
-        let length =
-            if is_analysis { 0 } else { self.trainer.load_data(run, &order.spec, Split::Train).await? };
+        let length = if is_analysis { 0 } else { self.trainer.load_data(permit, Split::Train).await? };
         unless_cancelled(cancel, masking.wait_for_group(run, round)).await??;
         let of = run.clone();
         let needed = order.spec.required_updates();
@@ -55,8 +54,8 @@ impl JobRunner {
         }
         if let Some(model) = order.vectors.iter().find(|vector| vector.name == MODEL) {
             let of = run.clone();
-            let model = model.digest;
-            masking.with_rounds(move |rounds| rounds.note_model(&of, round, &model)).await?;
+            let (model, spec) = (model.digest, Arc::clone(&order.spec));
+            masking.with_rounds(move |rounds| rounds.note_sum(&of, round, &spec, &model)).await?;
         }
         let spec = Arc::clone(&order.spec);
         let update = pending.clone();
@@ -106,7 +105,8 @@ impl JobRunner {
             (SEALED, sealed.len() / 4, ElementType::Packed),
         ];
         let header = header(order, self.worker.as_str(), vectors, digest);
-        let upload = EncodedUpload { header, parts: vec![ring, sealed], basis: pending.basis, spent };
+        let upload =
+            EncodedUpload { header, parts: vec![ring, sealed], basis: pending.basis, spent, contents };
         self.record_and_upload(run, upload, permit, cancel).await
     }
 }

@@ -7,13 +7,14 @@
 mod analysed_tables;
 mod analysis;
 mod blocking_trainer;
+mod confirmation;
 mod final_model;
 mod local_round;
 mod lookahead;
 mod masked_upload;
 mod run_setup;
 
-use super::{TaggedEvent, progress::ProgressReporter, secure::MaskingHandle};
+use super::{TaggedEvent, job_channel::JobChannel, progress::ProgressReporter, secure::MaskingHandle};
 use crate::{
     Config,
     admission::JobKind,
@@ -25,11 +26,12 @@ use crate::{
     site::{
         JobError,
         data_description::{self, DataDescriber},
-        gateway::{self, DisclosureGateway, JobPermit, PendingDisclosure},
+        description::Contents,
+        gateway::{Checked, DisclosureGateway, JobPermit, PendingDisclosure},
         limits,
         privacy_account::{PrivacyAccount, PrivacySpent},
     },
-    transfer::{SessionWatch, TransferError, UploadOutcome, VectorCache, download, upload_bytes},
+    transfer::{TransferError, UploadOutcome, VectorCache},
 };
 use algorithms::{Algorithm, MODEL, Vector, Vectors};
 pub(super) use analysed_tables::AnalysedTables;
@@ -39,7 +41,7 @@ use bytes::Bytes;
 use data::Split;
 use proto::{
     chunk::bytes_of,
-    current::{WorkerMessage, worker_message::Body},
+    current::worker_message::Body,
     digest::Digest,
     names::{RunId, WorkerName},
     spec::{ExternalModel, RunSpec, plan::Target},
@@ -78,12 +80,13 @@ struct EncodedUpload {
     basis: Digest,
     /// The ledger's total after this update, if the update was charged.
     spent: Option<PrivacySpent>,
+    contents: Contents,
 }
 
 /// Executes jobs and holds the state that they share.
 pub(super) struct JobRunner {
     worker: WorkerName,
-    line: SessionWatch,
+    line: JobChannel,
     cache: VectorCache,
     trainer: BlockingTrainer,
     descriptions: DataDescriber,
@@ -106,7 +109,7 @@ pub(super) struct JobRunner {
 impl JobRunner {
     pub(super) fn new(
         config: &Config,
-        line: SessionWatch,
+        line: JobChannel,
         trainer: BlockingTrainer,
         descriptions: DataDescriber,
         masking: Option<MaskingHandle>,
@@ -176,7 +179,7 @@ impl JobRunner {
                 }
             },
         };
-        decline(&mut self.line, run, *round, ended, cancel).await;
+        self.line.decline(run, *round, ended, cancel).await;
     }
 
     async fn open_or_decline(&mut self, order: &RunSetupRequest, cancel: &CancellationToken) {
@@ -194,7 +197,7 @@ impl JobRunner {
                 permit.disclose(ended).await
             }
         };
-        decline(&mut self.line, &order.run, 0, ended, cancel).await;
+        self.line.decline(&order.run, 0, ended, cancel).await;
     }
 
     async fn train(
@@ -220,8 +223,9 @@ impl JobRunner {
                 None => self.answer_locally(order, plan, cancel).await?,
             },
         };
+        let contents = self.trainer.describe_upload(order, permit, &pending).await?;
         if pipeline.is_masked() {
-            return self.upload_masked(order, &pending, permit, cancel).await;
+            return self.upload_masked(order, &pending, contents, permit, cancel).await;
         }
         let spent = self.trainer.charge(order, plan.clone(), &pending).await?;
         let element = if pipeline.is_analysis() {
@@ -235,7 +239,7 @@ impl JobRunner {
         let parts = pending.upload.values().map(bytes_of).collect();
         self.record_and_upload(
             run,
-            EncodedUpload { header, parts, basis: pending.basis, spent },
+            EncodedUpload { header, parts, basis: pending.basis, spent, contents },
             permit,
             cancel,
         )
@@ -264,16 +268,22 @@ impl JobRunner {
         let length = match known_length.filter(|_| has_started) {
             // Loading would interrupt the training, so the data is checked after it.
             Some(length) => length,
-            None => self.trainer.load_data(run, spec, Split::Train).await?,
+            None => self.trainer.load_data(permit, Split::Train).await?,
         };
         let down = self.fetch_vectors(order, algorithm.as_ref(), length, cancel).await?;
-        let mut reporter = ProgressReporter::new(&self.line, run, *round, Phase::Training, self.began);
+        let mut reporter = self.line.reporter(run, *round, Phase::Training, self.began);
         // The number of steps would reveal that of the records.
         let hides_steps = permit.plan.pipeline().hides_site_metrics();
         let _clock = hides_steps.then(|| reporter.report_on_timer());
         if !hides_steps && spec.local.steps.is_none() && !self.reported.contains(run) {
+            let disclosure =
+                PendingDisclosure::vectors(DisclosureKind::StepCounts, 0, Digest::hash(&[]), None);
             permit
-                .record(PendingDisclosure::vectors(DisclosureKind::StepCounts, 0, Digest::hash(&[]), None))
+                .release(
+                    (),
+                    disclosure,
+                    Contents::without_figures("progress reports reveal the number of records"),
+                )
                 .await?;
             self.reported.insert(run.clone());
         }
@@ -282,9 +292,9 @@ impl JobRunner {
         let cancel = watched.as_ref().map_or(cancel, |(token, _)| token);
         let mut precomputed = None;
         if has_started {
-            let reporter = ProgressReporter::new(&self.line, run, *round, Phase::Training, self.began);
+            let reporter = self.line.reporter(run, *round, Phase::Training, self.began);
             precomputed = self.trainer.finish_started(reporter, cancel.clone()).await?;
-            check_length(find_vector(order, MODEL)?, self.trainer.load_data(run, spec, Split::Train).await?)?;
+            check_length(find_vector(order, MODEL)?, self.trainer.load_data(permit, Split::Train).await?)?;
         }
         let task = local_round::TrainingTask {
             order: order.clone(),
@@ -294,7 +304,7 @@ impl JobRunner {
             precomputed,
         };
         limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
-            self.trainer.train(permit.plan.clone(), task, self.policy.round_seconds, reporter, token)
+            self.trainer.train(permit.clone(), task, self.policy.round_seconds, reporter, token)
         })
         .await
     }
@@ -367,17 +377,18 @@ impl JobRunner {
         wanted: &RemoteVector,
         cancel: &CancellationToken,
     ) -> Result<Vector, JobError> {
+        confirmation::stop_if_withheld(wanted)?;
         if let Some(held) = self.cache.get(&wanted.digest) {
             return Ok(held);
         }
         let started = Instant::now();
-        let mut reporter = ProgressReporter::new(&self.line, run, round, Phase::Fetching, self.began);
+        let mut reporter = self.line.reporter(run, round, Phase::Fetching, self.began);
         let mut bytes = 0;
         let mut report = |done, due| {
             bytes = due;
             reporter.report(done, due);
         };
-        let fetching = download(&mut self.line, &mut self.cache, run, wanted, &mut report);
+        let fetching = self.line.download(&mut self.cache, run, wanted, &mut report);
         let vector = Arc::new(unless_cancelled(cancel, fetching).await??);
         let mb = bytes as f64 * 1e-6;
         let seconds = started.elapsed().as_secs_f64();
@@ -394,21 +405,19 @@ impl JobRunner {
         permit: &JobPermit,
         cancel: &CancellationToken,
     ) -> Result<(), JobError> {
-        let EncodedUpload { header, parts, basis, spent } = upload;
+        let EncodedUpload { header, parts, basis, spent, contents } = upload;
         let round = header.round;
         if let Some((_, why)) = self.faulty.get(run).filter(|(faulty, _)| *faulty == basis) {
             let detail = format!("the coordinator has already rejected this update: {why}");
             return Err(JobError::Failed(DeclineReason::Training, detail));
         }
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
-        permit
-            .record(PendingDisclosure::vectors(permit.upload_kind(), bytes, digest_of(&header), spent))
-            .await?;
-        let mut reporter = ProgressReporter::new(&self.line, run, round, Phase::Uploading, self.began);
+        let disclosure = PendingDisclosure::vectors(permit.upload_kind(), bytes, digest_of(&header), spent);
+        let upload = permit.release((header, parts), disclosure, contents).await?;
+        let mut reporter = self.line.reporter(run, round, Phase::Uploading, self.began);
         let mut report = |done| reporter.report(done, bytes);
         let started = Instant::now();
-        let verdict =
-            unless_cancelled(cancel, upload_bytes(&mut self.line, &header, &parts, &mut report)).await?;
+        let verdict = unless_cancelled(cancel, self.line.upload(upload, &mut report)).await?;
         let mb = bytes as f64 * 1e-6;
         let seconds = started.elapsed().as_secs_f64();
         match verdict {
@@ -430,46 +439,36 @@ impl JobRunner {
 
     async fn evaluate_or_report(&mut self, order: &EvaluationAssignment, cancel: &CancellationToken) {
         let EvaluationAssignment { run, round, .. } = order;
-        let report = match self.evaluate_and_record(order, cancel).await {
-            Ok(report) => report,
-            Err(JobError::Cancelled) => return,
-            // Send an empty report, so that the coordinator does not wait for one.
-            Err(error) => {
-                let withheld = match error {
-                    JobError::Declined(_, detail) => detail,
-                    _ => gateway::HIDDEN_FAILURE.to_owned(),
-                };
-                tracing::warn!(%run, round, detail = withheld, "cannot evaluate, reporting no predictions");
-                let empty = message::report(run, *round, WorkerEvaluation::default(), self.tells_scores);
-                v1::EvaluationReport { withheld, ..empty }
-            }
-        };
-        tracing::info!(%run, round, predictions = report.predictions, correct = report.correct, "evaluated");
-        send_when_connected(&mut self.line, Body::Evaluation(report), cancel).await;
+        match self.evaluate_and_record(order, cancel).await {
+            Ok(report) => self.line.send(report, cancel).await,
+            Err(error) => self.line.withhold_scores(run, *round, error, cancel).await,
+        }
     }
 
     async fn evaluate_and_record(
         &mut self,
         order: &EvaluationAssignment,
         cancel: &CancellationToken,
-    ) -> Result<v1::EvaluationReport, JobError> {
+    ) -> Result<Checked<Body>, JobError> {
         let EvaluationAssignment { run, round, spec, .. } = order;
         let permit = self.gateway.admit(run, *round, spec, JobKind::Evaluation)?;
-        let scores = match self.evaluate(order, cancel).await {
+        let (scores, contents) = match self.evaluate(order, &permit, cancel).await {
             Ok(scores) => scores,
             Err(error) => return Err(permit.disclose(error).await),
         };
         let report = message::report(run, *round, scores, self.tells_scores);
-        permit.record(PendingDisclosure::scores(&report)).await?;
-        Ok(report)
+        tracing::info!(%run, round, predictions = report.predictions, correct = report.correct, "evaluated");
+        let disclosure = PendingDisclosure::scores(&report);
+        permit.release(Body::Evaluation(report), disclosure, contents).await
     }
 
     async fn evaluate(
         &mut self,
         order: &EvaluationAssignment,
+        permit: &JobPermit,
         cancel: &CancellationToken,
-    ) -> Result<WorkerEvaluation, JobError> {
-        let length = self.trainer.load_data(&order.run, &order.spec, Split::Test).await?;
+    ) -> Result<(WorkerEvaluation, Contents), JobError> {
+        let length = self.trainer.load_data(permit, Split::Test).await?;
         check_length(&order.model, length)?;
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
             self.cache.keep_also(&order.run, vector.digest);
@@ -481,7 +480,7 @@ impl JobRunner {
         let buffers = self.fetch_buffers(order, cancel).await?;
         let job = EvaluateJob { spec: Arc::clone(&order.spec), model, buffers };
         limits::with_time_limit(self.policy.round_seconds, cancel, |token| {
-            self.trainer.evaluate(run.clone(), round, job, token)
+            self.trainer.evaluate(permit.clone(), round, job, token)
         })
         .await
     }
@@ -497,35 +496,6 @@ impl JobRunner {
         check_length(buffers, length)?;
         self.fetch_vector(&order.run, order.round, buffers, cancel).await.map(Some)
     }
-}
-
-/// Tells the coordinator why a job did not complete.
-async fn decline(
-    line: &mut SessionWatch,
-    run: &RunId,
-    round: u64,
-    ended: JobError,
-    cancel: &CancellationToken,
-) {
-    let (reason, detail) = match ended {
-        JobError::Cancelled => return tracing::info!(%run, round, "stopped"),
-        JobError::Declined(reason, detail) => (reason, detail),
-        JobError::Failed(..) => (DeclineReason::Data, gateway::HIDDEN_FAILURE.to_owned()),
-    };
-    tracing::warn!(%run, round, reason = reason.label(), detail, "declined");
-    let decline =
-        v1::Decline { run: run.to_string(), round, reason: reason.into(), detail, ..v1::Decline::default() };
-    send_when_connected(line, Body::Decline(decline), cancel).await;
-}
-
-/// Sends a message, waiting for a session if there is none.
-async fn send_when_connected(line: &mut SessionWatch, body: Body, cancel: &CancellationToken) {
-    let sending = async {
-        if let Ok(live) = line.live().await {
-            let _ = live.out.send(WorkerMessage { body: Some(body) }).await;
-        }
-    };
-    let _ = unless_cancelled(cancel, sending).await;
 }
 
 async fn unless_cancelled<T>(

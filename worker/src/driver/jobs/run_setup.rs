@@ -4,14 +4,10 @@
 //! holds its weights.
 
 use super::{
-    BlockingTrainer, DataDescriber, JobError, JobPermit, PendingDisclosure, ProgressReporter, digest_of,
-    send_when_connected, unless_cancelled,
+    BlockingTrainer, Contents, DataDescriber, JobChannel, JobError, JobPermit, PendingDisclosure, digest_of,
+    unless_cancelled,
 };
-use crate::{
-    disclosures::DisclosureKind,
-    message::RunSetupRequest,
-    transfer::{SessionWatch, UploadOutcome, VectorUpload, upload},
-};
+use crate::{disclosures::DisclosureKind, message::RunSetupRequest, transfer::UploadOutcome};
 use proto::{
     current::worker_message::Body,
     limits::MESSAGE_BYTES,
@@ -27,7 +23,7 @@ use training::InitialModel;
 /// Creates the initial weights with the trainer and uploads them.
 pub(super) async fn upload_weights(
     trainer: &mut BlockingTrainer,
-    line: &mut SessionWatch,
+    line: &mut JobChannel,
     worker: &WorkerName,
     order: &RunSetupRequest,
     permit: &JobPermit,
@@ -38,13 +34,15 @@ pub(super) async fn upload_weights(
     let (mut header, vectors) = first_model(trainer.open(run.clone(), Arc::clone(spec)).await?).offer();
     (header.run, header.worker) = (run.to_string(), worker.to_string());
     let bytes = vectors.values().map(|vector| vector.len() as u64 * 4).sum();
-    permit
-        .record(PendingDisclosure::vectors(DisclosureKind::InitialWeights, bytes, digest_of(&header), None))
+    let disclosure =
+        PendingDisclosure::vectors(DisclosureKind::InitialWeights, bytes, digest_of(&header), None);
+    let contents = Contents::without_figures("the model as it was created or loaded, before training");
+    let upload = permit
+        .release((header, vectors.values().map(proto::chunk::bytes_of).collect()), disclosure, contents)
         .await?;
-    let mut reporter = ProgressReporter::new(line, run, 0, Phase::Uploading, tokio::time::Instant::now());
+    let mut reporter = line.reporter(run, 0, Phase::Uploading, tokio::time::Instant::now());
     let mut report = |done| reporter.report(done, bytes);
-    let offer = VectorUpload { header, vectors };
-    let verdict = unless_cancelled(cancel, upload(line, &offer, &mut report)).await??;
+    let verdict = unless_cancelled(cancel, line.upload(upload, &mut report)).await??;
     if let UploadOutcome::Rejected { detail, .. } = verdict {
         tracing::warn!(%run, detail, "the coordinator rejected the initial weights");
     } else {
@@ -57,7 +55,7 @@ pub(super) async fn upload_weights(
 pub(super) async fn describe(
     trainer: &mut BlockingTrainer,
     descriptions: &DataDescriber,
-    line: &mut SessionWatch,
+    line: &mut JobChannel,
     order: &RunSetupRequest,
     permit: &JobPermit,
     cancel: &CancellationToken,
@@ -73,16 +71,17 @@ pub(super) async fn describe(
     let descriptions = descriptions.clone();
     let spec = Arc::clone(&order.spec);
     let describing = spawn_blocking(move || descriptions.describe(&spec.data_to_read(), columns.as_ref()));
-    let sites = unless_cancelled(cancel, describing).await?.map_err(|_| JobError::Cancelled)??;
+    let (sites, contents) =
+        unless_cancelled(cancel, describing).await?.map_err(|_| JobError::Cancelled)??;
     if sites.len() > MESSAGE_BYTES / 2 {
         let detail =
             format!("the description of {} is too large: {} bytes", order.spec.data.name, sites.len());
         return Err(JobError::Failed(DeclineReason::Data, detail));
     }
-    permit.record(PendingDisclosure::text(DisclosureKind::Statistics, &sites)).await?;
-    tracing::info!(run = %order.run, bytes = sites.len(), "sent the names, kinds and sums of the data");
-    let description = v1::DataDescription { run: order.run.to_string(), sites };
-    send_when_connected(line, Body::Description(description), cancel).await;
+    let (disclosure, bytes) = (PendingDisclosure::text(DisclosureKind::Statistics, &sites), sites.len());
+    let description = Body::Description(v1::DataDescription { run: order.run.to_string(), sites });
+    line.send(permit.release(description, disclosure, contents).await?, cancel).await;
+    tracing::info!(run = %order.run, bytes, "sent the names, kinds and sums of the data");
     Ok(())
 }
 

@@ -1,14 +1,17 @@
 //! Tests non-interference at a site with a privacy budget.
 //!
-//! Two workers whose tables differ in one cell get the same seeded jobs and must send the same messages. Only
-//! the bytes of a noised update and the timer-driven progress reports may differ.
+//! Two workers whose tables differ in one cell, or in all rows of one person, get the same seeded jobs and must send the
+//! same messages. Only the bytes of a noised update or answer and the timer-driven progress reports may differ.
 //!
 //! The mock coordinator requests every kind of job, including those that a real one would not derive from the
 //! run file. `tests/mutations.sh` plants known leaks in the worker and checks that this test finds each.
 
 use super::*;
 use algorithms::seed;
-use proto::spec::schema::SchemaContent;
+use proto::{
+    analysis::question_vectors,
+    spec::{PlannedAnalysis, schema::SchemaContent},
+};
 use tokio_util::task::AbortOnDropHandle;
 use training::EngineTrainer;
 
@@ -32,6 +35,24 @@ const CHANGES: [(usize, &str); 14] = [
     (5, "\"two\nlines; \"\"quoted\"\"\""),
 ];
 const RUNS_PER_CHANGE: u64 = 40;
+
+/// Visits that replace those of one person, as the cells after `id` and the number of such rows.
+const OTHER_VISITS: [(&str, usize); 6] = [
+    ("97,1e18,positive,85,malignant", 40),
+    ("20,1.5,negative,0,benign", 1),
+    ("unknown,NaN,,,rare", 7),
+    ("1e308,1e308,positive,1,benign", 3),
+    (",,,,", 2),
+    ("20,1,5,negative,0,benign", 5),
+];
+const ANALYSES: [&str; 5] = [
+    "kind='describe'",
+    "kind='describe',by='diagnosis'",
+    "kind='trees',outcome='diagnosis',count=2",
+    "kind='glm',family='logistic',outcome='diagnosis'",
+    "kind='kaplan-meier',time='crp',event='dose',step=50.0,until=200.0",
+];
+const ANALYSES_PER_CHANGE: u64 = 10;
 
 const INPUTS: [&str; 7] = [
     "{name='age',kind='number',range=[0,100]}",
@@ -88,6 +109,37 @@ fn table(change: Option<(usize, usize, &str)>) -> String {
         cells.join(",") + "\n"
     };
     std::iter::once(COLUMNS.join(",") + "\n").chain((0..ROWS).map(line)).collect()
+}
+
+/// Returns a table with three visits of each person. The rows of the `changed` person are replaced, and moved to the top.
+fn visits(changed: Option<(usize, &str, usize)>) -> String {
+    let table = table(None);
+    let mut lines: Vec<&str> = table.split_inclusive('\n').collect();
+    let replacement = changed.map(|(person, cells, rows)| {
+        let (id, _) = lines.remove(1 + person).split_once(',').unwrap();
+        format!("{id},{cells}\n").repeat(rows)
+    });
+    format!("{}{}{}", lines[0], replacement.unwrap_or_default(), lines[1..].concat().repeat(3))
+}
+
+/// Generates a valid run file with an analysis.
+fn analysis_file(choices: &mut Choices) -> RunSpec {
+    let privacy = choices.pick(&[
+        "",
+        "privacy={noise_multiplier=30.0,delta=1e-5}",
+        "privacy={noise_multiplier=30.0,delta=1e-5,rows_per_person=4}",
+    ]);
+    loop {
+        let (analysis, inputs, label) =
+            (choices.pick(&ANALYSES), choices.pick(&INPUTS), choices.pick(&LABELS));
+        let schema = format!("schema={{version=1,kind='table',columns=[{inputs}],label={label}}}");
+        let schema = choices.pick(&[&schema, ""]);
+        if let Ok(spec) = RunSpec::from_toml(&format!(
+            "name='r'\nanalysis={{{analysis}}}\n{privacy}\n[data]\nname='ward'\n{schema}"
+        )) {
+            return spec;
+        }
+    }
 }
 
 /// Generates a valid run file. `mechanism` is the privacy mechanism that the site's ledger tracks.
@@ -149,14 +201,15 @@ struct Site {
 }
 
 impl Site {
-    async fn start(table: &str) -> Self {
+    async fn start(table: &str, keys: &str) -> Self {
         let mut coordinator = MockCoordinator::start().await;
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ward.csv");
         std::fs::write(&path, table).unwrap();
         let text = format!(
             "name='w1'\ncoordinator='{}'\nstate_dir='{}'\nthreads=1\ndevice='cpu'\nshare={{index=0,of=1}}\n\
-             budgets.ward={{epsilon=8.0,delta=1e-5}}\ndata.ward={{kind='table',path='{}'}}",
+             policy.analyses=['describe','trees','glm','kaplan-meier']\n\
+             budgets.ward={{epsilon=8.0,delta=1e-5}}\ndata.ward={{kind='table',path='{}'{keys}}}",
             coordinator.address,
             folder.path().join("state").display(),
             path.display()
@@ -177,7 +230,13 @@ impl Site {
             name: "c".into(),
             ..self.coordinator.publish(&Arc::new(vec![0.0; weights.len()]))
         };
-        let vectors = vec![model.clone(), control];
+        let vectors = match PlannedAnalysis::new(spec) {
+            Ok(plan) => question_vectors(&plan.analysis.start().question)
+                .into_iter()
+                .map(|(name, vector)| v1::VectorRef { name, ..self.coordinator.publish(&vector) })
+                .collect(),
+            Err(_) => vec![model.clone(), control],
+        };
         let training = v1::Assignment {
             run: run.clone(),
             spec: json.clone(),
@@ -217,21 +276,25 @@ impl Site {
     }
 }
 
-#[tokio::test]
-#[ignore = "slow: long computation"]
-async fn one_cell_changes_nothing_that_the_coordinator_receives() {
-    let offset: u64 = std::env::var("STARLING_SEED").map_or(0, |text| text.parse().unwrap());
-    let (mut updates, mut failures, mut schema_requests) = (0, 0, 0);
-    for (number, (column, cell)) in (0..).zip(CHANGES) {
-        let mut choices = Choices(offset * 1000 + number);
-        // Every tenth row is held out.
-        let row = if number % 3 == 2 { 9 } else { choices.below(ROWS) };
-        let mechanism = if (number + offset).is_multiple_of(2) { DP_SGD } else { LOCAL_GAUSSIAN };
-        let mut first = Site::start(&table(None)).await;
-        let mut second = Site::start(&table(Some((row, column, cell)))).await;
+/// Counts the responses that were compared.
+#[derive(Debug, Default)]
+struct Compared {
+    updates: usize,
+    answers: usize,
+    failures: usize,
+    schema_requests: usize,
+}
+
+impl Compared {
+    /// Gives both sites the same runs, and asserts that they respond alike. `change` describes how their tables differ.
+    async fn compare(&mut self, sites: [Site; 2], mechanism: &str, choices: &mut Choices, change: &str) {
+        let [mut first, mut second] = sites;
         let mut reference = EngineTrainer::new(first.config.resources());
-        for run in 0..RUNS_PER_CHANGE {
-            let spec = run_file(&mut choices, mechanism);
+        // Analyses share a ledger only with DP-SGD.
+        let analyses = if mechanism == DP_SGD { ANALYSES_PER_CHANGE } else { 0 };
+        for run in 0..RUNS_PER_CHANGE + analyses {
+            let spec =
+                if run < RUNS_PER_CHANGE { run_file(choices, mechanism) } else { analysis_file(choices) };
             // Weights at which one large cell overflows a gradient, or a whole local run, and the other rows do not.
             let scales: &[f32] =
                 if mechanism == DP_SGD { &[0.01, 1.0, 1e30] } else { &[0.01, 1.0, 1e25, 1e25, 1e37] };
@@ -242,15 +305,54 @@ async fn one_cell_changes_nothing_that_the_coordinator_receives() {
             let run = format!("r-{run}");
             let (a, b) =
                 tokio::join!(first.answers(&run, &spec, &weights), second.answers(&run, &spec, &weights));
-            assert_eq!(a, b, "row {row}, `{}` = {cell:?}: {}", COLUMNS[column], spec.to_json());
-            schema_requests += usize::from(spec.asks_for_schema());
-            updates += a.iter().filter(|answer| answer.starts_with("UploadHeader")).count();
-            failures += a.iter().filter(|answer| answer.contains("worker's log")).count();
+            assert_eq!(a, b, "{change}: {}", spec.to_json());
+            let uploads = if spec.analysis.is_some() { &mut self.answers } else { &mut self.updates };
+            *uploads += a.iter().filter(|answer| answer.starts_with("UploadHeader")).count();
+            self.schema_requests += usize::from(spec.asks_for_schema());
+            self.failures += a.iter().filter(|answer| answer.contains("worker's log")).count();
         }
     }
-    assert!(schema_requests >= 10, "{schema_requests} requests for a schema are too few");
-    assert!(
-        updates >= 50 && failures >= 5,
-        "{updates} updates and {failures} failures are too few to compare"
-    );
+
+    fn assert_enough(&self, updates: usize) {
+        let is_enough =
+            self.updates >= updates && self.answers >= 10 && self.failures >= 5 && self.schema_requests >= 10;
+        assert!(is_enough, "too few responses to compare: {self:?}");
+    }
+}
+
+fn seed_offset() -> u64 {
+    std::env::var("STARLING_SEED").map_or(0, |text| text.parse().unwrap())
+}
+
+#[tokio::test]
+#[ignore = "slow: long computation"]
+async fn one_cell_changes_nothing_that_the_coordinator_receives() {
+    let mut compared = Compared::default();
+    for (number, (column, cell)) in (0..).zip(CHANGES) {
+        let mut choices = Choices(seed_offset() * 1000 + number);
+        // Every tenth row is held out.
+        let row = if number % 3 == 2 { 9 } else { choices.below(ROWS) };
+        let mechanism = if (number + seed_offset()).is_multiple_of(2) { DP_SGD } else { LOCAL_GAUSSIAN };
+        let sites =
+            [Site::start(&table(None), "").await, Site::start(&table(Some((row, column, cell))), "").await];
+        compared
+            .compare(sites, mechanism, &mut choices, &format!("row {row}, `{}` = {cell:?}", COLUMNS[column]))
+            .await;
+    }
+    compared.assert_enough(50);
+}
+
+#[tokio::test]
+#[ignore = "slow: long computation"]
+async fn one_persons_rows_change_nothing_that_the_coordinator_receives() {
+    let mut compared = Compared::default();
+    for (number, (cells, rows)) in (0..).zip(OTHER_VISITS) {
+        let mut choices = Choices(seed_offset() * 1000 + 500 + number);
+        let changed = (choices.below(ROWS), cells, rows);
+        let mechanism = if (number + seed_offset()) % 6 == 3 { LOCAL_GAUSSIAN } else { DP_SGD };
+        let keys = ",person='id'";
+        let sites = [Site::start(&visits(None), keys).await, Site::start(&visits(Some(changed)), keys).await];
+        compared.compare(sites, mechanism, &mut choices, &format!("rows of person {changed:?}")).await;
+    }
+    compared.assert_enough(15);
 }

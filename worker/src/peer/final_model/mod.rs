@@ -24,7 +24,10 @@ use crate::{
     admission::JobKind,
     message,
     results::write_model,
-    site::{JobError, gateway::PendingDisclosure},
+    site::{
+        JobError,
+        gateway::{Checked, PendingDisclosure},
+    },
 };
 use proto::{
     model_file::{ModelValues, RUN_FILE},
@@ -43,7 +46,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
-use training::{EvaluateJob, EvaluationResult, Train, WorkerEvaluation};
+use training::{EvaluateJob, EvaluationResult, Train};
 
 const RECORD: &str = "vote.json";
 /// Time for which a member that disappeared during the final step may return and still find the others.
@@ -238,7 +241,6 @@ async fn evaluate(
 ) -> SiteScores {
     let round = site.spec.rounds - 1;
     let permit = site.permit(round, JobKind::Evaluation);
-    let may_send = permit.is_ok();
     let measure = move || {
         let job = EvaluateJob { spec: Arc::clone(&site.spec), model, buffers: None };
         let report =
@@ -249,24 +251,16 @@ async fn evaluate(
         let scores = scores
             .ok_or_else(|| JobError::Failed(DeclineReason::Data, "it has no held-out scores".to_owned()))?;
         site.record_scores(round, &scores);
-        if may_send {
-            site.check_scores(&scores)?;
-        }
-        Ok(scores)
+        site.disclosable_scores(scores)
     };
     let measured = spawn_blocking(measure).await.unwrap_or(Err(JobError::Cancelled));
     let sent = match (permit, measured) {
         (Err(refusal), _) => Err(refusal),
         (Ok(permit), Err(failure)) => Err(permit.disclose(failure).await),
-        (Ok(permit), Ok(shared)) => {
-            let sums = SiteScores::from(&shared);
-            let report = message::report(
-                &active.run.id,
-                round,
-                WorkerEvaluation { shared, ..WorkerEvaluation::default() },
-                false,
-            );
-            permit.record(PendingDisclosure::scores(&report)).await.map(|()| sums)
+        (Ok(permit), Ok((scores, contents))) => {
+            let sums = SiteScores::from(&scores.shared);
+            let report = message::report(&active.run.id, round, scores, false);
+            permit.release(sums, PendingDisclosure::scores(&report), contents).await.map(Checked::into_inner)
         }
     };
     sent.unwrap_or_else(|reason| SiteScores::Withheld(reason.to_string()))

@@ -118,6 +118,9 @@ pub(crate) fn check_run_on(target: Target, config: &Config, spec: &RunSpec) -> R
     if let Some(settings) = &spec.analysis {
         check_analysis(config, spec, settings)?;
     } else if let Some(model) = spec.external().filter(|_| is_pretrained(spec)) {
+        let checked =
+            config.datasets.get(&spec.data.name).map_or(Ok(()), training::objective::check_pretrained_data);
+        checked.map_err(|error| JobRefusal::new(DeclineReason::Data, error))?;
         pretrained::admit(config.pretrained.as_ref(), model)
             .map_err(|why| JobRefusal::new(DeclineReason::Model, why))?;
     } else if let Some(model) = spec.external() {
@@ -160,11 +163,18 @@ fn check_analysis(config: &Config, spec: &RunSpec, settings: &AnalysisSettings) 
                 .to_owned()
             },
         )?;
+        require(policy.is_exempt_by_noise(spec), || {
+            format!(
+                "this analysis has too little noise to hide small counts: this site allows at most ε = {} at δ = 1e-5 \
+                 (`policy.max_exempt_epsilon`); lower the run's ε, or remove [privacy] for an exact analysis",
+                policy.added_keys().max_exempt_epsilon
+            )
+        })?;
     } else {
         require(config.budgeted_ledger(spec).is_none(), || {
             format!(
-                "this site has a privacy budget for `{}`, so it answers only `describe` and `trees` with [privacy]; use \
-                 one of those, or choose other sites with `cohort.workers`",
+                "this site has a privacy budget for `{}`, so it answers only analyses with [privacy]; add that \
+                 section, ask its owner about `policy.exact_analysis_data`, or choose other sites with `cohort.workers`",
                 spec.data.name
             )
         })?;
@@ -240,9 +250,10 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), J
 /// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
 /// after loading.
 fn check_records_per_update(policy: &SitePolicy, spec: &RunSpec) -> Result<(), JobRefusal> {
-    let Some(steps) =
-        spec.local.steps.filter(|_| !spec.charges_workers() && !spec.pipeline().is_evaluation())
-    else {
+    // DP-SGD and private analyses have no batches.
+    let is_exempt = policy.is_exempt_by_noise(spec)
+        || spec.privacy.as_ref().is_some_and(|privacy| privacy.mechanism() == MechanismKind::DpSgd);
+    let Some(steps) = spec.local.steps.filter(|_| !is_exempt && !spec.pipeline().is_evaluation()) else {
         return Ok(());
     };
     // Batches never shrink, so the first round has the fewest records.

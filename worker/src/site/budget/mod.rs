@@ -2,31 +2,28 @@
 //!
 //! A run reserves all of its rounds before the first. Reservations and each budget's accounting rule are
 //! stored in `ledger/plans.json`. The ledgers record only actual releases.
-//!
-//! Later runs are chosen after earlier results were seen, so a budget needs a rule that is valid under
-//! adaptive composition. The rule is chosen from the first run, before anything is released. Normally it is a
-//! Rényi filter at the order that suits that run (Feldman and Zrnic 2021). If the first run fits only under
-//! the tightest accountant, that accountant enforces the budget. Later runs must then use the same mechanism,
-//! which keeps the schedule non-adaptive.
+//! [`privacy::budget`] has the rules.
+
+mod plan;
+mod preview;
+
+pub use preview::LedgerStatus;
+pub(crate) use preview::{BudgetPreview, preview};
 
 use crate::{
     Config,
-    ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, describe_spent, read_json},
+    ledger::{LedgerError, PrivacyCharge, PrivacyLedgers, read_json},
 };
-use privacy::{
-    Accountant, BudgetGate, CompositionRule, PrivacyBudget, PrivacyEvent, PrivacyJournal, PrivacyLedger,
-    accountants::{
-        filter::{CostMeasure, PrivacyFilter},
-        report,
-    },
-};
+use plan::{LedgerPlan, Reservation};
+use privacy::{PrivacyBudget, PrivacyJournal, PrivacyUnit, accountants::report, budget::BudgetAccount};
 use serde::{Deserialize, Serialize};
+use spec::RunSpec;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Write,
-    num::NonZeroU64,
     path::PathBuf,
 };
+use training::PrivacyPlan;
 
 const FILE: &str = "plans.json";
 /// A run that has sent no job for this many seconds loses its reservation to other runs.
@@ -45,11 +42,35 @@ pub struct RunCost {
     pub is_custom: bool,
 }
 
+impl RunCost {
+    /// Derives the cost from the run file. `round` counts from 0.
+    pub(crate) fn new(config: &Config, run: &str, round: u64, spec: &RunSpec, plan: &PrivacyPlan) -> Self {
+        let privacy = plan.spec();
+        let round = PrivacyCharge {
+            dataset: config.ledger_name(spec),
+            run: run.to_owned(),
+            round: round + 1,
+            unit: privacy.unit(),
+            adjacency: privacy.adjacency(),
+            event: plan.cost().clone(),
+            gates: plan.numbers().gate.into_iter().collect(),
+        };
+        let cap = privacy.participation().map_or(u64::MAX, |cap| cap.most.get());
+        Self {
+            round,
+            rounds: spec.rounds.min(cap),
+            is_custom: spec.external().is_some() && !spec::pretrained::is_pretrained(spec),
+        }
+    }
+}
+
 /// A worker's ledgers with their budgets and reservations.
 #[derive(Debug)]
 pub struct PrivacyBudgets {
     ledgers: PrivacyLedgers,
     limits: BTreeMap<String, PrivacyBudget>,
+    /// The person column of each data set that has one.
+    person_columns: BTreeMap<String, String>,
     plans: BudgetPlans,
     file: PathBuf,
 }
@@ -61,33 +82,25 @@ struct BudgetPlans {
     /// every custom model.
     inherited: BTreeSet<String>,
     ledgers: BTreeMap<String, LedgerPlan>,
+    /// A copy of the owner's budgets, for commands that have only the state directory. Earlier releases wrote none.
+    budgets: Option<BTreeMap<String, PrivacyBudget>>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct LedgerPlan {
-    /// The ledger's reset count when this plan was written. A later reset invalidates the plan.
-    resets: u64,
-    rule: Option<BudgetRule>,
-    reservations: BTreeMap<String, Reservation>,
-}
-
-/// How an owner's budget is enforced.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct BudgetRule {
-    gate: BudgetGate,
-    /// The only mechanism and sampling that the gate is valid for. `None` allows any.
-    only: Option<PrivacyEvent>,
-}
-
-/// Privacy budget reserved for the remaining rounds of a run that the worker has admitted.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Reservation {
-    event: PrivacyEvent,
-    rounds: u64,
-    /// Limits set by the run file. Later runs must not cause them to be exceeded.
-    gates: Vec<BudgetGate>,
-    /// Unix time of the last renewal.
-    renewed: u64,
+impl BudgetPlans {
+    /// Returns a ledger's plan, without the parts that a reset or a new budget has invalidated.
+    fn current(&self, journal: &PrivacyJournal, budget: Option<PrivacyBudget>) -> LedgerPlan {
+        let resets = journal.resets();
+        let mut plan = self
+            .ledgers
+            .get(journal.dataset())
+            .filter(|plan| plan.resets == resets)
+            .cloned()
+            .unwrap_or_default();
+        if plan.budget.or(plan.state.budget_of_rule()) != budget {
+            plan.reservations.clear();
+        }
+        LedgerPlan { resets, budget, ..plan }
+    }
 }
 
 impl PrivacyBudgets {
@@ -96,7 +109,16 @@ impl PrivacyBudgets {
     /// # Errors
     /// If a file cannot be read or is damaged.
     pub fn open(config: &Config) -> Result<Self, LedgerError> {
-        let ledgers = PrivacyLedgers::open(&config.state_dir)?;
+        let mut budgets = Self::load(config, PrivacyLedgers::open(&config.state_dir)?)?;
+        // Earlier releases recorded no counts.
+        budgets.ledgers.record_counts()?;
+        if !budgets.plans.ledgers.is_empty() {
+            budgets.save(budgets.plans.clone())?;
+        }
+        Ok(budgets)
+    }
+
+    fn load(config: &Config, ledgers: PrivacyLedgers) -> Result<Self, LedgerError> {
         let file = ledgers.folder().join(FILE);
         let plans = read_json(&file)?.unwrap_or_else(|| {
             let configured = config.ledger_names();
@@ -106,18 +128,32 @@ impl PrivacyBudgets {
                 ..BudgetPlans::default()
             }
         });
-        // Earlier releases recorded no counts.
-        ledgers.record_counts()?;
-        Ok(Self { ledgers, limits: config.budgets.clone(), plans, file })
+        let sources = config.datasets.iter();
+        let person_columns = sources
+            .filter_map(|(name, source)| Some((name.clone(), source.person_column()?.to_owned())))
+            .collect();
+        Ok(Self { ledgers, limits: config.budgets.clone(), person_columns, plans, file })
     }
 
     /// Reserves budget for all rounds of a run, unless it is already reserved. `now` is Unix time.
     ///
     /// # Errors
     /// Returns [`LedgerError::Refused`] if the run exceeds the budget. The message gives the amount spent and
-    /// how many rounds would fit.
+    /// what would fit.
     pub fn reserve(&mut self, cost: &RunCost, now: u64) -> Result<(), LedgerError> {
-        let PrivacyCharge { dataset, run, event, gates, .. } = &cost.round;
+        let plan = self.plan_with(cost, now)?;
+        self.save_plan(&cost.round.dataset, plan)
+    }
+
+    /// Returns the ledger's plan with a reservation for this run.
+    fn plan_with(&mut self, cost: &RunCost, now: u64) -> Result<LedgerPlan, LedgerError> {
+        let PrivacyCharge { dataset, run, event, gates, unit, .. } = &cost.round;
+        if cost.is_custom && self.person_column(dataset, *unit).is_some() {
+            return Err(LedgerError::Refused(format!(
+                "this worker's ledger of `{dataset}` counts per person, but a custom model reads its own records and \
+                 protects each one separately; use a built-in model"
+            )));
+        }
         let is_reserved =
             self.plans.ledgers.get(dataset).is_some_and(|plan| plan.reservations.contains_key(run));
         if cost.is_custom && !is_reserved {
@@ -125,36 +161,23 @@ impl PrivacyBudgets {
                 self.ledgers.carry_over(from, dataset)?;
             }
         }
-        // Reject a run whose privacy unit or adjacency differs from the ledger's.
-        self.ledgers.admit(&PrivacyCharge { gates: Vec::new(), ..cost.round.clone() })?;
-        let empty = PrivacyJournal::open(dataset, cost.round.unit, cost.round.adjacency);
-        let journal = self.ledgers.journal(dataset).unwrap_or(&empty);
-        let budget = self.limits.get(dataset).copied();
-        let mut plan = self.current_plan(journal, budget, now);
+        let (journal, mut plan) = self.ledger_for(&cost.round)?;
+        plan.reservations.retain(|_, held| now.saturating_sub(held.renewed) < RESERVATION_SECONDS);
         let wanted =
             Reservation { event: event.clone(), rounds: cost.rounds, gates: gates.clone(), renewed: now };
-        match plan.reservations.remove(run) {
+        match plan.reservations.get(run) {
             Some(held) if Reservation { renewed: now, ..held.clone() } == wanted => {
                 if now.saturating_sub(held.renewed) < RENEWAL_SECONDS {
-                    return Ok(());
+                    return Ok(plan);
                 }
             }
             _ => {
-                let whole = wanted.remaining(journal, run).unwrap_or_else(|| event.clone());
-                plan.reservations.retain(|run, held| held.remaining(journal, run).is_some());
-                if journal.ledger().events().is_empty() && plan.reservations.is_empty() {
-                    plan.rule = None;
-                }
-                if let (None, Some(budget)) = (&plan.rule, budget) {
-                    plan.rule = Some(BudgetRule::choose(budget, journal.ledger(), &whole)?);
-                }
-                plan.check(journal, &wanted, &whole).map_err(LedgerError::Refused)?;
+                plan.reservations.retain(|run, held| held.rounds_left(&journal, run) > 0);
+                plan.check(&journal, run, &wanted).map_err(LedgerError::Refused)?;
             }
         }
         plan.reservations.insert(run.clone(), wanted);
-        let mut plans = self.plans.clone();
-        plans.ledgers.insert(dataset.clone(), plan);
-        self.save(plans)
+        Ok(plan)
     }
 
     /// Checks that one more round of a reserved run fits the budget. A round that is repeated with new noise
@@ -163,7 +186,16 @@ impl PrivacyBudgets {
     /// # Errors
     /// Returns [`LedgerError::Refused`] if the round does not fit.
     pub fn admit_round(&self, round: &PrivacyCharge) -> Result<(), LedgerError> {
-        self.ledgers.admit(&self.with_budget(round))
+        self.plan_for_release(round).map(drop)
+    }
+
+    /// Returns the plan that must be durable before `round` is charged.
+    fn plan_for_release(&self, round: &PrivacyCharge) -> Result<LedgerPlan, LedgerError> {
+        let (journal, mut plan) = self.ledger_for(round)?;
+        self.ledgers.admit(round)?;
+        plan.state = plan.state_for(&journal, round).map_err(LedgerError::Refused)?;
+        plan.record_person(&round.run, self.person_column(&round.dataset, round.unit));
+        Ok(plan)
     }
 
     /// Durably charges a round, unless the release with this digest was already charged. Returns the ledger's
@@ -172,20 +204,40 @@ impl PrivacyBudgets {
     /// # Errors
     /// Fails if the budget is insufficient or the ledger cannot be written. The upload must then not be sent.
     pub fn charge(&mut self, cost: &RunCost, digest: &str, delta: f64, now: u64) -> Result<f64, LedgerError> {
-        let round = &cost.round;
-        if !self.ledgers.is_charged(round, digest) {
-            // A pending upload can survive a restart that changed the budget, so check the reservation again.
-            self.reserve(cost, now)?;
-            self.ledgers.charge(&self.with_budget(round), digest)?;
-        }
-        Ok(self.epsilon(&round.dataset, delta))
+        self.record(cost, digest, now)?;
+        let journal = self.ledgers.journal(&cost.round.dataset);
+        Ok(journal.map_or(0.0, |journal| report::epsilon(journal.ledger(), delta, 1).epsilon))
     }
 
-    /// Returns a ledger's ε at `delta`.
-    pub(crate) fn epsilon(&self, ledger: &str, delta: f64) -> f64 {
-        self.ledgers
+    /// Like [`Self::charge`], without computing ε.
+    pub(crate) fn record(&mut self, cost: &RunCost, digest: &str, now: u64) -> Result<(), LedgerError> {
+        let round = &cost.round;
+        if self.ledgers.is_charged(round, digest) {
+            return Ok(());
+        }
+        // A pending upload can survive a restart that changed the budget, so check the reservation again.
+        self.reserve(cost, now)?;
+        self.save_plan(&round.dataset, self.plan_for_release(round)?)?;
+        self.ledgers.charge(round, digest)
+    }
+
+    /// Returns a ledger's total as (ε, δ). With a budget, that is the enforced total at the owner's δ.
+    pub(crate) fn spent(&self, ledger: &str, run_delta: f64) -> (f64, f64) {
+        let budget = self.limits.get(ledger).copied();
+        let delta = budget.map_or(run_delta, PrivacyBudget::delta);
+        let account =
+            self.ledgers.journal(ledger).map(|journal| self.plans.current(journal, budget).account(journal));
+        (account.map_or(0.0, |account| total(&account, delta)), delta)
+    }
+
+    /// Returns the ε of a ledger's budget, and the largest ε of a further run that it covers.
+    pub(crate) fn remaining(&self, ledger: &str) -> Option<(f64, f64)> {
+        let budget = *self.limits.get(ledger)?;
+        let status = self
+            .ledgers
             .journal(ledger)
-            .map_or(0.0, |journal| report::epsilon(journal.ledger(), delta, 1).epsilon)
+            .and_then(|journal| self.plans.current(journal, Some(budget)).account(journal).status());
+        Some((budget.epsilon(), status.map_or(budget.epsilon(), |status| status.remaining)))
     }
 
     /// Frees a run's unspent reservation.
@@ -200,27 +252,31 @@ impl PrivacyBudgets {
         if plans == self.plans { Ok(()) } else { self.save(plans) }
     }
 
-    /// Returns a ledger's stored plan, without the parts invalidated by a reset, a new budget or expiry.
-    fn current_plan(&self, journal: &PrivacyJournal, budget: Option<PrivacyBudget>, now: u64) -> LedgerPlan {
-        let resets = journal.resets();
-        let stored = self.plans.ledgers.get(journal.dataset());
-        let is_valid = |plan: &&LedgerPlan| {
-            plan.resets == resets && plan.rule.as_ref().map(|rule| rule.gate.budget) == budget
-        };
-        let mut plan =
-            stored.filter(is_valid).cloned().unwrap_or(LedgerPlan { resets, ..LedgerPlan::default() });
-        plan.reservations.retain(|_, held| now.saturating_sub(held.renewed) < RESERVATION_SECONDS);
-        plan
+    /// Returns the column whose people a release protects. Client-level noise covers all of a site's rows anyway.
+    fn person_column(&self, ledger: &str, unit: PrivacyUnit) -> Option<&str> {
+        self.person_columns.get(ledger).map(String::as_str).filter(|_| unit == PrivacyUnit::Record)
     }
 
-    fn with_budget(&self, round: &PrivacyCharge) -> PrivacyCharge {
-        let rule = self.plans.ledgers.get(&round.dataset).and_then(|plan| plan.rule.as_ref());
-        let mut payment = round.clone();
-        payment.gates.extend(rule.map(|rule| rule.gate));
-        payment
+    /// Returns the journal and the plan that `round` is charged to. Fails if their charges protect something else.
+    fn ledger_for(&self, round: &PrivacyCharge) -> Result<(PrivacyJournal, LedgerPlan), LedgerError> {
+        let journal = self.ledgers.journal_for(round)?;
+        let plan = self.plans.current(&journal, self.limits.get(&round.dataset).copied());
+        plan.check_person(&journal, self.person_column(&round.dataset, round.unit))
+            .map_err(LedgerError::Refused)?;
+        Ok((journal, plan))
     }
 
-    fn save(&mut self, plans: BudgetPlans) -> Result<(), LedgerError> {
+    fn save_plan(&mut self, ledger: &str, plan: LedgerPlan) -> Result<(), LedgerError> {
+        let mut plans = self.plans.clone();
+        plans.ledgers.insert(ledger.to_owned(), plan);
+        self.save(plans)
+    }
+
+    fn save(&mut self, mut plans: BudgetPlans) -> Result<(), LedgerError> {
+        plans.budgets = Some(self.limits.clone());
+        if plans == self.plans {
+            return Ok(());
+        }
         let write = || {
             let folder = self.ledgers.folder();
             std::fs::create_dir_all(folder)?;
@@ -234,124 +290,9 @@ impl PrivacyBudgets {
     }
 }
 
-impl Reservation {
-    /// Returns the cost of the run's uncharged rounds, or `None` if there are none.
-    fn remaining(&self, journal: &PrivacyJournal, run: &str) -> Option<PrivacyEvent> {
-        let rounds = NonZeroU64::new(self.rounds.saturating_sub(journal.rounds(run)))?;
-        Some(PrivacyEvent { count: self.event.count.saturating_mul(rounds), ..self.event.clone() })
-    }
-}
-
-impl LedgerPlan {
-    /// Checks that `whole`, the cost of the run `wanted`, fits on top of past spending and other runs'
-    /// reservations.
-    fn check(
-        &self,
-        journal: &PrivacyJournal,
-        wanted: &Reservation,
-        whole: &PrivacyEvent,
-    ) -> Result<(), String> {
-        let spent =
-            |gate: &BudgetGate| describe_spent(journal.dataset(), journal.ledger(), gate.budget.delta());
-        if let Some(BudgetRule { gate, only: Some(only) }) = &self.rule
-            && (&only.mechanism, only.sampling) != (&whole.mechanism, whole.sampling)
-        {
-            return Err(format!(
-                "{}, and its first run was planned to use nearly all of the budget of {}; only a run with the same \
-                 noise multiplier and sampling can use the rest",
-                spent(gate),
-                gate.budget.epsilon()
-            ));
-        }
-        let mut ledger = journal.ledger().clone();
-        for event in self.reservations.iter().filter_map(|(run, held)| held.remaining(journal, run)) {
-            ledger.record(event).map_err(|error| error.to_string())?;
-        }
-        let owner = self.rule.iter().map(|rule| (&rule.gate, "set by the site's owner".to_owned()));
-        let own = wanted.gates.iter().map(|gate| (gate, "the run's `privacy.epsilon`".to_owned()));
-        let others = self.reservations.iter().flat_map(|(run, held)| {
-            held.gates.iter().map(move |gate| (gate, format!("`privacy.epsilon` of the run {run}")))
-        });
-        let Some((gate, whose)) =
-            owner.chain(own).chain(others).find(|(gate, _)| gate.would_exceed(&ledger, whole))
-        else {
-            return Ok(());
-        };
-        // The gate counts applications of the mechanism, and a DP-SGD round has one per step.
-        let fit = gate.rounds(&ledger, &wanted.event).unwrap_or(0) / wanted.event.count;
-        ledger.record(whole.clone()).map_err(|error| error.to_string())?;
-        let reserved = if self.reservations.is_empty() {
-            String::new()
-        } else {
-            format!(
-                " and those reserved for {}",
-                self.reservations.keys().cloned().collect::<Vec<_>>().join(", ")
-            )
-        };
-        let method =
-            if matches!(gate.rule, CompositionRule::Filter { .. }) { " under a Rényi filter" } else { "" };
-        let is_own_limit =
-            wanted.gates.contains(gate) && self.rule.as_ref().is_none_or(|rule| rule.gate != *gate);
-        let advice = match fit {
-            _ if is_own_limit => {
-                "`privacy.epsilon` limits the whole ledger, so give a further run a `privacy.noise_multiplier` instead"
-                    .to_owned()
-            }
-            0 => "not one round fits at this noise, so ask for more noise or a larger budget".to_owned(),
-            fit => format!("{fit} of its {} rounds would fit at this noise", wanted.rounds),
-        };
-        Err(format!(
-            "{}; all rounds of this run{reserved} would need ε = {:.6}{method}, above the budget of {} ({whose}); {advice}",
-            spent(gate),
-            gate.epsilon(&ledger).epsilon,
-            gate.budget.epsilon(),
-        ))
-    }
-}
-
-impl BudgetRule {
-    /// Chooses the rule for a ledger that has none. `whole` is the total cost of the requesting run.
-    fn choose(
-        budget: PrivacyBudget,
-        ledger: &PrivacyLedger,
-        whole: &PrivacyEvent,
-    ) -> Result<Self, LedgerError> {
-        let filter = |measure| Self {
-            gate: BudgetGate { budget, rule: CompositionRule::Filter { measure } },
-            only: None,
-        };
-        let fallback =
-            CostMeasure::from_budget(budget).map_err(|error| LedgerError::Refused(error.to_string()))?;
-        let empty = PrivacyLedger::new(ledger.unit(), ledger.adjacency());
-        // Use the first release, which was chosen before any result was seen. The requesting run may be
-        // adaptive.
-        if let Some(first) = ledger.events().first() {
-            return Ok(filter(order_for_whole_budget(budget, &empty, first).unwrap_or(fallback)));
-        }
-        let orders = [order_for_whole_budget(budget, &empty, whole), best_order(budget, &empty, whole)];
-        let fitting =
-            orders.into_iter().flatten().map(filter).find(|rule| !rule.gate.would_exceed(ledger, whole));
-        let tightest = BudgetGate { budget, rule: CompositionRule::Schedule { accountant: None } };
-        Ok(fitting.unwrap_or(Self { gate: tightest, only: Some(whole.clone()) }))
-    }
-}
-
-/// Returns the best Rényi order for a budget that is spent entirely on releases like `event`.
-fn order_for_whole_budget(
-    budget: PrivacyBudget,
-    empty: &PrivacyLedger,
-    event: &PrivacyEvent,
-) -> Option<CostMeasure> {
-    let step = PrivacyEvent { count: NonZeroU64::MIN, ..event.clone() };
-    let gate = BudgetGate { budget, rule: CompositionRule::Schedule { accountant: Some(Accountant::Rdp) } };
-    let count = NonZeroU64::new(gate.rounds(empty, &step).ok()?)?;
-    best_order(budget, empty, &PrivacyEvent { count, ..step })
-}
-
-fn best_order(budget: PrivacyBudget, empty: &PrivacyLedger, event: &PrivacyEvent) -> Option<CostMeasure> {
-    let mut planned = empty.clone();
-    planned.record(event.clone()).ok()?;
-    PrivacyFilter::best_order(&planned, budget.delta()).ok()
+/// Returns what the budget's rule charges or, without a budget, the tightest ε at `delta`.
+fn total(account: &BudgetAccount, delta: f64) -> f64 {
+    account.charged().unwrap_or_else(|| report::epsilon(account.ledger(), delta, 1).epsilon)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 
 mod offers;
 mod review;
+mod review_details;
 mod store;
 mod summary;
 #[cfg(test)]

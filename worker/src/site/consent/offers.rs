@@ -59,6 +59,14 @@ impl RunOffers {
         let allowed = spec.and_then(|spec| {
             check_signature(&self.config.effective_policy(), &spec, signature.as_ref())?;
             admission::check_run(&self.config, &spec).map_err(|refusal| refusal.detail)?;
+            // The owner is not asked about a run that exceeds the budget. A known run is checked at each job instead.
+            if matches!(self.store.decision(&run), Ok(None))
+                && self.store.request(&run).is_none()
+                && let Ok(Some(cost)) = crate::budget::preview(&self.config, run.as_str(), &spec)
+                && let Some(refusal) = cost.refusal
+            {
+                return Err(refusal);
+            }
             if self.versions.len() >= OFFERS_MAX && !self.versions.contains_key(&run) {
                 return Err(format!("this worker has {OFFERS_MAX} offers of active runs already"));
             }

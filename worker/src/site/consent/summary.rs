@@ -1,11 +1,11 @@
 //! Describes a run in plain language for the site owner: the data it would read and what would leave the
 //! site.
 //!
-//! The text depends only on the run file and the configuration, and no data file is opened. Strings from the
-//! run file are quoted and escaped, so that they cannot be mistaken for Starling's own output.
+//! Strings from the run file are quoted and escaped, so that they cannot be mistaken for Starling's own output.
 
+use super::review_details;
 use super::verdict::{asks_for_scores, asks_for_weights};
-use crate::Config;
+use crate::{Config, disclosures::Description, site::record_counting};
 use data::{DataSource, TableOptions};
 use privacy::{
     PrivacySpec, PrivacyUnit,
@@ -34,9 +34,20 @@ pub struct RunSummary {
 }
 
 impl RunSummary {
-    /// Describes a run at the site with this configuration.
+    /// Describes a run at the site with this configuration. Opens no file.
     pub fn new(config: &Config, spec: &RunSpec) -> Self {
-        Self { trains: trains(spec), reads: reads(config, spec), sends: sends(config, spec) }
+        Self { trains: trains(spec), reads: reads(config, spec), sends: sends(config, spec, None) }
+    }
+
+    /// Like [`Self::new`], and also reads the columns of the site's table and the ledgers in `config.state_dir`.
+    pub fn for_review(config: &Config, review: &super::ConsentReview) -> Self {
+        let spec = &review.spec;
+        let reads = [reads(config, spec), review_details::columns(config, spec)].concat();
+        Self {
+            trains: trains(spec),
+            reads,
+            sends: sends(config, spec, review_details::cost(config, review.run.as_str(), spec)),
+        }
     }
 
     /// Describes a run at a site that has the default policy, and data of a kind whose schema is negotiated. `reads` is
@@ -83,6 +94,7 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
             let options = escape(&options, OPTIONS_CHARS).replace("\\\"", "\"");
             lines.push(format!("The run passes these options to the program: {options}"));
         }
+        lines.extend(record_counting::describe_record_counting(config, Some(spec)));
         return lines;
     }
     if matches!(spec.model, ModelSpec::Flat { .. }) && !spec.pipeline().is_analysis() {
@@ -130,8 +142,8 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
 
 fn analysed_columns(selection: &ColumnSelection, spec: &RunSpec, source: &DataSource) -> String {
     let keys = if let DataSource::Table(table) = source { Some(&table.keys) } else { None };
-    let names: Vec<String> = if spec.data.schema.is_some() {
-        selection.in_schema(&spec.data).iter().map(|column| column_name(&column.name, keys)).collect()
+    let names: Vec<String> = if let Some(columns) = Description::from_run_file(spec).columns {
+        columns.iter().map(|name| column_name(name, keys)).collect()
     } else if selection.all_others {
         return "All rows of every column that your `leave_out`, `use` and `key` allow.".to_owned();
     } else {
@@ -172,7 +184,7 @@ fn column_name(name: &str, keys: Option<&TableOptions>) -> String {
 }
 
 /// Describes the table columns that a run without a schema can read.
-fn open_columns(keys: &TableOptions) -> [String; 2] {
+pub(super) fn open_columns(keys: &TableOptions) -> [String; 2] {
     let list = |names: &[String]| names.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ");
     let allowed =
         if keys.only.is_empty() { "any column".to_owned() } else { format!("any of {}", list(&keys.only)) };
@@ -181,14 +193,15 @@ fn open_columns(keys: &TableOptions) -> [String; 2] {
     let label = keys
         .label
         .as_deref()
-        .map_or_else(|| "your configuration sets none, so the run can choose one".to_owned(), quote);
+        .map_or_else(|| "your configuration sets none, so the run can choose one of those".to_owned(), quote);
     [
         format!("Input columns: the run file lists none, so it may use {allowed}{except}."),
         format!("Label column: {label}."),
     ]
 }
 
-fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
+/// `cost` replaces the guarantee that the run file states.
+fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>) -> Vec<String> {
     if spec.pipeline().is_evaluation() {
         return vec![scores(config, spec)];
     }
@@ -209,6 +222,12 @@ fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
     let charge = budget.map(|budget| {
         format!("The run is charged to your budget of ε = {} for {}.", budget.epsilon(), quote(&ledger))
     });
+    let stated =
+        || spec.privacy.iter().map(|privacy| guarantee(config, spec, privacy)).chain(charge).collect();
+    let mut charge: Vec<String> = cost.unwrap_or_else(stated);
+    if budget.is_none() && spec.pipeline().is_analysis() && config.budgets.contains_key(&spec.data.name) {
+        charge.push("Your budget does not limit this analysis (`policy.exact_analysis_data`).".to_owned());
+    }
     if spec.pipeline().is_gossip() {
         return lines.into_iter().chain(peer_messages(config, spec)).chain(charge).collect();
     }
@@ -235,7 +254,6 @@ fn sends(config: &Config, spec: &RunSpec) -> Vec<String> {
     {
         lines.push("Progress reports with step counts, which reveal the number of records.".to_owned());
     }
-    lines.extend(spec.privacy.as_ref().map(|privacy| guarantee(spec, privacy)));
     lines.extend(charge);
     if asks_for_scores(spec) && !spec.pipeline().is_masked() && budget.is_none() {
         lines.push(scores(config, spec));
@@ -254,11 +272,8 @@ fn peer_messages(config: &Config, spec: &RunSpec) -> Vec<String> {
         count(spec.rounds, "round")
     )];
     lines.extend(match &spec.privacy {
-        Some(privacy) => [
-            "The peer adds noise to its update before anything is sent.".to_owned(),
-            guarantee(spec, privacy),
-        ],
-        None => [
+        Some(_) => vec!["The peer adds noise to its update before anything is sent.".to_owned()],
+        None => vec![
             "Messages are not masked and no noise is added. A neighbour may be able to reconstruct records."
                 .to_owned(),
             "Sketches of the model and its changes, to the other peers.".to_owned(),
@@ -279,6 +294,7 @@ fn peer_messages(config: &Config, spec: &RunSpec) -> Vec<String> {
 
 fn updates(spec: &RunSpec) -> String {
     let work = match spec.local.steps {
+        _ if record_counting::may_run_own_loop(spec) => "the records that your program uses".to_owned(),
         Some(steps) if spec.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd) => {
             format!("{} on sampled records", count(steps.into(), "step"))
         }
@@ -317,11 +333,16 @@ fn protection(spec: &RunSpec) -> String {
     format!("{masks} {noise}{risk}")
 }
 
-fn guarantee(spec: &RunSpec, privacy: &PrivacySpec) -> String {
-    let unit = match privacy.unit() {
-        PrivacyUnit::Record => "each record",
-        PrivacyUnit::Client => "this site's data as a whole",
-    };
+pub(super) fn protected_unit(config: &Config, spec: &RunSpec) -> &'static str {
+    match spec.privacy.as_ref().map(PrivacySpec::unit) {
+        Some(PrivacyUnit::Client) => "this site's data as a whole",
+        _ if Description::planned(config, spec).person_column.is_some() => "each person",
+        _ => "each record",
+    }
+}
+
+fn guarantee(config: &Config, spec: &RunSpec, privacy: &PrivacySpec) -> String {
+    let unit = protected_unit(config, spec);
     let amount = match privacy.noise() {
         NoiseLevel::Epsilon(epsilon) => format!("ε = {epsilon}"),
         NoiseLevel::Multiplier(multiplier) => match epsilon_of_multiplier(spec, privacy) {
@@ -363,7 +384,7 @@ fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-fn quote(text: &str) -> String {
+pub(super) fn quote(text: &str) -> String {
     format!("\"{}\"", escape(text, NAME_CHARS))
 }
 

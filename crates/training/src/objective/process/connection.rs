@@ -2,6 +2,7 @@
 //!
 //! Each frame is a little-endian `u32` length followed by a JSON object.
 
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde_json::Value;
 use std::{
@@ -143,4 +144,14 @@ impl ProcessConnection {
 
 fn invalid(text: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text)
+}
+
+/// Blocks until the process at the other end closes the socket or exits.
+pub fn wait_until_closed(line: &UnixStream) {
+    #[cfg(target_os = "linux")]
+    let flags = PollFlags::RDHUP;
+    #[cfg(not(target_os = "linux"))]
+    let flags = PollFlags::empty();
+    // Retry if a signal interrupts the call.
+    while let Err(rustix::io::Errno::INTR) = poll(&mut [PollFd::new(line, flags)], None) {}
 }

@@ -1,8 +1,9 @@
 //! The `fit` request, which runs one round of a model's custom training loop.
 //!
-//! The process may send progress reports before its response, but only if the request has the key `progress`.
+//! The process may send progress reports before its response, but only if the request has the key `progress`. The
+//! response may have `records_used`, the number of distinct records that the round trained on.
 
-use super::{ModelProcess, OpenProcessModel, copy_out};
+use super::{ModelProcess, OpenProcessModel, copy_out, field};
 use crate::{
     ProgressCallback,
     objective::{CustomLoopRound, FitRequest, FitResult, ObjectiveError},
@@ -33,6 +34,7 @@ impl ModelProcess {
             answer = self.follow_progress(answer, round.steps.into(), report)?;
         }
         self.deaths = 0;
+        self.records_used = field(&answer, "records_used")?;
         let OpenProcessModel { memory, arrangement, trained, .. } = self.model()?;
         copy_out(arrangement, &memory.weights()[..*trained], w);
         let steps = answer["steps"].as_u64().map(|steps| u32::try_from(steps).unwrap_or(u32::MAX));

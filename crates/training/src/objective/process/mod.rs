@@ -12,6 +12,7 @@ mod responses;
 mod server_step;
 mod shared_memory;
 
+pub use connection::wait_until_closed;
 pub use server_step::ServerProcess;
 pub use shared_memory::SharedVector;
 
@@ -27,10 +28,6 @@ use child::ChildProcess;
 use connection::ProcessConnection;
 use data::Split;
 use responses::{abilities, field, parse_tensors};
-use rustix::{
-    event::{PollFd, PollFlags, poll},
-    io::Errno,
-};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -74,6 +71,8 @@ pub struct ModelProcess {
     memory_limit: u64,
     /// Factor for the model's own learning rates, if the run file sets none.
     lr_scale: Option<f64>,
+    /// Distinct records in the last round of a custom loop, if the process reported them.
+    records_used: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -93,6 +92,7 @@ struct OpenProcessModel {
     has_sampler: bool,
     keeps_state: bool,
     resumes_adam: bool,
+    names_columns: bool,
     memory: SharedMemory,
     arrangement: TensorOrder,
     /// Order of the buffers, which follow the trainable tensors.
@@ -158,6 +158,7 @@ impl ModelProcess {
             deaths: 0,
             memory_limit: u64::MAX,
             lr_scale: None,
+            records_used: None,
         }
     }
 
@@ -309,16 +310,6 @@ impl Drop for ConnectedProcess {
     }
 }
 
-/// Blocks until the process at the other end closes the socket or exits.
-pub fn wait_until_closed(line: &UnixStream) {
-    #[cfg(target_os = "linux")]
-    let flags = PollFlags::RDHUP;
-    #[cfg(not(target_os = "linux"))]
-    let flags = PollFlags::empty();
-    // Retry if a signal interrupts the call.
-    while let Err(Errno::INTR) = poll(&mut [PollFd::new(line, flags)], None) {}
-}
-
 fn new_memory(scalars: usize, others: Vec<&'static str>) -> Result<SharedMemory, ObjectiveError> {
     let vectors = 2 + others.len();
     SharedMemory::new(scalars, others).map_err(|error| {
@@ -366,6 +357,7 @@ impl Objective for ModelProcess {
                 has_sampler,
                 keeps_state,
                 resumes_adam: answer["resumes_adam"] == true,
+                names_columns: answer["names_columns"] == true,
                 memory,
                 arrangement,
                 buffers,
@@ -573,6 +565,15 @@ impl Objective for ModelProcess {
         report: ProgressCallback<'_>,
     ) -> Result<FitResult, ObjectiveError> {
         self.run_custom_loop(w, round.request, Some((round, report)))
+    }
+
+    fn records_used(&self) -> Option<u64> {
+        self.records_used
+    }
+
+    fn columns_used(&mut self) -> Option<Vec<String>> {
+        self.model().ok().filter(|model| model.names_columns)?;
+        field(&self.request(&json!({"ask": "columns"})).ok()?, "columns").ok()?
     }
 
     fn put_buffers(&mut self, values: &[f32]) -> Result<(), ObjectiveError> {

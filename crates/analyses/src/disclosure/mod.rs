@@ -3,9 +3,14 @@
 //! These rules prevent accidents. Only differential privacy protects against a coordinator that chooses its
 //! questions to single out a row.
 
+mod figure;
+
+pub use figure::{Figure, Violation};
+pub(crate) use figure::{Series, Spread};
+
 use crate::{
     AnalysisError, AnalysisSettings,
-    nearly_constant::count_others,
+    count::Count,
     report::{Bin, Cell},
 };
 
@@ -44,13 +49,7 @@ impl SiteRules {
 
     /// Refuses if the site has too few usable rows.
     pub fn check_rows(&self, rows: u64) -> Result<(), AnalysisError> {
-        if rows >= self.min_count {
-            return Ok(());
-        }
-        Err(AnalysisError::Disclosure(format!(
-            "this site has fewer than {} usable rows: run the analysis without this site",
-            self.min_count
-        )))
+        self.check_all(&[Figure::total("usable rows", rows)], false)
     }
 
     /// Refuses a model with more parameters than a third of the site's rows or events, which `unit` names.
@@ -66,30 +65,14 @@ impl SiteRules {
     }
 
     /// Refuses a numeric column, such as a 0/1 flag, in which only a few values differ from all the others. Sums that
-    /// involve such a column describe those few rows.
+    /// involve such a column describe those few rows. Also refuses a column that one value dominates.
     pub fn check_nearly_constant(&self, name: &str, values: &[f64]) -> Result<(), AnalysisError> {
-        let present = || values.iter().copied().filter(|value| !value.is_nan());
-        if self.allows_small_counts {
-            return Ok(());
-        }
-        // If fewer than `min_count` values differ from the usual one, it is among the first `min_count`.
-        let candidates = present().take(self.min_count as usize);
-        let others =
-            candidates.map(|usual| count_others(present(), usual, self.min_count)).min().unwrap_or(0);
-        self.check_count(others, || format!("rows in which `{name}` differs from its usual value"))
+        self.check_all(&[Figure::sums(name, values, None)], false)
     }
 
     /// Refuses if the coordinator would see a small count. `describe` completes "this site has few ...".
     pub fn check_count(&self, count: u64, describe: impl FnOnce() -> String) -> Result<(), AnalysisError> {
-        if self.allows_small_counts || !is_small(count, self.min_count) {
-            return Ok(());
-        }
-        Err(AnalysisError::Disclosure(format!(
-            "this site has fewer than {} {}, and the coordinator would see that count: add [secure] to the \
-             run file",
-            self.min_count,
-            describe()
-        )))
+        self.check_all(&[Figure::part(describe(), count)], false)
     }
 }
 
@@ -101,12 +84,12 @@ pub fn is_small(count: u64, min_count: u64) -> bool {
 /// Hides the small counts of a table, and further counts from which a total would reveal them.
 ///
 /// `counts` has one list of cells for each group, and the size of each group is public. The result has one
-/// more list, with the totals over all groups.
-pub(crate) fn hide_small_cells(counts: &[Vec<u64>], min_count: u64) -> Vec<Vec<Cell>> {
+/// more list, with the totals over all groups. With `has_repeats`, a person may be in several cells.
+pub(crate) fn hide_small_cells(counts: &[Vec<Count>], min_count: u64, has_repeats: bool) -> Vec<Vec<Cell>> {
     let (groups, cells) = (counts.len(), counts.first().map_or(0, Vec::len));
-    let totals = (0..cells).map(|cell| counts.iter().map(|group| group[cell]).sum::<u64>());
-    let values: Vec<u64> = counts.iter().flatten().copied().chain(totals).collect();
-    let mut hidden: Vec<bool> = values.iter().map(|&count| is_small(count, min_count)).collect();
+    let totals = (0..cells).map(|cell| Count::union(counts.iter().map(|group| group[cell]), has_repeats));
+    let values: Vec<Count> = counts.iter().flatten().copied().chain(totals).collect();
+    let mut hidden: Vec<bool> = values.iter().map(|count| count.is_small(min_count)).collect();
 
     // Each line is an equation that a reader knows: its parts, and its total unless that is a public size.
     let down = (0..=groups).map(|group| ((group * cells..(group + 1) * cells).collect(), None));
@@ -116,46 +99,46 @@ pub(crate) fn hide_small_cells(counts: &[Vec<u64>], min_count: u64) -> Vec<Vec<C
     let mut changed = true;
     while std::mem::take(&mut changed) {
         for (parts, total) in &lines {
-            let unknown: Vec<u64> = parts.iter().filter(|&&at| hidden[at]).map(|&at| values[at]).collect();
+            let unknown: Vec<Count> = parts.iter().filter(|&&at| hidden[at]).map(|&at| values[at]).collect();
             let is_exposed = if total.is_some_and(|at| hidden[at]) {
                 unknown.is_empty()
             } else {
-                unknown.len() == 1 || is_small(unknown.iter().sum(), min_count)
+                unknown.len() == 1 || Count::union(unknown, has_repeats).is_small(min_count)
             };
-            let visible = parts.iter().copied().filter(|&at| !hidden[at] && values[at] > 0);
-            let next =
-                visible.min_by_key(|&at| values[at]).or(*total).filter(|&at| is_exposed && !hidden[at]);
+            let visible = parts.iter().copied().filter(|&at| !hidden[at] && values[at].rows() > 0);
+            let next = visible
+                .min_by_key(|&at| values[at].rows())
+                .or(*total)
+                .filter(|&at| is_exposed && !hidden[at]);
             if let Some(at) = next {
                 (hidden[at], changed) = (true, true);
             }
         }
     }
-    let cell = |at: usize| if hidden[at] { Cell::Hidden } else { Cell::Count(values[at]) };
+    let cell = |at: usize| if hidden[at] { Cell::Hidden } else { Cell::Count(values[at].rows()) };
     (0..=groups).map(|group| (group * cells..(group + 1) * cells).map(cell).collect()).collect()
 }
 
-/// Merges each bin with a small count into its neighbours.
-pub(crate) fn merge_small_bins(bins: Vec<Bin>, min_count: u64) -> Vec<Bin> {
-    let join = |left: Bin, right: Bin| Bin {
-        lower: left.lower,
-        upper: right.upper,
-        count: left.count + right.count,
-    };
-    let mut merged: Vec<Bin> = Vec::new();
-    for bin in bins {
-        let bin = match merged.pop_if(|last| is_small(last.count, min_count)) {
-            Some(small) => join(small, bin),
-            None => bin,
-        };
-        merged.push(bin);
+/// Builds the bins between inner `edges`, and merges each bin with a small count into its neighbours.
+pub(crate) fn merge_small_bins(edges: &[f64], counts: &[Count], min_count: u64) -> Vec<Bin> {
+    // Each entry has the indices of its first and last bin.
+    let mut merged: Vec<(usize, usize, Count)> = Vec::new();
+    for (index, &count) in counts.iter().enumerate() {
+        let small = merged.pop_if(|last| last.2.is_small(min_count));
+        merged.push(small.map_or((index, index, count), |small| (small.0, index, small.2 + count)));
     }
     while merged.len() > 1
-        && let Some(small) = merged.pop_if(|last| is_small(last.count, min_count))
+        && let Some(small) = merged.pop_if(|last| last.2.is_small(min_count))
         && let Some(previous) = merged.pop()
     {
-        merged.push(join(previous, small));
+        merged.push((previous.0, small.1, previous.2 + small.2));
     }
-    merged
+    let bin = |(first, last, count): (usize, usize, Count)| Bin {
+        lower: first.checked_sub(1).map(|previous| edges[previous]),
+        upper: edges.get(last).copied(),
+        count: count.rows(),
+    };
+    merged.into_iter().map(bin).collect()
 }
 
 #[cfg(test)]

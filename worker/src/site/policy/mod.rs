@@ -1,5 +1,8 @@
 //! `[policy]` in a worker's configuration: the site owner's limits on what runs may do at this site.
 
+mod added_keys;
+mod noise_exemption;
+
 use crate::ConfigError;
 use analyses::{AnalysisKind, SiteRules};
 use proto::{names::RunId, spec::RunSpec};
@@ -14,7 +17,8 @@ const UNNAMED_LEDGER: &str = "model";
 
 /// The site owner's limits on runs. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
+#[serde(deny_unknown_fields, default, remote = "Self")]
+#[schemars(!remote, transform = added_keys::extend_schema)]
 pub struct SitePolicy {
     /// Runs that the worker takes part in: `all` (the default), or `approved` to require the owner's
     /// approval.
@@ -23,8 +27,8 @@ pub struct SitePolicy {
     /// by default.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub submitters: Vec<String>,
-    /// Minimum number of distinct records behind an update or a score. Updates with noise added at this
-    /// worker are exempt. Defaults to 5.
+    /// Minimum number of distinct records, or of people if the data set has a `person` column, behind each figure
+    /// that leaves the site. Results to which this worker adds enough noise are exempt. Defaults to 5.
     #[serde(alias = "least_examples")]
     #[schemars(extend("x-alias" = "least_examples"))]
     pub min_records: u64,
@@ -97,6 +101,10 @@ impl SitePolicy {
         if self.min_records == 0 {
             return wrong("policy.min_records", "0".to_owned(), "at least 1, which means no minimum");
         }
+        let epsilon = self.added_keys().max_exempt_epsilon;
+        if epsilon <= 0.0 {
+            return wrong("policy.max_exempt_epsilon", epsilon.to_string(), "a number above 0");
+        }
         if crate::memory::limit_bytes(&self.memory).is_err() {
             let expected = "a size above 0 such as \"8 GB\" or \"512 MiB\", or a percentage up to \"100%\"";
             return wrong("policy.memory", format!("{:?}", self.memory), expected);
@@ -109,8 +117,8 @@ impl SitePolicy {
             );
         }
         // The name of a ledger is a file name.
-        let ledgers = self.models.values().filter_map(|model| model.data.as_ref());
-        let mut names = self.models.keys().filter(|name| *name != ANY_MODEL).chain(ledgers);
+        let ledgers = self.model_names().filter_map(|name| self.models[name].data.as_ref());
+        let mut names = self.model_names().filter(|name| *name != ANY_MODEL).chain(ledgers);
         match names.find(|name| name.parse::<RunId>().is_err()) {
             Some(name) => {
                 wrong("policy.model", format!("`{name}`"), "letters, digits, `-`, `_` and `.`, at most 64")

@@ -1,0 +1,176 @@
+//! Collects the sites' confirmations of a run that is charged to their own privacy budgets.
+//!
+//! The first round opens only if enough sites have confirmed their policy, their budget and their table's header.
+//! Otherwise some sites would be charged for a run that cannot have a result. Nothing here is stored, because confirming
+//! again costs nothing.
+
+use crate::machine::{MachineSettings, Millis, masked_updates_needed};
+use algorithms::cohort;
+use proto::v1::DeclineReason;
+use std::collections::BTreeMap;
+
+/// The most sites that a status line names.
+const NAMED: usize = 10;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum SiteReply {
+    Pending,
+    Confirmed,
+    Declined(String),
+}
+
+/// What the confirmations so far mean for the first round.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum StartDecision {
+    /// Wait, for this reason.
+    Wait(String),
+    /// Open the round after removing these sites from the run.
+    Start { without: Vec<String> },
+    /// Fail the run, for this reason.
+    Fail(String),
+}
+
+/// The replies of the sites that were asked to confirm a run.
+#[derive(Debug, Default)]
+pub(super) struct SiteConfirmations {
+    /// `None` if the site has reconnected and must be asked again.
+    replies: BTreeMap<String, Option<SiteReply>>,
+    /// The time from which training starts without the sites that have not replied, if enough others have confirmed.
+    deadline: Option<Millis>,
+}
+
+impl SiteConfirmations {
+    fn reply(&self, site: &str) -> Option<&SiteReply> {
+        self.replies.get(site)?.as_ref()
+    }
+
+    pub(super) fn has_asked(&self, site: &str) -> bool {
+        self.reply(site).is_some()
+    }
+
+    /// Records a request. Returns the deadline for all replies, which is the `deadline` of the first request.
+    pub(super) fn ask(&mut self, site: &str, deadline: Millis) -> Millis {
+        self.replies.insert(site.to_owned(), Some(SiteReply::Pending));
+        *self.deadline.get_or_insert(deadline)
+    }
+
+    /// Counts a site whose release cannot confirm runs as confirmed.
+    pub(super) fn exempt(&mut self, site: &str) {
+        self.replies.insert(site.to_owned(), Some(SiteReply::Confirmed));
+    }
+
+    /// Discards a site's reply, because its configuration may have changed.
+    pub(super) fn reconnected(&mut self, site: &str) {
+        if let Some(reply) = self.replies.get_mut(site) {
+            *reply = None;
+        }
+    }
+
+    /// Records a site's reply. Returns whether one was pending.
+    pub(super) fn record(&mut self, site: &str, reason: DeclineReason, detail: &str) -> bool {
+        let Some(Some(reply @ SiteReply::Pending)) = self.replies.get_mut(site) else { return false };
+        // A worker starts a transfer only after all of its checks.
+        let has_passed = reason == DeclineReason::Transfer;
+        *reply = if has_passed { SiteReply::Confirmed } else { SiteReply::Declined(detail.to_owned()) };
+        true
+    }
+
+    /// Forgets all replies, and returns the sites that may have reserved budget for the run.
+    pub(super) fn reset(&mut self) -> impl Iterator<Item = String> + use<> {
+        std::mem::take(self).replies.into_keys()
+    }
+
+    /// Decides whether the first round may open with `sites` as its candidates.
+    pub(super) fn decide(&self, sites: &[String], rules: &MachineSettings, now: Millis) -> StartDecision {
+        let (mut pending, mut declined, mut confirmed) = (Vec::new(), Vec::new(), 0);
+        for site in sites {
+            match self.reply(site) {
+                Some(SiteReply::Confirmed) => confirmed += 1,
+                Some(SiteReply::Declined(why)) => declined.push((site, why)),
+                Some(SiteReply::Pending) | None => pending.push(site.as_str()),
+            }
+        }
+        // A masking group has no substitutes, so it is formed without the declining sites if the run file allows that.
+        let excludes = rules.secure && !rules.fixed_members && confirmed >= rules.min_workers;
+        let needed = if excludes {
+            confirmed
+        } else {
+            needed_confirmations(sites.len(), rules).max(rules.min_workers)
+        };
+        if let Some((site, why)) = declined.first() {
+            if rules.fixed_members {
+                return StartDecision::Fail(format!(
+                    "site `{site}` declined, and an analysis needs all of its sites: {why}; no site was charged"
+                ));
+            }
+            if pending.is_empty() && confirmed < needed {
+                return StartDecision::Fail(format!(
+                    "too few sites confirmed the run ({confirmed}, but `[cohort]` needs {needed}), so no site was charged; site \
+                     `{site}` declined: {why}"
+                ));
+            }
+        }
+        let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
+        if pending.is_empty() || (is_overdue && confirmed >= needed) {
+            let without = declined.into_iter().filter(|_| excludes).map(|(site, _)| site.clone());
+            return StartDecision::Start { without: without.collect() };
+        }
+        let more = if pending.len() > NAMED { " and others" } else { "" };
+        pending.truncate(NAMED);
+        StartDecision::Wait(format!(
+            "waiting for {}{more} to confirm their data and budgets",
+            pending.join(", ")
+        ))
+    }
+}
+
+/// Returns how many of `sites` candidates must confirm, so that the first round can finish whichever cohort is sampled.
+fn needed_confirmations(sites: usize, rules: &MachineSettings) -> usize {
+    if rules.fixed_members {
+        return sites;
+    }
+    if !rules.secure {
+        return rules.min_updates;
+    }
+    let size = cohort::cohort_size(sites, rules.fraction, rules.size);
+    let size = cohort::limit_cohort_size(size, rules.min_updates).min(sites);
+    sites - size + masked_updates_needed(size, rules)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::spec::RunSpec;
+
+    /// Decides for sites that have confirmed (`+`), declined (`-`) or not replied (`?`). The deadline is at 10.
+    fn decide(keys: &str, replies: &str, now: Millis) -> StartDecision {
+        let text = format!("name = 'r'\nrounds = 1\nmodel.kind = 'linear'\ndata.name = 'd'\n{keys}");
+        let mut confirmations = SiteConfirmations::default();
+        let sites: Vec<String> = (0..replies.len()).map(|index| format!("s{index}")).collect();
+        for (site, reply) in sites.iter().zip(replies.chars()) {
+            confirmations.ask(site, 10);
+            if reply != '?' {
+                confirmations.record(
+                    site,
+                    if reply == '+' { DeclineReason::Transfer } else { DeclineReason::Data },
+                    "",
+                );
+            }
+        }
+        confirmations.decide(&sites, &MachineSettings::from(&RunSpec::from_toml(&text).unwrap()), now)
+    }
+
+    #[test]
+    fn training_starts_only_if_the_confirmed_sites_can_finish_a_round() {
+        assert!(matches!(decide("cohort.min_workers = 3", "++-", 0), StartDecision::Fail(_)));
+        let two = "cohort = { min_workers = 2, min_updates = 2 }";
+        assert_eq!(decide(two, "++-", 0), StartDecision::Start { without: Vec::new() });
+        assert!(matches!(decide(two, "+--", 0), StartDecision::Fail(_)));
+        assert!(matches!(decide(two, "++?", 9), StartDecision::Wait(_)));
+        assert!(matches!(decide(two, "++?", 10), StartDecision::Start { .. }));
+        assert!(matches!(decide(two, "+-?", 10), StartDecision::Wait(_)));
+        let masked = "cohort.min_workers = 3\n[secure]";
+        assert_eq!(decide(masked, "+++-", 0), StartDecision::Start { without: vec!["s3".to_owned()] });
+        assert!(matches!(decide(masked, "++-", 0), StartDecision::Fail(_)));
+    }
+}

@@ -1,0 +1,106 @@
+//! Reads the column that the owner names with `person`, as one hash per row.
+//!
+//! The hashes are unsalted, so they must stay at the site like the identifiers themselves.
+
+use super::{
+    ColumnType, ParsedTable, TableOptions, TableReadError,
+    header::TableHeader,
+    packed::word_id,
+    records::{RecordTable, TextRecord},
+};
+use crate::{DataSource, disclosure::hash_bytes};
+use spec::schema::{normalise_name, normalise_value};
+
+impl DataSource {
+    /// Returns the column that identifies each row's person, if the owner has named one.
+    pub fn person_column(&self) -> Option<&str> {
+        let Self::Table(table) = self else { return None };
+        table.keys.person_column()
+    }
+}
+
+impl TableOptions {
+    /// Returns the value of the key `person`.
+    pub fn person_column(&self) -> Option<&str> {
+        self.types.iter().find(|(_, kind)| **kind == ColumnType::Person).map(|(name, _)| name.as_str())
+    }
+
+    /// Whether `person` names a column of this table, in any spelling.
+    pub(super) fn is_person(&self, name: &str) -> bool {
+        self.person_column().is_some_and(|person| normalise_name(person) == normalise_name(name))
+    }
+
+    /// Names the part of a table that is held out, for messages.
+    pub(crate) fn held_out_part(&self) -> &'static str {
+        if self.person_column().is_some() { "about one person in ten" } else { "every tenth row" }
+    }
+
+    /// Hashes a person's identifier, or returns `None` if it is missing.
+    ///
+    /// Exports change case, drop leading zeros and write `17` as `17.0`. Such spellings have one hash, because counting
+    /// one person as two would weaken their protection.
+    pub fn hash_person(&self, identifier: &str) -> Option<u64> {
+        let folded = normalise_value(identifier);
+        let (whole, fraction) = folded.split_once(['.', ',']).unwrap_or((&folded, ""));
+        let digits = whole.strip_prefix('-').unwrap_or(whole);
+        let is_integer =
+            digits.bytes().all(|byte| byte.is_ascii_digit()) && fraction.bytes().all(|byte| byte == b'0');
+        let is_marker =
+            self.is_missing(identifier) || folded == "none" || is_integer && self.is_listed_in_gaps(whole);
+        if folded.is_empty() || is_marker && !self.not_missing.iter().any(|kept| kept == identifier) {
+            return None;
+        }
+        Some(hash_bytes(if is_integer { whole.trim_start_matches('0') } else { &folded }.as_bytes()))
+    }
+}
+
+/// Finds the person column. A misspelt name is an error, because it would leave people unprotected.
+pub(super) fn locate(header: TableHeader<'_>, keys: &TableOptions) -> Result<Option<usize>, TableReadError> {
+    keys.person_column().map(|name| header.require("person", name)).transpose()
+}
+
+/// Returns each row's person. A row without an identifier is an error, because it could belong to anyone.
+pub(super) fn read(sheet: &ParsedTable, keys: &TableOptions) -> Result<Option<Vec<u64>>, TableReadError> {
+    let Some(index) = locate(sheet.header(), keys)? else { return Ok(None) };
+    let column = sheet.column(index);
+    let words = column.words.iter().map(|word| keys.hash_person(word));
+    let words: Vec<Option<u64>> = std::iter::once(None).chain(words).collect();
+    let person =
+        |cell: f64| word_id(cell).map_or_else(|| keys.hash_person(&cell.to_string()), |word| words[word]);
+    let people: Option<Vec<u64>> = column.cells.iter().map(person).collect();
+    people.map(Some).ok_or_else(|| {
+        let place = sheet.cell_location(index, |cell| person(cell).is_none());
+        let text = format!("{place}: the person's identifier is missing: fill in or remove such rows");
+        TableReadError::new("person", text)
+            .with_public_message("a row has no identifier in the site's `person` column")
+    })
+}
+
+/// Reads the person of one record at a time, for runs with differential privacy.
+pub(super) struct PersonReader<'a> {
+    keys: &'a TableOptions,
+    index: usize,
+    width: usize,
+}
+
+impl<'a> PersonReader<'a> {
+    /// Returns `None` without a `person` column.
+    pub(super) fn new(table: &RecordTable, keys: &'a TableOptions) -> Result<Option<Self>, TableReadError> {
+        let index = locate(TableHeader(&table.names), keys)?;
+        Ok(index.map(|index| Self { keys, index, width: table.names.len() }))
+    }
+
+    /// Returns `None` if the identifier is missing, or if extra cells may have displaced it. Such a record must not be
+    /// used, because it could belong to anyone.
+    pub(super) fn read(&self, record: &TextRecord<'_>) -> Option<u64> {
+        self.keys
+            .hash_person(record.cell(self.index))
+            .filter(|_| self.index == 0 || !record.exceeds(self.width))
+    }
+}
+
+/// The error for a source without any identifier. In JSON, which has no header, a misspelt name has this effect.
+pub(super) fn no_identifiers() -> TableReadError {
+    let text = "no row has an identifier in the `person` column: check its name";
+    TableReadError::new("person", text).with_public_message(text)
+}

@@ -1,0 +1,103 @@
+//! Turns a private analysis that protects one row into one that protects `privacy.rows_per_person` rows.
+//!
+//! An answer is a sum over rows, so `k` rows move it at most `k` times as far as one row does. The sites keep no more rows
+//! of a person, and multiply their noise by `k`. Sites without a `person` column do the same, so that the coordinator
+//! knows the noise in the sum.
+
+use crate::{AddedKeys, RunSpec, SpecError, check::require};
+use analyses::{
+    Analysis, AnalysisError, AnalysisSettings, Cache, Columns, Context, Limits, Question, SiteRules, State,
+    Step, disclosure::Figure,
+};
+
+const KEY: &str = "privacy.rows_per_person";
+const MAX_ROWS: u32 = 1_000;
+
+/// Returns the most rows of one person that a site may use in a private analysis.
+pub fn rows_per_person(spec: &RunSpec) -> u32 {
+    AddedKeys::from_spec(spec).ok().and_then(|added| added.rows_per_person).unwrap_or(1)
+}
+
+pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let Some(rows) = AddedKeys::from_spec(spec)?.rows_per_person else { return Ok(()) };
+    require(spec.analysis.is_some(), KEY, || {
+        "applies only to analyses, because training needs no limit on a person's rows; remove the key".into()
+    })?;
+    require((1..=MAX_ROWS).contains(&rows), KEY, || format!("is {rows}, expected 1 to {MAX_ROWS}"))
+}
+
+/// Builds an analysis. If it is private, the noise multiplier in `context` becomes relative to the sensitivity of one row.
+pub(crate) fn build(
+    settings: &AnalysisSettings,
+    context: &mut Context,
+    rows: u32,
+) -> Result<Box<dyn Analysis>, AnalysisError> {
+    let Some(privacy) = &mut context.privacy else { return settings.build(context) };
+    privacy.noise_multiplier *= f64::from(rows);
+    Ok(Box::new(PersonLevel { per_row: settings.build(context)?, rows }))
+}
+
+#[derive(Debug)]
+struct PersonLevel {
+    per_row: Box<dyn Analysis>,
+    rows: u32,
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default method would bypass the wrapped analysis")]
+impl Analysis for PersonLevel {
+    fn sensitivity(&self, question: &Question) -> Option<f64> {
+        Some(self.per_row.sensitivity(question)? * f64::from(self.rows))
+    }
+
+    fn step(&self, state: &State, sum: &[i64]) -> Result<Step, AnalysisError> {
+        let mut step = self.per_row.step(state, sum)?;
+        if let Step::Done(report) = &mut step {
+            let sample = match self.rows {
+                1 => "one random row".to_owned(),
+                rows => format!("up to {rows} random rows"),
+            };
+            report.notes.push(format!(
+                "Sites with a `person` column use {sample} of each person (`privacy.rows_per_person`), and their \
+                 guarantee covers all of that person's rows. Only a site's owner knows whether it has such a column."
+            ));
+        }
+        Ok(step)
+    }
+
+    fn limits(&self) -> Limits {
+        self.per_row.limits()
+    }
+
+    fn start(&self) -> State {
+        self.per_row.start()
+    }
+
+    fn answer_length(&self, question: &Question) -> Result<usize, AnalysisError> {
+        self.per_row.answer_length(question)
+    }
+
+    fn check_site(&self, rows: &Columns, rules: &SiteRules) -> Result<(), AnalysisError> {
+        self.per_row.check_site(rows, rules)
+    }
+
+    fn figures(&self, rows: &Columns) -> Result<Vec<Figure>, AnalysisError> {
+        self.per_row.figures(rows)
+    }
+
+    fn rows_used(&self, rows: &Columns) -> Vec<bool> {
+        self.per_row.rows_used(rows)
+    }
+
+    fn is_screening(&self, question: &Question) -> bool {
+        self.per_row.is_screening(question)
+    }
+
+    fn answer(
+        &self,
+        question: &Question,
+        rows: &Columns,
+        cache: &mut Cache,
+    ) -> Result<Vec<i64>, AnalysisError> {
+        self.per_row.answer(question, rows, cache)
+    }
+}

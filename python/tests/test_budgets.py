@@ -1,0 +1,128 @@
+"""Runs of different kinds share a standing privacy budget, at a site and at the coordinator."""
+
+import json
+import re
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import numpy as np
+import pytest
+import tomllib
+
+from federation import Processes, free_addresses, wait_until
+from harness.settings import merged, privacy
+from harness.targets import Coordinator, simulate, starling
+
+SAMPLES = Path(__file__).parents[2] / "deploy" / "samples"
+SAMPLE = merged(tomllib.loads((SAMPLES / "run-ward-private.toml").read_text()), {"cohort": None})
+SUMMARY = merged({"name": "summary", "analysis.kind": "describe", "data": SAMPLE["data"], "privacy.delta": 1e-5})
+SITE = {"data.ward": {"kind": "table", "path": SAMPLES / "ward-2.csv"}, "policy.analyses": ["describe"]}
+BUDGET = {"budgets": {"ward": {"epsilon": 3.0, "delta": 1e-5}}}
+AT_SITE = "--state-dir", "state-a"
+
+
+@pytest.fixture
+def processes(program, tmp_path):
+    with Processes(tmp_path, program) as processes:
+        yield processes
+
+
+def costing(run, epsilon, **keys):
+    return merged(run, {"privacy.run_epsilon": epsilon}, {f"privacy.{key}": value for key, value in keys.items()})
+
+
+def ledger(processes, *flags):
+    return json.loads(processes.run("starling", "privacy", "ledger", "show", "--json", *flags))
+
+
+@pytest.mark.parametrize("holder", ["site", "coordinator"])
+def test_three_runs_share_a_budget_and_a_refusal_says_what_fits(processes, holder):
+    is_site = holder == "site"
+    site = merged(SITE, BUDGET, {} if is_site else {"budgets.ward.epsilon": 8.0})
+    federation = Coordinator(processes, {"a": site}, {} if is_site else BUDGET)
+    flags = AT_SITE if is_site else ()
+    for run in SUMMARY, SAMPLE, merged(SAMPLE, {"local.steps": 40, "privacy.sampling.rate": 0.02}):
+        assert federation.run(costing(run, 1.0)).error is None
+    shown = ledger(processes, *flags)
+    assert shown["budget"]["rule"] == "gaussian_filter"
+    assert 1.7 < shown["epsilon"] < shown["budget"]["charged"] < 2.0
+    text = processes.run("starling", "privacy", "ledger", "show", *flags)
+    assert text.split()[-1] == f"{shown['budget']['remaining']:g}"
+
+    refused = federation.run(costing(SAMPLE, 2.9))
+    advice = re.search(r"above the budget of 3 .*run_epsilon = (\d\.?\d?)`", refused.error + refused.messages)
+    assert advice, refused
+    assert ledger(processes, *flags) == shown
+    assert federation.run(costing(SAMPLE, float(advice[1]))).error is None
+    assert 2.9 < ledger(processes, *flags)["budget"]["charged"] <= 3.0
+
+
+def test_the_history_gives_the_enforced_total_at_the_owners_delta(processes):
+    assert Coordinator(processes, {"a": SITE | BUDGET}).run(costing(SUMMARY, 0.3, delta=0.1)).error is None
+    last = json.loads(processes.run("starling", "worker", "history", "--json", "--config=a.toml").splitlines()[-1])
+    assert last["delta"] == 1e-5
+    assert last["epsilon"] == ledger(processes, *AT_SITE)["budget"]["charged"] > 1.5
+
+
+def test_a_first_run_may_take_the_whole_budget_and_a_reset_allows_another_adjacency(processes):
+    federation = Coordinator(processes, {"a": SITE | BUDGET}, BUDGET)
+    assert federation.run(costing(SAMPLE, 3.0, adjacency="replace_one")).error is None
+    assert "ledger reset" in federation.run(costing(SUMMARY, 1.0)).error
+    processes.kill("a")
+    for flags in (), AT_SITE:
+        processes.run("starling", "privacy", "ledger", "reset", "ward", "--reason=new records", *flags)
+    processes.start("a", "starling", "worker", "--config=a.toml")
+    assert federation.run(costing(SAMPLE, 1.0)).error is None
+    for flags in (), AT_SITE:
+        shown = ledger(processes, *flags)
+        assert shown["adjacency"] == "zero_out" and shown["budget"]["charged"] == pytest.approx(1.0, abs=0.05)
+
+
+def test_the_coordinators_budget_covers_central_noise_and_survives_a_restart(processes):
+    listen, page = free_addresses(2)
+    federation = Coordinator(processes, {"a": SITE}, BUDGET | {"listen": listen, "page": {"listen": page}})
+    assert "has a privacy budget for `ward`" in federation.run(merged(SAMPLE, {"privacy": None})).error
+    sampled = privacy("central_gaussian", sampling={"kind": "poisson", "rate": 0.5})
+    for section in sampled, privacy("dp_ftrl"), privacy("central_discrete_gaussian"):
+        run = merged(SAMPLE, {"rounds": 3, "privacy": section, "cohort.population": 2})
+        outcome = federation.run(costing(run, 1.0, noise_multiplier=None))
+        assert outcome.error is None
+    shown = ledger(processes)
+    html = build_opener(ProxyHandler({})).open(f"http://{page}/runs/{outcome.summary['id']}").read().decode()
+    assert f"{shown['budget']['charged']:.6f} of 3" in html and "1 at δ = 1e-5, after all rounds" in html
+    processes.restart("coordinator")
+    wait_until(lambda: starling(processes, "run", "list").returncode == 0, "the coordinator")
+    assert ledger(processes) == shown
+
+
+def test_privacy_noise_with_steps_agrees_with_run_epsilon(processes):
+    flags = "--rounds=5 --steps=4 --epsilon=3 --delta=1e-5 --sampling-rate=0.25 --json"
+    planned = json.loads(processes.run("starling", "privacy", "noise", *flags.split()))
+    checked = json.loads(processes.run("starling", "run", "check", SAMPLES / "run-ward-private.toml", "--json"))
+    assert planned["noise_multiplier"] == pytest.approx(checked["privacy"]["noise_multiplier"], rel=1e-4)
+
+
+def test_the_private_sample_gives_calibrated_risks(processes):
+    random, rows = np.random.default_rng(1), 6000
+    age, temperature, crp = random.uniform(18, 100, rows), random.normal(37.8, 0.8, rows), random.gamma(2, 20, rows)
+    cough, smoker = random.integers(0, 3, rows), (random.random(rows) < 0.3).astype(int)
+    logit = -2.3 + 0.02 * (age - 59) + 0.6 * (temperature - 37.8) + 0.02 * (crp - 40) + 0.4 * (cough + smoker)
+    truth = 1 / (1 + np.exp(-logit))
+    diagnosis = np.where(random.random(rows) < truth, "pneumonia", "other")
+    categories = np.take(["none", "dry", "productive"], cough), np.take(["no", "yes"], smoker), diagnosis
+    table = np.column_stack([age.round(), temperature.round(1), crp.round(1), *categories])
+    header = "age,temperature,crp,cough,smoker,diagnosis"
+    np.savetxt(processes.folder / "ward.csv", table, "%s", ",", header=header, comments="")
+
+    def risks(keys):
+        run = merged(SAMPLE, {"data.partition.kind": "iid"}, keys)
+        (model,) = simulate(processes, run, "--data=ward.csv", "--clients=3").models
+        lines = starling(processes, "predict", model, "--data=ward.csv", "--json").stdout.splitlines()
+        return np.array([json.loads(line)["probabilities"]["pneumonia"] for line in lines])
+
+    sample, clipped = risks({}), risks({"privacy.clip_norm": 1.0})
+    print(f"mean risk: truth {truth.mean():.3f}, sample {sample.mean():.3f}, clip_norm = 1 {clipped.mean():.3f}")
+    assert sample.mean() == pytest.approx(truth.mean(), abs=0.02)
+    for fifth in np.split(np.argsort(sample), 5):
+        assert sample[fifth].mean() == pytest.approx(truth[fifth].mean(), abs=0.04)
+    assert clipped.mean() < 0.7 * truth.mean()

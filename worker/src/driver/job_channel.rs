@@ -1,0 +1,135 @@
+//! The only connection to the coordinator that a job has.
+//!
+//! Its messages and uploads must be [`Checked`], which only the site's disclosure check can produce. A new kind of job
+//! therefore cannot send a result without describing it.
+
+use super::progress::ProgressReporter;
+use crate::{
+    message::{self, RemoteVector},
+    site::{
+        JobError,
+        gateway::{Checked, HIDDEN_FAILURE},
+    },
+    transfer::{self, SessionWatch, TransferError, UploadOutcome, VectorCache},
+};
+use bytes::Bytes;
+use proto::{
+    current::{WorkerMessage, worker_message::Body},
+    names::RunId,
+    v1::{self, DeclineReason, Phase},
+};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use training::WorkerEvaluation;
+
+#[derive(Clone)]
+pub(super) struct JobChannel(SessionWatch);
+
+impl JobChannel {
+    pub(super) fn new(session: SessionWatch) -> Self {
+        Self(session)
+    }
+
+    /// Sends a message, waiting for a session if there is none.
+    pub(super) async fn send(&mut self, message: Checked<Body>, cancel: &CancellationToken) {
+        self.send_unchecked(message.into_inner(), cancel).await;
+    }
+
+    /// Uploads a header and the parts of its payload.
+    pub(super) async fn upload(
+        &mut self,
+        upload: Checked<(v1::UploadHeader, Vec<Bytes>)>,
+        report: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<UploadOutcome, TransferError> {
+        let (header, parts) = upload.into_inner();
+        transfer::upload_bytes(&mut self.0, &header, &parts, report).await
+    }
+
+    /// Reports why a job did not complete.
+    pub(super) async fn decline(
+        &mut self,
+        run: &RunId,
+        round: u64,
+        ended: JobError,
+        cancel: &CancellationToken,
+    ) {
+        let Some((reason, detail)) = public_reason(ended) else {
+            return tracing::info!(%run, round, "stopped");
+        };
+        if proto::confirmation::is_reply(reason, &detail) {
+            tracing::info!(%run, "confirmed that the policy, the budget and the data allow the run");
+        } else {
+            tracing::warn!(%run, round, reason = reason.label(), detail, "declined");
+        }
+        let decline = v1::Decline {
+            run: run.to_string(),
+            round,
+            reason: reason.into(),
+            detail,
+            ..v1::Decline::default()
+        };
+        self.send_unchecked(Body::Decline(decline), cancel).await;
+    }
+
+    /// Sends an empty evaluation report, so that the coordinator does not wait for one.
+    pub(super) async fn withhold_scores(
+        &mut self,
+        run: &RunId,
+        round: u64,
+        ended: JobError,
+        cancel: &CancellationToken,
+    ) {
+        let Some((_, withheld)) = public_reason(ended) else { return };
+        tracing::warn!(%run, round, detail = withheld, "cannot evaluate, reporting no predictions");
+        let empty = message::report(run, round, WorkerEvaluation::default(), false);
+        self.send_unchecked(Body::Evaluation(v1::EvaluationReport { withheld, ..empty }), cancel).await;
+    }
+
+    pub(super) fn reporter(
+        &self,
+        run: &RunId,
+        round: u64,
+        phase: Phase,
+        started: Instant,
+    ) -> ProgressReporter {
+        ProgressReporter::new(&self.0, run, round, phase, started)
+    }
+
+    pub(super) async fn download(
+        &mut self,
+        cache: &mut VectorCache,
+        run: &RunId,
+        wanted: &RemoteVector,
+        report: &mut (dyn FnMut(u64, u64) + Send),
+    ) -> Result<Vec<f32>, TransferError> {
+        transfer::download(&mut self.0, cache, run, wanted, report).await
+    }
+
+    /// Completes once there has been no session for `duration`.
+    pub(super) async fn disconnected_for(mut self, duration: Duration) {
+        while self.0.0.wait_for(Option::is_none).await.is_ok() {
+            if timeout(duration, self.0.live()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn send_unchecked(&mut self, body: Body, cancel: &CancellationToken) {
+        let sending = async {
+            if let Ok(live) = self.0.live().await {
+                let _ = live.out.send(WorkerMessage { body: Some(body) }).await;
+            }
+        };
+        cancel.run_until_cancelled(sending).await;
+    }
+}
+
+/// Returns what the coordinator may learn about an error, or `None` for a cancelled job.
+fn public_reason(ended: JobError) -> Option<(DeclineReason, String)> {
+    match ended {
+        JobError::Cancelled => None,
+        JobError::Declined(reason, detail) => Some((reason, detail)),
+        JobError::Failed(..) => Some((DeclineReason::Data, HIDDEN_FAILURE.to_owned())),
+    }
+}

@@ -1,0 +1,97 @@
+//! What a disclosure was computed from: its columns, and the number of people behind each figure.
+//!
+//! [`Contents`] is what the policy checks. [`Description`] is the same for the site's owner, in the approval text and in
+//! the disclosure record. Neither leaves the site.
+
+use crate::Config;
+use analyses::disclosure::Figure;
+use proto::spec::{
+    ColumnSelection, RunSpec,
+    schema::{SchemaContent, SiteDescription, placeholder_label},
+};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a job has computed for one disclosure.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Contents {
+    /// The columns that were read, if they do not follow from the run's schema.
+    pub(crate) columns: Option<Vec<String>>,
+    pub(crate) figures: Vec<Figure>,
+    /// What was withheld, and what could not be counted.
+    pub(crate) notes: Vec<String>,
+}
+
+impl Contents {
+    pub(crate) fn new(figures: Vec<Figure>) -> Self {
+        Self { columns: None, figures, notes: Vec::new() }
+    }
+
+    /// Describes a disclosure that has no figure to check. The owner reads `reason` in the history.
+    pub(crate) fn without_figures(reason: &str) -> Self {
+        Self { notes: vec![reason.to_owned()], ..Self::new(Vec::new()) }
+    }
+}
+
+/// The columns and the people behind a disclosure.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Description {
+    /// The columns, with the label last. `None` if the data is not a table that the worker reads itself.
+    pub columns: Option<Vec<String>>,
+    /// The owner's person column. Without one, each record counts as one person.
+    pub person_column: Option<String>,
+    /// The number of people behind each kind of figure, or the smallest number if there are several of a kind.
+    pub people: BTreeMap<String, u64>,
+    /// What was withheld, and what could not be counted.
+    pub notes: Vec<String>,
+}
+
+impl Description {
+    /// Describes what the run file and the configuration determine, before anything is computed.
+    pub(crate) fn planned(config: &Config, spec: &RunSpec) -> Self {
+        let source = config.datasets.get(&spec.data.name).filter(|_| spec.external().is_none());
+        let person_column = source.and_then(data::DataSource::person_column).map(str::to_owned);
+        Self { person_column, ..Self::from_run_file(spec) }
+    }
+
+    /// Describes the columns of a run's schema.
+    pub fn from_run_file(spec: &RunSpec) -> Self {
+        let Some(SchemaContent::Table(table)) =
+            spec.data.schema.as_ref().map(proto::spec::schema::Schema::content)
+        else {
+            return Self::default();
+        };
+        let columns = match ColumnSelection::for_run(spec) {
+            Some(selection) => selection.in_schema(&spec.data),
+            None => table.columns.iter().chain([&table.label]).cloned().collect(),
+        };
+        Self { columns: Some(columns.into_iter().map(|column| column.name).collect()), ..Self::default() }
+    }
+
+    /// Describes the columns of the statistics from which a schema is negotiated.
+    pub fn from_statistics(sites: &[SiteDescription]) -> Self {
+        let (mut names, mut seen) = (Vec::new(), BTreeSet::from([placeholder_label().name]));
+        for site in sites {
+            let SiteDescription::Table(table) = site else { return Self::default() };
+            names.extend(table.columns.iter().chain([&table.label]).map(|column| column.name.clone()));
+        }
+        names.retain(|name| seen.insert(name.clone()));
+        Self { columns: Some(names), ..Self::default() }
+    }
+
+    /// Adds what a job has computed.
+    pub(crate) fn with(mut self, contents: Contents) -> Self {
+        for figure in contents.figures.iter().filter(|figure| figure.people() > 0) {
+            let fewest = self.people.entry(figure.label()).or_insert(u64::MAX);
+            *fewest = figure.people().min(*fewest);
+        }
+        Self { columns: contents.columns.or(self.columns), notes: contents.notes, ..self }
+    }
+
+    /// Returns what the numbers count.
+    pub fn unit(&self) -> &'static str {
+        if self.person_column.is_some() { "people" } else { "records" }
+    }
+}
